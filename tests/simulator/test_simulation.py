@@ -14,20 +14,13 @@ from tests.simulator.mutants import MUTANTS
 from trioquorum.events import Committed, Proposed
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
+from trioquorum.simulator.at_rest import SNAPSHOTS_LATE, says_little, snapshots_come
 from trioquorum.simulator.campaign import Choice, campaign
+from trioquorum.simulator.failure import accused, moment
 from trioquorum.simulator.plan import KINDS
-from trioquorum.simulator.simulation import (
-    PAGE_LINES,
-    SNAPSHOTS_LATE,
-    Report,
-    Trace,
-    accused,
-    committed,
-    moment,
-    says_little,
-    simulate,
-    snapshots_come,
-)
+from trioquorum.simulator.simulation import Report, simulate
+from trioquorum.simulator.trace import PAGE_LINES, Trace
+from trioquorum.simulator.truth import committed
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 

@@ -1,408 +1,68 @@
-"""What broke in a run: the rule and its facts, the peer, the line of the server, and the moment."""
+"""One simulated run: the ensemble, clients and faults of a plan, in virtual time, with every checker on.
+
+``simulate`` takes a ``Plan`` and returns a ``Report``. ``Run`` goes through these phases, which failures name:
+
+- **safety**: the ``Nemesis`` strikes while the workloads run. Nothing wrong may happen: ``testing.safety`` checks every
+  event and every frame.
+- **liveness**: all faults end. Within a bound all peers must serve under one leader, and every call must return.
+- **checks**: what clients saw is compared with what the servers committed (``checkers``), and the peers' trees and
+  disks with each other (``settled``).
+- **questions**, **lasting faults**, **handing over**, **restoring**: the ensemble at rest gets requests and faults that
+  no workload brings (``questions``, ``lasting_faults``, ``at_rest``).
+- **shutdown**: no link, listener or task may be left.
+
+A run must depend on nothing but its plan, or a failure could not be repeated. So every part draws from a ``Random`` of
+its own, named after the seed, and tasks are scheduled by ``testing.seeded``.
+"""
 
 import gc
-import hashlib
 import math
 import random
-import re
-import traceback
-from bisect import bisect_left
-from collections import Counter, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
-from operator import itemgetter
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import trio
 
 from trioquorum.client import Client
 from trioquorum.config import Settings
-from trioquorum.errors import ConnectFailed, NotHandedOver, NotRestored, RequestFailed, first_cause, name_cause
 from trioquorum.events import (
-    Committed,
     DatabaseLoaded,
-    Elected,
     Established,
     Event,
-    FilesPurged,
-    Proposed,
     SessionExpired,
     StateChanged,
 )
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.limits import Limits, Throttles
-from trioquorum.simulator import lasting_faults, questions
+from trioquorum.simulator import at_rest, lasting_faults, questions
 from trioquorum.simulator.breeding import Reached, Steps
 from trioquorum.simulator.checkers import check_history, prompt, sessions, trees
+from trioquorum.simulator.failure import Failure, accused, explain, moment
 from trioquorum.simulator.history import History
 from trioquorum.simulator.java_peers import pass_for_java
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Plan
-from trioquorum.simulator.scene import SimScene as SimScene
+from trioquorum.simulator.scene import SimScene
 from trioquorum.simulator.settled import settled_tree
 from trioquorum.simulator.strikes import STRIKES
 from trioquorum.simulator.strikes.lists import list_all
-from trioquorum.simulator.truth import Truth, committed as committed
+from trioquorum.simulator.trace import Tell as Tell, Trace as Trace
+from trioquorum.simulator.truth import Truth, committed
 from trioquorum.simulator.workloads import ALL_WORKLOADS, Workload, storm
 from trioquorum.storage.origin import MARKER
-from trioquorum.storage.snapshot import snapshot_chunks
 from trioquorum.testing import seeded
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
-from trioquorum.testing.needed_files import check_purged, replayed
-from trioquorum.testing.network import SimulatedNetwork, new_network
+from trioquorum.testing.network import new_network
 from trioquorum.testing.peer import Life, MemoryPeer, RightOracle
 from trioquorum.testing.safety.checker import ProtocolRules
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum.testing.sim_sockets import with_sockets
-from trioquorum.testing.zookeeper import read_tree
-from trioquorum.tree.nodes import DataTree
 from trioquorum.wire.txn import decode_txn
 from trioquorum.wire.zxid import COUNTER_MAX, counter_of
-
-PACKAGE: Final = Path(__file__).parents[1]
-_JUDGES: Final = (PACKAGE / "testing", PACKAGE / "invariants.py")
-_MOMENT: Final = re.compile(r"\b(?:asked|lost|told)_at=(\d+\.\d+)")
-_ZXID: Final = re.compile(r"\b(?:zxid|changed|seen|told|committed)=(\d{9,})")
-
-
-class Failure(msgspec.Struct, frozen=True):
-    """What broke, in which phase, with the facts that contradict each other.
-
-    ``peer`` is who was at work then, 0 if that was no peer; ``line`` is the last one of a server that ran, if any;
-    ``at_s`` the virtual time, of the transaction or the call that the facts name if a whole history was judged.
-    """
-
-    phase: str
-    what: str
-    peer: int = 0
-    line: str = ""
-    at_s: float = 0.0
-
-    @property
-    def where(self) -> str:
-        """Peer, line and moment, as far as they are known."""
-        peer = f"peer {self.peer}" if self.peer else ""
-        return ", ".join(filter(None, (peer, self.line, f"{self.at_s:.3f} s")))
-
-
-def explain(phase: str, error: BaseException, peer: int, at_s: float) -> Failure:
-    """What ``error`` says, which was raised in ``phase`` while ``peer`` was at work."""
-    frames = traceback.extract_tb(first_cause(error).__traceback__)
-    files = [(Path(frame.filename), frame.lineno) for frame in frames]
-    served = [
-        (file, line)
-        for file, line in files
-        if file.is_relative_to(PACKAGE) and not any(file.is_relative_to(judge) for judge in _JUDGES)
-    ]
-    line = f"{served[-1][0].relative_to(PACKAGE.parent)}:{served[-1][1]}" if served and peer else ""
-    return Failure(phase, name_cause(error), peer, line, at_s)
-
-
-def accused(what: str) -> int | None:
-    """The first transaction that the facts of a failure name."""
-    found = _ZXID.search(what)
-    return None if found is None else int(found[1])
-
-
-def moment(what: str) -> float | None:
-    """When that began what the facts of a failure name."""
-    found = _MOMENT.search(what)
-    return None if found is None else float(found[1])
-
-
-def tells_of(event: Event, zxid: int) -> bool:
-    """Whether the event is the proposal or the commit of this transaction."""
-    if isinstance(event, Proposed):
-        return event.first_zxid <= zxid <= event.last_zxid
-    return isinstance(event, Committed) and event.zxid == zxid
-
-
-# What comes to its end when all clients have gone, and what only an ensemble at rest can be asked for.
-
-SILENT_S_MAX: Final = 60.0
-"""Virtual time in which a session ends whose client is gone: its timeout, and a tick or two."""
-
-PASSING_S_MAX: Final = 30.0
-"""Virtual time in which the leader removes what may go by itself, where it looks for that often."""
-
-SNAPSHOTS_LATE: Final = 2
-"""So many times ``snap_count`` may be logged behind a snapshot: what is written meanwhile comes on top."""
-
-SNAPSHOTS_WITHIN_S: Final = 10.0
-"""Virtual time to look whether one is due, and to write it."""
-
-QUIET_TICKS: Final = 10
-FRAMES_PER_TICK_MAX: Final = 6
-"""Between a learner and whom it learns from: two questions and two answers, and what goes by itself meanwhile."""
-
-RESTORED_S_MAX: Final = 60.0
-_CHUNK_BYTES: Final = 4096
-_PASSING: Final = "/passing"
-
-
-async def sessions_end(ensemble: MemoryEnsemble, epoch_txns_max: int = COUNTER_MAX) -> None:
-    """Every client has said goodbye or is gone: in time none of their sessions is left.
-
-    Where an epoch has room for few transactions it may end before all sessions have, and each new leader gives those
-    that are left their whole timeout again.
-
-    Raises:
-        InvariantViolation: one is.
-    """
-
-    def left() -> list[object]:
-        found = [ensemble.peers[peer].database for peer in ensemble.running() if ensemble.peers[peer].loaded]
-        known = {session for db in found for session in db.tree.sessions}
-        return [*sorted(known), *(f"{count} local ones" for db in found if (count := sessions.local_sessions(db)))]
-
-    try:
-        await ensemble.wait_until(lambda: not left(), within_s=SILENT_S_MAX * (1 + len(left()) // epoch_txns_max))
-    except trio.TooSlowError as error:
-        raise InvariantViolation(f"a session that fell silent ends: sessions={left()} {error}") from None
-
-
-async def passing_ends(ensemble: MemoryEnsemble, *, clocks_agree: bool) -> None:
-    """Containers go behind their last child, one at least, and nodes with a time to live when that is over.
-
-    Raises:
-        InvariantViolation: one stays.
-    """
-    async with ensemble.client() as client:
-        await client.create(_PASSING, container=True)
-        await client.create(f"{_PASSING}/last")
-        await client.delete(f"{_PASSING}/last")
-    leader = await ensemble.wait_serving()
-    tree = ensemble.peers[leader].database.tree
-    with suppress(trio.TooSlowError):
-        await ensemble.wait_until(lambda: not _may_go(tree, ttls=clocks_agree), within_s=PASSING_S_MAX)
-    left = _may_go(tree, ttls=clocks_agree)
-    invariant(not left, "what may pass by itself does", within_s=PASSING_S_MAX, paths=left[:3])
-
-
-def _may_go(tree: DataTree, *, ttls: bool) -> list[str]:
-    """Containers that had children and have none, and nodes with a time to live, which here is short."""
-    containers = [path for path in tree.containers if tree.nodes[path].cversion]
-    return sorted(path for path in (*containers, *(tree.ttls if ttls else ())) if not tree.nodes[path].children)
-
-
-async def snapshots_come(ensemble: MemoryEnsemble, since: Mapping[int, int], snap_count: float) -> None:
-    """Who serves for long has snapshots, so that a start is quick and old logs can go.
-
-    ``since`` is what each peer had when it began to serve, by its id.
-
-    Raises:
-        InvariantViolation: none comes.
-    """
-
-    def late() -> dict[int, int]:
-        files = {peer: ensemble.peers[peer].disk.files for peer in ensemble.running() if peer in since}
-        logged = {peer: replayed(files[peer], ensemble.safety.history, since[peer]) for peer in files}
-        return {peer: log for peer, log in logged.items() if log > SNAPSHOTS_LATE * snap_count}
-
-    try:
-        await ensemble.wait_until(lambda: not late(), within_s=SNAPSHOTS_WITHIN_S)
-    except trio.TooSlowError:
-        raise InvariantViolation(f"a snapshot comes in time: replayed_by={late()}, snap_count={snap_count}") from None
-
-
-def snapshots_stay(ensemble: MemoryEnsemble, peer: int, event: Event) -> None:
-    """At each event: what ``peer`` removed for its age leaves as many snapshots as its operator wants.
-
-    Raises:
-        InvariantViolation: fewer are left.
-    """
-    if isinstance(event, FilesPurged) and peer in ensemble.peers:
-        it = ensemble.peers[peer]
-        check_purged(it.disk.files, event.files, it.config.limits.snapshots_kept, peer)
-
-
-@contextmanager
-def does_what_is_asked(ensemble: MemoryEnsemble) -> Iterator[None]:
-    """In this block nothing is wrong with any peer or link, so no client may be refused what it may ask for.
-
-    Raises:
-        InvariantViolation: one was: the code alone would not say by whom.
-    """
-    try:
-        yield
-    except (RequestFailed, ConnectFailed) as error:
-        states = {peer: ensemble.peers[peer].state for peer in ensemble.running()}
-        facts = f"leader={ensemble.leader()} states={states} refused={name_cause(error)}"
-        raise InvariantViolation(f"an ensemble at rest does what it is asked for: {facts}") from error
-
-
-async def says_little(ensemble: MemoryEnsemble) -> None:
-    """Peers that have nothing to do ask twice a tick whether the other is there, and are silent otherwise.
-
-    Raises:
-        InvariantViolation: they say more.
-    """
-    before, learners = ensemble.frames, len(ensemble.running()) - 1
-    await trio.sleep(QUIET_TICKS * ensemble.peers[1].config.tick_time_ms / 1000)
-    said, most = ensemble.frames - before, FRAMES_PER_TICK_MAX * QUIET_TICKS * learners
-    invariant(said <= most, "peers at rest say little", frames=said, most=most, ticks=QUIET_TICKS, learners=learners)
-
-
-async def hands_over(ensemble: MemoryEnsemble, *, answer_s: float) -> None:
-    """The leader gives its leadership away, and no voter has to look for another one.
-
-    Followers answer after ``answer_s``, when their disks have written something: half a tick is enough to see it.
-
-    Raises:
-        InvariantViolation: it cannot, there was an election, or another peer leads.
-    """
-    leader = await ensemble.wait_serving()
-    if answer_s >= ensemble.peers[leader].config.tick_time_ms / 2000:
-        return
-    voters = ensemble.peers[leader].configs[0].voters
-    elected: list[int] = []
-    stop = ensemble.subscribe(lambda peer, event: elected.append(peer) if isinstance(event, Elected) else None)
-    try:
-        successor = await ensemble.peers[leader].leadership.hand_over()
-        leads = await ensemble.wait_serving(within_s=RESTORED_S_MAX)
-    except NotHandedOver as reason:
-        raise InvariantViolation(f"an ensemble at rest can be handed over: leader={leader} {reason}") from None
-    finally:
-        stop()
-    rule = "who takes the leadership over leads at once"
-    elected = [peer for peer in elected if peer in voters]
-    invariant(leads == successor and not elected, rule, leads=leads, successor=successor, elected=elected)
-
-
-async def restores(ensemble: MemoryEnsemble) -> None:
-    """The leader puts its own tree in the place of everything: all have it then, and go on.
-
-    Raises:
-        InvariantViolation: it cannot, or something else came of it.
-    """
-    leader = await ensemble.wait_serving()
-    peer = ensemble.peers[leader]
-    before = read_tree(peer.database.tree)
-    try:
-        async with _pieces(peer.database.tree) as pieces:
-            tree = await peer.database.receive(pieces)
-        await peer.leadership.restore(tree)
-    except NotRestored as reason:
-        raise InvariantViolation(f"an ensemble at rest can be restored: leader={leader} {reason}") from None
-    await ensemble.wait_serving(within_s=RESTORED_S_MAX)
-    for other in ensemble.running():
-        same = read_tree(ensemble.peers[other].database.tree) == before
-        invariant(same, "all have the tree that was restored", peer=other, leader=leader)
-    async with ensemble.client() as client:
-        await client.create("/restored")
-    await settled_tree(ensemble)
-
-
-@trio.as_safe_channel
-async def _pieces(tree: DataTree) -> AsyncGenerator[bytes, None]:
-    for chunk in snapshot_chunks(tree, tree.last_zxid, _CHUNK_BYTES):
-        await trio.lowlevel.checkpoint()
-        yield chunk
-    await trio.lowlevel.checkpoint()
-
-
-def nothing_is_left(network: SimulatedNetwork) -> None:
-    """Every peer has stopped, and every client.
-
-    Raises:
-        InvariantViolation: a link, a listener or a task is still there.
-    """
-    links, listeners = network.left()
-    invariant(not links and not listeners, "nothing is left after shutdown", links=links, listeners=listeners)
-    tasks = [task.name for task in _tasks(trio.lowlevel.current_root_task()) if task.context.get(seeded.NODE)]
-    invariant(not tasks, "no task is left after shutdown", tasks=tasks)
-
-
-def _tasks(task: trio.lowlevel.Task | None) -> Iterator[trio.lowlevel.Task]:
-    if task is not None:
-        yield task
-        for nursery in task.child_nurseries:
-            for child in nursery.child_tasks:
-                yield from _tasks(child)
-
-
-# What happened in a run, as lines that are the same whenever the run is.
-
-PAGE_LINES: Final = 40
-"""So many are shown of a failure."""
-
-KEPT_EVENTS: Final = 20_000
-
-Tell = Callable[[str], object]
-
-
-class Trace:
-    """Takes the events of a run; the last ``KEPT_EVENTS`` are kept. ``digest`` is of every line so far.
-
-    Lines are made only where they are read: ``tell`` is handed each, ``hashed`` says that the digest is wanted.
-    """
-
-    def __init__(self, tell: Tell | None = None, *, hashed: bool = False) -> None:
-        self._tail: deque[tuple[float, int, Event]] = deque(maxlen=KEPT_EVENTS)
-        self._ended = False
-        self._tell = tell
-        self._hash = hashlib.sha256() if hashed else None
-
-    def add(self, time_s: float, peer: int, event: Event) -> None:
-        """One event of ``peer``, or of no peer (0)."""
-        if not self._ended:
-            self._tail.append((time_s, peer, event))
-        if self._tell is None and self._hash is None:
-            return
-        line = render(time_s, peer, event)
-        if self._tell is not None:
-            self._tell(line)
-        if self._hash is not None:
-            self._hash.update(line.encode() + b"\n")
-
-    def end(self) -> None:
-        """Something broke: what follows is the shutdown, which explains nothing."""
-        self._ended = True
-
-    def page(self, zxid: int | None = None, *, at_s: float | None = None) -> list[str]:
-        """The last lines, or those around the first that tells of transaction ``zxid``, or around ``at_s``."""
-        events = list(self._tail)
-        end = len(events)
-        if zxid is not None:
-            end = next((at + PAGE_LINES // 2 for at, (_, _, event) in enumerate(events) if tells_of(event, zxid)), end)
-        elif at_s is not None:
-            end = bisect_left(events, at_s, key=itemgetter(0)) + PAGE_LINES // 2
-        return [render(*entry) for entry in events[max(min(end, len(events)) - PAGE_LINES, 0) : end]]
-
-    def time_of(self, zxid: int) -> float | None:
-        """When transaction ``zxid`` was first told of."""
-        return next((time_s for time_s, _, event in self._tail if tells_of(event, zxid)), None)
-
-    @property
-    def digest(self) -> str:
-        """SHA-256 of all lines, if it was asked for."""
-        return self._hash.hexdigest() if self._hash is not None else ""
-
-
-def render(time_s: float, peer: int, event: Event) -> str:
-    """One line: when, who, what."""
-    who = f"peer {peer}" if peer else "faults"
-    tag = event.__struct_config__.tag
-    fields = " ".join(f"{name}={_show(name, getattr(event, name))}" for name in event.__struct_fields__)
-    return f"{time_s:11.6f}  {who:7}  {tag} {fields}".rstrip()
-
-
-def _show(name: str, value: Any) -> str:
-    if "zxid" in name and isinstance(value, int) and value >= 0:
-        return f"{value:#x}"
-    if isinstance(value, msgspec.Struct):
-        return str(msgspec.structs.asdict(value))
-    return repr(value) if isinstance(value, str) and (not value or " " in value) else str(value)
-
-
-# One simulated run: a plan's ensemble, clients and faults in virtual time, every checker on.
-#
-# Two phases. Under faults nothing wrong may happen (**safety**). Then every fault is taken back, and within a bound all
-# peers must serve under one leader and every call must end (**liveness**). What clients saw is then held against what
-# the servers committed, the peers' trees and disks against each other, and nothing may be left running.
 
 SERVING_WITHIN_S: Final = 30.0
 """Virtual time from the end of all faults to an ensemble whose every peer serves, beside ``ATTEMPTS``."""
@@ -508,7 +168,7 @@ class Run:
             self.report.steps = seeded.schedule().steps
             self.report.calls = self.history.calls
         self.phase = "shutdown"
-        nothing_is_left(self.network)
+        at_rest.nothing_is_left(self.network)
 
     @asynccontextmanager
     async def _ensemble(self) -> AsyncIterator[MemoryEnsemble]:
@@ -536,7 +196,7 @@ class Run:
             start=False,
         ) as ensemble:
             ensemble.subscribe(self._heard)
-            ensemble.subscribe(partial(snapshots_stay, ensemble))
+            ensemble.subscribe(partial(at_rest.snapshots_stay, ensemble))
             if plan.java:
                 pass_for_java(ensemble, plan.java, plan.seed)
             if settings.oracle_path:
@@ -644,13 +304,13 @@ class Run:
         if self.plan.stormy:
             await trio.sleep(CALM_S)  # The last change may have had an election behind it.
             await self._serving(ensemble)
-        await sessions_end(ensemble, self.plan.limits.get("epoch_txns_max", COUNTER_MAX))
+        await at_rest.sessions_end(ensemble, self.plan.limits.get("epoch_txns_max", COUNTER_MAX))
         if "container_check_interval_ms" in self.plan.settings and "epoch_txns_max" not in self.plan.limits:
-            await passing_ends(ensemble, clocks_agree=not self.nemesis.clocks_differ_ms)
-        await snapshots_come(ensemble, self.serves_since, self.plan.limits.get("snap_count", math.inf))
+            await at_rest.passing_ends(ensemble, clocks_agree=not self.nemesis.clocks_differ_ms)
+        await at_rest.snapshots_come(ensemble, self.serves_since, self.plan.limits.get("snap_count", math.inf))
         self.phase = "checks"
         await self._check(ensemble, workloads)
-        with does_what_is_asked(ensemble):
+        with at_rest.does_what_is_asked(ensemble):
             await self._ask(ensemble)
 
     async def _ask(self, ensemble: MemoryEnsemble) -> None:
@@ -660,14 +320,14 @@ class Run:
             self.phase = "questions"
             await questions.check(ensemble, alone=self.plan.alone, throttled=bool(self.plan.throttles))
             if not self.plan.java and self.plan.peers > 1:
-                await says_little(ensemble)
+                await at_rest.says_little(ensemble)
                 self.phase = "lasting faults"
                 await lasting_faults.check(ensemble, way_s=self.plan.delay_s, flush_s=self.plan.flush_s)
                 self.phase = "handing over"
-                await hands_over(ensemble, answer_s=2 * self.plan.delay_s + self.plan.flush_s)
+                await at_rest.hands_over(ensemble, answer_s=2 * self.plan.delay_s + self.plan.flush_s)
         if self.plan.restores and not self.plan.java:
             self.phase = "restoring"
-            await restores(ensemble)
+            await at_rest.restores(ensemble)
 
     async def _first_served(self, ensemble: MemoryEnsemble) -> None:
         await trio.lowlevel.checkpoint()

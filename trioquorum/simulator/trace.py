@@ -1,0 +1,94 @@
+"""The events of a run as lines of text, which are the same whenever the run is."""
+
+import hashlib
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable
+from operator import itemgetter
+from typing import Any, Final
+
+import msgspec
+
+from trioquorum.events import (
+    Committed,
+    Event,
+    Proposed,
+)
+
+PAGE_LINES: Final = 40
+"""So many are shown of a failure."""
+
+KEPT_EVENTS: Final = 20_000
+
+Tell = Callable[[str], object]
+
+
+class Trace:
+    """Takes the events of a run; the last ``KEPT_EVENTS`` are kept. ``digest`` is of every line so far.
+
+    Lines are made only where they are read: ``tell`` is handed each, ``hashed`` says that the digest is wanted.
+    """
+
+    def __init__(self, tell: Tell | None = None, *, hashed: bool = False) -> None:
+        self._tail: deque[tuple[float, int, Event]] = deque(maxlen=KEPT_EVENTS)
+        self._ended = False
+        self._tell = tell
+        self._hash = hashlib.sha256() if hashed else None
+
+    def add(self, time_s: float, peer: int, event: Event) -> None:
+        """One event of ``peer``, or of no peer (0)."""
+        if not self._ended:
+            self._tail.append((time_s, peer, event))
+        if self._tell is None and self._hash is None:
+            return
+        line = render(time_s, peer, event)
+        if self._tell is not None:
+            self._tell(line)
+        if self._hash is not None:
+            self._hash.update(line.encode() + b"\n")
+
+    def end(self) -> None:
+        """Something broke: what follows is the shutdown, which explains nothing."""
+        self._ended = True
+
+    def page(self, zxid: int | None = None, *, at_s: float | None = None) -> list[str]:
+        """The last lines, or those around the first that tells of transaction ``zxid``, or around ``at_s``."""
+        events = list(self._tail)
+        end = len(events)
+        if zxid is not None:
+            end = next((at + PAGE_LINES // 2 for at, (_, _, event) in enumerate(events) if tells_of(event, zxid)), end)
+        elif at_s is not None:
+            end = bisect_left(events, at_s, key=itemgetter(0)) + PAGE_LINES // 2
+        return [render(*entry) for entry in events[max(min(end, len(events)) - PAGE_LINES, 0) : end]]
+
+    def time_of(self, zxid: int) -> float | None:
+        """When transaction ``zxid`` was first told of."""
+        return next((time_s for time_s, _, event in self._tail if tells_of(event, zxid)), None)
+
+    @property
+    def digest(self) -> str:
+        """SHA-256 of all lines, if it was asked for."""
+        return self._hash.hexdigest() if self._hash is not None else ""
+
+
+def render(time_s: float, peer: int, event: Event) -> str:
+    """One line: when, who, what."""
+    who = f"peer {peer}" if peer else "faults"
+    tag = event.__struct_config__.tag
+    fields = " ".join(f"{name}={_show(name, getattr(event, name))}" for name in event.__struct_fields__)
+    return f"{time_s:11.6f}  {who:7}  {tag} {fields}".rstrip()
+
+
+def _show(name: str, value: Any) -> str:
+    if "zxid" in name and isinstance(value, int) and value >= 0:
+        return f"{value:#x}"
+    if isinstance(value, msgspec.Struct):
+        return str(msgspec.structs.asdict(value))
+    return repr(value) if isinstance(value, str) and (not value or " " in value) else str(value)
+
+
+def tells_of(event: Event, zxid: int) -> bool:
+    """Whether the event is the proposal or the commit of this transaction."""
+    if isinstance(event, Proposed):
+        return event.first_zxid <= zxid <= event.last_zxid
+    return isinstance(event, Committed) and event.zxid == zxid
