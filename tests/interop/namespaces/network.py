@@ -186,7 +186,7 @@ class Network:
         Raises:
             OSError: nobody answers.
         """
-        with _inside(self.namespace(CLIENTS)):
+        with inside_of(self.namespace(CLIENTS)):
             sock = trio.socket.socket()
         try:
             await sock.bind((_client_address(client), 0))
@@ -254,7 +254,7 @@ class _Stream(ByteStream):
 
 
 @contextlib.contextmanager
-def _inside(namespace: str) -> Iterator[None]:
+def inside_of(namespace: str) -> Iterator[None]:
     """This thread is in ``namespace``; a socket belongs to the namespace that it was made in. Await nothing in here."""
     with Path("/proc/thread-self/ns/net").open() as home, (_NETNS / namespace).open() as there:
         _enter(there.fileno())

@@ -1,0 +1,230 @@
+"""One part of an ensemble is sick while a client at each peer writes: how long writes pause, and that none is lost."""
+
+import itertools
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import trio
+from anyio.abc import ByteStream
+
+from tests.interop.namespaces.alike_peers import SYNC_LIMIT_TICKS, TICK_TIME_MS, AlikePeers
+from tests.interop.namespaces.nemesis import SERVE_WITHIN_S, NotServing
+from tests.interop.namespaces.network import OBSERVER, Network
+from tests.interop.namespaces.slow_links import slow_links
+from trioquorum.client import Dial, connect
+from trioquorum.errors import TrioquorumError
+
+ROOT: Final = "/written"
+WRITE_EVERY_S: Final = 0.1
+PATIENCE_S: Final = 4.0
+"""After a write or a new session has taken so long, a client starts over."""
+WARM_UP_S: Final = 3.0
+BEHIND_S: Final = (SYNC_LIMIT_TICKS + 1) * TICK_TIME_MS / 1000
+ONE_WAY_S: Final = 0.5
+STILL_S, RUNS_S = 1.0, 2.0
+
+
+class Patient(msgspec.Struct, frozen=True):
+    """An ensemble that serves, with its ``leader`` and its ``follower`` with the lowest id before anything is sick."""
+
+    network: Network
+    peers: AlikePeers
+    leader: int
+    follower: int
+
+    def ways_from(self, one: int) -> set[tuple[int, int]]:
+        """From one peer to all others."""
+        return {(one, other) for other in self.peers.ids if other != one}
+
+    def ways_to(self, one: int) -> set[tuple[int, int]]:
+        """From all others to one peer."""
+        return {(other, one) for other in self.peers.ids if other != one}
+
+
+# The cases. Each is sick inside its block, and healed after it.
+
+
+@asynccontextmanager
+async def _cut(patient: Patient, ways: set[tuple[int, int]]) -> AsyncIterator[None]:
+    patient.network.cut("sick", ways)
+    yield
+    patient.network.heal()
+
+
+def _hub(patient: Patient) -> AbstractAsyncContextManager[None]:
+    return _cut(patient, set(itertools.permutations(set(patient.peers.ids) - {patient.follower}, 2)))
+
+
+@asynccontextmanager
+async def _hub_behind(patient: Patient) -> AsyncIterator[None]:
+    patient.network.cut("behind", patient.ways_from(patient.follower) | patient.ways_to(patient.follower))
+    await trio.sleep(BEHIND_S)
+    async with _hub(patient):
+        patient.network.heal("behind")
+        yield
+
+
+def _far(patient: Patient) -> AbstractAsyncContextManager[None]:
+    return slow_links(patient.network, patient.ways_from(patient.leader) | patient.ways_to(patient.leader), ONE_WAY_S)
+
+
+@asynccontextmanager
+async def _disk_hangs(patient: Patient, one: int) -> AsyncIterator[None]:
+    patient.peers.disk_hangs(one).touch()
+    yield
+    patient.peers.disk_hangs(one).unlink()
+
+
+@asynccontextmanager
+async def _stands_still(patient: Patient, one: int) -> AsyncIterator[None]:
+    async def stop_and_go() -> None:
+        while True:
+            patient.peers.pause(one)
+            await trio.sleep(STILL_S)
+            patient.peers.resume(one)
+            await trio.sleep(RUNS_S)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(stop_and_go)
+        yield
+        nursery.cancel_scope.cancel()
+    patient.peers.resume(one)
+
+
+@asynccontextmanager
+async def _killed(patient: Patient) -> AsyncIterator[None]:
+    patient.peers.kill(patient.leader)
+    yield
+    patient.peers.start(patient.leader)
+
+
+CASES: Final[dict[str, Callable[[Patient], AbstractAsyncContextManager[None]]]] = {
+    "hub": _hub,
+    "hub-behind": _hub_behind,
+    "leader-deaf": lambda it: _cut(it, it.ways_to(it.leader)),
+    "leader-mute": lambda it: _cut(it, it.ways_from(it.leader)),
+    "leader-far": _far,
+    "leader-disk": lambda it: _disk_hangs(it, it.leader),
+    "leader-still": lambda it: _stands_still(it, it.leader),
+    "follower-still": lambda it: _stands_still(it, it.follower),
+    "leader-killed": _killed,
+}
+
+
+# The clients, and what they saw.
+
+
+class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+    """A pause is a time in which no client got a write acknowledged. ``late`` is the second half of the sickness."""
+
+    pause_s: float
+    late_pause_s: float
+    late_writes: int
+    acknowledged: int
+    lost: list[str]
+
+
+def longest_pause(times: list[float], start: float, end: float) -> float:
+    """The longest time between ``start`` and ``end`` that has none of ``times``."""
+    inside = [start, *sorted(at for at in times if start < at < end), end]
+    return max(b - a for a, b in itertools.pairwise(inside))
+
+
+async def measure(
+    folder: Path,
+    case: str,
+    seconds: float,
+    *,
+    peers: int = 5,
+    java: bool = False,
+    examine: Callable[[Patient], Awaitable[object]] | None = None,
+) -> Outcome:
+    """A new ensemble is sick for ``seconds``, and then while ``examine`` runs. Files are left below ``folder``.
+
+    Raises:
+        NotServing: not all peers served in time, before the sickness or after it.
+    """
+    ids = list(range(1, peers + 1))
+    acknowledged: dict[str, float] = {}
+    with Network(ids) as network, AlikePeers(folder, network, ids, java=java) as ensemble:
+        ensemble.start(*ids)
+        leader = await _wait_serving(ensemble)
+        patient = Patient(network, ensemble, leader, min(set(ids) - {leader}))
+        async with connect(network.dial(leader)) as client:
+            await client.create(ROOT)
+        async with trio.open_nursery() as nursery:
+            for i in ids:
+                nursery.start_soon(_write, network, i, acknowledged)
+            await trio.sleep(WARM_UP_S)
+            async with CASES[case](patient):
+                start = trio.current_time()
+                await trio.sleep(seconds)
+                if examine is not None:
+                    await examine(patient)
+            nursery.cancel_scope.cancel()
+        await _wait_serving(ensemble)
+        everywhere = set.intersection(*[await _written(network, i) for i in ids])
+    times, half, end = list(acknowledged.values()), start + seconds / 2, start + seconds
+    return Outcome(
+        pause_s=longest_pause(times, start, end),
+        late_pause_s=longest_pause(times, half, end),
+        late_writes=sum(half < at < end for at in times),
+        acknowledged=len(times),
+        lost=sorted(acknowledged.keys() - everywhere),
+    )
+
+
+async def _write(network: Network, peer: int, acknowledged: dict[str, float]) -> None:
+    """Create znodes through one peer until cancelled, one at a time.
+
+    After any failure a new session begins. The client's own pauses between tries grow, and would be measured too.
+    """
+    names = (f"{peer}-{number}" for number in itertools.count())
+    while True:
+        with suppress(TrioquorumError), trio.move_on_after(PATIENCE_S) as patience:
+            async with connect(_only_once(network.dial(peer, OBSERVER + peer), patience)) as client:
+                for name in names:
+                    began = trio.current_time()
+                    patience.deadline = began + PATIENCE_S
+                    await client.create(f"{ROOT}/{name}")
+                    acknowledged[name] = trio.current_time()
+                    await trio.sleep_until(began + WRITE_EVERY_S)
+        await trio.sleep(WRITE_EVERY_S)
+
+
+def _only_once(dial: Dial, scope: trio.CancelScope) -> Dial:
+    """A second try to connect cancels ``scope``."""
+    tries = itertools.count()
+
+    async def first() -> ByteStream:
+        if next(tries):
+            scope.cancel()
+            await trio.sleep_forever()
+        return await dial()
+
+    return first
+
+
+async def _wait_serving(peers: AlikePeers) -> int:
+    """The leader, once all others follow."""
+    modes: dict[int, str | None] = {}
+    with trio.move_on_after(SERVE_WITHIN_S):
+        while not peers.one_leads(modes := await peers.modes()):
+            await trio.sleep(0.2)
+        return next(i for i, mode in modes.items() if mode == "leader")
+    raise NotServing(f"not within {SERVE_WITHIN_S:g} s; the peers are {modes}")
+
+
+async def _written(network: Network, peer: int) -> set[str]:
+    """The znodes that one peer has. It may still lose its leader once, from a timeout that the sickness began."""
+    with trio.move_on_after(SERVE_WITHIN_S):
+        while True:
+            with suppress(TrioquorumError):
+                async with connect(network.dial(peer)) as client:
+                    await client.sync(ROOT)
+                    return set(await client.get_children(ROOT))
+            await trio.sleep(0.2)
+    raise NotServing(f"peer {peer} did not answer within {SERVE_WITHIN_S:g} s")
