@@ -637,6 +637,14 @@ class VotersUnreached(Event, frozen=True, tag="voters_unreached"):
     peers: tuple[int, ...]
 
 
+class LinksSlow(Event, frozen=True, tag="links_slow"):
+    """These voters answer late, the slowest after ``round_trip_ms``; none if all are quick again."""
+
+    level: ClassVar[str] = "warning"
+    peers: tuple[int, ...]
+    round_trip_ms: int
+
+
 class LeaderIsFar(Event, frozen=True, tag="leader_is_far"):
     """Leader: a quorum answers it only after ``quorum_ms``, and ``successor`` much sooner, so that one is to lead."""
 

@@ -13,7 +13,9 @@ from trioquorum.events import (
     Established,
     Event,
     LearnerSyncing,
+    PeerStopped,
     SessionExpired,
+    SlowFlush,
     SnapshotTaken,
     StateChanged,
 )
@@ -101,6 +103,7 @@ class Metrics:
         """When this peer became the leader it is; none if it is none."""
         self._looks_since: float | None = None
         self._joins_since: float | None = None
+        self._flush_since: float | None = None
         self.reset()
 
     def reset(self) -> None:
@@ -121,6 +124,17 @@ class Metrics:
     def ms_since(self, moment: float) -> int:
         """Milliseconds from a moment of the clock until now."""
         return int((self._clock() - moment) * 1000)
+
+    def hanging_flush_ms(self) -> int:
+        """How long a flush has lasted that was reported as slow and has not ended; 0 without one."""
+        return 0 if self._flush_since is None else self.ms_since(self._flush_since)
+
+    def _slow_flush(self, event: SlowFlush) -> None:
+        self._flush_since = None if event.done else self._clock() - event.duration_ms / 1000
+
+    def _stopped(self, event: PeerStopped) -> None:
+        del event
+        self._flush_since = None
 
     def _state_changed(self, event: StateChanged) -> None:
         now = self._clock()
@@ -170,6 +184,8 @@ class Metrics:
 
 _READERS: Final[dict[type[Event], Callable[[Metrics, Any], None]]] = {
     StateChanged: Metrics._state_changed,
+    SlowFlush: Metrics._slow_flush,
+    PeerStopped: Metrics._stopped,
     Elected: Metrics._elected,
     Established: Metrics._established,
     LearnerSyncing: Metrics._learner_syncing,

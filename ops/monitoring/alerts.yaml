@@ -49,11 +49,11 @@ groups:
       - alert: ZooKeeperLinkCut
         # A server that is down, or has no leader, answers nobody, and has an alert of its own.
         expr: >-
-          unreached_voters > 0 unless on (job) (up{job="zookeeper"} == 0 or trioquorum_serving == 0)
+          trioquorum_voter_unreached == 1 unless on (job) (up{job="zookeeper"} == 0 or trioquorum_serving == 0)
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} gets no answer from {{ $value }} voters that run: `trioquorum status` names them"
+          summary: "{{ $labels.instance }} does not reach peer {{ $labels.peer }}, though both run"
       - alert: ZooKeeperDiskSlow
         expr: rate(fsynctime_sum[5m]) / rate(fsynctime_count[5m]) > 100
         for: 5m

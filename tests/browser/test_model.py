@@ -40,6 +40,36 @@ def test_nothing_is_the_matter_with_a_whole_ensemble(modules: Page) -> None:
     assert run(modules, MATTERS, MEMBERS, states, []) == [3, None, None, None]
 
 
+AILMENTS = """
+    const { ailmentsOf } = await import("/model/matters.js");
+    const { blank, fold } = await import("/model/state.js");
+    const [samples, groups] = given;
+    const states = new Map(samples.map((sample, at) => {
+        const state = { ...blank(at + 1), alive: sample !== null, serving: true };
+        if (sample) fold(state, { frame: "sample", ...sample });
+        return [state.id, state];
+    }));
+    return [...states.keys()].map((id) => ailmentsOf({ states, groups }, id));
+"""
+
+
+def test_sick_parts_are_named(modules: Page) -> None:
+    samples = [{"pending_flush_ms": 14_200}, {"unreached": [3]}, {"slow": [2], "slow_link_ms": 1003}]
+    assert run(modules, AILMENTS, [*samples, {"standstill_ms": 800}, {"pending_flush_ms": 12}], []) == [
+        ["has a disk that has not answered for 14 s"],
+        ["does not reach peer 3"],
+        ["has slow links to peer 2: an answer takes 1003 ms"],
+        ["stands still again and again, for 800 ms or longer"],
+        [],
+    ]
+
+
+def test_no_link_is_blamed_for_a_peer_that_is_down_or_stands_still_or_for_a_partition(modules: Page) -> None:
+    samples = [{"unreached": [2, 4], "slow": [3]}, None, {"standstill_ms": 800, "slow": [1]}, {"unreached": [1]}]
+    found = run(modules, AILMENTS, samples, [[1, 2, 3], [4]])
+    assert found == [[], [], ["stands still again and again, for 800 ms or longer"], []]
+
+
 def test_a_leader_that_is_cut_off_does_not_lead(modules: Page) -> None:
     """It says that it leads for as long as it does not notice; the others say what they know as well."""
     states = [state(1, "following"), state(2, "following"), state(3, "leading")]

@@ -278,7 +278,7 @@ async def test_a_hanging_disk_is_a_problem() -> None:
     hangs = {**hangs, "mntr": hangs["mntr"] + "zk_pending_flush_ms\t31000\n"}
     busy = {**busy, "mntr": busy["mntr"] + "zk_pending_flush_ms\t12\n"}
     found = await look_at(hangs, busy)
-    assert [peer.problem for peer in found.peers] == ["its disk hangs: a flush has not ended after 31000 ms", None]
+    assert [peer.problem for peer in found.peers] == ["its disk has not answered for 31 s", None]
     assert found.quorum
 
 
@@ -288,6 +288,47 @@ async def test_peers_that_do_not_reach_each_other_are_named() -> None:
     async with peers(leader, one, other) as addresses:
         found = await ensemble_status([Target(client=address, id=sid) for sid, address in enumerate(addresses, 1)])
     assert [peer.problem for peer in found.peers] == [None, "does not reach peer 3", "does not reach peer 2"]
+
+
+async def problems(*answers: Answers) -> list[str | None]:
+    async with peers(*answers) as addresses:
+        found = await ensemble_status([Target(client=address, id=sid) for sid, address in enumerate(addresses, 1)])
+    return [peer.problem for peer in found.peers]
+
+
+def sick(role: str, mntr: str = "", conf: str = "") -> Answers:
+    well = serving(role, 1)
+    return {**well, "mntr": well["mntr"] + mntr, "conf": conf}
+
+
+async def test_a_hanging_disk_is_named_after_it_has_ended_the_role_of_its_peer() -> None:
+    hangs = {**LOOKING, "mntr": NOT_SERVING + "zk_pending_flush_ms\t14200\n"}
+    assert await problems(sick("leader"), hangs, sick("follower")) == [None, "its disk has not answered for 14 s", None]
+
+
+async def test_a_peer_without_a_leader_that_others_do_not_reach() -> None:
+    leader, follower = sick("leader", conf="unreachedVoters=3\n"), sick("follower", conf="unreachedVoters=3\n")
+    assert await problems(leader, follower, LOOKING) == [None, None, "looks for a leader; peer 1, 2 cannot reach it"]
+
+
+async def test_slow_links_are_named_next_to_other_problems() -> None:
+    one = sick("follower", "zk_slow_link_ms\t1003\nzk_disk_nearly_full\t1\n", "slowVoters=3\n")
+    other = sick("follower", "zk_slow_link_ms\t1001\n", "slowVoters=2\n")
+    assert await problems(sick("leader"), one, other) == [
+        None,
+        "its disk is nearly full; slow link to peer 3: an answer takes 1003 ms",
+        "slow link to peer 2: an answer takes 1001 ms",
+    ]
+
+
+async def test_a_peer_that_stands_still_is_named_and_its_links_are_not() -> None:
+    leader = sick("leader", "zk_slow_link_ms\t700\n", "slowVoters=2\n")
+    still = sick("follower", "zk_standstill_ms\t800\n", "unreachedVoters=1,3\n")
+    assert await problems(leader, still, sick("follower")) == [
+        None,
+        "stands still again and again, for 800 ms or longer",
+        None,
+    ]
 
 
 async def test_a_nearly_full_disk_is_a_problem() -> None:

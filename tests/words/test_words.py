@@ -17,6 +17,7 @@ OURS = {"zk_last_zxid", "zk_frames_refused", "zk_connection_token_deficit", "zk_
     "zk_pending_flush_ms",
     "zk_unreached_voters",
     "zk_writes_refused",
+    "zk_slow_link_ms",
     "zk_snapshot_error_count",
     "zk_snapshot_rate_limited_count",
     "zk_restore_error_count",

@@ -150,6 +150,10 @@ class Admin:
         }
         for shown_to, expires in state.certificates.items():
             own[f'trioquorum_certificate_expires_seconds{{shown_to="{shown_to}"}}'] = int(expires)
+        if state.clients is not None:
+            stats = state.clients.stats
+            own |= {f'trioquorum_voter_unreached{{peer="{sid}"}}': 1 for sid in stats.unreached}
+            own |= {f'trioquorum_slow_link_ms{{peer="{sid}"}}': ms for sid, ms in sorted(stats.slow_links.items())}
         return prometheus(numbers, own | of_this_process())
 
     def _serves(self) -> bool:

@@ -683,7 +683,7 @@ class Commands:
                 raise Failed(503, "the answer is too large")
             await trio.lowlevel.checkpoint()
         said = "".join(pieces)
-        if NOT_ALLOWED in said or said == NOT_SERVING:
+        if NOT_ALLOWED in said or said.startswith(NOT_SERVING):
             raise Failed(503, said.strip())
         return said
 

@@ -165,6 +165,10 @@ class Sample(Frame, frozen=True, tag="sample"):
     ``fsync_ms`` is the mean of ``fsyncs`` flushes of the log and ``fsync_ms_last`` the last of them, null without one.
     ``unflushed_txns`` wait for the disk, ``unapplied_txns`` were logged and are not committed here yet.
     ``loop_lag_ms`` is how much later than due the event loop came round, at worst. ``zxid`` is the last one applied.
+
+    What is sick now: ``pending_flush_ms`` is the age of the flush under way, ``standstill_ms`` the length of
+    standstills that recur, ``unreached`` the voters that do not answer, ``slow`` those that answer late, the slowest
+    after ``slow_link_ms``.
     """
 
     wall_ms: int
@@ -188,6 +192,11 @@ class Sample(Frame, frozen=True, tag="sample"):
     data_bytes: int
     loop_lag_ms: float
     pages: int
+    pending_flush_ms: int = 0
+    standstill_ms: int = 0
+    unreached: tuple[int, ...] = ()
+    slow: tuple[int, ...] = ()
+    slow_link_ms: int = 0
 
 
 class History(Frame, frozen=True, tag="history"):

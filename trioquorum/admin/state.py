@@ -36,6 +36,7 @@ from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.events import Committed, Event, MemberSeen, Proposed
 from trioquorum.metrics import Summary
 from trioquorum.peer.members import Members
+from trioquorum.pipeline.stats import ServerStats
 from trioquorum.process.running import BUILD
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.words import metrics, names_clients
@@ -701,6 +702,7 @@ class Sampler:
         fsyncs, fsync_ms, fsync_ms_last = self._fsyncs()
         database = state.database
         logged, flushed = (0, 0) if database is None else (database.last_logged, database.log.last_flushed)
+        stats = ServerStats() if state.clients is None else state.clients.stats
         return Sample(
             wall_ms=self._hub.wall_ms(),
             mono_us=self._hub.mono_us(),
@@ -723,6 +725,10 @@ class Sampler:
             data_bytes=state.data_bytes,
             loop_lag_ms=round(lag_s * MS_PER_S, 3),
             pages=self._hub.pages,
+            pending_flush_ms=0 if database is None else database.log.pending_ms,
+            unreached=stats.unreached,
+            slow=tuple(sorted(stats.slow_links)),
+            slow_link_ms=max(stats.slow_links.values(), default=0),
         )
 
     def _fsyncs(self) -> tuple[int, float | None, float | None]:

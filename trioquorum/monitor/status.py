@@ -23,6 +23,8 @@ _WORDS = ("srvr", "mntr", "conf")
 HANGING_FLUSH_MS: Final = 2000
 """A flush that lasts longer is a problem of its peer."""
 
+_LOOKING: Final = "looks for a leader"
+
 _LED: Final = ("follower", "observer")
 """Roles of peers that have a leader."""
 
@@ -67,6 +69,15 @@ class EnsembleStatus(msgspec.Struct, kw_only=True):
     peers: list[PeerStatus]
 
 
+class _Links(msgspec.Struct, frozen=True, kw_only=True):
+    """What a peer found when it last tried its links. One that ``stands_still`` cannot time them."""
+
+    unreached: set[int]
+    slow: set[int]
+    slow_ms: int
+    stands_still: bool
+
+
 def targets_of(peers: Iterable[PeerSpec]) -> list[Target]:
     """What to ask about the ensemble of a ``peers.toml``."""
     found = [Target(client=reachable(spec.client, spec.secure_client, spec.quorum), id=spec.id) for spec in peers]
@@ -100,7 +111,7 @@ async def ensemble_status(
     That configuration says what a quorum is, if all its members could be asked; else ``ensemble`` does, and without
     it a majority of those asked that are not observers.
     """
-    peers, told, unlisted, unreached = await _ask_all(targets, tls)
+    peers, told, unlisted, links = await _ask_all(targets, tls)
     live = max(told, key=lambda config: config.version, default=None)
     if live is not None:
         members = _members(live)
@@ -108,7 +119,7 @@ async def ensemble_status(
         known = {peer.id for peer in peers}
         more, _, others, by_others = await _ask_all([it for it in members if it.id not in known], tls)
         peers += more
-        unreached |= by_others
+        links |= by_others
         unlisted |= others
         for peer in peers:
             peer.member = _membership_of(peer, live)
@@ -117,7 +128,7 @@ async def ensemble_status(
     if ensemble is not None and not ensemble.members.keys() <= {peer.id for peer in peers}:
         ensemble = None  # Some can be asked on their own machines alone.
     _judge(peers)
-    _name_cuts(peers, unreached)
+    _name_links(peers, links)
     quorum = _has_quorum(peers, ensemble)
     for sid in sorted(unlisted - {peer.id for peer in peers}):
         problem = "follows the leader, though no list of members has it"
@@ -133,9 +144,9 @@ async def membership_of(targets: Sequence[Target]) -> QuorumConfig | None:
 
 async def _ask_all(
     targets: Sequence[Target], tls: ssl.SSLContext | None = None
-) -> tuple[list[PeerStatus], list[QuorumConfig], set[int], dict[int, set[int]]]:
+) -> tuple[list[PeerStatus], list[QuorumConfig], set[int], dict[int, _Links]]:
     """What each says of itself, the configurations of those that serve in an ensemble, learners that none has, and
-    which voters each does not reach."""
+    how the links of each are."""
     answers: dict[tuple[int, str], str | None] = {}
 
     async def keep(index: int, address: Address, word: str) -> None:
@@ -146,7 +157,7 @@ async def _ask_all(
             if target.client is not None:
                 for word in _WORDS:
                     nursery.start_soon(keep, index, target.client, word)
-    peers, told, unlisted, unreached = [], [], set(), {}
+    peers, told, unlisted, links = [], [], set(), {}
     for index, target in enumerate(targets):
         srvr, mntr, conf = (answers.get((index, word)) for word in _WORDS)
         peers.append(_status(target, srvr, mntr))
@@ -157,8 +168,8 @@ async def _ask_all(
             told.append(config)
         unlisted |= _ids(conf or "", "unlistedLearners")
         if peers[-1].id is not None:
-            unreached[peers[-1].id] = _ids(conf or "", "unreachedVoters")
-    return peers, told, unlisted, unreached
+            links[peers[-1].id] = _links(conf or "", read_mntr(mntr or ""))
+    return peers, told, unlisted, links
 
 
 def _configuration(conf: str) -> tuple[int | None, QuorumConfig | None]:
@@ -179,13 +190,34 @@ def _ids(conf: str, name: str) -> set[int]:
     return {int(sid) for each in lists for sid in each.split(",") if sid.isdecimal()}
 
 
-def _name_cuts(peers: Sequence[PeerStatus], unreached: Mapping[int, set[int]]) -> None:
-    """Which peers serve and do not reach each other; one that is down has a row that says so."""
-    serving = {peer.id for peer in peers if peer.role in ("leader", "follower")}
+def _links(conf: str, numbers: Mapping[str, int]) -> _Links:
+    return _Links(
+        unreached=_ids(conf, "unreachedVoters"),
+        slow=_ids(conf, "slowVoters"),
+        slow_ms=numbers.get("slow_link_ms", 0),
+        stands_still=bool(numbers.get("standstill_ms")),
+    )
+
+
+def _name_links(peers: Sequence[PeerStatus], links: Mapping[int, _Links]) -> None:
+    """Add the links that are cut or slow. A peer that is down, or stands still, has a row that says so."""
+    steady = {sid: each for sid, each in links.items() if not each.stands_still}
+    serving = {peer.id for peer in peers if peer.role in ("leader", "follower")} & steady.keys()
     for peer in peers:
-        cut = sorted(unreached.get(peer.id, set()) & serving) if peer.id in serving and peer.id is not None else []
-        if cut and peer.problem is None:
-            peer.problem = f"does not reach peer {', '.join(map(str, cut))}"
+        found = [peer.problem] if peer.problem else []
+        if peer.id is not None and peer.id in serving:
+            own = steady[peer.id]
+            if cut := own.unreached & serving:
+                found.append(f"does not reach peer {_listed(cut)}")
+            if slow := own.slow & serving:
+                found.append(f"slow link to peer {_listed(slow)}: an answer takes {own.slow_ms} ms")
+        elif peer.problem == _LOOKING and (by := [sid for sid in steady if peer.id in steady[sid].unreached]):
+            found.append(f"peer {_listed(by)} cannot reach it")
+        peer.problem = "; ".join(found) or None
+
+
+def _listed(ids: Iterable[int]) -> str:
+    return ", ".join(map(str, sorted(ids)))
 
 
 def _members(config: QuorumConfig) -> list[Target]:
@@ -235,7 +267,7 @@ def _status(target: Target, srvr: str | None, mntr: str | None) -> PeerStatus:
     elif srvr is None:
         status.role, status.problem = "unreachable", "nobody answers"
     elif "not currently serving" in srvr:
-        status.role, status.problem = "not serving", "looks for a leader"
+        status.role, status.problem = "not serving", _sick_parts(read_mntr(mntr or "")) or _LOOKING
     elif not (said := read_srvr(srvr)).role:
         first = (srvr.splitlines() or ["nothing"])[0]
         status.problem = f"srvr answers: {first}"
@@ -247,11 +279,20 @@ def _status(target: Target, srvr: str | None, mntr: str | None) -> PeerStatus:
         status.sessions = numbers.get("global_sessions")
         if "synced_followers" in numbers:
             status.synced_followers = numbers["synced_followers"] - numbers.get("synced_non_voting_followers", 0)
-        if numbers.get("disk_nearly_full"):
-            status.problem = "its disk is nearly full"
-        elif (hangs_ms := numbers.get("pending_flush_ms", 0)) > HANGING_FLUSH_MS:
-            status.problem = f"its disk hangs: a flush has not ended after {hangs_ms} ms"
+        status.problem = _sick_parts(numbers)
     return status
+
+
+def _sick_parts(numbers: Mapping[str, int]) -> str | None:
+    """What ``mntr`` shows to be wrong with a peer's own machine."""
+    found = []
+    if numbers.get("disk_nearly_full"):
+        found.append("its disk is nearly full")
+    if (hangs_ms := numbers.get("pending_flush_ms", 0)) > HANGING_FLUSH_MS:
+        found.append(f"its disk has not answered for {hangs_ms // 1000} s")
+    if still_ms := numbers.get("standstill_ms"):
+        found.append(f"stands still again and again, for {still_ms} ms or longer")
+    return "; ".join(found) or None
 
 
 def _zxid(status: PeerStatus) -> int | None:
@@ -273,7 +314,7 @@ def _judge(peers: Sequence[PeerStatus]) -> None:
     if leader is None:
         if any(peer.role in _LED for peer in peers):
             for peer in peers:
-                if peer.role == "not serving":
+                if peer.problem == _LOOKING:
                     peer.problem = "takes no clients: it leads with leaderServes=no, or looks for a leader"
         return
     latest = _zxid(leader) or 0

@@ -131,6 +131,8 @@ class ServerStats(msgspec.Struct):
     proposal_bytes_last: int = -1
     proposal_bytes_min: int = -1
     proposal_bytes_max: int = -1
+    slow_links: dict[int, int] = {}
+    """Voters that answered late when this peer last tried its links, each with the milliseconds that it took."""
 
     def proposed(self, sizes: Sequence[int], last_zxid: int, now: float, followers: Collection[int]) -> None:
         """Count one batch of proposals, whose sizes in bytes are given."""

@@ -270,6 +270,7 @@ def _process(shared: ClientSide, traffic: Traffic) -> dict[str, object]:
         "packets_sent": traffic.sent,
         "num_alive_connections": len(shared.clients()),
         "uptime": shared.metrics.ms_since(shared.metrics.started),
+        "slow_link_ms": max(shared.stats.slow_links.values(), default=0),
         "connection_drop_probability": shared.admission.throttle.drop,
         "disk_free_bytes": shared.room.free_bytes,
         "disk_nearly_full": int(shared.room.nearly_full),
@@ -384,6 +385,8 @@ def configuration(shared: ClientSide, service: Service) -> Iterator[str]:
         values |= _quorum_values(shared)
         if shared.stats.unreached:
             values["unreachedVoters"] = ",".join(map(str, shared.stats.unreached))
+        if shared.stats.slow_links:
+            values["slowVoters"] = ",".join(map(str, sorted(shared.stats.slow_links)))
     if config.peers and isinstance(service, LeaderService):
         learners = sorted((service.followers.keys() | service.observers.keys()) - shared.membership().members.keys())
         if unlisted := [sid for sid in learners if 0 <= sid <= SID_MAX]:  # Others are guests, such as a backup.
@@ -686,7 +689,9 @@ def answer(shared: ClientSide, word: str, service: Service | None, *, ip: str = 
     elif word in _ALWAYS:
         yield _ALWAYS[word](shared)
     elif service is None:
-        yield NOT_SERVING
+        # A hanging disk ends a peer's role, so this is the only answer that can name it.
+        hangs_ms = shared.metrics.hanging_flush_ms() if word == "mntr" else 0
+        yield f"{NOT_SERVING}zk_pending_flush_ms\t{hangs_ms}\n" if hangs_ms else NOT_SERVING
     elif word == "stat":
         yield from statistics(shared, service, names_clients=names_clients(shared.config, ip))
     else:

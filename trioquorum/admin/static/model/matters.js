@@ -1,8 +1,9 @@
 // What is the matter with a peer: what is known, since when, and what it waits for. Pure.
 import { areParted, isQuorum, quorumText } from "./quorum.js";
-import { peersText } from "./words.js";
+import { lasted, peersText } from "./words.js";
 
 const LEARNS = new Set(["following", "observing"]);
+const HANGING_FLUSH_MS = 2000; // as `trioquorum status` has it
 
 /**
  * What all peers say of themselves at one time.
@@ -109,6 +110,30 @@ function ofLearner({ states, groups, parted_ms }, state) {
   if (state.serving) return null;
   const from = state.leader > 0 ? ` of peer ${state.leader}` : "";
   return { kind: "waits", known: `gets the history${from}`, since_ms: state.since_ms, awaited: "It serves when it has all of it." };
+}
+
+const isSound = (state) => isHere(state) && !state.standstill_ms && state.pending_flush_ms <= HANGING_FLUSH_MS;
+
+/**
+ * The sick parts of a peer that runs, whatever its role: its disk, its process, its links. Each is a phrase after its name.
+ * @param {Scene} scene
+ * @param {number} id
+ * @returns {string[]}
+ */
+export function ailmentsOf({ states, groups }, id) {
+  const state = states.get(id);
+  if (!isHere(state)) return [];
+  const found = [];
+  const { pending_flush_ms, standstill_ms, slow_link_ms } = state;
+  if (pending_flush_ms > HANGING_FLUSH_MS) found.push(`has a disk that has not answered for ${Math.floor(pending_flush_ms / 1000)} s`);
+  if (standstill_ms) found.push(`stands still again and again, for ${lasted(standstill_ms)} or longer`);
+  if (!state.serving || standstill_ms) return found; // It does not try its links, or cannot time them.
+  // A peer that is down or sick itself, and a partition, have a line of their own.
+  const runs = (other) => states.has(other) && isSound(states.get(other));
+  const [unreached, slow] = [state.unreached, state.slow].map((ids) => ids.filter((it) => runs(it) && !areParted(groups, id, it)));
+  if (unreached.length) found.push(`does not reach ${peersText(unreached)}`);
+  if (slow.length) found.push(`has slow links to ${peersText(slow)}: an answer takes ${lasted(slow_link_ms)}`);
+  return found;
 }
 
 /** A partition in words, side by side: who is there, and who can go on. */

@@ -22,6 +22,7 @@ export function blank(id) {
     leader: -1, epoch: 0, zxid: -1n, zxid_ms: 0, round: 0, vote: null,
     election: new Set(), quorum: new Set(), learners: new Map(), sessions: 0, watches: 0, znodes: 0,
     groups: [], parted_ms: 0, silent: false, heard_ms: 0, runs: "", version: "",
+    pending_flush_ms: 0, standstill_ms: 0, unreached: [], slow: [], slow_link_ms: 0,
   };
 }
 
@@ -154,7 +155,8 @@ function adopt(state, snapshot) {
 export function measure(state, sample) {
   reached(state, sample.zxid, sample.wall_ms);
   const { sessions, watches, znodes } = sample;
-  Object.assign(state, { sessions, watches, znodes });
+  const { pending_flush_ms = 0, standstill_ms = 0, unreached = [], slow = [], slow_link_ms = 0 } = sample; // not in older recordings
+  Object.assign(state, { sessions, watches, znodes, pending_flush_ms, standstill_ms, unreached, slow, slow_link_ms });
 }
 
 /** The sides of a partition as a simulation writes them, `1 2 | 3`; none once it is over, which heals every pair. */

@@ -120,6 +120,8 @@ const SENTENCES = {
     fact.done === false
       ? `a flush of ${count(fact.size_bytes, "byte")} has not ended after ${fact.duration_ms} ms`
       : `a flush of ${count(fact.size_bytes, "byte")} took ${fact.duration_ms} ms`,
+  links_slow: (fact) =>
+    fact.peers.length ? `gets answers from ${peersText(fact.peers)} only after ${fact.round_trip_ms} ms` : "has no slow link any more",
   voters_unreached: (fact) =>
     fact.peers.length ? `gets no answer from peer ${fact.peers.join(", ")}, though there is a link` : "reaches all voters again",
   leader_is_far: (fact) =>
@@ -184,6 +186,7 @@ const WARNINGS = new Set([
   "snapshot_skipped",
   "log_truncated",
   "tree_restored",
+  "links_slow",
   "slow_flush",
   "own_log_hangs",
   "leader_is_far",

@@ -1,7 +1,7 @@
 // What is known at the shown time: who leads, what is the matter with whom and what it waits for; the last election again.
 import { button, clock, el } from "./dom.js";
 import { paced, who } from "./told.js";
-import { leaderOf, matterOf, partitionText } from "../model/matters.js";
+import { ailmentsOf, leaderOf, matterOf, partitionText } from "../model/matters.js";
 import { newestOf } from "../model/replay.js";
 import { lasted } from "../model/words.js";
 
@@ -44,6 +44,8 @@ function news(scene, live) {
   const found = [];
   if (scene.groups.length) found.push(line("parted", "parted", [el("b", {}, "Parted "), `${time(scene.parted_ms)}. ${partitionText(scene)}`]));
   for (const id of scene.states.keys()) {
+    const ailments = ailmentsOf(scene, id);
+    if (ailments.length) found.push(line(`${id}`, "sick", [who(id), ` ${ailments.join("; ")}.`]));
     const matter = matterOf(scene, id);
     if (!matter || isImplied(scene, id, matter)) continue;
     const { kind, known, since_ms, awaited } = matter;
