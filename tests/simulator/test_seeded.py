@@ -1,10 +1,16 @@
 """Runs that a seed repeats, and nodes that stand still."""
 
+import random
+from contextlib import nullcontext
+
 import pytest
 import trio
 import trio._core._run as scheduler
 
+from trioquorum.simulator.campaign import Choice
+from trioquorum.simulator.simulation import simulate
 from trioquorum.testing import seeded
+from trioquorum_transports.wires import ScopedSleeper
 
 
 async def _order(tasks: int) -> list[int]:
@@ -30,6 +36,40 @@ def test_trio_has_the_private_names_and_gets_them_back() -> None:
     before = scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r
     seeded.run(1, trio.sleep, 1)
     assert (scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r) == before
+
+
+def test_a_batch_is_shuffled_as_by_the_standard_library() -> None:
+    ours, theirs = seeded.Schedule(1), random.Random("schedule/1")
+    ours.now = lambda: 0.0
+    for size in range(20):
+        one, two = list(range(size)), list(range(size))
+        ours.shuffle(one)
+        theirs.shuffle(two)
+        assert one == two
+
+
+def test_cheap_waits_change_no_step_of_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = Choice(peers=3, safety_s=5.0, workloads=("register",)).plan(4)
+    cheap = simulate(plan, hashed=True)
+    monkeypatch.setattr(seeded, "Sleeper", ScopedSleeper)
+    monkeypatch.setattr(seeded, "_cheap_sleeps", nullcontext)
+    usual = simulate(plan, hashed=True)
+    assert (cheap.failure, cheap.steps, cheap.digest) == (None, usual.steps, usual.digest)
+
+
+def test_instruments_still_hear_of_steps() -> None:
+    class Steps(trio.abc.Instrument):
+        count = 0
+
+        def before_task_step(self, task: trio.lowlevel.Task) -> None:
+            self.count += 1
+
+    async def main(steps: Steps) -> int:
+        trio.lowlevel.add_instrument(steps)
+        await trio.sleep(1)
+        return steps.count
+
+    assert seeded.run(1, main, Steps()) > 0
 
 
 def test_outside_there_is_no_schedule() -> None:

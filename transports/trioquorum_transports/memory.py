@@ -14,9 +14,9 @@ from typing import Final
 import trio
 
 from trioquorum.errors import ConnectFailed, LinkClosed, LocalProtocolError, PeerProtocolError
-from trioquorum.invariants import invariant
+from trioquorum.invariants import broken, invariant
 from trioquorum.transport import Address, Take
-from trioquorum_transports.wires import Path, Seam, Tap, Wire
+from trioquorum_transports.wires import Path, ScopedSleeper, Seam, Sleeper, Tap, Wire
 
 BACKLOG: Final = 128  # links dialled and not yet accepted; further diallers wait
 
@@ -77,13 +77,15 @@ class MemoryLink:
             LinkClosed: the link is gone, or the other end closed it.
             PeerProtocolError: the other end sent a frame over the limit; the link is closed.
         """
-        invariant(not self._inbox.receiver, "one task receives on a link at a time", remote=self._remote)
+        inbox = self._inbox
+        if inbox.receiver.waiting:
+            raise broken("one task receives on a link at a time", remote=self._remote)
         if self._has_news():
             await trio.lowlevel.checkpoint()
         else:
-            await self._inbox.wait()
+            await inbox.receiver.wait(inbox.deliver_due())
         while not self._has_news():
-            await self._inbox.wait()
+            await inbox.receiver.wait(inbox.deliver_due())
         return self._pop_frame()
 
     async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
@@ -202,6 +204,7 @@ class MemoryNetwork:
     def __init__(self) -> None:
         self.tap: Tap | None = None
         self._dialled = 0
+        self._new_sleeper: Callable[[], Sleeper] = ScopedSleeper
         self._listeners: dict[tuple[str, int], MemoryListener] = {}
         self._paths: dict[tuple[str, str], Path] = {}
         self._wires: dict[Wire, None] = {}  # a set that keeps its order
@@ -210,6 +213,10 @@ class MemoryNetwork:
     def transport(self, node: str) -> "MemoryTransport":
         """The transport of one node: where the links it dials come from."""
         return MemoryTransport(self, node)
+
+    def sleep_with(self, new_sleeper: Callable[[], Sleeper]) -> None:
+        """Let the receivers of all later links wait with such a ``Sleeper``: the simulator has a cheaper one."""
+        self._new_sleeper = new_sleeper
 
     def delay(self, a: str, b: str, delay_s: float, *, jitter_s: float = 0.0, random: Random | None = None) -> None:
         """Give each later frame between ``a`` and ``b``, both ways, this latency and up to ``jitter_s`` more.
@@ -356,7 +363,8 @@ class MemoryNetwork:
                     break
             await self._diallers.park()
         self._dialled += 1
-        wire = Wire(self._wires, (node, address.host), there, back, address.port, self.tap, self._dialled)
+        nodes = node, address.host
+        wire = Wire(self._wires, nodes, there, back, address.port, self.tap, self._dialled, self._new_sleeper)
         listener.offer(wire)
         return MemoryLink(wire, dialled=True, remote=str(address), frame_bytes_max=frame_bytes_max)
 

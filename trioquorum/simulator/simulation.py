@@ -146,6 +146,7 @@ class Run:
         for faults in self._faults.values():
             faults.piece_s = plan.flush_s
         self.network = new_network()
+        self.network.sleep_with(seeded.Sleeper)
         self.nemesis = Nemesis(plan, self._faults, self.report.counts, self._disk, self.network, STRIKES)
         self._archive: dict[int, bytes] = {}
 

@@ -49,8 +49,28 @@ class Network(Protocol):
         """Break all links and listeners of a node at once."""
 
 
+class Sleeper(Protocol):
+    """Where the receiver of a link waits for the next frame; one task at a time."""
+
+    @property
+    def waiting(self) -> bool:
+        """Whether a task does."""
+
+    async def wait(self, deadline: float) -> None:
+        """Until ``wake`` is called, or until ``deadline``."""
+
+    def wake_at(self, deadline: float) -> None:
+        """Give the task that waits another deadline."""
+
+    def wake(self) -> None:
+        """End the wait, if there is one."""
+
+
 class SimulatedNetwork(Network, Protocol):
     """What a simulation does to a network besides; ``MemoryNetwork`` says what each fault is."""
+
+    def sleep_with(self, new_sleeper: Callable[[], Sleeper]) -> None:
+        """Let the receivers of all later links wait with such a ``Sleeper``."""
 
     def delay(self, a: str, b: str, delay_s: float, *, jitter_s: float = 0.0, random: Random | None = None) -> None:
         """Set the latency between two nodes."""

@@ -1,6 +1,6 @@
 """Trio runs that a seed repeats: virtual time, a schedule drawn from the seed, and nodes that can be frozen.
 
-The only module that touches Trio's private scheduler flags; ``tests/simulator/test_seeded.py`` guards them. The trick
+The only module that touches Trio's private scheduler; ``tests/simulator/test_seeded.py`` guards that. The trick
 of Hypothesis' integration is used: Trio sorts each batch of ready tasks and lets its private ``Random`` shuffle it.
 Ours is seeded, and leaves the tasks of frozen nodes out, which is what SIGSTOP does to a process: its timers go on
 and its input gathers, but it takes no step.
@@ -8,13 +8,15 @@ and its input gathers, but it takes no step.
 
 import math
 import random
+from collections import UserDict
 from collections.abc import Awaitable, Callable, Iterator, MutableSequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import trio
 import trio._core._run as scheduler
+import trio._timeouts as timeouts
 from trio.testing import MockClock
 
 T = TypeVar("T")
@@ -35,13 +37,87 @@ def _clock() -> MockClock:
     clock = MockClock(autojump_threshold=0)
 
     def autojump() -> None:
-        jump = scheduler.GLOBAL_RUN_CONTEXT.runner.deadlines.next_deadline() - clock._virtual_base
+        deadlines = scheduler.GLOBAL_RUN_CONTEXT.runner.deadlines
+        jump = deadlines.next_deadline() - clock._virtual_base
         if 0 < jump < math.inf:
             clock._virtual_base += jump
+            deadlines.expire(clock._virtual_base)  # Trio would take one more turn of its loop for this.
 
     # No class can inherit from Trio's.
     vars(clock).update(current_time=lambda: clock._virtual_base, _autojump=autojump)
     return clock
+
+
+def _speed_up_instruments() -> None:
+    """Trio asks a ``UserDict`` for hooks five times a step. Let the ``dict`` inside answer."""
+    hooks = scheduler.GLOBAL_RUN_CONTEXT.runner.instruments
+    if isinstance(hooks, UserDict):
+        hooks.__class__ = type(
+            "Instruments", (type(hooks),), {"__slots__": (), "__contains__": hooks.data.__contains__}
+        )
+
+
+class Sleeper:
+    """A ``network.Sleeper`` that is its own entry among Trio's deadlines.
+
+    Nearly every frame and every timer of a run ends such a wait. With a cancel scope for each, and the exception that
+    leaves it, they would be the largest cost of the run.
+    """
+
+    def __init__(self) -> None:
+        self.waiting = False
+        self._runner = scheduler.GLOBAL_RUN_CONTEXT.runner
+        self._task: trio.lowlevel.Task
+        self._registered_deadline = math.inf  # Trio reads this, and calls ``_cancel`` when it has come.
+        self._timed_out = False
+
+    async def wait(self, deadline: float) -> None:
+        """Until ``wake`` is called, or until ``deadline``."""
+        task = self._task = scheduler.GLOBAL_RUN_CONTEXT.task
+        self.waiting, self._timed_out = True, False
+        self.wake_at(deadline)
+        await trio.lowlevel.wait_task_rescheduled(self._abort)
+        if self._timed_out and task._cancel_status.effectively_cancelled:
+            raise trio.Cancelled._create(source="deadline")  # As it would pass through a scope whose time is over.
+
+    def wake_at(self, deadline: float) -> None:
+        """Give the task that waits another deadline."""
+        if self._registered_deadline != math.inf:
+            self._runner.deadlines.remove(self._registered_deadline, cast("trio.CancelScope", self))
+        self._registered_deadline = deadline
+        if deadline != math.inf:
+            self._runner.deadlines.add(deadline, cast("trio.CancelScope", self))
+
+    def wake(self) -> None:
+        """End the wait, if there is one."""
+        if self.waiting:
+            self.waiting = False
+            self.wake_at(math.inf)
+            self._runner.reschedule(self._task)
+
+    def _cancel(self, _: object) -> None:
+        self._timed_out = True
+        self.wake()
+
+    def _abort(self, _: object) -> trio.lowlevel.Abort:
+        self.waiting = False
+        self.wake_at(math.inf)
+        return trio.lowlevel.Abort.SUCCEEDED
+
+
+@contextmanager
+def _cheap_sleeps() -> Iterator[None]:
+    """In this block ``trio.sleep`` waits with a ``Sleeper``. Tasks take the same steps as with Trio's own."""
+    own = timeouts.sleep_until
+
+    def sleep_until(deadline: float) -> Awaitable[None]:
+        return Sleeper().wait(deadline) if deadline > trio.current_time() else own(deadline)
+
+    vars(timeouts).update(sleep_until=sleep_until)
+    try:
+        yield
+    finally:
+        timeouts.sleep_until = own
 
 
 class Schedule(random.Random):
@@ -51,6 +127,7 @@ class Schedule(random.Random):
         super().__init__(f"schedule/{seed}")
         self.steps = 0
         self.stuck = ""
+        self.now: Callable[[], float] = trio.current_time
         self.everything = trio.CancelScope()
         self._frozen: set[str] = set()
         self._held: list[trio.lowlevel.Task] = []
@@ -59,10 +136,14 @@ class Schedule(random.Random):
 
     def shuffle(self, x: MutableSequence[Any]) -> None:
         """Order a batch of ready tasks, in place; called by Trio."""
-        if len(x) > 1:
-            super().shuffle(x)
-        self.steps += len(x)
-        now = trio.current_time()
+        size = len(x)
+        self.steps += size
+        while size > 1:  # The draws of ``Random.shuffle``, without its two calls for each.
+            other = self.getrandbits(size.bit_length())
+            if other < size:
+                size -= 1
+                x[size], x[other] = x[other], x[size]
+        now = self.now()
         if now > self._instant:
             self._instant, self._steps_at_instant = now, self.steps
         elif self.steps - self._steps_at_instant > STEPS_PER_INSTANT_MAX:
@@ -100,12 +181,15 @@ def run(seed: int, main: Callable[..., Awaitable[T]], *args: object) -> T:
 
     async def unless_stuck(own: Schedule) -> list[T]:
         result: list[T] = []
+        _speed_up_instruments()
         with own.everything:
             result.append(await main(*args))
         return result
 
-    with _seeded(seed) as own:
-        result = trio.run(unless_stuck, own, clock=_clock())
+    with _seeded(seed) as own, _cheap_sleeps():
+        clock = _clock()
+        own.now = clock.current_time
+        result = trio.run(unless_stuck, own, clock=clock)
     if own.stuck:
         raise Stuck(own.stuck)
     return result[0]
