@@ -11,7 +11,7 @@ from typing import Any, Final
 import trio
 
 from bench import java
-from trioquorum.process.running import BUILD
+from trioquorum.process.build import BUILD
 
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 _UTIME_FIELD: Final = 11  # counted after the command's closing parenthesis

@@ -17,7 +17,7 @@ from bench.report import number, table
 from bench.results import Lines
 from trioquorum.events import Events
 from trioquorum.limits import Limits
-from trioquorum.process.running import resident_bytes
+from trioquorum.process.huge_pages import resident_bytes
 from trioquorum.storage.compression import Method
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from bench.report import number, table
 from bench.results import Lines
-from trioquorum.process.running import resident_bytes
+from trioquorum.process.huge_pages import resident_bytes
 from trioquorum.tree.acl import OPEN_ACL, Identity
 from trioquorum.tree.watches import WatchTables
 

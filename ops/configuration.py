@@ -10,8 +10,8 @@ import msgspec
 
 from trioquorum.config.security import AuthSettings, PeerSaslSettings, PeerTlsSettings, TlsSettings
 from trioquorum.config.settings import FOUR_LETTER_WORDS, Settings
-from trioquorum.config.zookeeper import security
-from trioquorum.config.zookeeper.keys import LIMITS, PROTECTIONS, SETTINGS, THROTTLES, WITHOUT_EFFECT
+from trioquorum.config.zookeeper.keys import PROTECTIONS, WITHOUT_EFFECT
+from trioquorum.config.zookeeper.zoo_cfg import THEIRS
 from trioquorum.limits import Limits, Throttles
 
 PAGE: Final = Path(__file__).parent / "docs/configuration.md"
@@ -35,9 +35,8 @@ def page() -> str:
 
 
 def _parts() -> Iterator[str]:
-    names = _names()
     for table, (kind, about) in TABLES.items():
-        yield f"## `[{table}]`\n\n{about}\n\n{_table(table, kind, names)}"
+        yield f"## `[{table}]`\n\n{about}\n\n{_table(table, kind)}"
     yield (
         "## Keys of `zoo.cfg` without effect\n\nA server that finds one names it at the start.\n\n" + _without_effect()
     )
@@ -56,21 +55,14 @@ def _without_effect() -> str:
     return _rows("keys", "why", rows=((", ".join(keys), reason) for reason, keys in reasons.items()))
 
 
-def _names() -> dict[str, str]:
-    """``table.key`` → what ``zoo.cfg`` calls it."""
-    found = {f"ensemble.{name}": key for key, (name, _) in SETTINGS.items()}
-    found |= {f"limits.{name}": key for key, name in LIMITS.items()}
-    found |= {f"throttles.{name}": key for key, (name, _) in THROTTLES.items()}
-    return found | dict(security.NAMES) | dict(security.PEER_NAMES)
-
-
-def _table(table: str, kind: type[msgspec.Struct], names: Mapping[str, str]) -> str:
+def _table(table: str, kind: type[msgspec.Struct]) -> str:
+    prefix = "" if kind is Settings else f"{table}."
     about = documented(kind)
     rows = (
         (
             f"`{field.name}`",
             _default(field),
-            f"`{key}`" if (key := names.get(f"{table}.{field.name}")) else "",
+            f"`{key}`" if (key := THEIRS.get(prefix + field.name)) else "",
             about[field.name],
         )
         for field in msgspec.structs.fields(kind)
@@ -79,7 +71,7 @@ def _table(table: str, kind: type[msgspec.Struct], names: Mapping[str, str]) -> 
 
 
 def documented(kind: type[msgspec.Struct]) -> dict[str, str]:
-    """Field → the docstring below its declaration; what a kind declares anew counts more."""
+    """Field → the docstring below its declaration; what a kind declares again overrides it."""
     base = kind.__base__
     inherited = documented(base) if base is not None and base is not msgspec.Struct else {}
     (declared,) = ast.parse(inspect.getsource(kind)).body

@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 from tests.admin.scene import HOST, WALL_MS, Scene, closed_with, frames, until
 from trioquorum import cli, events as kinds
 from trioquorum.admin import feed
+from trioquorum.admin.event_file import PAST_FILE
 from trioquorum.admin.feed import (
     EVENT_KINDS,
     AskHistory,
@@ -36,7 +37,6 @@ from trioquorum.admin.feed import (
     event_of,
     frame_of,
 )
-from trioquorum.admin.state import PAST_FILE
 from trioquorum.events import Audited, Committed, Elected, Established, Proposed
 from trioquorum.simulator.campaign import Choice
 from trioquorum.simulator.live import simulate_recorded

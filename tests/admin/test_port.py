@@ -8,11 +8,11 @@ import trio
 import trio.testing
 
 from tests.admin.scene import HOST, OTHER, Scene, answer_of, closed_with, config, frames, until
-from trioquorum.admin import port as static, websockets
+from trioquorum.admin import access, port as static
 from trioquorum.admin.http import Head, Refused
 from trioquorum.admin.metrics_text import prometheus
+from trioquorum.admin.page import task_tree
 from trioquorum.admin.settings import AdminSettings, settings_of
-from trioquorum.admin.state import task_tree
 from trioquorum.config import STANDALONE_CLIENT, standalone
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
@@ -333,18 +333,18 @@ def test_a_port_that_zookeepers_file_opens_shows_others_numbers(tmp_path: Path) 
         for name in ("ruok", "mntr", "dump")
     )
     for head in (ruok, stats, dump, msgspec.structs.replace(ruok, method="POST")):
-        websockets.check_place(head, port, "127.0.0.1")
-        websockets.check_place(head, port, "::1")
+        access.check_place(head, port, "127.0.0.1")
+        access.check_place(head, port, "::1")
     for ip in ("10.0.0.7", "fe80::7"):
-        websockets.check_place(ruok, port, ip)
-        websockets.check_place(stats, port, ip)
+        access.check_place(ruok, port, ip)
+        access.check_place(stats, port, ip)
         for head in (dump, msgspec.structs.replace(ruok, method="POST"), msgspec.structs.replace(ruok, path="/client")):
             with pytest.raises(Refused, match="more needs --admin-token-file"):
-                websockets.check_place(head, port, ip)
+                access.check_place(head, port, ip)
     with_token = settings_of(server, token=TOKEN)
     assert with_token is not None
     assert (with_token.host, with_token.others_get_numbers) == ("0.0.0.0", False)
-    websockets.check_place(dump, with_token, "10.0.0.7")
+    access.check_place(dump, with_token, "10.0.0.7")
 
 
 async def test_the_nursery_tree_is_bounded() -> None:

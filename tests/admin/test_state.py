@@ -12,9 +12,13 @@ from tests.admin.scene import config, until
 from tests.admin.test_commands import server
 from tests.monitor.test_status import Answers, answer, serving
 from trioquorum.admin import state as module
-from trioquorum.admin.feed import Hub, Problem
+from trioquorum.admin.event_file import EventFile, read_past
+from trioquorum.admin.feed import Problem
+from trioquorum.admin.hub import Hub
+from trioquorum.admin.page import NOT_NAMED, PATHS_MAX, clients_of
+from trioquorum.admin.sampling import MemberProbe
 from trioquorum.admin.settings import AdminLimits
-from trioquorum.admin.state import NOT_NAMED, PATHS_MAX, EventFile, MemberProbe, PeerState, clients_of, read_past
+from trioquorum.admin.state import PeerState
 from trioquorum.client import connect_tcp
 from trioquorum.events import Event, MemberSeen, PeerStarted
 from trioquorum.server.clients import ClientPorts

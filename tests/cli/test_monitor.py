@@ -7,7 +7,7 @@ from rich.console import Console
 
 from trioquorum.admin.feed import EventFrame, Sample, Snapshot
 from trioquorum.cli import monitor
-from trioquorum.cli.monitor import FittingTable, Line
+from trioquorum.cli.table import FittingTable, Line
 
 ZXID = 0x1C00000ABC
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from trioquorum.local.ensemble import free_ports
-from trioquorum.process.running import BUILD
+from trioquorum.process.build import BUILD
 
 pytestmark = [pytest.mark.interop, pytest.mark.slow]
 

@@ -17,7 +17,7 @@ from trioquorum import cli
 from trioquorum.cli import serve
 from trioquorum.errors import ConfigError
 from trioquorum.process import running
-from trioquorum.process.running import BUILD
+from trioquorum.process.build import BUILD
 
 PEERS = '[[peer]]\nid = 7\nquorum = "tcp://h:1"\nelection = "tcp://h:2"\nclient = "tcp://127.0.0.1:3"\n'
 

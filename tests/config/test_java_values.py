@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from trioquorum.config import ServerConfig
-from trioquorum.config.zookeeper.java_values import GUARDS, KNOWN, READINGS, as_zookeeper_reads
-from trioquorum.config.zookeeper.keys import LIMITS, SETTINGS, THROTTLES, Entry, integer, truth
+from trioquorum.config.zookeeper.entries import GUARDS, KNOWN, as_zookeeper_reads
+from trioquorum.config.zookeeper.keys import KEYS
+from trioquorum.config.zookeeper.properties import Entry, integer, truth
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 
@@ -115,30 +115,5 @@ def test_numbers_out_of_bounds_and_other_spellings(tmp_path: Path, line: str, sa
 
 
 def test_every_switch_and_number_has_its_reading() -> None:
-    numbers = {key for key, (_, parse) in (*SETTINGS.items(), *THROTTLES.items()) if parse in (truth, integer)}
-    assert {*numbers, *LIMITS} - READINGS.keys() == set()
-    assert READINGS.keys() - KNOWN == set()
-
-
-@pytest.mark.parametrize(
-    ("key", "value", "field"),
-    [
-        ("skipACL", "true", "auth.skip_acl"),
-        ("forceSync", "false", "force_sync"),
-        ("enforceQuota", "yes", "quotas_enforced"),
-    ],
-)
-def test_our_own_option_takes_every_word(tmp_path: Path, key: str, value: str, field: str) -> None:
-    path = tmp_path / "zoo.cfg"
-    path.write_text(f"dataDir={tmp_path}\nclientPort=2181\n")
-
-    def found(config: ServerConfig) -> object:
-        for name in field.split("."):
-            config = getattr(config, name)
-        return config
-
-    before = found(load_zoo_cfg(path)[0])
-    for name in (key, f"zookeeper.{key}"):
-        assert found(load_zoo_cfg(path, [f"{name}={value}"])[0]) is not before
-    path.write_text(f"{path.read_text()}{key}={value}\n")
-    assert found(load_zoo_cfg(path)[0]) is before
+    assert [key for key, each in KEYS.items() if each.parse in (truth, integer) and each.reading is None] == []
+    assert KEYS.keys() - KNOWN == set()

@@ -8,7 +8,7 @@ import pytest
 
 from trioquorum import config
 from trioquorum.config import AuthSettings, Limits, PeerSpec, ServerConfig, Settings, Throttles, TlsSettings, standalone
-from trioquorum.config.peers_toml import cautions
+from trioquorum.config.report import cautions
 from trioquorum.config.security import PeerSaslSettings, PeerTlsSettings
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError

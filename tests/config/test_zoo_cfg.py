@@ -8,7 +8,7 @@ from hypothesis import given, strategies as st
 
 from trioquorum import config
 from trioquorum.admin.settings import settings_of
-from trioquorum.config.zookeeper.keys import read_properties
+from trioquorum.config.zookeeper.properties import read_properties
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.limits import Throttles

@@ -11,15 +11,8 @@ import pytest
 
 from trioquorum.config import ServerConfig, load_peers_toml
 from trioquorum.config.settings import Settings
-from trioquorum.config.zookeeper.java_values import STRUCTURE, counts_here_alone
-from trioquorum.config.zookeeper.keys import (
-    LIMITS,
-    PROTECTIONS,
-    SETTINGS,
-    THROTTLES,
-    WITHOUT_EFFECT,
-    reason_without_effect,
-)
+from trioquorum.config.zookeeper.entries import STRUCTURE, counts_here_alone
+from trioquorum.config.zookeeper.keys import KEYS, NAMES, PROTECTIONS, WITHOUT_EFFECT, reason_without_effect
 from trioquorum.config.zookeeper.security import PEER_SECURITY, SECURITY
 from trioquorum.config.zookeeper.servers import ADMIN as ADMIN_KEYS
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
@@ -320,9 +313,7 @@ def test_a_protection_that_is_not_offered_is_refused(load: Load, line: str) -> N
 
 def test_each_key_is_of_one_kind() -> None:
     names = [
-        *SETTINGS,
-        *LIMITS,
-        *THROTTLES,
+        *(key for key, each in KEYS.items() if each.setting),
         *PROTECTIONS,
         *(SECURITY - TOGETHER),
         *WITHOUT_EFFECT,
@@ -395,7 +386,7 @@ def test_every_setting_and_limit_can_be_set_in_both_files(
     config = load_peers_toml(path, 1, tmp_path / "data")
     holder = {"ensemble": config, "limits": config.limits, "throttles": config.throttles}[table]
     assert getattr(holder, name) == (frozenset(value) if isinstance(value, list) else value)
-    if name not in {*(field for field, _ in (*SETTINGS.values(), *THROTTLES.values())), *LIMITS.values()}:
+    if name not in {setting.rpartition(".")[2] for setting in NAMES}:
         config, warnings = load(f"trioquorum.{name}={json.dumps(value)}")
         assert warnings == []
         assert getattr(config.limits if table == "limits" else config, name) == value
@@ -429,9 +420,10 @@ def test_snapshots_are_compressed_by_what_is_known_and_installed(load: Load, mon
 
 
 def test_what_a_key_sets_exists() -> None:
-    assert {name for name, _ in SETTINGS.values()} <= set(Settings.__struct_fields__)
-    assert set(LIMITS.values()) <= set(Limits.__struct_fields__)
-    assert {name for name, _ in THROTTLES.values()} == set(Throttles.__struct_fields__)
+    limits = {f"limits.{name}" for name in Limits.__struct_fields__}
+    throttles = {f"throttles.{name}" for name in Throttles.__struct_fields__}
+    assert throttles <= NAMES.keys() <= {*Settings.__struct_fields__, *limits, *throttles}
+    assert len(NAMES) == sum(bool(each.setting) for each in KEYS.values())
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from trioquorum.config.security import AuthSettings
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.local.ensemble import free_ports
-from trioquorum.pipeline.auth import REPLAYS, acceptor
+from trioquorum.pipeline.kerberos import REPLAYS, acceptor
 from trioquorum.wire.sasl import SaslFailed
 
 REALM = "KAZOOTEST.ORG"

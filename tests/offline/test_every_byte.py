@@ -11,8 +11,8 @@ from tests.storage.damage import DIRECTORIES, Directory, Outcome, changed
 from trioquorum.cli import app
 from trioquorum.errors import CorruptSnapshot
 from trioquorum.offline import snapshots
+from trioquorum.offline.folders import files_of
 from trioquorum.offline.logs import FileReport, verify
-from trioquorum.offline.snapshots import files_of
 from trioquorum.storage.snapshots import LOG, SNAPSHOT, zxid_of
 
 pytestmark = pytest.mark.slow

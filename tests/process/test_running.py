@@ -3,22 +3,17 @@
 import errno
 import os
 import pty
-import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
 
 import pytest
-import trio
 
 from trioquorum.errors import ConfigError, CorruptLog, DiskFailed, LinkClosed, StorageError
-from trioquorum.events import PeerStarted
 from trioquorum.invariants import InvariantViolation
-from trioquorum.process import running
 from trioquorum.process.running import Exit, explain
 
 
@@ -125,105 +120,3 @@ def test_a_closed_terminal_ends_it_in_order(tmp_path: Path) -> None:
             assert server.wait(10) == 0
         finally:
             server.kill()
-
-
-# Whether the memory of a large server really comes to lie on huge pages.
-
-
-PROCESS = """
-import re, sys, trio
-from pathlib import Path
-from trioquorum.process import running
-
-async def main():
-    keep = [str(i) * 10 for i in range(int(sys.argv[1]))]
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(running.collapse_memory)
-        await trio.sleep(0.5)
-        nursery.cancel_scope.cancel()
-    rollup = Path("/proc/self/smaps_rollup").read_text()
-    print(re.search(r"AnonHugePages: +([0-9]+)", rollup)[1])
-
-running.LOOK_S = 0.1
-trio.run(main)
-"""
-
-
-def _collapses() -> bool:
-    """Whether this kernel knows how (6.1), and its operator wants it."""
-    release = re.match(r"(\d+)\.(\d+)", Path("/proc/sys/kernel/osrelease").read_text())
-    assert release is not None
-    given = running.SWITCH.exists() and "[madvise]" in running.SWITCH.read_text()
-    return given and (int(release[1]), int(release[2])) >= (6, 1)
-
-
-@pytest.mark.long
-@pytest.mark.skipif(not _collapses(), reason="Linux 6.1 with transparent huge pages on request is needed")
-@pytest.mark.parametrize(("objects", "huge"), [(5_000_000, True), (1000, False)])
-def test_many_objects_come_to_lie_on_huge_pages(objects: int, huge: bool) -> None:
-    done = subprocess.run([sys.executable, "-c", PROCESS, str(objects)], capture_output=True, text=True, check=True)
-    assert (int(done.stdout) > 100 << 10) == huge
-
-
-@pytest.mark.parametrize("switch", [None, "always madvise [never]\n"])
-async def test_a_server_does_without_where_there_are_none(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, switch: str | None
-) -> None:
-    monkeypatch.setattr(running, "SWITCH", tmp_path / "enabled")
-    if switch is not None:
-        running.SWITCH.write_text(switch)
-    with trio.fail_after(1):
-        await running.collapse_memory()
-
-
-# What systemd hears of a server.
-
-
-def test_systemd_hears_that_a_server_is_ready_and_how_it_is(tmp_path):
-    address = str(tmp_path / "notify")
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-        manager.bind(address)
-        manager.settimeout(30)
-        words = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path), "--port", "0"]
-        with subprocess.Popen(words, env=os.environ | {"NOTIFY_SOCKET": address}) as server:
-            try:
-                while b"EXTEND_TIMEOUT_USEC" in (told := manager.recv(1000)):
-                    continue  # on a busy machine
-                assert told == b"READY=1\nSTATUS=starting"
-                assert manager.recv(1000) == b"STATUS=standalone, epoch 0"
-            finally:
-                server.send_signal(signal.SIGTERM)
-    assert server.returncode == 0
-
-
-async def test_a_long_start_gets_more_time_and_a_hanging_one_does_not(tmp_path, autojump_clock, monkeypatch):
-    work = iter([(0.0, 0), (4.0, 0), (4.0, 9), (4.01, 9), (8.0, 9)])
-    monkeypatch.setattr(running, "_work_done", lambda: next(work))
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as listener:
-        listener.bind(str(tmp_path / "notify"))
-
-        def told():
-            try:
-                return [listener.recv(1000)]
-            except BlockingIOError:
-                return []
-
-        manager = running.ServiceManager(str(tmp_path / "notify"))
-        more = b"EXTEND_TIMEOUT_USEC=60000000\nSTATUS=reading the data directory"
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(manager.ask_for_time)
-            for expected in ([], [more], [more], [], [more]):
-                await trio.sleep(2.5 if not expected and trio.current_time() < 1 else running.BEAT_S)
-                assert told() == expected
-            manager.read(PeerStarted(peer=1, last_zxid=0, accepted_epoch=0, current_epoch=0))
-        assert told() == [b"READY=1\nSTATUS=starting"]
-
-
-def test_a_manager_that_is_gone_disturbs_nobody(tmp_path):
-    words = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path), "--port", "0"]
-    environment = os.environ | {"NOTIFY_SOCKET": f"@trioquorum-nobody-{os.getpid()}"}
-    with subprocess.Popen(words, env=environment, stderr=subprocess.PIPE, text=True) as server:
-        for line in server.stderr:
-            if "ready" in line:
-                server.send_signal(signal.SIGTERM)
-    assert server.returncode == 0

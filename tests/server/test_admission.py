@@ -11,7 +11,8 @@ import pytest
 from tests.kit.raw_clients import buffer, connect_frame, get_data, request, running, running_as, standalone, text
 from trioquorum.events import PAUSE_S, ClientsRefused, Events
 from trioquorum.limits import Throttles
-from trioquorum.server.admission import LINES_MAX, ConnectionThrottle, Refusals, bind_socket, plain_ip
+from trioquorum.server.addresses import bind_socket, plain_ip
+from trioquorum.server.admission import LINES_MAX, ConnectionThrottle, Refusals
 from trioquorum.transport import Address
 
 

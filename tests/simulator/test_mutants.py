@@ -8,7 +8,7 @@ import pytest
 from tests.kit.samples import a_few
 from tests.simulator.mutants import MUTANTS, Mutant
 from trioquorum import __version__
-from trioquorum.process.running import BUILD
+from trioquorum.process.build import BUILD
 from trioquorum.simulator.simulation import Report, simulate
 
 pytestmark = pytest.mark.timeout(300)  # hunts of several whole simulations

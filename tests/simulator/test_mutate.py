@@ -15,7 +15,7 @@ from tests.simulator.mutate.planting import plant
 from tests.simulator.mutate.score import Places, Verdict, likely, sample, table
 from tests.simulator.mutate.trial import ROOT, Ran, hunt
 from trioquorum import __version__
-from trioquorum.process.running import BUILD
+from trioquorum.process.build import BUILD
 from trioquorum.tree import nodes
 from trioquorum.zab.leader import Leader
 

@@ -11,16 +11,20 @@ import msgspec
 import trio
 from trio_websocket import WebSocketConnection
 
-from trioquorum.admin.commands import AdminOrders, Commands
-from trioquorum.admin.feed import ELECTIONS, FEED_PROTOCOL, TRACED, Hub
+from trioquorum.admin.commands import Commands
+from trioquorum.admin.event_file import PAST_FILE, EventFile
+from trioquorum.admin.feed import FEED_PROTOCOL
 from trioquorum.admin.history import HISTORY_PROTOCOL, Histories
 from trioquorum.admin.http import Answer, Head, json_answer
+from trioquorum.admin.hub import ELECTIONS, TRACED, Hub
 from trioquorum.admin.metrics_text import of_this_process, prometheus
-from trioquorum.admin.page import PageTask
+from trioquorum.admin.orders import AdminOrders
+from trioquorum.admin.page import PageTask, clients_of, task_tree
 from trioquorum.admin.port import AdminPort, Endpoint
+from trioquorum.admin.sampling import MemberProbe, Sampler
 from trioquorum.admin.session import CLIENT_PROTOCOL, PLACE, AdminTransport, serve_session
 from trioquorum.admin.settings import AdminSettings
-from trioquorum.admin.state import PAST_FILE, EventFile, MemberProbe, PeerState, Sampler, clients_of, task_tree
+from trioquorum.admin.state import PeerState
 from trioquorum.admin.top import Top
 from trioquorum.config import ServerConfig
 from trioquorum.events import ClientKnown, Event, Events
@@ -29,7 +33,8 @@ from trioquorum.peer.links import patiently
 from trioquorum.peer.members import Members
 from trioquorum.peer.run import Surroundings, serve as serve_peer
 from trioquorum.process.log import log_line
-from trioquorum.server.admission import ClientSide, plain_ip
+from trioquorum.server.addresses import plain_ip
+from trioquorum.server.admission import ClientSide
 from trioquorum.server.links import ip_of
 from trioquorum.storage.database import Database
 from trioquorum.transport import LOOPBACK, Address

@@ -1,4 +1,10 @@
-"""The page's controls of an ensemble on this machine: orders from pages, and the state of the peers to them."""
+"""The page's controls of a local or simulated ensemble: kill, pause, restart and partition its peers.
+
+Only ``trioquorum ensemble`` and the simulator serve them, at ``/ensemble``. A page sends an ``Order``;
+``ControlledPeers`` carries orders out one at a time and publishes the state of the peers; ``Controls`` is the admin
+port in front of it. ``local/ensemble.py`` implements the orders for processes, ``simulator/live.py`` for peers in
+memory.
+"""
 
 from abc import ABC, abstractmethod
 from collections import deque
@@ -12,16 +18,14 @@ import trio
 from trio_websocket import WebSocketConnection
 
 from trioquorum.admin import websockets
+from trioquorum.admin.event_file import past_frames, read_past
 from trioquorum.admin.feed import EnsembleState, EventFrame, PeerProcess, Problem, encode, message_of
 from trioquorum.admin.http import Answer, Head, json_answer
 from trioquorum.admin.port import AdminPort, Endpoint
 from trioquorum.admin.settings import AdminLimits, AdminSettings
-from trioquorum.admin.state import past_frames, read_past
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
 from trioquorum.process.clocks import wall_clock_ms
-
-# What a page may order at ``/ensemble``, which only ``trioquorum ensemble`` and the simulator serve.
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True, tag_field="do", forbid_unknown_fields=True):

@@ -21,19 +21,19 @@ import trio
 from trio_websocket import WebSocketConnection
 
 from trioquorum.admin import websockets
-from trioquorum.admin.commands import AdminOrders, Failed, answering
 from trioquorum.admin.http import Answer, Head, json_answer
+from trioquorum.admin.orders import AdminOrders, Failed, answering
 from trioquorum.admin.port import Respond
 from trioquorum.admin.settings import AdminSettings
 from trioquorum.admin.state import PeerState
 from trioquorum.config import ServerConfig
 from trioquorum.errors import ConfigError
 from trioquorum.offline.answering import Errand
+from trioquorum.offline.describing import Json
 from trioquorum.offline.history import CLIENTS_FILE, COUNT, KnownClients, Question
-from trioquorum.offline.snapshots import Json
 from trioquorum.peer.context import Surroundings
 from trioquorum.process.running import start_python
-from trioquorum.server.admission import plain_ip
+from trioquorum.server.addresses import plain_ip
 from trioquorum.server.links import ip_of
 from trioquorum.server.words import refusal
 from trioquorum.storage.database import Database

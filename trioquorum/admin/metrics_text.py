@@ -7,7 +7,7 @@ from typing import Final
 
 from trioquorum.admin.http import Answer
 from trioquorum.metrics import Summary
-from trioquorum.process.running import resident_bytes
+from trioquorum.process.huge_pages import resident_bytes
 
 QUANTILE: Final = re.compile(r"p\d+_.+")
 QUANTILES: Final = {"p50": "0.5", "p90": "0.9", "p99": "0.99"}

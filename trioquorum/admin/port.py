@@ -2,7 +2,7 @@
 
 ``AdminPort`` is the same for every program that has one, and knows no peer: ``admin/beside.py`` gives it the paths of a
 peer, and ``admin/controls.py`` those of a whole ensemble. For each request it checks the host name that was asked for,
-where the caller is, and the token if the path needs one, in this order (``admin/websockets.py`` has the rules).
+where the caller is, and the token if the path needs one, in this order (``admin/access.py`` has the rules).
 """
 
 import hashlib
@@ -17,11 +17,11 @@ import msgspec
 import trio
 from trio_websocket import WebSocketConnection
 
-from trioquorum.admin import websockets
+from trioquorum.admin import access, websockets
 from trioquorum.admin.http import Answer, Caller, Head, Pieces, Refused
 from trioquorum.admin.settings import AdminSettings
 from trioquorum.errors import name_cause
-from trioquorum.server.admission import plain_ip
+from trioquorum.server.addresses import plain_ip
 from trioquorum.server.links import ip_of
 
 # The files of the page.
@@ -181,8 +181,8 @@ class AdminPort:
                 head = await caller.next_head()
                 if head is None:
                     return
-                websockets.check_names(head, self.settings)
-                websockets.check_place(head, self.settings, plain_ip(ip_of(remote)))
+                access.check_names(head, self.settings)
+                access.check_place(head, self.settings, plain_ip(ip_of(remote)))
                 if head.wants_websocket:
                     await self._open_websocket(caller, head, remote)
                     return
@@ -208,12 +208,12 @@ class AdminPort:
         await trio.lowlevel.checkpoint()
         if head.method != "POST" or head.path not in self._orders:
             return b""
-        websockets.check_token(head, self.settings)
+        access.check_token(head, self.settings)
         return await caller.body(head, self.settings.limits.ask_bytes_max)
 
     async def _upload(self, caller: Caller, head: Head) -> None:
         """Pass on the body while it arrives, answer, and close the connection."""
-        websockets.check_token(head, self.settings)
+        access.check_token(head, self.settings)
         pieces = Pieces(caller, head)
         await caller.answer(head, await self._uploads[head.path](head, pieces), close=True)
         # Who is still sending reads the answer only then, and loses it if the connection ends before.
@@ -230,7 +230,7 @@ class AdminPort:
             return await respond(head)
         respond = self._paths.get(head.path) or self._paths.get(f"{head.path.rpartition('/')[0]}/")
         if respond is not None and head.path != "/":
-            websockets.check_token(head, self.settings)
+            access.check_token(head, self.settings)
             return await respond(head)
         if head.path in self._endpoints:
             raise Refused(400, "this is a WebSocket")
@@ -242,7 +242,7 @@ class AdminPort:
         endpoint = self._endpoints.get(head.path)
         if endpoint is None:
             raise Refused(404, "there is no such WebSocket", fatal=True)
-        websockets.check_token(head, self.settings)
+        access.check_token(head, self.settings)
         if self._open[head.path] >= endpoint.open_max:
             raise Refused(503, "too many of these are open", fatal=True)
         limits = self.settings.limits

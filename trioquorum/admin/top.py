@@ -15,8 +15,8 @@ from typing import Any, Final, TypeVar
 import msgspec
 import trio
 
-from trioquorum.admin.commands import Failed, answering
 from trioquorum.admin.http import Head
+from trioquorum.admin.orders import Failed, answering
 from trioquorum.admin.state import PeerState
 from trioquorum.config import ServerConfig
 from trioquorum.errors import PeerProtocolError

@@ -9,7 +9,7 @@ import trio
 from trioquorum.errors import CorruptLog, CorruptSnapshot, StorageError
 from trioquorum.events import Event, Events
 from trioquorum.limits import Limits
-from trioquorum.offline.snapshots import Overlay, files_in
+from trioquorum.offline.folders import Overlay, files_in
 from trioquorum.storage.database import Database
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid

@@ -20,8 +20,8 @@ from trioquorum.backup.restoring import BESIDE, MY_ID
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import DatabaseLoaded, DigestMismatch, Event, SnapshotSkipped, TornTailCut
 from trioquorum.offline import snapshots
+from trioquorum.offline.folders import DATA_FOLDER, files_in
 from trioquorum.offline.logs import FileReport, verify
-from trioquorum.offline.snapshots import DATA_FOLDER, files_in
 from trioquorum.storage.epochs import ACCEPTED, CURRENT
 from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.paths import CONFIG

@@ -18,13 +18,14 @@ from typing import Final
 import msgspec
 import trio
 
-from trioquorum.admin.state import PAST_FILE
+from trioquorum.admin.event_file import PAST_FILE
 from trioquorum.backup import archive
 from trioquorum.backup.archive import Counts, Manifest, counts_of, flush, require_different
 from trioquorum.backup.directory import Loaded, load_directory
 from trioquorum.errors import ConfigError, CorruptSnapshot, StorageError
+from trioquorum.offline.folders import DATA_FOLDER, files_in
 from trioquorum.offline.history import CLIENTS_FILE
-from trioquorum.offline.snapshots import DATA_FOLDER, files_in, load
+from trioquorum.offline.snapshots import load
 from trioquorum.storage.database import move_aside
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.epochs import ACCEPTED, COMMITTED, CURRENT

@@ -21,9 +21,9 @@ from trioquorum.config import ServerConfig
 from trioquorum.errors import ConfigError, ConnectFailed, CorruptSnapshot, LinkClosed, PeerProtocolError
 from trioquorum.events import Events
 from trioquorum.monitor.status import Target, ensemble_status, membership_of, targets_of
-from trioquorum.offline.snapshots import files_in
-from trioquorum.peer.java import Proofs
-from trioquorum.peer.security import PeerTls, secured
+from trioquorum.offline.folders import files_in
+from trioquorum.peer.sasl import Proofs
+from trioquorum.peer.tls import PeerTls, secured
 from trioquorum.process.clocks import fresh_nonce, fresh_random, wall_clock_ms
 from trioquorum.storage.snapshot import SnapshotParser
 from trioquorum.transport import Address, ByteLink, Link, Transports

@@ -1,14 +1,14 @@
-"""The ``trioquorum`` command: joins the groups of commands, which do not know each other."""
+"""The ``trioquorum`` command: registers all commands, in the order of the help text."""
 
 import os
 from typing import Annotated, Final
 
 import typer
 
-from trioquorum.cli import files, history, monitor, prompt, serve, simulate, takeover, znodes
+from trioquorum.cli import backup, files, history, local, members, monitor, prompt, serve, simulate, takeover, znodes
 from trioquorum.cli.prompt import Root
 from trioquorum.cli.znodes import command_alone
-from trioquorum.process.running import BUILD, why_plain
+from trioquorum.process.build import BUILD, why_plain
 
 _PRIVATE: Final = frozenset(("serve", "ensemble", "backup", "restore", "import", "recover"))
 """Commands whose files hold every znode: they are for their owner only."""
@@ -23,8 +23,8 @@ app = typer.Typer(
 )
 app.command()(serve.serve)
 app.command()(serve.check)
-app.command()(serve.ensemble)
-app.command(context_settings={"allow_interspersed_args": False})(serve.run)
+app.command()(local.ensemble)
+app.command(context_settings={"allow_interspersed_args": False})(local.run)
 app.command()(monitor.status)
 app.command()(monitor.explain)
 app.command()(monitor.watch)
@@ -44,13 +44,13 @@ for _work, _look in (
 app.command("acl")(command_alone(znodes.acl))
 app.command()(history.history)
 app.command("undo")(history.command())
-app.command("members")(command_alone(monitor.members))
+app.command("members")(command_alone(members.members))
 app.command()(prompt.prompt)
-app.command()(takeover.handover)
-app.command()(files.backup)
-app.command()(files.restore)
-app.command("import")(files.import_)
-app.command()(files.recover)
+app.command()(members.handover)
+app.command()(backup.backup)
+app.command()(backup.restore)
+app.command("import")(backup.import_)
+app.command()(backup.recover)
 app.command()(files.purge)
 app.command()(takeover.takeover)
 app.command()(simulate.simulate)

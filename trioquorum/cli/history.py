@@ -1,4 +1,8 @@
-"""``trioquorum history``, and ``get``, ``ls``, ``stat`` and ``tree`` with ``--at``: the past of znodes."""
+"""The past of znodes: ``trioquorum history`` and ``undo``, and ``get``, ``ls``, ``stat`` and ``tree`` with ``--at``.
+
+All of them ask a ``Source``: a data directory (``offline/history.py``) or the admin ports of running peers
+(``monitor/asking.py``). ``undo`` then writes the old state back as an ordinary client (``client/undoing.py``).
+"""
 
 import inspect
 import sys
@@ -29,9 +33,10 @@ from trioquorum.client.undoing import (
 )
 from trioquorum.errors import ConfigError, ConnectFailed, RequestFailed
 from trioquorum.monitor.asking import ask_peers
+from trioquorum.offline.describing import Json, describe_acl
+from trioquorum.offline.folders import DATA_FOLDER
 from trioquorum.offline.history import CLIENTS_FILE, COUNT, KnownClients, Question, answer, describe_difference
 from trioquorum.offline.past import Files
-from trioquorum.offline.snapshots import DATA_FOLDER, Json, describe_acl
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.process.printable import printable
 from trioquorum.wire.records import Stat
@@ -353,7 +358,7 @@ def moment(ms: Any) -> str:
         return f"{ms} ms"
 
 
-# ``trioquorum undo``: a znode, and all below it, as it was.
+# -- undo --------------------------------------------------------------------------------------------------------------
 
 STEP_WORDS: Final = {"create": "created again", "set": "put back", "acl": "ACL put back", "delete": "deleted"}
 SYSTEM: Final = "/zookeeper"

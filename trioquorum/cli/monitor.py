@@ -1,8 +1,10 @@
-"""``trioquorum status``, ``explain``, ``watch`` and ``tasks``: running peers in a terminal."""
+"""``trioquorum status``, ``explain``, ``watch``, ``tasks`` and ``top``: running peers in a terminal.
+
+``status`` asks client ports, the others admin ports. ``monitor/`` asks the peers; this file has the options and prints.
+"""
 
 import sys
 from collections import deque
-from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from enum import StrEnum
 from functools import partial
@@ -22,104 +24,19 @@ from trioquorum.cli.shared import (
     hosts_of,
     print_json,
     tls_by,
-    zxid,
 )
-from trioquorum.cli.znodes import CommandContext
+from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.config import quorum_config, read_peers
 from trioquorum.errors import ConfigError, ConnectFailed
 from trioquorum.monitor.asking import EnsembleLoad, ask_who_is_busy
 from trioquorum.monitor.status import EnsembleStatus, PeerStatus, ensemble_status, targets_of
 from trioquorum.process.printable import printable
 from trioquorum.process.running import Exit
-from trioquorum.wire.zxid import hexadecimal
-from trioquorum.zab.quorum import QuorumConfig
-from trioquorum.zab.reconfig import parse_config
 
 if TYPE_CHECKING:
-    from rich.console import Console, ConsoleOptions, Group, RenderableType
+    from rich.console import Group
 
     from trioquorum.admin.feed import AnyFrame, Sample, Snapshot, TaskInfo
-
-
-# Tables of peers that can be read in a terminal of any width.
-
-GAP: Final = 2
-"""Columns of the terminal between two of the table."""
-
-PROBLEM: Final = "problem"
-
-
-class Line(msgspec.Struct, frozen=True, kw_only=True):
-    """A row: its cells, what is wrong with it, if anything, and how it is coloured."""
-
-    cells: Sequence[object]
-    problem: str | None = None
-    style: str | None = None
-
-
-class FittingTable:
-    """A table that is as wide as the terminal allows, and never cuts a word.
-
-    Where there is too little room, problems stand below the table in lines of their own, and then the columns named in
-    ``spare`` are left out, one after the other. Without ``judged`` no line ever has a problem.
-    """
-
-    def __init__(
-        self, names: Sequence[str], lines: Sequence[Line], spare: Sequence[str] = (), *, judged: bool = True
-    ) -> None:
-        self._judged = judged
-        self._names = names
-        self._lines = lines
-        self._spare = spare
-
-    def __rich_console__(self, console: "Console", options: "ConsoleOptions") -> "Iterator[RenderableType]":
-        """What rich asks for."""
-        from rich.padding import Padding
-        from rich.table import Column, Table
-        from rich.text import Text
-
-        kept, beside = self._fitting(options.max_width)
-        names = [self._names[at] for at in kept]
-        if beside:
-            names.append(PROBLEM)
-        table = Table(*(Column(name, no_wrap=True) for name in names), box=None, pad_edge=False)
-        for line in self._lines:
-            cells = [_text(line.cells[at]) for at in kept]
-            table.add_row(*cells, *([line.problem or ""] if beside else []), style=line.style)
-        yield table
-        if not beside:
-            for line in self._lines:
-                if line.problem:
-                    yield Padding(
-                        Text(f"{_name(line, self._names)}: {line.problem}", style=line.style or ""), (0, 0, 0, 1)
-                    )
-
-    def _fitting(self, width: int) -> tuple[list[int], bool]:
-        """The columns that are shown, by number, and whether problems stand beside them."""
-        widths = [
-            max(len(name), *(len(_text(line.cells[at])) for line in self._lines), 0)
-            for at, name in enumerate(self._names)
-        ]
-        kept = list(range(len(self._names)))
-        problems = max(len(PROBLEM), *(len(line.problem or "") for line in self._lines), 0)
-        if sum(widths) + GAP * len(kept) + problems <= width:
-            return kept, self._judged
-        for name in self._spare:
-            if sum(widths[at] for at in kept) + GAP * (len(kept) - 1) <= width:
-                break
-            kept.remove(self._names.index(name))
-        return kept, False
-
-
-def _text(cell: object) -> str:
-    return "" if cell is None else str(cell)
-
-
-def _name(line: Line, names: Sequence[str]) -> str:
-    """Whose problem it is: the first cell that says something, with its column's name before a mere number."""
-    at = next(at for at, cell in enumerate(line.cells) if _text(cell))
-    cell = _text(line.cells[at])
-    return f"peer {cell}" if cell.isdecimal() and names[at] in ("id", "peer") else cell
 
 
 REFRESH_S: Final = 0.25
@@ -127,7 +44,6 @@ EVENTS_SHOWN: Final = 12
 DEFAULT_ADMIN: Final = "http://127.0.0.1:8081"
 ADMIN_IS_OFF: Final = "a server has an admin port if its file names one, or with `trioquorum serve --admin URL`"
 INDENT: Final = "  "
-PIPE_COLUMNS: Final = 200
 
 STATUS_NAMES: Final = ("id", "address", "runs", "role", "member", "epoch", "zxid", "lag", "sessions")
 WATCH_NAMES: Final = (
@@ -249,13 +165,6 @@ def admin_ports(peers: Path | None, admin: list[str] | None, token_file: Path | 
 
 
 # -- status ------------------------------------------------------------------------------------------------------------
-
-
-def console(*, highlight: bool = True) -> "Console":
-    """The terminal, or a pipe with room for whole tables."""
-    from rich.console import Console
-
-    return Console(width=None if sys.stdout.isatty() else PIPE_COLUMNS, highlight=highlight)
 
 
 def _print_table(found: EnsembleStatus) -> None:
@@ -419,51 +328,7 @@ async def _watch(urls: list[str], token: str) -> None:
                 live.update(board.render(), refresh=True)
 
 
-# ``trioquorum members``.
-
-
-async def members(
-    here: CommandContext,
-    add: Annotated[
-        list[str] | None,
-        typer.Option(metavar="SERVER", help="Add or replace one, like server.4=10.0.0.4:2888:3888;10.0.0.4:2181."),
-    ] = None,
-    remove: Annotated[list[int] | None, typer.Option(metavar="ID", help="Remove one.")] = None,
-    version: Annotated[
-        int | None,
-        typer.Option(parser=zxid, metavar="VERSION", help="Change them only if this is the version [default: any]."),
-    ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
-) -> None:
-    """Show the members of the ensemble, or change them at run time."""
-    if add or remove:
-        text, _ = await here.client.reconfig(add or (), remove or (), from_config=-1 if version is None else version)
-    else:
-        await here.client.sync()
-        text, _ = await here.client.get_config()
-    config = parse_config(text)
-    if as_json:
-        print_json({"version": hexadecimal(config.version), "members": list(config.members.values())})
-    elif config.members:
-        _print(config)
-    else:
-        typer.echo("a standalone server; it has no members")
-
-
-def _print(config: QuorumConfig) -> None:
-    names = ("id", "role", "peers connect to", "elections", "clients")
-    rows = [
-        (it.id, it.role, it.quorum, it.election, ", ".join(filter(None, (it.client, it.secure_client))))
-        for it in config.members.values()
-    ]
-    lines = [
-        Line(cells=[cell if isinstance(cell, int) else cell.replace("tcp://", "") for cell in row]) for row in rows
-    ]
-    console(highlight=False).print(FittingTable(names, lines, spare=("elections", "peers connect to"), judged=False))
-    typer.echo(f"version {hexadecimal(config.version)}")
-
-
-# ``trioquorum top``.
+# -- top ---------------------------------------------------------------------------------------------------------------
 
 PAUSE_S: Final = 1.0
 ROWS: Final = 10

@@ -17,7 +17,7 @@ import typer
 from typer.core import TyperGroup
 from typer.main import get_command
 
-from trioquorum.cli import monitor, znodes
+from trioquorum.cli import members, znodes
 from trioquorum.cli.znodes import (
     Access,
     CommandContext,
@@ -104,7 +104,7 @@ WORKS: Final[dict[str, Work]] = {
     "tree": znodes.tree,
     "follow": znodes.follow,
     "acl": znodes.acl,
-    "members": monitor.members,
+    "members": members.members,
     "login": login,
     "whoami": whoami,
     "sync": sync,

@@ -1,40 +1,26 @@
-"""``trioquorum serve``."""
+"""``trioquorum serve`` runs one server; ``trioquorum check`` validates its configuration without starting anything."""
 
 import os
-import signal
-import subprocess
-import sys
-import tempfile
-import tomllib
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
-from shlex import quote
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import trio
 import typer
 
-from trioquorum.cli.shared import BASE_PORT, LogLevel, client_address, fail, failing, print_json
-from trioquorum.config import STANDALONE_CLIENT, PeerSpec, ServerConfig, load_peers_toml, read_peers, standalone
-from trioquorum.config.checks import DEFAULT, Value, places_in_toml, values_of
-from trioquorum.config.peers_toml import cautions, has_tables
+from trioquorum.cli.shared import LogLevel, client_address, fail, failing, print_json
+from trioquorum.config import STANDALONE_CLIENT, ServerConfig, load_peers_toml, read_peers, standalone
+from trioquorum.config.peers_toml import has_tables
+from trioquorum.config.report import DEFAULT, Value, cautions, places_in_toml, values_of
 from trioquorum.config.text_file import read_java_text
 from trioquorum.config.zookeeper.zoo_cfg import DynamicFile, dynamic_file_of, load_zoo_cfg, places_in_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.host_names import is_ip
 from trioquorum.process.owners import keeping_owners, remarks_on_root
-from trioquorum.process.running import (
-    STOP_TIMEOUT_S,
-    Exit,
-    ServiceManager,
-    allow_many_files,
-    collect_seldom,
-    notice,
-    until_signalled,
-)
+from trioquorum.process.readiness import ServiceManager
+from trioquorum.process.running import allow_many_files, collect_seldom, notice, until_signalled
 
 if TYPE_CHECKING:
     from trioquorum.admin.settings import AdminSettings
@@ -42,7 +28,6 @@ if TYPE_CHECKING:
     from trioquorum.peer.context import Surroundings
     from trioquorum.peer.members import Members
     from trioquorum.peer.security import LinkSecurity
-    from trioquorum.testing.zookeeper import ZooKeeper
 
 
 def serve(
@@ -149,7 +134,7 @@ def _client(client: str | None, port: int | None) -> str | None:
 def _events(server: ServerConfig, level: str, manager: ServiceManager | None) -> "Events":
     """The events of the server, which are logged."""
     from trioquorum.process.log import logged_events
-    from trioquorum.process.running import tell_when_ready
+    from trioquorum.process.readiness import tell_when_ready
 
     events = logged_events(server.my_id, level)
     events.subscribe(tell_when_ready(server.my_id, server.data_dir), traces=False)
@@ -253,7 +238,7 @@ def _set_aside(server: ServerConfig) -> None:
         notice(f"the data as it was lies in {moved} now")
 
 
-# ``trioquorum check``: what a configuration means, without starting anything.
+# -- check -------------------------------------------------------------------------------------------------------------
 
 TOML = ".toml"
 
@@ -323,156 +308,3 @@ async def _look_at_own_name(config: ServerConfig) -> list[str]:
         found = await loopback_alone(config)
         return [] if found is None else [f"{found.host} is {found.address} on this machine: {found.reason}"]
     return []
-
-
-# ``trioquorum ensemble``.
-
-
-def ensemble(
-    peers: Annotated[int, typer.Option(help="How many peers.")] = 3,
-    data_dir: Annotated[
-        Path | None, typer.Option(help="Where data and logs are kept [default: a folder that is removed at the end].")
-    ] = None,
-    base_port: Annotated[int, typer.Option(help="First client port; 0 takes free ports.")] = BASE_PORT,
-    log_level: Annotated[LogLevel, typer.Option(help="The quietest events the peers log.")] = LogLevel.INFO,
-) -> None:
-    """Run a whole ensemble on loopback, one process per peer, until Ctrl-C."""
-    from trioquorum.local.ensemble import lay_out, page_port
-
-    try:
-        specs = lay_out(peers, base_port)
-        with tempfile.TemporaryDirectory(prefix="trioquorum-") as scratch:
-            code = trio.run(_watch_ensemble, specs, data_dir or Path(scratch), str(log_level), page_port(base_port))
-        if code == Exit.PORT:
-            notice("--base-port chooses other ports; --base-port 0 takes free ones")
-    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (the process ends here, and says why)
-        fail(error)
-    raise typer.Exit(code)
-
-
-async def _watch_ensemble(specs: tuple[PeerSpec, ...], data_dir: Path, log_level: str, page_port: int) -> int:
-    """Run the ensemble until a signal or its end; the exit code."""
-    from trioquorum.local import ensemble as local
-
-    code = 0
-    told = partial(_print_how_to_connect, specs, data_dir)
-
-    async def run() -> None:
-        nonlocal code
-        code = await local.run(specs, data_dir, log_level, notice, told, page_port)
-
-    notice(f"starting {len(specs)} peer{'s' if len(specs) > 1 else ''}; data and logs are in {data_dir}")
-    await until_signalled(run, STOP_TIMEOUT_S + local.STOP_TIMEOUT_S * len(specs))
-    return code
-
-
-def _print_how_to_connect(specs: tuple[PeerSpec, ...], data_dir: Path, page: str) -> None:
-    hosts = ",".join(f"{spec.client.host}:{spec.client.port}" for spec in specs if spec.client is not None)
-    print(
-        f"The ensemble serves. Clients connect to {hosts}\n"
-        f'  kazoo   KazooClient(hosts="{hosts}")\n'
-        f"  zkCli   zkCli.sh -server {hosts}\n"
-        f"  state   trioquorum status --peers {quote(str(data_dir / 'peers.toml'))}\n"
-        f"  page    {page}\n"
-        "Ctrl-C stops it.",
-        flush=True,
-    )
-
-
-# ``trioquorum run``: a command, such as a suite of tests in any language, with a ZooKeeper of its own.
-
-NOT_FOUND: Final = 127
-NOT_EXECUTABLE: Final = 126
-SIGNALLED: Final = 128
-"""And the signal's number: what a shell makes of a command's end."""
-
-
-def run(
-    command: Annotated[list[str], typer.Argument(help="What to run, with its arguments.", metavar="COMMAND...")],
-    peers: Annotated[int, typer.Option(help="How many servers; more than one are an ensemble.", min=1)] = 1,
-    port: Annotated[int, typer.Option(help="Client port of the first server; 0 takes a free one.")] = 0,
-    settings: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="NAME=VALUE", help="A setting of the servers, as in [ensemble] of peers.toml."),
-    ] = None,
-    variables: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--env", metavar="NAME=TEXT", help="One more variable; {hosts}, {host}, {port} and {url} are filled in."
-        ),
-    ] = None,
-) -> None:
-    """Run a command with a fresh ZooKeeper in memory, whose address is in ZOOKEEPER_HOSTS, and return its exit code."""
-    from trioquorum.testing.zookeeper import ZooKeeper
-
-    try:
-        with ZooKeeper(peers, _settings(settings or ()), port=port) as zookeeper:
-            code = _run_command(command, os.environ | _variables(zookeeper, variables or ()))
-    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (the process ends here, and says why)
-        fail(error)
-    raise typer.Exit(code)
-
-
-def _settings(lines: Sequence[str]) -> dict[str, Any]:
-    """Values are TOML's; what is none is text.
-
-    Raises:
-        ConfigError: one is not NAME=VALUE.
-    """
-    found: dict[str, Any] = {}
-    for line in lines:
-        name, equals, value = line.partition("=")
-        if not equals:
-            raise ConfigError(f"--set {line}: write it as NAME=VALUE")
-        try:
-            found[name.strip()] = tomllib.loads(f"value = {value}")["value"]
-        except tomllib.TOMLDecodeError:
-            found[name.strip()] = value
-    return found
-
-
-def _variables(zookeeper: "ZooKeeper", more: Sequence[str]) -> dict[str, str]:
-    """What the command finds in its environment.
-
-    Raises:
-        ConfigError: one of ``more`` is not NAME=TEXT.
-    """
-    known = {"hosts": zookeeper.hosts, "host": zookeeper.host, "port": str(zookeeper.port), "url": zookeeper.url}
-    found = {f"ZOOKEEPER_{name.upper()}": value for name, value in known.items()}
-    for line in more:
-        name, equals, text = line.partition("=")
-        if not equals:
-            raise ConfigError(f"--env {line}: write it as NAME=TEXT")
-        for word, value in known.items():
-            text = text.replace(f"{{{word}}}", value)
-        found[name] = text
-    return found
-
-
-def _run_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
-    """The exit code of ``command``, as a shell gives it."""
-    try:
-        process = subprocess.Popen(command, env=environment)
-    except FileNotFoundError:
-        print(f"trioquorum: there is no command {command[0]}", file=sys.stderr)
-        return NOT_FOUND
-    except PermissionError:
-        print(f"trioquorum: {command[0]} cannot be executed", file=sys.stderr)
-        return NOT_EXECUTABLE
-    with _handed_on(process):
-        code = process.wait()
-    return code if code >= 0 else SIGNALLED - code
-
-
-@contextmanager
-def _handed_on(process: subprocess.Popen[bytes]) -> Iterator[None]:
-    """Leave it to the command what a signal means. Ctrl-C reaches it by itself, as it does everything in a terminal."""
-    before = {
-        signal.SIGINT: signal.signal(signal.SIGINT, lambda *_: None),
-        signal.SIGTERM: signal.signal(signal.SIGTERM, lambda number, _: process.send_signal(number)),
-    }
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)

@@ -1,4 +1,4 @@
-"""What the commands of the command line share."""
+"""What several commands share: common options, addresses and TLS, failing with one line, progress bars, JSON."""
 
 import ssl
 import sys
@@ -73,6 +73,7 @@ def hosts_of(text: str, *, tls: bool = False) -> list[Target]:
     return [Target(client=structs.replace(each, scheme="tls") if tls else each) for each in found]
 
 
+LogDir = Annotated[Path | None, typer.Option(help="Where the logs are, if elsewhere.")]
 ServersAuthority = Annotated[
     Path | None, typer.Option("--tls-authority", help="By TLS, trust only servers whose certificates this one signed.")
 ]

@@ -8,8 +8,8 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from trioquorum.cli.monitor import Admin, FittingTable, Line, Peers, TokenFile, admin_ports, console
 from trioquorum.cli.shared import ClientCertificate, ServersAuthority, failing, tls_by
+from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.errors import ConfigError
 from trioquorum.process.running import Exit
 from trioquorum.takeover.checks import Kind, read_file
@@ -117,20 +117,3 @@ def _print(view: View, to: Kind) -> None:
         typer.echo(f"in the way: {line}")
     if not view.in_the_way:
         typer.echo("Nothing is in the way.")
-
-
-# ``trioquorum handover``.
-
-
-def handover(
-    peers: Peers = None,
-    admin: Admin = None,
-    admin_token_file: TokenFile = None,
-    to: Annotated[int | None, typer.Option(help="The peer that is to lead [default: who is most in step].")] = None,
-) -> None:
-    """Transfer leadership to an up-to-date follower without an election."""
-    from trioquorum.monitor.asking import hand_over
-
-    with failing():
-        urls, token = admin_ports(peers, admin, admin_token_file)
-        typer.echo(f"peer {hand_over(urls, token, to)} leads")

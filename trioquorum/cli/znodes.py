@@ -42,7 +42,7 @@ from trioquorum.errors import (
     first_cause,
     leaves,
 )
-from trioquorum.offline.snapshots import describe_acl, describe_data
+from trioquorum.offline.describing import describe_acl, describe_data
 from trioquorum.process.printable import UNSAFE, printable
 from trioquorum.process.running import Exit
 from trioquorum.wire.records import Acl, Perm, Stat

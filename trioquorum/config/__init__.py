@@ -1,4 +1,4 @@
-"""What a server is told: ``peers.toml``, or ZooKeeper's ``zoo.cfg`` (``config.zookeeper``), read into frozen structs.
+"""A server's configuration: ``peers.toml``, or ZooKeeper's ``zoo.cfg`` (``config.zookeeper``), as frozen structs.
 
 The names here are those that programs pass in or get back.
 """

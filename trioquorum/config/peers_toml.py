@@ -1,25 +1,95 @@
-"""``peers.toml``, the file that all peers of an ensemble share, read into frozen structs; or no file at all."""
+"""Reads ``peers.toml``, the file that all peers of an ensemble share, into a ``ServerConfig``.
 
-import base64
-import binascii
-import hashlib
+Two configurations without a file are made here too: that of a ``standalone`` server, and the ``Tables`` that a program
+passes as a mapping for a server that it embeds.
+"""
+
 import re
-import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Mapping
+from difflib import get_close_matches
 from pathlib import Path
-from shlex import quote
-from typing import Final, get_args
+from typing import Any, Final, get_args
 from urllib.parse import urlsplit
 
 import msgspec
 
 from trioquorum.config.checks import check, check_peers
-from trioquorum.config.security import DIGEST_ALGORITHMS, Tables, explain_invalid
+from trioquorum.config.security import AuthSettings, PeerSaslSettings, PeerTlsSettings, TlsSettings
 from trioquorum.config.server import STANDALONE_CLIENT, PeerSpec, Role, ServerConfig
-from trioquorum.config.text_file import read_java_text, read_my_id, read_text
+from trioquorum.config.settings import Settings
+from trioquorum.config.text_file import read_my_id, read_text
 from trioquorum.errors import ConfigError
+from trioquorum.limits import Limits, Throttles
 from trioquorum.transport import Address
-from trioquorum.zab.reconfig import is_loopback
+
+
+class Tables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """All of them."""
+
+    ensemble: Settings = Settings()
+    limits: Limits = Limits()
+    auth: AuthSettings = AuthSettings()
+    throttles: Throttles = Throttles()
+    tls: TlsSettings | None = None
+    peer_tls: PeerTlsSettings | None = None
+    peer_sasl: PeerSaslSettings | None = None
+
+    def fields(self) -> dict[str, Any]:
+        """What they say of a ``ServerConfig``."""
+        tables = {name: getattr(self, name) for name in TABLES}
+        return tables | msgspec.structs.asdict(self.ensemble)
+
+
+TABLES: Final = tuple(name for name in Tables.__struct_fields__ if name != "ensemble")
+
+
+def tables_of(
+    given: Mapping[str, Any], settings: Mapping[str, Any] | None = None, limits: Mapping[str, Any] | None = None
+) -> Tables:
+    """The tables of a mapping that has the keys of ``[ensemble]`` and, each as a mapping, the other tables.
+
+    ``settings`` and ``limits`` are what holds unless it says otherwise.
+
+    Raises:
+        ConfigError: a setting does not exist, or has a wrong value.
+    """
+    for name in given:
+        if name not in TABLES and name not in Settings.__struct_fields__:
+            near = get_close_matches(str(name), (*Settings.__struct_fields__, *TABLES), 1)
+            hint = f"did you mean {near[0]}?" if near else "the settings are those of [ensemble] in peers.toml"
+            if name in Limits.__struct_fields__:
+                hint = f"it is one of the limits, as in limits={{{name!r}: ...}}"
+            raise ConfigError(f"there is no setting {name!r}; {hint}")
+    tables = {name: given[name] for name in TABLES if name in given}
+    tables["limits"] = {**(limits or {}), **tables.get("limits", {})}
+    tables["ensemble"] = {**(settings or {}), **{name: value for name, value in given.items() if name not in TABLES}}
+    try:
+        return msgspec.convert(tables, Tables)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"settings: {explain_invalid(str(error)).removeprefix('ensemble.')}") from None
+
+
+def explain_invalid(error: str) -> str:
+    """msgspec's finding, in the words of the file: ``unknown key peer[0].idd; remove it or correct it``."""
+    found = re.fullmatch(r"(.*?)(?: - at `\$\.?(.*)`)?", error, re.DOTALL)
+    what, where = (found[1], found[2] or "") if found else (error, "")
+    if unknown := re.fullmatch(r"Object contains unknown field `(.*)`", what):
+        return f"unknown key {f'{where}.' if where else ''}{unknown[1]}; remove it or correct its spelling"
+    if missing := re.fullmatch(r"Object missing required field `(.*)`", what):
+        return f"{f'{where}.' if where else ''}{missing[1]} is missing; add it"
+    if odd := re.fullmatch(r"Invalid enum value (.*)", what):
+        choices = _choices(where.rpartition(".")[2].partition("[")[0])
+        return f"{where}: {odd[1]}; write {', '.join(choices[:-1])} or {choices[-1]}"
+    return f"{where}: {what}" if where else what
+
+
+def _choices(name: str) -> list[str]:
+    """The words that the setting ``name`` may be."""
+    fields = [field for kind in (Settings, TlsSettings) for field in msgspec.structs.fields(kind)]
+    found: tuple[Any, ...] = tuple(field.type for field in fields if field.name == name)
+    while not all(isinstance(each, str) for each in found):  # in a Literal, or a set of them
+        found = tuple(inner for each in found for inner in get_args(each))
+    return sorted(each or '""' for each in found)
 
 
 class _Peer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -54,7 +124,7 @@ def load_peers_toml(path: Path | str, my_id: int, data_dir: Path | str | None = 
     path = Path(path)
     file = _decode(path)
     peers = tuple(_peer_spec(path, index, table) for index, table in enumerate(file.peer))
-    data_dir = Path(data_dir or _default_dir(my_id))
+    data_dir = Path(data_dir or default_dir(my_id))
     me = next((spec for spec in peers if spec.id == my_id), None)
     if me is None:
         ids = ", ".join(str(spec.id) for spec in peers) or "none"
@@ -90,13 +160,13 @@ def standalone(data_dir: Path | str | None = None, client: Address = STANDALONE_
     Raises:
         ConfigError: it cannot be served there.
     """
-    data_dir = Path(data_dir or _default_dir(None))
+    data_dir = Path(data_dir or default_dir(None))
     config = ServerConfig(my_id=0, peers=(), client_addresses=(client,), data_dir=data_dir, data_log_dir=data_dir)
     check(config, str(client))
     return config
 
 
-def _default_dir(my_id: int | None) -> Path:
+def default_dir(my_id: int | None) -> Path:
     """Where a peer, or without an id a standalone server, keeps its data unless told otherwise."""
     return Path("trioquorum-data", "standalone" if my_id is None else f"peer{my_id}")
 
@@ -162,121 +232,3 @@ def _is_http(url: str) -> bool:
         return parts.scheme == "http" and bool(parts.hostname) and parts.port is not None
     except ValueError:
         return False
-
-
-# What a server may be told, but its operator should know: protections without effect, secrets that all can read.
-
-_OTHERS: Final = stat.S_IROTH | stat.S_IXOTH
-DATA_FOLDER: Final = "version-2"
-
-
-def cautions(config: ServerConfig, file: Path | None = None, secrets: Iterable[Path] = ()) -> Iterator[str]:
-    """One line for each thing that is worth a second look.
-
-    ``file`` is where the configuration was read, and ``secrets`` are further files that only their owner should read.
-    Settings are named as in ``peers.toml``, with ZooKeeper's key behind them.
-    """
-    if (
-        config.peers
-        and not config.client_addresses
-        and not any(each.client or each.secure_client for each in config.peers)
-    ):
-        yield (
-            "no client can connect: nothing names a client port; add ;2181 to each server line, or clientPort=2181 (in "
-            "peers.toml, client to each peer)"
-        )
-    yield from _left_behind(config)
-    yield from _open_doors(config)
-    yield from _open_to_peers(config)
-    yield from _without_effect(config)
-    for folder in dict.fromkeys((config.data_dir, config.data_log_dir)):
-        if _mode(folder) & _OTHERS == _mode(folder / DATA_FOLDER) & _OTHERS == _OTHERS:
-            what = "can be read by every user of this machine, and holds all znodes"
-            yield f"{folder} {what}; chmod 700 {quote(str(folder))}"
-    keys = [config.auth.kerberos_keytab]
-    for tls in filter(None, (config.tls, config.peer_tls)):
-        keys += (tls.key_file, tls.key_password_file)
-    itself = (file,) if file is not None and _holds_secrets(file, config) else ()
-    yield from read_by_all((*map(Path, filter(None, keys)), *secrets, *itself))
-
-
-def _left_behind(config: ServerConfig) -> Iterator[str]:
-    """A standalone server that becomes a peer looks for its data under another name."""
-    if config.peers and config.data_dir == _default_dir(config.my_id) and not (config.data_dir / DATA_FOLDER).exists():
-        alone = _default_dir(None)
-        if (alone / DATA_FOLDER).exists():
-            yield (
-                f"this peer has no data yet, and {alone} has that of a standalone server; the ensemble gets it only if "
-                f"one peer is started with --data-dir {alone}, before the others"
-            )
-
-
-def _holds_secrets(file: Path, config: ServerConfig) -> bool:
-    """Whether passwords, or what proves one, stand in ``file`` itself. A ``zoo.cfg`` names another file for SASL."""
-    if config.super_digest or any(tls.key_password for tls in (config.tls, config.peer_tls) if tls is not None):
-        return True
-    return bool(config.auth.sasl_users or config.peer_sasl) and has_tables(read_java_text(file)[0])
-
-
-def read_by_all(secrets: Iterable[Path]) -> Iterator[str]:
-    """A line for each of these files that every user of the machine may read."""
-    for file in dict.fromkeys(secrets):
-        if _mode(file) & stat.S_IROTH:
-            yield f"{file} can be read by every user of this machine, and holds a secret; chmod 600 {quote(str(file))}"
-
-
-def _open_doors(config: ServerConfig) -> Iterator[str]:
-    if config.auth.skip_acl:
-        yield "skip_acl (skipACL) is on: ACLs are not looked at, every client may read and change every znode"
-    algorithm = config.auth.digest_algorithm
-    if config.super_digest and not _is_digest(config.super_digest.partition(":")[2], algorithm):
-        yield (
-            "super_digest (DigestAuthenticationProvider.superDigest) holds no digest, so nobody can log in by it; if "
-            f"that is a password, write user:BASE64({algorithm}(user:password)) in its place"
-        )
-
-
-def _open_to_peers(config: ServerConfig) -> Iterator[str]:
-    """The list of servers keeps nobody out: whoever gets through to these ports can claim a listed id."""
-    me = config.me
-    if me is None or config.peer_tls is not None or config.peer_sasl is not None:
-        return
-    doors = [each for each in (me.quorum, me.election) if each.scheme == "tcp" and not is_loopback(each.host)]
-    if doors:
-        yield (
-            f"{' and '.join(map(str, doors))} take whatever reaches them for a server of the ensemble, listed or not: "
-            "keep them in a network of your own, or use [peer_tls] or [peer_sasl] (sslQuorum, quorum.auth.*)"
-        )
-
-
-def _without_effect(config: ServerConfig) -> Iterator[str]:
-    auth, tls = config.auth, config.tls
-    has_tls_port = any(address.scheme == "tls" for address in config.client_addresses)
-    if tls is not None and not has_tls_port and not tls.port_unification:
-        yield (
-            "there is a key for TLS, but no client port speaks it: clients are served in plain text; add secure_client "
-            "(secureClientPort), or port_unification (client.portUnification)"
-        )
-    if config.local_sessions_upgrading and not config.local_sessions:
-        yield "local_sessions_upgrading (localSessionsUpgradingEnabled) has no effect without local_sessions"
-    if auth.x509_super_user and not config.asks_for_certificates:
-        yield "x509_super_user (X509AuthenticationProvider.superUser) has no effect where no certificates are asked for"
-    if auth.sasl_super_users and not (auth.sasl_users or auth.kerberos_keytab):
-        yield "sasl_super_users (superUser) has no effect without sasl_users (a JAAS file)"
-    if config.super_digest and not auth.digest_enabled:
-        yield "super_digest (DigestAuthenticationProvider.superDigest) has no effect while digests are switched off"
-
-
-def _is_digest(text: str, algorithm: str) -> bool:
-    try:
-        found = base64.b64decode(text, validate=True)
-    except binascii.Error:
-        return False
-    return len(found) == hashlib.new(DIGEST_ALGORITHMS[algorithm]).digest_size
-
-
-def _mode(path: Path) -> int:
-    try:
-        return path.stat().st_mode
-    except OSError:
-        return 0

@@ -1,4 +1,4 @@
-"""What one server is told, whichever file said it."""
+"""The whole configuration of one server, whichever file it came from."""
 
 from collections.abc import Iterable
 from pathlib import Path

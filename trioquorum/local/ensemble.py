@@ -14,8 +14,8 @@ import msgspec
 import trio
 
 from trioquorum.admin.controls import ControlledPeers, Controls, parted_from
+from trioquorum.admin.event_file import PAST_FILE
 from trioquorum.admin.settings import AdminSettings, origin_of
-from trioquorum.admin.state import PAST_FILE
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
 from trioquorum.monitor.status import ensemble_status, targets_of

@@ -18,9 +18,9 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConfigError, StorageError
+from trioquorum.offline.describing import Json
 from trioquorum.offline.history import KnownClients, Question, answer
 from trioquorum.offline.past import Files
-from trioquorum.offline.snapshots import Json
 from trioquorum.process.printable import json_line
 
 NICENESS: Final = 10

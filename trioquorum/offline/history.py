@@ -1,4 +1,9 @@
-"""Questions about the past of a tree and their answers as JSON objects: what changed, and what was there."""
+"""Answers questions about the past of a tree, as JSON objects: what changed, who changed it, and what was there.
+
+``answer`` takes a ``Question`` and replays the files by ``offline/past.py``. Before it are its two helpers: the parser
+of moments (a zxid, a time of day, or an age), and ``KnownClients``, which maps sessions to addresses and identities.
+``cli/history.py`` calls it for a data directory, and ``offline/answering.py`` for an admin port.
+"""
 
 import difflib
 import hashlib
@@ -16,8 +21,8 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConfigError
+from trioquorum.offline.describing import Json, describe_acl, describe_data, describe_node
 from trioquorum.offline.past import Change, Files, Part, Replay, Span, Version, zxid_at
-from trioquorum.offline.snapshots import Json, describe_acl, describe_data, describe_node
 from trioquorum.tree.acl import Identity
 from trioquorum.tree.paths import validate_path
 from trioquorum.wire.zxid import hexadecimal
@@ -72,7 +77,7 @@ async def zxid_of_moment(text: str, files: Files, now_ms: int) -> int:
 
 # Who was behind a session: a server keeps the addresses and identities of its clients in a file beside its data.
 #
-# One JSON object a line, the oldest first, as ``admin.state`` writes them. The log itself knows sessions only.
+# One JSON object a line, the oldest first, as ``admin/event_file.py`` writes them. The log itself knows sessions only.
 
 CLIENTS_FILE: Final = "clients.jsonl"
 """Its name in the data directory of a peer."""

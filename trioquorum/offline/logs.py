@@ -1,4 +1,4 @@
-"""Log files, read without a server: each record with its place, and what is wrong with a file."""
+"""Log files without a server: verify, purge, truncate and dump them."""
 
 import shutil
 from collections.abc import Callable, Sequence
@@ -12,16 +12,9 @@ import trio
 
 from trioquorum.errors import CorruptLog, CorruptSnapshot, PeerProtocolError, StorageError
 from trioquorum.events import Event, Events, FilesPurged
-from trioquorum.offline.snapshots import (
-    Folder,
-    Json,
-    describe_txn,
-    existing,
-    files_in,
-    is_below,
-    last_zxid_in,
-    paths_of,
-)
+from trioquorum.offline.describing import Json, describe_txn, is_below, is_same_session, paths_of
+from trioquorum.offline.folders import Folder, existing, files_in
+from trioquorum.offline.snapshots import last_zxid_in
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, Stop
 from trioquorum.storage.snapshots import LOG, SNAPSHOT, purge as purge_folders, sorted_by_zxid, zxid_of
@@ -255,12 +248,9 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
             return False
         if self.last is not None and header.zxid > self.last:
             return False
-        if self.session is not None and header.session & _ID != self.session & _ID:
+        if self.session is not None and not is_same_session(header.session, self.session):
             return False
         return self.path is None or any(is_below(path, self.path) for path in paths_of(txn))
-
-
-_ID = (1 << 64) - 1
 
 
 async def dump(

@@ -24,7 +24,9 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConfigError, CorruptLog, CorruptSnapshot, PeerProtocolError, StorageError
-from trioquorum.offline.snapshots import Folder, existing, is_below, name_of, unpacked
+from trioquorum.offline.describing import is_below, name_of
+from trioquorum.offline.folders import Folder, existing
+from trioquorum.offline.snapshots import unpacked
 from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, skip_records
 from trioquorum.storage.snapshot import SnapshotParser
 from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid

@@ -35,10 +35,11 @@ from trioquorum.metrics import Metrics
 from trioquorum.peer.client_turns import ClientTurns
 from trioquorum.peer.descent import Descent
 from trioquorum.peer.electing import Ask, Oracle, file_oracle
-from trioquorum.peer.java import PeerDialects, Proofs
+from trioquorum.peer.java import PeerDialects
 from trioquorum.peer.links import Refusals
 from trioquorum.peer.members import Members
-from trioquorum.peer.security import PeerTls, secured
+from trioquorum.peer.sasl import Proofs
+from trioquorum.peer.tls import PeerTls, secured
 from trioquorum.pipeline.audit import Audit
 from trioquorum.pipeline.auth import Authentication
 from trioquorum.pipeline.leader import LeaderService

@@ -11,7 +11,7 @@ import anyio.to_thread
 import trio
 
 from trioquorum.config import STANDALONE_CLIENT, ServerConfig, check
-from trioquorum.config.security import tables_of
+from trioquorum.config.peers_toml import tables_of
 from trioquorum.events import Events
 from trioquorum.peer.run import serve as serve_peer
 from trioquorum.process.program_log import log_events

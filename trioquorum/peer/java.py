@@ -1,4 +1,20 @@
-"""ZooKeeper's own servers as peers: what they say on our links, where a link begins, and who of the others they are."""
+"""Links to peers that may be ZooKeeper's own servers: finds out which dialect a peer speaks, and translates.
+
+An ensemble may mix both kinds of servers, and a server of one kind may be replaced by one of the other at any time. So
+the dialect is not configured: the first bytes of each link show it, and ``PeerDialects`` remembers what each peer spoke
+last. Elections and roles see our own frames only.
+
+- Election links (quorum-protocol §3): ``peer/links.py`` wraps each by ``called`` or ``calling``. If a peer does not
+  understand our greeting, the next call tries the other dialect.
+- Links between leader and learner (§2): ``to_master`` goes by what the master spoke in the election, ``from_learner``
+  by the learner's first bytes. ``JavaLink`` then translates by ``wire/java.py``.
+
+A Java server must never be sent what it cannot read, or would misread: ``java_packet_bytes_max`` and the ``refuse_...``
+functions at the end guard against that.
+
+``MeshPeer``, the state of the link to one peer, is driven by ``peer/links.py``. It is here because a failed greeting
+makes it dial again.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -6,9 +22,9 @@ from typing import Final
 
 import trio
 
-from trioquorum.config.security import PeerSaslSettings
 from trioquorum.errors import CallRefused, LinkClosed, PeerProtocolError
 from trioquorum.limits import Limits
+from trioquorum.peer.sasl import Proofs, read_exactly
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
 from trioquorum.transport import Address, ByteLink, Link
@@ -29,133 +45,7 @@ from trioquorum.wire.election import (
 from trioquorum.wire.java import LACKS_CONTAINERS, FromLearner, FromMaster, Translator
 from trioquorum.wire.quorum import PacketType, decode_request
 from trioquorum.wire.records import Op
-from trioquorum.wire.sasl import (
-    HEAD_BYTES,
-    MAGIC,
-    PEER_PROTOCOL,
-    PEER_SERVER_NAME,
-    DigestClient,
-    DigestServer,
-    SaslFailed,
-    Status,
-    decode_head,
-    encode_proof,
-)
 from trioquorum.zab.mesh import keeps_dialled
-
-# SASL between peers, on links of either kind: the first bytes, or the next ones after an introduction.
-
-ROUNDS_MAX: Final = 5
-
-UNPROVEN_S: Final = 0.5
-"""Where no peer has to prove anything, a caller that is silent for so long does not mean to."""
-
-
-class Proofs:
-    """What this peer proves, and wants proved; ``nonce`` gives what cannot be guessed.
-
-    ``votes`` is false for an observer: up to 3.8.4 and 3.9.3 Java proves nothing to observers (ZOOKEEPER-4886), which
-    are told no more than who leads; the leader has to prove itself to them when they dial it.
-    """
-
-    def __init__(self, settings: PeerSaslSettings | None, nonce: Callable[[], str], *, votes: bool) -> None:
-        self._settings = settings
-        self._nonce = nonce
-        self._votes = votes
-
-    @property
-    def demands(self) -> bool:
-        """Whether no peer votes here without a proof."""
-        return self._settings is not None and self._settings.required and self._votes
-
-    async def prove(self, link: ByteLink) -> None:
-        """On a link that we dialled: show who we are, and have the other end show that it knows us.
-
-        Raises:
-            LinkClosed, PeerProtocolError: one end does not trust the other.
-        """
-        settings = self._settings
-        await trio.lowlevel.checkpoint()
-        if settings is None or not settings.proves:
-            return
-        client = DigestClient(
-            settings.user, settings.password, self._nonce(), protocol=PEER_PROTOCOL, server_name=PEER_SERVER_NAME
-        )
-        await link.write(encode_proof(Status.GOING_ON, client.step(None)))
-        for _ in range(ROUNDS_MAX):
-            status, token = await _receive(link)
-            if status == Status.ERROR:
-                raise PeerProtocolError(f"{link.remote}: does not accept the password of {settings.user!r}")
-            answer = client.step(token)
-            if status == Status.SUCCESS and client.done:
-                return
-            await link.write(encode_proof(Status.GOING_ON, answer))
-        raise PeerProtocolError(f"{link.remote}: a proof without an end")
-
-    async def check(self, link: ByteLink, *, election: bool = False) -> None:
-        """On a link that was accepted: have the caller show who it is, if it wants to or must.
-
-        At an ``election`` port it may have nothing to say; a learner speaks first in any case.
-
-        Raises:
-            LinkClosed, PeerProtocolError: it is not to be trusted.
-        """
-        settings = self._settings
-        await trio.lowlevel.checkpoint()
-        if settings is None:
-            return
-        required = self.demands if election else settings.required
-        if not await self._begins(link, may_be_silent=election and not required):
-            if required:
-                raise PeerProtocolError("it does not prove who it is")
-            return
-        server = DigestServer(settings.users, self._nonce(), protocol=PEER_PROTOCOL, server_name=PEER_SERVER_NAME)
-        for _ in range(ROUNDS_MAX):
-            _, token = await _receive(link)
-            refused: SaslFailed | None = None
-            try:
-                answer = server.step(token)
-            except SaslFailed as error:
-                refused = error
-            if refused is not None:
-                await link.write(encode_proof(Status.ERROR))
-                if required:
-                    raise refused
-                return
-            await link.write(encode_proof(Status.SUCCESS if server.user else Status.GOING_ON, answer))
-            if server.user:
-                return
-        raise PeerProtocolError("a proof without an end")
-
-    async def _begins(self, link: ByteLink, *, may_be_silent: bool) -> bool:
-        if not may_be_silent:
-            return await link.peek(len(MAGIC)) == MAGIC
-        with trio.move_on_after(UNPROVEN_S):
-            try:
-                return await link.peek(len(MAGIC)) == MAGIC
-            except LinkClosed:
-                await trio.lowlevel.checkpoint()  # It only wanted to be called.
-        return False
-
-
-async def _receive(link: ByteLink) -> tuple[int, bytes]:
-    status, size = decode_head(await read_exactly(link, HEAD_BYTES))
-    return status, await read_exactly(link, size)
-
-
-async def read_exactly(link: ByteLink, count: int) -> bytes:
-    """The next ``count`` bytes.
-
-    Raises:
-        LinkClosed: the link is gone, or the other end closed it before.
-    """
-    parts = []
-    await trio.lowlevel.checkpoint()
-    while count:
-        parts.append(await link.read(count))
-        count -= len(parts[-1])
-    return b"".join(parts)
-
 
 # Another peer, as the election links know it.
 

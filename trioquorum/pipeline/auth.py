@@ -3,123 +3,18 @@
 A scheme is a function: what the client sent as proof in, identities out. No scheme waits or does I/O.
 """
 
-import os
 from collections.abc import Callable, Sequence
-from importlib import import_module
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from trioquorum.config.security import DIGEST_ALGORITHMS, AuthSettings
-from trioquorum.errors import Code, ConfigError, PeerProtocolError, TrioquorumError
+from trioquorum.errors import Code, PeerProtocolError, TrioquorumError
 from trioquorum.pipeline.client import Client, SaslServer
+from trioquorum.pipeline.kerberos import acceptor
 from trioquorum.tree.acl import SUPER, AclRules, Identity, digest_id
 from trioquorum.wire.client import REQUEST_HEADER, reply
 from trioquorum.wire.records import AuthRequest, Op, SaslToken
 from trioquorum.wire.sasl import DigestServer, SaslFailed
-
-# Clients that prove who they are by a Kerberos ticket: SASL with the mechanism GSSAPI (RFC 4752).
-#
-# The system's Kerberos decides; ``gssapi``, which the extra ``trioquorum[kerberos]`` installs, speaks to it. No key
-# distribution centre is asked: the keytab is enough to read a ticket.
-
-NO_LAYER: Final = b"\x01\x00\x00\x00"
-"""Nothing but the login is protected, so no frame has to fit anywhere."""
-
-REPLAYS: Final = "kerberos.rcache2"
-"""The file of tickets that were used, in the data directory."""
-
-
-def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[[], GssServer]":
-    """What begins an exchange with a client that has a ticket for the principal of ``settings``.
-
-    The library notes the tickets that were used, so that nobody can use them again. Where its own place for that
-    cannot be written to, as on a read-only root, it does so in ``data_dir``.
-
-    Raises:
-        ConfigError: the keytab has no key for it, or the extra is not installed.
-    """
-    try:
-        gssapi: Any = import_module("gssapi")
-    except ImportError as error:
-        raise ConfigError(f"kerberos_keytab needs trioquorum[kerberos]; install that ({error})") from None
-    try:
-        name = gssapi.Name(settings.kerberos_principal, gssapi.NameType.kerberos_principal)
-        store = {"keytab": f"FILE:{settings.kerberos_keytab}"}
-        if data_dir is not None and not _can_note_replays():
-            store["rcache"] = f"file2:{data_dir.absolute() / REPLAYS}"
-        credentials = gssapi.Credentials(name=name, usage="accept", store=store)
-        # A principal without a realm is one of the default realm.
-        _, _, realm = str(credentials.name).rpartition("@")
-    except gssapi.exceptions.GSSError as error:
-        raise ConfigError(
-            f"{settings.kerberos_keytab}: has no key of {settings.kerberos_principal} that can be used: {error}"
-        ) from None
-
-    def begin() -> GssServer:
-        context = gssapi.SecurityContext(creds=credentials, usage="accept")
-        # Otherwise a refusal looks like one more token, and its reason is never read.
-        context.__DEFER_STEP_ERRORS__ = False
-        return GssServer(context, gssapi.exceptions.GSSError, settings, realm)
-
-    return begin
-
-
-def _can_note_replays() -> bool:
-    """Whether the library's own place for used tickets can be written to (MIT krb5, "replay cache")."""
-    if "KRB5RCACHENAME" in os.environ:
-        return True
-    folder = os.environ.get("KRB5RCACHEDIR") or os.environ.get("TMPDIR") or "/var/tmp"
-    return os.access(folder, os.W_OK)
-
-
-class GssServer:
-    """The server's side of one exchange. ``user`` is set when the client has proved who it is."""
-
-    def __init__(self, context: Any, failure: type[Exception], settings: AuthSettings, realm: str) -> None:
-        """``realm`` is the server's own."""
-        self.user = ""
-        self._realm = realm
-        self._context = context
-        self._failure = failure
-        self._settings = settings
-        self._offered = False
-
-    def step(self, token: bytes) -> bytes | None:
-        """The answer to a client's token; the last one is None, for which Java's client waits.
-
-        Raises:
-            SaslFailed: it proves nothing.
-        """
-        try:
-            return self._step(token)
-        except self._failure as error:
-            raise SaslFailed(f"the ticket is not accepted: {error}") from None
-
-    def _step(self, token: bytes) -> bytes | None:
-        context = self._context
-        if not context.complete:
-            answer: bytes | None = context.step(token)
-            if answer or not context.complete:
-                return answer or b""
-        if not self._offered:
-            self._offered = True
-            offer: bytes = context.wrap(NO_LAYER, False).message
-            return offer
-        chosen = context.unwrap(token).message
-        if chosen[:1] != NO_LAYER[:1]:
-            raise SaslFailed("a layer of protection that was not offered")
-        self.user = self._name(str(context.initiator_name))
-        return None
-
-    def _name(self, principal: str) -> str:
-        """As ACLs name it: by ZooKeeper's rule for the server's own realm; who comes from another has none."""
-        name, _, realm = principal.rpartition("@")
-        if realm != self._realm:
-            raise SaslFailed(f"{principal} is of another realm than this server, {self._realm}")
-        if self._settings.kerberos_without_host:
-            name = name.partition("/")[0]
-        return name if self._settings.kerberos_without_realm else f"{name}@{realm}"
-
 
 IDENTITIES_MAX = 100
 IDENTITY_BYTES_MAX = 4096

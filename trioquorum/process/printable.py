@@ -1,12 +1,13 @@
-"""Text as a terminal may show it, apart from the log: commands that print do not wait for structlog."""
+"""Untrusted text and JSON, escaped so that it cannot steer a terminal or break a line.
+
+It is not part of ``process/log.py``, so that commands that only print do not have to load structlog.
+"""
 
 import json
 import re
 from typing import Final
 
 import msgspec
-
-# Users' texts in what people read: a terminal takes some characters as orders, and a line must stay one line.
 
 UNSAFE: Final = re.compile(
     "[\x00-\x1f\x7f-\x9f"  # controls; those of the second range are whole escape sequences to some terminals
@@ -23,9 +24,6 @@ def printable(text: str) -> str:
 
 def _written_out(found: re.Match[str]) -> str:
     return found[0].encode("unicode_escape", "surrogatepass").decode()
-
-
-# JSON for logs and terminals.
 
 
 def json_line(value: object) -> str:

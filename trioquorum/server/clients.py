@@ -11,7 +11,8 @@ from trioquorum.config.settings import Settings
 from trioquorum.events import ClientsListening, PortBlocked
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.throttling import RequestThrottle
-from trioquorum.server.admission import ClientSide, bind_socket as bound_socket
+from trioquorum.server.addresses import bind_socket as bound_socket
+from trioquorum.server.admission import ClientSide
 from trioquorum.server.fronts.processes import FrontPort, Fronts
 from trioquorum.server.links import LinkPort, PortListener, TlsClients
 from trioquorum.server.port import Greeter, Port

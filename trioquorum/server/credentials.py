@@ -10,7 +10,7 @@ import trio
 from trioquorum.config import ServerConfig
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
-from trioquorum.pipeline.auth import acceptor
+from trioquorum.pipeline.kerberos import acceptor
 from trioquorum.server.tls import can_be_found, client_context, names_host, own_certificate, server_context
 from trioquorum.transport import WILDCARD_HOSTS
 from trioquorum.wire.certificate import CALLS, SERVES, Certificate

@@ -1,4 +1,12 @@
-"""ZooKeeper's four-letter words: plain-text questions on the client port (config §5)."""
+"""ZooKeeper's four-letter words: plain-text commands on the client port (config §5, §7).
+
+``answer``, at the end, checks the whitelist and looks the word up; above it is one function for each word. They are
+generators, so that a long answer does not hold up the peer: each yields pieces of text, and an empty piece lets other
+work run. Programs parse these texts, so their form is ZooKeeper's.
+
+``server/connection.py`` calls ``answer`` for a client port, and ``admin/commands.py`` for the admin port. ``metrics``
+is the one source of the numbers in ``mntr``, ``/metrics`` and ``/commands/monitor``.
+"""
 
 import getpass
 import os
@@ -18,8 +26,8 @@ from trioquorum.pipeline.client import Client
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.stats import OPS_MASK, ServerStats, Traffic, total
+from trioquorum.process.build import BUILD, build_date
 from trioquorum.process.printable import printable
-from trioquorum.process.running import BUILD, build_date
 from trioquorum.server.admission import ClientSide
 from trioquorum.storage.database import Database
 from trioquorum.tree.nodes import DataTree
@@ -125,8 +133,6 @@ def _named(name: str, recent: Sequence[float], at_once: float = 0.0) -> dict[str
         )
     return told
 
-
-# Four-letter words about the server: srvr, stat, mntr, conf, dirs, envi, hash (config §5, §7).
 
 VERSION: Final = f"3.9.0-trioquorum-{BUILD.replace('+', '-')}, built on {build_date()}"
 """Programs parse this: letters, digits, points and dashes, then a date."""
@@ -466,8 +472,6 @@ def _signed(digest: int) -> int:
     return digest if digest < 1 << 63 else digest - (1 << 64)
 
 
-# Four-letter words about clients and sessions: cons, crst, srst, dump (config §5).
-
 _OPERATIONS: Final[Mapping[int | None, str]] = {
     Op.CREATE_SESSION: "SESS",
     Op.PING: "PING",
@@ -625,7 +629,7 @@ def _date(wall_ms: int) -> str:
     return datetime.fromtimestamp(wall_ms / 1000, UTC).strftime("%a %b %d %H:%M:%S UTC %Y")
 
 
-# Four-letter words about watches: wchs, wchc, wchp (config §5). As in ZooKeeper, of data watches only.
+# -- wchs, wchc, wchp: of data watches only, as in ZooKeeper -----------------------------------------------------------
 
 
 def summary(shared: ClientSide, service: Service) -> Iterator[str]:
@@ -663,6 +667,8 @@ def by_path(shared: ClientSide, service: Service) -> Iterator[str]:
 def _holder(watcher: Watcher) -> str:
     return hexadecimal(watcher.session) if isinstance(watcher, Client) else "0x0"
 
+
+# -- The table of words ------------------------------------------------------------------------------------------------
 
 NOT_SERVING: Final = "This ZooKeeper instance is not currently serving requests\n"
 _MASK_BYTES: Final = 8

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from trioquorum.config import PeerSpec, ServerConfig, Settings, check
-from trioquorum.config.security import Tables, tables_of
+from trioquorum.config.peers_toml import Tables, tables_of
 from trioquorum.limits import Limits
 from trioquorum.transport import LOOPBACK, Address
 

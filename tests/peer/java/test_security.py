@@ -20,9 +20,9 @@ from tests.kit.peer_certificates import peer_tls
 from trioquorum.config.security import PeerSaslSettings, PeerTlsSettings
 from trioquorum.errors import CallRefused, FrameRefused, LinkClosed, PeerProtocolError
 from trioquorum.events import Events
-from trioquorum.peer import java
-from trioquorum.peer.java import Proofs
-from trioquorum.peer.security import PeerTls, secured
+from trioquorum.peer import sasl
+from trioquorum.peer.sasl import Proofs
+from trioquorum.peer.tls import PeerTls, secured
 from trioquorum.transport import Address, ByteLink, Link, Transports
 
 pytestmark = pytest.mark.timeout(30)
@@ -192,7 +192,7 @@ async def proven(dialler: Proofs, acceptor: Proofs) -> list[str]:
 
 async def test_a_learner_may_take_its_time_to_prove_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine its first bytes come late."""
-    monkeypatch.setattr(java, "UNPROVEN_S", 0.0)
+    monkeypatch.setattr(sasl, "UNPROVEN_S", 0.0)
     assert await proven(proofs(), proofs(required=False)) == []
 
 

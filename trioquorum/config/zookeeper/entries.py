@@ -1,22 +1,25 @@
-"""The lines of a ``zoo.cfg`` and of the files around it, each key once (config §1)."""
+"""Collects the entries of a ``zoo.cfg`` as ZooKeeper would take them, each key once (config §1).
 
+They come from the file, its dynamic file, Java's command line and ``--set``. ``read_entries`` finds out which of them
+counts, and ``eased`` normalizes a value by the key's row in ``keys.KEYS``.
+
+A line that did nothing in ZooKeeper must not open anything here, and one that protects must not be lost. Where a line
+means something else than a reader would expect, a warning says so. Where it asks for a protection in vain, the server
+does not start.
+"""
+
+import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 from trioquorum.config.text_file import read_java_text
-from trioquorum.config.zookeeper import keys
+from trioquorum.config.zookeeper import java_values as java, keys
 from trioquorum.config.zookeeper.java_options import UNKNOWN, java_options
-from trioquorum.config.zookeeper.java_values import (
-    PREFIX,
-    as_zookeeper_reads,
-    counts_here_alone,
-    has_effect,
-    key_in_file,
-    key_of_option,
-)
-from trioquorum.config.zookeeper.keys import Entry, number_of, read_properties
-from trioquorum.config.zookeeper.servers import is_server_key
+from trioquorum.config.zookeeper.keys import KEYS, PROTECTIONS, reason_without_effect
+from trioquorum.config.zookeeper.properties import TRUTHS, Entry, number_of, read_properties, wrong
+from trioquorum.config.zookeeper.security import JAAS_FILE, PEER_SECURITY, SECURITY, is_security
+from trioquorum.config.zookeeper.servers import ADMIN, is_server_key
 from trioquorum.errors import ConfigError
 
 OVERRIDE: Final = "--set"
@@ -39,6 +42,185 @@ _LEAST_IN_FILES: Final = {
     "throttled_op_wait_time": 0,
 }
 """The same, but our own option may go below."""
+
+
+# A value, as ZooKeeper reads it
+
+GUARDS: Final[Mapping[str, bool]] = {
+    **dict.fromkeys(("sessionRequireClientSASLAuth", "enforce.auth.enabled"), True),
+    **dict.fromkeys(
+        ("quorum.auth.enableSasl", "quorum.auth.learnerRequireSasl", "quorum.auth.serverRequireSasl"), True
+    ),
+    **{
+        f"{kind}{name}": True
+        for kind in ("ssl.", "ssl.quorum.")
+        for name in ("crl", "hostnameVerification", "clientHostnameVerification")
+    },
+    "sslQuorum": True,
+    "DigestAuthenticationProvider.enabled": False,
+    "db.autocreate": False,
+    "datadir.autocreate": False,
+}
+"""Switches that keep somebody out, or data from harm → how they stand when they do."""
+
+
+_ON_BY_DEFAULT: Final = frozenset(
+    ("digest.enabled", "db.autocreate", "datadir.autocreate", "DigestAuthenticationProvider.enabled")
+    + ("request_throttle_drop_stale", "request_stale_connection_check")
+    + ("admin.snapshot.enabled", "admin.restore.enabled")
+)
+"""Switches that an empty value turns off."""
+
+
+def as_zookeeper_reads(entry: Entry, key: str, warnings: list[str]) -> Entry | None:
+    """The entry of ``key`` with its value in plain words; ``None`` if ZooKeeper goes on with its default.
+
+    Raises:
+        ConfigError: ZooKeeper would not start either, or not give the protection that is asked for.
+    """
+    reading = KEYS[key].reading if key in KEYS else None
+    if not entry.value:
+        if key not in _ON_BY_DEFAULT:
+            warnings.append(f"{entry.where}: {entry.key} is empty; it counts as not set")
+            return None
+        warnings.append(f"{entry.where}: {entry.key} is empty, which turns it off; write true or false")
+        return entry._replace(value="false")
+    if reading is None:
+        return entry
+    is_truth = reading in java.TRUTH_READINGS
+    wanted = "true or false" if is_truth else "a number" if reading in (java.real, java.share) else "a whole number"
+    try:
+        value = reading(entry.value)
+    except ValueError:
+        raise wrong(entry, wanted) from None
+    if value is None:
+        said = str(wrong(entry, "gz or snappy" if reading is java.compression else wanted))
+        warnings.append(f"{said}; ZooKeeper takes its default, and so does this server")
+        return None
+    if is_truth:
+        meant = TRUTHS.get(entry.value.lower())
+        if meant is not (value == "true"):
+            _warn_other_meaning(entry, key, value, warnings)
+    elif re.fullmatch(r"[+-]?0[0-7]+", entry.value) and int(entry.value) != int(value):
+        warnings.append(
+            f"{entry.where}: {entry.key} is {entry.value}, which ZooKeeper reads as octal, so it is {value}"
+        )
+    return entry._replace(value=value)
+
+
+def _warn_other_meaning(entry: Entry, key: str, value: str, warnings: list[str]) -> None:
+    """A switch that ZooKeeper reads otherwise than it was meant, if it was meant as anything.
+
+    Raises:
+        ConfigError: that leaves open what was to be protected.
+    """
+    on, off = ("yes", "no") if KEYS[key].reading in (java.yes_alone, java.unless_no) else ("true", "false")
+    taken = on if value == "true" else off
+    said = wrong(entry, f"{on} or {off}")
+    if key in GUARDS and GUARDS[key] is not (value == "true"):
+        raise ConfigError(f"{said}; ZooKeeper takes it for {taken}, and then it protects nobody")
+    warnings.append(f"{said}; ZooKeeper takes it for {taken}, and so does this server")
+
+
+# Where ZooKeeper looks for each key: in ``zoo.cfg``, on Java's command line, or at both, and by which name.
+#
+# ``QuorumPeerConfig`` knows some keys of ``zoo.cfg`` itself. Every other ``KEY`` there becomes Java's property
+# ``zookeeper.KEY``, which ``-Dzookeeper.KEY`` sets as well; the file counts more. So a line ``zookeeper.KEY`` does
+# nothing, nor does an option ``-DKEY``, but for a few properties that have no prefix. These do nothing in a ``zoo.cfg``
+# there, and count here, so that one file can hold everything.
+
+PREFIX: Final = "zookeeper."
+
+STRUCTURE: Final = frozenset(
+    ("secureClientPort", "secureClientPortAddress")
+    + ("dataDir", "dataLogDir", "clientPort", "clientPortAddress", "peerType", "electionAlg", "dynamicConfigFile")
+    + ("initLimit", "syncLimit", "observerMasterPort", "datadir.autocreate")
+)
+ELSEWHERE: Final = frozenset((*STRUCTURE, *ADMIN, *PEER_SECURITY))
+KNOWN: Final = frozenset((*keys.NAMES.values(), *PROTECTIONS, *SECURITY, *ELSEWHERE))
+"""Keys that mean something here."""
+
+_FILE_ALONE: Final = STRUCTURE - {"datadir.autocreate"} | frozenset(
+    ("tickTime", "maxClientCnxns", "minSessionTimeout", "maxSessionTimeout", "connectToLearnerMasterLimit")
+    + ("localSessionsEnabled", "localSessionsUpgradingEnabled", "clientPortListenBacklog", "quorumListenOnAllIPs")
+    + ("standaloneEnabled", "reconfigEnabled", "autopurge.snapRetainCount", "autopurge.purgeInterval", "oraclePath")
+    + ("sslQuorum", "portUnification", "sslQuorumReloadCertFiles", "syncEnabled")
+)
+_FILE_ALONE_FAMILIES: Final = ("quorum.auth.", "quorum.cnxn.", "metricsProvider.", "jvm.pause.")
+
+_WITHOUT_PREFIX: Final = frozenset(
+    ("jute.maxbuffer", "readonlymode.enabled", "leader.nodelay", "follower.nodelay", JAAS_FILE)
+    + ("java.security.krb5.conf",)
+    + ("znode.container.checkIntervalMs", "znode.container.maxPerMinute", "znode.container.maxNeverUsedIntervalMs")
+)
+_EITHER_WAY: Final = frozenset(("fsync.warningthresholdms",))
+
+
+def key_in_file(entry: Entry, warnings: list[str]) -> str | None:
+    """The key that a line of ``zoo.cfg`` sets; ``None`` if it does nothing.
+
+    Raises:
+        ConfigError: it does nothing in ZooKeeper, and what it asks for is too important to be left out in silence.
+    """
+    if not entry.key.startswith(PREFIX):
+        return entry.key
+    key = entry.key.removeprefix(PREFIX)
+    if not is_server_key(key) and not has_effect(key, entry):
+        return key  # The warning that it has none will do.
+    if is_server_key(key) or key in STRUCTURE or _guards(key, entry):
+        raise ConfigError(
+            f"{entry.where}: {entry.key} does nothing in ZooKeeper: the prefix belongs to Java's command line alone; "
+            f"write {key}, or remove the line"
+        )
+    warnings.append(
+        f"{entry.where}: {entry.key} has no effect, as in ZooKeeper: the prefix belongs to Java's command line alone; "
+        f"write {key} if it is to count"
+    )
+    return None
+
+
+def key_of_option(entry: Entry, warnings: list[str]) -> str | None:
+    """The key that an option ``-D`` of Java's command line sets; ``None`` if it does nothing here."""
+    key = entry.key.removeprefix(PREFIX)
+    if not is_known(key, entry):
+        return None
+    if key in _EITHER_WAY:
+        return key
+    is_file_alone = key in _FILE_ALONE or key.startswith(_FILE_ALONE_FAMILIES)
+    has_prefix = key != entry.key
+    if not is_file_alone and has_prefix != (key in _WITHOUT_PREFIX):
+        return key
+    right = f"write {key} into zoo.cfg" if is_file_alone else f"write -D{'' if has_prefix else PREFIX}{key}"
+    warnings.append(f"{entry.where}: -D{entry.key} has no effect, as in ZooKeeper; {right} if it is to count")
+    return None
+
+
+def counts_here_alone(key: str) -> bool:
+    """Whether ZooKeeper looks for this key on Java's command line and not in ``zoo.cfg``."""
+    return key in _WITHOUT_PREFIX
+
+
+def has_effect(key: str, entry: Entry) -> bool:
+    """Whether the key means something here."""
+    return key in KNOWN or is_security(key, entry)
+
+
+def is_known(key: str, entry: Entry) -> bool:
+    """Whether ZooKeeper has such a key."""
+    return has_effect(key, entry) or reason_without_effect(key) is not None
+
+
+def _guards(key: str, entry: Entry) -> bool:
+    """Whether the line was to keep somebody out, or data from harm."""
+    if key in GUARDS:
+        return TRUTHS.get(entry.value.lower()) is GUARDS[key]
+    return bool(entry.value) and (key in _KEEPS_OUT or key.startswith("ssl."))
+
+
+_KEEPS_OUT: Final = frozenset((JAAS_FILE, "enforce.auth.schemes", "ensembleAuthName", *PROTECTIONS))
+
+
+# All entries
 
 
 def read_entries(

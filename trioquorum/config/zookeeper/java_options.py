@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from trioquorum.config.text_file import read_java_text
-from trioquorum.config.zookeeper.keys import Entry
+from trioquorum.config.zookeeper.properties import Entry
 from trioquorum.errors import ConfigError
 
 _JVM_FIRST: Final = ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS")

@@ -1,65 +1,24 @@
-"""What each key of ``zoo.cfg`` means here: which setting or limit it is, and how its value is read (config §3, §4)."""
+"""What each key of ``zoo.cfg`` means here (config §3, §4).
+
+``KEYS``, at the end, has one row for each key: how ZooKeeper reads its value, and which setting it is. A setting's
+type, default and meaning are declared once, in its struct; ``ops/configuration.py`` makes the manual from both.
+
+Before it are the keys without effect, the whitelist of four-letter words, and ``trioquorum.<name>``, by which a
+``zoo.cfg`` sets what ZooKeeper has no key for.
+"""
 
 import difflib
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
 
 from trioquorum.config.settings import FOUR_LETTER_WORDS, Settings
+from trioquorum.config.zookeeper import java_values as java
+from trioquorum.config.zookeeper.properties import TRUTHS, Entry, integer, real, text_of, truth, wrong
 from trioquorum.errors import ConfigError
 from trioquorum.limits import Limits
-
-# Java's properties format, which ``zoo.cfg`` is written in (config §1).
-
-
-class Entry(NamedTuple):
-    """One ``key=value`` and where it stands, ``file:line``."""
-
-    key: str
-    value: str
-    where: str
-
-
-def read_properties(text: str, name: str) -> Iterator[Entry]:
-    """Java's properties format: comments, continued lines, escapes; ``=``, ``:`` or a blank ends the key."""
-    lines = enumerate(re.split("\r\n|\r|\n", text), 1)
-    for number, line in lines:
-        whole = line.lstrip(_BLANKS)
-        if not whole or whole[0] in "#!":
-            continue
-        while _continues(whole):
-            whole = whole[:-1] + next(lines, (0, ""))[1].lstrip(_BLANKS)
-        found = _PROPERTY.match(whole)
-        where = f"{name}:{number}"
-        if found is None:
-            raise ConfigError(f"{where}: has no key before the =")
-        key, value = (_unescape(part, where).strip() for part in (found["key"], whole[found.end() :]))
-        yield Entry(key, value, where)
-
-
-_BLANKS: Final = " \t\f"
-_PROPERTY: Final = re.compile(r"(?P<key>(?:\\.|[^\\=: \t\f])+)[ \t\f]*[=:]?[ \t\f]*", re.DOTALL)
-_ESCAPES: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
-
-
-def _continues(line: str) -> bool:
-    """An odd number of backslashes at the end."""
-    return (len(line) - len(line.rstrip("\\"))) % 2 == 1
-
-
-def _unescape(text: str, where: str) -> str:
-    def replace(found: re.Match[str]) -> str:
-        escaped = found[1]
-        if escaped[0] == "u":
-            if len(escaped) < 5:
-                raise ConfigError(f"{where}: \\u is not followed by four hexadecimal digits")
-            return chr(int(escaped[1:], 16))
-        return _ESCAPES.get(escaped, escaped)
-
-    return re.sub(r"\\(u[0-9a-fA-F]{4}|.)", replace, text, flags=re.DOTALL)
-
 
 # Keys of ``zoo.cfg`` that have no effect here, and why; and what an unknown key may have been meant to be.
 
@@ -194,66 +153,7 @@ def listed(entry: Entry) -> frozenset[str]:
     return frozenset(word.strip() for word in entry.value.split(",") if word.strip())
 
 
-TRUTHS: Final = {"true": True, "yes": True, "false": False, "no": False}
-
-
-_SIZES: Final = {"k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
-
-
-def wrong(entry: Entry, wanted: str) -> ConfigError:
-    """The error that says what to write in place of an entry's value, and what in it people take for something else."""
-    value = entry.value
-    if "#" in value:
-        wanted += "; a comment needs a line of its own"
-    elif value[:1] in ("'", '"'):
-        wanted += ", without quotes"
-    elif size := re.fullmatch(r"(\d+)\s*([kmg])i?b?", value.lower()):
-        wanted += f" without a unit, as in {int(size[1]) * _SIZES[size[2]]} for bytes"
-    elif "${" in value or "{{" in value:
-        wanted += "; a template was not filled in"
-    return ConfigError(f"{entry.where}: {entry.key} is {value!r}; write {wanted}")
-
-
-def _text(entry: Entry) -> str:
-    return entry.value
-
-
-def number_of(entry: Entry) -> int | None:
-    """The whole number that an entry is, ``None`` if it is none.
-
-    ZooKeeper's manual writes some as ``0xfffff``, and Java takes that.
-    """
-    try:
-        return int(entry.value, 16 if entry.value.lower().startswith(("0x", "-0x")) else 10)
-    except ValueError:
-        return None
-
-
-def integer(entry: Entry) -> int:
-    """A whole number.
-
-    Raises:
-        ConfigError: it is none.
-    """
-    number = number_of(entry)
-    if number is None:
-        raise wrong(entry, "a whole number")
-    return number
-
-
-def _number(entry: Entry) -> float:
-    try:
-        return float(entry.value)
-    except ValueError:
-        raise wrong(entry, "a number") from None
-
-
-def truth(entry: Entry) -> bool:
-    """ZooKeeper takes ``true``/``false`` for some keys and ``yes``/``no`` for others; both are taken for all."""
-    found = TRUTHS.get(entry.value.lower())
-    if found is None:
-        raise wrong(entry, "true or false")
-    return found
+# Keys that ask for a protection, and our own keys
 
 
 def refuse_protection(entry: Entry) -> None:
@@ -274,9 +174,8 @@ def house_name(entry: Entry) -> str | None:
     name = entry.key.removeprefix(_HOUSE)
     if name not in _HOUSE_TYPES:
         raise ConfigError(f"{entry.where}: there is no setting {name!r}; remove {entry.key} or correct its spelling")
-    theirs = {field: key for key, (field, _) in SETTINGS.items()} | {field: key for key, field in LIMITS.items()}
-    if name in theirs:
-        raise ConfigError(f"{entry.where}: {entry.key} has a name in ZooKeeper; write {theirs[name]}")
+    if theirs := NAMES.get(name) or NAMES.get(f"limits.{name}"):
+        raise ConfigError(f"{entry.where}: {entry.key} has a name in ZooKeeper; write {theirs}")
     return name
 
 
@@ -291,6 +190,9 @@ def house_value(entry: Entry, name: str) -> object:
 
 _HOUSE: Final = "trioquorum."
 _HOUSE_TYPES: Final = {field.name: field.type for kind in (Settings, Limits) for field in msgspec.structs.fields(kind)}
+
+
+# The table of keys
 
 
 def _timeout(entry: Entry) -> int:
@@ -316,93 +218,143 @@ def _purges(entry: Entry) -> bool:
     return int(found[1]) > 0
 
 
-SETTINGS: Final[Mapping[str, tuple[str, Callable[[Entry], object]]]] = {
-    "tickTime": ("tick_time_ms", integer),
-    "initLimit": ("init_limit_ticks", integer),
-    "syncLimit": ("sync_limit_ticks", integer),
-    "connectToLearnerMasterLimit": ("learner_connect_limit_ticks", integer),
-    "minSessionTimeout": ("min_session_timeout_ms", _timeout),
-    "maxSessionTimeout": ("max_session_timeout_ms", _timeout),
-    KEY: ("four_letter_words", words_of),
-    "leaderServes": ("leader_serves", truth),
-    "quorumListenOnAllIPs": ("quorum_listen_on_all_ips", truth),
-    "readonlymode.enabled": ("read_only_enabled", truth),
-    "localSessionsEnabled": ("local_sessions", truth),
-    "localSessionsUpgradingEnabled": ("local_sessions_upgrading", truth),
-    "clientPortListenBacklog": ("client_listen_backlog", integer),
-    "clientTcpKeepAlive": ("client_keep_alive", truth),
-    "forceSync": ("force_sync", truth),
-    "fsync.warningthresholdms": ("slow_flush_ms", integer),
-    "preAllocSize": ("log_preallocate_bytes", _kibibytes),
-    "snapSizeLimitInKb": ("snapshot_log_bytes", lambda entry: max(0, _kibibytes(entry))),
-    "snapshotSizeFactor": ("snapshot_size_factor", _number),
-    "snapshot.compression.method": ("snapshot_compression", _compression),
-    "digest.enabled": ("tree_digests", truth),
-    "db.autocreate": ("trust_empty_data", truth),
-    "snapshot.trust.empty": ("trust_missing_snapshot", truth),
-    "autopurge.purgeInterval": ("purge_enabled", _purges),
-    "DigestAuthenticationProvider.superDigest": ("super_digest", _text),
-    "enableEagerACLCheck": ("acls_checked_early", truth),
-    "enforceQuota": ("quotas_enforced", truth),
-    "audit.enable": ("audit_enabled", truth),
-    "extendedTypesEnabled": ("extended_types_enabled", truth),
-    "emulate353TTLNodes": ("emulate_353_ttl_nodes", truth),
-    "znode.container.checkIntervalMs": ("container_check_interval_ms", integer),
-    "znode.container.maxPerMinute": ("container_deletions_per_minute_max", integer),
-    "znode.container.maxNeverUsedIntervalMs": ("container_unused_ms_max", integer),
-    "reconfigEnabled": ("reconfig_enabled", truth),
-    "standaloneEnabled": ("voters_min", lambda entry: 2 if truth(entry) else 1),
-    "cnxTimeout": ("connect_timeout_ms", integer),
-    "fastleader.minNotificationInterval": ("election_resend_ms_min", integer),
-    "fastleader.maxNotificationInterval": ("election_resend_ms_max", integer),
-    "observer.reconnectDelayMs": ("observer_reconnect_delay_ms", integer),
-    "leaderConnectDelayDuringRetryMs": ("learner_connect_retry_ms", integer),
-    "leader.maxTimeToWaitForEpoch": ("leader_max_wait_for_epoch_ms", integer),
-    "oraclePath": ("oracle_path", _text),
-    "observer.election.DelayMs": ("observer_election_delay_ms", integer),
-    "leader.maxConcurrentSnapSyncs": ("snapshot_syncs_max", integer),
-    "leader.maxConcurrentDiffSyncs": ("diff_syncs_max", integer),
-    "forceSnapshotSync": ("force_snapshot_sync", truth),
-}
-"""Key → setting and how its value is read."""
+def _kibibytes_or_off(entry: Entry) -> int:
+    return max(0, _kibibytes(entry))
 
-LIMITS: Final[Mapping[str, str]] = {
-    "jute.maxbuffer": "client_frame_bytes_max",
-    "globalOutstandingLimit": "client_requests_inflight_max",
-    "nio.sessionlessCnxnTimeout": "client_sessionless_ms",
-    "maxClientCnxns": "connections_per_ip_max",
-    "maxCnxns": "connections_max",
-    "netty.server.outstandingHandshake.limit": "tls_handshakes_max",
-    "observerMaster.sizeLimit": "observer_master_bytes_max",
-    "electionPortBindRetry": "election_port_patience_s",  # ZooKeeper tries once a second
-    "commitLogCount": "committed_log_txns_max",
-    "snapCount": "snap_count",
-    "autopurge.snapRetainCount": "snapshots_kept",
-}
-"""Key → limit; all are whole numbers."""
 
-THROTTLES: Final[Mapping[str, tuple[str, Callable[[Entry], object]]]] = {
-    "connection_throttle_tokens": ("connect_tokens", integer),
-    "connection_throttle_fill_time": ("connect_fill_time_ms", integer),
-    "connection_throttle_fill_count": ("connect_fill_count", integer),
-    "connection_throttle_freeze_time": ("connect_freeze_time_ms", integer),
-    "connection_throttle_drop_increase": ("connect_drop_increase", _number),
-    "connection_throttle_drop_decrease": ("connect_drop_decrease", _number),
-    "connection_throttle_decrease_ratio": ("connect_decrease_ratio", _number),
-    "connection_throttle_weight_enabled": ("connect_weights", truth),
-    "connection_throttle_global_session_weight": ("connect_weight_global", integer),
-    "connection_throttle_renew_session_weight": ("connect_weight_renew", integer),
-    "connection_throttle_local_session_weight": ("connect_weight_local", integer),
-    "request_throttle_max_requests": ("request_max", integer),
-    "request_throttle_stall_time": ("request_stall_time_ms", integer),
-    "request_throttle_drop_stale": ("request_drop_stale", truth),
-    "request_stale_connection_check": ("request_stale_connection_check", truth),
-    "request_stale_latency_check": ("request_stale_latency_check", truth),
-    "throttled_op_wait_time": ("throttled_op_wait_time_ms", integer),
-    "largeRequestThreshold": ("large_request_bytes_min", integer),
-    "largeRequestMaxBytes": ("large_requests_bytes_max", integer),
+def _voters_min(entry: Entry) -> int:
+    return 2 if truth(entry) else 1
+
+
+class Key(NamedTuple):
+    """One key of ``zoo.cfg``. Its text passes through ``reading``, and then through ``parse`` into ``setting``."""
+
+    reading: java.Reading | None
+    """How ZooKeeper reads the text; ``None`` if it takes it as it is."""
+    setting: str = ""
+    """Its name in ``peers.toml``; empty for a key that is no setting by itself."""
+    parse: Callable[[Entry], object] = integer
+
+
+KEYS: Final[Mapping[str, Key]] = {
+    # [ensemble]
+    "tickTime": Key(java.int32, "tick_time_ms"),
+    "initLimit": Key(java.int32, "init_limit_ticks"),
+    "syncLimit": Key(java.int32, "sync_limit_ticks"),
+    "connectToLearnerMasterLimit": Key(java.int32, "learner_connect_limit_ticks"),
+    "minSessionTimeout": Key(java.session_timeout, "min_session_timeout_ms", _timeout),
+    "maxSessionTimeout": Key(java.session_timeout, "max_session_timeout_ms", _timeout),
+    KEY: Key(None, "four_letter_words", words_of),
+    "leaderServes": Key(java.unless_no, "leader_serves", truth),
+    "quorumListenOnAllIPs": Key(java.strict_boolean, "quorum_listen_on_all_ips", truth),
+    "readonlymode.enabled": Key(java.boolean, "read_only_enabled", truth),
+    "localSessionsEnabled": Key(java.strict_boolean, "local_sessions", truth),
+    "localSessionsUpgradingEnabled": Key(java.strict_boolean, "local_sessions_upgrading", truth),
+    "clientPortListenBacklog": Key(java.int32, "client_listen_backlog"),
+    "clientTcpKeepAlive": Key(java.boolean, "client_keep_alive", truth),
+    "forceSync": Key(java.unless_no, "force_sync", truth),
+    "fsync.warningthresholdms": Key(java.lenient_int64, "slow_flush_ms"),
+    "preAllocSize": Key(java.int64_or_default, "log_preallocate_bytes", _kibibytes),
+    "snapSizeLimitInKb": Key(java.lenient_int64, "snapshot_log_bytes", _kibibytes_or_off),
+    "snapshotSizeFactor": Key(java.share, "snapshot_size_factor", real),
+    "snapshot.compression.method": Key(java.compression, "snapshot_compression", _compression),
+    "digest.enabled": Key(java.boolean, "tree_digests", truth),
+    "db.autocreate": Key(java.boolean, "trust_empty_data", truth),
+    "snapshot.trust.empty": Key(java.boolean, "trust_missing_snapshot", truth),
+    "autopurge.purgeInterval": Key(None, "purge_enabled", _purges),
+    "DigestAuthenticationProvider.superDigest": Key(None, "super_digest", text_of),
+    "enableEagerACLCheck": Key(java.boolean, "acls_checked_early", truth),
+    "enforceQuota": Key(java.boolean, "quotas_enforced", truth),
+    "audit.enable": Key(java.boolean, "audit_enabled", truth),
+    "extendedTypesEnabled": Key(java.boolean, "extended_types_enabled", truth),
+    "emulate353TTLNodes": Key(java.boolean, "emulate_353_ttl_nodes", truth),
+    "znode.container.checkIntervalMs": Key(java.lenient_int32, "container_check_interval_ms"),
+    "znode.container.maxPerMinute": Key(java.lenient_int32, "container_deletions_per_minute_max"),
+    "znode.container.maxNeverUsedIntervalMs": Key(java.lenient_int64, "container_unused_ms_max"),
+    "reconfigEnabled": Key(java.strict_boolean, "reconfig_enabled", truth),
+    "standaloneEnabled": Key(java.strict_boolean, "voters_min", _voters_min),
+    "cnxTimeout": Key(java.int32, "connect_timeout_ms"),
+    "fastleader.minNotificationInterval": Key(java.lenient_int32, "election_resend_ms_min"),
+    "fastleader.maxNotificationInterval": Key(java.lenient_int32, "election_resend_ms_max"),
+    "observer.reconnectDelayMs": Key(java.lenient_int64, "observer_reconnect_delay_ms"),
+    "leaderConnectDelayDuringRetryMs": Key(java.lenient_int32, "learner_connect_retry_ms"),
+    "leader.maxTimeToWaitForEpoch": Key(java.lenient_int32, "leader_max_wait_for_epoch_ms"),
+    "oraclePath": Key(None, "oracle_path", text_of),
+    "observer.election.DelayMs": Key(java.lenient_int64, "observer_election_delay_ms"),
+    "leader.maxConcurrentSnapSyncs": Key(java.lenient_int32, "snapshot_syncs_max"),
+    "leader.maxConcurrentDiffSyncs": Key(java.lenient_int32, "diff_syncs_max"),
+    "forceSnapshotSync": Key(java.boolean, "force_snapshot_sync", truth),
+    # [limits]
+    "jute.maxbuffer": Key(java.lenient_int32, "limits.client_frame_bytes_max"),
+    "globalOutstandingLimit": Key(java.lenient_int32, "limits.client_requests_inflight_max"),
+    "nio.sessionlessCnxnTimeout": Key(java.lenient_int32, "limits.client_sessionless_ms"),
+    "maxClientCnxns": Key(java.int32, "limits.connections_per_ip_max"),
+    "maxCnxns": Key(java.lenient_int32, "limits.connections_max"),
+    "netty.server.outstandingHandshake.limit": Key(java.lenient_int32, "limits.tls_handshakes_max"),
+    "observerMaster.sizeLimit": Key(java.lenient_int32, "limits.observer_master_bytes_max"),
+    "electionPortBindRetry": Key(java.lenient_int32, "limits.election_port_patience_s"),  # one try a second
+    "commitLogCount": Key(java.int32_or_default, "limits.committed_log_txns_max"),
+    "snapCount": Key(java.lenient_int32, "limits.snap_count"),
+    "autopurge.snapRetainCount": Key(java.int32, "limits.snapshots_kept"),
+    # [throttles]
+    "connection_throttle_tokens": Key(java.lenient_int32, "throttles.connect_tokens"),
+    "connection_throttle_fill_time": Key(java.lenient_int32, "throttles.connect_fill_time_ms"),
+    "connection_throttle_fill_count": Key(java.lenient_int32, "throttles.connect_fill_count"),
+    "connection_throttle_freeze_time": Key(java.lenient_int32, "throttles.connect_freeze_time_ms"),
+    "connection_throttle_drop_increase": Key(java.real, "throttles.connect_drop_increase", real),
+    "connection_throttle_drop_decrease": Key(java.real, "throttles.connect_drop_decrease", real),
+    "connection_throttle_decrease_ratio": Key(java.real, "throttles.connect_decrease_ratio", real),
+    "connection_throttle_weight_enabled": Key(java.boolean, "throttles.connect_weights", truth),
+    "connection_throttle_global_session_weight": Key(java.lenient_int32, "throttles.connect_weight_global"),
+    "connection_throttle_renew_session_weight": Key(java.lenient_int32, "throttles.connect_weight_renew"),
+    "connection_throttle_local_session_weight": Key(java.lenient_int32, "throttles.connect_weight_local"),
+    "request_throttle_max_requests": Key(java.lenient_int32, "throttles.request_max"),
+    "request_throttle_stall_time": Key(java.lenient_int32, "throttles.request_stall_time_ms"),
+    "request_throttle_drop_stale": Key(java.boolean, "throttles.request_drop_stale", truth),
+    "request_stale_connection_check": Key(java.boolean, "throttles.request_stale_connection_check", truth),
+    "request_stale_latency_check": Key(java.boolean, "throttles.request_stale_latency_check", truth),
+    "throttled_op_wait_time": Key(java.lenient_int32, "throttles.throttled_op_wait_time_ms"),
+    "largeRequestThreshold": Key(java.positive_or_off, "throttles.large_request_bytes_min"),
+    "largeRequestMaxBytes": Key(java.positive, "throttles.large_requests_bytes_max"),
+    # Read together with others, by zoo_cfg.py, servers.py and security.py
+    "DigestAuthenticationProvider.digestAlg": Key(java.any_case),
+    "DigestAuthenticationProvider.enabled": Key(java.boolean),
+    "admin.enableServer": Key(java.unless_false),
+    "admin.rateLimiterIntervalInMS": Key(java.int32),
+    "admin.restore.enabled": Key(java.boolean),
+    "admin.serverPort": Key(java.lenient_int32),
+    "admin.snapshot.enabled": Key(java.boolean),
+    "allowSaslFailedClients": Key(java.boolean),
+    "client.certReload": Key(java.boolean),
+    "client.portUnification": Key(java.boolean),
+    "clientPort": Key(java.int32),
+    "datadir.autocreate": Key(java.boolean),
+    "electionAlg": Key(java.int32),
+    "enforce.auth.enabled": Key(java.boolean),
+    "kerberos.removeHostFromPrincipal": Key(java.true_alone),
+    "kerberos.removeRealmFromPrincipal": Key(java.true_alone),
+    "observerMasterPort": Key(java.int32),
+    "portUnification": Key(java.strict_boolean),
+    "quorum.auth.enableSasl": Key(java.strict_boolean),
+    "quorum.auth.learnerRequireSasl": Key(java.strict_boolean),
+    "quorum.auth.serverRequireSasl": Key(java.strict_boolean),
+    "secureClientPort": Key(java.int32),
+    "sessionRequireClientSASLAuth": Key(java.boolean),
+    "skipACL": Key(java.yes_alone),
+    "ssl.clientHostnameVerification": Key(java.boolean),
+    "ssl.crl": Key(java.boolean),
+    "ssl.handshakeDetectionTimeoutMillis": Key(java.int32),
+    "ssl.hostnameVerification": Key(java.boolean),
+    "ssl.quorum.clientHostnameVerification": Key(java.boolean),
+    "ssl.quorum.crl": Key(java.boolean),
+    "ssl.quorum.handshakeDetectionTimeoutMillis": Key(java.int32),
+    "ssl.quorum.hostnameVerification": Key(java.boolean),
+    "sslQuorum": Key(java.strict_boolean),
+    "sslQuorumReloadCertFiles": Key(java.strict_boolean),
 }
-"""Key → throttle and how its value is read."""
+
+NAMES: Final[Mapping[str, str]] = {each.setting: key for key, each in KEYS.items() if each.setting}
+"""Setting → key."""
 
 PROTECTIONS: Final = frozenset(
     ("sasl.requireKerberosConfig", "ssl.ocsp", "ssl.context.supplier.class")

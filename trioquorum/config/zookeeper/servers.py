@@ -1,4 +1,4 @@
-"""The ensemble of a ``zoo.cfg``: its ``server``, ``group`` and ``weight`` lines (config §2)."""
+"""Addresses in a ``zoo.cfg``: the ``server``, ``group`` and ``weight`` lines, and the admin and metrics ports."""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -10,9 +10,11 @@ import msgspec
 from msgspec import structs
 
 from trioquorum.config.server import PeerSpec, SnapshotRules
-from trioquorum.config.zookeeper.keys import Entry, integer, truth, wrong
+from trioquorum.config.zookeeper.properties import Entry, integer, truth, wrong
 from trioquorum.errors import ConfigError
 from trioquorum.transport import LOOPBACK, LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
+
+# The ensemble (config §2)
 
 _KINDS: Final = frozenset(("server", "group", "weight"))
 

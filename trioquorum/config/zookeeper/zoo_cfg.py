@@ -1,4 +1,10 @@
-"""ZooKeeper's own configuration, read: ``zoo.cfg`` with its dynamic file and ``myid`` (config §1–4)."""
+"""Reads ``zoo.cfg``, its dynamic file and ``myid`` into a ``ServerConfig`` (config §1–4).
+
+``load_zoo_cfg`` gets the entries from ``entries.py``, maps them to settings by ``keys.py``, ``servers.py`` and
+``security.py``, and checks the result as for a ``peers.toml``. ``in_their_words`` translates the errors of that check
+back to ZooKeeper's keys and the file's lines. ``DynamicFile`` is the one part that writes: the members, after a
+reconfiguration.
+"""
 
 import os
 import re
@@ -9,28 +15,23 @@ from typing import Any, Final
 from msgspec import structs
 
 from trioquorum.config.checks import check
-from trioquorum.config.peers_toml import DATA_FOLDER, read_by_all
+from trioquorum.config.report import DATA_FOLDER, read_by_all
 from trioquorum.config.server import PeerSpec, ServerConfig
 from trioquorum.config.text_file import read_my_id
 from trioquorum.config.zookeeper import keys as whitelist, security
-from trioquorum.config.zookeeper.entries import eased, read_entries
-from trioquorum.config.zookeeper.java_values import ELSEWHERE, KNOWN, is_known
+from trioquorum.config.zookeeper.entries import ELSEWHERE, KNOWN, eased, is_known, read_entries
 from trioquorum.config.zookeeper.keys import (
-    LIMITS,
+    KEYS,
+    NAMES,
     PROTECTIONS,
-    SETTINGS,
-    THROTTLES,
     WITHOUT_EFFECT,
-    Entry,
     house_name,
     house_value,
-    integer,
     nearest,
     reason_without_effect,
     refuse_protection,
-    truth,
-    wrong,
 )
+from trioquorum.config.zookeeper.properties import Entry, integer, truth, wrong
 from trioquorum.config.zookeeper.servers import (
     address,
     admin_port,
@@ -47,13 +48,7 @@ from trioquorum.zab.quorum import QuorumConfig
 
 # What is wrong with a ``zoo.cfg``, in its own words: the line, and ZooKeeper's names in place of ours.
 
-THEIRS: Final[Mapping[str, str]] = {
-    **{name: key for key, (name, _) in SETTINGS.items()},
-    **{f"limits.{name}": key for key, name in LIMITS.items()},
-    **{f"throttles.{name}": key for key, (name, _) in THROTTLES.items()},
-    **security.NAMES,
-    **security.PEER_NAMES,
-}
+THEIRS: Final[Mapping[str, str]] = {**NAMES, **security.NAMES, **security.PEER_NAMES}
 """Setting as ``peers.toml`` names it → key."""
 
 _INSTEAD: Final = {"auth.required_schemes": "sessionRequireClientSASLAuth"}
@@ -259,14 +254,9 @@ def _values(found: Mapping[str, Entry], warnings: list[str]) -> tuple[dict[str, 
     limits: dict[str, Any] = {}
     throttles: dict[str, Any] = {}
     for key, entry in found.items():
-        if key in SETTINGS:
-            name, parse = SETTINGS[key]
-            settings[name] = parse(entry)
-        elif key in LIMITS:
-            limits[LIMITS[key]] = integer(entry)
-        elif key in THROTTLES:
-            name, parse = THROTTLES[key]
-            throttles[name] = parse(entry)
+        if key in KEYS and KEYS[key].setting:
+            table, _, name = KEYS[key].setting.rpartition(".")
+            {"": settings, "limits": limits, "throttles": throttles}[table][name] = KEYS[key].parse(entry)
         elif key in PROTECTIONS:
             refuse_protection(entry)
         elif ours := house_name(entry):

@@ -1,0 +1,56 @@
+"""Whether the memory of a large server really comes to lie on huge pages."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+
+from trioquorum.process import huge_pages
+
+PROCESS = """
+import re, sys, trio
+from pathlib import Path
+from trioquorum.process import huge_pages
+
+async def main():
+    keep = [str(i) * 10 for i in range(int(sys.argv[1]))]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(huge_pages.collapse_memory)
+        await trio.sleep(0.5)
+        nursery.cancel_scope.cancel()
+    rollup = Path("/proc/self/smaps_rollup").read_text()
+    print(re.search(r"AnonHugePages: +([0-9]+)", rollup)[1])
+
+huge_pages.LOOK_S = 0.1
+trio.run(main)
+"""
+
+
+def _collapses() -> bool:
+    """Whether this kernel knows how (6.1), and its operator wants it."""
+    release = re.match(r"(\d+)\.(\d+)", Path("/proc/sys/kernel/osrelease").read_text())
+    assert release is not None
+    given = huge_pages.SWITCH.exists() and "[madvise]" in huge_pages.SWITCH.read_text()
+    return given and (int(release[1]), int(release[2])) >= (6, 1)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not _collapses(), reason="Linux 6.1 with transparent huge pages on request is needed")
+@pytest.mark.parametrize(("objects", "huge"), [(5_000_000, True), (1000, False)])
+def test_many_objects_come_to_lie_on_huge_pages(objects: int, huge: bool) -> None:
+    done = subprocess.run([sys.executable, "-c", PROCESS, str(objects)], capture_output=True, text=True, check=True)
+    assert (int(done.stdout) > 100 << 10) == huge
+
+
+@pytest.mark.parametrize("switch", [None, "always madvise [never]\n"])
+async def test_a_server_does_without_where_there_are_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, switch: str | None
+) -> None:
+    monkeypatch.setattr(huge_pages, "SWITCH", tmp_path / "enabled")
+    if switch is not None:
+        huge_pages.SWITCH.write_text(switch)
+    with trio.fail_after(1):
+        await huge_pages.collapse_memory()

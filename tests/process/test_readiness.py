@@ -1,0 +1,62 @@
+"""What a server reports to systemd."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+
+import trio
+
+from trioquorum.events import PeerStarted
+from trioquorum.process import readiness
+
+
+def test_systemd_hears_that_a_server_is_ready_and_how_it_is(tmp_path):
+    address = str(tmp_path / "notify")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(address)
+        manager.settimeout(30)
+        words = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path), "--port", "0"]
+        with subprocess.Popen(words, env=os.environ | {"NOTIFY_SOCKET": address}) as server:
+            try:
+                while b"EXTEND_TIMEOUT_USEC" in (told := manager.recv(1000)):
+                    continue  # on a busy machine
+                assert told == b"READY=1\nSTATUS=starting"
+                assert manager.recv(1000) == b"STATUS=standalone, epoch 0"
+            finally:
+                server.send_signal(signal.SIGTERM)
+    assert server.returncode == 0
+
+
+async def test_a_long_start_gets_more_time_and_a_hanging_one_does_not(tmp_path, autojump_clock, monkeypatch):
+    work = iter([(0.0, 0), (4.0, 0), (4.0, 9), (4.01, 9), (8.0, 9)])
+    monkeypatch.setattr(readiness, "_work_done", lambda: next(work))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as listener:
+        listener.bind(str(tmp_path / "notify"))
+
+        def told():
+            try:
+                return [listener.recv(1000)]
+            except BlockingIOError:
+                return []
+
+        manager = readiness.ServiceManager(str(tmp_path / "notify"))
+        more = b"EXTEND_TIMEOUT_USEC=60000000\nSTATUS=reading the data directory"
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(manager.ask_for_time)
+            for expected in ([], [more], [more], [], [more]):
+                await trio.sleep(2.5 if not expected and trio.current_time() < 1 else readiness.BEAT_S)
+                assert told() == expected
+            manager.read(PeerStarted(peer=1, last_zxid=0, accepted_epoch=0, current_epoch=0))
+        assert told() == [b"READY=1\nSTATUS=starting"]
+
+
+def test_a_manager_that_is_gone_disturbs_nobody(tmp_path):
+    words = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path), "--port", "0"]
+    environment = os.environ | {"NOTIFY_SOCKET": f"@trioquorum-nobody-{os.getpid()}"}
+    with subprocess.Popen(words, env=environment, stderr=subprocess.PIPE, text=True) as server:
+        for line in server.stderr:
+            if "ready" in line:
+                server.send_signal(signal.SIGTERM)
+    assert server.returncode == 0

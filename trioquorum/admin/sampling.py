@@ -1,0 +1,253 @@
+"""Two periodic tasks that measure what no event reports, for the feed.
+
+``MemberProbe`` sends ``srvr`` to members without a known admin port, such as ZooKeeper's own servers, while a page is
+open.
+
+``Sampler`` measures this peer: transactions, flushes, commit latency, and how late the event loop is. It takes a sample
+once a second, so that a page that opens later has a history, and more often while a page is open.
+"""
+
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from trioquorum.admin.feed import (
+    NOBODY,
+    MemberInfo,
+    Sample,
+)
+from trioquorum.admin.hub import Hub
+from trioquorum.admin.state import PeerState
+from trioquorum.client.words import four_letter_word, read_srvr
+from trioquorum.events import Committed, Event, MemberSeen, Proposed
+from trioquorum.metrics import Summary
+from trioquorum.pipeline.stats import ServerStats
+from trioquorum.transport import WILDCARD_HOSTS, Address
+from trioquorum.wire.zxid import counter_of, epoch_of
+
+# Other members
+
+ASK_S: Final = 2.0
+
+
+class MemberProbe:
+    """Tells the feed of them while a page is open; ``emit`` takes what changed."""
+
+    def __init__(self, hub: Hub, state: PeerState, emit: Callable[[Event], object]) -> None:
+        self._hub = hub
+        self._state = state
+        self._emit = emit
+        self._seen: dict[int, MemberSeen] = {}
+
+    async def run(self) -> None:
+        """Look until cancelled."""
+        while True:
+            await trio.sleep(ASK_S)
+            await self.probe()
+
+    async def probe(self) -> None:
+        """Ask all of them once, if anybody wants to know."""
+        async with trio.open_nursery() as nursery:
+            if not self._hub.pages:
+                self._seen.clear()
+                return
+            members = self._state.member_infos()
+            own = next((member.client for member in members if member.id == self._state.peer), None)
+            for member in members:
+                if member.admin is None and member.id != self._state.peer and member.client is not None:
+                    client = Address.parse(member.client)
+                    # Several may have one address on loopback, each with a proxy in front: here it is this peer's.
+                    if client.host in WILDCARD_HOSTS or member.client != own:
+                        nursery.start_soon(self._ask, member, client)
+
+    async def _ask(self, member: MemberInfo, client: Address) -> None:
+        await trio.lowlevel.checkpoint()
+        if client.scheme != "tcp":
+            return
+        host = Address.parse(member.quorum).host if client.host in WILDCARD_HOSTS else client.host
+        seen = self._read(member.id, await four_letter_word(host, client.port, "srvr", timeout_s=ASK_S) or "")
+        if self._seen.get(member.id) != seen:
+            self._seen[member.id] = seen
+            self._emit(seen)
+
+    def _read(self, member: int, srvr: str) -> MemberSeen:
+        said = read_srvr(srvr)
+        leads = member if said.role == "leader" else NOBODY
+        same_epoch = said.role and self._state.serving and epoch_of(said.zxid) == self._state.epoch
+        leader = self._state.leader if same_epoch and leads == NOBODY else leads
+        return MemberSeen(member=member, runs=said.program, role=said.role, leader=leader, zxid=said.zxid)
+
+
+# This peer
+
+PROBES: Final = 5
+"""Naps in the time of a sample; each measures how late the event loop wakes us."""
+
+MS_PER_S: Final = 1000
+BATCHES_MAX: Final = 10_000
+"""Batches of proposals that are not committed yet; with more the oldest are not timed."""
+
+BUSY_TXNS: Final = 2000
+"""Transactions of a sample. With more, and no page open, commits are timed in one nap only: that costs them time."""
+
+LATENCIES_MAX: Final = 4096
+"""Batches whose latency counts in one sample."""
+
+
+class CommitTimer:
+    """From proposal to commit, on a leader. ``read`` is the reader to subscribe while a page is open."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._proposed: deque[tuple[int, int, float]] = deque(maxlen=BATCHES_MAX)
+        self._latencies: deque[tuple[float, int]] = deque(maxlen=LATENCIES_MAX)
+
+    def read(self, event: Event) -> None:
+        """Take in one event."""
+        if isinstance(event, Proposed):
+            self._proposed.append((event.first_zxid, event.last_zxid, self._clock()))
+        elif isinstance(event, Committed) and self._proposed:
+            self._commit(event.zxid)
+
+    def _commit(self, zxid: int) -> None:
+        now = self._clock()
+        proposed = self._proposed
+        while proposed and proposed[0][0] <= zxid:
+            first, last, at = proposed.popleft()
+            self._latencies.append(((now - at) * MS_PER_S, min(last, zxid) - first + 1))
+            if last > zxid:
+                proposed.appendleft((zxid + 1, last, at))
+                return
+
+    def pop_percentiles(self) -> tuple[float | None, float | None]:
+        """The median and the 99th percentile, in milliseconds, of what was committed since the last time."""
+        latencies = sorted(self._latencies)
+        self._latencies.clear()
+        return percentile(latencies, 0.5), percentile(latencies, 0.99)
+
+
+def percentile(latencies: list[tuple[float, int]], share: float) -> float | None:
+    """What ``share`` of the transactions in sorted (latency, how many) took at most."""
+    total = sum(count for _, count in latencies)
+    left = math.ceil(total * share)
+    for latency, count in latencies:
+        left -= count
+        if left <= 0:
+            return round(latency, 3)
+    return None
+
+
+class Sampler:
+    """The sampling of one peer."""
+
+    def __init__(self, hub: Hub, state: PeerState, subscribe: Callable[[Callable[[Event], None]], Callable[[], None]]):
+        """``subscribe`` adds a reader of the peer's events and returns how to remove it."""
+        self._hub = hub
+        self._state = state
+        self._subscribe = subscribe
+        self._zxid = 0
+        self._flushes = Summary()
+        self._timer = CommitTimer(trio.current_time)
+        self._unsubscribe: Callable[[], None] | None = None
+
+    async def run(self) -> None:
+        """Sample until cancelled."""
+        self._zxid, self._flushes = self._state.zxid, self._flushes_now()
+        busy = False
+        try:
+            while True:
+                began = trio.current_time()
+                self._time_commits(on=True)
+                lag_s = await self._nap(sparing=busy and not self._hub.pages)
+                sample = self._sample(trio.current_time() - began, lag_s)
+                busy = sample.txns > BUSY_TXNS
+                self._hub.add_sample(sample)
+        finally:
+            self._time_commits(on=False)
+
+    def _time_commits(self, *, on: bool) -> None:
+        if on and self._unsubscribe is None:
+            self._timer = CommitTimer(trio.current_time)
+            self._unsubscribe = self._subscribe(self._timer.read)
+        elif not on and self._unsubscribe is not None:
+            self._unsubscribe()
+            self._unsubscribe = None
+
+    async def _nap(self, *, sparing: bool) -> float:
+        """Sleep for the time of one sample; how late we were woken at worst, in seconds."""
+        limits, pages = self._hub.limits, self._hub.pages
+        # Every page costs a message a sample, so many pages get fewer.
+        period_s = limits.sample_s * math.ceil(pages / limits.pages_per_sample) if pages else limits.unwatched_sample_s
+        worst_s = 0.0
+        await trio.lowlevel.checkpoint()
+        for _ in range(PROBES):
+            due = trio.current_time() + period_s / PROBES
+            await trio.sleep_until(due)
+            worst_s = max(worst_s, trio.current_time() - due)
+            if sparing:
+                self._time_commits(on=False)
+        return worst_s
+
+    def _flushes_now(self) -> Summary:
+        database = self._state.database
+        if database is None:
+            return Summary()
+        flushes = database.log.flushes
+        return Summary(count=flushes.count, sum=flushes.sum)
+
+    def _sample(self, period_s: float, lag_s: float) -> Sample:
+        state = self._state
+        zxid, before = state.zxid, self._zxid
+        self._zxid = zxid
+        p50, p99 = self._timer.pop_percentiles()
+        fsyncs, fsync_ms, fsync_ms_last = self._fsyncs()
+        database = state.database
+        logged, flushed = (0, 0) if database is None else (database.last_logged, database.log.last_flushed)
+        stats = ServerStats() if state.clients is None else state.clients.stats
+        return Sample(
+            wall_ms=self._hub.wall_ms(),
+            mono_us=self._hub.mono_us(),
+            period_ms=max(1, round(period_s * MS_PER_S)),
+            role=state.role,
+            leader=state.leader,
+            epoch=state.epoch,
+            zxid=zxid,
+            txns=_between(before, zxid),
+            commit_ms_p50=p50,
+            commit_ms_p99=p99,
+            fsyncs=fsyncs,
+            fsync_ms=fsync_ms,
+            fsync_ms_last=fsync_ms_last,
+            unflushed_txns=_between(flushed, logged),
+            unapplied_txns=_between(zxid, logged),
+            sessions=state.sessions,
+            watches=state.watches(),
+            znodes=state.znodes,
+            data_bytes=state.data_bytes,
+            loop_lag_ms=round(lag_s * MS_PER_S, 3),
+            pages=self._hub.pages,
+            pending_flush_ms=0 if database is None else database.log.pending_ms,
+            unreached=stats.unreached,
+            slow=tuple(sorted(stats.slow_links)),
+            slow_link_ms=max(stats.slow_links.values(), default=0),
+        )
+
+    def _fsyncs(self) -> tuple[int, float | None, float | None]:
+        """How many flushes since the last sample, their mean and the last one, in milliseconds."""
+        before, now = self._flushes, self._flushes_now()
+        self._flushes = now
+        count = now.count - before.count
+        if count <= 0 or self._state.database is None:
+            return 0, None, None
+        last = self._state.database.log.flushes.last
+        return count, round(max(0.0, now.sum - before.sum) / count, 3), round(last, 3)
+
+
+def _between(before: int, after: int) -> int:
+    """How many transactions lie between two zxids; of an epoch that began meanwhile, those of the new one."""
+    if after <= before:
+        return 0
+    return after - before if epoch_of(after) == epoch_of(before) else counter_of(after)

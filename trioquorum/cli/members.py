@@ -1,0 +1,72 @@
+"""``trioquorum members`` and ``handover``: change who is in a running ensemble, and who leads it."""
+
+from typing import Annotated
+
+import typer
+
+from trioquorum.cli.monitor import Admin, Peers, TokenFile, admin_ports
+from trioquorum.cli.shared import (
+    failing,
+    print_json,
+    zxid,
+)
+from trioquorum.cli.table import FittingTable, Line, console
+from trioquorum.cli.znodes import CommandContext
+from trioquorum.wire.zxid import hexadecimal
+from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.reconfig import parse_config
+
+
+async def members(
+    here: CommandContext,
+    add: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SERVER", help="Add or replace one, like server.4=10.0.0.4:2888:3888;10.0.0.4:2181."),
+    ] = None,
+    remove: Annotated[list[int] | None, typer.Option(metavar="ID", help="Remove one.")] = None,
+    version: Annotated[
+        int | None,
+        typer.Option(parser=zxid, metavar="VERSION", help="Change them only if this is the version [default: any]."),
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+) -> None:
+    """Show the members of the ensemble, or change them at run time."""
+    if add or remove:
+        text, _ = await here.client.reconfig(add or (), remove or (), from_config=-1 if version is None else version)
+    else:
+        await here.client.sync()
+        text, _ = await here.client.get_config()
+    config = parse_config(text)
+    if as_json:
+        print_json({"version": hexadecimal(config.version), "members": list(config.members.values())})
+    elif config.members:
+        _print(config)
+    else:
+        typer.echo("a standalone server; it has no members")
+
+
+def _print(config: QuorumConfig) -> None:
+    names = ("id", "role", "peers connect to", "elections", "clients")
+    rows = [
+        (it.id, it.role, it.quorum, it.election, ", ".join(filter(None, (it.client, it.secure_client))))
+        for it in config.members.values()
+    ]
+    lines = [
+        Line(cells=[cell if isinstance(cell, int) else cell.replace("tcp://", "") for cell in row]) for row in rows
+    ]
+    console(highlight=False).print(FittingTable(names, lines, spare=("elections", "peers connect to"), judged=False))
+    typer.echo(f"version {hexadecimal(config.version)}")
+
+
+def handover(
+    peers: Peers = None,
+    admin: Admin = None,
+    admin_token_file: TokenFile = None,
+    to: Annotated[int | None, typer.Option(help="The peer that is to lead [default: who is most in step].")] = None,
+) -> None:
+    """Transfer leadership to an up-to-date follower without an election."""
+    from trioquorum.monitor.asking import hand_over
+
+    with failing():
+        urls, token = admin_ports(peers, admin, admin_token_file)
+        typer.echo(f"peer {hand_over(urls, token, to)} leads")

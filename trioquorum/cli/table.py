@@ -1,0 +1,98 @@
+"""Tables that fit a terminal of any width."""
+
+import sys
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+if TYPE_CHECKING:
+    from rich.console import Console, ConsoleOptions, RenderableType
+
+GAP: Final = 2
+"""Columns of the terminal between two of the table."""
+
+PROBLEM: Final = "problem"
+
+
+class Line(msgspec.Struct, frozen=True, kw_only=True):
+    """A row: its cells, what is wrong with it, if anything, and how it is coloured."""
+
+    cells: Sequence[object]
+    problem: str | None = None
+    style: str | None = None
+
+
+class FittingTable:
+    """A table that is as wide as the terminal allows, and never cuts a word.
+
+    Where there is too little room, problems stand below the table in lines of their own, and then the columns named in
+    ``spare`` are left out, one after the other. Without ``judged`` no line ever has a problem.
+    """
+
+    def __init__(
+        self, names: Sequence[str], lines: Sequence[Line], spare: Sequence[str] = (), *, judged: bool = True
+    ) -> None:
+        self._judged = judged
+        self._names = names
+        self._lines = lines
+        self._spare = spare
+
+    def __rich_console__(self, console: "Console", options: "ConsoleOptions") -> "Iterator[RenderableType]":
+        """What rich asks for."""
+        from rich.padding import Padding
+        from rich.table import Column, Table
+        from rich.text import Text
+
+        kept, beside = self._fitting(options.max_width)
+        names = [self._names[at] for at in kept]
+        if beside:
+            names.append(PROBLEM)
+        table = Table(*(Column(name, no_wrap=True) for name in names), box=None, pad_edge=False)
+        for line in self._lines:
+            cells = [_text(line.cells[at]) for at in kept]
+            table.add_row(*cells, *([line.problem or ""] if beside else []), style=line.style)
+        yield table
+        if not beside:
+            for line in self._lines:
+                if line.problem:
+                    yield Padding(
+                        Text(f"{_name(line, self._names)}: {line.problem}", style=line.style or ""), (0, 0, 0, 1)
+                    )
+
+    def _fitting(self, width: int) -> tuple[list[int], bool]:
+        """The columns that are shown, by number, and whether problems stand beside them."""
+        widths = [
+            max(len(name), *(len(_text(line.cells[at])) for line in self._lines), 0)
+            for at, name in enumerate(self._names)
+        ]
+        kept = list(range(len(self._names)))
+        problems = max(len(PROBLEM), *(len(line.problem or "") for line in self._lines), 0)
+        if sum(widths) + GAP * len(kept) + problems <= width:
+            return kept, self._judged
+        for name in self._spare:
+            if sum(widths[at] for at in kept) + GAP * (len(kept) - 1) <= width:
+                break
+            kept.remove(self._names.index(name))
+        return kept, False
+
+
+def _text(cell: object) -> str:
+    return "" if cell is None else str(cell)
+
+
+def _name(line: Line, names: Sequence[str]) -> str:
+    """Whose problem it is: the first cell that says something, with its column's name before a mere number."""
+    at = next(at for at, cell in enumerate(line.cells) if _text(cell))
+    cell = _text(line.cells[at])
+    return f"peer {cell}" if cell.isdecimal() and names[at] in ("id", "peer") else cell
+
+
+PIPE_COLUMNS: Final = 200
+
+
+def console(*, highlight: bool = True) -> "Console":
+    """The terminal, or a pipe with room for whole tables."""
+    from rich.console import Console
+
+    return Console(width=None if sys.stdout.isatty() else PIPE_COLUMNS, highlight=highlight)

@@ -1,0 +1,196 @@
+"""What an operator is shown of a valid configuration: its effective settings, and warnings.
+
+``trioquorum check`` prints both, and ``serve`` logs the warnings. What is invalid is refused by ``config/checks.py``.
+"""
+
+import base64
+import binascii
+import hashlib
+import re
+import stat
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from shlex import quote
+from typing import Any, Final
+
+import msgspec
+
+from trioquorum.config.peers_toml import default_dir, has_tables
+from trioquorum.config.security import (
+    DIGEST_ALGORITHMS,
+)
+from trioquorum.config.server import ServerConfig
+from trioquorum.config.text_file import read_java_text, read_text
+from trioquorum.zab.reconfig import is_loopback
+
+# Every setting, its value, and where it was set
+
+DEFAULT: Final = "default"
+
+_SECRETS: Final = frozenset(("super_digest", "sasl_users", "users", "password", "key_password", "trust_password"))
+"""Settings of any table."""
+_TOLD_OTHERWISE: Final = frozenset(("my_id", "peers", "config_version", "admin_host"))
+
+
+class Value(msgspec.Struct, frozen=True, kw_only=True):
+    """One setting. ``source`` is ``file:line``, or says that it is the default."""
+
+    name: str
+    value: str
+    source: str
+
+
+def values_of(config: ServerConfig, places: Mapping[str, str]) -> Iterator[Value]:
+    """Every setting by its name in ``peers.toml``; ``places`` tells where some were said. Secrets are not shown."""
+    for name, value in _flat(config):
+        shown = "(secret)" if name.rpartition(".")[2] in _SECRETS and value else _shown(value)
+        yield Value(name=name, value=shown, source=places.get(name, DEFAULT))
+
+
+def places_in_toml(path: Path) -> dict[str, str]:
+    """Where ``peers.toml`` says its settings.
+
+    Raises:
+        ConfigError: it cannot be read.
+    """
+    found: dict[str, str] = {}
+    table = ""
+    for number, line in enumerate(read_text(path).splitlines(), 1):
+        if header := re.match(r"\s*\[+\s*(\w+)\s*\]", line):
+            table = "" if header[1] == "ensemble" else f"{header[1]}."
+        elif key := re.match(r"\s*(\w+)\s*=", line):
+            found[f"{table}{key[1]}"] = f"{path}:{number}"
+    return found
+
+
+def _flat(config: ServerConfig) -> Iterator[tuple[str, Any]]:
+    for field in config.__struct_fields__:
+        value = getattr(config, field)
+        if isinstance(value, msgspec.Struct):
+            yield from ((f"{field}.{name}", getattr(value, name)) for name in value.__struct_fields__)
+        elif field not in _TOLD_OTHERWISE and value is not None:
+            yield field, value
+
+
+def _shown(value: Any) -> str:
+    if isinstance(value, frozenset | tuple | list):
+        return ", ".join(sorted(map(str, value))) or "none"
+    return str(value).lower() if isinstance(value, bool) else "none" if value in ("", None, {}) else str(value)
+
+
+# Warnings: protections without effect, secrets that every user can read
+
+_OTHERS: Final = stat.S_IROTH | stat.S_IXOTH
+DATA_FOLDER: Final = "version-2"
+
+
+def cautions(config: ServerConfig, file: Path | None = None, secrets: Iterable[Path] = ()) -> Iterator[str]:
+    """One line for each thing that is worth a second look.
+
+    ``file`` is where the configuration was read, and ``secrets`` are further files that only their owner should read.
+    Settings are named as in ``peers.toml``, with ZooKeeper's key behind them.
+    """
+    if (
+        config.peers
+        and not config.client_addresses
+        and not any(each.client or each.secure_client for each in config.peers)
+    ):
+        yield (
+            "no client can connect: nothing names a client port; add ;2181 to each server line, or clientPort=2181 (in "
+            "peers.toml, client to each peer)"
+        )
+    yield from _left_behind(config)
+    yield from _open_doors(config)
+    yield from _open_to_peers(config)
+    yield from _without_effect(config)
+    for folder in dict.fromkeys((config.data_dir, config.data_log_dir)):
+        if _mode(folder) & _OTHERS == _mode(folder / DATA_FOLDER) & _OTHERS == _OTHERS:
+            what = "can be read by every user of this machine, and holds all znodes"
+            yield f"{folder} {what}; chmod 700 {quote(str(folder))}"
+    keys = [config.auth.kerberos_keytab]
+    for tls in filter(None, (config.tls, config.peer_tls)):
+        keys += (tls.key_file, tls.key_password_file)
+    itself = (file,) if file is not None and _holds_secrets(file, config) else ()
+    yield from read_by_all((*map(Path, filter(None, keys)), *secrets, *itself))
+
+
+def _left_behind(config: ServerConfig) -> Iterator[str]:
+    """A standalone server that becomes a peer looks for its data under another name."""
+    if config.peers and config.data_dir == default_dir(config.my_id) and not (config.data_dir / DATA_FOLDER).exists():
+        alone = default_dir(None)
+        if (alone / DATA_FOLDER).exists():
+            yield (
+                f"this peer has no data yet, and {alone} has that of a standalone server; the ensemble gets it only if "
+                f"one peer is started with --data-dir {alone}, before the others"
+            )
+
+
+def _holds_secrets(file: Path, config: ServerConfig) -> bool:
+    """Whether passwords, or what proves one, stand in ``file`` itself. A ``zoo.cfg`` names another file for SASL."""
+    if config.super_digest or any(tls.key_password for tls in (config.tls, config.peer_tls) if tls is not None):
+        return True
+    return bool(config.auth.sasl_users or config.peer_sasl) and has_tables(read_java_text(file)[0])
+
+
+def read_by_all(secrets: Iterable[Path]) -> Iterator[str]:
+    """A line for each of these files that every user of the machine may read."""
+    for file in dict.fromkeys(secrets):
+        if _mode(file) & stat.S_IROTH:
+            yield f"{file} can be read by every user of this machine, and holds a secret; chmod 600 {quote(str(file))}"
+
+
+def _open_doors(config: ServerConfig) -> Iterator[str]:
+    if config.auth.skip_acl:
+        yield "skip_acl (skipACL) is on: ACLs are not looked at, every client may read and change every znode"
+    algorithm = config.auth.digest_algorithm
+    if config.super_digest and not _is_digest(config.super_digest.partition(":")[2], algorithm):
+        yield (
+            "super_digest (DigestAuthenticationProvider.superDigest) holds no digest, so nobody can log in by it; if "
+            f"that is a password, write user:BASE64({algorithm}(user:password)) in its place"
+        )
+
+
+def _open_to_peers(config: ServerConfig) -> Iterator[str]:
+    """The list of servers keeps nobody out: whoever gets through to these ports can claim a listed id."""
+    me = config.me
+    if me is None or config.peer_tls is not None or config.peer_sasl is not None:
+        return
+    doors = [each for each in (me.quorum, me.election) if each.scheme == "tcp" and not is_loopback(each.host)]
+    if doors:
+        yield (
+            f"{' and '.join(map(str, doors))} take whatever reaches them for a server of the ensemble, listed or not: "
+            "keep them in a network of your own, or use [peer_tls] or [peer_sasl] (sslQuorum, quorum.auth.*)"
+        )
+
+
+def _without_effect(config: ServerConfig) -> Iterator[str]:
+    auth, tls = config.auth, config.tls
+    has_tls_port = any(address.scheme == "tls" for address in config.client_addresses)
+    if tls is not None and not has_tls_port and not tls.port_unification:
+        yield (
+            "there is a key for TLS, but no client port speaks it: clients are served in plain text; add secure_client "
+            "(secureClientPort), or port_unification (client.portUnification)"
+        )
+    if config.local_sessions_upgrading and not config.local_sessions:
+        yield "local_sessions_upgrading (localSessionsUpgradingEnabled) has no effect without local_sessions"
+    if auth.x509_super_user and not config.asks_for_certificates:
+        yield "x509_super_user (X509AuthenticationProvider.superUser) has no effect where no certificates are asked for"
+    if auth.sasl_super_users and not (auth.sasl_users or auth.kerberos_keytab):
+        yield "sasl_super_users (superUser) has no effect without sasl_users (a JAAS file)"
+    if config.super_digest and not auth.digest_enabled:
+        yield "super_digest (DigestAuthenticationProvider.superDigest) has no effect while digests are switched off"
+
+
+def _is_digest(text: str, algorithm: str) -> bool:
+    try:
+        found = base64.b64decode(text, validate=True)
+    except binascii.Error:
+        return False
+    return len(found) == hashlib.new(DIGEST_ALGORITHMS[algorithm]).digest_size
+
+
+def _mode(path: Path) -> int:
+    try:
+        return path.stat().st_mode
+    except OSError:
+        return 0

@@ -1,0 +1,122 @@
+"""Java's properties format, which ``zoo.cfg`` is written in (config §1): its entries, and their values by type."""
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from trioquorum.errors import ConfigError
+
+
+class Entry(NamedTuple):
+    """One ``key=value`` and where it stands, ``file:line``."""
+
+    key: str
+    value: str
+    where: str
+
+
+def read_properties(text: str, name: str) -> Iterator[Entry]:
+    """Java's properties format: comments, continued lines, escapes; ``=``, ``:`` or a blank ends the key."""
+    lines = enumerate(re.split("\r\n|\r|\n", text), 1)
+    for number, line in lines:
+        whole = line.lstrip(_BLANKS)
+        if not whole or whole[0] in "#!":
+            continue
+        while _continues(whole):
+            whole = whole[:-1] + next(lines, (0, ""))[1].lstrip(_BLANKS)
+        found = _PROPERTY.match(whole)
+        where = f"{name}:{number}"
+        if found is None:
+            raise ConfigError(f"{where}: has no key before the =")
+        key, value = (_unescape(part, where).strip() for part in (found["key"], whole[found.end() :]))
+        yield Entry(key, value, where)
+
+
+_BLANKS: Final = " \t\f"
+_PROPERTY: Final = re.compile(r"(?P<key>(?:\\.|[^\\=: \t\f])+)[ \t\f]*[=:]?[ \t\f]*", re.DOTALL)
+_ESCAPES: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
+
+
+def _continues(line: str) -> bool:
+    """An odd number of backslashes at the end."""
+    return (len(line) - len(line.rstrip("\\"))) % 2 == 1
+
+
+def _unescape(text: str, where: str) -> str:
+    def replace(found: re.Match[str]) -> str:
+        escaped = found[1]
+        if escaped[0] == "u":
+            if len(escaped) < 5:
+                raise ConfigError(f"{where}: \\u is not followed by four hexadecimal digits")
+            return chr(int(escaped[1:], 16))
+        return _ESCAPES.get(escaped, escaped)
+
+    return re.sub(r"\\(u[0-9a-fA-F]{4}|.)", replace, text, flags=re.DOTALL)
+
+
+TRUTHS: Final = {"true": True, "yes": True, "false": False, "no": False}
+
+
+_SIZES: Final = {"k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
+
+
+def wrong(entry: Entry, wanted: str) -> ConfigError:
+    """The error that says what to write in place of an entry's value, and what in it people take for something else."""
+    value = entry.value
+    if "#" in value:
+        wanted += "; a comment needs a line of its own"
+    elif value[:1] in ("'", '"'):
+        wanted += ", without quotes"
+    elif size := re.fullmatch(r"(\d+)\s*([kmg])i?b?", value.lower()):
+        wanted += f" without a unit, as in {int(size[1]) * _SIZES[size[2]]} for bytes"
+    elif "${" in value or "{{" in value:
+        wanted += "; a template was not filled in"
+    return ConfigError(f"{entry.where}: {entry.key} is {value!r}; write {wanted}")
+
+
+def text_of(entry: Entry) -> str:
+    """The value as it is."""
+    return entry.value
+
+
+def number_of(entry: Entry) -> int | None:
+    """The whole number that an entry is, ``None`` if it is none.
+
+    ZooKeeper's manual writes some as ``0xfffff``, and Java takes that.
+    """
+    try:
+        return int(entry.value, 16 if entry.value.lower().startswith(("0x", "-0x")) else 10)
+    except ValueError:
+        return None
+
+
+def integer(entry: Entry) -> int:
+    """A whole number.
+
+    Raises:
+        ConfigError: it is none.
+    """
+    number = number_of(entry)
+    if number is None:
+        raise wrong(entry, "a whole number")
+    return number
+
+
+def real(entry: Entry) -> float:
+    """Any number.
+
+    Raises:
+        ConfigError: it is none.
+    """
+    try:
+        return float(entry.value)
+    except ValueError:
+        raise wrong(entry, "a number") from None
+
+
+def truth(entry: Entry) -> bool:
+    """ZooKeeper takes ``true``/``false`` for some keys and ``yes``/``no`` for others; both are taken for all."""
+    found = TRUTHS.get(entry.value.lower())
+    if found is None:
+        raise wrong(entry, "true or false")
+    return found

@@ -1,0 +1,301 @@
+"""TLS between peers at ``tcp://`` addresses: ZooKeeper's ``sslQuorum`` (quorum-protocol §23).
+
+``secured`` wraps the TCP transport, so elections and roles do not know whether a link is encrypted. Both ends show a
+certificate of the ensemble's authority that names their address; ``PeerTls`` reloads the files when they change.
+
+A dialled link shakes hands at once. In TLS 1.3 the caller learns only from its first read that the other end refuses
+it.
+
+An accepted link shakes hands when it is first used, in the task that owns it: in the accept loop, one silent caller
+would hold up all others. Its first byte shows whether it speaks TLS. Plain text is accepted only with
+``port_unification``, by which a running ensemble moves to TLS one peer at a time.
+"""
+
+import ssl
+from typing import Final
+
+import trio
+
+from trioquorum.config.security import PeerTlsSettings
+from trioquorum.errors import CallRefused, FrameRefused, LinkClosed, LocalProtocolError, PeerProtocolError
+from trioquorum.events import Events
+from trioquorum.framing import FrameSplitter
+from trioquorum.server.handshake import is_refusal, reason_of, shake_hands
+from trioquorum.server.tls import Certificates, client_context, names_host
+from trioquorum.transport import Address, ByteLink, Link, Listener, Transport, Transports
+from trioquorum.wire.certificate import read_certificate
+
+READ_BYTES: Final = 64 << 10
+NAMES_CHARS_MAX: Final = 200
+"""Of the names in a certificate, for the log."""
+
+_HANDSHAKE: Final = b"\x16"
+_SCHEME: Final = "tcp"
+
+
+class PeerTls:
+    """This peer's certificates, read again when their files change.
+
+    Raises:
+        ConfigError: a file cannot be used.
+    """
+
+    def __init__(self, settings: PeerTlsSettings, events: Events) -> None:
+        self.settings = settings
+        self._accepting = Certificates(settings.for_callers(), events, shown_to="peers")
+        one = not settings.calls_key_file
+        self._dialling = Certificates(
+            settings.for_calls(), events, client_context, shown_to="" if one else "called peers"
+        )
+
+    async def accepted(self, link: ByteLink, frame_bytes_max: int) -> ByteLink:
+        """The link after the handshake; plain as it is, where that may be.
+
+        Raises:
+            LinkClosed, PeerProtocolError: it is not to be trusted.
+        """
+        first = b""
+        with trio.move_on_after(self.settings.detection_timeout_ms / 1000):
+            first = await link.peek(len(_HANDSHAKE))
+        if first == _HANDSHAKE:
+            return await self._shake_hands(link, frame_bytes_max, self._accepting.context(), dialled=False)
+        if self.settings.port_unification:
+            return link
+        await link.aclose()
+        raise PeerProtocolError("plain text, where peers speak TLS alone" if first else "silent, where TLS is spoken")
+
+    async def dialled(self, link: ByteLink, frame_bytes_max: int) -> ByteLink:
+        """The link after the handshake.
+
+        Raises:
+            LinkClosed: it is not to be trusted.
+        """
+        return await self._shake_hands(link, frame_bytes_max, self._dialling.context(), dialled=True)
+
+    async def _shake_hands(
+        self, link: ByteLink, frame_bytes_max: int, context: ssl.SSLContext, *, dialled: bool
+    ) -> ByteLink:
+        trusted = False
+        try:
+            stream = await shake_hands(_Stream(link), context, server_side=not dialled, https_compatible=True)
+            await self._check_name(stream, link.remote, dialled=dialled)
+            trusted = True
+        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise _closed(link.remote, error, dialled=dialled) from None
+        except PeerProtocolError as error:
+            raise LinkClosed(f"{link.remote}: {error}") from None
+        finally:
+            if not trusted:
+                await link.aclose()
+        return _TlsLink(stream, link.remote, frame_bytes_max, dialled=dialled)
+
+    async def _check_name(self, stream: "trio.SSLStream[_Stream]", remote: str, *, dialled: bool) -> None:
+        """Raises LinkClosed: the certificate of the other end is for another host."""
+        settings, data = self.settings, stream.getpeercert(binary_form=True)
+        await trio.lowlevel.checkpoint()
+        if data and settings.hostname_verification and (dialled or settings.client_hostname_verification):
+            certificate, host = read_certificate(data), Address.parse(remote).host
+            if not await names_host(certificate, host):
+                names = (", ".join(filter(None, certificate.names)) or "nobody")[:NAMES_CHARS_MAX]
+                raise (CallRefused if dialled else LinkClosed)(
+                    f"{remote}: its certificate is for {names}, and does not name its address, {host}"
+                )
+
+
+def _closed(remote: str, error: BaseException, *, dialled: bool) -> LinkClosed:
+    """What a failure of TLS means for a link: an operator is told of a call that one end refuses."""
+    return (CallRefused if dialled and is_refusal(error) else LinkClosed)(f"{remote}: {reason_of(error)}")
+
+
+class _Stream(trio.abc.Stream):
+    """The bytes of a link, for the library."""
+
+    def __init__(self, link: ByteLink) -> None:
+        self._link = link
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        try:
+            await self._link.write(bytes(data))
+        except LinkClosed as error:
+            raise trio.BrokenResourceError(str(error)) from error
+
+    async def wait_send_all_might_not_block(self) -> None:
+        await trio.lowlevel.checkpoint()
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        try:
+            return await self._link.read(max_bytes or READ_BYTES)
+        except LinkClosed:
+            await trio.lowlevel.checkpoint()
+            return b""
+
+    async def aclose(self) -> None:
+        await self._link.aclose()
+
+
+class _TlsLink:
+    """A ``ByteLink`` over TLS."""
+
+    def __init__(self, stream: "trio.SSLStream[_Stream]", remote: str, frame_bytes_max: int, *, dialled: bool) -> None:
+        self._stream = stream
+        self._dialled = dialled
+        self._remote = remote
+        self._frame_bytes_max = frame_bytes_max
+        self._splitter = FrameSplitter(frame_bytes_max)
+        self._frames: list[bytes] = []
+        self._data = b""
+
+    @property
+    def remote(self) -> str:
+        """What is at the other end."""
+        return self._remote
+
+    async def send(self, frame: bytes) -> None:
+        """Encrypt and hand over one frame."""
+        if len(frame) > self._frame_bytes_max:
+            raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
+        await self.write(len(frame).to_bytes(4) + frame)
+
+    async def write(self, data: bytes) -> None:
+        """Encrypt and hand over."""
+        try:
+            await self._stream.send_all(data)
+        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise _closed(self._remote, error, dialled=self._dialled) from None
+
+    async def _arrived(self) -> bytes:
+        try:
+            data = await self._stream.receive_some(READ_BYTES)
+        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise _closed(self._remote, error, dialled=self._dialled) from None
+        if not data:
+            raise LinkClosed(f"{self._remote}: closed by the other end")
+        return bytes(data)
+
+    async def peek(self, count: int) -> bytes:
+        """The next bytes; they stay."""
+        await trio.lowlevel.checkpoint()
+        while len(self._data) < count:
+            self._data += await self._arrived()
+        return self._data[:count]
+
+    async def read(self, bytes_max: int) -> bytes:
+        """The next bytes."""
+        await self.peek(1)
+        data, self._data = self._data[:bytes_max], self._data[bytes_max:]
+        return data
+
+    async def receive(self) -> bytes:
+        """The next frame."""
+        await trio.lowlevel.checkpoint()
+        while not self._frames:
+            data = await self.read(READ_BYTES)
+            try:
+                self._frames = self._splitter.feed(data)
+            except FrameRefused:
+                await self.aclose()
+                raise
+        return self._frames.pop(0)
+
+    async def aclose(self) -> None:
+        """Close both directions at once."""
+        await self._stream.transport_stream.aclose()
+
+
+# -- As a transport ----------------------------------------------------------------------------------------------------
+
+
+def secured(transports: Transports, tls: PeerTls) -> Transports:
+    """The same transports, of which TCP is spoken as ``tls`` says."""
+    return _Secured(transports, tls)
+
+
+class _Secured(Transports):
+    def __init__(self, inner: Transports, tls: PeerTls) -> None:
+        super().__init__()
+        self._inner = inner
+        self._tls = tls
+
+    def __getitem__(self, scheme: str) -> Transport:
+        if scheme != _SCHEME:
+            return self._inner[scheme]
+        if scheme not in self._by_scheme:
+            self._by_scheme[scheme] = _TlsTransport(self._inner[scheme], self._tls)
+        return self._by_scheme[scheme]
+
+
+class _TlsTransport:
+    def __init__(self, inner: Transport, tls: PeerTls) -> None:
+        self._inner = inner
+        self._tls = tls
+
+    async def listen(self, address: Address, *, frame_bytes_max: int) -> Listener:
+        listener = await self._inner.listen(address, frame_bytes_max=frame_bytes_max)
+        return _TlsListener(listener, self._tls, frame_bytes_max)
+
+    async def connect(self, address: Address, *, frame_bytes_max: int) -> Link:
+        link = await self._inner.connect(address, frame_bytes_max=frame_bytes_max)
+        if not self._tls.settings.dials or not isinstance(link, ByteLink):
+            return link
+        return await self._tls.dialled(link, frame_bytes_max)
+
+
+class _TlsListener:
+    def __init__(self, inner: Listener, tls: PeerTls, frame_bytes_max: int) -> None:
+        self._inner = inner
+        self._tls = tls
+        self._frame_bytes_max = frame_bytes_max
+
+    @property
+    def address(self) -> Address:
+        return self._inner.address
+
+    async def accept(self) -> Link:
+        link = await self._inner.accept()
+        return _Accepted(link, self._tls, self._frame_bytes_max) if isinstance(link, ByteLink) else link
+
+    async def aclose(self) -> None:
+        await self._inner.aclose()
+
+
+class _Accepted:
+    """A ``ByteLink`` whose caller has yet to show what it is; the end that accepted it reads first."""
+
+    def __init__(self, link: ByteLink, tls: PeerTls, frame_bytes_max: int) -> None:
+        self._link = link
+        self._tls = tls
+        self._frame_bytes_max = frame_bytes_max
+        self._known = False
+        self._turn = trio.Lock()
+
+    @property
+    def remote(self) -> str:
+        return self._link.remote
+
+    async def _open(self) -> ByteLink:
+        if self._known:
+            await trio.lowlevel.checkpoint()
+            return self._link
+        async with self._turn:
+            if not self._known:
+                self._link = await self._tls.accepted(self._link, self._frame_bytes_max)
+                self._known = True
+        return self._link
+
+    async def peek(self, count: int) -> bytes:
+        return await (await self._open()).peek(count)
+
+    async def read(self, bytes_max: int) -> bytes:
+        return await (await self._open()).read(bytes_max)
+
+    async def write(self, data: bytes) -> None:
+        await (await self._open()).write(data)
+
+    async def send(self, frame: bytes) -> None:
+        await (await self._open()).send(frame)
+
+    async def receive(self) -> bytes:
+        return await (await self._open()).receive()
+
+    async def aclose(self) -> None:
+        await self._link.aclose()
