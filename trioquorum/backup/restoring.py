@@ -1,13 +1,15 @@
-"""A new ensemble from a backup: every peer's data directory gets the snapshot and the epochs that go with it.
+"""Fills the data directories of a new ensemble: ``restore`` from a backup, ``recover`` from the surviving peers.
 
-Sessions are kept. They are part of the tree: a client that comes back with its id and password goes on with its
-ephemerals, and a leader gives every session its whole timeout when it begins, so those whose clients do not come back
-expire, and their ephemerals go with them in transactions that every peer sees. To drop sessions here would change the
-tree without a transaction, or leave ephemerals that are never removed.
+Each directory gets one snapshot, and the epochs that go with it.
 
-A client of the old ensemble that has seen more than the backup holds is refused by peers that are behind
-it. The new ensemble begins with a higher epoch, which is above all of the backup's epoch; if the old one has had
-leaders since, ``epoch`` says above which epoch to begin.
+Sessions are kept, as they are part of the tree. A client that comes back with its id and password keeps its ephemerals.
+A new leader gives every session its whole timeout, so the others expire, and their ephemerals are deleted by
+transactions that every peer sees. To drop sessions here would change the tree without a transaction, or leave
+ephemerals that are never removed.
+
+A client of the old ensemble that has seen more than the backup holds is refused by peers that are behind it. The new
+ensemble begins with an epoch above the backup's; if the old one has had leaders since, ``epoch`` says above which one
+to begin.
 """
 
 from collections.abc import Callable, Sequence

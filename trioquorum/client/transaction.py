@@ -1,4 +1,4 @@
-"""A multi: several writes that happen together or not at all (client-protocol §7)."""
+"""Several operations in one request (client-protocol §7): atomic writes by multi, consistent reads by multiRead."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Self

@@ -1,4 +1,9 @@
-"""A whole ensemble on this machine's loopback, one process per peer, for trying things out."""
+"""``trioquorum ensemble``: a whole ensemble on loopback, one process per peer, for trying things out.
+
+``lay_out`` chooses the ports. ``run`` starts the peers (``local/peer_process.py``), serves the page with the controls,
+and stops the peers in the end. ``PeerProcesses`` carries out the page's orders: by signals, and a partition by a line
+on each peer's standard input.
+"""
 
 import errno
 import secrets

@@ -1,4 +1,8 @@
-"""Questions and orders to running peers, at their admin ports."""
+"""HTTP requests to the admin ports of running peers: their load, a handover, and the past of znodes.
+
+Each request goes to several peers. The load is merged from all answers, a handover is tried until the leader is found,
+and a history comes from the first peer that answers.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

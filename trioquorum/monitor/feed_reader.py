@@ -1,4 +1,4 @@
-"""The other end of the feed, for programs: what ``trioquorum explain`` and ``watch`` are made of."""
+"""Reads the feed of one peer or of several, for ``trioquorum explain``, ``watch`` and ``tasks``."""
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager

@@ -1,4 +1,19 @@
-"""What serves the client ports of a peer: its present role, or between roles a service that only reads."""
+"""Passes a peer's client ports from one service to the next, and runs a service's long work in slices.
+
+The ports stay bound while roles come and go. ``ClientTurns`` makes sure that at most one service has them at a time,
+and that a caller does not hang for long while none has. They are in one of three states:
+
+- no role (``begin``, ``serve_without_role``): four-letter words are answered and sessions are refused. If configured, a
+  read-only service takes over after a grace period. It must stop before the next role changes the tree
+  (``end_reading``);
+- a role serves (``hand_over``, ``serve``);
+- a role is over, but waits for its disk (``serve_behind_roles``, ``refuse_until``): as without a role, but no reads.
+
+To refuse at once between roles would be simpler. But after a handover the next role is there in a moment, so new
+connections first wait for up to ``CALLERS_WAIT_S``.
+
+Each service also needs a task for its work in slices: ``work_off``.
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -1,4 +1,4 @@
-"""Frames that wait for a link to one peer, with a bound. Compiled, so what has to wait is in ``outbox``."""
+"""The bounded queue of frames for a link to one peer. It is compiled, so its task is apart, in ``LinkOutbox``."""
 
 from collections import deque
 from collections.abc import Callable

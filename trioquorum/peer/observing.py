@@ -1,4 +1,15 @@
-"""A follower as the master of observers (quorum-protocol §14): a port where they join, and none of a leader's votes."""
+"""A follower as the master of observers (quorum-protocol §14), which takes their load off the leader.
+
+``peer/following.py`` runs an ``ObserverMaster`` while it follows, if the peer has such a port. To an observer it looks
+like a leader: ``peer/learner_master.py`` drives the same handshake and calls the methods here. ``pipeline/feeding.py``
+then forwards commits and requests.
+
+It differs from a leader in three ways. The epoch is established already, so nothing waits for a quorum. It sends
+committed transactions only. And it may be behind another master, so it must never truncate an observer that is ahead in
+this epoch: that would take back what clients have seen. It rejects that observer instead.
+
+When the follower's role ends, all its observers lose their links and look for another master.
+"""
 
 from collections.abc import Callable
 

@@ -1,4 +1,16 @@
-"""A peer from its start to its end, and again when its disk was full (quorum-protocol §6)."""
+"""Starts and stops a peer, and restarts it after its disk was full (quorum-protocol §6).
+
+``serve`` is the entry point of a server. It opens the disks, and then starts a ``_Life``, which
+
+- binds the client ports, before the data is loaded, so that a port in use is reported at once;
+- loads the database, the epochs and the origin of the history;
+- starts the tasks that outlive roles, first of all the log writer;
+- runs ``peer/roles.py`` until it is cancelled.
+
+A full disk ends a life, but not the process. Memory may then be ahead of the disk, so nothing of the state is reused:
+when there is space again, the next life loads everything as after a crash. Only metrics and counters carry over. Any
+other error of the disk ends ``serve``.
+"""
 
 import math
 from collections.abc import Awaitable, Callable, Sequence

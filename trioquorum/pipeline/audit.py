@@ -1,4 +1,4 @@
-"""The audit log: who changed what, told by the peer that the client is connected to, when it is applied (config §8)."""
+"""The audit log: who changed what, logged by the client's peer when it applies the change (config §8)."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,6 +1,15 @@
-"""What a client proves to be: addauth and SASL (client-protocol §12).
+"""Authentication of clients: addauth and SASL (client-protocol §12).
 
-A scheme is a function: what the client sent as proof in, identities out. No scheme waits or does I/O.
+A connection has a list of identities, against which ``tree/acl.py`` checks ACLs. It starts with the client's address
+and certificate (``newcomer``), and grows by two kinds of request, which the service passes to ``prove``:
+
+- addauth is one step. A scheme is a function from the client's proof to identities; none waits or does I/O;
+- SASL takes several steps, by ``wire/sasl.py`` (DIGEST-MD5) or ``pipeline/kerberos.py``. A connection gets one
+  exchange.
+
+Identities belong to the connection, not to the session: they are not replicated, and a client proves them again when it
+reconnects. The list is replaced and never changed in place, since requests under way must keep the identities that they
+were sent with. If authentication is required, ``guard`` rejects every other request until it has succeeded.
 """
 
 from collections.abc import Callable, Sequence

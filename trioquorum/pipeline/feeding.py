@@ -1,7 +1,15 @@
 """What a follower's service does for the observers that it feeds (quorum-protocol §14, §18).
 
-They are told what is committed here. What their clients ask of the leader leaves among what this peer's own clients
-ask, and the answers come back in the order of the questions.
+With many observers, sending each commit to all of them would load the leader. They can join a follower instead;
+``peer/observing.py`` has their links, and ``Feed`` is its counterpart in the service.
+
+Commits go down as INFORM packets, after they are applied here. An observer is first expected (``expect``: commits are
+retained while it loads its history), then forwarded to (``forward_to``). It must see every commit once and in order, so
+it has to start over if the retained ones have a gap.
+
+Writes, syncs and session checks go up among those of this peer's own clients, and the answers come back in the order of
+the questions. To the leader they all come from one peer, so it cannot tell when a session moves between this follower
+and its observers. ``Feed`` tracks that, and rejects writes from the old place.
 """
 
 from collections.abc import Callable

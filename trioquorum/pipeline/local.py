@@ -1,4 +1,9 @@
-"""Requests that need only this peer: reads, watches, pings (client-protocol §5)."""
+"""What a peer answers without the leader: reads, watches and pings (client-protocol §5), and early ACL checks.
+
+``ANSWERS`` maps an opcode to a function that decodes the request and calls ``tree/reads.py``. ``pipeline/service.py``
+decides when: only after the session's earlier writes are answered. A request that may take long raises ``TakesLong``,
+and is answered in slices by ``pipeline/slices.py``.
+"""
 
 from collections.abc import Callable
 from struct import error as struct_error
@@ -77,7 +82,7 @@ def _get_acl(tree: DataTree, client: Client, payload: bytes) -> bytes:
     return reads.get_acl(tree, asked_path(payload), client.auth)
 
 
-def _bit_by_bit(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _in_slices(tree: DataTree, client: Client, payload: bytes) -> bytes:
     """What ``SlowAnswers`` does."""
     raise TakesLong
 
@@ -131,11 +136,11 @@ ANSWERS: dict[int, Answer] = {
     Op.GET_ACL: _get_acl,
     Op.GET_CHILDREN: _get_children,
     Op.GET_CHILDREN2: _get_children2,
-    Op.GET_ALL_CHILDREN_NUMBER: _bit_by_bit,
-    Op.GET_EPHEMERALS: _bit_by_bit,
-    Op.MULTI_READ: _bit_by_bit,
-    Op.SET_WATCHES: _bit_by_bit,
-    Op.SET_WATCHES2: _bit_by_bit,
+    Op.GET_ALL_CHILDREN_NUMBER: _in_slices,
+    Op.GET_EPHEMERALS: _in_slices,
+    Op.MULTI_READ: _in_slices,
+    Op.SET_WATCHES: _in_slices,
+    Op.SET_WATCHES2: _in_slices,
     Op.ADD_WATCH: _add_watch,
     Op.CHECK_WATCHES: _check_watches,
     Op.REMOVE_WATCHES: _remove_watches,

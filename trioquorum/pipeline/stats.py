@@ -1,4 +1,7 @@
-"""Counters of one peer's client side; they outlive roles and feed the four-letter words and metrics."""
+"""Counters of a peer's client side, for four-letter words and metrics, and rate-limited warnings about requests.
+
+They outlive roles.
+"""
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence

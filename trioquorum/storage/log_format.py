@@ -1,4 +1,18 @@
-"""ZooKeeper's transaction log file as bytes (disk-format §2): records in, records out, and where a file really ends."""
+"""ZooKeeper's transaction log file as bytes (disk-format §2): records in, records out, and where a file really ends.
+
+After a header, each record is a checksum, a length, a transaction and an end byte. Writing that is easy. The hard part
+is to read it back after a crash, and to tell three cases apart (``Stop``):
+
+- the end: the file ends, or the zeros of its preallocated space begin;
+- a torn record: a crash interrupted the write. It was never acknowledged, so it may be cut off;
+- damage: anything else. It raises ``CorruptLog``.
+
+Damage must never pass for a torn record. To stop at the first bad record would be simpler, but one flipped bit in a
+length would then silently drop every acknowledged transaction after it. So ``_check_torn`` accepts only what an
+interrupted write can leave: zeros up to the end of the sector, and no whole record inside.
+
+``storage/txn_log.py`` reads and writes the files; nothing here does I/O.
+"""
 
 from collections.abc import Sequence
 from enum import Enum

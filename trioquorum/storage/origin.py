@@ -4,23 +4,22 @@ What a client was told is written is on a quorum *of the list by which its leade
 away while every single server follows the rules: another list, whose quorums need not meet those of the old one, and an
 empty disk, whose server votes as if nothing had ever been written. Against both a server stores, next to its history:
 
-``lists``
-    The lists of servers under which the history was written. With a list that is new in the operator's file nothing is
-    decided before quorums of the old lists agree as well, and until a leader is established under the new one both
-    count. That is what a reconfiguration does (§19.3); here the operator's files are the proposal. A leader is
-    established by a quorum of each list, and each server notes the new list before it acknowledges NEWLEADER. So of
-    any quorum of an old list at least one knows that list, has the newer epoch, and lets nobody lead without it.
+``lists`` The lists of servers under which the history was written. With a list that is new in the operator's file
+nothing is decided before quorums of the old lists agree as well, and until a leader is established under the new one
+both count. That is what a reconfiguration does (§19.3); here the operator's files are the proposal. A leader is
+established by a quorum of each list, and each server notes the new list before it acknowledges NEWLEADER. So of any
+quorum of an old list at least one knows that list, has the newer epoch, and lets nobody lead without it.
 
-``born``
-    The number of the history, which its first leader drew when it began with nothing; 0 if the history is older than
-    these numbers, or its first leader drew none. Two that differ have nothing in common, whatever their zxids are.
+``born`` The number of the history, which its first leader drew when it began with nothing; 0 if the history is older
+than these numbers, or its first leader drew none. Two that differ have nothing in common, whatever their zxids are.
 
-``epoch``, ``committed``
-    The last epoch in which this server served, and a transaction that was committed then, with all before it. A leader
-    that wants less to be kept leads another history, or one that was lost: it is not followed.
+``epoch``, ``committed`` The last epoch in which this server served, and a transaction that was committed then, with all
+before it. A leader that wants less to be kept leads another history, or one that was lost: it is not followed.
 
 A server without the file (its data was written by ZooKeeper, by an earlier version, or restored) takes the operator's
 list for the old one, or itself alone if the data is a standalone server's. Losing the file loses a guard, no data.
+
+``Trust``, at the end, is what an operator vouches for when data is missing.
 """
 
 from collections.abc import Sequence

@@ -2,6 +2,16 @@
 
 A snapshot is fuzzy: each node is whole, but what is applied while it is written may be in it or not. Replaying the
 transactions after its zxid makes it exact.
+
+``snapshot_chunks`` makes a file, and ``body_chunks`` the same without header and checksums, for a SNAP. Both are
+generators, and the tree may change between two chunks. They write sessions, then ACLs, then nodes, and a node always
+after its parent, or it could not be loaded. A copy of the tree would be simpler, but would double the memory and stop
+the peer while it is made.
+
+``SnapshotParser`` is the reverse: a state machine whose ``_step`` is the next thing to parse, so the file is never in
+memory as a whole. Every length is checked against a bound first: damage must not look like a request for gigabytes.
+
+``storage/snapshots.py`` handles the files.
 """
 
 from collections.abc import Callable, Iterable, Iterator

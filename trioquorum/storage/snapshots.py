@@ -1,4 +1,4 @@
-"""The snapshots of a directory: written whole or not at all, the newest good one is loaded (disk-format §4, §5).
+"""Snapshot files: written atomically, the newest good one loaded, old ones purged with their logs (disk-format §4–§6).
 
 A snapshot is the tree in a file, named by the zxid of the last transaction when writing began. It makes a restart fast,
 and lets older logs go.

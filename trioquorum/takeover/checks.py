@@ -1,4 +1,9 @@
-"""What is in the way of replacing a server, by what its ensemble tells and its files say."""
+"""Whether a server of a live ensemble may be replaced now, and which one is next. Nothing is changed here.
+
+First the facts are gathered: from the servers' client ports (``ask_all``), and from their ``zoo.cfg`` and data
+(``read_file``). ``in_the_way`` and ``remarks`` judge them, without I/O. ``takeover/moving.py`` does so before every
+step.
+"""
 
 import ssl
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,4 +1,17 @@
-"""ACLs: who may do what (client-protocol §12)."""
+"""ACLs: validating, storing and checking them (client-protocol §12).
+
+Each node has its own ACL; nothing is inherited. A client has a list of identities (``pipeline/auth.py``), which travels
+to the leader with each of its writes.
+
+- ``fixup_acl`` validates an ACL that a client sends, and replaces ``auth`` by the client's identities. The result goes
+  into the transaction, so all peers store the same.
+- ``allowed`` and ``check_acl`` compare an ACL with identities: for reads on the client's peer, for writes on the
+  leader.
+- ``AclCache`` stores each distinct ACL once. Most nodes share a few, so a node holds only an id.
+
+The checks run on the event loop, and clients choose both sides. So a long ACL is walked once, not once for each
+identity, and ACLs have a maximum size.
+"""
 
 import hashlib
 from base64 import b64encode

@@ -2,6 +2,13 @@
 
 A node's checksum covers its path, its data and then its stat. What the first two come to is kept with long data, so
 that a change of the stat alone does not read them again.
+
+Peers compare digests to detect trees that have diverged, and a snapshot carries one to detect a wrong replay. A hash
+over the whole tree would cost a walk for every transaction. A sum does not depend on order, so a change subtracts the
+node's old checksum and adds the new one; ``tree/table.py`` keeps that sum, and ``tree/digest_ahead.py`` predicts it for
+proposals.
+
+The bytes that are summed must be exactly ZooKeeper's, or a mixed ensemble would report a mismatch for every write.
 """
 
 from collections.abc import Generator

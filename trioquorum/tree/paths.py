@@ -1,4 +1,7 @@
-"""Path rules (client-protocol §13). A path is text that starts with ``/``; the root is ``/``."""
+"""Paths: which are valid (client-protocol §13), and sets of them that can grow very large.
+
+A path is text that starts with ``/``; the root is ``/``.
+"""
 
 import re
 from collections.abc import Iterable, Iterator

@@ -1,8 +1,14 @@
 """Quotas (client-protocol §15): how many nodes and bytes a subtree has, and how many it may have.
 
-A quota on ``/a`` is the node ``/zookeeper/quota/a/zookeeper_limits``. What there is under ``/a``, itself included,
-stands in ``zookeeper_stats`` beside it: each peer keeps that by itself, outside any transaction, and counts again when
-it loads a snapshot. Of several quotas above a node only the nearest counts it. There is none on the root.
+A quota on ``/a`` is the node ``/zookeeper/quota/a/zookeeper_limits``. The usage of ``/a``, itself included, is in its
+sibling ``zookeeper_stats``. Of several quotas above a node only the nearest counts it. There is none on the root.
+
+Usage is not replicated. Each peer keeps it up to date outside any transaction: the tree calls ``created``, ``removed``
+and ``resized``. The numbers in a fuzzy snapshot need not match its nodes, so ``load`` counts again. Counting on demand
+would be simpler, but would walk the subtree for every write.
+
+The leader calls ``excesses`` before it proposes a write. Applying never checks a quota: a committed write must not
+fail.
 """
 
 import re

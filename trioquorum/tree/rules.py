@@ -1,4 +1,4 @@
-"""What an ensemble allows its clients to write."""
+"""What an ensemble allows its clients to write: the leader's options, and the syntax of ids in ACLs."""
 
 import re
 from typing import Final

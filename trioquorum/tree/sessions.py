@@ -1,4 +1,19 @@
-"""Sessions: ids, deadlines and owners (client-protocol §17). Times are milliseconds of the caller's clock."""
+"""Sessions: ids, deadlines and owners (client-protocol §17). Times are milliseconds of the caller's clock.
+
+Which sessions exist is replicated, in the tree. When they expire is not: only the leader has a ``SessionTracker``, and
+a new leader gives every session its full timeout. Learners collect activity in a ``TouchTable`` and report it in their
+answers to pings. (A peer tracks its local sessions itself.)
+
+A session is live, then closing, then removed. It is closing from the moment it expires or asks to close, and removed
+when that transaction is committed. In between it must not be touched or write: an ephemeral node created then would
+outlive its session.
+
+Its owner is the peer that validated it last. Requests through any other are refused, or those of an old connection
+could overtake the new one's.
+
+A timer for each session would have to be reset by every request. Deadlines are rounded up to ticks instead, so most
+touches change nothing.
+"""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Client-side records of ZooKeeper's wire (client-protocol §3–§7), in jute field order."""
+"""The records of ZooKeeper's wire, in jute field order: of clients (client-protocol §3–§7), and last those of peers."""
 
 from enum import IntEnum, IntFlag
 from typing import Annotated, Final

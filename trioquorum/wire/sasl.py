@@ -2,6 +2,8 @@
 
 Only authentication is offered (qop ``auth``), with MD5-sess, once per exchange. The server sends a challenge, checks
 the answer against its user's password and proves that it knows the password too.
+
+Peers use the same exchange in packets of their own, which are at the end.
 """
 
 import hashlib

@@ -1,4 +1,9 @@
-"""Every packet that may arrive at a learner, and when (quorum-protocol §11–§13)."""
+"""The inputs and outputs of a learner's state machine, ``zab/learner.py`` (quorum-protocol §11–§13).
+
+``STEPS`` says which packet may arrive in which phase, and the phase after it. The effects below it are what the machine
+asks ``peer/following.py`` to do. They are apart from the machine because that is compiled, and frozen structs cannot
+be.
+"""
 
 from collections.abc import Mapping
 from enum import Enum

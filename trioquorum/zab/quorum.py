@@ -1,4 +1,15 @@
-"""The members of the ensemble, and which sets of peers are a quorum (quorum-protocol §20)."""
+"""The members of the ensemble, and which sets of peers are a quorum (quorum-protocol §20).
+
+All safety of elections and commits rests on one property: any two quorums of a configuration share a voter. Majorities
+have it. So do hierarchical quorums: two majorities of groups share a group, and in it two majorities of weight share a
+voter. Observers never count.
+
+``QuorumConfig.contains_quorum`` is the one test; elections, the handshake and the leader all call it. To compare a
+count with half of the voters would be wrong for groups and weights. A configuration never changes: reconfiguration
+makes a new one, and until that is committed callers need a quorum of both (``zab/reconfig.py``).
+
+``text`` is the form in which configurations travel and are stored, also by ZooKeeper's servers.
+"""
 
 from collections.abc import Iterable
 from typing import Literal
