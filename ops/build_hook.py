@@ -24,7 +24,7 @@ COMPILER = ["mypy[mypyc]>=2.4", "setuptools>=77"]
 TYPED = ("librt", "msgspec")
 """Of what the package uses, that whose types the compiler reads."""
 REASON = "trioquorum/process/plain.txt"
-"""Where a wheel of plain Python says why it is one; ``process/running.py`` reads it."""
+"""Where a wheel of plain Python says why it is one; ``process/build.py`` reads it."""
 
 
 def missing() -> str | None:

@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 import msgspec
 import trio
 
-from trioquorum.admin import beside, state as tasks
+from trioquorum.admin import beside, page as tasks
 from trioquorum.admin.controls import ControlledPeers, Controls, parted_from
 from trioquorum.admin.feed import MemberInfo, Recorder
 from trioquorum.admin.settings import AdminSettings, origin_of, settings_of
