@@ -11,7 +11,7 @@ import trio
 from tests.admin.scene import config, until
 from tests.admin.test_commands import server
 from tests.monitor.test_status import Answers, answer, serving
-from trioquorum.admin import state as module
+from trioquorum.admin import event_file as module
 from trioquorum.admin.event_file import EventFile, read_past
 from trioquorum.admin.feed import Problem
 from trioquorum.admin.hub import Hub
