@@ -653,6 +653,22 @@ class LeaderIsFar(Event, frozen=True, tag="leader_is_far"):
     successor: int
 
 
+class LeaderIsSlow(Event, frozen=True, tag="leader_is_slow"):
+    """Leader: its standstills or its flushes take this long again and again, so ``successor`` is to lead."""
+
+    level: ClassVar[str] = "warning"
+    standstill_ms: int
+    flush_ms: int
+    successor: int
+
+
+class StandsStill(Event, frozen=True, tag="stands_still"):
+    """This process does not run for ``duration_ms`` or longer, again and again: it is paused, swapped or starved."""
+
+    level: ClassVar[str] = "warning"
+    duration_ms: int
+
+
 class DiskNearlyFull(Event, frozen=True, tag="disk_nearly_full"):
     """Less than ``reserve_bytes`` (``disk_reserve_bytes``) is free: while this peer leads, writes are refused."""
 

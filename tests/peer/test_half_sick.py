@@ -11,8 +11,16 @@ from trio.testing import MockClock
 
 from trioquorum.config.settings import Settings
 from trioquorum.errors import TrioquorumError
-from trioquorum.events import Event, LearnerSyncing, StateChanged, SyncReceived, VotersUnreached
-from trioquorum.testing import MemoryEnsemble, open_ensemble
+from trioquorum.events import (
+    Event,
+    LeaderIsSlow,
+    LearnerSyncing,
+    StandsStill,
+    StateChanged,
+    SyncReceived,
+    VotersUnreached,
+)
+from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
 from trioquorum.testing.network import node_name as node
 from trioquorum_transports.memory import MemoryNetwork
 
@@ -263,3 +271,82 @@ async def storm(seed: int, steps: int) -> int:
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_links_of_any_shape_lose_nothing(autojump_clock: MockClock, seed: int) -> None:
     assert await storm(seed, 12) >= 0
+
+
+async def stand_still(*peers: int) -> None:
+    """These peers take no step for one second of every three, until cancelled."""
+    while True:
+        try:
+            for peer in peers:
+                seeded.schedule().freeze(node(peer))
+            await trio.sleep(1)
+        finally:
+            for peer in peers:
+                seeded.schedule().thaw(node(peer))
+        await trio.sleep(2)
+
+
+def events_of(ensemble: MemoryEnsemble, kind: type[Event]) -> list[tuple[int, Event]]:
+    return [(it.peer, it.event) for it in ensemble.trace if isinstance(it.event, kind)]
+
+
+@pytest.mark.parametrize(("peers", "tick_ms"), [(3, 500), (5, 500), (3, 2000)])
+def test_a_leader_that_stands_still_again_and_again_gives_way(peers: int, tick_ms: int) -> None:
+    async def main() -> None:
+        settings = Settings(tick_time_ms=tick_ms)
+        async with open_ensemble(MemoryNetwork(), peers=peers, settings=settings) as ensemble:
+            leader = await ensemble.wait_serving()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(stand_still, leader)
+                assert await longest_pause(ensemble, 14) <= GOAL_S
+                successor = ensemble.leader()
+                assert successor not in (None, leader)
+                assert await longest_pause(ensemble, 15) < TICK_S
+                assert ensemble.leader() == successor
+                nursery.cancel_scope.cancel()
+            ((who, event),) = events_of(ensemble, LeaderIsSlow)
+            assert (who, event.successor, event.flush_ms) == (leader, successor, 0)
+            assert 500 <= event.standstill_ms <= 1000
+            assert [peer for peer, _ in events_of(ensemble, StandsStill)] == [leader]
+
+    seeded.run(1, main)
+
+
+@pytest.mark.parametrize("still", [(1, 2, 3), (1, 3), (1,)], ids=["all", "leader and one", "a follower"])
+def test_leadership_goes_to_nobody_that_stands_still_too(still: tuple[int, ...]) -> None:
+    async def main() -> None:
+        async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
+            assert await ensemble.wait_serving() == 3
+            with trio.move_on_after(120):
+                await stand_still(*still)
+            assert await ensemble.wait_serving() == (2 if still == (1, 3) else 3)
+            assert len(events_of(ensemble, LeaderIsSlow)) == (still == (1, 3))
+            assert {peer for peer, _ in events_of(ensemble, StandsStill)} == set(still)
+
+    seeded.run(1, main)
+
+
+def test_rare_standstills_change_nothing() -> None:
+    async def main() -> None:
+        async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
+            leader = await ensemble.wait_serving()
+            for _ in range(5):
+                with trio.move_on_after(2):
+                    await stand_still(leader)
+                await trio.sleep(30)
+            assert ensemble.leader() == leader
+            assert events_of(ensemble, StandsStill) == []
+
+    seeded.run(1, main)
+
+
+@pytest.mark.parametrize("slow", [(3,), (2, 3), (1, 2, 3), (1,)], ids=["leader", "two", "all", "follower"])
+async def test_a_leader_whose_disk_alone_is_slow_gives_way(autojump_clock: MockClock, slow: tuple[int, ...]) -> None:
+    async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS, flush_latency_s=0.002) as ensemble:
+        assert await ensemble.wait_serving() == 3
+        for peer in slow:
+            ensemble.peers[peer].disk.flush_latency_s = 0.4
+        assert await longest_pause(ensemble, 30) <= GOAL_S
+        assert (ensemble.leader() in (1, 2)) == (slow == (3,))
+        reported = [(event.standstill_ms, event.flush_ms) for _, event in events_of(ensemble, LeaderIsSlow)]
+        assert reported == ([(0, 400)] if slow == (3,) else [])

@@ -95,18 +95,48 @@ async def test_a_leader_whose_disk_goes_on_hanging_lets_another_one_lead(autojum
         assert await it.ensemble.wait_serving(within_s=2) == new
 
 
-async def test_it_stays_where_a_quorum_needs_its_disk(autojump_clock: MockClock) -> None:
-    async with case() as it:
+async def test_it_stays_where_every_quorum_needs_its_disk(autojump_clock: MockClock) -> None:
+    async with case(2) as it:
         leader = await it.ensemble.wait_serving()
-        one, other = (peer for peer in (1, 2, 3) if peer != leader)
-        await it.ensemble.stop(one)
         it.faults[leader].hangs = True
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(it.write, other)
+            nursery.start_soon(it.write, 3 - leader)
             await trio.sleep(3 * SYNC_LIMIT_S)
             assert it.ensemble.leader() == leader
             assert it.of(OwnLogHangs, leader) == []
             it.faults[leader].hangs = False
+
+
+async def test_it_lets_a_follower_go_that_reaches_another_good_disk(autojump_clock: MockClock) -> None:
+    async with case() as it:
+        leader = await it.ensemble.wait_serving()
+        one, other = (peer for peer in (1, 2, 3) if peer != leader)
+        it.ensemble.partition([leader], [one])
+        await trio.sleep(3 * SYNC_LIMIT_S)
+        assert it.ensemble.leader() == leader
+        it.faults[leader].hangs = True
+        with trio.move_on_after(1):
+            await it.write(other)
+        assert await it.ensemble.wait_serving(one, other, within_s=SYNC_LIMIT_S + 1) != leader
+        assert await it.write(one) < 0.1
+
+
+@pytest.mark.parametrize("killed", [True, False], ids=["killed", "cut off"])
+async def test_a_voter_whose_disk_hangs_unnoticed_does_not_hold_a_new_leader(
+    killed: bool, autojump_clock: MockClock
+) -> None:
+    """Peer 4 is elected by 1 and 2, and the disk of 2 hangs. Only 1 has a quorum of good disks."""
+    async with case(5) as it:
+        assert await it.ensemble.wait_serving() == 5
+        await trio.sleep(1)
+        it.ensemble.partition([2, 4], [3])
+        it.faults[2].hangs = True
+        if killed:
+            await it.ensemble.crash(5)
+        else:
+            it.ensemble.partition([5], [1, 2, 3, 4])
+            await it.ensemble.wait_until(lambda: it.ensemble.peers[1].state == "looking")
+        assert await it.ensemble.wait_serving(1, 3, 4, within_s=3 if killed else 1) == 1
 
 
 @pytest.mark.parametrize("writes", [True, False])

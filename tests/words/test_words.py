@@ -15,6 +15,7 @@ OURS = {"zk_last_zxid", "zk_frames_refused", "zk_connection_token_deficit", "zk_
     "zk_disk_free_bytes",
     "zk_disk_nearly_full",
     "zk_pending_flush_ms",
+    "zk_standstill_ms",
     "zk_unreached_voters",
     "zk_writes_refused",
     "zk_slow_link_ms",

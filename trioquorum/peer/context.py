@@ -35,6 +35,7 @@ from trioquorum.metrics import Metrics
 from trioquorum.peer.client_turns import ClientTurns
 from trioquorum.peer.descent import Descent
 from trioquorum.peer.electing import Ask, Oracle, file_oracle
+from trioquorum.peer.health import Health
 from trioquorum.peer.java import PeerDialects
 from trioquorum.peer.links import Refusals
 from trioquorum.peer.members import Members
@@ -47,7 +48,7 @@ from trioquorum.pipeline.learner import LearnerService, SendPackets
 from trioquorum.pipeline.options import ServiceOptions
 from trioquorum.pipeline.service import ReadOnlyService
 from trioquorum.pipeline.stats import ServerStats
-from trioquorum.process.clocks import fresh_nonce, fresh_random, wall_clock_ms
+from trioquorum.process.clocks import fresh_nonce, fresh_random, thread_cpu_s, wall_clock_ms
 from trioquorum.server.admission import Admission, ClientSide, ConnectionThrottle
 from trioquorum.server.clients import ClientPorts
 from trioquorum.server.tls import Certificates
@@ -377,6 +378,7 @@ class Surroundings(msgspec.Struct, kw_only=True):
     transports: Transports = msgspec.field(default_factory=Transports)
     rng: random.Random = msgspec.field(default_factory=fresh_random)
     wall_ms: Callable[[], int] = wall_clock_ms
+    cpu_s: Callable[[], float] = thread_cpu_s
     nonce: Callable[[], str] = fresh_nonce
     disks: tuple[Disk, Disk] | None = None
     on_members: Callable[[Members], object] = _unwatched
@@ -459,6 +461,7 @@ class PeerContext:
         if config.oracle_path:
             self.oracle = Oracle(around.oracle or file_oracle(Path(config.oracle_path)))
         self.room = room
+        self.health = Health(db.log, stats, events, config.tick_time_ms / 1000, around.cpu_s)
         self.keeper = Keeper(db, config, around.rng, room, events, around.wall_ms)
         read_only = self._read_only_service if config.read_only_enabled else None
         self._terms_in_vain = 0

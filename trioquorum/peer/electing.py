@@ -121,6 +121,11 @@ class Elections:
         """Those that agreed when we were elected leader; empty in every other state."""
         return self._election.leading_votes
 
+    @property
+    def knows_links(self) -> bool:
+        """Whether all voters say whom they receive, so that an election finds one that reaches a quorum."""
+        return self._election.may_be_strict()
+
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Listen to the mesh, whatever our state, until cancelled."""
         task_status.started()

@@ -42,15 +42,16 @@ from trioquorum.pipeline.learner import LearnerService
 from trioquorum.transport import Address, Link, deliver
 from trioquorum.wire.quorum import (
     COUNTS,
+    DELAY_MS_MAX,
     LEADER_INFO_BYTES,
     PACKET_BYTES,
     PacketType,
     QuorumPacket,
     birth_in,
     decode_packets,
+    encode_delay_ms,
     encode_frames,
     encode_packets,
-    encode_quorum_ms,
     frame_limit,
     with_abilities,
     with_frame_limit,
@@ -135,6 +136,8 @@ class Following:
             )
             self._followed.heard = trio.current_time()
             nursery.start_soon(self._watch_master)
+            if not self._observer:
+                nursery.start_soon(self._prove_disk_in_silence)
             nursery.start_soon(self._answer_who_could_lead)
             nursery.start_soon(work_off, service, service.long)
             nursery.start_soon(work_off, service, service.slow_answers)
@@ -369,10 +372,18 @@ class Following:
             self._followed.on_asked_to_lead = asked.set
             await asked.wait()
             await self._peer.log_writer.drained()
+            began = trio.current_time()
             await self._peer.epochs.prove_disk()
+            delay_ms = self._delay_ms(trio.current_time() - began)
             answer = self._machine.could_lead()
-            self._followed.send(QuorumPacket(answer.type, answer.zxid, encode_quorum_ms(self._elections.quorum_ms)))
+            self._followed.send(QuorumPacket(answer.type, answer.zxid, encode_delay_ms(delay_ms)))
             self._elections.measure_links()  # For the next answer: this one does not wait for that.
+
+    def _delay_ms(self, flush_s: float) -> int:
+        """How slow this peer would be as a leader (``zab/better_leader.py``); −1 if its links are not measured yet."""
+        health, now, quorum_ms = self._peer.health, trio.current_time(), self._elections.quorum_ms
+        own_s = health.standstills.longest(now) + max(flush_s, health.slow_flushes.longest(now))
+        return -1 if quorum_ms < 0 else min(quorum_ms + round(1000 * own_s), DELAY_MS_MAX)
 
     async def _expire_local(self, service: LearnerService) -> None:
         while True:
@@ -400,6 +411,19 @@ class Following:
                 )
             stood_still = False
             await trio.sleep_until(give_up_at)
+
+    async def _prove_disk_in_silence(self) -> None:
+        """Write something when the leader has been silent for half of syncLimit: an election may follow.
+
+        A disk that hangs goes unnoticed while there is nothing to log. This peer would vote, and keep a new leader
+        waiting for its promise. As it is, the role cannot end before the write has, and the others elect without it.
+        """
+        while True:
+            heard = self._followed.heard
+            await trio.sleep_until(heard + self._sync_limit_s / 2)
+            if self._followed.heard == heard:
+                await self._peer.epochs.prove_disk()
+                await trio.sleep(self._sync_limit_s / 2)
 
     def _send_all(self, packets: list[QuorumPacket]) -> None:
         for frame in encode_frames(packets, FRAME_BYTES):

@@ -70,6 +70,9 @@ class OwnLog:
     log's queue here. So a leader treats its own log as it treats a follower that acknowledges nothing for syncLimit,
     and gives its leadership to a peer whose disks work. It does so earlier when half of the queue is used: if it were
     full, nothing could be read from any client or learner.
+
+    If its followers are no quorum without it, nothing is committed, and it gives up: they may reach voters that it does
+    not reach, and elect one of these.
     """
 
     def __init__(
@@ -90,7 +93,7 @@ class OwnLog:
         """Until it hangs, and another peer leads.
 
         Raises:
-            RoleEnded: no other peer could take over, and the queue is full.
+            RoleEnded: its followers are too few, or none could take over and the queue is full.
         """
         log = self._peer.log
         pause_s = self._half_tick_s
@@ -98,10 +101,12 @@ class OwnLog:
             await trio.sleep(pause_s)
             pending_ms = log.pending_ms
             hangs = pending_ms >= self._limit_ms or (log.half_full and pending_ms >= 1000 * self._half_tick_s)
-            if not hangs or not self._others_suffice():
+            if not hangs or not self._suffice(self._service.machine.config.voters):
                 pause_s = self._half_tick_s
                 continue
             self._peer.events.emit(OwnLogHangs(duration_ms=pending_ms, waiting_bytes=log.waiting_bytes))
+            if not self._suffice(self._synced()):
+                raise RoleEnded("this peer's log hangs, and its followers are no quorum without it")
             try:
                 await self._handing_over.hand_over(None, leaves=True)
             except NotHandedOver as error:
@@ -109,10 +114,9 @@ class OwnLog:
                     raise RoleEnded(f"this peer's log hangs, and its queue is full: {error}") from None
                 pause_s = min(2 * pause_s, self._limit_ms / 1000)
 
-    def _others_suffice(self) -> bool:
-        """Whether writes go on without this peer's disk; else another leader could not do better."""
-        config = self._service.machine.config
-        return config.contains_quorum(set(self._synced()) - {self._peer.config.my_id})
+    def _suffice(self, voters: Collection[int]) -> bool:
+        """Whether these are a quorum without this peer."""
+        return self._service.machine.config.contains_quorum(set(voters) - {self._peer.config.my_id})
 
 
 class Reconfiguring:
@@ -223,6 +227,7 @@ class Leading:
         self.init_limit_s = config.init_limit_ticks * config.tick_time_ms / 1000
         self.history_limit_s = 10 * self.init_limit_s
         self._designated_limit_s = min(self.init_limit_s, 2 * config.tick_time_ms / 1000)
+        self._disk_patience_s = peer.patience_with_disk_s()
         self.epoch = -1
         members = peer.members
         self._agreement = EpochAgreement(
@@ -288,7 +293,7 @@ class Leading:
             RoleEnded: it takes too long.
         """
         await trio.lowlevel.checkpoint()
-        patience_s = self.peer.patience_with_disk_s()
+        patience_s = self._disk_patience_s
         steps = ((self._epoch_decided, self._epoch_known), (self._epoch_acked, self._may_sync))
         for begun, noted in steps:
             await begun.wait()
@@ -326,13 +331,15 @@ class Leading:
         self._propose_epoch(my_id, accepted)
         # A designated leader was not elected: voters that do not come at once are electing another one.
         patience_s = self.init_limit_s if self._elections.leading_votes else self._designated_limit_s
+        began = trio.current_time()
         with self._watching_electors():
             await self._wait(self._epoch_decided, RoleEnded("no quorum came to agree on an epoch"), patience_s)
+        way_s = trio.current_time() - began
         await peer.epochs.set_accepted(self.epoch)
         peer.begin_history()
         self._epoch_known.set()
         self._ack_epoch(my_id, peer.epochs.current, peer.db.last_zxid)
-        await self._wait_for_acks()
+        await self._wait_for_acks(way_s)
         await peer.members.joins(None)
         # A quorum will follow no older leader: make the epoch ours before anybody synchronises.
         await peer.epochs.set_current(self.epoch)
@@ -346,21 +353,28 @@ class Leading:
         )
         self._may_sync.set()
 
-    async def _wait_for_acks(self) -> None:
+    async def _wait_for_acks(self, way_s: float) -> None:
         """Until a quorum has acknowledged the epoch. Voters without data may not count (``zab/handshake.py``).
+
+        A quorum took ``way_s`` to come. A voter that came and does not answer is writing the epoch, and its disk may
+        hang. It does not vote meanwhile, so the others may do better in another election.
 
         Raises:
             RoleEnded: none came, or a voter came that knows more than this peer.
         """
-        with trio.move_on_after(self._designated_limit_s):
+        patience_s = min(self._disk_patience_s + way_s, self.init_limit_s)
+        with trio.move_on_after(patience_s):
             await self._epoch_acked.wait()
+        stuck = self._agreement.dispensable_laggards()
+        if stuck and not self._outdone and self._elections.knows_links:
+            raise RoleEnded(f"peers {sorted(stuck)} did not promise epoch {self.epoch} within {patience_s:.1f} s")
         otherwise = f"no quorum acknowledged epoch {self.epoch}"
         lacking = self._agreement.lacking()
         if lacking is not None:
             empty, missing = (tuple(sorted(sids)) for sids in lacking)
             self.peer.events.emit(VotersWithoutData(empty=empty, missing=missing))
             otherwise = f"voters {empty} have no data, and {missing}, which may know more than this peer, did not come"
-        left_s = max(self.init_limit_s - self._designated_limit_s, 0.0)
+        left_s = self.init_limit_s - patience_s
         await self._wait(self._epoch_acked, RoleEnded(otherwise), left_s)
         if self._outdone:
             raise RoleEnded(self._outdone)
@@ -560,7 +574,7 @@ class Leading:
                 nursery.start_soon(self._leave_full_epoch, handing_over)
                 nursery.start_soon(partial(peer.clients.serve, self.service, admits=peer.config.leader_serves))
                 nursery.start_soon(own_log.watch, name="own log")
-                nursery.start_soon(stepping_aside.watch, name="own links")
+                nursery.start_soon(stepping_aside.watch, name="stepping aside")
                 nursery.start_soon(peer.keeper.run)
                 nursery.start_soon(peer.expect_next_leader)
                 nursery.start_soon(sweep, peer, self.service)

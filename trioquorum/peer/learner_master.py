@@ -59,9 +59,9 @@ from trioquorum.wire.quorum import (
     QuorumPacket,
     abilities_in,
     decode_ack_epoch,
+    decode_delay_ms,
     decode_learner_info,
     decode_packets,
-    decode_quorum_ms,
     decode_revalidate,
     decode_touched,
     encode_frames,
@@ -247,8 +247,8 @@ class LearnerHandler:
         self.lacks_room = False
         self.could_lead_at: int | None = None
         """What its log held when it was asked whether it could lead."""
-        self.quorum_ms = -1
-        """How soon it would reach a quorum, by its last answer to that; −1 if it did not say."""
+        self.delay_ms = -1
+        """How slow it would be as a leader, by its last answer to that; −1 if it did not say."""
         self._pings: deque[float] = deque(maxlen=PINGS_MAX)  # when those left that have no answer yet
         self._answered_in_s = 0.0
         self.outbox = LinkOutbox(master.peer.config.limits)
@@ -503,7 +503,7 @@ class LearnerHandler:
             master.service.touch(touched)
         elif packet.type == PacketType.HANDOVER:
             self.could_lead_at = packet.zxid
-            self.quorum_ms = decode_quorum_ms(data)
+            self.delay_ms = decode_delay_ms(data)
         elif packet.type == PacketType.REVALIDATE:
             master.revalidate(self, *decode_revalidate(data))
 

@@ -69,6 +69,7 @@ class Peer:
                 nursery.start_soon(self._context.clients.serve_behind_roles)
                 tick_s = self._context.config.tick_time_ms / 1000
                 nursery.start_soon(elections.watch_links, self._context.stats, tick_s)
+                nursery.start_soon(self._context.health.watch, name="own health")
                 await self._take_roles(elections)
             await elections.left()
             nursery.cancel_scope.cancel(reason="the peer stops")

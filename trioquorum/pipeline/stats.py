@@ -24,7 +24,7 @@ ACK_PATIENCE_S: Final = 10.0
 """For a peer that does not acknowledge what is timed."""
 
 
-_HELD: Final = ("ops", "recent_reads", "recent_updates", "unreached")
+_HELD: Final = ("ops", "recent_reads", "recent_updates", "unreached", "standstill_ms")
 
 
 class Traffic(msgspec.Struct):
@@ -131,6 +131,8 @@ class ServerStats(msgspec.Struct):
     learner_commits: int = 0
     unreached: tuple[int, ...] = ()
     """Voters that did not answer when this peer last tried its links."""
+    standstill_ms: int = 0
+    """For how long this process stands still again and again; 0 if it does not."""
     proposal_bytes_last: int = -1
     proposal_bytes_min: int = -1
     proposal_bytes_max: int = -1

@@ -10,6 +10,11 @@ def wall_clock_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def thread_cpu_s() -> float:
+    """Seconds of CPU time that the calling thread has used."""
+    return time.thread_time()
+
+
 def fresh_random() -> random.Random:
     """A generator seeded by the operating system, for production peers."""
     return random.Random()  # noqa: S311  (jitter, not secrets)

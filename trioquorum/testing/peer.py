@@ -164,6 +164,7 @@ class MemoryPeer:
             transports=self.reaches(self._network.transport(self.node)),
             rng=random.Random(f"{self._seed}/{self.id}/{life.number}"),
             wall_ms=partial(self._wall_ms, life.number),
+            cpu_s=lambda: 0.0,  # Virtual time does not pass while a peer computes.
             disks=folders(life.disk) if self.log_apart else (life.disk, life.disk),
             on_members=self._joined,
             on_database=self._loaded,

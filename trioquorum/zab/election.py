@@ -29,8 +29,7 @@ voter that got no result begins another round, so that nothing counts that was t
 The one that has a quorum may lack what others have, and must not lead before it has that. It names the one with the
 best history as its partner; that one names it in return, if it has no quorum itself, and both end their round:
 ``LendHistory`` and ``TakeHistory``. When the copy is on disk with its epoch, both look again (``peer/lending.py``).
-While any voter is one of
-ZooKeeper's, or of a version that does not say whom it receives, there are no strict ones.
+While any voter is one of ZooKeeper's, or of a version that does not say whom it receives, there are no strict ones.
 
 What must never happen, and what prevents it:
 
@@ -277,7 +276,7 @@ class Election:
         self._wait_ms = self._resend_ms_min
         self._forget_votes()
         self._forget_links()
-        self._strict = strict and self._may_be_strict()
+        self._strict = strict and self.may_be_strict()
         if self._my_id in self._committed.observers:
             zxid = peer_epoch = NO_VOTE
         leader = self._my_id if self._my_id in self._committed.voters else NO_VOTE
@@ -323,7 +322,7 @@ class Election:
         self._wait_ms = min(2 * self._wait_ms, self._resend_ms_max)
         self._lone_leader = None
         effects: list[Effect] = []
-        if self._receives and self._may_be_strict():
+        if self._receives and self.may_be_strict():
             # It may be over for any of them that was linked to us when the round began.
             effects = self._vote_again() if self._strict else self._become_strict()
         again: Effect = SendAgain(self.others, self._note()) if queue_idle else ConnectAll()
@@ -352,7 +351,7 @@ class Election:
         if not self._voting or not self._settling:
             return []
         agreeing = self._agreeing(self._received, self.proposal)
-        if self._may_be_strict() and not self._can_lead(agreeing):
+        if self.may_be_strict() and not self._can_lead(agreeing):
             self._settling = False
             return [Wait(self._wait_ms), *self._become_strict()]
         return self._finish(self.proposal, agreeing)
@@ -631,7 +630,7 @@ class Election:
 
     # -- who is linked to whom ---------------------------------------------------------------------------------------
 
-    def _may_be_strict(self) -> bool:
+    def may_be_strict(self) -> bool:
         """Whether we vote, and no voter is of a kind that does not say whom it receives. An oracle decides instead."""
         return self._my_id in self._voters and not self._oracle and not self._silent_about_links & self._voters
 
@@ -682,7 +681,7 @@ class Election:
 
     def _may_exchange_history(self) -> bool:
         """Not while the members change: only a leader says which of them count."""
-        return self._may_be_strict() and len(self._all) == 1 and self._initial.zxid != UNTRUSTED_ZXID
+        return self.may_be_strict() and len(self._all) == 1 and self._initial.zxid != UNTRUSTED_ZXID
 
     def _exchange_history(self, sender: int, note: Notification) -> list[Effect]:
         """``sender`` names us as its partner."""
@@ -732,7 +731,7 @@ class Election:
         leader = self.proposal.leader
         if leader == self._my_id:
             return self._has_quorum(agreeing)
-        if not self._may_be_strict() or leader in self._silent_about_links:
+        if not self.may_be_strict() or leader in self._silent_about_links:
             return True
         report = self._reports.get(leader)
         return report is not None and report.has_quorum and self._is_linked(leader)

@@ -157,6 +157,12 @@ class EpochAgreement:
         """The voters that have not said what they know."""
         return {sid for config in self._configs for sid in config.voters} - self._heard
 
+    def dispensable_laggards(self) -> set[int]:
+        """The voters that came and have not answered, if a quorum waits for them but could be had without them."""
+        laggards = self._silent() & self._proposers
+        others = {sid for config in self._configs for sid in config.voters} - laggards
+        return laggards if not self._decide(self._ackers) and self._decide(others) else set()
+
     def lacking(self) -> tuple[set[int], set[int]] | None:
         """What keeps a quorum from deciding: voters without data, and those that are missing; or None."""
         if self._acked or self.epoch is None or not self._decide(self._ackers):

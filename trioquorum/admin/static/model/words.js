@@ -126,6 +126,11 @@ const SENTENCES = {
     fact.peers.length ? `gets no answer from peer ${fact.peers.join(", ")}, though there is a link` : "reaches all voters again",
   leader_is_far: (fact) =>
     `lets peer ${fact.successor} lead, which reaches a quorum much sooner: here that takes ${fact.quorum_ms} ms`,
+  leader_is_slow: (fact) =>
+    fact.standstill_ms
+      ? `lets peer ${fact.successor} lead: it stands still for ${fact.standstill_ms} ms again and again`
+      : `lets peer ${fact.successor} lead: its own flushes take ${fact.flush_ms} ms`,
+  stands_still: (fact) => `stands still for ${fact.duration_ms} ms again and again`,
   own_log_hangs: (fact) => `lets another peer lead: a flush of its own log has not ended after ${fact.duration_ms} ms`,
   disk_nearly_full: (fact) => `has only ${count(fact.free_bytes, "byte")} left on its disk`,
   disk_has_room: (fact) => `has ${count(fact.free_bytes, "byte")} left on its disk again`,
@@ -190,6 +195,8 @@ const WARNINGS = new Set([
   "slow_flush",
   "own_log_hangs",
   "leader_is_far",
+  "leader_is_slow",
+  "stands_still",
   "voters_unreached",
   "snapshot_failed",
   "disk_nearly_full",

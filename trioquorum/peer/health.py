@@ -1,0 +1,62 @@
+"""What a peer knows about its own machine: whether it stands still again and again, and whether its disk is slow.
+
+A process cannot see that it is paused or swapped out, only that a timer ended late. So one task sleeps ``LOOK_S`` at a
+time, for the whole life of the peer. A timer is also late when the event loop is busy, but that work would move with
+the leadership, and no other leader would be spared it. So only time counts in which the loop used no CPU.
+
+The same task looks at the last flush of the log. One quick flush shows that the disk is well.
+
+Nothing here runs for a request. ``zab/better_leader.py`` says when stalls count, and ``peer/stepping_aside.py`` acts on
+them in a leader. A follower reports them when it is asked whether it could lead.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from trioquorum.events import Events, StandsStill
+from trioquorum.pipeline.stats import ServerStats
+from trioquorum.storage.log_queue import LogQueue
+from trioquorum.zab.better_leader import Stalls, delay_limit
+
+LOOK_S: Final = 0.5
+
+
+class Health:
+    """The ``standstills`` and ``slow_flushes`` of one peer; ``cpu_s`` is the CPU time that its event loop has used."""
+
+    def __init__(
+        self, log: LogQueue, stats: ServerStats, events: Events, tick_s: float, cpu_s: Callable[[], float]
+    ) -> None:
+        self.standstills = Stalls()
+        self.slow_flushes = Stalls()
+        self._log = log
+        self._stats = stats
+        self._events = events
+        self._limit_s = delay_limit(tick_s)
+        self._cpu_s = cpu_s
+
+    async def watch(self) -> None:
+        """Measure, until cancelled."""
+        while True:
+            began, cpu_s, flushed = trio.current_time(), self._cpu_s(), self._log.last_flushed
+            await trio.sleep(LOOK_S)
+            now = trio.current_time()
+            self._note_standstill(now, now - began - max(LOOK_S, self._cpu_s() - cpu_s))
+            if self._log.last_flushed != flushed:
+                self._note_flush(now, self._log.flushes.last / 1000)
+
+    def _note_standstill(self, now: float, lost_s: float) -> None:
+        if lost_s >= self._limit_s:
+            self.standstills.add(now, lost_s)
+        still_ms = round(1000 * self.standstills.recurring(now))
+        if still_ms and not self._stats.standstill_ms:
+            self._events.emit(StandsStill(duration_ms=still_ms))
+        self._stats.standstill_ms = still_ms
+
+    def _note_flush(self, now: float, flush_s: float) -> None:
+        if flush_s >= self._limit_s:
+            self.slow_flushes.add(now, flush_s)
+        else:
+            self.slow_flushes.clear()
