@@ -59,7 +59,7 @@ class ConnectFailed(LinkClosed):
 
 
 class CallRefused(ConnectFailed):
-    """One end of a call refuses the other, which is no peer to it (transports): tell the operator."""
+    """One end of a call refuses the other, which is no peer to it (transports): log it for the operator."""
 
 
 class ConfigError(TrioquorumError):
@@ -234,7 +234,7 @@ _TYPES: Final[dict[Code, type[RequestFailed]]] = {
 
 
 class MemberIdTooLarge(RequestFailed):
-    """A reconfiguration (zab/reconfig) names an id that only we refuse: told only to clients that may reconfigure."""
+    """A reconfiguration (zab/reconfig) names an id that only we refuse: shown only to clients that may reconfigure."""
 
     def __init__(self) -> None:
         super().__init__(Code.BADARGUMENTS)
@@ -245,7 +245,7 @@ class RequestTooLong(RequestFailed):
 
 
 class TakesLong(TrioquorumError):
-    """An answer is to be made bit by bit (pipeline/)."""
+    """An answer is to be made in slices (pipeline/)."""
 
 
 class TimedOut(TrioquorumError, TimeoutError):
@@ -258,7 +258,7 @@ class TransactionFailed(RequestFailed):
     """
 
     def __init__(self, codes: list[Code], paths: Sequence[str] = ()) -> None:
-        # Operations before the culprit carry OK, those behind it RUNTIMEINCONSISTENCY (client-protocol §7).
+        # Operations before the culprit carry OK, those after it RUNTIMEINCONSISTENCY (client-protocol §7).
         self.at = next(i for i, code in enumerate(codes) if code is not Code.OK)
         super().__init__(codes[self.at], paths[self.at] if paths else "")
         self.codes = codes

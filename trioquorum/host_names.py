@@ -15,10 +15,10 @@ from typing import Any, Final, TypeVar, cast
 import trio
 
 PATIENCE_S: Final = 0.2
-"""A name server may take so long where an earlier answer is known."""
+"""The timeout for a name server if an earlier answer is known."""
 
 KNOWN_MAX: Final = 1000
-"""So many answers are kept; the oldest gives way."""
+"""This many answers are kept; the oldest gives way."""
 
 Place = tuple[AddressFamily, tuple[Any, ...]]
 """A family and an address of it, as sockets take them."""

@@ -1,4 +1,4 @@
-"""Numbers about a peer under ZooKeeper's names (config §7): what is counted where it happens, and what events tell."""
+"""A peer's metrics under ZooKeeper's names (config §7): counted where things happen, or derived from events."""
 
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -52,7 +52,7 @@ class Summary(msgspec.Struct, gc=False):
 
     @property
     def average(self) -> float:
-        """Mean, to as many digits as ZooKeeper tells."""
+        """Mean, to as many digits as ZooKeeper prints."""
         return round(self.sum / self.count, AVERAGE_DIGITS) if self.count else 0.0
 
     def named(self, name: str) -> dict[str, object]:
@@ -91,9 +91,9 @@ SUMMARIES: Final = (
 
 
 class Metrics:
-    """What the stream of events tells in numbers, since the start or the last ``reset``.
+    """The metrics that are derived from events, since the start or the last ``reset``.
 
-    ``read`` is the reader to subscribe; ``clock`` gives seconds, to tell how long something took.
+    ``read`` is the reader to subscribe; ``clock`` gives seconds, to measure how long something took.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -107,7 +107,7 @@ class Metrics:
         self.reset()
 
     def reset(self) -> None:
-        """Start counting anew (``srst``)."""
+        """Reset all counts (``srst``)."""
         self._counters: Counter[str] = Counter()
         self._summaries: dict[str, Summary] = {name: Summary() for name in SUMMARIES}
 

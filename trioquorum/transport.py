@@ -41,7 +41,7 @@ WILDCARD_HOSTS: Final = frozenset(("0.0.0.0", "::"))
 class Address(msgspec.Struct, frozen=True, order=True):
     """Where a transport listens or dials, written ``scheme://host:port`` (or ``memory://name``).
 
-    One peer may be found at several places: ``tcp://host:port|host:port``. ``others`` are those behind the first.
+    One peer may be found at several places: ``tcp://host:port|host:port``. ``others`` are those after the first.
     """
 
     scheme: str
@@ -83,7 +83,7 @@ class Address(msgspec.Struct, frozen=True, order=True):
 
     @property
     def places(self) -> "tuple[Address, ...]":
-        """Each by itself."""
+        """Each place as an address of its own."""
         if not self.others:
             return (self,)
         return tuple(Address(self.scheme, host, port) for host, port in ((self.host, self.port), *self.others))
@@ -195,7 +195,7 @@ class PolledLink(Link, Protocol):
     """A link whose frames the poller can hand over, without a turn of the loop for each arrival."""
 
     async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
-        """Hand every frame to ``take`` until it returns false, and call ``flush`` behind those that came together.
+        """Hand every frame to ``take`` until it returns false, and call ``flush`` after those that came together.
 
         What either of them raises is raised here; cancelled, neither is called any more and no frame is lost.
 
@@ -239,9 +239,9 @@ class Listener(Protocol):
 
 @runtime_checkable
 class GuardedListener(Listener, Protocol):
-    """A listener that turns callers away before they are links.
+    """A listener that rejects callers before they are links.
 
-    ``on_refused``, if it is set, is told the address of each, and why.
+    ``on_refused``, if it is set, is called with the address of each, and the reason.
     """
 
     on_refused: Callable[[str, str], None] | None
@@ -261,7 +261,7 @@ class Transport(Protocol):
         """Dial ``address``; the caller bounds the time with a cancel scope.
 
         Raises:
-            ConnectFailed: nothing listens there, or the name does not resolve; ``CallRefused`` if we are turned away.
+            ConnectFailed: nothing listens there, or the name does not resolve; ``CallRefused`` if we are rejected.
         """
 
 

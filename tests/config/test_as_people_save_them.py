@@ -271,7 +271,7 @@ def test_a_member_at_every_address_is_told(load: Load) -> None:
     assert load(own)[1] == load(own + "reconfigEnabled=true\n")[1] == []
     (warning,) = load(ENSEMBLE.replace("zoo2", "0.0.0.0"))[1]
     assert warning == (
-        "zoo.cfg:6: server.2 is at 0.0.0.0, which leads everybody to himself, and this is another server; write the "
+        "zoo.cfg:6: server.2 is at 0.0.0.0, which is each caller's own host, and this is another server; write the "
         "address where others reach it"
     )
 

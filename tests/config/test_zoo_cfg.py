@@ -320,7 +320,7 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
         ("ssl.ocsp=true", "zoo.cfg:11: ssl.ocsp asks for a protection that is not offered; remove it"),
         (
             "server.four=zoo4:2888:3888",
-            "zoo.cfg:11: server.four names no server or group; write a number behind the dot",
+            "zoo.cfg:11: server.four names no server or group; write a number after the dot",
         ),
         ("server.4=zoo4:2888", "zoo.cfg:11: server.4 is 'zoo4:2888'; write host:2888:"),
         ("server.4=zoo4:2888:3888:boss", "zoo.cfg:11: 'boss' is no role; write participant or observer"),

@@ -1,9 +1,9 @@
 """``tcp+ws://``: one port that takes plain TCP links and WebSocket ones, so that a peer can be reached by both.
 
 A WebSocket caller begins with the letter G of its GET. As the first byte of a TCP frame's length that would announce
-more than a gigabyte, which no link allows; so one byte tells, and it is only looked at. A peer that dials this scheme
-uses TCP; one that cannot (a proxy on the way that lets HTTP through only) names the same port ``ws://`` in its own
-file.
+more than a gigabyte, which no link allows; so the first byte decides, and it is only peeked at. A peer that dials this
+scheme uses TCP; one that cannot (a proxy on the way that lets HTTP through only) names the same port ``ws://`` in its
+own file.
 
 A token guards the WebSocket side alone, as TCP has none: use this scheme where TCP would be used.
 """
@@ -24,7 +24,7 @@ _GET: Final = b"G"
 
 
 class EitherListener(WebSocketListener):
-    """Looks at the first byte of each caller, beside the others."""
+    """Peeks at the first byte of each caller, concurrently."""
 
     async def _shake_hands(self, accepted: trio.SocketStream) -> None:
         by_websocket: bool | None = None
@@ -66,12 +66,12 @@ async def _begins_with_get(caller: trio.socket.SocketType) -> bool:
         with trio.move_on_after(SILENCE_S):
             first = await caller.recv(1, socket.MSG_PEEK)
     except OSError:
-        await trio.lowlevel.checkpoint()  # Broken already: the reader of the link is told.
+        await trio.lowlevel.checkpoint()  # Broken already: the reader of the link will notice.
     return first == _GET
 
 
 class EitherTransport:
-    """Listens for both, dials by TCP. ``websocket`` says which callers that side lets in."""
+    """Listens for both, dials by TCP. ``websocket`` says which callers that side accepts."""
 
     def __init__(self, websocket: WebSocketTransport | None = None) -> None:
         self._websocket = websocket or WebSocketTransport()

@@ -21,7 +21,7 @@ from trioquorum.transport import Take
 from trioquorum_transports.framed_socket import BURST_BYTES, FRAME_COST_BYTES, HEADER, RECEIVE_BYTES, FramedSocket
 
 PEEK_PAUSE_S: Final = 0.005
-"""Between two looks at bytes of which only some have arrived."""
+"""Pause between two peeks while only some of the bytes have arrived."""
 
 
 class TcpLink:
@@ -67,7 +67,7 @@ class TcpLink:
             await self._send_last(header, memoryview(frame), sent)
 
     async def _take_turn(self, size: int) -> None:
-        """Behind a burst the other tasks have theirs first."""
+        """After a burst, let the other tasks run first."""
         if self._send_credit > 0:
             await trio.lowlevel.checkpoint_if_cancelled()
         else:
@@ -148,7 +148,7 @@ class TcpLink:
                 self._receive_credit = BURST_BYTES
 
     async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
-        """Hand every frame to ``take`` until it returns false, ``flush`` behind those that came together.
+        """Hand every frame to ``take`` until it returns false, ``flush`` after those that came together.
 
         Raises:
             LinkClosed: the link is gone, or the other end closed it.

@@ -32,7 +32,7 @@ SUBPROTOCOL: Final = "trioquorum.frames"
 """What both ends say they speak."""
 
 HANDSHAKE_S: Final = 5.0  # from accepting a connection to its being a link
-HANDSHAKES_MAX: Final = 64  # connections that are not links yet or that were not accepted; more are turned away
+HANDSHAKES_MAX: Final = 64  # connections that are not links yet or that were not accepted; more are rejected
 ACCEPT_BACKOFF_S: Final = 0.1  # pause after an accept that failed for want of descriptors or memory
 RECEIVE_BYTES: Final = 64 << 10  # one read from the socket
 
@@ -120,7 +120,7 @@ class WebSocketLink:
 
 
 class WebSocketListener:
-    """A ``Listener`` over listening sockets, which it owns. Handshakes go on beside each other, in its own task."""
+    """A ``Listener`` over listening sockets, which it owns. Handshakes run concurrently, in its own task."""
 
     def __init__(
         self,
@@ -181,7 +181,7 @@ class WebSocketListener:
                     for listener in self._listening:
                         nursery.start_soon(self._accept_from, listener, nursery)
         except* OSError:
-            pass  # The sockets are broken for good: ``accept`` is told by the end of the channel.
+            pass  # The sockets are broken for good: ``accept`` sees the end of the channel.
 
     async def _accept_from(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
         while True:
@@ -235,7 +235,7 @@ class WebSocketTransport:
     """``ws://host:port`` and ``wss://host:port``.
 
     ``token`` is a secret that both ends know, empty for none; with client certificates, ``server_tls`` asks for them.
-    Browsers name the page they come from (Origin): only those of ``origins`` are let in, programs name none.
+    Browsers name the page they come from (Origin): only those of ``origins`` are accepted; programs name none.
     """
 
     def __init__(

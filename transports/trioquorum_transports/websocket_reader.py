@@ -55,7 +55,7 @@ class WatchedStream(trio.abc.Stream):
 
 
 class Refused(Exception):
-    """A caller that is no peer of ours; it was told."""
+    """A caller that is no peer of ours; it has been sent the reason."""
 
 
 class Reader:

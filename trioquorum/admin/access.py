@@ -43,7 +43,7 @@ def check_names(head: Head, settings: AdminSettings) -> None:
         raise Refused(421, "this port is not known by that name")
     origin = head.headers.get("origin")
     if origin is not None and origin not in settings.origins and origin not in (f"http://{host}", f"https://{host}"):
-        raise Refused(403, "pages of that origin are not let in")
+        raise Refused(403, "pages of that origin are not accepted")
 
 
 def check_place(head: Head, settings: AdminSettings, ip: str) -> None:
@@ -70,7 +70,7 @@ def check_token(head: Head, settings: AdminSettings) -> None:
     """
     if not settings.token:
         return
-    # Behind a comma may stand who asks, for commands that want to know it.
+    # The caller's identity may follow a comma, for commands that need it.
     said = [head.headers.get("authorization", "").removeprefix("Bearer ").partition(",")[0].rstrip()]
     said += [name.removeprefix(TOKEN_PREFIX) for name in subprotocols(head) if name.startswith(TOKEN_PREFIX)]
     right = settings.token.encode()

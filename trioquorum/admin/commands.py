@@ -250,7 +250,7 @@ def watches(said: str) -> dict[str, object]:
 
 
 def _under_sessions(said: str) -> dict[str, list[str]]:
-    """Lines of sessions, and behind each its paths, indented."""
+    """Lines of sessions, and after each its paths, indented."""
     found: dict[str, list[str]] = {}
     for line in said.splitlines():
         if line.startswith("\t"):
@@ -320,7 +320,7 @@ COMMANDS: Final[Mapping[str, tuple[str, Fields]]] = {
 """ZooKeeper's commands that one word answers."""
 
 MEASURED: Final = ("monitor", "server_stats", "stats")
-"""What numbers of the peer answer, as they do the word ``mntr``; ABOUT tells the rest."""
+"""Commands that are answered from the metrics, like ``mntr``."""
 
 CHANGING: Final = frozenset(("crst", "srst", "stmk"))
 """A foreign page can have its reader's browser ask them, as if for a picture, and need not see the answer."""
@@ -358,7 +358,7 @@ class Commands:
         self._one_thread = trio.CapacityLimiter(1)
 
     async def _in_thread(self, work: Callable[[T], R], said: T) -> R:
-        """Beside the event loop: what there is to tell of ten thousand clients would hold it for a second."""
+        """In a thread: an answer about ten thousand clients would block the event loop for a second."""
         return await trio.to_thread.run_sync(work, said, limiter=self._one_thread)
 
     async def command(self, head: Head) -> Answer:

@@ -6,8 +6,8 @@ for newer pages: leave them out.
 
 Numbers named ``zxid`` and ``session`` use all 64 bits: read them as BigInt. A zxid is ``epoch << 32 | counter``, -1 is
 none. ``wall_ms`` are milliseconds since 1970 by the peer's own clock; ``mono_us`` are microseconds since the peer's
-admin port began, never set back, so that they order what one peer says and tell how long something took. Peers' clocks
-differ: two peers are compared by ``wall_ms``.
+admin port began, never set back, so that they order what one peer says and measure how long something took. Peers'
+clocks differ: two peers are compared by ``wall_ms``.
 
 What is never in here: data of znodes.
 
@@ -75,7 +75,7 @@ class LearnerInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VoteInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """What the peer votes for while it looks, or voted for at last."""
+    """What the peer votes for during an election, or voted for last."""
 
     round: int
     leader: int
@@ -86,7 +86,7 @@ class VoteInfo(msgspec.Struct, frozen=True, kw_only=True):
 class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A Trio task and what its nurseries hold, one list for each nursery, by name.
 
-    ``left_out`` counts children that are not told, because there were too many tasks.
+    ``left_out`` counts children that are not listed, because there were too many tasks.
     """
 
     name: str
@@ -212,7 +212,7 @@ class History(Frame, frozen=True, tag="history"):
 class Past(Frame, frozen=True, tag="past"):
     """Part of the answer to ``AskPast``: ``event`` frames of earlier lives of ``peer``, oldest first, without numbers.
 
-    ``last`` marks the end. At ``/ensemble`` these come unasked for peers that have ended and cannot tell themselves.
+    ``last`` marks the end. At ``/ensemble`` these come unasked for peers that have ended and cannot send them.
     """
 
     peer: int
@@ -229,7 +229,7 @@ class Tasks(Frame, frozen=True, tag="tasks"):
 
 
 class Dropped(Frame, frozen=True, tag="dropped"):
-    """The page was slower than the feed: so many frames are missing before this one, and ``total`` since it began."""
+    """The page was slower than the feed: ``frames`` are missing before this one, and ``total`` since it began."""
 
     frames: int
     total: int
@@ -320,7 +320,7 @@ class AskSnapshot(Ask, frozen=True, tag="snapshot"):
 class AskTrace(Ask, frozen=True, tag="trace"):
     """From now on every batch of transactions as well (``proposed``, ``committed``), or no more.
 
-    Only so many pages may have them at a time; a further one is told of a ``Problem``, and may ask again later.
+    Only a few pages may have them at a time; a further one gets a ``Problem``, and may ask again later.
     """
 
     on: bool
@@ -408,7 +408,7 @@ MS_PER_S: Final = 1000
 
 
 class RecordingHead(msgspec.Struct, frozen=True, kw_only=True):
-    """The first object of a recording: a file of msgpack objects, one behind the other.
+    """The first object of a recording: a file of msgpack objects, one after the other.
 
     Then come ``RecordedFrame`` in the order of their time, for each peer first a ``Snapshot`` if there was one.
     ``kind`` is live or simulation; in a simulation times are virtual, from 0, and peer 0 stands for the faults.

@@ -52,7 +52,7 @@ COMMITTED_S: Final = 0.25
 """How often a reader that follows is sent the last committed zxid."""
 
 SILENCE_S: Final = 10.0
-"""After so long an empty line is sent, to find out whether somebody still reads."""
+"""After this time an empty line is sent, to find out whether the caller still reads."""
 
 HISTORY_PROTOCOL: Final = "trioquorum.history"
 """The WebSocket subprotocol for pages."""

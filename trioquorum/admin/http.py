@@ -31,7 +31,7 @@ TEXT: Final = "text/plain; charset=utf-8"
 
 
 class Refused(Exception):
-    """A request that is turned away: the answer's status, and what it says. ``fatal`` ones end the connection."""
+    """A request that is rejected: the answer's status, and what it says. ``fatal`` ones end the connection."""
 
     def __init__(self, status: int, reason: str, *, fatal: bool = False) -> None:
         super().__init__(reason)
@@ -43,7 +43,7 @@ class Refused(Exception):
 class Head(msgspec.Struct, frozen=True, kw_only=True):
     """A request: ``path`` is decoded and without ``query``, ``headers`` have names in lower case.
 
-    ``raw`` are its bytes, and what has arrived behind them. ``ip`` is where it comes from, empty where that decides
+    ``raw`` are its bytes, and what has arrived after them. ``ip`` is where it comes from, empty where that decides
     nothing. ``length`` is that of its body, which ``Caller.body`` reads.
     """
 
@@ -78,7 +78,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     type: str = TEXT
     headers: tuple[tuple[str, str], ...] = ()
     chunks: AsyncIterator[bytes] | None = None
-    """What comes behind ``body``: ``length`` bytes, or with -1 as many as come until the connection is closed."""
+    """What comes after ``body``: ``length`` bytes, or with -1 as many as come until the connection is closed."""
     length: int = 0
     finish: Callable[[], object] = lambda: None
     """Called when the answer was sent, or cannot be."""
@@ -159,7 +159,7 @@ class Caller:
         return piece
 
     async def send_continue(self) -> None:
-        """Tell who waits to send that the body is wanted."""
+        """Send 100 Continue if the caller waits for it."""
         await self._send(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     async def _send(self, data: bytes) -> None:

@@ -25,7 +25,7 @@ OWN_COUNTERS: Final = re.compile(r"process_\w+_total|trioquorum_(page_frames_dro
 GAUGES: Final = frozenset(
     (*("znode_count", "watch_count", "ephemerals_count"), "open_file_descriptor_count", "max_file_descriptor_count")
 )
-"""Counts of what there is, not of what has happened."""
+"""Gauges: current values, not counts of events."""
 
 HELP: Final[Mapping[str, str]] = {
     "ack_latency": "Time from a proposal to the acknowledgement of a peer, in milliseconds",
@@ -59,7 +59,7 @@ def prometheus(numbers: Mapping[str, object], own: Mapping[str, float]) -> Answe
     """``numbers`` under ZooKeeper's names, ``own`` as they are.
 
     Summaries have their count and sum as Prometheus names them; mean and bounds are gauges. Those of each peer come
-    last, and the label ``key`` tells the peer, as with ZooKeeper's provider.
+    last, and the label ``key`` names the peer, as with ZooKeeper's provider.
     """
     lines: list[str] = []
     summaries: list[str] = []
@@ -103,7 +103,7 @@ def _head(name: str, kind: str) -> list[str]:
 
 
 def of_this_process() -> dict[str, float]:
-    """What Prometheus' own clients tell of their process, by their names."""
+    """What Prometheus' own clients report of their process, by their names."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     return {
         "process_cpu_seconds_total": round(used.ru_utime + used.ru_stime, 2),

@@ -34,7 +34,7 @@ ALL_PERCENT: Final = 100
 STANDALONE: Final = "standalone"
 LEADING: Final = "leading"
 COPIES: Final = 2
-"""Of a tree that is restored, so many fit on the disk, or it is refused: a full disk would end the server."""
+"""This many copies of a restored tree must fit on the disk: a full disk would end the server."""
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -160,7 +160,7 @@ class AdminOrders:
             raise Failed(409, str(no)) from None
 
     async def _shed(self, head: Head) -> dict[str, object]:
-        """Close so many of the clients' connections, whichever: they go on with their sessions at other peers."""
+        """Close a percentage of the clients' connections, at random: they go on with their sessions at other peers."""
         await trio.lowlevel.checkpoint()
         self._check(head)
         percentage = _read(head.body, _Shedding).percentage

@@ -36,13 +36,13 @@ PATH_BYTES_MAX: Final = 100 << 10
 """Of all together."""
 
 NOT_NAMED: Final = (
-    "clients are named on the server's own machine, to who has the token, or where four_letter_words "
+    "clients are named on the server's own machine, to callers with the token, or where four_letter_words "
     "(4lw.commands.whitelist) is set"
 )
 
 
 def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
-    """What a page at ``ip`` is told, by the rule for ``cons``; with a token ``ip`` is empty."""
+    """The answer to a page at ``ip``, by the rule for ``cons``; with a token ``ip`` is empty."""
     if shared is None or shared.service is None:
         return Clients(clients=[], left_out=0)
     if not names_clients(shared.config, ip):
@@ -189,7 +189,7 @@ class PageTask:
             case feed.AskTrace():
                 if not self._hub.trace(page, on=ask.on):
                     page.queue(
-                        feed.encode(feed.Problem(what="trace", reason="as many pages as may are told of transactions"))
+                        feed.encode(feed.Problem(what="trace", reason="too many pages trace transactions already"))
                     )
             case feed.Problem():
                 page.queue(feed.encode(ask))

@@ -34,7 +34,7 @@ ASK_S: Final = 2.0
 
 
 class MemberProbe:
-    """Tells the feed of them while a page is open; ``emit`` takes what changed."""
+    """Probes members without an admin port while a page is open; ``emit`` gets an event for each change."""
 
     def __init__(self, hub: Hub, state: PeerState, emit: Callable[[Event], object]) -> None:
         self._hub = hub
@@ -43,7 +43,7 @@ class MemberProbe:
         self._seen: dict[int, MemberSeen] = {}
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Probe until cancelled."""
         while True:
             await trio.sleep(ASK_S)
             await self.probe()

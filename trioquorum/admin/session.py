@@ -103,7 +103,7 @@ class AdminTransport:
         with trio.move_on_after(within_s):
             await self._listener.offer(link)
             return
-        raise LinkClosed("the peer takes no new clients at the moment")
+        raise LinkClosed("the peer does not accept new clients now")
 
     def added_to(self, others: Transports) -> Transports:
         """``others``, and this one."""

@@ -26,10 +26,10 @@ class AdminLimits(msgspec.Struct, frozen=True, kw_only=True):
     file_bytes_max: int = 8 << 20
 
     pages_max: int = 256  # feeds at once
-    tracing_pages_max: int = 8  # that are told of every batch of transactions; each costs the peer 20 messages a second
+    tracing_pages_max: int = 8  # that receive every batch of transactions; each costs the peer 20 messages a second
     page_frames_max: int = 2048  # frames that wait for a slow page; further ones are dropped and counted
     page_bytes_max: int = 1 << 20
-    message_bytes_max: int = 64 << 10  # frames of the feed go together, up to about so much
+    message_bytes_max: int = 64 << 10  # frames of the feed go together, up to about this size
     coalesce_s: float = 0.05  # a page is written to no more often
     ask_bytes_max: int = 4096
     asks_per_s_max: int = 20
@@ -57,12 +57,12 @@ class AdminLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AdminSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Where to listen, and who is let in.
+    """Where to listen, and which callers are accepted.
 
     ``token`` is a secret that everything but the page's files asks for, empty for none. ``origins`` are the pages of
     other ports that may use this one: ``http://host:port``. ``hosts`` are more names this port is known by.
     With ``others_get_numbers`` and no token, callers from other machines are answered ``guard.ANY_HOST`` alone.
-    What the peer tells of elections is kept in ``past_file``, by default beside its data. Where the port is taken the
+    The peer's election events are kept in ``past_file``, by default beside its data. Where the port is taken the
     server serves its clients without it, and tries again, unless it is ``needed``.
     """
 

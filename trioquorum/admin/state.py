@@ -32,11 +32,11 @@ LINKS_MAX: Final = 2048
 
 COUNT_S: Final = 1.0
 COUNT_SHARE: Final = 200
-"""Watches are counted by walking over them: at most so often, and so that it takes no more than 1/200 of the time."""
+"""Watches are counted by walking over them: at most every ``COUNT_S``, and in no more than 1/200 of the time."""
 
 
 class PeerState:
-    """The peer as its events tell. ``read`` is the reader to subscribe, which is cheap and never raises.
+    """The state of the peer, by its events. ``read`` is the reader to subscribe; it is cheap and never raises.
 
     ``members``, ``database`` and ``clients`` are handed over once they are there; before, and in what needs them, all
     is 0 or none.

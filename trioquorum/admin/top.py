@@ -1,4 +1,4 @@
-"""``/commands/top``: who keeps a peer busy at the moment.
+"""``/commands/top``: which clients and znodes keep a peer busy now.
 
 Requests are only looked at while somebody asks: the first question puts an ``Onlooker`` before the service, and when
 nobody has asked for a while it is gone. Of many requests some are looked at, and stand for the others. What is counted
@@ -33,10 +33,10 @@ T = TypeVar("T")
 
 WINDOW_S: Final = 3.0
 FIRST_S: Final = 1.0
-"""Who asks first waits so long for something to see."""
+"""The first request waits this long for samples."""
 
 LEASE_S: Final = 15.0
-"""When nobody has asked for so long, nobody looks any more."""
+"""Sampling stops after this time without a request."""
 
 SEEN_PER_S: Final = 5000
 """With more requests a second only a part of them is looked at."""
@@ -45,7 +45,7 @@ KEPT: Final = 2000
 """Paths and clients that are counted; with twice as many, the rarer half is forgotten."""
 
 TRIMMED: Final = 4 * KEPT
-"""So many paths are never exceeded, however many come in one window."""
+"""The most paths that are counted in one window."""
 
 SHOWN: Final = 50
 SLOW_KEPT: Final = 100

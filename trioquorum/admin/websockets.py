@@ -87,7 +87,7 @@ def check_handshake(head: Head, subprotocol: str) -> None:
 async def accepted(
     caller: Caller, head: Head, subprotocol: str, message_bytes_max: int, limits: AdminLimits
 ) -> AsyncIterator[WebSocketConnection]:
-    """The WebSocket that ``head`` asked for, open during the block; closed behind it within ``goodbye_s``.
+    """The WebSocket that ``head`` asked for, open during the block; closed after it within ``goodbye_s``.
 
     Raises:
         Refused: it did not come to be.

@@ -16,13 +16,13 @@ from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.nodes import DataTree
 
 TRIES: Final = 3
-"""A server that runs there may remove a file between two looks."""
+"""A server that runs there may remove a file while we read."""
 
 _SLOW_FLUSH_MS: Final = 1000  # nothing is flushed
 
 
 class Loaded(msgspec.Struct, kw_only=True):
-    """A data directory in memory. ``events`` are what a server would tell about it.
+    """A data directory in memory. ``events`` are what a server would log about it.
 
     Where epoch files are missing, ``accepted`` and ``current`` are what a server would take instead.
     """
@@ -39,7 +39,7 @@ class Loaded(msgspec.Struct, kw_only=True):
 
 
 async def load_directory(data_dir: Path, log_dir: Path | None = None) -> Loaded:
-    """Load as ``trioquorum serve`` would, newest snapshot and what the log has behind it; nothing is written.
+    """Load as ``trioquorum serve`` would, newest snapshot and what the log has after it; nothing is written.
 
     A server may run there. What it logs meanwhile is taken or not; everything up to some transaction is.
 

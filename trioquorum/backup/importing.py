@@ -91,7 +91,7 @@ def _files(data_dir: Path, log_dir: Path | None) -> list[Path]:
 async def inspect(data_dir: Path, log_dir: Path | None = None, done: Done = lambda _: None) -> Report:
     """Look at every file of a directory and load it as a server would; nothing is changed.
 
-    ``done`` is told of bytes that were read.
+    ``done`` is called with the number of bytes done.
 
     Raises:
         StorageError: there is nothing to look at.

@@ -52,7 +52,7 @@ def restore(
     """Fill the empty ``data_dirs``, one for each peer of a new ensemble; what was written is read back and compared.
 
     ``log_dirs`` are the directories of logs, where peers have such: they must be empty, for a log that lies there
-    would be replayed. ``done`` is told of bytes that were read.
+    would be replayed. ``done`` is called with the number of bytes done.
 
     Raises:
         ConfigError: ``epoch`` cannot be, or a directory is named twice.
@@ -95,7 +95,7 @@ def compare(file: Path, tree: DataTree, done: Callable[[int], object]) -> None:
         raise CorruptSnapshot(f"{file}: its digest is {written.digest:#x}, but {tree.digest:#x} was written")
 
 
-# When a majority of an ensemble is lost for good: those that are left begin anew with the newest history among them.
+# Recovery, after a majority is lost for good: the surviving peers start over with the newest history among them.
 #
 # What only the lost peers had is gone. What ends the newest log here may never have been committed; from now on it is.
 # The new ensemble begins ``EPOCHS_AHEAD`` epochs later than anybody here has seen: what a lost peer may have led or
@@ -173,10 +173,10 @@ def _find_data(data_dir: Path, log_dir: Path | None, loaded: Loaded) -> Found:
 
 
 async def recover(plan: Plan) -> list[Path]:
-    """Do it. What was there is kept beside, under the names that are returned.
+    """Carry out the plan. The old data is kept, under the names that are returned.
 
     Raises:
-        StorageError, CorruptSnapshot, OSError: it could not be done; what was there is whole, under one of both names.
+        StorageError, CorruptSnapshot, OSError: it could not be done; the old data is whole, under one of both names.
     """
     tree = (await load_directory(plan.chosen.data_dir, plan.chosen.log_dir)).tree
     # The members of the old ensemble are none of the new one's, which writes its own there.

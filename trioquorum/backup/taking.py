@@ -1,7 +1,7 @@
 """Where a backup comes from: the leader of an ensemble that runs, or the data directory of one server.
 
 A directory is for standalone servers, which cannot be joined, and for what is left of a peer. Its newest snapshot and
-the log behind it are loaded as a server would load them; a server may run there. Of a peer of an ensemble the log may
+the log after it are loaded as a server would load them; a server may run there. Of a peer of an ensemble the log may
 end in transactions that are not committed yet and perhaps never will be, so ensembles are asked instead.
 """
 
@@ -37,9 +37,9 @@ from trioquorum.zab.quorum import QuorumConfig
 
 # A guest of an ensemble: joins its leader as an observer that is not counted, takes the whole tree, leaves.
 #
-# The leader sends its tree while it goes on changing, and every transaction that it commits meanwhile behind it; once
+# The leader sends its tree while it goes on changing, and every transaction that it commits meanwhile after it; once
 # it has said NEWLEADER, all of those have arrived whose changes the tree may hold in part. Applied in order they make
-# it exactly the tree behind the last of them. A guest waits for UPTODATE too: only a leader that a quorum follows
+# it exactly the tree after the last of them. A guest waits for UPTODATE too: only a leader that a quorum follows
 # sends that, so nothing of what was taken can be undone later. It writes nothing into the ensemble and keeps nothing.
 #
 # A peer that was the leader a moment ago and does not know yet that it is not any more may still be asked; the copy is
@@ -55,7 +55,7 @@ TXNS_PER_CHECKPOINT: Final = 128
 
 
 class Copy(msgspec.Struct, kw_only=True):
-    """The tree of an ensemble as it was behind ``tree.last_zxid``, committed by the leader of ``epoch`` at ``source``.
+    """The tree of an ensemble as it was after ``tree.last_zxid``, committed by the leader of ``epoch`` at ``source``.
 
     ``txns`` were committed while it was sent.
     """
@@ -81,7 +81,8 @@ async def copy_tree(
     """Copy the tree from the peer at the quorum ``addresses`` that leads; only leaders listen there.
 
     Goes round until ``patience_s`` are over: there may be an election, or no room for one more learner. A leader that
-    says nothing for ``silence_s`` is left. ``received`` is told of every so many bytes. ``proofs`` are what peers want.
+    says nothing for ``silence_s`` is left. ``received`` is called with the number of bytes done. ``proofs`` are what
+    peers want.
 
     Raises:
         ConnectFailed: no peer led, or none could be copied from; says why.
@@ -177,7 +178,7 @@ class Guest:
             case effects.Activate(_, _, payload) if payload is not None:
                 await self._apply([payload])
             case effects.Truncate():
-                raise PeerProtocolError("a learner without any history was told to cut it")
+                raise PeerProtocolError("a learner without any history was asked to truncate it")
             case _:
                 await trio.lowlevel.checkpoint()
 
@@ -208,7 +209,7 @@ FRAME_BYTES_MAX: Final = 1 << 30
 """The ensemble has decided how large its values are."""
 
 SILENT_ROLES: Final = ("unreachable", "unknown", "standalone")
-"""As ``status`` says: a server that is so never tells an ensemble's configuration, however often it is asked."""
+"""As ``status`` says: a server in this state never reports an ensemble's configuration, however often it is asked."""
 
 
 async def back_up_ensemble(
@@ -225,7 +226,7 @@ async def back_up_ensemble(
     ``transports`` know what its peers ask of each other at ``ws`` and ``wss`` addresses, and ``server`` at ``tcp``.
 
     Raises:
-        ConfigError: no peer tells where a leader could be, or a file for TLS cannot be used.
+        ConfigError: no peer reports where a leader could be, or a file for TLS cannot be used.
         ConnectFailed: there is no leader, or it gave nothing.
         StorageError: ``folder`` is not empty.
         OSError: it cannot be written.
@@ -250,9 +251,9 @@ async def back_up_ensemble(
 
 
 async def _addresses(server: ServerConfig | None, targets: Sequence[Target], patience_s: float) -> list[Address]:
-    """Where leaders listen, by the configuration that is in force if a peer tells it, then by the file.
+    """Where leaders listen, by the configuration that is in force if a peer reports it, then by the file.
 
-    Without a file, peers that look for a leader are asked again until one tells, or ``patience_s`` are over.
+    Without a file, peers that look for a leader are asked again until one reports it, or ``patience_s`` are over.
     """
     configs: list[QuorumConfig] = []
     asked = targets or targets_of(server.peers if server is not None else ())
@@ -275,7 +276,7 @@ async def _addresses(server: ServerConfig | None, targets: Sequence[Target], pat
 
 
 async def _some_peer(targets: Sequence[Target]) -> bool:
-    """Whether a peer answers that may tell the configuration once there is a leader."""
+    """Whether a peer answers that may report the configuration once there is a leader."""
     return any(peer.role not in SILENT_ROLES for peer in (await ensemble_status(targets)).peers)
 
 

@@ -32,23 +32,25 @@ def backup(
     ] = None,
     log_dir: Annotated[Path | None, typer.Option(help="Where the logs of --data-dir are, if elsewhere.")] = None,
     link_token_file: Annotated[Path | None, typer.Option(help="ws, wss: a file with the secret of all peers.")] = None,
-    link_certificate: Annotated[Path | None, typer.Option(help="wss: a certificate that peers let in, in PEM.")] = None,
+    link_certificate: Annotated[
+        Path | None, typer.Option(help="wss: a certificate that the peers accept, in PEM.")
+    ] = None,
     link_key: Annotated[Path | None, typer.Option(help="wss: its key, if not in the same file.")] = None,
-    link_authority: Annotated[Path | None, typer.Option(help="wss: who signed the certificates of peers.")] = None,
+    link_authority: Annotated[Path | None, typer.Option(help="wss: the authority of the peers' certificates.")] = None,
     patience_s: Annotated[
         float, typer.Option("--patience", metavar="SECONDS", help="How long to look for a leader, and to wait for it.")
     ] = PATIENCE_S,
     keep: Annotated[
         int | None,
-        typer.Option(help="FOLDER holds backups: make one more, named by the time, and remove all but so many.", min=1),
+        typer.Option(help="FOLDER holds backups: add one, named by the time, and keep this many.", min=1),
     ] = None,
     as_json: AsOneJson = False,
 ) -> None:
     """Back up the tree of a running ensemble, consistent at one transaction, into a folder.
 
-    The leader is joined as an observer that nobody counts, for as long as it takes. A standalone server cannot be
-    joined: its data directory is read, whether it runs or not. What peers ask of each other, by the options --link-...
-    of `serve`, they ask of this command.
+    The command joins the leader as a temporary observer. A standalone server cannot be
+    joined: its data directory is read, whether it runs or not. If the peers run with the options --link-... of
+    `serve`, this command needs them too.
     """
     from trioquorum.admin.settings import read_token
     from trioquorum.backup.archive import name_by_time, remove_old
@@ -110,7 +112,7 @@ def restore(
     """Create the data directories of a new ensemble, of any size, from a backup.
 
     Fill the directories of all its peers, then start them.
-    Sessions are kept: clients may go on with theirs, and those that do not expire with their ephemerals.
+    Sessions are kept: clients can resume them; the others expire, and their ephemerals are deleted.
     """
     from trioquorum.backup.restoring import restore as fill
 
@@ -130,10 +132,10 @@ def import_(
     source: Annotated[Path, typer.Argument(help="ZooKeeper's dataDir, or the zoo.cfg that names it.")],
     log_dir: Annotated[Path | None, typer.Option(help="Its dataLogDir, if there is one.")] = None,
     to: Annotated[Path | None, typer.Option(help="The empty data directory that gets a copy.")] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only look, and say what is there.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only inspect and report; copy nothing.")] = False,
     as_json: AsOneJson = False,
 ) -> None:
-    """Verify every file of a ZooKeeper data directory, and copy it. Exit code 10 when no server would start from it.
+    """Verify every file of a ZooKeeper data directory, and copy it. Exits with 10 if no server would start from it.
 
     Stop the server that writes there. The original stays as it is; `trioquorum serve` takes it as well as the copy.
     """
@@ -190,15 +192,15 @@ def _row(each: dict[str, object]) -> str:
 def recover(
     data_dirs: Annotated[
         list[Path],
-        typer.Argument(metavar="DATA_DIR...", help="What is left, and empty directories of new peers; all stopped."),
+        typer.Argument(metavar="DATA_DIR...", help="Of surviving peers, and empty ones of new peers; all stopped."),
     ],
     log_dir: LogDir = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only look, and say what would be done.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print what would be done.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
 ) -> None:
     """Rebuild the ensemble from the surviving peers after a majority is lost for good.
 
-    All directories get the newest history among them. What was there is kept beside.
+    All directories get the newest history among them. The old data is kept next to it.
     """
     from trioquorum.backup.restoring import plan_recovery, recover as begin_anew
 
@@ -218,16 +220,16 @@ def recover(
             typer.echo(f"{path}: empty")
         typer.echo(
             f"All would begin at {plan.chosen.zxid:#x}, from {plan.chosen.data_dir}, in epoch {plan.epoch}.\n"
-            "Lost: whatever only the other peers had, even if clients were told that it is written.\n"
+            "Lost: whatever only the other peers had, even if it was acknowledged to clients.\n"
             "Kept: what ends this log, even if it was never committed."
         )
         if dry_run:
             return
         if not yes:
-            typer.confirm("Are the other peers gone for good, and shall these begin anew?", abort=True)
+            typer.confirm("Are the other peers gone for good, and should these start over?", abort=True)
         with keeping_owners(*data_dirs, log_dir):
             for kept in trio.run(begin_anew, plan):
-                typer.echo(f"what was there is in {kept}")
+                typer.echo(f"the old data is in {kept}")
     typer.echo(
         "Start these peers with a configuration that lists only them. Never start a lost peer with its old data."
     )

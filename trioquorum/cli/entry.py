@@ -12,7 +12,7 @@ def main() -> None:
     """Entry point of the ``trioquorum`` command.
 
     Until a server minds signals itself there is nothing to end in order, and it leaves at once. Without a handler the
-    first process of a container would not even hear SIGTERM.
+    first process of a container would not even get SIGTERM.
     """
     serving = sys.argv[1:2] == ["serve"]
 
@@ -26,5 +26,5 @@ def main() -> None:
     from trioquorum.cli.commands import app
 
     if not serving and signal.getsignal(signal.SIGINT) is leave:
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # other commands tidy up behind themselves
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # other commands clean up after themselves
     app()

@@ -17,7 +17,7 @@ from trioquorum.storage.snapshots import LOG, SNAPSHOT
 log_app = typer.Typer(cls=Commands, help="Inspect, verify and truncate transaction logs.", no_args_is_help=True)
 snapshot_app = typer.Typer(cls=Commands, help="Inspect, verify and compare snapshots.", no_args_is_help=True)
 
-Paths = Annotated[list[Path], typer.Argument(help="Files, or data directories: then all their files of this kind.")]
+Paths = Annotated[list[Path], typer.Argument(help="Files, or data directories for all their files of this kind.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, one object a line.")]
 
 
@@ -48,7 +48,7 @@ def dump_log(
 
 @log_app.command("verify")
 def verify_log(paths: Paths, as_json: AsJson = False) -> None:
-    """Check every record of a log, its order and that nothing is missing. Exit code 10 when something is wrong."""
+    """Check every record of a log, its order and that nothing is missing. Exits with 10 if something is wrong."""
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.logs import verify
 
@@ -67,7 +67,7 @@ def verify_log(paths: Paths, as_json: AsJson = False) -> None:
         typer.echo(
             "A peer of an ensemble: `trioquorum serve --resync` sets its data aside and takes everything from the "
             "leader.\nA standalone server: restore a backup, or cut the log before the damage with `trioquorum log "
-            "truncate DIR --to ZXID`, which names the last good transaction; what lies behind is lost.",
+            "truncate DIR --to ZXID`, which names the last good transaction; everything after it is lost.",
             err=True,
         )
         raise typer.Exit(Exit.STORAGE)
@@ -78,12 +78,12 @@ def truncate_log(
     data_dir: Annotated[Path, typer.Argument(help="The data directory; its server must be stopped.")],
     to: Annotated[int, typer.Option(parser=zxid, metavar="ZXID", help="The last transaction that stays.")],
 ) -> None:
-    """Forget every transaction behind a zxid, and snapshots that hold them. What is removed is kept beside it."""
+    """Remove all transactions after a zxid, and the snapshots that hold them. A copy of the old data is kept."""
     from trioquorum.offline.logs import size_of, truncate
 
     with failing(), keeping_owners(data_dir), progress("copying", total_bytes=size_of(data_dir)) as copied:
         kept = trio.run(truncate, data_dir, to, copied)
-    typer.echo(f"{data_dir} ends at {to:#x} now; as it was before it lies in {kept}")
+    typer.echo(f"{data_dir} ends at {to:#x} now; the old data is in {kept}")
 
 
 # -- snapshot ----------------------------------------------------------------------------------------------------------
@@ -105,7 +105,7 @@ def dump_snapshot(
 ) -> None:
     """Print sessions and znodes as JSON, one a line. Of a data directory, those of its newest snapshot.
 
-    A znode changed when its data did, or it got or lost a child, last.
+    For --from and --to, a znode's zxid is that of the last change of its data or its children.
     """
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import Wanted, dump, load
@@ -120,7 +120,7 @@ def dump_snapshot(
 
 @snapshot_app.command("verify")
 def verify_snapshot(paths: Paths, as_json: AsJson = False) -> None:
-    """Check that snapshots are whole: structure, checksums, digest. Exit code 10 when one is not."""
+    """Check that snapshots are whole: structure, checksums, digest. Exits with 10 if one is not."""
     from trioquorum.errors import CorruptSnapshot
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import load
@@ -150,9 +150,9 @@ def verify_snapshot(paths: Paths, as_json: AsJson = False) -> None:
 @snapshot_app.command("diff")
 def diff_snapshots(
     first: Annotated[Path, typer.Argument(help="A snapshot file, or a data directory: its newest.")],
-    second: Annotated[Path, typer.Argument(help="Another one.")],
+    second: Annotated[Path, typer.Argument(help="The snapshot to compare it with.")],
 ) -> None:
-    """Print what differs between two snapshots as JSON, one znode or session a line. Exit code 1 when anything does."""
+    """Print what differs between two snapshots as JSON, one znode or session a line. Exits with 1 if anything does."""
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import diff, load
 
@@ -201,7 +201,7 @@ def stats_of_snapshot(paths: Paths, as_json: AsJson = False) -> None:
 def purge(
     data_dir: Annotated[Path, typer.Argument(help="The data directory of a server, which may run.")],
     log_dir: LogDir = None,
-    keep: Annotated[int, typer.Option(help="How many snapshots to keep, with the logs behind them.", min=3)] = 3,
+    keep: Annotated[int, typer.Option(help="How many snapshots to keep, with the logs after them.", min=3)] = 3,
 ) -> None:
     """Remove old snapshots and logs."""
     from trioquorum.offline.logs import purge as remove_old

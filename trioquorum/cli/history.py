@@ -102,7 +102,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
         trio.run(partial(answer, files, question, wall_clock_ms(), take_named, more if follow else None))
 
     def _identity(self) -> str:
-        """The first one that an admin port can be told: nothing but a password goes into a request."""
+        """The first one that can be sent to an admin port: nothing but a password goes into a request."""
         known = znodes.Access(auth_file=self.auth_file).identities()
         return next((f"{scheme}:{secret.decode()}" for scheme, secret in known if scheme == "digest"), "")
 
@@ -161,7 +161,7 @@ class Past:
         self._chroot = chroot
 
     def nodes(self, path: str, depth: int | None, *, may_miss: bool = False) -> list[Json]:
-        """What was there: ``path``, and so many levels below it. Ends the command if there was nothing, unless it
+        """The past state of ``path`` and of the levels below it. Ends the command if there was nothing, unless it
         ``may_miss``.
         """
         found: list[Json] = []
@@ -250,12 +250,12 @@ def _stat(node: Json) -> Stat:
 def _history(
     source: Source,
     path: znodes.ZnodePath,
-    below: Annotated[bool, typer.Option("--below", help="And of all znodes below it.")] = False,
-    since: Annotated[str, typer.Option(metavar="TIME", help="Only the last so long, like 2h or 30m.")] = "",
+    below: Annotated[bool, typer.Option("--below", help="Include all znodes below it.")] = False,
+    since: Annotated[str, typer.Option(metavar="TIME", help="Only this recent period, like 2h or 30m.")] = "",
     first: Annotated[
-        str, typer.Option("--from", metavar="WHEN", help="Only from then on: a zxid, a time (UTC), or '10m ago'.")
+        str, typer.Option("--from", metavar="WHEN", help="Start at a zxid, a time (UTC), or '10m ago'.")
     ] = "",
-    last: Annotated[str, typer.Option("--to", metavar="WHEN", help="Only up to then.")] = "",
+    last: Annotated[str, typer.Option("--to", metavar="WHEN", help="End there; written like --from.")] = "",
     count: Annotated[int, typer.Option("--last", help="How many changes at most; 0 is no limit.", min=0)] = COUNT,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Oldest first, and go on until Ctrl-C.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, a change a line.")] = False,
@@ -322,7 +322,7 @@ def _difference(said: Json) -> list[str]:
             f"+{each}" for each in after if each not in before
         ]
     if said.get("before") == "unknown":
-        lines.append("what was there before is not known")
+        lines.append("the previous value is not known")
     if "diff" in said:
         diff: list[str] = said["diff"]
         return lines + (diff[1:] if sum(line.startswith("@@") for line in diff) == 1 else diff)
@@ -435,7 +435,7 @@ async def _carry_out(
 
 
 def _wanted(past: Past, path: str) -> dict[str, Wanted]:
-    """What was there; nothing if there was no such znode.
+    """The past state; nothing if there was no such znode.
 
     Raises:
         ConfigError: it is not for this caller to know.

@@ -38,7 +38,7 @@ def ensemble(
         Path | None, typer.Option(help="Where data and logs are kept [default: a folder that is removed at the end].")
     ] = None,
     base_port: Annotated[int, typer.Option(help="First client port; 0 takes free ports.")] = BASE_PORT,
-    log_level: Annotated[LogLevel, typer.Option(help="The quietest events the peers log.")] = LogLevel.INFO,
+    log_level: Annotated[LogLevel, typer.Option(help="The lowest level that the peers log.")] = LogLevel.INFO,
 ) -> None:
     """Run a whole ensemble on loopback, one process per peer, until Ctrl-C."""
     from trioquorum.local.ensemble import lay_out, page_port
@@ -170,7 +170,7 @@ def _run_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
 
 @contextmanager
 def _handed_on(process: subprocess.Popen[bytes]) -> Iterator[None]:
-    """Leave it to the command what a signal means. Ctrl-C reaches it by itself, as it does everything in a terminal."""
+    """Leave it to the command what a signal means. Ctrl-C reaches it directly, as it does everything in a terminal."""
     before = {
         signal.SIGINT: signal.signal(signal.SIGINT, lambda *_: None),
         signal.SIGTERM: signal.signal(signal.SIGTERM, lambda number, _: process.send_signal(number)),

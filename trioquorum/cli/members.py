@@ -21,9 +21,9 @@ async def members(
     here: CommandContext,
     add: Annotated[
         list[str] | None,
-        typer.Option(metavar="SERVER", help="Add or replace one, like server.4=10.0.0.4:2888:3888;10.0.0.4:2181."),
+        typer.Option(metavar="SERVER", help="Add or replace a member: server.4=10.0.0.4:2888:3888;10.0.0.4:2181."),
     ] = None,
-    remove: Annotated[list[int] | None, typer.Option(metavar="ID", help="Remove one.")] = None,
+    remove: Annotated[list[int] | None, typer.Option(metavar="ID", help="Remove a member.")] = None,
     version: Annotated[
         int | None,
         typer.Option(parser=zxid, metavar="VERSION", help="Change them only if this is the version [default: any]."),
@@ -62,7 +62,7 @@ def handover(
     peers: Peers = None,
     admin: Admin = None,
     admin_token_file: TokenFile = None,
-    to: Annotated[int | None, typer.Option(help="The peer that is to lead [default: who is most in step].")] = None,
+    to: Annotated[int | None, typer.Option(help="The peer that is to lead [default: the most up-to-date].")] = None,
 ) -> None:
     """Transfer leadership to an up-to-date follower without an election."""
     from trioquorum.monitor.asking import hand_over

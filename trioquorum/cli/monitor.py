@@ -54,11 +54,11 @@ WATCH_SPARE: Final = ("watches", "loop lag ms", "queued", "leader", "sessions", 
 """What is left out first where the terminal is narrow."""
 
 LAG_SHOWN: Final = 1000
-"""Transactions behind the leader from which on a peer is coloured: half a second of a busy ensemble."""
+"""A peer that lags by more transactions is coloured: half a second of a busy ensemble."""
 
 Peers = Annotated[Path | None, typer.Option(help="The ensemble, a peers.toml whose peers have admin ports.")]
 Admin = Annotated[
-    list[str] | None, typer.Option(help=f"An admin port, http://host:port; may come again [default: {DEFAULT_ADMIN}].")
+    list[str] | None, typer.Option(help=f"An admin port, http://host:port; can be repeated [default: {DEFAULT_ADMIN}].")
 ]
 TokenFile = Annotated[Path | None, typer.Option(help="A file with the token of the admin ports.")]
 
@@ -349,8 +349,8 @@ def top(
     peers: Peers = None,
     admin: Admin = None,
     admin_token_file: TokenFile = None,
-    by: Annotated[By, typer.Option(help="What the order of the clients goes by.")] = By.REQUESTS,
-    rows: Annotated[int, typer.Option(help="How many of each.", min=1)] = ROWS,
+    by: Annotated[By, typer.Option(help="Sort the clients by this.")] = By.REQUESTS,
+    rows: Annotated[int, typer.Option(help="Rows in each table.", min=1)] = ROWS,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON once, instead of a live view.")] = False,
 ) -> None:
     """Show who keeps the ensemble busy: clients, znodes, and the slowest requests of the last minute, until Ctrl-C."""

@@ -34,7 +34,7 @@ from trioquorum.process.trio_thread import ThreadEnded, TrioThread
 # Groups of commands: their help, and what Ctrl-C does.
 
 INTERRUPTED: Final = 130
-"""The exit code behind Ctrl-C, as shells have it."""
+"""The exit code after Ctrl-C, as shells have it."""
 
 
 class Commands(TyperGroup):
@@ -76,7 +76,7 @@ WORDS: Final = ("quit", "exit", "help")
 
 async def login(
     here: CommandContext,
-    scheme: Annotated[str, typer.Argument(help="Mostly digest.")],
+    scheme: Annotated[str, typer.Argument(help="The scheme, usually digest.")],
     secret: Annotated[str, typer.Argument(help="For digest name:password.")],
 ) -> None:
     """Add an identity, as zkCli's addauth does."""

@@ -46,23 +46,24 @@ def serve(
         str | None, typer.Option(help="Client address of a standalone server [default: 127.0.0.1:2181].")
     ] = None,
     client_port: Annotated[
-        int | None, typer.Option("--port", help="Its client port alone, on 127.0.0.1.", min=0, max=65535)
+        int | None, typer.Option("--port", help="Only its client port, on 127.0.0.1.", min=0, max=65535)
     ] = None,
     admin: Annotated[
         str | None, typer.Option(help="Serve the admin page there, http://127.0.0.1:8081 [default: as --peers says].")
     ] = None,
     admin_token_file: Annotated[Path | None, typer.Option(help="A file with the secret of the admin port.")] = None,
     admin_origin: Annotated[
-        list[str] | None, typer.Option(help="A page, http://host:port, that may use the admin port beside the peers'.")
+        list[str] | None,
+        typer.Option(help="A page, http://host:port, that may use the admin port, besides the peers' own."),
     ] = None,
     link_token_file: Annotated[Path | None, typer.Option(help="ws, wss: a file with a secret of all peers.")] = None,
     link_certificate: Annotated[Path | None, typer.Option(help="wss: this peer's certificate, in PEM.")] = None,
     link_key: Annotated[Path | None, typer.Option(help="wss: its key, if not in the same file.")] = None,
-    link_authority: Annotated[Path | None, typer.Option(help="wss: who signed the certificates of peers.")] = None,
+    link_authority: Annotated[Path | None, typer.Option(help="wss: the authority of the peers' certificates.")] = None,
     resync: Annotated[
         bool, typer.Option("--resync", help="Set damaged data aside and take everything from the leader.")
     ] = False,
-    log_level: Annotated[LogLevel, typer.Option(help="The quietest events to log.")] = LogLevel.INFO,
+    log_level: Annotated[LogLevel, typer.Option(help="The lowest level to log.")] = LogLevel.INFO,
     log_json: Annotated[bool, typer.Option("--log-json", help="Log JSON objects, one a line.")] = False,
 ) -> None:
     """Run one server until SIGINT or SIGTERM: a peer of an ensemble, or a standalone server without options."""
@@ -243,7 +244,7 @@ def _set_aside(server: ServerConfig) -> None:
 TOML = ".toml"
 
 NAMES_S = 2.0
-"""So long a name server may take."""
+"""The timeout for a name server."""
 
 
 def check(
@@ -252,7 +253,7 @@ def check(
         int | None, typer.Option("--id", help="Which server this is [default: as myid says, or the first peer].")
     ] = None,
     overrides: Annotated[
-        list[str] | None, typer.Option("--set", "-D", metavar="NAME=VALUE", help="As serve takes it with a zoo.cfg.")
+        list[str] | None, typer.Option("--set", "-D", metavar="NAME=VALUE", help="Override a key of the zoo.cfg.")
     ] = None,
     everything: Annotated[bool, typer.Option("--all", help="Print settings that have their default, too.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,

@@ -75,10 +75,10 @@ def hosts_of(text: str, *, tls: bool = False) -> list[Target]:
 
 LogDir = Annotated[Path | None, typer.Option(help="Where the logs are, if elsewhere.")]
 ServersAuthority = Annotated[
-    Path | None, typer.Option("--tls-authority", help="By TLS, trust only servers whose certificates this one signed.")
+    Path | None, typer.Option("--tls-authority", help="Use TLS, and trust only servers signed by this authority.")
 ]
 ClientCertificate = Annotated[
-    Path | None, typer.Option("--tls-certificate", help="By TLS, show this certificate; its key is in the same file.")
+    Path | None, typer.Option("--tls-certificate", help="Use TLS with this certificate; its key is in the same file.")
 ]
 
 

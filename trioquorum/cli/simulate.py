@@ -30,7 +30,7 @@ FOR_BOTH: Final = ("live", "seed", "peers")
 """Options of ``--live`` alone, and those that it shares; they are checked because what is ignored would surprise."""
 
 Keep = Annotated[str | None, typer.Option(help="Only these strikes of the plan, by number and commas; - is none.")]
-LimitMinutes = Annotated[float | None, typer.Option(help="Begin no new seed after so many minutes of real time.")]
+LimitMinutes = Annotated[float | None, typer.Option(help="Start no new seed after this many minutes of real time.")]
 TraceIt = Annotated[bool, typer.Option("--trace", help="Print everything that happens, with its virtual time.")]
 Breed = Annotated[
     bool, typer.Option("--breed", help="With --seeds: vary the plans whose runs reached what no run before did.")
@@ -48,7 +48,7 @@ def simulate(
         int | None, typer.Option(help="Voters [default: drawn from the seed; --live: 3].", min=1, max=9)
     ] = None,
     faults: Annotated[
-        str, typer.Option(help="Which may strike: all, none, network, disk, process, operators, or kinds, by commas.")
+        str, typer.Option(help="Allowed faults: all, none, network, disk, process, operators, or kinds, by commas.")
     ] = "all",
     minutes: Annotated[
         float | None, typer.Option(help="Virtual minutes under faults [default: drawn from the seed].")
@@ -73,7 +73,7 @@ def simulate(
     load: Annotated[float, typer.Option(help="--live: writes per second of a client.", min=0, max=1000)] = 3.0,
     base_port: Annotated[int, typer.Option(help="--live: first client port; 0 takes free ports.")] = BASE_PORT,
 ) -> None:
-    """Simulate ensembles under faults. A seed repeats a run exactly. Exit code 1 when one breaks a rule."""
+    """Simulate ensembles under faults. A seed repeats a run exactly. Exits with 1 if one breaks a rule."""
     # The simulator and the servers in it load only now: help does not wait for them.
     from trioquorum.errors import ConfigError
     from trioquorum.simulator.campaign import Choice, Summary

@@ -25,9 +25,9 @@ def takeover(
     ],
     back: Annotated[bool, typer.Option("--back", help="Go back to ZooKeeper.")] = False,
     go: Annotated[
-        bool, typer.Option("--go", help="Lead through the move: say what to do at which server, and watch it.")
+        bool, typer.Option("--go", help="Guide the migration: print each step, and wait until it is done.")
     ] = False,
-    only: Annotated[list[int] | None, typer.Option(help="Replace this server alone; may come again.")] = None,
+    only: Annotated[list[int] | None, typer.Option(help="Replace this server alone; can be repeated.")] = None,
     stop: Annotated[
         str | None, typer.Option(help="With --go, run this to stop a server; {id} and {host} are its own.")
     ] = None,
@@ -36,7 +36,7 @@ def takeover(
         float, typer.Option(help="With --go, how long to wait until a server is replaced and in step.", min=1)
     ] = PATIENCE_S,
     overrides: Annotated[
-        list[str] | None, typer.Option("--set", "-D", metavar="NAME=VALUE", help="As serve takes it with a zoo.cfg.")
+        list[str] | None, typer.Option("--set", "-D", metavar="NAME=VALUE", help="Override a key of the zoo.cfg.")
     ] = None,
     tls_authority: ServersAuthority = None,
     tls_certificate: ClientCertificate = None,

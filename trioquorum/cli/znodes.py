@@ -48,7 +48,7 @@ from trioquorum.process.running import Exit
 from trioquorum.wire.records import Acl, Perm, Stat
 from trioquorum.wire.zxid import hexadecimal
 
-# What Tab offers behind the name of a command: znodes.
+# What Tab offers after the name of a command: znodes.
 
 DEFAULT_HOSTS: Final = "127.0.0.1:2181"
 
@@ -88,7 +88,7 @@ ZnodePath = Annotated[str, typer.Argument(help="A znode, like /app/name.", autoc
 
 ROW: Final = 16
 BRIEF: Final = 60
-"""Characters of a value beside its path."""
+"""Characters of a value next to its path."""
 
 _KEPT: Final = re.compile(r"[\n\t]")
 
@@ -196,7 +196,7 @@ class Access(msgspec.Struct, frozen=True):
     ] = None
     auth_file: AuthFile = None
     tls_authority: Annotated[
-        Path | None, typer.Option(help="Use TLS; who signed the servers' certificates, in PEM.")
+        Path | None, typer.Option(help="Use TLS; the authority of the servers' certificates, in PEM.")
     ] = None
     tls_certificate: Annotated[Path | None, typer.Option(help="Use TLS; a certificate with its key, in PEM.")] = None
     wait_s: Annotated[
@@ -451,11 +451,13 @@ async def create(
     value: Value = None,
     file: ValueFile = None,
     parents: Annotated[bool, typer.Option("--parents", "-p", help="Make the znodes above it, too.")] = False,
-    sequence: Annotated[bool, typer.Option("--sequence", "-s", help="Let the servers add a number.")] = False,
-    ephemeral: Annotated[bool, typer.Option("--ephemeral", "-e", help="Keep it until Ctrl-C, or the end.")] = False,
-    container: Annotated[bool, typer.Option("--container", "-c", help="It goes when its children are gone.")] = False,
+    sequence: Annotated[bool, typer.Option("--sequence", "-s", help="Append a sequence number to the name.")] = False,
+    ephemeral: Annotated[bool, typer.Option("--ephemeral", "-e", help="Keep it until Ctrl-C or exit.")] = False,
+    container: Annotated[
+        bool, typer.Option("--container", "-c", help="Delete it when its last child is gone.")
+    ] = False,
     ttl_ms: Annotated[
-        int | None, typer.Option("--ttl", metavar="MS", help="It goes when nothing changed for so long.")
+        int | None, typer.Option("--ttl", metavar="MS", help="Delete it after this time without a change.")
     ] = None,
 ) -> None:
     """Create a znode and print its path."""
@@ -477,7 +479,7 @@ async def create(
 async def delete(
     here: CommandContext,
     path: ZnodePath,
-    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="With all below it.")] = False,
+    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Delete all znodes below it, too.")] = False,
     version: Version = -1,
 ) -> None:
     """Delete a znode."""

@@ -1,7 +1,7 @@
 """A client's own tasks on asyncio, which a cancellation that is not meant for them does not reach.
 
 ``asyncio.run`` cancels every task when its main function returns, also those that others need to give back what they
-hold. The client's stay until it is closed; if nobody is left to close it, it finds that out by itself.
+hold. The client's stay until it is closed; if nobody is left to close it, it detects that.
 """
 
 import asyncio

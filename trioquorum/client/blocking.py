@@ -15,7 +15,7 @@ Watchers and other functions of the program are called in a second thread, one a
 make calls themselves, while the first thread keeps the session alive.
 
 A thread cannot be cancelled. Where the async client would cancel a block because the session may be over, a block here
-goes on: its ``Holding.lost`` says so. But from then on whatever its thread asks of a client raises SESSIONEXPIRED, and
+goes on: its ``Holding.lost`` says so. But after that, whatever its thread asks of a client raises SESSIONEXPIRED, and
 so does the end of the block (``_Block``).
 
 A forked child has the client, but not its threads: its first call begins a session of its own. What the parent holds
@@ -87,7 +87,7 @@ class Holding:
             raise RequestFailed(Code.SESSIONEXPIRED, self.path, "what was held is lost")
 
     def sleep(self, seconds: float) -> None:
-        """Wait so long while it is held.
+        """Wait up to this timeout while it is held.
 
         Raises:
             RequestFailed: SESSIONEXPIRED: it is lost.
@@ -280,7 +280,7 @@ class _CallbackThread:
             try:
                 callback()
             except Exception:
-                LOGGER.exception("a function that was told of a change has failed")
+                LOGGER.exception("a callback for a change has failed")
 
     def wrap(self, function: Callable[..., object]) -> "_Callback":
         return _Callback(self, function)
@@ -357,7 +357,7 @@ class _Life:
         self._starting = threading.Lock()
 
     def running(self) -> _Running:
-        """What there is in this process.
+        """The shared state of this process.
 
         Raises:
             RequestFailed: SESSIONEXPIRED: nothing, as it was not started, or is closed.
@@ -406,7 +406,7 @@ class _Life:
             running.callbacks.stop()
 
     def run(self, work: Callable[[], Awaitable[T]]) -> T:
-        """What ``work`` returns or raises, as a task beside the client; it is cancelled when this is interrupted."""
+        """What ``work`` returns or raises, as a task in the client's loop; it is cancelled when this is interrupted."""
         try:
             return _run(self.running().thread, work)
         except ThreadEnded:
@@ -472,7 +472,7 @@ def _block(
             yield value
     except BaseException:
         failed.set()
-        with suppress(Exception):  # What the program has raised counts more.
+        with suppress(Exception):  # The program's own exception takes precedence.
             running.leave(leave.set, task)
         raise
     running.leave(leave.set, task)
@@ -616,7 +616,7 @@ class Client:
         return self
 
     def close(self) -> None:
-        """Close the session; its ephemerals go now. A program that ends does so by itself."""
+        """Close the session; its ephemerals go now. A program that ends does so automatically."""
         self._life.close()
 
     def __enter__(self) -> Self:
@@ -677,7 +677,7 @@ class Client:
     who_am_i = _plain(AsyncClient.who_am_i)
 
     def forget(self, path: str, watcher: Watcher) -> None:
-        """Tell ``watcher``, which was given as ``watch=`` for ``path``, no more; others are still told."""
+        """Stop notifying ``watcher``, which was given as ``watch=`` for ``path``; other watchers stay."""
         client, (told,) = self._client, self._as_callbacks((watcher,))
         self._life.call(lambda: client.forget(path, told))
 
@@ -725,7 +725,7 @@ class Client:
 
     @contextmanager
     def listen(self, listener: Callable[[State], object]) -> Iterator[None]:
-        """Tell ``listener`` each new state of the session during the block."""
+        """Call ``listener`` with each new state of the session during the block."""
         client, (told,) = self._client, self._as_callbacks((listener,))
         listening = client.listen(told)
         self._life.call(listening.__enter__)
@@ -834,7 +834,7 @@ class _Followed:
         self._real = real
 
     def changed(self, timeout: float | None = None) -> bool:
-        """Wait until it changes, at most so many seconds; whether it did, since this returned True last."""
+        """Wait until it changes, with a timeout in seconds; whether it did, since this returned True last."""
         return _happens(self._life, self._real.changed, timeout)
 
 
@@ -988,7 +988,7 @@ class Barrier(_Recipe):
     open = _waits(recipes.Barrier.open)
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until it is open, at most so many seconds; whether it is."""
+        """Wait until it is open, with a timeout in seconds; whether it is."""
         return _happens(self._life, self._recipe.wait, timeout)
 
 

@@ -72,8 +72,8 @@ class Client:
     Every call may raise ``RequestFailed`` with the server's code, or CONNECTIONLOSS (no server in time, or the
     connection broke: a write may have happened or not), REQUESTTIMEOUT (sent, no answer in time: the same),
     SESSIONEXPIRED and AUTHFAILED (the session is over, every later call raises the same; SESSIONEXPIRED also after
-    ``close``). A cancelled call may still happen. ``watch=`` takes a watcher, told once of the next change;
-    ``add_watch`` one that is told of all of them.
+    ``close``). A cancelled call may still happen. ``watch=`` takes a watcher, notified once of the next change;
+    ``add_watch`` one that is notified of all of them.
     """
 
     def __init__(self, session: Session, chroot: Chroot = WHOLE_TREE, only: Core | None = None) -> None:
@@ -151,7 +151,7 @@ class Client:
         """Create a node; its path, which with ``sequence`` has ten digits more. No ``acl``: open to everybody.
 
         An ``ephemeral`` one goes with the session, a ``container`` some time after its last child, and one with
-        ``ttl_ms`` when it had no children and no new data for so long (where servers allow that). With ``parents``
+        ``ttl_ms`` when it had no children and no new data for that time (where servers allow that). With ``parents``
         missing nodes above it are created too, as ``ensure`` does.
         """
         kind = Kind(ephemeral, sequence, container, ttl_ms)
@@ -182,7 +182,7 @@ class Client:
         return self._chroot.inside(made.path or ""), made.stat
 
     def _note_owner(self, kind: Kind) -> None:
-        """Of nodes that go with the session only a client of that session is sure to be told."""
+        """Only a client of the same session is sure to be notified about its ephemeral nodes."""
         if kind.ephemeral and self._only is None:
             self._session.owns_nodes = True
 
@@ -217,7 +217,7 @@ class Client:
         except RequestFailed as error:
             if error.code is not Code.NOAUTH:
                 raise
-            return True  # Who may not read it is told so.
+            return True  # Only a node that exists can deny access.
 
     async def delete(self, path: str, version: int = -1, *, recursive: bool = False) -> None:
         """Delete a node that has ``version`` (−1: any).
@@ -317,11 +317,11 @@ class Client:
     # Watches that last
 
     async def add_watch(self, path: str, watcher: Watcher, *, recursive: bool = False) -> None:
-        """Tell ``watcher`` every change of the node from now on, until ``remove_watch``; it need not be there.
+        """Notify ``watcher`` of every change of the node from now on, until ``remove_watch``; it need not be there.
 
         That is its creation, new data, its end, and that its children changed; with ``recursive`` the creations, new
         data and ends of everything below as well, but no changes of children. What happens while there is no connection
-        is not told, and what happened just before it broke may be told again by the next server.
+        is not reported, and what happened just before it broke may be reported again by the next server.
         """
         full = self._chroot.full(path)
         asked = (Table.RECURSIVE if recursive else Table.PERSISTENT, full, self._watcher(watcher))
@@ -329,7 +329,7 @@ class Client:
         (await self._session.request(Op.ADD_WATCH, body, nothing, asked, self._only)).outcome()
 
     async def remove_watch(self, path: str, *, recursive: bool = False, watcher: Watcher | None = None) -> None:
-        """Give up what ``add_watch`` set on ``path``, whoever watches; NOWATCHER if nobody does.
+        """Give up what ``add_watch`` set on ``path``, for all watchers; NOWATCHER if there is none.
 
         With ``watcher`` others go on watching, and without a connection there is nothing to wait for.
         """
@@ -342,7 +342,7 @@ class Client:
             self._core.forget_watcher(table, full, self._chroot.wrap_watcher(watcher))
             if not self.state.connected:
                 await anyio.lowlevel.checkpoint()
-                return  # The next server is not told of it.
+                return  # It is not set again on the next server.
             request = await self._session.unwatch(body, (table,), full, self._only)
         if request is not None and request.error is Code.MARSHALLINGERROR:
             # ZooKeeper 3.8 can only give up all watches on a path. Where there are others, what comes is ignored.
@@ -360,7 +360,7 @@ class Client:
         (await self._session.request(Op.REMOVE_WATCHES, body, nothing, (table, full, _nobody), self._only)).outcome()
 
     def forget(self, path: str, watcher: Watcher) -> None:
-        """Tell ``watcher``, which was given as ``watch=`` for ``path``, no more; others are still told."""
+        """Stop notifying ``watcher``, which was given as ``watch=`` for ``path``; other watchers stay."""
         for table in (Table.DATA, Table.EXIST, Table.CHILD):
             self._core.forget_watcher(table, self._chroot.full(path), self._chroot.wrap_watcher(watcher))
 
@@ -381,7 +381,7 @@ class Client:
     ) -> tuple[str, Stat]:
         """Change the ensemble; the new configuration and the config node's Stat.
 
-        ``joining`` are lines such as ``server.4=10.0.0.4:2888:3888;10.0.0.4:2181`` (``:observer`` behind the election
+        ``joining`` are lines such as ``server.4=10.0.0.4:2888:3888;10.0.0.4:2181`` (``:observer`` after the election
         port), which add or replace members; ``leaving`` are ids. Or ``new_members`` lists all of them.
         ``from_config`` is the version that must be in force (−1: any).
 
@@ -454,7 +454,7 @@ class Client:
                     raise
 
     def listen(self, listener: Callable[[State], object]) -> AbstractContextManager[None]:
-        """Tell ``listener`` each new state of the session during the block, synchronously, as ``on_state`` is told."""
+        """Call ``listener`` with each new state of the session during the block, synchronously, like ``on_state``."""
         return self._session.listened(listener)
 
     async def lapsed(self) -> None:
@@ -464,8 +464,8 @@ class Client:
     async def give_back(self, work: Callable[[], Awaitable[object]]) -> None:
         """Do ``work``, which takes away what must not stay behind, though the caller may be cancelled at any moment.
 
-        The caller waits for it, but not for long where no server answers: then ``work`` goes on beside, until it is
-        done or the session is over.
+        The caller waits for it, but not for long where no server answers: then ``work`` goes on in the background,
+        until it is done or the session is over.
 
         Raises:
             RequestFailed: ``work`` did, while the caller was waiting.
@@ -473,7 +473,7 @@ class Client:
         await self._session.give_back(work)
 
     def go_on(self, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        """Do ``work`` beside everything else. It must end once calls raise SESSIONEXPIRED."""
+        """Do ``work`` in the background. It must end once calls raise SESSIONEXPIRED."""
         self._session.go_on(work)
 
     async def close(self) -> None:

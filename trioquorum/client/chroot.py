@@ -39,13 +39,13 @@ class Chroot(msgspec.Struct, frozen=True):
 
 
 class ChrootWatcher(msgspec.Struct, frozen=True):
-    """Hands on what a watcher is told."""
+    """Passes events on to a watcher."""
 
     chroot: Chroot
     watcher: Watcher
 
     def __call__(self, event: WatchEvent) -> object:
-        """Tell it."""
+        """Pass one event on."""
         return self.watcher(WatchEvent(event.type, self.chroot.inside(event.path)))
 
 

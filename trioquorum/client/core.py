@@ -34,7 +34,7 @@ T = TypeVar("T")
 Decode = Callable[[bytes, int], tuple[T, int]]
 
 REQUEST_BYTES_MAX = Limits().client_frame_bytes_max  # what a server takes; it cuts the connection on more
-REPLY_BYTES_MAX = 16 << 20  # servers do not limit replies: a node may have very many children
+REPLY_BYTES_MAX = 16 << 20  # servers do not limit replies: a node may have millions of children
 
 _XID_MAX = 2**31 - 1
 _REQUEST_HEADER = Struct(">iii")  # frame length, xid, op
@@ -316,13 +316,13 @@ class Core:
             if request.op is Op.CLOSE_SESSION and not err:
                 yield from self.end_session(State.CLOSED)
         elif xid == Xid.NOTIFICATION:
-            # Its zxid is not remembered: events of the same transaction may still be behind it.
+            # Its zxid is not remembered: events of the same transaction may still follow it.
             yield self._notification(WatcherEvent.decode_from(payload, _REPLY_HEADER.size)[0], zxid)
         elif xid == Xid.AUTH:
             yield from self._auth_answer(err)
         elif xid == Xid.SET_WATCHES:
             self._registering -= 1
-            if not self._registering:  # Else events of the other parts may still be behind it.
+            if not self._registering:  # Else events of the other parts may still follow it.
                 self.last_zxid = max(self.last_zxid, zxid)
         elif xid == Xid.PING:
             self.pongs += 1

@@ -45,7 +45,7 @@ def in_any_order(servers: Iterable[Server]) -> list[Server]:
 
 
 def split_hosts(text: str) -> tuple[list[tuple[str, int]], Chroot]:
-    """The servers of a connect string, and the chroot that is written behind the last one or behind each.
+    """The servers of a connect string, and the chroot that is written after the last one or after each.
 
     Raises:
         ConfigError: it is no such string.
@@ -58,7 +58,7 @@ def split_hosts(text: str) -> tuple[list[tuple[str, int]], Chroot]:
         parts = [part.partition("/") for part in text.split(",")]
         chroots = {f"{slash}{path}".rstrip("/") for _, slash, path in parts}
         if len(chroots) > 1:
-            raise ConfigError(f"{text!r} has several chroots; write one, behind the last server")
+            raise ConfigError(f"{text!r} has several chroots; write one, after the last server")
         servers, chroot = ",".join(server for server, _, _ in parts), parts[0][2]
     return parse_hosts(servers), parse_chroot(slash + chroot)
 

@@ -25,7 +25,7 @@ _GRAVEST_FIRST: Final = (Code.SESSIONEXPIRED, Code.CONNECTIONLOSS, Code.REQUESTT
 async def task_group() -> AsyncIterator[TaskGroup]:
     """A task group; what is raised alone, ``SystemExit`` and the like too, leaves it as itself, not in a group.
 
-    So does the end of a session, or of a connection, however many tasks it is told.
+    So does the end of a session, or of a connection, however many tasks it reaches.
     """
     alone: BaseException | None = None
     try:

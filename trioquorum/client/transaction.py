@@ -34,7 +34,7 @@ Result = str | Stat | None
 
 
 END: Final = MultiHeader(-1, True, -1).encode()
-"""Behind the last part of a request."""
+"""After the last part of a request."""
 
 
 class Kind(msgspec.Struct, frozen=True):

@@ -1,13 +1,13 @@
 """Making a part of the tree what it was: a plan that can be looked at first, and transactions that carry it out.
 
 Each write names the version that the plan has seen, so a change that somebody made since makes its transaction fail,
-and nothing of that is done. Versions begin again when a node is deleted and created anew: so right before each
+and nothing of that is done. Versions begin again when a node is deleted and created again: so right before each
 transaction the nodes are looked at once more. Somebody could still do so between that look and the transaction, and no
 request of the protocol checks a czxid. The answer to a write has it, though: what was overwritten then is reported.
 
 ACLs are put back first, so that nothing is shown in between to whom it was not shown then, and deletions come last:
-whenever this ends early, more is there than should be, not less. The plan is made from what is there, so to go on, plan
-again.
+whenever this ends early, more is there than should be, not less. The plan is made from the current tree, so to go on,
+plan again.
 
 Ephemerals are left alone: they belong to sessions, which cannot be brought back, or which still live. So are the
 server's own nodes.
@@ -60,7 +60,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """One write: ``create``, ``set``, ``acl`` or ``delete``. ``wanted`` is what will be, ``found`` what is there."""
+    """One write: ``create``, ``set``, ``acl`` or ``delete``. ``wanted`` is what will be, ``found`` what exists now."""
 
     do: Literal["create", "set", "acl", "delete"]
     path: str
@@ -173,7 +173,7 @@ class Overwritten(RequestFailed):
 
 
 async def carry_out(client: "Client", plan: Plan, done: Callable[[int], object] = lambda _: None) -> None:
-    """Do it, transaction by transaction; ``done`` is told how many there were after each.
+    """Do it, transaction by transaction; after each, ``done`` is called with the number so far.
 
     Raises:
         ChangedMeanwhile: a node is not any more as the plan has seen it.

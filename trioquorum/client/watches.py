@@ -11,7 +11,7 @@ SET_WATCHES_BYTES_MAX = 128 << 10  # path text in one re-registration, as Java's
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
-    """What a watcher is told: the change, or ``type`` None when the session was lost.
+    """What a watcher receives: the change, or ``type`` None when the session was lost.
 
     Nobody knows then what happened meanwhile. Watches that last go on in the next session, if there is one; others are
     gone, and no change will come.
@@ -63,7 +63,7 @@ class Watches:
             self._tables[Table.EXIST].pop(path, None)
 
     def remove(self, table: Table, path: str, watcher: Watcher) -> None:
-        """Tell ``watcher`` no more; others may go on."""
+        """Stop notifying ``watcher``; other watchers stay."""
         watchers = self._tables[table].get(path, {})
         watchers.pop(watcher, None)
         if not watchers:

@@ -155,7 +155,7 @@ def read_peers(path: Path | str) -> tuple[PeerSpec, ...]:
 
 
 def standalone(data_dir: Path | str | None = None, client: Address = STANDALONE_CLIENT) -> ServerConfig:
-    """One server on its own, on loopback unless told otherwise; data in ``trioquorum-data/standalone`` unless given.
+    """One server on its own, by default on loopback; data in ``trioquorum-data/standalone`` unless given.
 
     Raises:
         ConfigError: it cannot be served there.
@@ -167,7 +167,7 @@ def standalone(data_dir: Path | str | None = None, client: Address = STANDALONE_
 
 
 def default_dir(my_id: int | None) -> Path:
-    """Where a peer, or without an id a standalone server, keeps its data unless told otherwise."""
+    """Where a peer, or without an id a standalone server, keeps its data by default."""
     return Path("trioquorum-data", "standalone" if my_id is None else f"peer{my_id}")
 
 

@@ -41,7 +41,7 @@ class Value(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def values_of(config: ServerConfig, places: Mapping[str, str]) -> Iterator[Value]:
-    """Every setting by its name in ``peers.toml``; ``places`` tells where some were said. Secrets are not shown."""
+    """Every setting by its name in ``peers.toml``; ``places`` has the lines that set them. Secrets are not shown."""
     for name, value in _flat(config):
         shown = "(secret)" if name.rpartition(".")[2] in _SECRETS and value else _shown(value)
         yield Value(name=name, value=shown, source=places.get(name, DEFAULT))
@@ -88,7 +88,7 @@ def cautions(config: ServerConfig, file: Path | None = None, secrets: Iterable[P
     """One line for each thing that is worth a second look.
 
     ``file`` is where the configuration was read, and ``secrets`` are further files that only their owner should read.
-    Settings are named as in ``peers.toml``, with ZooKeeper's key behind them.
+    Settings are named as in ``peers.toml``, with ZooKeeper's key after them.
     """
     if (
         config.peers
@@ -151,7 +151,7 @@ def _open_doors(config: ServerConfig) -> Iterator[str]:
 
 
 def _open_to_peers(config: ServerConfig) -> Iterator[str]:
-    """The list of servers keeps nobody out: whoever gets through to these ports can claim a listed id."""
+    """The list of servers keeps nobody out: any program that gets through to these ports can claim a listed id."""
     me = config.me
     if me is None or config.peer_tls is not None or config.peer_sasl is not None:
         return

@@ -53,7 +53,7 @@ class SnapshotRules(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ServerConfig(Settings, frozen=True, kw_only=True):
-    """Everything one server is told. No ``peers`` means standalone, and then ``my_id`` is 0.
+    """All settings of one server. No ``peers`` means standalone, and then ``my_id`` is 0.
 
     ``admin`` is where a standalone server has its admin port, if anywhere; a peer's is in the list of peers. It
     listens at ``admin_host`` if that is not empty, where other machines see numbers alone unless there is a token. At

@@ -11,7 +11,7 @@ FOUR_LETTER_WORDS: Final = frozenset(
 """Every four-letter word of ZooKeeper (config §5)."""
 
 OPEN_WORDS: Final = FOUR_LETTER_WORDS - {"cons", "crst", "dump", "srst", "stmk", "wchc", "wchp"}
-"""Words that anybody may ask: they tell nothing of sessions, clients or znodes, and change nothing."""
+"""Words that anybody may ask: they reveal nothing about sessions, clients or znodes, and change nothing."""
 
 MAY_BE_ZERO: Final = frozenset(
     (

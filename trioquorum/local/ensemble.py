@@ -35,7 +35,7 @@ _DYNAMIC_FROM: Final = 32_768
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that are free at the moment, and that no outgoing connection is given as its own.
+    """Ports that are free now, and that no outgoing connection is given as its own.
 
     The system's own choice (port 0) is among those: while a peer is down, any program that dials could get its port,
     even one that dials that very port, and the peer could not start again.
@@ -76,8 +76,8 @@ ORDER_S: Final = 2.0
 class PeerProcesses(ControlledPeers):
     """One process for each of ``peers``, which log to ``data_dir/peer<id>.log``.
 
-    ``origins`` are pages that may use the peers' admin ports besides their own, from the next start on. ``say`` is told
-    of each peer that ends without being asked to.
+    ``origins`` are pages that may use the peers' admin ports besides their own, from the next start on. ``say`` is
+    notified of each peer that ends without being asked to.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class PeerProcesses(ControlledPeers):
         return self._processes[peer].returncode if peer in self._processes else None
 
     async def wait_ended(self) -> int:
-        """Wait until every peer has ended by itself; the exit code of the first that did not end well, else 0.
+        """Wait until every peer has ended unasked; the exit code of the first that did not end well, else 0.
 
         Peers that were killed because a page asked are waited for: they may be started again.
         """
@@ -238,7 +238,7 @@ def lay_out(count: int, base_port: int) -> tuple[PeerSpec, ...]:
     The quorum ports are 700 above, the election ports 1700, and the admin ports 5900.
 
     Raises:
-        ConfigError: so many peers, or such ports, cannot be.
+        ConfigError: the number of peers, or the ports, are out of range.
     """
     if not 1 <= count <= PEERS_MAX:
         raise ConfigError(f"--peers {count}: choose 1 to {PEERS_MAX}")

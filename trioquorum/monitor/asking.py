@@ -58,7 +58,7 @@ def _bearer(token: str) -> str:
     return f"Bearer {token}" if token else ""
 
 
-# Who keeps an ensemble busy: what several peers tell of it, together.
+# The load of an ensemble, merged from the answers of its peers.
 
 TOP_PATIENCE_S: Final = 10.0
 SHOWN: Final = 50
@@ -67,7 +67,7 @@ SHOWN: Final = 50
 class EnsembleLoad(msgspec.Struct, kw_only=True):
     """The busiest ``clients``, each with its peer, ``paths`` by what all peers see of them, the ``slowest`` requests.
 
-    ``problems`` say which peers tell nothing, and why.
+    ``problems`` say which peers gave no answer, and why.
     """
 
     requests_per_s: float
@@ -112,13 +112,13 @@ def merged(answers: Sequence[dict[str, Any]], by: str = "requests") -> EnsembleL
     )
 
 
-# An order.
+# A handover.
 
 ORDER_PATIENCE_S: Final = 30.0
 
 
 def hand_over(urls: Sequence[str], token: str, to: int | None) -> int:
-    """Have whoever leads give its leadership away; who leads then.
+    """Ask the leader to transfer its leadership; returns the new leader.
 
     Raises:
         ConnectFailed: nobody could, and why.
@@ -145,7 +145,7 @@ ALL_S: Final = 2.0
 """How long all peers together have for a short answer: one that hangs must not hold up the others."""
 
 REST_MS: Final = 30_000
-"""A peer that did not answer is asked no more for so long."""
+"""A peer that did not answer is skipped for this time."""
 
 SESSIONS_MAX: Final = 400
 """Of one request: a URL has an end."""
@@ -229,7 +229,7 @@ def ask_peers(
     identity: str,
     take: Callable[[dict[str, Any]], object],
 ) -> None:
-    """Hand each object of the first peer's answer to ``take``; whoever does not answer is passed over.
+    """Hand each object of the first peer's answer to ``take``; a peer that does not answer is skipped.
 
     ``identity`` is like ``digest:name:password``, or empty.
 

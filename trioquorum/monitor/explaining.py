@@ -12,14 +12,14 @@ from trioquorum import events as kinds
 from trioquorum.events import Event
 
 TOGETHER_MS: Final = 2000
-"""A peer that looks so soon after the others served holds the same election, unless it did; clocks may differ too."""
+"""A peer that is LOOKING this soon after the others served holds the same election, unless it did; clocks differ."""
 
 LATE_MS: Final = 3000
 """A quorum that took longer waited for somebody."""
 
 UNTRUSTED_ZXID: Final = -1
 REPEATS_MIN: Final = 3
-"""So many equal lines of a peer, or more, are one line that says how often."""
+"""This many equal lines of a peer, or more, are one line that says how often."""
 
 _TOLD: Final = (
     kinds.PeerStarted,
@@ -61,7 +61,7 @@ class Election(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def elections_of(heard: Iterable[Heard]) -> list[Election]:
-    """Every election in what was heard, the oldest first."""
+    """Every election in these events, the oldest first."""
     told = sorted((it for it in heard if isinstance(it.event, _TOLD)), key=lambda it: it.wall_ms)
     found: list[Election] = []
     current: list[Heard] = []

@@ -95,7 +95,7 @@ async def open_feed(url: str, token: str = "") -> AsyncIterator[FeedReader]:
     """The feed of the peer whose admin port is at ``url``, ``http://host:port``.
 
     Raises:
-        ConnectFailed: nothing answers there, or it does not let us in.
+        ConnectFailed: nothing answers there, or it rejects us.
     """
     stream = await _dial(url)
     failure: Exception | None = None
@@ -207,7 +207,7 @@ async def _snapshot(feed: FeedReader) -> Snapshot:
 
 
 async def follow(url: str, token: str, take: Callable[[str, AnyFrame | str], object]) -> None:
-    """Hand every frame of a peer to ``take``, or why there are none at the moment, until cancelled."""
+    """Hand every frame of a peer to ``take``, or why there are none now, until cancelled."""
     while True:
         try:
             async with open_feed(url, token) as feed:

@@ -2,9 +2,9 @@
 
 Standard input has an ``Errand`` as JSON on the first line. The answer comes on standard output, a line for each object:
 the path that it is about, a tab, then the object as JSON. So the server can leave out lines without a look into them.
-An object without a path ends the answer, or tells the ``error`` that did.
+An object without a path ends the answer, or has the ``error`` that did.
 
-For whoever follows the changes, each further line of input is the last transaction that is committed by then.
+For a caller that follows the changes, each further line of input is the last transaction that is committed by then.
 """
 
 import os
@@ -27,7 +27,7 @@ NICENESS: Final = 10
 """The server goes first where there are too few cores."""
 
 WRITTEN_S: Final = 0.1
-"""After so long the address of a client is in the file, on whichever peer, if it changed something at once."""
+"""After this time the address of a client is in the file, on whichever peer, if it changed something at once."""
 
 
 class Errand(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -75,7 +75,7 @@ async def _next_committed(clients: KnownClients) -> int:
     sys.stdout.flush()
     line = await trio.to_thread.run_sync(sys.stdin.buffer.readline, abandon_on_cancel=True)
     if not line:
-        os._exit(0)  # The server has gone, or whoever asked it.
+        os._exit(0)  # The server has gone, or its caller.
     await trio.sleep(WRITTEN_S)
     clients.read_on()
     return int(line)

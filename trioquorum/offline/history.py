@@ -27,7 +27,7 @@ from trioquorum.tree.acl import Identity
 from trioquorum.tree.paths import validate_path
 from trioquorum.wire.zxid import hexadecimal
 
-# When: a transaction, a time of day, or so long ago, as people write it.
+# When: a transaction, a time of day, or an age, as people write it.
 
 UNITS_MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
 ZXID_MAX: Final = (1 << 63) - 1
@@ -75,7 +75,7 @@ async def zxid_of_moment(text: str, files: Files, now_ms: int) -> int:
     return await zxid_at(files, time_ms) if zxid is None else zxid
 
 
-# Who was behind a session: a server keeps the addresses and identities of its clients in a file beside its data.
+# The client of a session: a server keeps the addresses and identities of its clients in a file beside its data.
 #
 # One JSON object a line, the oldest first, as ``admin/event_file.py`` writes them. The log itself knows sessions only.
 

@@ -68,7 +68,7 @@ class Records:
 async def verify(files: Sequence[Path], read: Callable[[int], object] = lambda _: None) -> list[FileReport]:
     """Check every record of ``files``, oldest file first: checksums, content, the order and holes between zxids.
 
-    ``read`` is told how many bytes are done.
+    ``read`` is called with the number of bytes done.
     """
     reports = []
     last = 0
@@ -96,7 +96,7 @@ async def _verify(file: Path, last: int, earlier: Sequence[Path], *, is_last: bo
                 decode_txn(payload)
                 # Java logs some transactions twice, which does no harm (see LogReader).
                 if last and zxid > last and not follows(zxid, last) and not _bridged(file, last, zxid):
-                    report.problem = report.problem or f"{zxid:#x} stands behind {last:#x}"
+                    report.problem = report.problem or f"{zxid:#x} comes after {last:#x}"
                 last = max(last, zxid)
             report.first_zxid = report.first_zxid or batch[0][0]
             report.records += len(batch)
@@ -121,7 +121,7 @@ def _missing(file: Path, last: int, before: int, first: int, earlier: Sequence[P
         return f"it follows {before:#x}, but the file before it ends at {last:#x}"
     beside = {other.name for other in file.parent.iterdir()} - {other.name for other in earlier}
     begins = zxid_of(file.name, LOG) or 0
-    # Without snapshots beside it, as where logs have a folder of their own, nothing shows what it should follow.
+    # Without snapshots next to it, as where logs have a folder of their own, nothing shows what it should follow.
     older = any(zxid < begins for zxid, _ in sorted_by_zxid(beside, LOG))
     if older or not sorted_by_zxid(beside, SNAPSHOT) or _bridged(file, before, first):
         return ""
@@ -129,7 +129,7 @@ def _missing(file: Path, last: int, before: int, first: int, earlier: Sequence[P
 
 
 def _bridged(file: Path, last: int, zxid: int) -> bool:
-    """Whether a snapshot beside ``file`` leads from ``last`` to ``zxid``: it came from a leader, the log did not."""
+    """Whether a snapshot next to ``file`` leads from ``last`` to ``zxid``: it came from a leader, the log did not."""
     taken = sorted_by_zxid([other.name for other in file.parent.iterdir()], SNAPSHOT)
     return any(found >= last and (found >= zxid or follows(zxid, found)) for found, _ in taken)
 
@@ -173,9 +173,9 @@ def size_of(data_dir: Path) -> int:
 
 
 async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = lambda _: None) -> Path:
-    """Forget what lies behind ``zxid``; a copy of the whole directory as it was is made first, whose path is returned.
+    """Remove what comes after ``zxid``; a copy of the whole directory as it was is made first, whose path is returned.
 
-    ``copied`` is told of bytes that were copied.
+    ``copied`` is called with the number of bytes done.
 
     Raises:
         StorageError: a server runs there, the history would not reach ``zxid`` then, or a copy is there already.
@@ -209,14 +209,14 @@ async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = 
                 if end > zxid:
                     await disk.remove(name)
         except StorageError as error:
-            raise type(error)(f"{error}; the directory as it was before lies in {kept}") from None
+            raise type(error)(f"{error}; the old data is in {kept}") from None
         finally:
             await log.aclose()
     return kept
 
 
 def _reached(folder: Path, names: Sequence[str], zxid: int) -> dict[str, int]:
-    """Up to which transaction something is in each snapshot; of one behind ``zxid`` its name says enough.
+    """Up to which transaction something is in each snapshot; of one after ``zxid`` its name says enough.
 
     A fuzzy one has its zxid from before it was written: it may hold some of what came meanwhile, and nothing that is
     replayed would remove that. A damaged one is not among them: a server skips it.
@@ -256,10 +256,10 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 async def dump(
     files: Sequence[Path], wanted: Wanted, tell: Callable[[Json], object], read: Callable[[int], object]
 ) -> None:
-    """Tell every transaction of ``files`` that is ``wanted``; ``read`` is told how many bytes are done.
+    """Report every transaction of ``files`` that is ``wanted``; ``read`` is called with the number of bytes done.
 
     Raises:
-        CorruptLog: damage; what stood in front of it was told.
+        CorruptLog: damage; what came before it was reported.
     """
     await trio.lowlevel.checkpoint()
     for file in files:

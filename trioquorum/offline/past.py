@@ -1,13 +1,13 @@
 """The tree as it was after any transaction, and every change on the way there, from the files of one server.
 
-A snapshot leads to the tree behind its zxid, and the log from there to any later transaction. Two things make that more
+A snapshot leads to the tree after its zxid, and the log from there to any later transaction. Two things make that more
 than a replay:
 
 - A tree may be larger than the memory that a question about one znode is worth. So only a ``Part`` of it is loaded, and
   of the log only those records are decoded that name a path in it, which a search for its bytes finds.
 - A snapshot is fuzzy: it may hold changes that were made while it was written. They are made again by the log, so the
-  tree is exact once ``exact_from`` is reached. Before that, what a znode held is told only where its own versions prove
-  it; and the snapshot that the oldest log leads up to serves as well as one that stands before it.
+  tree is exact once ``exact_from`` is reached. Before that, what a znode held is reported only where its own versions
+  prove it; and the snapshot that the oldest log leads up to serves as well as one that stands before it.
 
 Where the log has a hole, as on a peer that got a snapshot from its leader, the next snapshot shows what changed
 meanwhile. Without one, or where a file is damaged, ``notes`` say what is missing, and the rest is read all the same.
@@ -63,7 +63,7 @@ SKIPPED_BYTES: Final = 256 << 10
 ZXID_MAX: Final = (1 << 63) - 1
 
 CLOCK_MS: Final = 2000
-"""By so much the clock that wrote a snapshot may differ from that of the leader."""
+"""By this much the clock that wrote a snapshot may differ from that of the leader."""
 
 FIRST_ZXIDS: Final = (1, 0x1_0000_0001)
 """With which the log of a server begins that had no data, standalone or in an ensemble."""
@@ -149,7 +149,7 @@ def _found(folder: Path, prefix: str) -> list[tuple[int, Path]]:
 
 
 class LogCursor:
-    """Reads the log from behind a transaction on, file after file. At the end it can be asked again later.
+    """Reads the log from after a given transaction, file after file. At the end it can be asked again later.
 
     ``before`` is the zxid that the present file follows, 0 where it does not say.
     """
@@ -172,7 +172,7 @@ class LogCursor:
             later = [each for each in self._files.logs() if self._file is None or each[0] > self._file[0]]
             if not later:
                 return []
-            # Something may have been logged behind what was the end, before the next file began.
+            # Something may have been logged after what was the end, before the next file began.
             if self._file is not None and (batch := await self._read(self._file[1])):
                 return batch
             self._file, self._at, self._reader = later[0], len(HEADER), None
@@ -430,7 +430,7 @@ class Replay:
             self._add_note(f"the log has nothing between {hexadecimal(last)} and {hexadecimal(found_next)}")
 
     def _compare(self, old: DataTree, zxid: int) -> None:
-        """Tell what changed where only a snapshot shows it."""
+        """Report what changed where only a snapshot shows it."""
         new, found = self.tree, list[Change]()
         for path in sorted({*old.nodes, *new.nodes}):
             if not self.part.covers(path):

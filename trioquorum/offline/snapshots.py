@@ -40,7 +40,7 @@ class Stats(msgspec.Struct, kw_only=True):
 
 
 def load(file: Path, read: Callable[[int], object] = lambda _: None) -> DataTree:
-    """The tree in ``file``, compressed or not; ``read`` is told of every so many bytes that were read.
+    """The tree in ``file``, compressed or not; ``read`` is called with the number of bytes done.
 
     Its digest is compared when it was taken at the snapshot's own zxid: later changes may be in the file in part.
 
@@ -54,7 +54,7 @@ def load(file: Path, read: Callable[[int], object] = lambda _: None) -> DataTree
 def last_zxid_in(file: Path) -> int:
     """The last transaction that may have left something in ``file``; later than its zxid where it is fuzzy.
 
-    One that has no digest, which tells it, shows it by its znodes, but for ACLs that changed.
+    The digest block names it. Without one it is taken from the znodes, which do not show changes of ACLs.
 
     Raises:
         CorruptSnapshot: it is damaged; names the file.
@@ -81,7 +81,7 @@ def _load(file: Path, read: Callable[[int], object]) -> tuple[DataTree, Snapshot
 
 
 def unpacked(file: Path, read: Callable[[int], object] = lambda _: None) -> Iterator[bytes]:
-    """What is in a snapshot, compressed or not, piece by piece; ``read`` is told of every so many bytes read.
+    """What is in a snapshot, compressed or not, piece by piece; ``read`` is called with the number of bytes done.
 
     Raises:
         CorruptSnapshot: it cannot be unpacked.

@@ -70,7 +70,7 @@ CALLERS_WAIT_S: Final = 0.5
 class ClientTurns:
     """The client ports go from hand to hand, and never to two services at once; ``served``: the present role had them.
 
-    ``read_only`` makes the service of a peer that looks for a leader for very long, where an operator wants one
+    ``read_only`` makes the service of a peer that has been without a leader for long, where an operator wants one
     (client-protocol §19).
     """
 
@@ -103,7 +103,7 @@ class ClientTurns:
     async def serve_without_role(self) -> None:
         """Tell clients that this peer does not serve, until a service takes the ports over.
 
-        If it looks for a leader for very long, some may read.
+        After a long time without a leader, read-only clients may be served.
         """
         try:
             await self._behind_over.wait()
@@ -158,7 +158,7 @@ class ClientTurns:
         self._unserved.cancel(reason="a service takes over")
 
     async def serve(self, service: Service, *, admits: bool = True) -> None:
-        """Let clients in, if the service ``admits`` any, for as long as the role lasts."""
+        """Accept clients, if the service ``admits`` any, for as long as the role lasts."""
         try:
             await self._ports_free.wait()
             await self._ports.serve(service, admits=admits)

@@ -361,7 +361,7 @@ DATA_FOLDER = "version-2"
 
 
 def _unwatched(_: object) -> None:
-    """Nothing looks."""
+    """The default hook: does nothing."""
 
 
 class Surroundings(msgspec.Struct, kw_only=True):

@@ -2,7 +2,7 @@
 
 Whatever was committed when this server last served is part of every later leader's history. A leader without it began
 with empty disks, was restored, or is of another ensemble. ZooKeeper's servers follow it, and their znodes are gone.
-``storage/origin.py`` has what this server remembers to tell; ``peer/following.py`` asks here before it follows.
+``storage/origin.py`` has what this server stores to detect that; ``peer/following.py`` asks here before it follows.
 
 Histories that began with a server of this version have a number, which tells two apart whatever their zxids are. For
 others, those of ZooKeeper's servers and earlier versions, a leader's vote says what it knew: what was committed in an
@@ -19,7 +19,7 @@ from trioquorum.peer.members import Members
 from trioquorum.wire.zxid import counter_of
 
 LASTS_S: Final = 3.0
-"""A leader that was cut off, or has just been elected by votes that came late, is gone soon. One that stays is told."""
+"""A leader that was cut off, or has just been elected by late votes, is gone soon. One that stays is reported."""
 
 AGAIN_S_MAX: Final = 3600.0
 FORGOTTEN_S: Final = 60.0

@@ -1,4 +1,4 @@
-"""A durable server inside a program: in its Trio run, or in a thread beside whatever else the program does."""
+"""A durable server inside a program: in its Trio run, or in a thread of its own."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -37,7 +37,7 @@ async def serve(
     ``source`` is the folder for the data of a standalone server, which is made when missing. Clients reach it at
     ``client``; port 0 is a free one. ``settings`` are those of ``peers.toml``: the keys of its ``[ensemble]`` table,
     and its other tables as mappings. Or ``source`` is a configuration, as the functions of ``trioquorum.config`` make
-    them, which says all of that. Events are told to ``events``, if given, else to the logger ``trioquorum``.
+    them, which says all of that. Events go to ``events``, if given, else to the logger ``trioquorum``.
 
     Raises:
         ConfigError: the configuration cannot be used.

@@ -57,7 +57,7 @@ class FrameQueue:
         return frame
 
     def take_together(self, bytes_max: int) -> list[bytes]:
-        """The oldest frames, until they are so long; there must be one."""
+        """The oldest frames, until they reach ``bytes_max``; there must be one."""
         taken = [self.take()]
         size = len(taken[0])
         while self.frames and size < bytes_max:

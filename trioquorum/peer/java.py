@@ -54,11 +54,11 @@ YOUNG_LINK_S: Final = 1.0
 dead. A younger one may have crossed the call."""
 
 UNHEARD_MAX: Final = 8
-"""So many links in a row are dialled in vain in some seconds; a peer that starts or stops just then ends a few."""
+"""This many links in a row are dialled in vain in some seconds; a peer that starts or stops just then ends a few."""
 
 
 QUIET_AFTER: Final = 3
-"""After so many, a link that we dial is only logged when something arrives on it: the peer may refuse each one."""
+"""After this many, a link that we dial is only logged when something arrives on it: the peer may refuse each one."""
 
 
 class MeshPeer:
@@ -103,7 +103,7 @@ class MeshPeer:
     def call(self, named: Address | None = None) -> None:
         """Dial without waiting for the backoff, if there is no link; at ``named`` if the peer said that it is there.
 
-        A peer may not have heard yet that its address changed, and could not if it were called at the new one alone.
+        A peer may not know yet that its address changed, and could not if it were called at the new one alone.
         """
         self.named = named
         self.call_now = True
@@ -141,13 +141,13 @@ class MeshPeer:
         return reason
 
 
-# Which of the other peers are ZooKeeper's own servers. That is not configured: their first words tell.
+# Which of the other peers are ZooKeeper's own servers. That is not configured: their first bytes show it.
 
 CALL_BACK_S: Final = 0.1
 """A peer that was asked to call back, and understood, does so within this time."""
 
 CLAIMED_MAX: Final = 1000
-"""More than an ensemble has members. Whoever calls may claim any id, and when more were claimed all are forgotten."""
+"""More than an ensemble has members. A caller may claim any id, and when more were claimed all are forgotten."""
 
 
 class PeerDialects:
@@ -204,7 +204,7 @@ def _remember(known: set[int], sid: int) -> None:
 # it answers in our way, and from then on so do we.
 
 MARK: Final = b"trioquorum"
-"""Behind a vote in Java's form, and what else ours say with it: a peer of ours sent it."""
+"""After a vote in Java's form, and what else ours say with it: a peer of ours sent it."""
 
 _NEGATIVE: Final = b"\xff\xff\xff\xff"  # the number of Java's election protocol begins so
 _BARE_SID: Final = b"\0\0\0\0"  # Java up to 3.4 says its id and nothing else
@@ -419,7 +419,7 @@ async def to_master(link: Link, tongues: PeerDialects, sid: int, packet_bytes_ma
 async def from_learner(
     link: Link, tongues: PeerDialects, service: Callable[[], Service], packet_bytes_max: int
 ) -> Link:
-    """A link that a learner dialled to a master with this ``service``: its first bytes tell what it speaks.
+    """A link that a learner dialled to a master with this ``service``: its first bytes show what it speaks.
 
     Java's first packet begins with its type. Ours begins with its length, which is greater than both types.
 
@@ -446,7 +446,7 @@ def refuse_who_lacks_containers(link: Link, tree: DataTree) -> None:
 
 
 class _Locals:
-    """Tells which requests are of sessions that Java's learner keeps to itself, as it may while we do so too.
+    """Finds out which requests are of sessions that Java's learner keeps to itself, as it may while we do so too.
 
     One that is about to become everybody's is not: its first write follows in the same breath.
     """

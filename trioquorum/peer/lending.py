@@ -11,7 +11,7 @@ with its own currentEpoch, and stops after NEWLEADER. Nobody is asked to promise
 counts: this is no term, and decides nothing.
 
 Why that is safe: a log with its currentEpoch is what that epoch's leader had when it began, and a part of what it
-proposed. Whoever has a copy of both knows as much as the lender, and could have got it from that leader. It is taken
+proposed. A peer with a copy of both knows as much as the lender, and could have got it from that leader. It is taken
 only if it is better than the own one, by the order of votes. So nothing is cut off that was committed: of a newer
 epoch the lender's history holds all that was committed before it, and of the same one it is the longer part. What could
 be lost by a wrong lender is refused as with a leader (``peer/descent.py``). A crash in the middle leaves what it leaves

@@ -374,7 +374,7 @@ class ElectionMesh:
             peer.waiting = None
 
     def send_again(self, sid: int, note: Notification) -> None:
-        """``send`` to a peer that should have been heard by now; a link that has proved dead gives way to a new one."""
+        """``send`` to a peer that should have answered by now; a link that has proved dead gives way to a new one."""
         peer = self._peers.get(sid)
         if peer is not None:
             if peer.scope is not None and is_dead(peer.silent_resends, link_is_young=peer.link_is_young):

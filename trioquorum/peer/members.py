@@ -125,7 +125,7 @@ class Members:
             self._follow_lists(former)
 
     def _follow_lists(self, before: tuple[QuorumConfig, ...]) -> None:
-        # Lists of one version are equal, whoever is on them.
+        # Lists of one version compare equal, whatever their members.
         if self._audience is not None and [it.voters for it in before] != [it.voters for it in self.former]:
             self._spread()
 
@@ -303,7 +303,7 @@ class Members:
             self._name = Address.parse(heard.quorum).host
 
     def take_name(self) -> None:
-        """From now on the configuration has the name that was heard; this peer listens where its operator wrote."""
+        """From now on the configuration has the name that was received; this peer listens where its operator wrote."""
         if self._name is None or not self.lacks_name:
             return
         members = dict(self.committed.members)
@@ -350,7 +350,7 @@ class Members:
         return True
 
     async def adopt_heard(self) -> None:
-        """Take over what was heard in the last round.
+        """Adopt what was received in the last round.
 
         Raises:
             DiskFailed: that could not be noted.

@@ -98,7 +98,7 @@ class ObserverMaster:
     async def epoch_acked(self, sid: int, current_epoch: int, last_zxid: int) -> None:
         """Reject an observer to which another master has sent more.
 
-        Cutting its log would take back what its clients have seen. Of the present epoch it was told committed
+        Cutting its log would take back what its clients have seen. Of the present epoch it was sent committed
         transactions only, and those come here soon; what it has of older epochs and we have not was never committed.
         """
         await trio.lowlevel.checkpoint()

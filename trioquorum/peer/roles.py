@@ -55,7 +55,7 @@ class Peer:
                     await self._live(elections, roles)
                 except* LinkClosed as group:
                     broken = group
-            # Whoever stops us may have closed our ports as well: then this is the end, and no error.
+            # The caller that stops us may have closed our ports as well: then this is the end, and no error.
             await trio.lowlevel.checkpoint()
             if broken is not None:
                 raise broken

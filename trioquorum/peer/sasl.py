@@ -33,14 +33,14 @@ from trioquorum.wire.sasl import (
 ROUNDS_MAX: Final = 5
 
 UNPROVEN_S: Final = 0.5
-"""Where no peer has to prove anything, a caller that is silent for so long does not mean to."""
+"""Where no peer has to prove anything, a caller that is silent for this long does not mean to."""
 
 
 class Proofs:
     """What this peer proves, and wants proved; ``nonce`` gives what cannot be guessed.
 
     ``votes`` is false for an observer: up to 3.8.4 and 3.9.3 Java proves nothing to observers (ZOOKEEPER-4886), which
-    are told no more than who leads; the leader has to prove itself to them when they dial it.
+    learn no more than who leads; the leader has to prove itself to them when they dial it.
     """
 
     def __init__(self, settings: PeerSaslSettings | None, nonce: Callable[[], str], *, votes: bool) -> None:

@@ -26,7 +26,7 @@ class LinkSecurity(msgspec.Struct, frozen=True, kw_only=True):
     """``token`` is a secret of the ensemble, empty for none.
 
     ``certificate`` and ``key`` are this peer's own, in PEM; both may be in one file. With ``authority``, a file of
-    certificates, only peers whose certificates it signed are let in or taken for peers; without it the system's
+    certificates, only peers whose certificates it signed are accepted as peers; without it the system's
     authorities are asked about those this peer dials, and callers need no certificate.
     """
 
@@ -37,7 +37,7 @@ class LinkSecurity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def transports_of(security: LinkSecurity) -> Transports:
-    """The installed transports, of which WebSocket's are told of ``security``.
+    """The installed transports, of which WebSocket's are configured with ``security``.
 
     Raises:
         ConfigError: a file cannot be used, or the options do not go together.
@@ -82,18 +82,18 @@ def check_use(security: LinkSecurity, peers: Iterable[PeerSpec]) -> Iterator[str
         yield line
     if "wss" in used and not (security.authority or security.token):
         yield (
-            "whoever reaches the peers' ports is taken for a peer, who reads and writes everything: a certificate "
-            "alone turns nobody away; add --link-authority or --link-token-file"
+            "any caller at the peers' ports is accepted as a peer, with full access to the data: a certificate "
+            "alone rejects nobody; add --link-authority or --link-token-file"
         )
     if EITHER_SCHEME in used and security.token:
         yield (
-            "--link-token-file guards the WebSocket side of tcp+ws:// alone: whoever reaches such a port by TCP is "
-            "taken for a peer, who reads and writes everything; write ws:// where all can use it"
+            "--link-token-file guards the WebSocket side of tcp+ws:// alone: any TCP caller at such a port is "
+            "accepted as a peer, with full access to the data; write ws:// where all can use it"
         )
     if "tcp" in used:
         yield (
-            "some peers are at tcp://, which no option protects: whoever reaches their ports is taken for a peer, who "
-            "reads and writes everything"
+            "some peers are at tcp://, which no option protects: any caller at their ports is accepted as a peer, with "
+            "full access to the data"
         )
 
 

@@ -103,7 +103,7 @@ class PeerTls:
 
 
 def _closed(remote: str, error: BaseException, *, dialled: bool) -> LinkClosed:
-    """What a failure of TLS means for a link: an operator is told of a call that one end refuses."""
+    """What a failure of TLS means for a link: a call that one end refuses is logged for the operator."""
     return (CallRefused if dialled and is_refusal(error) else LinkClosed)(f"{remote}: {reason_of(error)}")
 
 

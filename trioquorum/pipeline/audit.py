@@ -110,7 +110,7 @@ class Audit:
 
 
 def _request(op: int, payload: bytes) -> Record | None:
-    """What was asked for, as far as the log tells it."""
+    """What was asked for, as far as the audit log shows it."""
     if op == Op.RECONFIG:
         return None
     kind = PathRequest if op not in _CREATES else CreateTtlRequest if op == Op.CREATE_TTL else CreateRequest

@@ -95,7 +95,7 @@ class Client:
         self.forget_last()
 
     def begin_counting(self) -> None:
-        """Count packets and latencies from here on; ``before`` may keep what there was."""
+        """Count packets and latencies from here on; ``before`` may keep the old counts."""
         self.received = 0
         self.sent = 0
         self.at_once = 0
@@ -111,7 +111,7 @@ class Client:
 
     @property
     def traffic(self) -> Traffic:
-        """What there was since ``begin_counting``."""
+        """The counts since ``begin_counting``."""
         return Traffic(self.received, self.sent, self.at_once, self.updates, self.reads)
 
     def send(self, frame: bytes) -> None:

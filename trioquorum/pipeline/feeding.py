@@ -25,7 +25,7 @@ from trioquorum.zab.observer_master import RetainedCommits
 
 
 class Validated(Protocol):
-    """Told whether a session lives, and what the leader had proposed by then."""
+    """Called with whether a session lives, and what the leader had proposed by then."""
 
     def __call__(self, *, valid: bool, fence: int) -> None:
         """The leader's answer."""
@@ -71,7 +71,7 @@ class Feed:
         self._retained.begin(self._service.tree.last_zxid)
 
     def forward_to(self, sid: int, outbox: Outbox, last_seen_zxid: int) -> bool:
-        """Tell an observer what it has not seen, and whatever follows; false if that is not retained any more."""
+        """Send an observer what it has not seen, and whatever follows; false if that is not retained any more."""
         missed = self._retained.start_forwarding(last_seen_zxid)
         if missed is None:
             return False

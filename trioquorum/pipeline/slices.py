@@ -42,7 +42,7 @@ from trioquorum.wire.txn import Txn
 LATER_AT_ONCE: Final = 100
 """How many of the calls that had to wait are made in one slice."""
 PIECE: Final = 10
-"""A call among them that begins long work itself counts as so many."""
+"""A call among them that begins long work itself counts as this many."""
 
 
 class Slices:

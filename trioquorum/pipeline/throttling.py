@@ -66,7 +66,7 @@ class UnderWay:
 
 
 WAITING_FEW: Final = 8
-"""So many requests may wait whatever their answers are."""
+"""This many requests may wait whatever their answers are."""
 
 
 class HeldClients:

@@ -8,7 +8,7 @@ import trioquorum
 from trioquorum import __version__, framing
 
 BUILD: Final = __version__ if framing.__file__.endswith(".py") else f"{__version__}+compiled"
-"""The version as servers and commands tell it."""
+"""The version as servers and commands report it."""
 
 
 def why_plain() -> str | None:

@@ -17,7 +17,7 @@ RESIDENT_BYTES_MIN: Final = 256 << 20
 """With half of that nothing was gained."""
 
 GROWN: Final = 1.25
-"""What a process takes on later has small pages again; it is looked at when the whole is so many times larger."""
+"""Memory that is allocated later has small pages again; it is collapsed when the process has grown by this factor."""
 
 PAGE_BYTES: Final = 2 << 20
 FULL: Final = 0.9
@@ -27,7 +27,7 @@ _MADV_COLLAPSE: Final = 25
 
 
 async def collapse_memory() -> None:
-    """Run beside a server; ends at once where the operator or the system has no huge pages to give."""
+    """A task of every server; ends at once where the operator or the system has no huge pages to give."""
     due = RESIDENT_BYTES_MIN
     try:
         while "[never]" not in SWITCH.read_text():

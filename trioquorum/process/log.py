@@ -13,7 +13,8 @@ from trioquorum.process.printable import json_line
 def _without(*names: str) -> Iterator[None]:
     """While structlog is imported: it takes along what it finds, for tracebacks and threads that are not logged here.
 
-    With rich and greenlet that would be a fifth of a peer's start and 6 MiB of it. What is there already stays.
+    With rich and greenlet that would be a fifth of a peer's start and 6 MiB of it. Modules that are loaded already
+    stay.
     """
     hidden = [name for name in names if sys.modules.setdefault(name, None) is None]  # type: ignore[arg-type]
     yield

@@ -22,7 +22,7 @@ WORK_S: Final = 0.05
 
 
 class ServiceManager:
-    """Whoever started this process and wants to hear of it. ``read`` is to be told a server's events.
+    """The service manager that started this process. Subscribe ``read`` to the server's events.
 
     A peer is ready when it takes part, with or without a quorum: units of an ensemble that are started one after the
     other must not wait for each other.
@@ -35,7 +35,7 @@ class ServiceManager:
 
     @classmethod
     def of_this_process(cls) -> "ServiceManager | None":
-        """``None`` where no service manager wants to hear anything."""
+        """``None`` where no service manager wants notifications."""
         address = os.environ.pop(VARIABLE, "")  # No child of this process speaks for it.
         return cls(address) if address else None
 
@@ -110,7 +110,7 @@ def tell_when_ready(server: int, data_dir: Path) -> EventSink:
 
 
 def _place(address: str) -> str:
-    """The address as clients are told it; nothing for one that only this process knows."""
+    """The address as clients write it; nothing for one that only this process knows."""
     scheme, _, place = address.partition("://")
     if scheme not in _KINDS:
         return ""

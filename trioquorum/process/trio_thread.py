@@ -20,7 +20,7 @@ SETTLING_ROUNDS: Final = 25
 
 
 class Main(Protocol[StartedT_co]):
-    """What a thread runs until it is stopped; ``task_status`` is told once it has started."""
+    """What a thread runs until it is stopped; ``task_status`` is notified once it has started."""
 
     def __call__(self, *, task_status: trio.TaskStatus[StartedT_co]) -> Awaitable[object]:
         """Run."""
@@ -51,7 +51,7 @@ class TrioThread(Generic[StartedT]):
         return self._hold is not None
 
     def start(self, main: Main[StartedT]) -> StartedT:
-        """Run ``main``; returns what it told when it had started.
+        """Run ``main``; returns what it passed to ``task_status``.
 
         Raises:
             Exception: what ended ``main`` before that. Then, and when this call is interrupted, nothing is left behind.
@@ -79,7 +79,7 @@ class TrioThread(Generic[StartedT]):
         failure: BaseException | None = None
         try:
             trio.run(run)
-        except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001 - told where the thread was started
+        except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001 - raised where the thread was started
             failure = innermost(error)
         if not started.done():
             started.set_exception(failure or ThreadEnded(f"{self.name} was stopped while it started"))
@@ -135,7 +135,7 @@ class TrioThread(Generic[StartedT]):
         return task
 
     def wait_idle(self) -> None:
-        """Let what is going on come to its end; if the run is about to fail, return when ``ended`` was told."""
+        """Let what is going on come to its end; if the run is about to fail, return when ``ended`` was called."""
         if self._thread is None or self._hold is not None:
             return
 

@@ -27,7 +27,7 @@ from trioquorum.zab.quorum import QuorumConfig
 # How many sessions may be asked for in a time: a token bucket, in front of it drops at random (client-protocol §18).
 #
 # The bucket alone would favour callers right after it was filled. Where a freeze time is set, a share of those who
-# ask is turned away by chance: it grows while the bucket is found empty and shrinks while it is nearly full (the BLUE
+# ask is rejected at random: it grows while the bucket is found empty and shrinks while it is nearly full (the BLUE
 # queue management of Feng and others).
 
 
@@ -42,7 +42,7 @@ class ConnectionThrottle:
         self._tokens_max = self._tokens = rules.connect_tokens * self._worth
         self._filled_ms = self._adjusted_ms = now_ms
         self.drop = 0.0
-        """The share of sessions that is turned away by chance."""
+        """The share of sessions that is rejected at random."""
 
     @property
     def deficit(self) -> int:
@@ -59,7 +59,7 @@ class ConnectionThrottle:
         return rules.connect_weight_local if local else self._worth
 
     def admits(self, cost: int, now_ms: int) -> bool:
-        """Whether a session that costs so many tokens may be asked for now; if so they are spent."""
+        """Whether a session that costs this many tokens may be asked for now; if so they are spent."""
         if not self._tokens_max:
             return True
         rules = self._rules
@@ -168,9 +168,9 @@ _TRACE_MASK: Final = 306
 
 
 class ClientSide(msgspec.Struct, kw_only=True):
-    """Which clients may connect, the counters, the limits, and what four-letter words tell of.
+    """Which clients may connect, the counters, the limits, and what four-letter words report.
 
-    ``membership`` and ``client_addresses`` tell what is in force now, ``folders`` are those of snapshots and of logs,
+    ``membership`` and ``client_addresses`` return what is in force now, ``folders`` are those of snapshots and of logs,
     ``room`` what is left there, ``connections`` the tables of the open ports. ``clock`` gives seconds, ``wall_ms`` the
     time of day. ``service`` is that of the present role, also where it takes no clients.
     """

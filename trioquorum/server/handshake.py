@@ -69,7 +69,7 @@ def is_refusal(error: BaseException) -> bool:
 
 
 def reason_of(error: BaseException) -> str:
-    """What is behind a failure of a stream. "It" is the other end."""
+    """The cause of a failure of a stream. "It" is the other end."""
     cause = error.__cause__
     if isinstance(cause, ssl.SSLCertVerificationError):
         hint = _HINTS.get(cause.verify_code, "")

@@ -166,7 +166,7 @@ class _Fields:
         return int(value)
 
     def counted(self, form: str) -> bytes:
-        """Bytes behind their number."""
+        """Bytes with their length in front."""
         size = self.number(form)
         self.at += size
         if self.at > len(self.data):

@@ -74,7 +74,7 @@ class LinkClients:
 
     @contextmanager
     def _counted(self) -> Iterator[None]:
-        """In this block the clients are among those that four-letter words tell of."""
+        """In this block the clients are among those that four-letter words report."""
         self._shared.connections.append(self._clients)
         try:
             yield
@@ -358,7 +358,7 @@ class TlsClients(LinkClients):
             return True
 
     async def _handshake(self, sock: socket.socket) -> "trio.SSLStream[trio.SocketStream]":
-        """The stream behind its handshake.
+        """The stream after its handshake.
 
         Raises:
             HandshakeFailed: one end refuses the other.

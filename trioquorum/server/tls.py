@@ -156,7 +156,7 @@ def _set_ciphers(context: ssl.SSLContext, settings: TlsSettings) -> None:
     if not protocols:
         raise ConfigError("tls.cipher_suites has none for any of tls.protocols; add some, or leave it out")
     if "TLSv1.3" in protocols and suites and not suites >= _TLS13_SUITES:
-        # The library cannot be told to use less than these, and more than was asked for must not be used.
+        # The library cannot be configured to use less than these, and more than was asked for must not be used.
         raise ConfigError(f"tls.cipher_suites: name all of {', '.join(sorted(_TLS13_SUITES))}, or none of them")
     context.minimum_version, context.maximum_version = _VERSIONS[protocols[0]], _VERSIONS[protocols[-1]]
     older = [_openssl_name(name) for name in settings.cipher_suites if name not in _TLS13_SUITES]

@@ -39,15 +39,15 @@ from trioquorum.zab.reconfig import SID_MAX
 
 # Which callers are answered which four-letter word.
 #
-# Some words tell of sessions, whose ids are as good as their passwords (client-protocol §3.3), of clients' addresses
-# and of znodes that ACLs hide, or they change what the server tells. Unless the operator lists words, these are
+# Some words reveal sessions, whose ids are as good as their passwords (client-protocol §3.3), clients' addresses
+# and znodes that ACLs hide, or they reset what the server reports. Unless the operator lists words, these are
 # answered on the server's own machine only.
 
 NOT_ALLOWED: Final = "{} is not executed because it is not in the whitelist.\n"
 """ZooKeeper's own words, which programs look for."""
 
 HOW_TO_ALLOW: Final = (
-    "It tells of sessions, clients or znodes, or resets numbers: ask on the server's own machine, "
+    "It reveals sessions, clients or znodes, or resets counters: ask on the server's own machine, "
     "or list it in four_letter_words (peers.toml) or 4lw.commands.whitelist (zoo.cfg).\n"
 )
 
@@ -138,7 +138,7 @@ VERSION: Final = f"3.9.0-trioquorum-{BUILD.replace('+', '-')}, built on {build_d
 """Programs parse this: letters, digits, points and dashes, then a date."""
 
 AT_ONCE: Final = 500
-"""So many connections are looked at before others have their turn."""
+"""This many connections are counted between two pauses."""
 
 _OPEN_FILES: Final = "/proc/self/fd"
 _DATA_FOLDER: Final = "version-2"
@@ -290,7 +290,7 @@ def _files() -> dict[str, object]:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     limits: dict[str, object] = {"max_file_descriptor_count": soft}
     try:
-        # Newer kernels tell the number as the folder's size; of those that are listed one is the listing's own.
+        # Newer kernels report the number as the folder's size; of those that are listed one is the listing's own.
         files = Path(_OPEN_FILES).stat().st_size or len(tuple(Path(_OPEN_FILES).iterdir())) - 1
     except OSError:
         return limits
@@ -354,7 +354,7 @@ def _disk(db: Database) -> dict[str, object]:
 
 
 def _lines(values: Mapping[str, Callable[[], object]]) -> str:
-    """``name=value`` of everything that can be told: a folder, or the user's name, may be gone while a server runs."""
+    """``name=value`` of everything that is known: a folder, or the user's name, may be gone while a server runs."""
     lines = []
     for name, value in values.items():
         try:
@@ -681,7 +681,7 @@ WORDS: Final = frozenset(word.encode() for word in FOUR_LETTER_WORDS)
 def answer(shared: ClientSide, word: str, service: Service | None, *, ip: str = "", mask: bytes = b"") -> Iterator[str]:
     """The reply to ``word``, which a caller at ``ip`` asks, given the service of the present role (none while looking).
 
-    It comes in pieces, each of which takes a moment at most; an empty one is a pause. ``mask`` is what came behind the
+    It comes in pieces, each of which takes a moment at most; an empty one is a pause. ``mask`` is what came after the
     word, which stmk takes.
     """
     refused = refusal(shared.config, word, ip)

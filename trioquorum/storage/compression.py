@@ -195,7 +195,7 @@ class _SnappyUnpacker:
 
     def _unpacked(self, block: bytes) -> bytes:
         try:
-            # Told first, so that damage does not ask for gigabytes.
+            # Checked first, so that damage does not ask for gigabytes.
             size = self._library.snappy.decompress_raw_len(block)
             if size <= SNAPPY_BLOCK_BYTES_MAX:
                 return bytes(self._library.snappy.decompress_raw(block))

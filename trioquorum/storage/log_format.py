@@ -148,7 +148,7 @@ def skip_records(data: bytes, zxid: int, last: int) -> tuple[int, int, int]:
     """Pass over whole records that follow ``zxid`` without a hole, no further than ``last``.
 
     The offset after them, that of the last one, and its zxid; nothing is passed over that is not all right. It takes a
-    part of the time of ``parse_records``: for who looks for something that ``data`` does not have.
+    part of the time of ``parse_records``: for a caller that looks for something that ``data`` does not have.
     """
     at = last_at = 0
     size = len(data)

@@ -173,8 +173,8 @@ class LogWriter:
 
 ROOM_LOOK_S: Final = 1.0
 RELIEF: Final = 4
-"""One part of so many: by that much more than the reserve must be free for it to be over, or it would come and go; and
-so much of it a peer needs whose disk was full."""
+"""A divisor of the reserve. That part must be free on top of the reserve before writes are accepted again, or the
+state would flap; a peer whose disk was full needs that part to start again."""
 
 WAIT_S_MAX: Final = 60.0
 MUCH_BYTES: Final = 1 << 20

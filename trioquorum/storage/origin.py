@@ -1,6 +1,6 @@
 """Where the history in a data directory comes from (quorum-protocol §21).
 
-What a client was told is written is on a quorum *of the list by which its leader counted*. Two things can take that
+An acknowledged write is on a quorum *of the list by which its leader counted*. Two things can take that
 away while every single server follows the rules: another list, whose quorums need not meet those of the old one, and an
 empty disk, whose server votes as if nothing had ever been written. Against both a server stores, next to its history:
 
@@ -149,7 +149,7 @@ class Trust(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def hand_in_marker(data_log_dir: Path, folder: Path) -> None:
-    """Move the operator's marker from beside the folder of logs into it, where ``Database.load`` takes it.
+    """Move the operator's marker from next to the folder of logs into it, where ``Database.load`` takes it.
 
     Raises:
         OSError: it is there and cannot be moved.

@@ -183,7 +183,7 @@ class SnapshotParser:
         self._body = body
         self._data = b""
         self._at = 0
-        self._wanted = 0  # so much must be there before a look at it is worth while
+        self._wanted = 0  # bytes needed before parsing can go on
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
         self._checksum = 1

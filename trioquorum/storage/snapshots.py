@@ -151,7 +151,7 @@ async def load_newest(
 
 
 async def receive(pieces: AsyncIterable[bytes], tree: DataTree, zxid_max: int) -> None:
-    """Fill ``tree`` from a whole file that comes in ``pieces``; its first bytes tell how it is compressed.
+    """Fill ``tree`` from a whole file that comes in ``pieces``; its first bytes show how it is compressed.
 
     No node is then of a transaction above ``zxid_max``.
 

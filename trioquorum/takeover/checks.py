@@ -30,12 +30,12 @@ from trioquorum.server.credentials import look_at_certificates, unusable_files
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import QuorumConfig
 
-# What the servers of a live ensemble tell at their client ports, whoever wrote them; nothing is changed there.
+# What the servers of a live ensemble report at their client ports, ours or ZooKeeper's; nothing is changed there.
 
 Kind = Literal["trioquorum", "ZooKeeper"]
 
 SESSION_S: Final = 10.0
-"""For one server to take a client, to sync with the leader, and to tell its configuration."""
+"""For one server to take a client, to sync with the leader, and to report its configuration."""
 
 NO_ANSWER: Final = "does not answer"
 
@@ -52,11 +52,11 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Server(msgspec.Struct, kw_only=True):
-    """What one server told. ``kind`` and ``role`` are empty while it does not serve, and ``silent`` says why.
+    """What one server reported. ``kind`` and ``role`` are empty while it does not serve, and ``silent`` says why.
 
     By ``tls`` it is asked, where it has no plain client port.
 
-    ``synced`` counts the leader's followers in step with it, where it tells that. ``zxid`` is from before all of them
+    ``synced`` counts the leader's followers in step with it, where it reports that. ``zxid`` is from before all of them
     were asked to catch up, ``caught_up`` from after that; ``refused`` says why a client could not ask for it.
     """
 
@@ -134,7 +134,7 @@ def read_words(server: Server, srvr: str | None, mntr: str | None) -> None:
 
 
 async def _ask_as_client(server: Server) -> None:
-    """Whether the server answers behind the leader is seen by a ``sync``, which waits for the leader."""
+    """Whether the server is in step with the leader is seen by a ``sync``, which waits for the leader."""
     address = server.member.client
     await trio.lowlevel.checkpoint()
     if address is None or server.silent:
@@ -252,7 +252,7 @@ def in_the_way(servers: Sequence[Server], ensemble: QuorumConfig, files: Iterabl
 
 
 def why_unfit(servers: Sequence[Server], files: Sequence[File], to: Kind) -> list[str]:
-    """Why a server of the kind ``to`` would not work beside the others, however well they are."""
+    """Why a server of the kind ``to`` would not work with the others, however well they are."""
     return [
         *_versions(servers, files, to),
         *_links(files),
@@ -286,7 +286,7 @@ def _not_in_step(servers: Sequence[Server]) -> Iterator[str]:
 
 
 def followed_by_all(servers: Sequence[Server]) -> bool:
-    """Whether the leader has every other voter in step, as far as it tells that."""
+    """Whether the leader has every other voter in step, as far as it reports that."""
     others = sum(each.member.votes for each in servers) - 1
     return any(each.role == "leader" and each.synced is not None and each.synced >= others for each in servers)
 
@@ -322,7 +322,7 @@ def _versions(servers: Sequence[Server], files: Sequence[File], to: Kind) -> Ite
 
 
 def _links(files: Sequence[File]) -> Iterator[str]:
-    """Whether each server lets in the others as they call."""
+    """Whether each server accepts the others as they call."""
     for caller in files:
         calls, proves = caller.config.peer_tls, caller.config.peer_sasl
         for called in files:

@@ -1,6 +1,6 @@
 """Replacing the servers of a live ensemble one after the other, each when nothing is in the way.
 
-A move may be interrupted at any point and keeps no notes: it goes on from what the servers tell. One that is down was
+A move may be interrupted at any point and keeps no notes: it goes on from what the servers report. One that is down was
 stopped by the run before, or by a fault: it is replaced before any other. Both commands run for it, as nobody knows
 how far the first one came.
 """
@@ -20,7 +20,7 @@ from trioquorum.takeover import checks
 LOOK_AGAIN_S: Final = 1.0
 
 DOWN_S: Final = 5.0
-"""After so long without an answer a server is down; one that was started a moment ago does not listen yet."""
+"""After this time without an answer a server is down; one that was started a moment ago does not listen yet."""
 
 
 class Stuck(TrioquorumError):
@@ -58,7 +58,7 @@ class Steps(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Move:
-    """A move of the ensemble that ``files`` describe, to servers of the kind ``to``. ``say`` is told each step."""
+    """A move of the ensemble that ``files`` describe, to servers of the kind ``to``. ``say`` gets each step."""
 
     def __init__(
         self,

@@ -54,7 +54,7 @@ PROVEN_CHARS_MAX = 1 << 20
 """What the ids that stand for ``auth`` may come to: a small request would else become a huge transaction."""
 
 _FEW: Final = 16
-"""So many entries are compared with each identity faster than otherwise."""
+"""Up to this many entries, comparing each with each identity is the faster way."""
 
 
 def _key(acl: Iterable[Acl]) -> _Key:

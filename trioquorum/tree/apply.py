@@ -72,7 +72,7 @@ class Applied(msgspec.Struct, gc=False):
 def apply_txn(tree: DataTree, txn: Txn) -> Applied:
     """Change the tree, firing watches on the way, and advance ``last_zxid`` when all of it is done.
 
-    Applying again what a fuzzy snapshot already holds leads to the same tree; the codes then tell NONODE or
+    Applying again what a fuzzy snapshot already holds leads to the same tree; the codes are then NONODE or
     NODEEXISTS, which replay ignores.
 
     Raises:
@@ -153,7 +153,7 @@ def _create_session(tree: DataTree, header: TxnHeader, kind: int, record: Create
 
 
 def _multi(tree: DataTree, header: TxnHeader, kind: int, record: MultiTxn) -> Applied:
-    """Each part by itself, or none if one is an error: then the parts before it answer 0, those after it −2."""
+    """Each part separately, or none if one is an error: then the parts before it answer 0, those after it −2."""
     del kind
     parts = record.txns or []
     if not any(part.type == Op.ERROR for part in parts):
@@ -277,7 +277,7 @@ class LongTxn:
         self.applied = Applied(0, header.type)
 
     def _multi(self, record: MultiTxn) -> Iterator[None]:
-        """Each part by itself."""
+        """Each part separately."""
         tree, header = self._tree, self.txn.header
         parts: list[tuple[int, Any, int]] = []
         for number, part in enumerate(record.txns or (), 1):
@@ -308,7 +308,7 @@ class LongTxn:
         tree.summed = -1
 
     def _count_first(self, path: str) -> Iterator[None]:
-        """The stats of a new quota say what there is below its path."""
+        """The stats of a new quota say the usage below its path."""
         tree = self._tree
         self._touch([path])
         for counted in count_slowly(tree.nodes, subject_of_stats(path), AT_ONCE):

@@ -49,7 +49,7 @@ def sequence_suffix(cversion: int) -> str:
 # Sets of paths that may become very large: in parts, so that walking or emptying one can pause between them.
 
 FEW_MAX: Final = 4096
-"""So many paths are copied, sorted or given up in a millisecond or two: a plain set is enough for them."""
+"""This many paths are copied, sorted or given up in a millisecond or two: a plain set is enough for them."""
 
 _PARTS: Final = 512
 

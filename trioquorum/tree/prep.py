@@ -244,7 +244,7 @@ class PendingChanges:
 # The request
 
 LOCAL_OWNER: Final[object] = "this peer"
-"""The owner of requests that the leader makes by itself: expiry and clean-up."""
+"""The owner of requests that the leader makes itself: expiry and clean-up."""
 
 
 class WriteRequest(msgspec.Struct, gc=False):
@@ -361,7 +361,7 @@ def check_create_mode(op: int, flags: int, ttl_ms: int, *, extended_types: bool)
 
 
 def check_quota(checks: WriteChecks, path: str, nodes: int, size: int) -> None:
-    """Whether so many nodes and bytes more are too many at ``path``; the operator is notified in any case.
+    """Whether the additional nodes and bytes exceed a quota at ``path``; the operator is notified in any case.
 
     Raises:
         RequestFailed: QUOTAEXCEEDED, if a hard limit is to be kept.

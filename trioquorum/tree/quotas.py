@@ -86,7 +86,7 @@ def nearest(quotas: Collection[str], path: str) -> str | None:
 
 
 def created(nodes: NodeTable, quotas: set[str], path: str, size: int, counted: Counted | None = None) -> None:
-    """There is a new node with so many bytes. ``counted``: what there is below a new quota, if it was counted."""
+    """A node of ``size`` bytes was created. ``counted``: the usage below a new quota, if it was counted."""
     name = path[path.rfind("/") + 1 :]
     if name in QUOTA_NODES and (subject := _subject(path)):
         if name == LIMITS:
@@ -97,14 +97,14 @@ def created(nodes: NodeTable, quotas: set[str], path: str, size: int, counted: C
 
 
 def removed(nodes: NodeTable, quotas: set[str], path: str, size: int) -> None:
-    """A node with so many bytes is gone."""
+    """A node of ``size`` bytes was deleted."""
     if path.endswith(f"/{LIMITS}"):
         quotas.discard(_subject(path))
     _adjust(nodes, quotas, path, -1, -size)
 
 
 def resized(nodes: NodeTable, quotas: set[str], path: str, more: int) -> None:
-    """A node has so many bytes more."""
+    """A node has grown by ``more`` bytes."""
     _adjust(nodes, quotas, path, 0, more)
 
 
@@ -157,7 +157,7 @@ def subject_of_stats(path: str) -> str:
 
 
 def count_slowly(nodes: NodeTable, subject: str, at_once: int = sys.maxsize) -> Iterator[Counted]:
-    """Count ``subject`` and all below it; tells after ``at_once`` nodes each time what there is so far, and at the end.
+    """Count ``subject`` and all below it; yields the sums after every ``at_once`` nodes, and at the end.
 
     Nothing there may come or go meanwhile.
     """
@@ -190,7 +190,7 @@ def _rewrite(nodes: NodeTable, path: str, stats: Node, numbers: Mapping[str, int
 
 
 def excesses(nodes: NodeTable, quotas: set[str], path: str, count: int, size: int) -> list[Excess]:
-    """Which limits so many nodes, ``count``, and bytes more at ``path`` would exceed.
+    """Which limits ``count`` more nodes and ``size`` more bytes at ``path`` would exceed.
 
     A hard limit takes the place of a soft one. As in ZooKeeper, only what is applied counts: writes that are under way
     together may go beyond a limit together.

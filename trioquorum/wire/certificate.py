@@ -193,7 +193,7 @@ def _sequence(data: bytes) -> bytes:
 
 
 def _elements(data: bytes) -> list[_Element]:
-    """The DER elements in ``data``, one behind the other."""
+    """The DER elements in ``data``, one after the other."""
     found = []
     at = 0
     while at < len(data):

@@ -37,7 +37,7 @@ _REPLY_HEADER_BYTES: Final = 16
 _EVENT_HEAD_BYTES: Final = 24
 _PASSWORD_SALT = 0xB3415C00
 MULTI_END: Final = MultiHeader(-1, True, -1).encode()
-"""Behind the parts of a multi, and behind their results."""
+"""After the parts of a multi, and after their results."""
 
 
 def frame(payload: bytes) -> bytes:
@@ -136,7 +136,7 @@ def long_reply_head(xid: int, zxid: int, body_bytes: int) -> bytes:
 
 
 def reply_head(xid: int, zxid: int, data_bytes: int, more_bytes: int) -> bytes:
-    """The beginning of a reply to getData, up to the data itself, behind which ``more_bytes`` follow."""
+    """The beginning of a reply to getData, up to the data itself, after which ``more_bytes`` follow."""
     out = BytesWriter()
     write_i32_be(out, _REPLY_HEADER_BYTES + 4 + data_bytes + more_bytes)
     write_i32_be(out, xid)
@@ -191,7 +191,7 @@ def decode_multi_read(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
 
 
 def parts_of_multi(body: bytes, at: int = 0) -> Iterator[tuple[int, Record]]:
-    """As ``decode_multi``, one by one: there may be very many."""
+    """As ``decode_multi``, one by one: there may be thousands."""
     return _decode_parts(body, at, _MULTI_WRITES)
 
 

@@ -1,4 +1,4 @@
-"""What peers tell each other to elect (quorum-protocol §3.2, §4): our msgpack frames and Java's bytes."""
+"""The messages of elections (quorum-protocol §3.2, §4): our msgpack frames and Java's bytes."""
 
 from enum import IntEnum
 from struct import Struct, error as struct_error
@@ -24,7 +24,7 @@ class PeerState(IntEnum):
 
 
 class Connectivity(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a voter of ours says about itself, whoever it votes for.
+    """What a voter of ours says about itself, whatever its vote.
 
     ``receives`` are the voters whose votes arrive there, ``zxid`` and ``peer_epoch`` end its own history. It has a
     quorum if enough of those voters receive its votes too. A ``strict`` one votes only for candidates that have one. A
@@ -158,12 +158,12 @@ def decode_java_notification(data: bytes) -> Notification:
 
 
 def encode_connectivity(note: Notification) -> bytes:
-    """What ours add behind a notification in Java's form, which Java does not read."""
+    """What ours add after a notification in Java's form, which Java does not read."""
     return b"" if note.connectivity is None else _ENCODER.encode(note.connectivity)
 
 
 def with_connectivity(note: Notification, data: bytes) -> Notification:
-    """``note`` as it was decoded from ``data``, and what a peer of ours added behind it.
+    """``note`` as it was decoded from ``data``, and what a peer of ours added after it.
 
     Raises:
         PeerProtocolError: that is something else.

@@ -81,7 +81,7 @@ def refuse(what: str, size: int, left: int) -> None:
 
 
 def decode_text(data: bytes, at: int) -> tuple[str | None, int]:
-    """The ustring at ``at`` and the offset behind it; bytes that are no UTF-8 read as U+FFFD, as in Java.
+    """The ustring at ``at`` and the offset after it; bytes that are no UTF-8 read as U+FFFD, as in Java.
 
     Raises:
         PeerProtocolError: truncated, or a length that cannot be.
@@ -107,7 +107,7 @@ def decode_str(data: bytes, at: int) -> tuple[str, int]:
 
 
 def decode_buffer(data: bytes, at: int) -> tuple[bytes | None, int]:
-    """The buffer at ``at`` and the offset behind it.
+    """The buffer at ``at`` and the offset after it.
 
     Raises:
         PeerProtocolError: truncated, or a length that cannot be.

@@ -44,7 +44,7 @@ _END_OF_NODES: Final = encode_text("/")
 
 
 class SnapshotCutter:
-    """Takes the stream behind a SNAP in pieces of any size; ``rest`` is what follows the signature, once that is there.
+    """Takes the stream after a SNAP in pieces of any size; ``rest`` is what follows the signature, once that is there.
 
     Keeps one incomplete node at most.
     """
@@ -53,7 +53,7 @@ class SnapshotCutter:
         self.rest: bytes | None = None
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
-        self._wanted = 0  # so much must be there before a look at it is worth while
+        self._wanted = 0  # bytes needed before parsing can go on
         self._data = b""
         self._at = 0
         self._left = 0
@@ -126,7 +126,7 @@ class SnapshotCutter:
         return True
 
     def _field_end(self, at: int) -> int:
-        """Offset behind the text or buffer at ``at``; behind the data if it is not all there."""
+        """Offset after the text or buffer at ``at``; after the data if it is not all there."""
         if at + 4 > len(self._data):
             return len(self._data) + 1
         size: int = read_i32_be(self._data, at)
@@ -197,7 +197,7 @@ class FromMaster:
         self._last_proposed = _NO_ZXID
 
     def outgoing(self, frame: bytes) -> bytes:
-        """Each proposal is acknowledged by itself."""
+        """Each proposal is acknowledged separately."""
         return b"".join([self._outgoing(packet) for packet in decode_packets(frame)])
 
     def _outgoing(self, packet: QuorumPacket) -> bytes:
@@ -269,7 +269,7 @@ class FromLearner:
         self._held: list[bytes] | None = None  # commits from NEWLEADER to UPTODATE
 
     def outgoing(self, frame: bytes) -> bytes:
-        """Each proposal is committed by itself."""
+        """Each proposal is committed separately."""
         if self._in_snapshot:
             if frame:
                 return frame

@@ -70,7 +70,7 @@ class Record(msgspec.Struct, gc=False):
 
     @classmethod
     def decode_from(cls, data: bytes, at: int = 0) -> tuple[Self, int]:
-        """The record at ``at`` and the offset behind it.
+        """The record at ``at`` and the offset after it.
 
         Raises:
             PeerProtocolError: truncated or not such a record.
@@ -79,7 +79,7 @@ class Record(msgspec.Struct, gc=False):
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """The record that ``data`` starts with; bytes behind it are ignored, as ZooKeeper does."""
+        """The record that ``data`` starts with; bytes after it are ignored, as ZooKeeper does."""
         return cls.decode_from(data)[0]
 
 
@@ -94,7 +94,7 @@ def codec_of(cls: type[Record]) -> _Codec:
 
 
 def recognize(vector: list[Any]) -> bytes:
-    """From now on such a vector is told by its bytes, which are returned, and read as this very list: never change it.
+    """From now on such a vector is known by its bytes, which are returned, and read as this list: never change it.
 
     Call it before the first use of any record with such a field.
     """

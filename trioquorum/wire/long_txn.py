@@ -1,4 +1,4 @@
-"""Encodes transactions with very many parts, or very much data, a few milliseconds at a time."""
+"""Encodes transactions with thousands of parts, or megabytes of data, a few milliseconds at a time."""
 
 from collections.abc import Generator
 from io import BytesIO

@@ -80,7 +80,7 @@ class Xid(IntEnum):
 
 
 class EventType(IntEnum):
-    """What a watch tells. Servers send only these."""
+    """What a watch reports. Servers send only these."""
 
     NODE_CREATED = 1
     NODE_DELETED = 2

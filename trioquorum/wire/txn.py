@@ -163,7 +163,7 @@ def data_of(record: Record) -> bytes:
 
 
 def decode_record(kind: int, data: bytes, at: int = 0) -> tuple[Record, int]:
-    """The transaction record of type ``kind`` at ``at``, older layouts included, and the offset behind it.
+    """The transaction record of type ``kind`` at ``at``, older layouts included, and the offset after it.
 
     Raises:
         PeerProtocolError: unknown type or truncated.
@@ -183,7 +183,7 @@ def decode_record(kind: int, data: bytes, at: int = 0) -> tuple[Record, int]:
 
 
 def _no_close_session_body(data: bytes, at: int) -> bool:
-    # A ZooKeeper told to write no body may still write a digest; no list of two paths is as short as that.
+    # A ZooKeeper configured to write no body may still write a digest; no list of two paths is as short as that.
     left = len(data) - at
     return left == 0 or (left == _DIGEST_BYTES and data.startswith(_DIGEST_VERSION, at))
 

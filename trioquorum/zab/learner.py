@@ -242,7 +242,7 @@ class Learner:
             return
         if mode == PacketType.TRUNC:
             if zxid > self._last_queued:
-                raise PeerProtocolError(f"truncation to {zxid:#x} behind the end of the log {self._last_queued:#x}")
+                raise PeerProtocolError(f"truncation to {zxid:#x} after the end of the log {self._last_queued:#x}")
             effects.append(Truncate(zxid))
         else:
             # A snapshot is complete up to its zxid, and may hold some of what follows; that is replayed over it.
@@ -274,7 +274,7 @@ class Learner:
             return
         pending = self._pending
         count = bisect_left(pending, (zxid + 1, b""))
-        # Skipping would let this replica diverge silently: the role ends and the history is taken over afresh.
+        # Skipping would let this replica diverge silently: the role ends and the history is synchronized again.
         if count == 0 or pending[count - 1][0] != zxid:
             raise PeerProtocolError(f"commit of {zxid:#x}, which is not pending; last is {self._last_committed:#x}")
         committed += pending[:count]

@@ -12,7 +12,7 @@ from enum import Enum
 from typing import Final
 
 SILENT_RESENDS_MAX: Final = 2
-"""So many times a vote is sent again over a link from which nothing comes; then another link is tried.
+"""A vote is resent this many times over a link from which nothing comes; then another link is tried.
 
 A settled peer answers each one, a looking peer sends its own again. One whose pauses have grown longer than ours may be
 silent in good health: a new link costs little, makes both ends say their last word again, and as our own pauses

@@ -1,6 +1,6 @@
 """What a follower keeps for the observers that it feeds (quorum-protocol §14).
 
-What was proposed waits for its commit in the follower's ``Learner``; observers are told of what is committed only. That
+What was proposed waits for its commit in the follower's ``Learner``; observers are only sent what is committed. That
 is retained here while some observer still takes over its history: once for all of them, however long each takes, and
 bounded by bytes; the oldest give way.
 """
@@ -61,9 +61,9 @@ class RetainedCommits:
         self._floor = oldest.zxid
 
     def start_forwarding(self, last_seen_zxid: int) -> list[QuorumPacket] | None:
-        """What to tell an observer that has everything up to ``last_seen_zxid``, before it is told what comes next.
+        """What to send an observer that has everything up to ``last_seen_zxid``, before the next commits.
 
-        ``None`` if some of that is not here any more: it fell too far behind and must take over its history afresh.
+        ``None`` if some of that is not here any more: it fell too far behind and must synchronize again.
         """
         invariant(self._retaining, "commits are retained while an observer takes over its history")
         if last_seen_zxid < self._floor:

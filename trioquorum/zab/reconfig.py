@@ -32,7 +32,7 @@ from trioquorum.wire.records import ReconfigRequest
 from trioquorum.zab.quorum import Member, QuorumConfig
 
 SID_MAX: Final = 0x7FFFFFFF
-"""Whoever calls with a higher id is a guest, such as a backup."""
+"""A caller with a higher id is a guest, such as a backup."""
 
 SMALL_SID_MAX: Final = 254
 """Earlier versions know no higher ids, and would refuse a configuration with one while they follow."""

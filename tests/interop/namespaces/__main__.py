@@ -22,7 +22,7 @@ def main(
     seed: Annotated[int, typer.Option(help="What the faults and the calls are drawn from.")] = 1,
     peers: Annotated[int, typer.Option(min=2, max=9, help="How many peers.")] = 3,
     java: Annotated[
-        list[int] | None, typer.Option(help="This peer is Apache ZooKeeper's, not the last one; may come again.")
+        list[int] | None, typer.Option(help="This peer is Apache ZooKeeper's, not the last one; can be repeated.")
     ] = None,
     folder: Annotated[Path | None, typer.Option(help="Empty; logs and data stay there [default: removed].")] = None,
 ) -> None:

@@ -17,7 +17,7 @@ Number = TypeVar("Number", bound=float)
 class Counter(Generic[Number]):
     """A whole number, 0 before anybody changed it; with ``default=0.0`` one with a fraction.
 
-    kazoo's ``Counter`` reads and writes the same, unless it was told to support Curator.
+    kazoo's ``Counter`` reads and writes the same, unless it was configured to support Curator.
     """
 
     @overload
@@ -130,5 +130,5 @@ class KeptCounter(Generic[Number]):
         return self._read(None if node is None else node.data)
 
     async def changed(self) -> None:
-        """Wait for a change after the last one that this told."""
+        """Wait for a change after the last one that this returned."""
         await self._node.changed()

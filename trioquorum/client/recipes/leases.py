@@ -34,7 +34,7 @@ class Held(msgspec.Struct, frozen=True):
 
 
 class TimedLease:
-    """A lease that its holder keeps for so many seconds, whatever becomes of its session and process.
+    """A lease that its holder keeps for a number of seconds, whatever becomes of its session and process.
 
     ``if await TimedLease(client, "/jobs/hourly").take("host-a", 3600): ...``. Time is that of the ensemble's leader, so
     the clocks of clients do not matter. kazoo's ``NonBlockingLease`` on the same path goes together with it, as far as

@@ -32,7 +32,7 @@ from trioquorum.errors import Code, RequestFailed, TimedOut
 T = TypeVar("T")
 
 Names = Literal["kazoo", "curator"]
-"""Whose names the nodes of a recipe have; both put the number behind them."""
+"""Whose names the nodes of a recipe have; both put the number after them."""
 
 KAZOO: Final = "__lock__"
 CURATOR: Final = "-lock-"
@@ -44,7 +44,7 @@ _DIGITS: Final = r"(-\d{9,10}|\d{10})$"
 _ANY_KIND: Final = re.compile(f"(?:{'|'.join((CURATOR, *WRITERS.values(), *READERS.values()))}){_DIGITS}")
 
 SESSION_LENGTH: Final = 16
-"""So many characters of ``Client.unique_name`` are the session's."""
+"""This many characters of ``Client.unique_name`` are the session's."""
 
 _HELD: Final[ContextVar[tuple[tuple[int, str], ...]]] = ContextVar("_HELD", default=())
 """What this task holds: its id, as tasks inherit this from the one that starts them, and the paths of its nodes."""

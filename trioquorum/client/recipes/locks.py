@@ -28,7 +28,7 @@ from trioquorum.errors import Code, TimedOut
 
 LEASE: Final = "__lease__"
 TRY_S: Final = 0.2
-"""So long somebody who only tries waits for the turn to take a lease, before looking whether one is left."""
+"""How long a caller that only tries waits for its turn to take a lease, before it checks whether one is left."""
 
 
 class Lock:
@@ -48,7 +48,7 @@ class Lock:
     def held(self, data: bytes = b"", *, timeout: float | None = None) -> AbstractAsyncContextManager[Place]:
         """Hold the lock during the block; ``data`` tells others which client does.
 
-        With ``timeout`` it raises ``TimedOut`` when the lock was not free for so many seconds, with 0 when it is not
+        With ``timeout`` it raises ``TimedOut`` when the lock was not free for that many seconds, with 0 when it is not
         free now. The limit is for getting the lock only, not for the block. Without one, a task that holds the lock
         already gets a RuntimeError, as it would wait for itself.
         """

@@ -120,7 +120,7 @@ class Partition:
                 await party.changed()
 
     def _share(self, members: list[str], mine: str) -> list[str]:
-        """Our part: members take turns, in the order of their names, which are behind the first dash of their nodes."""
+        """Our part: members take turns, in the order of their names, which are after the first dash of their nodes."""
         order = sorted(members, key=lambda node: (node.partition("-")[2], node))
         return self._items[order.index(mine) :: len(order)] if mine in order else []
 

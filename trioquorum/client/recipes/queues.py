@@ -120,7 +120,7 @@ class Queue:
                         found = await insist(partial(session.get, entry), Code.NONODE)
                         if found is not None:
                             return claim, entry, found[0] or b""
-                        await claim.give_back()  # It was done with, between the two looks.
+                        await claim.give_back()  # It was done with, between the two reads.
                     if patience.tries_only:
                         raise TimedOut(f"{self._path} has no entry that is not taken")
                     await change.wait()

@@ -125,7 +125,7 @@ def _warn_other_meaning(entry: Entry, key: str, value: str, warnings: list[str])
 # Where ZooKeeper looks for each key: in ``zoo.cfg``, on Java's command line, or at both, and by which name.
 #
 # ``QuorumPeerConfig`` knows some keys of ``zoo.cfg`` itself. Every other ``KEY`` there becomes Java's property
-# ``zookeeper.KEY``, which ``-Dzookeeper.KEY`` sets as well; the file counts more. So a line ``zookeeper.KEY`` does
+# ``zookeeper.KEY``, which ``-Dzookeeper.KEY`` sets as well; the file overrides it. So a line ``zookeeper.KEY`` does
 # nothing, nor does an option ``-DKEY``, but for a few properties that have no prefix. These do nothing in a ``zoo.cfg``
 # there, and count here, so that one file can hold everything.
 
@@ -228,14 +228,14 @@ def read_entries(
 ) -> dict[str, Entry]:
     """All entries by key, those of the dynamic file included; a later line replaces an earlier one, as in Java.
 
-    Options of Java's command line are found in the scripts beside the file and in ``environment``, that of the server.
+    Options of Java's command line are found in the scripts next to the file and in ``environment``, that of the server.
 
     Raises:
         ConfigError: a file or override cannot be read, or two lines describe one server differently.
     """
     options = [(key_of_option(entry, warnings), entry) for entry in java_options(path, environment or {})]
     lines = [(key_in_file(entry, warnings), entry) for entry in _file(path, warnings)]
-    # The file counts more, but for what ZooKeeper does not look for in it.
+    # The file overrides options, except for keys that ZooKeeper does not read from it.
     options.sort(key=lambda each: each[0] is not None and counts_here_alone(each[0]))
     first = sum(key is None or not counts_here_alone(key) for key, _ in options)
     found = _by_key(

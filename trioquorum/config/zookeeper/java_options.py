@@ -1,7 +1,7 @@
 """Options of Java's command line, ``-Dname=value``, as the scripts that start ZooKeeper collect them.
 
 Half of ZooKeeper's settings can be made there, and some protections are made nowhere else, such as a login that every
-client needs. Their values come from shell scripts beside ``zoo.cfg`` (``java.env``, and ``environment`` of Debian's
+client needs. Their values come from shell scripts next to ``zoo.cfg`` (``java.env``, and ``environment`` of Debian's
 package) and from variables of the environment. The scripts are read, never run: assignments, quotes and ``$NAME`` are
 understood, which is what such files consist of. Where an option depends on more, a condition or the output of a
 command, the server refuses to start: it could be open to everybody where ZooKeeper was not.

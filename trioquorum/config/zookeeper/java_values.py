@@ -107,7 +107,7 @@ _real_or_default: Final = _or_default(real)
 
 
 def session_timeout(text: str) -> str:
-    """-1 is the default of so many ticks, and 0 no bound at all."""
+    """-1 is the default in ticks, and 0 no bound at all."""
     number = int(int32(text))
     return str(number if number == -1 else max(1, number))
 

@@ -138,7 +138,7 @@ def words_of(entry: Entry) -> frozenset[str]:
 
 
 def remark(entry: Entry) -> str | None:
-    """A warning that names what a whitelist has beside words; ``None`` if it has nothing."""
+    """A warning that names what a whitelist has other than words; ``None`` if it has nothing."""
     unknown = listed(entry) - FOUR_LETTER_WORDS - {"*"}
     if not unknown or "*" in listed(entry):
         return None
@@ -196,7 +196,7 @@ _HOUSE_TYPES: Final = {field.name: field.type for kind in (Settings, Limits) for
 
 
 def _timeout(entry: Entry) -> int:
-    """A session timeout bound; ZooKeeper writes -1 for the default of so many ticks."""
+    """A session timeout bound; ZooKeeper writes -1 for the default in ticks."""
     return max(0, integer(entry))
 
 

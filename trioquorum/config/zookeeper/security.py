@@ -45,7 +45,7 @@ _TLS_TEXTS: Final = {
     "ssl.trustStore.passwordPath": "trust_password_file",
 }
 _FOR_CALLERS: Final = "ssl.server.trustStore."
-"""Newer versions of ZooKeeper have a trust store of their own for who connects; clients of the server are no others."""
+"""Newer versions of ZooKeeper have a trust store of their own for callers; clients of the server are no others."""
 
 _TLS_TRUTHS: Final = {"ssl.crl": "crl", "client.certReload": "reload", "client.portUnification": "port_unification"}
 _TLS_KEYS: Final = frozenset(
@@ -78,7 +78,7 @@ _SASL_PROVIDER, *_OTHERS = (
     f"org.apache.zookeeper.server.auth.{name}AuthenticationProvider" for name in ("SASL", "X509", "Ensemble")
 )
 _PROVIDERS: Final = frozenset((_SASL_PROVIDER, *_OTHERS))
-"""Classes that Java has to be told of and that are always there here."""
+"""Classes that must be configured in Java, and are built in here."""
 
 
 def is_security(key: str, entry: Entry) -> bool:
@@ -123,7 +123,7 @@ def _required(found: Mapping[str, Entry]) -> frozenset[str]:
 
 
 def _logins(found: Mapping[str, Entry]) -> dict[str, Any]:
-    """The users of the JAAS file, or the server's key; Java is told its name on its command line, we in the file."""
+    """The users of the JAAS file, or the server's key; Java gets its name on its command line, we in the file."""
     if JAAS_FILE not in found:
         return {}
     path = Path(found[JAAS_FILE].value)
@@ -153,7 +153,7 @@ def sasl_warnings(found: Mapping[str, Entry], auth: AuthSettings) -> Iterator[st
     elif provider is not None:
         yield (
             f"{provider.where}: {provider.key} is set, but no file names users, so no client can log in by SASL; add "
-            f"{JAAS_FILE}=FILE, which Java is told on its command line"
+            f"{JAAS_FILE}=FILE, which Java gets on its command line"
         )
 
 
@@ -290,7 +290,7 @@ def peer_sasl_settings(found: Mapping[str, Entry]) -> PeerSaslSettings | None:
         return None
     if JAAS_FILE not in found:
         raise ConfigError(
-            f"{found[_SASL].where}: {_SASL} needs the users of all peers; add {JAAS_FILE}=FILE, which Java is told on "
+            f"{found[_SASL].where}: {_SASL} needs the users of all peers; add {JAAS_FILE}=FILE, which Java gets on "
             f"its command line"
         )
     path = Path(found[JAAS_FILE].value)

@@ -50,7 +50,7 @@ def peers_of(found: Mapping[str, Entry], path: Path) -> tuple[PeerSpec, ...]:
         if not is_server_key(key):
             continue
         if not number.isdecimal():
-            raise ConfigError(f"{entry.where}: {entry.key} names no server or group; write a number behind the dot")
+            raise ConfigError(f"{entry.where}: {entry.key} names no server or group; write a number after the dot")
         if kind == "weight":
             weights[int(number)] = integer(entry)
         elif kind == "group":
@@ -79,13 +79,13 @@ def peers_of(found: Mapping[str, Entry], path: Path) -> tuple[PeerSpec, ...]:
 def wildcard_members(peers: Iterable[PeerSpec], my_id: int, found: Mapping[str, Entry]) -> Iterator[str]:
     """Warnings about other servers at an address like 0.0.0.0, which is no way to reach anybody.
 
-    Images of containers write the own line so, and that is fine: this server hears from the others where it is.
+    Images of containers write the own line so, and that is fine: this server learns its address from the others.
     """
     for spec in peers:
         if spec.quorum.host in WILDCARD_HOSTS and spec.id != my_id:
             entry = found[f"server.{spec.id}"]
             yield (
-                f"{entry.where}: {entry.key} is at {spec.quorum.host}, which leads everybody to himself, and this is "
+                f"{entry.where}: {entry.key} is at {spec.quorum.host}, which is each caller's own host, and this is "
                 "another server; write the address where others reach it"
             )
 

@@ -60,7 +60,7 @@ _NAME: Final = re.compile(r"[a-z]\w*(?:\.\w+)?")
 def in_their_words(error: ConfigError, source: str, found: Mapping[str, Entry]) -> ConfigError:
     """An error about settings, which begins with ``source``, in the words of the file with the entries ``found``.
 
-    Values are told as they were written, and the line is that of the first setting which was.
+    Values are quoted as they were written, and the line is that of the first setting which was.
     """
     said, where = str(error).removeprefix(f"{source}: "), source
     for name in dict.fromkeys(_NAME.findall(said)):
@@ -76,7 +76,7 @@ def in_their_words(error: ConfigError, source: str, found: Mapping[str, Entry]) 
     return ConfigError(f"{where}: {said}")
 
 
-# The list of members that a ``zoo.cfg`` keeps in a file of its own: written anew when the ensemble has changed it.
+# The list of members that a ``zoo.cfg`` keeps in a file of its own: rewritten when the ensemble has changed it.
 #
 # As ZooKeeper does, each configuration gets a file that ends in its version, and ``dynamicConfigFile`` names the
 # newest.
@@ -140,7 +140,7 @@ def load_zoo_cfg(
 ) -> tuple[ServerConfig, list[str]]:
     """The configuration in ``path``, and one line for each key that has no effect here or another than it seems.
 
-    ``overrides`` are ``name=value``, and count more than the file. ``my_id`` counts more than the file ``myid``.
+    ``overrides`` are ``name=value``, and override the file. ``my_id`` overrides the file ``myid``.
     In ``environment``, that of the server, variables such as ``JVMFLAGS`` may have options of Java.
 
     Raises:

@@ -66,7 +66,7 @@ class Front:
                     return
 
     def _flush(self) -> None:
-        """Tell the peer what this round gave. It never waits for a front, so this ends."""
+        """Send the peer what this round gave. It never waits for a front, so this ends."""
         if self._out:
             out, self._out = self._out, []
             with contextlib.suppress(OSError):  # If the peer is gone, ``_receive_records`` notices.

@@ -1,7 +1,7 @@
-"""What a peer and a front tell each other of connections: records in a stream of bytes.
+"""What a peer and a front send each other about connections: records in a stream of bytes.
 
-A record is the number of a connection, a kind and a size. Behind ``DATA`` so many bytes follow; ``TAKEN`` says how many
-have gone on from the other end's process, so that there is room for as many more.
+A record is the number of a connection, a kind and a size. After ``DATA`` that many bytes follow; ``TAKEN`` says how
+many have gone on from the other end's process, so that there is room for as many more.
 
 A front is a process of its own, of which there may be dozens: it imports this and next to nothing else.
 """
@@ -18,14 +18,14 @@ ENDED: Final = 2
 LOST: Final = 3
 """From a front: the connection is gone."""
 CLOSE: Final = 4
-"""From the peer: close the connection behind what was sent."""
+"""From the peer: close the connection after what was sent."""
 
 WINDOW_BYTES: Final = 256 << 10
 """How much of one connection may be on its way in one direction."""
 TOLD_BYTES: Final = WINDOW_BYTES // 4
 """How many bytes were taken is reported from this number on, or sooner if the other end waits for it."""
 DATA_BYTES: Final = 64 << 10
-"""The most bytes behind one record."""
+"""The most bytes after one record."""
 RECEIVE_BYTES: Final = 256 << 10
 NUMBER_BYTES: Final = 8
 """The number of a connection, which also goes with its socket."""
