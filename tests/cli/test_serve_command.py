@@ -164,7 +164,7 @@ def test_options_choose_the_configuration(file: str, tmp_path: Path) -> None:
     zoo_cfg.write_text(f"dataDir={tmp_path}\nclientPort=5\nnonsense=1\n")
     java, warnings = serve._server_config(None, None, zoo_cfg, None, None)
     assert str(java.client_addresses[0]) == "tcp://0.0.0.0:5"
-    assert warnings == [f"{zoo_cfg}:3: nonsense is no key of ZooKeeper; it has no effect"]
+    assert warnings == [f"{zoo_cfg}:3: nonsense is not a ZooKeeper key; it has no effect"]
     java, warnings = serve._server_config(None, None, zoo_cfg, None, None, ["clientPort=6", "zookeeper.tickTime = 70"])
     assert (str(java.client_addresses[0]), java.tick_time_ms) == ("tcp://0.0.0.0:6", 70)
 
@@ -238,7 +238,7 @@ def test_with_log_json_every_line_is_json(tmp_path: Path) -> None:
     lines = [json.loads(line) for line in ran.stderr.splitlines()]
     assert ran.returncode == 2
     assert [line["level"] for line in lines] == ["warning", "warning", "error"]
-    assert lines[0]["event"].endswith("zoo.cfg:3: nonsense is no key of ZooKeeper; it has no effect")
+    assert lines[0]["event"].endswith("zoo.cfg:3: nonsense is not a ZooKeeper key; it has no effect")
     assert lines[1]["event"].startswith("skip_acl (skipACL) is on: ACLs are not looked at")
     assert lines[2]["event"].startswith("--resync takes the data from a leader")
 

@@ -51,7 +51,7 @@ def test_a_counter_is_set_compared_and_followed(use):
 def test_a_counter_counts_what_it_holds(use):
     async def scene(client: Client, other: Client) -> None:
         whole, real = Counter(client, "/n"), Counter(client, "/n", default=0.0)
-        with pytest.raises(TypeError, match=r"1.5 is no whole number; /n"):
+        with pytest.raises(TypeError, match=r"1.5 is not an integer; /n"):
             await whole.add(1.5)
         assert await client.exists("/n") is None
         assert await real.add(1) == 1.0
@@ -59,7 +59,7 @@ def test_a_counter_counts_what_it_holds(use):
         with pytest.raises(ValueError, match="nan"):
             await real.set(float("nan"))
         for call in (whole.value, partial(whole.add, 1)):
-            with pytest.raises(ValueError, match=r"/n holds b'1.5', which is no whole number"):
+            with pytest.raises(ValueError, match=r"/n holds b'1.5', which is not an integer"):
                 await call()
         assert (await client.get("/n"))[0] == b"1.5"
 

@@ -132,7 +132,7 @@ def test_a_myid_without_a_number_is_refused(load: Load, tmp_path: Path, text: st
 def test_a_whitelist_allows_the_words_that_exist(load: Load, text: str, words: set[str], named: str | None) -> None:
     server, warnings = load(f"4lw.commands.whitelist={text}\n")
     assert server.four_letter_words == words
-    told = f"zoo.cfg:3: 4lw.commands.whitelist has {named}, which is no four-letter word and allows nothing"
+    told = f"zoo.cfg:3: 4lw.commands.whitelist has {named}, which is not a four-letter word and allows nothing"
     assert [line.partition("; write")[0] for line in warnings] == ([] if named is None else [told])
 
 
@@ -254,7 +254,7 @@ def test_logs_may_go_to_the_data_directory_by_another_name(load: Load, tmp_path:
 
 def test_an_unmounted_disk_is_not_taken_for_a_new_server(load: Load, tmp_path: Path) -> None:
     assert refusal(load, tmp_path, "datadir.autocreate=false\n") == (
-        "zoo.cfg:3: there is no data/version-2, and datadir.autocreate=false forbids to make it; mount its disk, or "
+        "zoo.cfg:3: there is no data/version-2, and datadir.autocreate=false forbids creating it; mount its disk, or "
         "create it"
     )
     (tmp_path / "data" / "version-2").mkdir()

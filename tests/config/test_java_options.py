@@ -143,7 +143,7 @@ def test_scripts_are_never_run(load: Load, tmp_path: Path) -> None:
 
 
 def test_a_data_directory_that_must_be_there(load: Load) -> None:
-    with pytest.raises(ConfigError, match=r"datadir.autocreate=false forbids to make it"):
+    with pytest.raises(ConfigError, match=r"datadir.autocreate=false forbids creating it"):
         load({"java.env": "export ZOO_DATADIR_AUTOCREATE_DISABLE=1\n"})
 
 

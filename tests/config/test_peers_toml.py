@@ -148,7 +148,7 @@ def test_standalone_is_loopback_with_zookeepers_timeouts() -> None:
         ("http:", "ftp:", "peers.toml: peer[1].admin: 'ftp://127.0.0.1:8081' is not like http://127.0.0.1:8081"),
         ("weight = 2", "weight = -1", "peers.toml: peer 2 has weight -1; it must not be negative"),
         ("weight = 2", "group = 1", "peers.toml: peer 1 has no group, others have; give every participant one or none"),
-        ('["ruok"]', '["ruck"]', "peers.toml: ruck is no four-letter word of ZooKeeper; remove it"),
+        ('["ruok"]', '["ruck"]', "peers.toml: ruck is not a four-letter word of ZooKeeper; remove it"),
     ],
 )
 def test_a_mistake_is_named(tmp_path: Path, old: str, new: str, message: str) -> None:

@@ -236,7 +236,7 @@ def test_a_port_for_tls(tmp_path: Path) -> None:
         (f"{TLS}protocols = ['TLSv1.1']", "tls.protocols[0]: 'TLSv1.1'; write TLSv1.2 or TLSv1.3"),
         (f"{TLS}protocols = []", "tls.protocols must name one, and tls.detection_timeout_ms be at least 1"),
         (f"{TLS}detection_timeout_ms = 0", "tls.protocols must name one, and tls.detection_timeout_ms be at least 1"),
-        ('[tls]\nkey_file = "/k"', "certificates of clients need somebody who vouches for them; name the authorities'"),
+        ('[tls]\nkey_file = "/k"', "certificates of clients need an authority to verify them; name the authorities'"),
         ('[tls]\ntrust_file = "/k"', "tls.key_file is missing; add it"),
         (
             f'{TLS}client_auth = "none"\n[auth]\nrequired_schemes = ["x509"]',

@@ -262,17 +262,17 @@ def test_a_dynamic_file(load: Loader, tmp_path: Path) -> None:
     assert [spec.id for spec in server.peers] == [1, 2, 3]
     assert server.config_version == server.quorum_config().version == 0x10000000A
     moved = refusal(load, f"{ENSEMBLE}dynamicConfigFile={dynamic}\n", tmp_path)
-    assert moved.startswith("zoo.cfg:8: server.1 belongs into dynamicConfigFile")
+    assert moved.startswith("zoo.cfg:8: server.1 belongs in dynamicConfigFile")
     dynamic.write_text(servers + "version=100\n")
     message = refusal(load, f"{static}dynamicConfigFile={dynamic}\n", tmp_path)
-    assert message.startswith("zoo.cfg.dynamic.10000000a:4: version does not belong into a dynamic file")
+    assert message.startswith("zoo.cfg.dynamic.10000000a:4: version does not belong in a dynamic file")
 
 
 def test_keys_without_effect_are_named(load: Loader) -> None:
     _, warnings = load(ENSEMBLE + "tcpKeepAlive=true\nzookeeper.tikTime=1\nsslQuorum=false\npeerType=observer\n")
     assert warnings == [
         "zoo.cfg:11: tcpKeepAlive has no effect here: it is always on",
-        "zoo.cfg:12: zookeeper.tikTime is no key of ZooKeeper; did you mean tickTime?",
+        "zoo.cfg:12: zookeeper.tikTime is not a ZooKeeper key; did you mean tickTime?",
         "zoo.cfg:14: peerType says observer, the server list says participant; the list counts",
     ]
 
@@ -323,13 +323,13 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
             "zoo.cfg:11: server.four names no server or group; write a number after the dot",
         ),
         ("server.4=zoo4:2888", "zoo.cfg:11: server.4 is 'zoo4:2888'; write host:2888:"),
-        ("server.4=zoo4:2888:3888:boss", "zoo.cfg:11: 'boss' is no role; write participant or observer"),
-        ("server.4=zoo4:2888:99999", "zoo.cfg:11: 99999 is no port; use 1 to 65535"),
+        ("server.4=zoo4:2888:3888:boss", "zoo.cfg:11: 'boss' is not a role; write participant or observer"),
+        ("server.4=zoo4:2888:99999", "zoo.cfg:11: 99999 is not a port; use 1 to 65535"),
         (
             "server.4=a:1:2:observer|b:1:2:participant",
             "zoo.cfg:11: server.4 is observer and participant; write one role",
         ),
-        ("server.4=a:1:2:boss|b:1:2", "zoo.cfg:11: 'boss' is no role; write participant or observer"),
+        ("server.4=a:1:2:boss|b:1:2", "zoo.cfg:11: 'boss' is not a role; write participant or observer"),
         ("server.4=a:1:2|zoo1:2888:2", "zoo.cfg: tcp://zoo1:2888 is both quorum of peer 1 and quorum of peer 4"),
         (
             "server.4=a:1:2;3;4;5",
@@ -340,7 +340,7 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
             "zoo.cfg:11: server.4 is 'a:1:2;x:y;4'; write host:2888:3888[:observer][;2181[;2281]]",
         ),
         ("secureClientPort=2281", "zoo.cfg: a client port for TLS needs a key; name its file in ssl.keyStore.location"),
-        ("ssl.keyStore.location=k", "zoo.cfg: certificates of clients need somebody who vouches for them; name the"),
+        ("ssl.keyStore.location=k", "zoo.cfg: certificates of clients need an authority to verify them; name the"),
         ("secureClientPortAddress=h", "zoo.cfg:11: secureClientPortAddress needs a secureClientPort; add"),
         ("server.4=zoo1:2888:3889", "zoo.cfg: tcp://zoo1:2888 is both quorum of peer 1 and quorum of peer 4"),
         ("server.4294967296=a:1:2", "zoo.cfg: peer id 4294967296 is out of range; use 0 to 2147483647"),
@@ -384,7 +384,7 @@ def test_a_missing_key_is_named(load: Loader, tmp_path: Path, key: str, message:
 def test_a_missing_key_is_found_where_it_is_empty_or_spelt_otherwise(load: Loader, tmp_path: Path) -> None:
     spelt = ENSEMBLE.replace("dataDir", "datadir")
     assert refusal(load, spelt, tmp_path) == (
-        "zoo.cfg:6: datadir is no key of ZooKeeper, and dataDir is missing; write dataDir"
+        "zoo.cfg:6: datadir is not a ZooKeeper key, and dataDir is missing; write dataDir"
     )
     empty = ENSEMBLE.replace("initLimit=10", "initLimit=")
     assert refusal(load, empty, tmp_path) == "zoo.cfg:4: initLimit is missing; write initLimit=10"

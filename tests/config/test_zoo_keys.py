@@ -429,13 +429,13 @@ def test_what_a_key_sets_exists() -> None:
 @pytest.mark.parametrize(
     ("line", "warning"),
     [
-        ("maxClientCnxn=60", "maxClientCnxn is no key of ZooKeeper; did you mean maxClientCnxns?"),
+        ("maxClientCnxn=60", "maxClientCnxn is not a ZooKeeper key; did you mean maxClientCnxns?"),
         (
             "4lw.command.whitelist=*",
-            "4lw.command.whitelist is no key of ZooKeeper; did you mean 4lw.commands.whitelist?",
+            "4lw.command.whitelist is not a ZooKeeper key; did you mean 4lw.commands.whitelist?",
         ),
-        ("ticktime=1", "ticktime is no key of ZooKeeper; did you mean tickTime?"),
-        ("color=blue", "color is no key of ZooKeeper; it has no effect"),
+        ("ticktime=1", "ticktime is not a ZooKeeper key; did you mean tickTime?"),
+        ("color=blue", "color is not a ZooKeeper key; it has no effect"),
     ],
 )
 def test_an_unknown_key_is_named_with_what_it_looks_like(load: Load, line: str, warning: str) -> None:

@@ -494,7 +494,7 @@ def test_peers_file(found: list[Target], tmp_path: Path) -> None:
     ("options", "line"),
     [
         (["--peers", "nowhere.toml"], "nowhere.toml: there is no such file; create it or name another one"),
-        (["--peers", "a", "--hosts", "b"], "--peers and --hosts both say whom to ask; give one of them"),
+        (["--peers", "a", "--hosts", "b"], "--peers and --hosts both name the servers; give only one"),
         (["--hosts", "a:99999"], "'tcp://a:99999' is not an address: Port out of range 0-65535"),
     ],
 )

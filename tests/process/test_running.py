@@ -37,7 +37,7 @@ from trioquorum.process.running import Exit, explain
         (
             OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address", "tcp://10.9.9.9:2181"),
             14,
-            "10.9.9.9 is no address of this machine; correct tcp://10.9.9.9:2181 in the configuration",
+            "10.9.9.9 is not an address of this machine; correct tcp://10.9.9.9:2181 in the configuration",
         ),
         (
             OSError(-2, "Name or service not known", "tcp://nowhere:2181"),

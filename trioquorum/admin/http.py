@@ -130,7 +130,7 @@ class Caller:
         """
         await trio.lowlevel.checkpoint()
         if head.length > bytes_max:
-            raise Refused(413, f"at most {bytes_max} bytes are taken here", fatal=True)
+            raise Refused(413, f"at most {bytes_max} bytes are accepted here", fatal=True)
         with trio.move_on_after(self._limits.head_s):
             await trio.lowlevel.checkpoint()
             while len(self._buffer) < head.length:
@@ -139,7 +139,7 @@ class Caller:
                     break
                 self._buffer += more
         if len(self._buffer) < head.length:
-            raise Refused(400, "the body did not come whole", fatal=True)
+            raise Refused(400, "the body is incomplete", fatal=True)
         body, self._buffer = self._buffer[: head.length], self._buffer[head.length :]
         return body
 
@@ -154,7 +154,7 @@ class Caller:
             with trio.move_on_after(self._limits.idle_s):
                 self._buffer = await self._receive()
             if not self._buffer:
-                raise Refused(400, "the body did not come whole", fatal=True)
+                raise Refused(400, "the body is incomplete", fatal=True)
         piece, self._buffer = self._buffer[:bytes_max], self._buffer[bytes_max:]
         return piece
 
@@ -255,12 +255,12 @@ def _parse(raw: bytes, head_bytes_max: int) -> Head:
         connection.receive_data(raw[:at])
         request = connection.next_event()
         if not isinstance(request, h11.Request):
-            raise Refused(400, "this is no request", fatal=True)
+            raise Refused(400, "this is not an HTTP request", fatal=True)
         target = request.target.decode("ascii")
         parts = urlsplit(target)
         path = unquote(parts.path, errors="strict")
     except (h11.RemoteProtocolError, UnicodeDecodeError, ValueError) as error:
-        raise Refused(400, f"the request makes no sense: {error}", fatal=True) from None
+        raise Refused(400, f"malformed request: {error}", fatal=True) from None
     headers: dict[str, str] = {}
     for name, value in request.headers:
         key = name.decode("ascii")

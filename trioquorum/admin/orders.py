@@ -254,4 +254,4 @@ def _read(body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.DecodeError as error:
-        raise Failed(400, f"the request makes no sense: {error}") from None
+        raise Failed(400, f"malformed request: {error}") from None

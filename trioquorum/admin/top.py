@@ -257,7 +257,7 @@ class Top:
             await trio.sleep(FIRST_S)
         sampler = self._sampler
         if sampler is None:
-            raise Failed(503, "nothing is to be seen yet; ask again")
+            raise Failed(503, "there are no samples yet; try again")
         return await self._describe(sampler)
 
     async def _describe(self, sampler: RequestSampler) -> dict[str, Any]:

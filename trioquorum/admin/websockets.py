@@ -78,7 +78,7 @@ def check_handshake(head: Head, subprotocol: str) -> None:
     """
     headers = head.headers
     if headers.get("sec-websocket-version") != VERSION or len(headers.get("sec-websocket-key", "")) != KEY_CHARS:
-        raise Refused(400, "this is no handshake of WebSocket 13", fatal=True)
+        raise Refused(400, "this is not a WebSocket 13 handshake", fatal=True)
     if subprotocol not in subprotocols(head):
         raise Refused(400, f"the subprotocol here is {subprotocol}", fatal=True)
 
@@ -107,7 +107,7 @@ async def accepted(
                 connection = await request.accept(subprotocol=subprotocol)
             try:
                 if connection is None:
-                    raise Refused(400, "this is no handshake of a WebSocket", fatal=True)
+                    raise Refused(400, "this is not a WebSocket handshake", fatal=True)
                 yield connection
             finally:
                 if connection is not None:

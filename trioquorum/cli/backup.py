@@ -60,7 +60,7 @@ def backup(
 
     with failing():
         if sum(given is not None for given in (peers, config, hosts, data_dir)) != 1:
-            raise ConfigError("say what to back up, by one of --peers, --config, --hosts and --data-dir")
+            raise ConfigError("name what to back up with one of --peers, --config, --hosts and --data-dir")
         server = _server(peers, config)
         if server is not None and not server.peers:
             data_dir, log_dir = server.data_dir, server.data_log_dir
@@ -143,7 +143,7 @@ def import_(
 
     with failing():
         if (to is None) != dry_run:
-            raise ConfigError("say where to copy it with --to, or --dry-run")
+            raise ConfigError("give the target with --to, or use --dry-run")
         warnings: list[str] = []
         data_dir = source
         if source.is_file():

@@ -85,7 +85,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
                 raise
             return
         if self.peers is not None or self.admin:
-            raise ConfigError("--data-dir and admin ports both say whom to ask; give one of them")
+            raise ConfigError("--data-dir and admin ports both name the servers; give only one")
         files = Files(self.data_dir, self.log_dir)
         folder = self.data_dir.parent if self.data_dir.name == DATA_FOLDER else self.data_dir
         clients = KnownClients(folder / CLIENTS_FILE)

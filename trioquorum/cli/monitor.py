@@ -75,7 +75,7 @@ def status(
     """Show the state of every peer. Exits with 1 if there is no quorum."""
     try:
         if peers is not None and hosts is not None:
-            raise ConfigError("--peers and --hosts both say whom to ask; give one of them")
+            raise ConfigError("--peers and --hosts both name the servers; give only one")
         tls = tls_by(tls_authority, tls_certificate, any_server=True)
         if peers is not None:
             specs = read_peers(peers)
@@ -154,7 +154,7 @@ def admin_ports(peers: Path | None, admin: list[str] | None, token_file: Path | 
     from trioquorum.admin.settings import origin_of, read_token
 
     if peers is not None and admin:
-        raise ConfigError("--peers and --admin both say whom to ask; give one of them")
+        raise ConfigError("--peers and --admin both name the servers; give only one")
     token = read_token(token_file)
     if peers is None:
         return [origin_of(url) for url in admin or [DEFAULT_ADMIN]], token

@@ -163,9 +163,7 @@ def _server_config(
         )
     if config is not None:
         if peer_id is not None or peers is not None or data_dir is not None:
-            raise ConfigError(
-                "--config names a zoo.cfg, which says all there is to say; drop --id, --peers and --data-dir"
-            )
+            raise ConfigError("--config names a zoo.cfg, which has all settings; drop --id, --peers and --data-dir")
         return load_zoo_cfg(config, overrides, environment=os.environ)
     if overrides:
         raise ConfigError("--set is for the keys of a zoo.cfg; name it with --config, or drop --set")

@@ -353,7 +353,7 @@ def _read_plan(file: Path) -> "Plan":
     except OSError as error:
         raise ConfigError(f"{file}: cannot be read: {error.strerror}") from None
     except msgspec.DecodeError as error:
-        raise ConfigError(f"{file}: is no plan of a simulation: {error}") from None
+        raise ConfigError(f"{file}: is not a simulation plan: {error}") from None
 
 
 def _names(text: str, known: Collection[str]) -> tuple[str, ...]:

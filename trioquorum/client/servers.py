@@ -67,7 +67,7 @@ def parse_chroot(path: str) -> Chroot:
     """Raises ``ConfigError`` for what is no path."""
     whole = path.rstrip("/")
     if whole and (not whole.startswith("/") or "//" in whole):
-        raise ConfigError(f"{path!r} is no path that a client could begin at; write it like /app")
+        raise ConfigError(f"{path!r} is not a valid chroot; write it like /app")
     return Chroot(whole)
 
 
@@ -84,7 +84,7 @@ def parse_hosts(hosts: str) -> list[tuple[str, int]]:
             host, port = server.strip(), str(CLIENT_PORT)
         bracketed = host.startswith("[") and host.endswith("]")
         if not host or "/" in server or (":" in host and not bracketed) or not _is_port(port):
-            raise ConfigError(f"{server.strip()!r} in {hosts!r} is no server; write it like 127.0.0.1:2181")
+            raise ConfigError(f"{server.strip()!r} in {hosts!r} is not a server address; write it like 127.0.0.1:2181")
         servers.append((host[1:-1] if bracketed else host, int(port)))
     return servers
 

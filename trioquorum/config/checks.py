@@ -42,7 +42,7 @@ def check(config: ServerConfig, source: str) -> None:
     if config.limits.client_frame_bytes_max > REQUEST_BYTES_MAX:
         raise ConfigError(
             f"{source}: client_frame_bytes_max (jute.maxbuffer) is {config.limits.client_frame_bytes_max}; "
-            f"what is that large could not be read back from the log, so lower it to {REQUEST_BYTES_MAX} at most"
+            f"a larger record could not be read back from the log, so lower it to {REQUEST_BYTES_MAX} at most"
         )
     if config.client_processes > CLIENT_PROCESSES_MAX:
         raise ConfigError(
@@ -58,7 +58,7 @@ def check(config: ServerConfig, source: str) -> None:
             "pip install 'trioquorum[snappy]', or choose gz or nothing"
         )
     if config.super_digest.count(":") != (1 if config.super_digest else 0):
-        raise ConfigError(f"{source}: super_digest is no user:digest; make one from the password, or remove it")
+        raise ConfigError(f"{source}: super_digest is not user:digest; make one from the password, or remove it")
     if config.emulate_353_ttl_nodes and any(spec.id & 0xFF > PEER_ID_353_MAX for spec in config.peers):
         raise ConfigError(
             f"{source}: emulate_353_ttl_nodes takes sessions of peers above {PEER_ID_353_MAX} for times to live; give "
@@ -72,7 +72,7 @@ def check(config: ServerConfig, source: str) -> None:
         )
     unknown = config.four_letter_words - FOUR_LETTER_WORDS
     if unknown:
-        raise ConfigError(f"{source}: {', '.join(sorted(unknown))} is no four-letter word of ZooKeeper; remove it")
+        raise ConfigError(f"{source}: {', '.join(sorted(unknown))} is not a four-letter word of ZooKeeper; remove it")
     secure = any(each.scheme == "tls" for each in config.client_addresses)
     check_tls(config.tls, source, wanted=secure)
     check_auth(config.auth, source, certificates=config.asks_for_certificates)
@@ -91,7 +91,7 @@ def check_peers(peers: Iterable[PeerSpec], source: str) -> None:
     if alike := like_session_ids(spec.id for spec in peers):
         raise ConfigError(
             f"{source}: peers {alike[0]} and {alike[1]} would give the same session ids, which begin with the lowest "
-            "byte of the peer's id; change one of both"
+            "byte of the peer's id; change one of them"
         )
     ids: set[int] = set()
     used: dict[str, str] = {}

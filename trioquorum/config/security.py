@@ -221,7 +221,7 @@ def check_tls(settings: TlsSettings | None, source: str, *, wanted: bool) -> Non
         return
     if settings.client_auth != "none" and not settings.trust_file:
         raise ConfigError(
-            f"{source}: certificates of clients need somebody who vouches for them; name the authorities' file in "
+            f"{source}: certificates of clients need an authority to verify them; name the authorities' file in "
             f"tls.trust_file, or set tls.client_auth to none"
         )
     if not settings.protocols or settings.detection_timeout_ms < 1:

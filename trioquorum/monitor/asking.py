@@ -273,6 +273,6 @@ def _ask_one(url: str, path: str, proofs: str, take: Callable[[dict[str, Any]], 
                     take(found)
                     ended = "path" not in found
             if not ended:
-                raise ConnectFailed(f"{url}: the answer has no end")
+                raise ConnectFailed(f"{url}: the answer is truncated")
     except (OSError, HTTPException, msgspec.DecodeError) as error:
         raise ConnectFailed(f"{url}: {str(error) or type(error).__name__}") from None

@@ -57,7 +57,7 @@ class FeedReader:
 
         Raises:
             LinkClosed: the feed is gone.
-            PeerProtocolError: what came is no feed.
+            PeerProtocolError: the answer is not a feed.
         """
         try:
             message = await self._connection.get_message()
@@ -66,14 +66,14 @@ class FeedReader:
         try:
             return frames_of(message.encode() if isinstance(message, str) else message)
         except msgspec.DecodeError:
-            raise PeerProtocolError(f"{self.url}: what came is no feed") from None
+            raise PeerProtocolError(f"{self.url}: the answer is not a feed") from None
 
     async def history(self, since_seq: int = 0) -> tuple[list[EventFrame], list[Sample]]:
         """Events and samples that are kept; other frames that come meanwhile are left out.
 
         Raises:
             LinkClosed: the feed is gone.
-            PeerProtocolError: what came is no feed.
+            PeerProtocolError: the answer is not a feed.
             trio.TooSlowError: it did not come within ``HISTORY_S``.
         """
         await self.ask(AskHistory(since_seq=since_seq))

@@ -151,7 +151,7 @@ class Overlay(Folder):
     async def create(self, name: str) -> AppendFile:
         """Refuse: loading appends nothing."""
         await trio.lowlevel.checkpoint()
-        raise DiskFailed(f"{self.path / name} is only looked at and takes nothing")
+        raise DiskFailed(f"{self.path / name} is opened read-only")
 
     async def open_append(self, name: str, at: int) -> AppendFile:
         """Refuse, as ``create``."""

@@ -60,7 +60,7 @@ def parse_moment(text: str, now_ms: int) -> tuple[int | None, int]:
         return None, int(moment.timestamp() * 1000)
     except (ValueError, OverflowError):
         raise ConfigError(
-            f"{text!r} is no moment; write a zxid like 0x100000001, a time like '2026-05-04 13:20' (UTC), or '10m ago'"
+            f"{text!r} is not a zxid or time; write a zxid like 0x100000001, a time like '2026-05-04 13:20' (UTC), or '10m ago'"
         ) from None
 
 
@@ -186,11 +186,11 @@ class Question(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             ConfigError: it does not.
         """
         if not validate_path(self.path):
-            raise ConfigError(f"{self.path!r} is no path of a znode; write it like /app/name")
+            raise ConfigError(f"{self.path!r} is not a znode path; write it like /app/name")
         for text in filter(None, (self.first, self.last, self.at)):
             parse_moment(text, now_ms)
         if self.count < 0 or (self.depth is not None and self.depth < 0):
-            raise ConfigError("a number of changes or levels is not negative")
+            raise ConfigError("the number of changes or levels must not be negative")
 
 
 # Changes

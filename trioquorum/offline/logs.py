@@ -279,4 +279,4 @@ def _decoded(place: Place) -> Txn:
     try:
         return decode_txn(place.payload)
     except PeerProtocolError as error:
-        raise CorruptLog(f"{place.file}: the record at {place.at} is no transaction: {error}") from None
+        raise CorruptLog(f"{place.file}: the record at {place.at} is not a transaction: {error}") from None

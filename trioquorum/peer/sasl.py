@@ -75,7 +75,7 @@ class Proofs:
             if status == Status.SUCCESS and client.done:
                 return
             await link.write(encode_proof(Status.GOING_ON, answer))
-        raise PeerProtocolError(f"{link.remote}: a proof without an end")
+        raise PeerProtocolError(f"{link.remote}: too many rounds of SASL")
 
     async def check(self, link: ByteLink, *, election: bool = False) -> None:
         """On a link that was accepted: have the caller show who it is, if it wants to or must.
@@ -110,7 +110,7 @@ class Proofs:
             await link.write(encode_proof(Status.SUCCESS if server.user else Status.GOING_ON, answer))
             if server.user:
                 return
-        raise PeerProtocolError("a proof without an end")
+        raise PeerProtocolError("too many rounds of SASL")
 
     async def _begins(self, link: ByteLink, *, may_be_silent: bool) -> bool:
         if not may_be_silent:

@@ -84,7 +84,7 @@ class LogWriter:
             self.queue.awaited = True
             await self._changed.park()
         if self._failure is not None:
-            raise type(self._failure)(f"the log takes no more: {self._failure}")
+            raise type(self._failure)(f"the log accepts no more writes: {self._failure}")
         await trio.lowlevel.checkpoint()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -112,7 +112,7 @@ class Origin:
             DiskFailed: it is unknown whether that was noted.
         """
         self.born = born or self.born
-        # The start of an epoch is no transaction: a leader may go by the last one before it.
+        # The start of an epoch is not a transaction: a leader may go by the last one before it.
         known = max(committed if counter_of(committed) else 0, self.committed)
         await self._write(epoch, known, () if config.version else (config,))
 

@@ -207,5 +207,5 @@ def decode_java_hello(data: bytes) -> tuple[int, list[str], int]:
     for address in addresses:
         host, _, port = address.rpartition(":")
         if not host or not port.isdecimal() or not port.isascii() or int(port) > 0xFFFF:
-            raise PeerProtocolError(f"{address!r} is no host:port")
+            raise PeerProtocolError(f"{address!r} is not host:port")
     return sid, addresses, end

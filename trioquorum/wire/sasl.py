@@ -64,7 +64,7 @@ class DigestServer:
         if password is None or not hmac.compare_digest(
             said.get("response", b""), _proof(secret, said, b"AUTHENTICATE")
         ):
-            raise SaslFailed(f"{user!r} did not prove to know its password")
+            raise SaslFailed(f"{user!r} did not prove that it knows its password")
         self.user = user
         return b"rspauth=" + _proof(secret, said, b"")
 
@@ -105,7 +105,7 @@ class DigestClient:
         said = _directives(challenge)
         if self._expected:
             if not hmac.compare_digest(said.get("rspauth", b""), self._expected):
-                raise SaslFailed("the server did not prove to know the password")
+                raise SaslFailed("the server did not prove that it knows the password")
             self.done = True
             return b""
         if not said.get("nonce"):
@@ -224,5 +224,5 @@ def decode_head(head: bytes) -> tuple[int, int]:
     """
     magic, status, size = _HEAD.unpack(head)
     if magic != MAGIC or not -1 <= size <= TOKEN_BYTES_MAX:
-        raise PeerProtocolError("something else than the next step of a proof")
+        raise PeerProtocolError("unexpected packet in a SASL exchange")
     return status, max(size, 0)

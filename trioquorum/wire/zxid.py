@@ -1,6 +1,6 @@
 """Transaction ids: the leader's epoch in the upper 32 bits, a counter in the lower ones.
 
-Counter 0 is no transaction: it is where an epoch begins.
+Counter 0 is not a transaction: it is where an epoch begins.
 """
 
 from typing import Final

@@ -82,7 +82,7 @@ def parse_config(text: str) -> QuorumConfig:
         elif kind == "weight" and equals:
             weights[_number(number, line)] = _number(value, line)
         else:
-            raise ConfigError(f"{line!r} is no line of a configuration")
+            raise ConfigError(f"{line!r} is not a configuration line")
     for sid in sorted(groups.keys() | weights.keys()):
         if sid not in members:
             raise ConfigError(f"a group or weight names server {sid}, but there is no server.{sid}")
@@ -119,7 +119,7 @@ def parse_member(sid: int, value: str) -> Member:
         raise ConfigError(f"server id {sid} is out of range; use 0 to {SID_MAX}")
     server, *clients = map(str.strip, value.split(";"))
     if len(clients) > len(_CLIENT_SCHEMES) or (clients and not clients[-1]):
-        raise ConfigError(f"{value!r} is no server; {_HINT}")
+        raise ConfigError(f"{value!r} is not a server address; {_HINT}")
     client, secure = (_client(text, scheme) for text, scheme in zip_longest(clients, _CLIENT_SCHEMES, fillvalue=""))
     places = [_TCP_SERVER.fullmatch(place) for place in server.split("|")]
     tcp = [place for place in places if place]
@@ -129,7 +129,7 @@ def parse_member(sid: int, value: str) -> Member:
         return Member(sid, quorum, election, client, _role(next(iter(roles), "participant")), secure_client=secure)
     found = _URL_SERVER.fullmatch(server)
     if found is None:
-        raise ConfigError(f"{value!r} is no server; {_HINT}")
+        raise ConfigError(f"{value!r} is not a server address; {_HINT}")
     return Member(sid, found["quorum"], found["election"], client, _role(found["role"]), secure_client=secure)
 
 
@@ -147,13 +147,13 @@ def _client(text: str, scheme: str) -> str | None:
     if found is not None:
         return _tcp(found["host"] or "0.0.0.0", found["port"], scheme)
     if not _URL_CLIENT.fullmatch(text) or (text.partition(":")[0] == _TLS) != (scheme == _TLS):
-        raise ConfigError(f"{text!r} is no client address; {_HINT}")
+        raise ConfigError(f"{text!r} is not a client address; {_HINT}")
     return text
 
 
 def _tcp(host: str, port: str, scheme: str = _TCP) -> str:
     if not 0 < int(port) <= PORT_MAX:
-        raise ConfigError(f"{port} is no port; use 1 to {PORT_MAX}")
+        raise ConfigError(f"{port} is not a port; use 1 to {PORT_MAX}")
     return f"{scheme}://{host.lower()}:{int(port)}"
 
 
@@ -162,7 +162,7 @@ def _role(text: str) -> Literal["participant", "observer"]:
         return "participant"
     if text.lower() == "observer":
         return "observer"
-    raise ConfigError(f"{text!r} is no role; write participant or observer")
+    raise ConfigError(f"{text!r} is not a role; write participant or observer")
 
 
 # From a request to the next configuration
@@ -235,7 +235,7 @@ def _changed(request: ReconfigRequest, old: QuorumConfig) -> list[Member]:
     for joiner in _split(request.joining):
         key, equals, value = joiner.partition("=")
         if not equals or "=" in value:
-            raise ConfigError(f"{joiner!r} is no server line")
+            raise ConfigError(f"{joiner!r} is not a server line")
         member = parse_member(_sid(key.rpartition(".")[2]), value.strip())
         if member.client is None and member.secure_client is None:
             raise ConfigError(f"server {member.id} has no client address")

@@ -203,7 +203,7 @@ async def test_peers_prove_who_they_are() -> None:
 async def test_a_wrong_password_is_refused_by_both_ends() -> None:
     found = await proven(proofs("guess"), proofs())
     assert any("does not accept the password of 'peer'" in each for each in found)
-    assert any("'peer' did not prove to know its password" in each for each in found)
+    assert any("'peer' did not prove that it knows its password" in each for each in found)
 
 
 async def test_who_proves_nothing_is_refused_where_that_is_asked_for() -> None:

@@ -51,9 +51,9 @@ class Queue:
     async def put_all(self, entries: Iterable[bytes], *, priority: int = PRIORITY) -> None:
         """Add entries in this order, all of them or none."""
         if not isinstance(priority, int):
-            raise TypeError(f"{priority!r} is no whole number")
+            raise TypeError(f"{priority!r} is not an integer")
         if not 0 <= priority <= PRIORITY_MAX:
-            raise ValueError(f"{priority} is no priority from 0 to {PRIORITY_MAX}")
+            raise ValueError(f"{priority} is not a priority from 0 to {PRIORITY_MAX}")
         # kazoo sorts whole names. So ours go on with what this client saw last, which rises from one put to the next.
         name = f"entry-{priority:03d}-{self._client.last_zxid:016x}{self._client.unique_name()}-"
         if wanted := list(entries):

@@ -252,12 +252,12 @@ def read_entries(
         return found
     for key, entry in found.items():
         if is_server_key(key):
-            raise ConfigError(f"{entry.where}: {entry.key} belongs into dynamicConfigFile when there is one; move it")
+            raise ConfigError(f"{entry.where}: {entry.key} belongs in dynamicConfigFile when there is one; move it")
     file = Path(found["dynamicConfigFile"].value)
     members = _by_key(((key_in_file(entry, warnings), entry) for entry in _file(file, warnings)), warnings)
     for key, entry in members.items():
         if not is_server_key(key):
-            raise ConfigError(f"{entry.where}: {entry.key} does not belong into a dynamic file; move it to {path}")
+            raise ConfigError(f"{entry.where}: {entry.key} does not belong in a dynamic file; move it to {path}")
     return found | members
 
 

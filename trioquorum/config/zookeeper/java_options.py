@@ -75,7 +75,7 @@ def _quoted_words(variable: str, text: str) -> list[str]:
     try:
         return list(words)
     except ValueError:
-        raise ConfigError(f"{variable}: has a quote without its other half; Java would not start either") from None
+        raise ConfigError(f"{variable}: has an unmatched quote; Java would not start either") from None
 
 
 def _options(words: list[str], variable: str, places: Mapping[str, str]) -> Iterator[Entry]:

@@ -145,7 +145,7 @@ def remark(entry: Entry) -> str | None:
     named = ", ".join(repr(word) for word in sorted(unknown))
     meant = any(known in word.lower() for word in unknown for known in (*FOUR_LETTER_WORDS, "*"))
     hint = "; write words in small letters, with commas between and without quotes" if meant else ""
-    return f"{entry.where}: {entry.key} has {named}, which is no four-letter word and allows nothing{hint}"
+    return f"{entry.where}: {entry.key} has {named}, which is not a four-letter word and allows nothing{hint}"
 
 
 def listed(entry: Entry) -> frozenset[str]:

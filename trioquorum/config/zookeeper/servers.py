@@ -108,7 +108,7 @@ def _server(sid: int, entry: Entry) -> PeerSpec:
         raise wrong(entry, hint)
     role = next(iter(roles), "participant")
     if role not in ("participant", "observer"):
-        raise ConfigError(f"{entry.where}: {roles[role]!r} is no role; write participant or observer")
+        raise ConfigError(f"{entry.where}: {roles[role]!r} is not a role; write participant or observer")
     listed = [
         None if part is None else address(part["host"] or "0.0.0.0", part["port"], entry, scheme)
         for part, scheme in zip_longest(parts, _CLIENT_SCHEMES)
@@ -137,7 +137,7 @@ def _observer_master(spec: PeerSpec, port: Entry | None) -> Address | None:
 def address(host: str, port: str, entry: Entry, scheme: str = "tcp") -> Address:
     """``host``, in brackets if it is IPv6, with a port that exists."""
     if not 0 < int(port) < 1 << 16:
-        raise ConfigError(f"{entry.where}: {port} is no port; use 1 to 65535")
+        raise ConfigError(f"{entry.where}: {port} is not a port; use 1 to 65535")
     return Address(scheme, host.strip("[]").lower(), int(port))
 
 

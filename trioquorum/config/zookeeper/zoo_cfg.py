@@ -231,7 +231,7 @@ class _Written:
                 return ConfigError(f"{entry.where}: {key} is missing; write {key}={example}")
             if found.lower() == key.lower():
                 return ConfigError(
-                    f"{entry.where}: {entry.key} is no key of ZooKeeper, and {key} is missing; write {key}"
+                    f"{entry.where}: {entry.key} is not a ZooKeeper key, and {key} is missing; write {key}"
                 )
         return ConfigError(f"{self._path}: {key} is missing; add {key}={example}")
 
@@ -287,7 +287,7 @@ def _without_effect(key: str, entry: Entry) -> str:
         return f"{entry.where}: {entry.key} has no effect here: {reason}"
     guess = nearest(key, (*KNOWN, *WITHOUT_EFFECT))
     hint = "it has no effect" if guess is None else f"did you mean {guess}?"
-    return f"{entry.where}: {entry.key} is no key of ZooKeeper; {hint}"
+    return f"{entry.where}: {entry.key} is not a ZooKeeper key; {hint}"
 
 
 _CLIENT_KEYS: Final = (
@@ -369,7 +369,7 @@ def _mounted(folder: Path, found: Mapping[str, Entry]) -> Path:
     made = found.get("datadir.autocreate")
     if made and not truth(made) and not (folder / DATA_FOLDER).is_dir():
         raise ConfigError(
-            f"{made.where}: there is no {folder / DATA_FOLDER}, and {made.key}={made.value} forbids to make it; mount "
+            f"{made.where}: there is no {folder / DATA_FOLDER}, and {made.key}={made.value} forbids creating it; mount "
             "its disk, or create it"
         )
     return folder
