@@ -125,7 +125,7 @@ class Ensemble:
                 follower.follow()
                 while follower.to_leader:
                     busy = True
-                    follower.forwarded.take(follower.to_leader.popleft())
+                    follower.forwarded.on_frame(follower.to_leader.popleft())
             busy = self.leader.flush_log() or busy
             for desk in self.desks:
                 busy = desk.go_on() or busy

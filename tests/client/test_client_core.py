@@ -39,7 +39,7 @@ def connected() -> Core:
 
 def sent(core: Core) -> list[tuple[int, int, bytes]]:
     """xid, op and body of what the core wants to send."""
-    frames, output, at = [], core.take_output(), 0
+    frames, output, at = [], core.pop_output(), 0
     while at < len(output):
         end = at + 4 + _LENGTH.unpack_from(output, at)[0]
         header, body_at = RequestHeader.decode_from(output, at + 4)
@@ -60,7 +60,7 @@ def fired(kind: EventType | None, path: str, *watchers: Any) -> Fired:
 def submitted(core: Core, *requests: Request[Any]) -> None:
     for request in requests:
         core.submit(request)
-    core.take_output()
+    core.pop_output()
 
 
 def test_replies_match_in_order_and_a_stranger_breaks_the_connection() -> None:
@@ -138,7 +138,7 @@ def test_nothing_of_a_connection_survives_it() -> None:
     list(core.feed(reply_frame(1)[:7]))
     core.connection_lost()
     core.hello()
-    assert core.take_output() == b""
+    assert core.pop_output() == b""
     assert list(core.feed(welcome())) == [StateChanged(State.CONNECTED)]
 
 
@@ -357,11 +357,11 @@ def test_xids_wrap_and_unknown_codes_are_system_errors() -> None:
 def test_what_cannot_be_sent_is_not_queued() -> None:
     core = connected()
     core.submit(Request(Op.SET_DATA, bytes(REQUEST_BYTES_MAX - 8), nothing))
-    assert len(core.take_output()) == REQUEST_BYTES_MAX + 4
+    assert len(core.pop_output()) == REQUEST_BYTES_MAX + 4
     with pytest.raises(LocalProtocolError, match="1048576 bytes"):
         core.submit(Request(Op.SET_DATA, bytes(REQUEST_BYTES_MAX - 7), nothing))
     core.connection_lost()
     with pytest.raises(RequestFailed) as failed:
         core.submit(read("/a"))
     assert failed.value.code is Code.CONNECTIONLOSS
-    assert core.take_output() == b""
+    assert core.pop_output() == b""

@@ -179,11 +179,11 @@ def test_a_recorded_session_begins_pings_and_ends() -> None:
     assert (core.session, core.timeout_ms) == (0x1000042C6BE0000, 6_000)
     assert core.password.hex() == "60f332f86d116fdd3e256f50fed792c9"
     core.ping()
-    assert core.take_output() == frames[2]
+    assert core.pop_output() == frames[2]
     assert list(core.feed(frames[3])) == []
     closing = Request(Op.CLOSE_SESSION, b"", nothing)
     core.submit(closing)
-    assert core.take_output() == frames[4]
+    assert core.pop_output() == frames[4]
     assert list(core.feed(frames[5])) == [closing, StateChanged(State.CLOSED)]
     assert core.state is State.CLOSED
 

@@ -84,7 +84,7 @@ def test_who_waits_is_told_that_the_session_is_closed(use, kind):
 
 def watchers(client: Client) -> int:
     """How many the session remembers, without the one by which it follows the ensemble's members."""
-    return sum(len(found) for path, found in client._session.core._watches.take_all() if path != CONFIG_NODE)
+    return sum(len(found) for path, found in client._session.core._watches.pop_all() if path != CONFIG_NODE)
 
 
 @pytest.mark.parametrize("kind", [kind for kind in WAITS if kind != "copy"])

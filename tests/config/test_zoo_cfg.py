@@ -356,7 +356,7 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
             "fastleader.minNotificationInterval=9\nfastleader.maxNotificationInterval=8",
             "zoo.cfg:11: fastleader.minNotificationInterval is above fastleader.maxNotificationInterval; swap them",
         ),
-        ("DigestAuthenticationProvider.superDigest=s", "zoo.cfg:11: DigestAuthenticationProvider.superDigest is no "),
+        ("DigestAuthenticationProvider.superDigest=s", "zoo.cfg:11: DigestAuthenticationProvider.superDigest is not "),
         ("DigestAuthenticationProvider.digestAlg=X", "zoo.cfg:11: DigestAuthenticationProvider.digestAlg is 'X'; use"),
         ("peerType=boss", "zoo.cfg:11: peerType is 'boss'; write participant or observer"),
         ("clientPort=none", "zoo.cfg:11: clientPort is 'none'; write a whole number"),

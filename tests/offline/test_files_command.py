@@ -118,7 +118,7 @@ def test_a_missing_log_file_leaves_a_hole(tmp_path: Path) -> None:
     (folder / f"log.{int(behind['zxid'], 16):x}").write_bytes(content[:16] + content[behind["offset"] :])
     code, out, _ = run("log", "verify", tmp_path)
     assert code == 10
-    assert f"{behind['zxid']} stands behind {told[len(told) // 2 - 1]['zxid']}" in out
+    assert f"{behind['zxid']} comes after {told[len(told) // 2 - 1]['zxid']}" in out
 
 
 def test_truncate_keeps_what_was(tmp_path: Path) -> None:

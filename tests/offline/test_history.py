@@ -110,7 +110,7 @@ def test_a_range_is_given_by_zxids_and_times(arguments: tuple[str, ...], zxids: 
     ("arguments", "reason"),
     [
         (("p",), "'p' is not a znode path; write it like /app/name"),
-        (("/p", "--from", "yesterday"), "'yesterday' is not a zxid or time; write a zxid like 0x100000001"),
+        (("/p", "--from", "yesterday"), "'yesterday' is not a moment; write a zxid (0x100000001)"),
         (("/p", "--from", "1h", "--since", "1h"), "--since and --from both say where to begin"),
     ],
 )

@@ -6,7 +6,7 @@ from typing import Any
 import trio
 import trio.testing
 
-from trioquorum.peer.client_turns import finished, work_off
+from trioquorum.peer.client_turns import finished, run_slices
 from trioquorum.pipeline.slices import Slices
 
 
@@ -22,7 +22,7 @@ async def test_there_is_an_end_though_there_is_always_more_to_do() -> None:
             await trio.lowlevel.checkpoint()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(work_off, service, slices)
+        nursery.start_soon(run_slices, service, slices)
         await trio.testing.wait_all_tasks_blocked()
         nursery.start_soon(ask)
         with trio.fail_after(30):

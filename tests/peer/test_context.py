@@ -6,8 +6,9 @@ from functools import partial
 import pytest
 
 from trioquorum.config import ServerConfig
+from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
-from trioquorum.peer.context import DATA_FOLDER, open_disks
+from trioquorum.peer.context import open_disks
 from trioquorum.storage.database import FRESH, RESYNC_MARKER as RESYNC
 from trioquorum.storage.epochs import ACCEPTED
 from trioquorum.storage.origin import MARKER as INITIALIZE

@@ -14,7 +14,7 @@ from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.settings import Settings
 from trioquorum.events import Event, Events, MembershipChanged, MembershipProposed, OwnNameIsLoopback, PortBlocked
 from trioquorum.limits import Limits
-from trioquorum.peer.members import Members, tell_of_loopback
+from trioquorum.peer.members import Members, warn_of_loopback
 from trioquorum.server.clients import bind_client_ports
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -41,7 +41,7 @@ class Audience:
 
 
 @pytest.mark.parametrize("cancelled_s", [0.5, 1.5])
-@pytest.mark.parametrize("step", ["propose", "take", "activate"])
+@pytest.mark.parametrize("step", ["propose", "adopt", "activate"])
 async def test_a_role_that_ends_meanwhile_leaves_nobody_untold(
     step: str, cancelled_s: float, autojump_clock: MockClock
 ) -> None:
@@ -191,6 +191,6 @@ async def test_who_listens_on_loopback_alone_is_told(
 ) -> None:
     Hosts(**hosts)
     seen: list[object] = []
-    await tell_of_loopback(config_of(tmp_path, "zk1", "zk2", "zk3", everywhere=everywhere), Events(seen.append))
+    await warn_of_loopback(config_of(tmp_path, "zk1", "zk2", "zk3", everywhere=everywhere), Events(seen.append))
     assert [type(event) for event in seen] == [OwnNameIsLoopback] * told
     assert not told or seen[0].address == "127.0.1.1"  # type: ignore[attr-defined]

@@ -52,9 +52,9 @@ def test_what_comes_later_waits_in_order():
     slices.in_order(Work(slices, 2, notes, "second").begin)
     slices.in_order(partial(notes.append, 2))
     assert notes == ["before", "first"]
-    slices.go_on()
+    slices.run_slice()
     assert notes == ["before", "first", "first"]
-    slices.go_on()
+    slices.run_slice()
     assert notes == ["before", "first", "first", "first", 1, "second"]
     assert slices.busy
     slices.finish()
@@ -75,7 +75,7 @@ def test_a_long_queue_is_worked_off_in_slices_too():
     Work(slices, 2, [], "work").begin()
     for number in range(2 * LATER_AT_ONCE):
         slices.in_order(partial(notes.append, number))
-    slices.go_on()
+    slices.run_slice()
     assert (len(notes), slices.busy) == (LATER_AT_ONCE, True)
     slices.finish()
     assert notes == list(range(2 * LATER_AT_ONCE))
@@ -88,7 +88,7 @@ def test_short_pieces_in_a_row_are_worked_off_in_slices_and_not_one_inside_the_o
     Work(slices, 2, [], "work").begin()
     for number in range(5000):
         slices.in_order(Work(slices, 1, notes, number).begin)
-    slices.go_on()
+    slices.run_slice()
     assert (0 < len(notes) <= LATER_AT_ONCE, slices.busy) == (True, True)
     slices.finish()
     assert notes == list(range(5000))

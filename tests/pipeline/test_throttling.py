@@ -90,11 +90,11 @@ def test_one_long_answer_behind_the_other() -> None:
     """The request that is read when the first is answered may have one as well."""
     room = Room()
     client = room.client("slow")
-    room.held.keep(client)
+    room.held.pause_reading(client)
     room.held.idle(client)
     room.held.release()
     assert client.held
-    room.then = room.held.keep
+    room.then = room.held.pause_reading
     room.held.let_go(client)
     assert (room.read_on, client.held) == (["slow"], True)
     room.then = lambda client: None
@@ -110,7 +110,7 @@ def test_who_is_gone_is_forgotten_whatever_it_waited_for() -> None:
     room.held.hold_if_full(full)
     idle.hold()
     room.held.idle(idle)
-    room.held.keep(slow)
+    room.held.pause_reading(slow)
     for client in (full, idle, slow):
         room.held.forget(client)
     room.load.full = False
@@ -344,8 +344,8 @@ def test_thousands_who_are_gone_at_once_are_found_in_one_look() -> None:
     driver: Any = SimpleNamespace(output_ready=lambda client: None)
     clients = [Client(driver, "", [], 0.0) for _ in range(1000)]
     for client in clients:
-        throttle.take(client, write(1)[4:])
+        throttle.submit_request(client, write(1)[4:])
         client.closing = True
-    throttle.look()
+    throttle.deliver_waiting()
     assert (service.stats.stale_requests_dropped, under_way.queued) == (1000, 0)
     assert len(looks) < 10

@@ -8,7 +8,7 @@ import pytest
 from tests.auth.certificates import Authority
 from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.security import AuthSettings, PeerTlsSettings, TlsSettings
-from trioquorum.server.credentials import look_at_certificates, unusable_files
+from trioquorum.server.credentials import inspect_certificates, unusable_files
 from trioquorum.server.tls import own_certificate
 from trioquorum.transport import Address
 
@@ -33,22 +33,22 @@ def config(folder: Path, *names: str, host: str = "127.0.0.1", **more: Any) -> S
 async def test_a_certificate_that_runs_out_is_told_before_and_after(tmp_path: Path) -> None:
     server = config(tmp_path, "127.0.0.1")
     ends = own_certificate(server.peer_tls).ends  # type: ignore[arg-type]
-    assert await look_at_certificates(server, ends - 15 * DAY_S) == []
-    soon = await look_at_certificates(server, ends - 13 * DAY_S)
+    assert await inspect_certificates(server, ends - 15 * DAY_S) == []
+    soon = await inspect_certificates(server, ends - 13 * DAY_S)
     assert [(" expires on " in each.text, each.already) for each in soon] == [(True, False)] * 2
-    late = await look_at_certificates(server, ends)
+    late = await inspect_certificates(server, ends)
     assert [each.text.partition(", so ")[2] for each in late] == [
         "clients refuse it; renew it",
         "other peers refuse it; renew it",
     ]
-    [early, _] = await look_at_certificates(server, 0)
+    [early, _] = await inspect_certificates(server, 0)
     assert "is not valid yet" in early.text
 
 
 async def test_the_certificate_for_websocket_links_is_looked_at_too(tmp_path: Path) -> None:
     alone = ServerConfig(my_id=0, peers=(), client_addresses=(), data_dir=tmp_path, data_log_dir=tmp_path)
     file = Authority(tmp_path).issue("link.pem")
-    [late] = await look_at_certificates(alone, 1e11, file)
+    [late] = await inspect_certificates(alone, 1e11, file)
     assert late.text.startswith(f"{file}: this server's certificate expired on ")
 
 
@@ -67,10 +67,10 @@ async def test_a_certificate_for_another_host_is_told(
 ) -> None:
     server = config(tmp_path, *names, host=host)
     now = own_certificate(server.peer_tls).ends - 100 * DAY_S  # type: ignore[arg-type]
-    found = await look_at_certificates(server, now)
+    found = await inspect_certificates(server, now)
     assert [f"is for {names[0]} and not for {host}" in each.text for each in found] == [True] * refused
     lenient = config(tmp_path, *names, host=host, hostname_verification=False)
-    assert await look_at_certificates(lenient, now) == []
+    assert await inspect_certificates(lenient, now) == []
 
 
 def test_files_that_would_end_the_start_are_told(tmp_path: Path) -> None:

@@ -93,7 +93,7 @@ async def test_the_next_epoch_is_noted_before_anybody_asks() -> None:
     disk = MemoryDisk({"acceptedEpoch": b"4", "currentEpoch": b"4"})
     loaded = await Epochs.load(disk, 0x400000001)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(loaded.note_next)
+        nursery.start_soon(loaded.accept_next)
         await trio.testing.wait_all_tasks_blocked()
     assert (loaded.accepted, disk.epoch("acceptedEpoch")) == (4, 5)
     assert (await Epochs.load(MemoryDisk({**disk.files}), 0x400000001)).accepted == 5, "after a crash it is a promise"

@@ -169,7 +169,7 @@ class AdminOrders:
         clients = [client for client in self._served().clients() if client.session and not client.closing]
         chosen = self._around.rng.sample(clients, round(len(clients) * percentage / ALL_PERCENT))
         for client in chosen:
-            client.turn_away()
+            client.shed()
             await trio.lowlevel.checkpoint()
         return {"connections_shed": len(chosen), "percentage_requested": percentage}
 

@@ -249,7 +249,7 @@ def member_infos(members: Iterable[Member], specs: tuple[PeerSpec, ...]) -> list
     """Members as the feed has them; the addresses of their admin ports are only in the file, ``specs``."""
     admins = {spec.id: spec.admin for spec in specs}
 
-    def told(member: Member) -> MemberInfo:
+    def info_of(member: Member) -> MemberInfo:
         return MemberInfo(
             id=member.id,
             role=member.role,
@@ -261,7 +261,7 @@ def member_infos(members: Iterable[Member], specs: tuple[PeerSpec, ...]) -> list
             admin=admins.get(member.id),
         )
 
-    return [told(member) for member in members]
+    return [info_of(member) for member in members]
 
 
 _READERS: Final[dict[type[Event], Callable[[PeerState, Any], None]]] = {

@@ -17,10 +17,11 @@ from trioquorum.backup import archive
 from trioquorum.backup.archive import Counts, counts_of
 from trioquorum.backup.directory import Loaded, load_directory
 from trioquorum.backup.restoring import BESIDE, MY_ID
+from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import DatabaseLoaded, DigestMismatch, Event, SnapshotSkipped, TornTailCut
 from trioquorum.offline import snapshots
-from trioquorum.offline.folders import DATA_FOLDER, files_in
+from trioquorum.offline.folders import files_in
 from trioquorum.offline.logs import FileReport, verify
 from trioquorum.storage.epochs import ACCEPTED, CURRENT
 from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid

@@ -24,8 +24,9 @@ from trioquorum.admin.event_file import PAST_FILE
 from trioquorum.backup import archive
 from trioquorum.backup.archive import Counts, Manifest, counts_of, flush, require_different
 from trioquorum.backup.directory import Loaded, load_directory
+from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import ConfigError, CorruptSnapshot, StorageError
-from trioquorum.offline.folders import DATA_FOLDER, files_in
+from trioquorum.offline.folders import files_in
 from trioquorum.offline.history import CLIENTS_FILE
 from trioquorum.offline.snapshots import load
 from trioquorum.storage.database import move_aside

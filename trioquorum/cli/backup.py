@@ -202,7 +202,7 @@ def recover(
 
     All directories get the newest history among them. The old data is kept next to it.
     """
-    from trioquorum.backup.restoring import plan_recovery, recover as begin_anew
+    from trioquorum.backup.restoring import plan_recovery, recover as start_over
 
     with failing():
         if log_dir is not None and len(data_dirs) > 1:
@@ -228,7 +228,7 @@ def recover(
         if not yes:
             typer.confirm("Are the other peers gone for good, and should these start over?", abort=True)
         with keeping_owners(*data_dirs, log_dir):
-            for kept in trio.run(begin_anew, plan):
+            for kept in trio.run(start_over, plan):
                 typer.echo(f"the old data is in {kept}")
     typer.echo(
         "Start these peers with a configuration that lists only them. Never start a lost peer with its old data."

@@ -31,10 +31,10 @@ from trioquorum.client.undoing import (
     make_plan,
     read_subtree,
 )
+from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import ConfigError, ConnectFailed, RequestFailed
 from trioquorum.monitor.asking import ask_peers
 from trioquorum.offline.describing import Json, describe_acl
-from trioquorum.offline.folders import DATA_FOLDER
 from trioquorum.offline.history import CLIENTS_FILE, COUNT, KnownClients, Question, answer, describe_difference
 from trioquorum.offline.past import Files
 from trioquorum.process.clocks import wall_clock_ms

@@ -73,7 +73,7 @@ def serve(
     from trioquorum.peer.security import LinkSecurity, check_use
     from trioquorum.process import log
     from trioquorum.process.clocks import wall_clock_ms
-    from trioquorum.server.credentials import look_at_certificates
+    from trioquorum.server.credentials import inspect_certificates
 
     log.configure(log_level, json=log_json)
     try:
@@ -88,7 +88,7 @@ def serve(
         for line in (*warnings, *cautions(server, peers or config, filter(None, secrets))):
             log.log_line("warning", line)
         if server.tls or server.peer_tls or link_certificate:
-            for finding in trio.run(look_at_certificates, server, wall_clock_ms() / 1000, link_certificate):
+            for finding in trio.run(inspect_certificates, server, wall_clock_ms() / 1000, link_certificate):
                 log.log_line("warning", finding.text)
         leadership = Leadership()
         around = Surroundings(leadership=leadership)
@@ -135,10 +135,10 @@ def _client(client: str | None, port: int | None) -> str | None:
 def _events(server: ServerConfig, level: str, manager: ServiceManager | None) -> "Events":
     """The events of the server, which are logged."""
     from trioquorum.process.log import logged_events
-    from trioquorum.process.readiness import tell_when_ready
+    from trioquorum.process.readiness import log_when_ready
 
     events = logged_events(server.my_id, level)
-    events.subscribe(tell_when_ready(server.my_id, server.data_dir), traces=False)
+    events.subscribe(log_when_ready(server.my_id, server.data_dir), traces=False)
     if manager is not None:
         events.subscribe(manager.read, traces=False)
     return events
@@ -290,16 +290,16 @@ def _read(file: Path, peer_id: int | None, overrides: Sequence[str]) -> tuple[Se
     if config.tls or config.peer_tls or config.auth.kerberos_keytab:
         # The server's modules load only where there is something to look at.
         from trioquorum.process.clocks import wall_clock_ms
-        from trioquorum.server.credentials import look_at_certificates, unusable_files
+        from trioquorum.server.credentials import inspect_certificates, unusable_files
 
         warnings += unusable_files(config)
-        warnings += [each.text for each in trio.run(look_at_certificates, config, wall_clock_ms() / 1000)]
+        warnings += [each.text for each in trio.run(inspect_certificates, config, wall_clock_ms() / 1000)]
     if any(not is_ip(spec.quorum.host) for spec in config.peers):
-        warnings += trio.run(_look_at_own_name, config)
+        warnings += trio.run(_check_own_name, config)
     return config, warnings, list(values_of(config, places))
 
 
-async def _look_at_own_name(config: ServerConfig) -> list[str]:
+async def _check_own_name(config: ServerConfig) -> list[str]:
     """Whether others can reach it, if a name server answers soon."""
     from trioquorum.peer.members import loopback_alone
 

@@ -1,6 +1,6 @@
 """A client's side of one session, sans-I/O (client-protocol §1, §3, §4, §11).
 
-The driver sends ``hello()`` on each new connection, then whatever ``take_output()`` gives; it hands what it received
+The driver sends ``hello()`` on each new connection, then whatever ``pop_output()`` gives; it hands what it received
 to ``feed`` and performs the effects in the order they come: that order is what makes a watch event precede the reply
 that shows the change. Requests are answered in the order they were submitted; ``xid`` only proves it.
 """
@@ -230,7 +230,7 @@ class Core:
     def _emit(self, xid: int, op: int, body: bytes = b"") -> None:
         self._output.append(_REQUEST_HEADER.pack(len(body) + 8, xid, op) + body)
 
-    def take_output(self) -> bytes:
+    def pop_output(self) -> bytes:
         """Everything queued since the last call, to be sent in one piece."""
         output = b"".join(self._output)
         self._output.clear()
@@ -410,7 +410,7 @@ class Core:
         effects = [*self._fail_all(lost), StateChanged(state)]
         if state is not State.CLOSED:
             lasting = self._watches.persistent()
-            effects += [Fired(WatchEvent(None, path), watchers) for path, watchers in self._watches.take_all()]
+            effects += [Fired(WatchEvent(None, path), watchers) for path, watchers in self._watches.pop_all()]
             self._watches = lasting  # for the next session
         return effects
 

@@ -96,7 +96,7 @@ class Watches:
                 told.update(recursive.get(path, {}))
         return list(told)
 
-    def take_all(self) -> list[tuple[str, list[Watcher]]]:
+    def pop_all(self) -> list[tuple[str, list[Watcher]]]:
         """Remove and return everything, by path: the session is gone."""
         told: dict[str, dict[Watcher, None]] = {}
         for watchers in self._tables.values():

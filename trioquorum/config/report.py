@@ -19,7 +19,7 @@ from trioquorum.config.peers_toml import default_dir, has_tables
 from trioquorum.config.security import (
     DIGEST_ALGORITHMS,
 )
-from trioquorum.config.server import ServerConfig
+from trioquorum.config.server import DATA_FOLDER, ServerConfig
 from trioquorum.config.text_file import read_java_text, read_text
 from trioquorum.zab.reconfig import is_loopback
 
@@ -29,7 +29,7 @@ DEFAULT: Final = "default"
 
 _SECRETS: Final = frozenset(("super_digest", "sasl_users", "users", "password", "key_password", "trust_password"))
 """Settings of any table."""
-_TOLD_OTHERWISE: Final = frozenset(("my_id", "peers", "config_version", "admin_host"))
+_SHOWN_ELSEWHERE: Final = frozenset(("my_id", "peers", "config_version", "admin_host"))
 
 
 class Value(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +68,7 @@ def _flat(config: ServerConfig) -> Iterator[tuple[str, Any]]:
         value = getattr(config, field)
         if isinstance(value, msgspec.Struct):
             yield from ((f"{field}.{name}", getattr(value, name)) for name in value.__struct_fields__)
-        elif field not in _TOLD_OTHERWISE and value is not None:
+        elif field not in _SHOWN_ELSEWHERE and value is not None:
             yield field, value
 
 
@@ -81,7 +81,6 @@ def _shown(value: Any) -> str:
 # Warnings: protections without effect, secrets that every user can read
 
 _OTHERS: Final = stat.S_IROTH | stat.S_IXOTH
-DATA_FOLDER: Final = "version-2"
 
 
 def cautions(config: ServerConfig, file: Path | None = None, secrets: Iterable[Path] = ()) -> Iterator[str]:

@@ -14,6 +14,9 @@ from trioquorum.zab.quorum import Member, QuorumConfig
 
 Role = Literal["participant", "observer"]
 
+DATA_FOLDER: Final = "version-2"
+"""The folder of snapshots and logs inside a data directory, as in ZooKeeper."""
+
 PEER_ID_MAX: Final = 0x7FFFFFFF
 
 PEER_ID_353_MAX: Final = 127

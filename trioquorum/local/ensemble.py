@@ -24,7 +24,7 @@ from trioquorum.admin.settings import AdminSettings, origin_of
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
 from trioquorum.monitor.status import ensemble_status, targets_of
-from trioquorum.process.running import see_end, start_python
+from trioquorum.process.running import start_python, wait_or_kill
 from trioquorum.transport import LOOPBACK, Address
 
 # Ports of loopback for ensembles that are laid out by the program.
@@ -175,7 +175,7 @@ class PeerProcesses(ControlledPeers):
         if process.poll() is None:
             process.send_signal(signal.SIGCONT)
             process.terminate()
-        await see_end(process, STOP_TIMEOUT_S)
+        await wait_or_kill(process, STOP_TIMEOUT_S)
 
     def _log_file(self, peer: int) -> Path:
         return self._data_dir / f"peer{peer}.log"

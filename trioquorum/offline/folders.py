@@ -7,15 +7,13 @@ the server's own code can load a directory without touching it.
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Final
 
 import trio
 
+from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import DiskFailed, StorageError
 from trioquorum.storage.disk import LOCK_FILE, AppendFile, AtomicFile
 from trioquorum.storage.snapshots import LOG, SNAPSHOT, zxid_of
-
-DATA_FOLDER: Final = "version-2"
 
 
 def files_in(data_dir: Path) -> Path:

@@ -60,7 +60,7 @@ def parse_moment(text: str, now_ms: int) -> tuple[int | None, int]:
         return None, int(moment.timestamp() * 1000)
     except (ValueError, OverflowError):
         raise ConfigError(
-            f"{text!r} is not a zxid or time; write a zxid like 0x100000001, a time like '2026-05-04 13:20' (UTC), or '10m ago'"
+            f"{text!r} is not a moment; write a zxid (0x100000001), a time like '2026-05-04 13:20' (UTC), or '10m ago'"
         ) from None
 
 

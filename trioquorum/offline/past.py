@@ -254,7 +254,7 @@ class Replay:
         self.tree = _new_tree()
         self.part = part
         self._files = files
-        self._tell = tell
+        self._report = tell
         self._reader = reader
         # What a quota counts stands in its own znode, and all of the tree has to be there to count it.
         self._loaded = Part(ROOT) if is_below(part.top, QUOTA) else part
@@ -438,7 +438,7 @@ class Replay:
             before, after = (self._version(tree, path, zxid) for tree in (old, new))
             node = new.nodes.get(path)
             changed_at = 0 if node is None else mzxid_of(node)
-            if before == after or changed_at > zxid or self._tell is None:
+            if before == after or changed_at > zxid or self._report is None:
                 continue
             if not all(self.may_read(path, tree) for tree, there in ((old, before), (new, after)) if there is not None):
                 continue
@@ -458,9 +458,9 @@ class Replay:
                     after=after,
                 )
             )
-        if self._tell is not None:
+        if self._report is not None:
             for change in sorted(found, key=lambda each: each.zxid):
-                self._tell(change)
+                self._report(change)
 
     # One transaction
 
@@ -488,7 +488,7 @@ class Replay:
     def _change(self, header: TxnHeader, kind: int, record: TxnRecord, path: str) -> None:
         tree = self.tree
         node = tree.nodes.get(path)
-        tells = self._tell is not None and self.part.covers(path)
+        tells = self._report is not None and self.part.covers(path)
         before = self._version(tree, path, header.zxid) if tells else None
         known = True
         may_read = self._reader is None or isinstance(record, _CREATES) or (node is not None and self.may_read(path))
@@ -511,7 +511,7 @@ class Replay:
         apply_part(tree, header, kind, record)
         if what != "changed":
             self._guessed.discard(path)
-        if tells and self._tell is not None and may_read and (what == "deleted" or self.may_read(path)):
+        if tells and self._report is not None and may_read and (what == "deleted" or self.may_read(path)):
             change = Change(
                 zxid=header.zxid,
                 time_ms=header.time_ms,
@@ -523,7 +523,7 @@ class Replay:
                 after=self._version(tree, path, header.zxid),
                 known=known,
             )
-            self._tell(change)
+            self._report(change)
 
     def _is_known(self, path: str, node: Node, zxid: int) -> bool:
         """Whether the tree has what ``node`` held just before ``zxid``, and nothing later."""

@@ -7,12 +7,12 @@ and that a caller does not hang for long while none has. They are in one of thre
   read-only service takes over after a grace period. It must stop before the next role changes the tree
   (``end_reading``);
 - a role serves (``hand_over``, ``serve``);
-- a role is over, but waits for its disk (``serve_behind_roles``, ``refuse_until``): as without a role, but no reads.
+- a role is over, but waits for its disk (``serve_after_roles``, ``refuse_until``): as without a role, but no reads.
 
 To refuse at once between roles would be simpler. But after a handover the next role is there in a moment, so new
 connections first wait for up to ``CALLERS_WAIT_S``.
 
-Each service also needs a task for its work in slices: ``work_off``.
+Each service also needs a task for its work in slices: ``run_slices``.
 """
 
 from collections.abc import Awaitable, Callable
@@ -29,7 +29,7 @@ from trioquorum.server.clients import ClientPorts
 PATIENCE_S: Final = 0.1
 
 
-async def work_off(service: Service, slices: Slices) -> None:
+async def run_slices(service: Service, slices: Slices) -> None:
     """Go on whenever ``slices`` of ``service`` are busy, and let others have their turn in between."""
     there_is = trio.Event()
     slices.on_busy = there_is.set
@@ -38,7 +38,7 @@ async def work_off(service: Service, slices: Slices) -> None:
             await there_is.wait()
             there_is = trio.Event()
             slices.on_busy = there_is.set
-            slices.go_on()
+            slices.run_slice()
             service.flush()
             if slices.busy:
                 there_is.set()
@@ -128,8 +128,8 @@ class ClientTurns:
         service = read_only()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._ports.serve, service)
-            nursery.start_soon(work_off, service, service.long)
-            nursery.start_soon(work_off, service, service.slow_answers)
+            nursery.start_soon(run_slices, service, service.long)
+            nursery.start_soon(run_slices, service, service.slow_answers)
             while True:
                 await trio.sleep(self._tick_s)
                 service.expire()
@@ -165,7 +165,7 @@ class ClientTurns:
         finally:
             self._given_up.set()
 
-    async def serve_behind_roles(self) -> None:
+    async def serve_after_roles(self) -> None:
         """Tell clients that this peer does not serve any more, whenever a role waits for a disk before it can end."""
         while True:
             role = self._given_up

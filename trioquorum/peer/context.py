@@ -29,6 +29,7 @@ import msgspec
 import trio
 
 from trioquorum.config import ServerConfig
+from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import DOES_NOT_LEAD, DiskFull, NotHandedOver, NotRestored
 from trioquorum.events import Events, ReadOnlyBegan, SnapshotFailed
 from trioquorum.metrics import Metrics
@@ -357,8 +358,6 @@ class Leadership:
 
 # The peer
 
-DATA_FOLDER = "version-2"
-
 
 def _unwatched(_: object) -> None:
     """The default hook: does nothing."""
@@ -456,7 +455,7 @@ class PeerContext:
         self.options = service_options(config, around.wall_ms, around.nonce, audit_of(config, events))
         self.masters = Masters(config, around.rng)
         votes = config.me is not None and config.me.role != "observer"
-        self.tongues = PeerDialects(Proofs(config.peer_sasl, around.nonce, votes=votes))
+        self.dialects = PeerDialects(Proofs(config.peer_sasl, around.nonce, votes=votes))
         self.oracle: Oracle | None = None
         if config.oracle_path:
             self.oracle = Oracle(around.oracle or file_oracle(Path(config.oracle_path)))
@@ -477,9 +476,9 @@ class PeerContext:
             self.members.begin_history(self._wall_ms() << 8 | self.config.my_id & 0xFF)
 
     @contextmanager
-    def told_of_flushes(self, told: Callable[[int], None]) -> Iterator[None]:
-        """In this block ``told`` is called after each flush of the log, with the zxid up to which it is durable."""
-        self.log.on_flushed = told
+    def watching_flushes(self, on_flush: Callable[[int], None]) -> Iterator[None]:
+        """In this block ``on_flush`` is called after each flush of the log, with the zxid up to which it is durable."""
+        self.log.on_flushed = on_flush
         try:
             yield
         finally:

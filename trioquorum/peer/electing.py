@@ -255,7 +255,7 @@ class Elections:
     def leave(self) -> bool:
         """We are about to stop: if we lead servers of ZooKeeper, they need help to elect another leader soon."""
         heard = self.mesh.linked().intersection(self._election.others)
-        if self._election.state is PeerState.LEADING and any(map(self.mesh.tongues.speaks_java, heard)):
+        if self._election.state is PeerState.LEADING and any(map(self.mesh.dialects.speaks_java, heard)):
             self._farewell = Farewell(heard, self._election.config_text)
         return self.leaves
 

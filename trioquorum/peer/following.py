@@ -29,7 +29,7 @@ import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError, RoleEnded, first_cause
 from trioquorum.events import Established, LinkDown, LinkUp, PhaseChanged, SyncReceived
-from trioquorum.peer.client_turns import work_off
+from trioquorum.peer.client_turns import run_slices
 from trioquorum.peer.context import LAST_REPLIES_S, PeerContext
 from trioquorum.peer.electing import Elections
 from trioquorum.peer.java import JavaLink, to_master
@@ -116,7 +116,7 @@ class Following:
         reason = "the role ended"
         events.emit(LinkUp(kind="quorum", peer=self._master, address=link.remote))
         try:
-            with self._peer.told_of_flushes(self._followed.flushed):
+            with self._peer.watching_flushes(self._followed.flushed):
                 await self._learn(link, first)
         except* LinkClosed as group:
             reason = str(first_cause(group))
@@ -139,8 +139,8 @@ class Following:
             if not self._observer:
                 nursery.start_soon(self._prove_disk_in_silence)
             nursery.start_soon(self._answer_who_could_lead)
-            nursery.start_soon(work_off, service, service.long)
-            nursery.start_soon(work_off, service, service.slow_answers)
+            nursery.start_soon(run_slices, service, service.long)
+            nursery.start_soon(run_slices, service, service.slow_answers)
             self._feed_observers(service, nursery)
             nursery.start_soon(self._peer.clients.serve, service)
             nursery.start_soon(self._peer.keeper.run)
@@ -213,7 +213,7 @@ class Following:
         answered = False
         try:
             with trio.move_on_after(self._init_limit_s):
-                link = await to_master(link, self._peer.tongues, self._master, self._frame_bytes_max)
+                link = await to_master(link, self._peer.dialects, self._master, self._frame_bytes_max)
                 first = self._first_packet()
                 if not isinstance(link, JavaLink):
                     first.data = with_frame_limit(first.data, self._frame_bytes_max)
@@ -304,7 +304,7 @@ class Following:
             case effects.SetLastSeen(config):
                 await members.propose(config)
             case effects.TakeConfig(config):
-                await members.take(config)
+                await members.adopt(config)
             case effects.Succeeded(leader):
                 if not members.may_lead(leader):
                     raise PeerProtocolError(f"peer {leader}, which does not vote, is to lead")

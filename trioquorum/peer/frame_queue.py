@@ -50,17 +50,17 @@ class FrameQueue:
             self._bytes += len(frame)
         self.filled.set()
 
-    def take(self) -> bytes:
+    def pop(self) -> bytes:
         """The oldest frame; there must be one."""
         frame = self.frames.popleft()
         self._bytes -= len(frame)
         return frame
 
-    def take_together(self, bytes_max: int) -> list[bytes]:
+    def pop_batch(self, bytes_max: int) -> list[bytes]:
         """The oldest frames, until they reach ``bytes_max``; there must be one."""
-        taken = [self.take()]
+        taken = [self.pop()]
         size = len(taken[0])
         while self.frames and size < bytes_max:
-            taken.append(self.take())
+            taken.append(self.pop())
             size += len(taken[-1])
         return taken

@@ -110,7 +110,7 @@ class MeshPeer:
         self.failures = 0
         self.changed.unpark_all()
 
-    def take_address(self) -> Address:
+    def next_address(self) -> Address:
         """Where to dial this time."""
         named, self.named = self.named, None
         return named or self.address
@@ -164,7 +164,7 @@ class PeerDialects:
         self._ours: set[int] = set()
         self._greeted_in_ours: set[int] = set()
 
-    def heard(self, sid: int, *, java: bool) -> None:
+    def record(self, sid: int, *, java: bool) -> None:
         """A vote of ``sid`` shows what it is."""
         known, other = (self._java, self._ours) if java else (self._ours, self._java)
         _remember(known, sid)
@@ -213,17 +213,17 @@ _HEAD_BYTES: Final = 20
 _ADDRESS_BYTES_MAX: Final = 2048
 
 
-def called(link: Link, tongues: PeerDialects, my_id: int) -> Link:
+def called(link: Link, dialects: PeerDialects, my_id: int) -> Link:
     """A link that was accepted; its first frame is the introduction of the caller, whatever it speaks."""
-    return _ElectionLink(link, tongues, my_id=my_id) if isinstance(link, ByteLink) else link
+    return _ElectionLink(link, dialects, my_id=my_id) if isinstance(link, ByteLink) else link
 
 
-def calling(link: Link, tongues: PeerDialects, peer: MeshPeer) -> Link:
+def calling(link: Link, dialects: PeerDialects, peer: MeshPeer) -> Link:
     """A link that we dialled to ``peer``; the first frame that is sent must be our introduction."""
-    return _ElectionLink(link, tongues, peer) if isinstance(link, ByteLink) else link
+    return _ElectionLink(link, dialects, peer) if isinstance(link, ByteLink) else link
 
 
-async def ask_to_be_called(link: Link, tongues: PeerDialects, peer: MeshPeer, hello: bytes) -> None:
+async def ask_to_be_called(link: Link, dialects: PeerDialects, peer: MeshPeer, hello: bytes) -> None:
     """Say who we are on a link that we dialled and that will not stay.
 
     ``peer`` closes it when it has read that, and calls. Java may take its time with the first, and calls only then: so
@@ -232,12 +232,12 @@ async def ask_to_be_called(link: Link, tongues: PeerDialects, peer: MeshPeer, he
     Raises:
         LinkClosed, PeerProtocolError: the link ended, as it should; ``CallRefused`` if one end refuses the other.
     """
-    asking = calling(link, tongues, peer)
+    asking = calling(link, dialects, peer)
     await asking.send(hello)
     if asking is link:
         await link.receive()
         return
-    if tongues.greets_in_ours(peer.sid):
+    if dialects.greets_in_ours(peer.sid):
         try:
             await link.receive()
         except CallRefused:
@@ -247,21 +247,21 @@ async def ask_to_be_called(link: Link, tongues: PeerDialects, peer: MeshPeer, he
     await link.aclose()
     await trio.sleep(CALL_BACK_S)
     if peer.scope is None:
-        _try_otherwise(tongues, peer)
+        _try_otherwise(dialects, peer)
 
 
-def _try_otherwise(tongues: PeerDialects, peer: MeshPeer) -> None:
+def _try_otherwise(dialects: PeerDialects, peer: MeshPeer) -> None:
     """``peer`` did not understand how we greeted."""
-    tongues.misunderstood(peer.sid)
-    if tongues.greets_in_ours(peer.sid):
+    dialects.misunderstood(peer.sid)
+    if dialects.greets_in_ours(peer.sid):
         peer.call_now = True  # The other way back there is no hurry: more likely it is busy.
 
 
 class _ElectionLink:
-    def __init__(self, link: ByteLink, tongues: PeerDialects, peer: MeshPeer | None = None, my_id: int = -1) -> None:
+    def __init__(self, link: ByteLink, dialects: PeerDialects, peer: MeshPeer | None = None, my_id: int = -1) -> None:
         self._link = link
         self._my_id = my_id
-        self._tongues = tongues
+        self._dialects = dialects
         self._peer = peer
         self._sid = None if peer is None else peer.sid
         self._introduces = peer is not None
@@ -277,7 +277,7 @@ class _ElectionLink:
     async def send(self, frame: bytes) -> None:
         """A frame of ours, as the other end understands it."""
         try:
-            await self._say(frame)
+            await self._send_frame(frame)
         except LinkClosed:
             self._ended()
             raise
@@ -286,12 +286,12 @@ class _ElectionLink:
         """Nothing came back: perhaps it did not understand how we greeted."""
         if self._peer is not None and not self._heard:
             self._heard = True
-            _try_otherwise(self._tongues, self._peer)
+            _try_otherwise(self._dialects, self._peer)
 
-    async def _say(self, frame: bytes) -> None:
+    async def _send_frame(self, frame: bytes) -> None:
         if self._introduces and self._sid is not None:
             self._introduces = False
-            if self._tongues.greets_in_ours(self._sid):
+            if self._dialects.greets_in_ours(self._sid):
                 self._java = False
                 self._introduced.set()
             else:
@@ -299,7 +299,7 @@ class _ElectionLink:
                 address = Address.parse(hello.address)
                 host = f"[{address.host}]" if ":" in address.host else address.host
                 await self._link.write(encode_java_hello(hello.sid, [f"{host}:{address.port}"]))
-                await self._tongues.proofs.prove(self._link)
+                await self._dialects.proofs.prove(self._link)
                 self._introduced.set()
                 return
         elif self._java:
@@ -321,7 +321,7 @@ class _ElectionLink:
         self._heard = True
         # Our votes are lists, and as such begin with a byte above 0x80; Java's begin with a small number.
         self._java = frame[:1] == b"\0" and not frame.endswith(MARK)
-        self._tongues.heard(self._sid, java=self._java)
+        self._dialects.record(self._sid, java=self._java)
         if frame[:1] != b"\0":
             return frame
         try:
@@ -334,20 +334,20 @@ class _ElectionLink:
     async def _introduction(self) -> bytes:
         first = await self._link.peek(len(_NEGATIVE))
         if first not in (_NEGATIVE, _BARE_SID):
-            if self._tongues.proofs.demands:
+            if self._dialects.proofs.demands:
                 raise PeerProtocolError("it does not prove who it is")
             frame = await self._link.receive()
             self._sid = decode_hello(frame).sid
             self._java = False
             self._heard = True
-            self._tongues.greeted(self._sid)
+            self._dialects.greeted(self._sid)
             return frame
         head = await read_exactly(self._link, _SID_BYTES if first == _BARE_SID else _HEAD_BYTES)
         size = int.from_bytes(head[_SID_BYTES + 8 :], "big") if first == _NEGATIVE else 0
         if size > _ADDRESS_BYTES_MAX:
             raise PeerProtocolError(f"an introduction with an address of {size} bytes")
         sid, addresses, _ = decode_java_hello(head + await read_exactly(self._link, size))
-        proofs = self._tongues.proofs
+        proofs = self._dialects.proofs
         if proofs.demands or keeps_dialled(sid, self._my_id):  # Nobody else stays: it is called back.
             await proofs.check(self._link, election=True)
         self._sid = sid
@@ -403,7 +403,7 @@ class JavaLink:
         await self._link.aclose()
 
 
-async def to_master(link: Link, tongues: PeerDialects, sid: int, packet_bytes_max: int) -> Link:
+async def to_master(link: Link, dialects: PeerDialects, sid: int, packet_bytes_max: int) -> Link:
     """A link that a learner dialled to ``sid``, which it knows by its votes.
 
     Raises:
@@ -412,12 +412,12 @@ async def to_master(link: Link, tongues: PeerDialects, sid: int, packet_bytes_ma
     await trio.lowlevel.checkpoint()
     if not isinstance(link, ByteLink):
         return link
-    await tongues.proofs.prove(link)
-    return JavaLink(link, FromMaster(packet_bytes_max)) if tongues.is_java(sid) else link
+    await dialects.proofs.prove(link)
+    return JavaLink(link, FromMaster(packet_bytes_max)) if dialects.is_java(sid) else link
 
 
 async def from_learner(
-    link: Link, tongues: PeerDialects, service: Callable[[], Service], packet_bytes_max: int
+    link: Link, dialects: PeerDialects, service: Callable[[], Service], packet_bytes_max: int
 ) -> Link:
     """A link that a learner dialled to a master with this ``service``: its first bytes show what it speaks.
 
@@ -429,7 +429,7 @@ async def from_learner(
     await trio.lowlevel.checkpoint()
     if not isinstance(link, ByteLink):
         return link
-    await tongues.proofs.check(link)
+    await dialects.proofs.check(link)
     if await link.peek(len(_INTRODUCTIONS[0])) in _INTRODUCTIONS:
         return JavaLink(link, FromLearner(packet_bytes_max, _Locals(service).has))
     return link

@@ -42,7 +42,7 @@ from trioquorum.errors import (
     StorageError,
 )
 from trioquorum.events import Established, NodesSwept, OwnLogHangs, PhaseChanged, VotersLackRoom, VotersWithoutData
-from trioquorum.peer.client_turns import finished, work_off
+from trioquorum.peer.client_turns import finished, run_slices
 from trioquorum.peer.context import LAST_REPLIES_S, PeerContext
 from trioquorum.peer.electing import Elections, Oracle
 from trioquorum.peer.handing_over import LOOK_S, HandingOver
@@ -567,7 +567,7 @@ class Leading:
         stepping_aside = SteppingAside(
             peer, self._elections, self.port, handing_over, lambda: self.service.machine.config
         )
-        with peer.told_of_flushes(self._logged), peer.leadership.held(handing_over):
+        with peer.watching_flushes(self._logged), peer.leadership.held(handing_over):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(peer.members.serves, self.epoch, history, None)
                 nursery.start_soon(handing_over.run)
@@ -578,9 +578,9 @@ class Leading:
                 nursery.start_soon(peer.keeper.run)
                 nursery.start_soon(peer.expect_next_leader)
                 nursery.start_soon(sweep, peer, self.service)
-                nursery.start_soon(work_off, self.service, self.service.long)
-                nursery.start_soon(work_off, self.service, self.service.slow_answers)
-                nursery.start_soon(work_off, self.service, self.service.preparing)
+                nursery.start_soon(run_slices, self.service, self.service.long)
+                nursery.start_soon(run_slices, self.service, self.service.slow_answers)
+                nursery.start_soon(run_slices, self.service, self.service.preparing)
                 nursery.start_soon(self._reconfiguring.run, self.service, name="reconfigurations")
                 try:
                     await self._ticker()
@@ -648,7 +648,7 @@ class Leading:
 
     def sync(self, handler: JoinedLearner, session: int, cxid: int, body: bytes) -> None:
         """A learner's client asks for a sync."""
-        self.service.heard_of(session)
+        self.service.on_forwarded(session)
         self.service.learner_sync(handler.sid)
 
     def revalidate(self, handler: JoinedLearner, session: int, timeout_ms: int) -> None:
@@ -750,14 +750,14 @@ async def _serve(peer: PeerContext) -> None:
     service.start()
     peer.events.emit(Established(role="standalone", leader=my_id, epoch=epoch_of(last_zxid), zxid=last_zxid))
     term = Alone(peer, service)
-    with peer.told_of_flushes(service.logged), peer.leadership.held(term):
+    with peer.watching_flushes(service.logged), peer.leadership.held(term):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(peer.clients.serve, service)
             nursery.start_soon(peer.keeper.run)
             nursery.start_soon(sweep, peer, service)
-            nursery.start_soon(work_off, service, service.long)
-            nursery.start_soon(work_off, service, service.slow_answers)
-            nursery.start_soon(work_off, service, service.preparing)
+            nursery.start_soon(run_slices, service, service.long)
+            nursery.start_soon(run_slices, service, service.slow_answers)
+            nursery.start_soon(run_slices, service, service.preparing)
             nursery.start_soon(_tick, peer, service, nursery.cancel_scope)
             await term.run()
             nursery.cancel_scope.cancel(reason="another tree was restored")

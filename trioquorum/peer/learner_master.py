@@ -375,8 +375,8 @@ class LearnerHandler:
         limits = master.peer.config.limits
         limit_s = min(limits.handshake_timeout_ms / 1000, master.init_limit_s)
         with trio.move_on_after(limit_s):
-            tongues, frame_max = master.peer.tongues, limits.link_frame_bytes_max
-            self._link = await from_learner(self._link, tongues, lambda: master.service, frame_max)
+            dialects, frame_max = master.peer.dialects, limits.link_frame_bytes_max
+            self._link = await from_learner(self._link, dialects, lambda: master.service, frame_max)
         packet = (await self._packets(limit_s))[0]
         if packet.type not in master.introductions:
             raise PeerProtocolError(f"first packet of type {packet.type}")
@@ -488,7 +488,7 @@ class LearnerHandler:
         log = master.peer.db.log
         self._forwarded = Forwarded(self.owner, log, taker, sync, ack_taker, self._take)
         while True:
-            await deliver(self._link, self._forwarded.take, master.service.flush)
+            await deliver(self._link, self._forwarded.on_frame, master.service.flush)
             await master.peer.log_writer.wait_room()
 
     def _take(self, packet: QuorumPacket) -> None:

@@ -171,9 +171,9 @@ class LinkOutbox:
                         await nowait.send_rest()
                     while queue.frames:
                         if gathering is None:
-                            await send(link, queue.take())
+                            await send(link, queue.pop())
                         else:
-                            await gathering.send_together(queue.take_together(TOGETHER_BYTES))
+                            await gathering.send_together(queue.pop_batch(TOGETHER_BYTES))
                     queue.filled = trio.Event()
                     queue.send_nowait = None if nowait is None else nowait.send_nowait
                     await queue.filled.wait()
@@ -304,7 +304,7 @@ class ElectionMesh:
         connect_timeout_ms: int,
         rng: random.Random,
         *,
-        tongues: PeerDialects | None = None,
+        dialects: PeerDialects | None = None,
         on_link_up: Callable[[int], None] | None = None,
         on_link_down: Callable[[int], None] | None = None,
     ) -> None:
@@ -317,7 +317,7 @@ class ElectionMesh:
         self._connect_timeout_s = connect_timeout_ms / 1000
         self._handshake_timeout_s = limits.handshake_timeout_ms / 1000
         self._rng = rng
-        self.tongues = tongues or PeerDialects()
+        self.dialects = dialects or PeerDialects()
         self._on_link_up = on_link_up or _unheeded
         self._on_link_down = on_link_down or _unheeded
         self._hello = self._introduce()
@@ -471,7 +471,7 @@ class ElectionMesh:
 
     async def _dial(self, peer: MeshPeer) -> None:
         """One attempt; a link that stays is served to its end."""
-        address = peer.take_address()
+        address = peer.next_address()
         transport = self._transports[address.scheme]
         try:
             with trio.fail_after(self._connect_timeout_s):
@@ -485,7 +485,7 @@ class ElectionMesh:
             return  # Normal: the peer may be down for days.
         async with aclosing(link):
             if keeps_dialled(self._my_id, peer.sid):
-                await self._serve(peer, calling(link, self.tongues, peer), self._hello)
+                await self._serve(peer, calling(link, self.dialects, peer), self._hello)
             else:
                 await self._ask_to_be_called(peer, link)
         if peer.is_deaf():
@@ -496,7 +496,7 @@ class ElectionMesh:
         with trio.move_on_after(self._handshake_timeout_s):
             await trio.lowlevel.checkpoint()
             try:
-                await ask_to_be_called(link, self.tongues, peer, self._hello)
+                await ask_to_be_called(link, self.dialects, peer, self._hello)
             except CallRefused as error:
                 self._denied(peer, str(error))
             except (LinkClosed, PeerProtocolError):
@@ -510,7 +510,7 @@ class ElectionMesh:
     # -- we are dialled --------------------------------------------------------------------------------------------
 
     async def _answer(self, link: Link, patience: trio.CancelScope) -> None:
-        link = called(link, self.tongues, self._my_id)
+        link = called(link, self.dialects, self._my_id)
         async with aclosing(link):
             try:
                 hello = await self._first_frame(link, patience)
@@ -580,7 +580,7 @@ class ElectionMesh:
         with trio.CancelScope() as scope:
             peer.link_up(scope)
             if hello is None or peer.unheard < QUIET_AFTER:
-                self._tell_link(peer, link)
+                self._announce_link(peer, link)
             self._on_link_up(peer.sid)
             reason = "we stop"
             try:
@@ -593,7 +593,7 @@ class ElectionMesh:
         if peer.scope is None:
             self._on_link_down(peer.sid)
 
-    def _tell_link(self, peer: MeshPeer, link: Link) -> None:
+    def _announce_link(self, peer: MeshPeer, link: Link) -> None:
         """Have the log and the page know the link of ``peer``, once."""
         if peer.scope is not None and peer.scope not in self._told:
             self._told.add(peer.scope)
@@ -637,7 +637,7 @@ class ElectionMesh:
         while True:
             frame = await link.receive()
             peer.silent_resends = peer.unheard = 0
-            self._tell_link(peer, link)
+            self._announce_link(peer, link)
             try:
                 note = decode_notification(frame)
             except PeerProtocolError as error:

@@ -9,14 +9,15 @@ come from several places, and it knows which one overrides which:
   They count until a leader is established, or a new list could elect a leader without the data.
 
 There is one for the whole life of a peer. The leader's role calls ``propose`` and ``activate``, the learner's role
-these and ``take``; ``peer/electing.py`` passes on the configurations that come with votes (``hear``, ``hear_list``).
+these and ``adopt``; ``peer/electing.py`` passes on the configurations that come with votes (``on_vote_config``,
+``on_vote_list``).
 
 Each change goes the same way: it is written to disk first (``storage/epochs.py``). Then ``_spread`` updates the
 election links, the election itself and the client ports. Last, the caller learns whether its role ends. In another
 order, a crash could leave a peer that has voted by a configuration that it does not remember.
 
 A role does not look at the result itself: ``zab/reconfig.py: outcome`` decides. If a leader is named, it is kept here
-for the next role, which then needs no election (``take_next_leader``).
+for the next role, which then needs no election (``pop_next_leader``).
 """
 
 from ipaddress import ip_address
@@ -227,7 +228,7 @@ class Members:
             await self._stored.propose(config)
         self._proposed(known)
 
-    async def take(self, config: QuorumConfig) -> None:
+    async def adopt(self, config: QuorumConfig) -> None:
         """An established leader sees ``config`` last; durable on return.
 
         Raises:
@@ -241,7 +242,7 @@ class Members:
     def _proposed(self, known: int) -> None:
         if self.last_seen.version != known:
             if self.pending:
-                self._events.emit(_told(MembershipProposed, self.last_seen))
+                self._events.emit(_event_of(MembershipProposed, self.last_seen))
             self._spread()
 
     async def activate(self, config: QuorumConfig, leader: int, designated: int | None) -> bool:
@@ -260,7 +261,7 @@ class Members:
             newer = await self._stored.activate(config)
         if not newer:
             return False
-        self._events.emit(_told(MembershipChanged, config))
+        self._events.emit(_event_of(MembershipChanged, config))
         self._spread()
         means = outcome(self._my_id, leader, old, config, designated)
         self._next_leader = means.next_leader
@@ -276,7 +277,7 @@ class Members:
         """Whether the next role is to be taken without an election."""
         return self._next_leader is not None
 
-    def take_next_leader(self) -> int | None:
+    def pop_next_leader(self) -> int | None:
         """Whom a reconfiguration or the last leader designated: then there is no election; once."""
         leader, self._next_leader = self._next_leader, None
         return leader
@@ -292,7 +293,7 @@ class Members:
         mine = self.committed.members.get(self._my_id)
         return self.committed.version == 0 and mine is not None and Address.parse(mine.quorum).host in WILDCARD_HOSTS
 
-    def hear_name(self, text: str) -> None:
+    def on_vote_address(self, text: str) -> None:
         """A peer's vote came with its configuration, which says where this peer is reached."""
         try:
             config = parse_config(text)
@@ -302,7 +303,7 @@ class Members:
         if heard is not None and Address.parse(heard.quorum).host not in WILDCARD_HOSTS:
             self._name = Address.parse(heard.quorum).host
 
-    def take_name(self) -> None:
+    def adopt_name(self) -> None:
         """From now on the configuration has the name that was received; this peer listens where its operator wrote."""
         if self._name is None or not self.lacks_name:
             return
@@ -318,7 +319,7 @@ class Members:
 
     # Between roles
 
-    def hear(self, text: str) -> bool:
+    def on_vote_config(self, text: str) -> bool:
         """A peer's vote came with a newer configuration; whether to look again, by that one (§5.1.2)."""
         if not self._enabled:
             return False
@@ -331,7 +332,7 @@ class Members:
         self._heard = config
         return True
 
-    def hear_list(self, text: str) -> bool:
+    def on_vote_list(self, text: str) -> bool:
         """This peer has no history, and a voter serves by this list of servers; whether to look again, by both.
 
         A new server would else not find a leader that its file does not name, or that too few follow by its own list;
@@ -368,7 +369,7 @@ def _everywhere_if(written: Address, address: Address) -> Address:
     return msgspec.structs.replace(address, host=written.host, others=())
 
 
-def _told(
+def _event_of(
     kind: type[MembershipProposed] | type[MembershipChanged], config: QuorumConfig
 ) -> MembershipProposed | MembershipChanged:
     return kind(version=config.version, voters=tuple(sorted(config.voters)), observers=tuple(sorted(config.observers)))
@@ -403,7 +404,7 @@ async def loopback_alone(config: ServerConfig) -> OwnNameIsLoopback | None:
     return None
 
 
-async def tell_of_loopback(config: ServerConfig, events: Events) -> None:
+async def warn_of_loopback(config: ServerConfig, events: Events) -> None:
     """Look once, when the names can be looked up."""
     found = await loopback_alone(config)
     if found is not None:

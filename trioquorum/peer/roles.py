@@ -66,15 +66,15 @@ class Peer:
             with roles:
                 await self._open_links(nursery, elections.mesh)
                 await nursery.start(elections.run)
-                nursery.start_soon(self._context.clients.serve_behind_roles)
+                nursery.start_soon(self._context.clients.serve_after_roles)
                 tick_s = self._context.config.tick_time_ms / 1000
                 nursery.start_soon(elections.watch_links, self._context.stats, tick_s)
                 nursery.start_soon(self._context.health.watch, name="own health")
-                await self._take_roles(elections)
+                await self._run_roles(elections)
             await elections.left()
             nursery.cancel_scope.cancel(reason="the peer stops")
 
-    async def _take_roles(self, elections: Elections) -> None:
+    async def _run_roles(self, elections: Elections) -> None:
         reason = "the peer starts"
         pause_s = 0.0
         while True:
@@ -107,7 +107,7 @@ class Peer:
             context.events,
             config.connect_timeout_ms,
             context.rng,
-            tongues=context.tongues,
+            dialects=context.dialects,
         )
 
     def _elections(self) -> Elections:
@@ -123,15 +123,15 @@ class Peer:
         )
         asks = context.oracle.lets_lead_alone if context.oracle is not None else None
         members = context.members
-        reads = members.hear_name if members.lacks_name else None
+        reads = members.on_vote_address if members.lacks_name else None
         return Elections(
             machine,
             self._mesh(),
             context.events,
             asks,
-            takes_config=members.hear,
+            takes_config=members.on_vote_config,
             reads_config=reads,
-            takes_list=members.hear_list,
+            takes_list=members.on_vote_list,
         )
 
     async def _one_role(self, elections: Elections, reason: str) -> tuple[bool, str]:
@@ -160,7 +160,7 @@ class Peer:
                 nursery.start_soon(context.clients.serve_without_role)
                 if context.members.epoch_is_over:
                     context.members.epoch_is_over = False
-                    nursery.start_soon(context.epochs.note_next)
+                    nursery.start_soon(context.epochs.accept_next)
                 step: LendHistory | TakeHistory | None = None
                 try:
                     state, vote, why = await self._choose(elections)
@@ -182,13 +182,13 @@ class Peer:
         """The next role and why: by an election, or as a reconfiguration designated it (quorum-protocol §6)."""
         members, db, epochs = self._context.members, self._context.db, self._context.epochs
         await trio.lowlevel.checkpoint()
-        leader = members.take_next_leader()
+        leader = members.pop_next_leader()
         if leader is not None:
             state, vote = elections.designated(leader, zxid=db.last_zxid, peer_epoch=epochs.current)
             return state, vote, f"peer {vote.leader} is designated to lead"
         await members.adopt_heard()
         state, vote = await elections.look(zxid=db.vote_zxid, peer_epoch=epochs.current)
-        members.take_name()
+        members.adopt_name()
         return state, vote, f"peer {vote.leader} was elected"
 
     async def _exchange_history(self, elections: Elections, step: LendHistory | TakeHistory) -> None:

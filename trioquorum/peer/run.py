@@ -20,11 +20,11 @@ from functools import partial
 import trio
 
 from trioquorum.config import ServerConfig
+from trioquorum.config.server import DATA_FOLDER as DATA_FOLDER
 from trioquorum.errors import DiskFull, first_cause
 from trioquorum.events import Events, PeerStarted, PeerStopped
 from trioquorum.metrics import Metrics
 from trioquorum.peer.context import (
-    DATA_FOLDER as DATA_FOLDER,
     PeerContext,
     Surroundings as Surroundings,
     certificates_of,
@@ -32,7 +32,7 @@ from trioquorum.peer.context import (
     open_disks,
 )
 from trioquorum.peer.links import patiently
-from trioquorum.peer.members import Members, tell_of_loopback
+from trioquorum.peer.members import Members, warn_of_loopback
 from trioquorum.peer.roles import Peer
 from trioquorum.pipeline.stats import ServerStats
 from trioquorum.server.admission import ClientSide
@@ -172,7 +172,7 @@ class _Life:
                 nursery.start_soon(self._room.watch, name="room on disk")
                 nursery.start_soon(db.log_writer.watch, name="slow flushes")
                 started()
-                nursery.start_soon(tell_of_loopback, self._config, self._events, name="own name")
+                nursery.start_soon(warn_of_loopback, self._config, self._events, name="own name")
                 await peer.run()
         except* DiskFull:
             peer.lacks_room()

@@ -42,12 +42,12 @@ class Audit:
 
     def server(self, operation: str, result: str) -> None:
         """The server itself starts or stops."""
-        self._tell(user=self._server_user, operation=operation, result=result)
+        self._emit(user=self._server_user, operation=operation, result=result)
 
     def session_ended(self, session: int, paths: Sequence[str]) -> None:
         """These ephemerals went with their session."""
         for path in paths:
-            self._tell(
+            self._emit(
                 session=_hexadecimal(session),
                 user=self._server_user,
                 operation="ephemeralZNodeDeletionOnSessionCloseOrExpire",
@@ -94,7 +94,7 @@ class Audit:
         kind: str | None = None,
         acl: str | None = None,
     ) -> None:
-        self._tell(
+        self._emit(
             session=_hexadecimal(client.session),
             user=",".join(filter(None, (_user(scheme, who) for scheme, who in client.auth))),
             ip=client.address.rpartition(":")[0],
@@ -105,7 +105,7 @@ class Audit:
             result="failure" if failed else "success",
         )
 
-    def _tell(self, **fields: str | None) -> None:
+    def _emit(self, **fields: str | None) -> None:
         self._events.emit(Audited(line="\t".join(f"{name}={value}" for name, value in fields.items() if value)))
 
 

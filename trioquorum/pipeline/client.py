@@ -45,8 +45,8 @@ class Client:
         "closing",
         "driver",
         "fence",
-        "heard",
         "held",
+        "last_active",
         "last_op",
         "last_xid",
         "last_zxid",
@@ -73,7 +73,7 @@ class Client:
         self.address = address
         self.auth = auth
         self.sasl: SaslServer | None = None
-        self.since = self.heard = since
+        self.since = self.last_active = since
         self.session = 0
         # Commits up to this zxid answer nothing here: they are of the session's earlier connections, on any peer,
         # whose xids this one may repeat.
@@ -139,7 +139,7 @@ class Client:
             self.closing = True
             self.driver.output_ready(self)
 
-    def turn_away(self) -> None:
+    def shed(self) -> None:
         """Close the connection, so that the client goes on with its session at another server."""
         self.close()
 

@@ -97,11 +97,11 @@ class Feed:
         if designated is not None:
             zxid, payload = records[0]
             data = designated.to_bytes(8, signed=True) + payload
-            self._tell([QuorumPacket(PacketType.INFORMANDACTIVATE, zxid, data)])
+            self._forward([QuorumPacket(PacketType.INFORMANDACTIVATE, zxid, data)])
         else:
-            self._tell([QuorumPacket(PacketType.INFORM, zxid, payload) for zxid, payload in records])
+            self._forward([QuorumPacket(PacketType.INFORM, zxid, payload) for zxid, payload in records])
 
-    def _tell(self, packets: list[QuorumPacket]) -> None:
+    def _forward(self, packets: list[QuorumPacket]) -> None:
         if self._behind:
             for packet in packets:
                 self._retained.add(packet)

@@ -153,7 +153,7 @@ class Followed:
 
     def _answer_ping(self, ping: AnswerPing) -> None:
         service = self.service
-        touched = service.take_touched() if service is not None else []
+        touched = service.pop_touched() if service is not None else []
         if self._lacks_room():
             touched.append((LACKS_ROOM, 0))
         if service is not None and service.refuses_writes != ping.refuses_writes:

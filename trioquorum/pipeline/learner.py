@@ -10,7 +10,7 @@ requests and acknowledgements again. The two are in one file because each is rea
 
 ``peer/following.py`` creates a service when the leader is established. What the service sends leaves at the end of a
 wake-up, in one frame (``pass_on``). ``pipeline/followed.py`` calls ``commit``, ``sync_done`` and ``revalidated`` for
-what the leader sends; ``peer/learner_master.py`` calls ``Forwarded.take`` for what a learner sends.
+what the leader sends; ``peer/learner_master.py`` calls ``Forwarded.on_frame`` for what a learner sends.
 
 The leader's answers to syncs and to session questions name no request. They are matched by their order alone: each kind
 has a queue here, and an answer belongs to its oldest entry. So nothing may ever be taken out of the middle of these
@@ -160,7 +160,7 @@ class LearnerService(Service):
         valid = valid or (self.local is not None and self.local.renew(client))
         # The connection may be lost meanwhile, or the session on another one.
         if self.connecting.get(client.session) is client:
-            self.settle(client, valid=valid, fence=fence)
+            self.answer_connect(client, valid=valid, fence=fence)
 
     def expire_local(self) -> None:
         """End this peer's own sessions whose timeout has passed; called once a tick."""
@@ -172,14 +172,14 @@ class LearnerService(Service):
         for session, timeout_ms in sessions.items():
             self.touched.touch(session, timeout_ms)
 
-    def take_touched(self) -> list[tuple[int, int]]:
+    def pop_touched(self) -> list[tuple[int, int]]:
         """For the leader: sessions (id, timeout in ms) that were active since the last call, or may have been."""
         self.touch(self.held.unheard())
         return self.touched.pop_touched()
 
     def commit(self, records: list[tuple[int, bytes]], designated: int | None = None) -> None:
         """Apply committed (zxid, payload) in order; one alone with a leader ``designated`` reconfigures."""
-        self.look_at_clock()
+        self.read_clock()
         self.stats.learner_commits += len(records)
         for _, payload in records:
             self.apply(decode_txn(payload))
@@ -240,7 +240,7 @@ class Forwarded:
         self._acked = acked
         self._other = other
 
-    def take(self, frame: bytes) -> bool:
+    def on_frame(self, frame: bytes) -> bool:
         """One frame; false if the log must catch up before the next one.
 
         Raises:

@@ -40,7 +40,7 @@ MULTI_READ_BYTES: Final = 1 << 20
 CHILD_BYTES: Final = 32
 """What ``answer_bytes`` takes one multiRead, and the name of one child, to be."""
 
-_MAY_TELL_MUCH: Final = frozenset(map(int, (Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2)))
+_MAY_BE_LARGE: Final = frozenset(map(int, (Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2)))
 
 Answer = Callable[[DataTree, Client, bytes], NodeRecord]
 
@@ -124,7 +124,7 @@ def answer_bytes(tree: DataTree, op: int, payload: bytes) -> int:
     """About how long the answer to a read will be that has to wait."""
     if op == Op.MULTI_READ:
         return MULTI_READ_BYTES
-    node = tree.nodes.get(path_of(payload) or "") if op in _MAY_TELL_MUCH else None
+    node = tree.nodes.get(path_of(payload) or "") if op in _MAY_BE_LARGE else None
     if node is None:
         return 0
     return data_length(node) if op == Op.GET_DATA else CHILD_BYTES * len(node.children or ())

@@ -5,8 +5,8 @@ All clients of a peer share one event loop, and most requests take microseconds.
 would hold up every client, and the pings between peers, so that a leader could lose its quorum.
 
 ``Slices`` is the mechanism. A step function does a few milliseconds of the work, and returns whether that was the end.
-While there is more, ``busy`` is set, and a task of the role (``work_off`` in ``peer/client_turns.py``) calls ``go_on``
-once per turn of the loop. Whatever must come after the work is queued with ``in_order``.
+While there is more, ``busy`` is set, and a task of the role (``run_slices`` in ``peer/client_turns.py``) calls
+``run_slice`` once per turn of the loop. Whatever must come after the work is queued with ``in_order``.
 
 A service has three of them:
 
@@ -46,7 +46,7 @@ PIECE: Final = 10
 
 
 class Slices:
-    """One piece of work at a time. While it is ``busy`` a task has to call ``go_on``; ``on_busy`` wakes that task.
+    """One piece of work at a time. While it is ``busy`` a task has to call ``run_slice``; ``on_busy`` wakes that task.
 
     Without ``on_busy`` everything is done in one go.
     """
@@ -62,8 +62,8 @@ class Slices:
         """Begin work; none may be under way. ``step`` does a few milliseconds of it, and says whether all is done."""
         self.busy, self._step = True, step
         if self._going_on:
-            return  # This one waited, and ``go_on`` takes it up: there may be thousands in a row.
-        self.go_on()
+            return  # This one waited, and ``run_slice`` takes it up: there may be thousands in a row.
+        self.run_slice()
         if self.on_busy is None:
             self.finish()
         elif self.busy:
@@ -80,7 +80,7 @@ class Slices:
         else:
             call()
 
-    def go_on(self) -> None:
+    def run_slice(self) -> None:
         """Do a few milliseconds of the work, and of what waits for it."""
         later, left = self._later, LATER_AT_ONCE
         self._going_on = True
@@ -96,7 +96,7 @@ class Slices:
     def finish(self) -> None:
         """Do all of it now."""
         while self.busy:
-            self.go_on()
+            self.run_slice()
 
 
 # Long transactions
@@ -130,7 +130,7 @@ class LongWork(Slices):
         self._applier = applier
         self._service = service
 
-    def take(self, txn: Txn) -> bool:
+    def accept(self, txn: Txn) -> bool:
         """Accept the next committed transaction if it is long, or comes after one under way; else return false."""
         if self.busy:
             self.in_order(partial(self._service.apply, txn))
@@ -200,7 +200,7 @@ class SlowAnswers(Slices):
         except PeerProtocolError:
             client.send(reply(xid, tree.last_zxid, Code.MARSHALLINGERROR))
             return
-        step = partial(self._go_on_with, client, xid, slices, [])
+        step = partial(self._continue_answer, client, xid, slices, [])
         if client.waiting:
             while not step():  # What waits after it may be a write, whose answer must not come first.
                 pass
@@ -208,10 +208,10 @@ class SlowAnswers(Slices):
         turn: Slices = self if op in SET_WATCHES else self._service.long
         # Once a part of a list is read, no commit that changes it may come before the rest.
         if (turn is not self and turn.busy) or not step():
-            self._service.held.keep(client)
+            self._service.held.pause_reading(client)
             turn.begin_in_order(step)
 
-    def _go_on_with(self, client: Client, xid: int, slices: Iterator[bytes], told: list[bytes]) -> bool:
+    def _continue_answer(self, client: Client, xid: int, slices: Iterator[bytes], told: list[bytes]) -> bool:
         """Make some of the answer; whether that was the end."""
         zxid = self._service.tree.last_zxid
         try:

@@ -106,7 +106,6 @@ class ServerStats(msgspec.Struct):
     acks: AckTimes = msgspec.field(default_factory=AckTimes)
     under_way: deque[tuple[int, float]] = msgspec.field(default_factory=deque)
     bytes_received: int = 0
-    connections_made: int = 0
     connections_refused: int = 0
     connections_dropped: int = 0
     sessionless_dropped: int = 0

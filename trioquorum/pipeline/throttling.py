@@ -120,7 +120,7 @@ class HeldClients:
         self._kept.discard(client)
         self._unread.pop(client, None)
 
-    def keep(self, client: Client) -> None:
+    def pause_reading(self, client: Client) -> None:
         """Read nothing more from a client until ``let_go``: its answer takes long."""
         self.hold(client)
         self._kept.add(client)
@@ -187,7 +187,7 @@ class RequestThrottle:
         """Whether anything is to be throttled."""
         return rules.request_max > 0 or rules.large_request_bytes_min >= 0
 
-    def take(self, client: Client, payload: bytes) -> None:
+    def submit_request(self, client: Client, payload: bytes) -> None:
         """One frame of an open session: delivered now, or when there is room."""
         service = self._service
         if len(payload) > self._rules.large_request_bytes_min >= 0 and not self._admit_large(client, payload):
@@ -200,7 +200,7 @@ class RequestThrottle:
             service.held.hold_if_full(client)
             service.stats.throttle_waits += 1
 
-    def look(self) -> None:
+    def deliver_waiting(self) -> None:
         """Deliver as many waiting requests as there is room for, and drop those that are stale."""
         service, rules = self._service, self._rules
         while self._queue:

@@ -87,7 +87,7 @@ def _work_done() -> tuple[float, int]:
 _KINDS: Final = {"tcp": "", "tls": " by TLS"}
 
 
-def tell_when_ready(server: int, data_dir: Path) -> EventSink:
+def log_when_ready(server: int, data_dir: Path) -> EventSink:
     """A reader of the events of ``server`` that logs one line when it serves for the first time."""
     # Only servers log: commands that import this module do not wait for structlog.
     from trioquorum.process.log import log_line

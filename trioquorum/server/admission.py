@@ -138,7 +138,6 @@ class Admission:
             self.report_refused(address, reason, ip)
             return False
         self.connections += 1
-        self._stats.connections_made += 1
         if ip:
             self._per_ip[ip] += 1
         return True

@@ -92,7 +92,7 @@ class Connection(Client):
             return math.inf  # its driver ends connections that take no last replies
         if self._new:
             return self.since + sessionless_s
-        silent_s = max(self.heard, awake_since) + self.timeout_ms / 1000
+        silent_s = max(self.last_active, awake_since) + self.timeout_ms / 1000
         return (silent_s // sessionless_s + 1) * sessionless_s
 
     def report_timeout(self) -> None:
@@ -107,7 +107,7 @@ class Connection(Client):
             return
         self._shared.stats.bytes_received += len(data)
         if self._service is not None:
-            self._service.heard(self)
+            self._service.on_activity(self)
         if not self._word_over and self._four_letter(self._frames.pending + data):
             return
         try:
@@ -143,7 +143,7 @@ class Connection(Client):
             self._send_answer(self._answer)
             return
         if self._service is not None:
-            self._service.heard(self)  # It may have sent something meanwhile.
+            self._service.on_activity(self)  # It may have sent something meanwhile.
         kept, self._kept = self._kept, []
         self._handle_frames(kept)
 
@@ -184,7 +184,7 @@ class Connection(Client):
         service = self._service
         if self._new or service is None or self.held or self.closing or self.behind:
             return False
-        service.take(self, payload)
+        service.submit_request(self, payload)
         self.received += 1
         if len(payload) >= REQUEST_HEADER_BYTES:
             xid: int = read_i32_be(payload, 0)
@@ -207,7 +207,7 @@ class Connection(Client):
             if self._new:
                 self._connect(payload)
             elif service is not None:
-                service.take(self, payload)
+                service.submit_request(self, payload)
         return len(frames)
 
     def _connect(self, payload: bytes) -> None:
@@ -271,9 +271,9 @@ class Connection(Client):
         if text:
             self.send(text.encode("utf-8", "replace"))
 
-    def turn_away(self) -> None:
+    def shed(self) -> None:
         """The same, at once."""
-        super().turn_away()
+        super().shed()
         if self._service is not None:
             self._service.flush()
 

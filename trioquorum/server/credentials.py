@@ -39,7 +39,7 @@ class _Use(NamedTuple):
     hosts: tuple[str, ...] = ()
 
 
-async def look_at_certificates(config: ServerConfig, now: float, links: Path | None = None) -> list[Finding]:
+async def inspect_certificates(config: ServerConfig, now: float, links: Path | None = None) -> list[Finding]:
     """What others have against this server's certificates; ``now`` is in seconds since 1970.
 
     ``links`` has the one for ``wss://`` links between peers.

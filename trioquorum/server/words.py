@@ -20,6 +20,7 @@ from typing import Final
 
 import trio
 
+from trioquorum.config.server import DATA_FOLDER
 from trioquorum.config.settings import FOUR_LETTER_WORDS, OPEN_WORDS, Settings
 from trioquorum.metrics import flat
 from trioquorum.pipeline.client import Client
@@ -141,7 +142,6 @@ AT_ONCE: Final = 500
 """This many connections are counted between two pauses."""
 
 _OPEN_FILES: Final = "/proc/self/fd"
-_DATA_FOLDER: Final = "version-2"
 _PEER_STATES: Final = {
     "leader": "leading - broadcast",
     "follower": "following - broadcast",
@@ -374,9 +374,9 @@ def configuration(shared: ClientSide, service: Service) -> Iterator[str]:
         {
             "clientPort": lambda: _port(shared, secure=False),
             "secureClientPort": lambda: _port(shared, secure=True),
-            "dataDir": (config.data_dir / _DATA_FOLDER).absolute,
+            "dataDir": (config.data_dir / DATA_FOLDER).absolute,
             "dataDirSize": data.used_bytes,
-            "dataLogDir": (config.data_log_dir / _DATA_FOLDER).absolute,
+            "dataLogDir": (config.data_log_dir / DATA_FOLDER).absolute,
             "dataLogSize": logs.used_bytes,
         }
     )

@@ -183,7 +183,7 @@ class Applier:
         self.digests = DigestCheck(events)
         self.unfinished: LongTxn | None = None
 
-    def take_over(self, tree: DataTree) -> None:
+    def replace_tree(self, tree: DataTree) -> None:
         """Go on from another tree, which takes over the watches."""
         tree.watches = self.tree.watches
         self.tree = tree

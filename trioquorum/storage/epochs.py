@@ -94,7 +94,7 @@ class Epochs:
         else:
             await self._disk.write_atomic(CURRENT, b"%d" % self.current)
 
-    async def note_next(self) -> None:
+    async def accept_next(self) -> None:
         """Write the next epoch as accepted before its leader asks: the one of ``accepted`` is over for good.
 
         Were its leader still there, a restart would keep this peer from following it. Until the new leader has asked,

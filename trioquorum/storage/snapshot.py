@@ -200,7 +200,7 @@ class SnapshotParser:
         self._waiting_bytes += len(chunk)
         if len(self._data) + self._waiting_bytes < self._wanted:
             return  # Joined for each piece, a field would be copied as often as it has pieces.
-        self._take_waiting()
+        self._join_waiting()
         try:
             while self._step():
                 pass
@@ -208,7 +208,7 @@ class SnapshotParser:
             raise CorruptSnapshot(str(error)) from None
         self._drop_parsed()
 
-    def _take_waiting(self) -> None:
+    def _join_waiting(self) -> None:
         self._data = b"".join((self._data, *self._waiting))
         self._waiting.clear()
         self._waiting_bytes = self._wanted = 0
@@ -219,7 +219,7 @@ class SnapshotParser:
         Raises:
             CorruptSnapshot: something is missing, or a checksum is wrong.
         """
-        self._take_waiting()
+        self._join_waiting()
         if self._step != self._tail:
             raise CorruptSnapshot("it ends too early")
         if not self._body:

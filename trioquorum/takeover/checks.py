@@ -26,7 +26,7 @@ from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError, StorageError, TrioquorumError, first_cause
 from trioquorum.monitor.status import ASK_TIMEOUT_S, four_letter_answer, reachable
 from trioquorum.process.clocks import wall_clock_ms
-from trioquorum.server.credentials import look_at_certificates, unusable_files
+from trioquorum.server.credentials import inspect_certificates, unusable_files
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import QuorumConfig
 
@@ -211,7 +211,7 @@ async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
             found.refused = str(error)
         # On another machine the same path may lead to another server's certificate.
         found.refused = "; ".join(filter(None, (found.refused, *unusable_files(config))))
-        for each in await look_at_certificates(config, wall_clock_ms() / 1000):
+        for each in await inspect_certificates(config, wall_clock_ms() / 1000):
             (found.certificates if each.already else found.warnings).append(each.text)
     return found
 

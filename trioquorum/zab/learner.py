@@ -345,7 +345,7 @@ class Learner:
                 self._commit(packet.zxid, commit)
             logged = len(pending)
         log += pending[logged:]
-        _settle(log, commit, effects)
+        _emit_gathered(log, commit, effects)
 
     def _less_often(
         self,
@@ -369,18 +369,18 @@ class Learner:
                 log.append(self._pending[-1])
             self._commit(packet.zxid, commit)
             payload = commit.pop()[1]
-            _settle(log, commit, effects)
+            _emit_gathered(log, commit, effects)
             effects.append(Activate(_config_of(payload), designated, payload))
         elif kind == PacketType.PING:
             effects.append(AnswerPing(packet.zxid, bool(packet.data)))
         elif kind == PacketType.SYNC:
-            _settle(log, commit, effects)
+            _emit_gathered(log, commit, effects)
             effects.append(SyncDone())
         elif kind == PacketType.REVALIDATE:
-            _settle(log, commit, effects)
+            _emit_gathered(log, commit, effects)
             effects.append(Revalidated(*decode_revalidate_reply(packet.data or b""), packet.zxid))
         elif kind == PacketType.HANDOVER:
-            _settle(log, commit, effects)
+            _emit_gathered(log, commit, effects)
             if packet.data:
                 effects.append(Succeeded(decode_successor(packet.data)))
             elif not self._observer:
@@ -396,7 +396,7 @@ class Learner:
         self._leaders_log = max(self._leaders_log, zxid)
 
 
-def _settle(log: list[tuple[int, bytes]], commit: list[tuple[int, bytes]], effects: list[Effect]) -> None:
+def _emit_gathered(log: list[tuple[int, bytes]], commit: list[tuple[int, bytes]], effects: list[Effect]) -> None:
     """What was gathered is done before an effect that clients can see."""
     if log:
         effects.append(Log(log.copy()))

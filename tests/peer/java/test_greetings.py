@@ -40,8 +40,8 @@ class OnePeer:
 
     def __init__(self) -> None:
         self.ports = dict(zip((1, 2, 3), free_ports(3), strict=True))
-        self.tongues = PeerDialects()
-        self.mesh = self.mesh_of(2, self.tongues)
+        self.dialects = PeerDialects()
+        self.mesh = self.mesh_of(2, self.dialects)
         self.sockets = AsyncExitStack()
 
     async def listen(self, sid: int) -> trio.SocketListener:
@@ -57,11 +57,11 @@ class OnePeer:
         """Dial the peer."""
         return await self.sockets.enter_async_context(await trio.open_tcp_stream(HOST, self.ports[2]))
 
-    def mesh_of(self, sid: int, tongues: PeerDialects) -> ElectionMesh:
+    def mesh_of(self, sid: int, dialects: PeerDialects) -> ElectionMesh:
         addresses = {other: Address("tcp", HOST, port) for other, port in self.ports.items()}
         rng = random.Random(sid)
         events = Events([].append)
-        return ElectionMesh(sid, addresses, addresses[sid], Transports(), LIMITS, events, 5000, rng, tongues=tongues)
+        return ElectionMesh(sid, addresses, addresses[sid], Transports(), LIMITS, events, 5000, rng, dialects=dialects)
 
 
 @asynccontextmanager
@@ -107,7 +107,7 @@ async def test_a_java_server_with_a_smaller_id_is_dialled_in_its_way() -> None:
         assert decode_java_notification(await read_frame(java)) == note(2)
         await java.send_all(framed(encode_java_notification(note(1))))
         assert await peer.mesh.receive() == (1, note(1))
-        assert peer.tongues.is_java(1)
+        assert peer.dialects.is_java(1)
         peer.mesh.send(1, note(2, 5))
         assert decode_java_notification(await read_frame(java)) == note(2, 5)
 
@@ -161,7 +161,7 @@ async def test_a_peer_of_the_first_versions_is_greeted_in_ours_at_once(sid: int)
             assert decode_notification(await read_frame(old)) == note(2)
             await old.send_all(framed(encode_notification(note(sid))))
             assert await peer.mesh.receive() == (sid, note(sid))
-            assert not peer.tongues.is_java(sid)
+            assert not peer.dialects.is_java(sid)
 
 
 async def test_who_greets_in_ours_is_answered_in_ours() -> None:
@@ -170,23 +170,23 @@ async def test_who_greets_in_ours_is_answered_in_ours() -> None:
         await old.send_all(framed(encode_hello(Hello(3, f"tcp://{HOST}:{peer.ports[3]}"))))
         await old.send_all(framed(encode_notification(note(3))))
         assert await peer.mesh.receive() == (3, note(3))
-        assert not peer.tongues.is_java(3)
+        assert not peer.dialects.is_java(3)
         peer.mesh.send(3, note(2))
         assert decode_notification(await read_frame(old)) == note(2)
 
 
 async def test_two_peers_of_ours_find_out_and_go_on_in_ours() -> None:
     async with one_peer() as peer, trio.open_nursery() as nursery:
-        tongues = PeerDialects()
-        other = peer.mesh_of(3, tongues)
+        dialects = PeerDialects()
+        other = peer.mesh_of(3, dialects)
         await nursery.start(other.run)
         for round_ in range(1, 4):
             peer.mesh.send(3, note(2, round_))
             assert await other.receive() == (2, note(2, round_))
             other.send(2, note(3, round_))
             assert await peer.mesh.receive() == (3, note(3, round_))
-        assert not peer.tongues.is_java(3)
-        assert not tongues.is_java(2)
+        assert not peer.dialects.is_java(3)
+        assert not dialects.is_java(2)
         nursery.cancel_scope.cancel()
 
 

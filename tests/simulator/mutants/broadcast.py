@@ -166,4 +166,4 @@ def ack_without_a_leader_kills_the_log(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(Following, "run", noted)
     patch.setattr(Followed, "flushed", strict)
-    patch.setattr(PeerContext, "told_of_flushes", for_ever)
+    patch.setattr(PeerContext, "watching_flushes", for_ever)

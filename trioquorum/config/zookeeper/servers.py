@@ -177,7 +177,7 @@ def admin_port(found: Mapping[str, Entry], warnings: list[str]) -> tuple[str | N
     return f"http://{name}:{DEFAULT_PORT if port is None else integer(port)}", place
 
 
-def take_metrics_port(found: dict[str, Entry]) -> Address | None:
+def pop_metrics_port(found: dict[str, Entry]) -> Address | None:
     """Where metrics are served to Prometheus, if the provider for it is named; its entries are taken out.
 
     Raises:

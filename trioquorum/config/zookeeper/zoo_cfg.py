@@ -15,8 +15,8 @@ from typing import Any, Final
 from msgspec import structs
 
 from trioquorum.config.checks import check
-from trioquorum.config.report import DATA_FOLDER, read_by_all
-from trioquorum.config.server import PeerSpec, ServerConfig
+from trioquorum.config.report import read_by_all
+from trioquorum.config.server import DATA_FOLDER, PeerSpec, ServerConfig
 from trioquorum.config.text_file import read_my_id
 from trioquorum.config.zookeeper import keys as whitelist, security
 from trioquorum.config.zookeeper.entries import ELSEWHERE, KNOWN, eased, is_known, read_entries
@@ -37,8 +37,8 @@ from trioquorum.config.zookeeper.servers import (
     admin_port,
     is_server_key,
     peers_of,
+    pop_metrics_port,
     snapshot_rules,
-    take_metrics_port,
     wildcard_members,
 )
 from trioquorum.errors import ConfigError
@@ -150,7 +150,7 @@ def load_zoo_cfg(
     written = read_entries(path, overrides, warnings, environment)
     found = _set_entries(written, warnings)
     told = _Written(path, written)
-    metrics = take_metrics_port(found)
+    metrics = pop_metrics_port(found)
     settings, limits, throttles = _values(found, warnings)
     data_dir = _data_dir(found, told)
     peers = peers_of(found, path)
