@@ -21,6 +21,7 @@ class AlikePeers(Peers):
         super().__init__(folder, network, ids)
         self._java = java
         self._library = folder / "held_flushes.so"
+        (folder / "token").touch(0o600)
         (folder / "token").write_text(TOKEN)
         for i in ids:
             self._data_dir(i).mkdir()

@@ -2,7 +2,7 @@
 
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
@@ -11,7 +11,7 @@ import trio
 from anyio.abc import ByteStream
 
 from tests.interop.namespaces.alike_peers import SYNC_LIMIT_TICKS, TICK_TIME_MS, AlikePeers
-from tests.interop.namespaces.nemesis import SERVE_WITHIN_S, NotServing
+from tests.interop.namespaces.nemesis import NotServing
 from tests.interop.namespaces.network import OBSERVER, Network
 from tests.interop.namespaces.slow_links import slow_links
 from trioquorum.client import Dial, connect
@@ -19,8 +19,10 @@ from trioquorum.errors import TrioquorumError
 
 ROOT: Final = "/written"
 WRITE_EVERY_S: Final = 0.1
-PATIENCE_S: Final = 4.0
+PATIENCE_MS: Final = 4000
 """After a write or a new session has taken so long, a client starts over."""
+SERVE_WITHIN_S: Final = 180.0
+"""After a long cut, TCP may wait two minutes before it sends again."""
 WARM_UP_S: Final = 3.0
 BEHIND_S: Final = (SYNC_LIMIT_TICKS + 1) * TICK_TIME_MS / 1000
 ONE_WAY_S: Final = 0.5
@@ -49,7 +51,7 @@ class Patient(msgspec.Struct, frozen=True):
 
 @asynccontextmanager
 async def _cut(patient: Patient, ways: set[tuple[int, int]]) -> AsyncIterator[None]:
-    patient.network.cut("sick", ways)
+    await trio.to_thread.run_sync(patient.network.cut, "sick", ways)  # The clients must not wait for ``nft``.
     yield
     patient.network.heal()
 
@@ -59,11 +61,13 @@ def _hub(patient: Patient) -> AbstractAsyncContextManager[None]:
 
 
 @asynccontextmanager
-async def _hub_behind(patient: Patient) -> AsyncIterator[None]:
-    patient.network.cut("behind", patient.ways_from(patient.follower) | patient.ways_to(patient.follower))
+async def _hub_behind(patient: Patient, *, leader_dies: bool = False) -> AsyncIterator[None]:
+    """A leader that lives may bring the hub up to date before it misses its quorum; after its death nobody does."""
+    alone = patient.ways_from(patient.follower) | patient.ways_to(patient.follower)
+    await trio.to_thread.run_sync(patient.network.cut, "behind", alone)
     await trio.sleep(BEHIND_S)
-    async with _hub(patient):
-        patient.network.heal("behind")
+    async with _hub(patient), _killed(patient) if leader_dies else nullcontext():
+        await trio.to_thread.run_sync(patient.network.heal, "behind")
         yield
 
 
@@ -104,6 +108,7 @@ async def _killed(patient: Patient) -> AsyncIterator[None]:
 CASES: Final[dict[str, Callable[[Patient], AbstractAsyncContextManager[None]]]] = {
     "hub": _hub,
     "hub-behind": _hub_behind,
+    "hub-behind-killed": lambda it: _hub_behind(it, leader_dies=True),
     "leader-deaf": lambda it: _cut(it, it.ways_to(it.leader)),
     "leader-mute": lambda it: _cut(it, it.ways_from(it.leader)),
     "leader-far": _far,
@@ -128,8 +133,12 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def longest_pause(times: list[float], start: float, end: float) -> float:
-    """The longest time between ``start`` and ``end`` that has none of ``times``."""
-    inside = [start, *sorted(at for at in times if start < at < end), end]
+    """The longest time up to ``end`` that has none of ``times``. One that includes ``start`` counts in full."""
+    inside = [
+        max((at for at in times if at <= start), default=start),
+        *sorted(at for at in times if start < at < end),
+        end,
+    ]
     return max(b - a for a, b in itertools.pairwise(inside))
 
 
@@ -180,28 +189,40 @@ async def measure(
 async def _write(network: Network, peer: int, acknowledged: dict[str, float]) -> None:
     """Create znodes through one peer until cancelled, one at a time.
 
-    After any failure a new session begins. The client's own pauses between tries grow, and would be measured too.
+    After any failure a new session begins, while the old one is still being closed. Otherwise the client's own waits
+    would be measured too: a second for the close, and pauses between its tries to connect that grow.
     """
     names = (f"{peer}-{number}" for number in itertools.count())
-    while True:
-        with suppress(TrioquorumError), trio.move_on_after(PATIENCE_S) as patience:
-            async with connect(_only_once(network.dial(peer, OBSERVER + peer), patience)) as client:
-                for name in names:
-                    began = trio.current_time()
-                    patience.deadline = began + PATIENCE_S
-                    await client.create(f"{ROOT}/{name}")
-                    acknowledged[name] = trio.current_time()
-                    await trio.sleep_until(began + WRITE_EVERY_S)
-        await trio.sleep(WRITE_EVERY_S)
+
+    async def session(failed: trio.Event) -> None:
+        dial = _only_once(network.dial(peer, OBSERVER + peer), failed)
+        with suppress(TrioquorumError):
+            async with connect(dial, request_timeout_ms=PATIENCE_MS, connect_timeout_ms=PATIENCE_MS) as client:
+                try:
+                    while not failed.is_set():
+                        began, name = trio.current_time(), next(names)
+                        await client.create(f"{ROOT}/{name}")
+                        acknowledged[name] = trio.current_time()
+                        await trio.sleep_until(began + WRITE_EVERY_S)
+                finally:
+                    failed.set()
+        failed.set()
+
+    async with trio.open_nursery() as nursery:
+        while True:
+            failed = trio.Event()
+            nursery.start_soon(session, failed)
+            await failed.wait()
+            await trio.sleep(WRITE_EVERY_S)
 
 
-def _only_once(dial: Dial, scope: trio.CancelScope) -> Dial:
-    """A second try to connect cancels ``scope``."""
+def _only_once(dial: Dial, failed: trio.Event) -> Dial:
+    """A second try to connect sets ``failed``, and never ends."""
     tries = itertools.count()
 
     async def first() -> ByteStream:
         if next(tries):
-            scope.cancel()
+            failed.set()
             await trio.sleep_forever()
         return await dial()
 

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.interop
 
 def test_a_pause_may_begin_before_the_sickness_or_outlast_it() -> None:
     assert longest_pause([9, 13, 12, 17, 18], 10, 20) == 4
-    assert longest_pause([1, 16, 19], 10, 20) == 6
+    assert longest_pause([1, 9, 16, 19], 10, 20) == 7
     assert longest_pause([11, 25], 10, 20) == 9
     assert longest_pause([], 10, 20) == 10
 
