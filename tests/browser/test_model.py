@@ -70,6 +70,13 @@ def test_no_link_is_blamed_for_a_peer_that_is_down_or_stands_still_or_for_a_part
     assert found == [[], [], ["stands still again and again, for 800 ms or longer"], []]
 
 
+def test_a_peer_that_looks_for_long_while_another_leads_lacks_a_link(modules: Page) -> None:
+    script = f"given[1][0].election = new Set([2]); {MATTERS}"
+    for sampled_ms, awaited in ((2000, "It waits until"), (9000, "It has no link to peer 3, which leads.")):
+        states = [state(1, "looking", zxid_ms=sampled_ms), state(2, "following"), state(3, "leading")]
+        assert run(modules, script, MEMBERS, states, [])[1]["awaited"].startswith(awaited)
+
+
 def test_a_leader_that_is_cut_off_does_not_lead(modules: Page) -> None:
     """It says that it leads for as long as it does not notice; the others say what they know as well."""
     states = [state(1, "following"), state(2, "following"), state(3, "leading")]

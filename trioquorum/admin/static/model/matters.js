@@ -3,6 +3,7 @@ import { areParted, isQuorum, quorumText } from "./quorum.js";
 import { lasted, peersText } from "./words.js";
 
 const LEARNS = new Set(["following", "observing"]);
+const JOIN_MS = 5000; // a peer finds a leader that it reaches much sooner
 const HANGING_FLUSH_MS = 2000; // as `trioquorum status` has it
 
 /**
@@ -18,6 +19,7 @@ const HANGING_FLUSH_MS = 2000; // as `trioquorum status` has it
  * `kind`: gone (it does not answer), alone (it leads nobody, or has lost its leader), waits (it is on its way) */
 
 const isHere = (state) => state.alive && !state.paused && !state.silent;
+const diskHangs = (state) => state.pending_flush_ms > HANGING_FLUSH_MS;
 
 /** Who stands behind a leader: itself, and who says that it follows and can. */
 export function behind({ states, groups }, id) {
@@ -68,7 +70,9 @@ function ofLeader(scene, state) {
     kind: "alone",
     known: `still says that it leads epoch ${state.epoch}, but ${with_it.length > 1 ? `only ${peersText(with_it.slice(1))} follow` : "nobody follows"}`,
     since_ms: lostAt(scene, state, missing),
-    awaited: `${needs}; until it notices that they are silent and steps down, no write to it is acknowledged.`,
+    awaited: diskHangs(state)
+      ? "It cannot take another role before its disk answers."
+      : `${needs}; until it notices that they are silent and steps down, no write to it is acknowledged.`,
   };
 }
 
@@ -98,6 +102,11 @@ function ofLooking({ members, states, groups }, state) {
     const awaited = `No leader is possible here: it takes ${quorumText(members)}, and ${peersText(missing)} cannot be reached.`;
     return { kind: "alone", known, since_ms: state.since_ms, awaited };
   }
+  const leader = leaderOf({ members, states, groups });
+  const sampled_ms = state.zxid_ms;
+  if (leader && sampled_ms - Math.max(state.since_ms, leader.since_ms) > JOIN_MS && !state.election.has(leader.id)) {
+    return { kind: "alone", known, since_ms: state.since_ms, awaited: `It has no link to peer ${leader.id}, which leads.` };
+  }
   return { kind: "waits", known, since_ms: state.since_ms, awaited: `It waits until ${quorumText(members) || "a quorum"} agree on one.` };
 }
 
@@ -112,7 +121,7 @@ function ofLearner({ states, groups, parted_ms }, state) {
   return { kind: "waits", known: `gets the history${from}`, since_ms: state.since_ms, awaited: "It serves when it has all of it." };
 }
 
-const isSound = (state) => isHere(state) && !state.standstill_ms && state.pending_flush_ms <= HANGING_FLUSH_MS;
+const isSound = (state) => isHere(state) && !state.standstill_ms && !diskHangs(state);
 
 /**
  * The sick parts of a peer that runs, whatever its role: its disk, its process, its links. Each is a phrase after its name.
@@ -125,7 +134,7 @@ export function ailmentsOf({ states, groups }, id) {
   if (!isHere(state)) return [];
   const found = [];
   const { pending_flush_ms, standstill_ms, slow_link_ms } = state;
-  if (pending_flush_ms > HANGING_FLUSH_MS) found.push(`has a disk that has not answered for ${Math.floor(pending_flush_ms / 1000)} s`);
+  if (diskHangs(state)) found.push(`has a disk that has not answered for ${Math.floor(pending_flush_ms / 1000)} s`);
   if (standstill_ms) found.push(`stands still again and again, for ${lasted(standstill_ms)} or longer`);
   if (!state.serving || standstill_ms) return found; // It does not try its links, or cannot time them.
   // A peer that is down or sick itself, and a partition, have a line of their own.
