@@ -54,6 +54,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not reach peer {{ $labels.peer }}, though both run"
+      - alert: ZooKeeperLinkSlow
+        # A server that stands still answers late too, and has an alert of its own.
+        expr: >-
+          trioquorum_slow_link_ms > 0 unless on (job) standstill_ms > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} waits {{ $value }} ms for an answer of peer {{ $labels.peer }}"
+      - alert: ZooKeeperServerStandsStill
+        expr: standstill_ms > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} stands still for {{ $value }} ms again and again: it is paused, swapped or short of CPU"
       - alert: ZooKeeperDiskSlow
         expr: rate(fsynctime_sum[5m]) / rate(fsynctime_count[5m]) > 100
         for: 5m

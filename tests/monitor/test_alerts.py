@@ -263,6 +263,19 @@ async def test_two_followers_do_not_reach_each_other(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"LinkCut"}
 
 
+async def test_servers_stand_still_again_and_again(autojump_clock, tmp_path):
+    async def stand_still():
+        while True:
+            await trio.sleep(3)
+            autojump_clock.jump(1.5)
+
+    async with watched() as (ensemble, _, prometheus), written(ensemble), trio.open_nursery() as nursery:
+        nursery.start_soon(stand_still)
+        await prometheus.scrape(3)
+        nursery.cancel_scope.cancel()
+    assert prometheus.firing(tmp_path) == {"ServerStandsStill"}
+
+
 async def test_connections_are_refused(autojump_clock, tmp_path):
     async with watched(limits=Limits(connections_max=1)) as (ensemble, _, prometheus), ensemble.client(1):
         with pytest.raises(ConnectFailed):

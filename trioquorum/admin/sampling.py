@@ -230,6 +230,7 @@ class Sampler:
             loop_lag_ms=round(lag_s * MS_PER_S, 3),
             pages=self._hub.pages,
             pending_flush_ms=0 if database is None else database.log.pending_ms,
+            standstill_ms=stats.standstill_ms,
             unreached=stats.unreached,
             slow=tuple(sorted(stats.slow_links)),
             slow_link_ms=max(stats.slow_links.values(), default=0),

@@ -24,7 +24,7 @@ ACK_PATIENCE_S: Final = 10.0
 """For a peer that does not acknowledge what is timed."""
 
 
-_HELD: Final = ("ops", "recent_reads", "recent_updates", "unreached", "standstill_ms")
+_HELD: Final = ("ops", "recent_reads", "recent_updates", "unreached", "slow_links", "standstill_ms")
 
 
 class Traffic(msgspec.Struct):
