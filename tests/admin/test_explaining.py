@@ -14,7 +14,7 @@ from trioquorum.events import (
     VoteChanged,
     VoteHeard,
 )
-from trioquorum.monitor.explaining import Heard, elections_of, explain, summary
+from trioquorum.monitor.explaining import PeerEvent, elections_of, explain, summary
 
 
 def looks(reason: str = "the leader is gone") -> Event:
@@ -43,8 +43,8 @@ def serves(role: str, leader: int = 2) -> Event:
     return Established(role=role, leader=leader, epoch=2, zxid=2 << 32)
 
 
-def at(*told: tuple[int, int, Event]) -> list[Heard]:
-    return [Heard(wall_ms=wall_ms, peer=peer, event=event) for wall_ms, peer, event in told]
+def at(*told: tuple[int, int, Event]) -> list[PeerEvent]:
+    return [PeerEvent(wall_ms=wall_ms, peer=peer, event=event) for wall_ms, peer, event in told]
 
 
 STORY = at(
@@ -88,7 +88,7 @@ def test_why_a_vote_is_better() -> None:
 
 
 def test_elections_are_told_apart() -> None:
-    later = [Heard(wall_ms=it.wall_ms + 60_000, peer=it.peer, event=it.event) for it in STORY]
+    later = [PeerEvent(wall_ms=it.wall_ms + 60_000, peer=it.peer, event=it.event) for it in STORY]
     alone = at((200_000, 1, looks("no quorum")), (200_001, 1, begins(1)), (200_300, 1, hears(3, 3)))
     found = elections_of([*STORY, *later, *alone])
     assert [(it.began_ms, it.over, it.peers) for it in found] == [

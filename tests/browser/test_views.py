@@ -13,17 +13,17 @@ from playwright.sync_api import Page, expect
 from tests.admin.test_explaining import STORY, at, begins, changes, elected, hears, looks, serves
 from tests.browser.conftest import RunningEnsemble, Watched
 from trioquorum.events import Event, PeerStopped, StateChanged
-from trioquorum.monitor.explaining import Heard, elections_of, explain
+from trioquorum.monitor.explaining import PeerEvent, elections_of, explain
 
 pytestmark = [pytest.mark.slow, pytest.mark.interop]
 
 
-def frames(story: Sequence[Heard]) -> list[dict[str, Any]]:
+def frames(story: Sequence[PeerEvent]) -> list[dict[str, Any]]:
     """Events as a feed tells them."""
     return [{"peer": it.peer, "wall_ms": it.wall_ms, "fact": msgspec.to_builtins(it.event)} for it in story]
 
 
-def in_the_page(page: Page, story: Sequence[Heard]) -> list[dict[str, Any]]:
+def in_the_page(page: Page, story: Sequence[PeerEvent]) -> list[dict[str, Any]]:
     """What the page's own modules make of a story: for each election its summary, steps and rounds."""
     found: list[dict[str, Any]] = page.evaluate(
         """async (frames) => {

@@ -1,4 +1,4 @@
-"""A learner that lacks very much is brought up to date bit by bit, at both ends."""
+"""The master's side of a learner: long synchronizations in slices, the introduction, and the port at a role's end."""
 
 from functools import partial
 from types import SimpleNamespace

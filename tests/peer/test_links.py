@@ -1,4 +1,4 @@
-"""Election links on the memory network: who keeps them, what is resent, who cannot hurt them."""
+"""Links between peers on the memory network: which survive, what is resent, waiting for ports, and logged refusals."""
 
 import errno
 import os

@@ -335,8 +335,8 @@ class WebSocketTransport:
             return _NOT_FOUND
         if origin is not None and origin not in self._origins:
             return _FORBIDDEN
-        told = headers.get(b"authorization", b"").removeprefix(b"Bearer ")
-        if self._token and not hmac.compare_digest(told, self._token):
+        offered = headers.get(b"authorization", b"").removeprefix(b"Bearer ")
+        if self._token and not hmac.compare_digest(offered, self._token):
             return _UNAUTHORIZED
         return 0
 

@@ -184,8 +184,8 @@ class Admin:
         await trio.lowlevel.checkpoint()
         del head
         peers = [{"id": member.id, "admin": member.admin} for member in self.state.member_infos()]
-        told = {"self": self._config.my_id, "controls": False, "token": bool(self.settings.token), "peers": peers}
-        return json_answer(told | {"digest": self._config.auth.digest_algorithm})
+        fields = {"self": self._config.my_id, "controls": False, "token": bool(self.settings.token), "peers": peers}
+        return json_answer(fields | {"digest": self._config.auth.digest_algorithm})
 
     def metrics_port(self, at: Address) -> AdminPort:
         """A port that answers every caller with the metrics, and has nothing else."""

@@ -37,8 +37,8 @@ def leader(state: PeerState, config: ServerConfig) -> dict[str, object]:
     """The peer that leads."""
     del config
     found = next((member for member in state.member_infos() if member.id == state.leader), None)
-    told = {"is_leader": state.role == LEADING, "leader_id": state.leader}
-    return told | ({} if found is None else {"leader_ip": Address.parse(found.quorum).host})
+    fields = {"is_leader": state.role == LEADING, "leader_id": state.leader}
+    return fields | ({} if found is None else {"leader_ip": Address.parse(found.quorum).host})
 
 
 def observers(state: PeerState, config: ServerConfig) -> dict[str, object]:
@@ -75,7 +75,7 @@ def zab_state(state: PeerState, config: ServerConfig) -> dict[str, object]:
     """This peer in the protocol."""
     configuration = state.configuration()
     me = configuration.members.get(config.my_id)
-    told: dict[str, object] = {
+    fields: dict[str, object] = {
         "myid": config.my_id,
         "is_leader": state.role == LEADING,
         "voting": config.my_id in configuration.voters,
@@ -85,9 +85,9 @@ def zab_state(state: PeerState, config: ServerConfig) -> dict[str, object]:
         "zabstate": state.phase or state.role,
     }
     if me is not None:
-        told |= {"quorum_address": {"one": _place(me.quorum)}, "election_address": {"one": _place(me.election)}}
-        told["client_address"] = _place(me.client)
-    return told
+        fields |= {"quorum_address": {"one": _place(me.quorum)}, "election_address": {"one": _place(me.election)}}
+        fields["client_address"] = _place(me.client)
+    return fields
 
 
 def last_snapshot(state: PeerState, config: ServerConfig) -> dict[str, object]:
@@ -109,8 +109,8 @@ def system_properties(state: PeerState, config: ServerConfig) -> dict[str, objec
     hidden = {"peers", "auth", "tls", "super_digest", "limits", "throttles"}
     settings = {name: each for name, each in msgspec.structs.asdict(config).items() if name not in hidden}
     limits = msgspec.structs.asdict(config.limits) | msgspec.structs.asdict(config.throttles)
-    told = {name: sorted(each) if isinstance(each, frozenset) else each for name, each in (settings | limits).items()}
-    return {name: each if isinstance(each, int | float) else str(each) for name, each in sorted(told.items())}
+    fields = {name: sorted(each) if isinstance(each, frozenset) else each for name, each in (settings | limits).items()}
+    return {name: each if isinstance(each, int | float) else str(each) for name, each in sorted(fields.items())}
 
 
 ABOUT: Final[Mapping[str, Callable[[PeerState, ServerConfig], dict[str, object]]]] = {
@@ -220,14 +220,14 @@ def connections(said: str) -> dict[str, object]:
 
 def _connections(said: str) -> Iterator[dict[str, object]]:
     for found in _CONNECTION.finditer(said):
-        told: dict[str, object] = {"remote_socket_address": found["address"], "interest_ops": int(found["ready"])}
+        fields: dict[str, object] = {"remote_socket_address": found["address"], "interest_ops": int(found["ready"])}
         for pair in found["pairs"].split(","):
             name, _, text = pair.partition("=")
             if name in _CONNECTION_FIELDS:
-                told[_CONNECTION_FIELDS[name]] = number(text) if text.startswith("0x") else value(text)
-        if "session_id" in told:
-            told.setdefault("last_cxid", -1)
-        yield told
+                fields[_CONNECTION_FIELDS[name]] = number(text) if text.startswith("0x") else value(text)
+        if "session_id" in fields:
+            fields.setdefault("last_cxid", -1)
+        yield fields
 
 
 def dump(said: str) -> dict[str, object]:
@@ -284,14 +284,14 @@ def server(numbers: dict[str, object]) -> dict[str, object]:
     for name, said in (("last_processed_zxid", "last_zxid"), ("num_alive_client_connections", "num_alive_connections")):
         if said in numbers:
             stats[name] = numbers[said]
-    told: dict[str, object] = {
+    fields: dict[str, object] = {
         "version": numbers.get("version"),
         "read_only": numbers.get("server_state") == "read-only",
         "server_stats": stats,
         "node_count": numbers.get("znode_count"),
     }
     sizes = {f"{part}_buffer_size": numbers.get(f"{part}_proposal_size") for part in ("last", "min", "max")}
-    return told | ({"proposal_stats": sizes} if None not in sizes.values() else {})
+    return fields | ({"proposal_stats": sizes} if None not in sizes.values() else {})
 
 
 # The table of commands
@@ -373,10 +373,10 @@ class Commands:
             return json_answer({"commands": sorted({*COMMANDS, *ABOUT, *MEASURED, "tasks", *DOES})})
         name = ALIASES.get(asked, asked)
         try:
-            told: dict[str, object] = {**await self._fields(name, head), "command": name, "error": None}
+            fields: dict[str, object] = {**await self._fields(name, head), "command": name, "error": None}
         except Failed as error:
             return json_answer({"command": name, "error": str(error)}, error.status)
-        return await self._in_thread(json_answer, told)
+        return await self._in_thread(json_answer, fields)
 
     async def _fields(self, name: str, head: Head) -> dict[str, object]:
         """The fields of the answer.

@@ -283,7 +283,7 @@ class HistoryReader:
 
     def __init__(self, errand: Errand, sight: ReadPermissions) -> None:
         self._errand = errand
-        self._sight = sight
+        self._view = sight
         self._finished = trio.Event()
         self._output: trio.abc.ReceiveStream | None = None
         self._rest = b""
@@ -317,12 +317,12 @@ class HistoryReader:
 
     async def _send_committed(self, stdin: trio.abc.SendStream) -> None:
         await trio.lowlevel.checkpoint()
-        told = 0
+        sent = 0
         while not self._finished.is_set():
-            if self._sight.committed != told:
-                told = self._sight.committed
+            if self._view.committed != sent:
+                sent = self._view.committed
                 try:
-                    await stdin.send_all(b"%d\n" % told)
+                    await stdin.send_all(b"%d\n" % sent)
                 except (trio.BrokenResourceError, trio.ClosedResourceError):
                     return
             with trio.move_on_after(COMMITTED_S):
@@ -365,7 +365,7 @@ class HistoryReader:
 
     def _without_hidden(self, line: bytes) -> bytes:
         path, said = line.split(b"\t", 1)
-        if path and not self._sight.is_whole and self._sight.hides(path.decode()):
+        if path and not self._view.is_whole and self._view.hides(path.decode()):
             self._hidden += 1
             return b""
         if not path and self._hidden:

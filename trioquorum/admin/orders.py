@@ -54,10 +54,10 @@ def answering(name: str, work: Callable[P, Awaitable[Answer | dict[str, Any]]]) 
     async def respond(*args: P.args, **kwargs: P.kwargs) -> Answer:
         await trio.lowlevel.checkpoint()
         try:
-            told = await work(*args, **kwargs)
+            result = await work(*args, **kwargs)
         except Failed as no:
             return json_answer({"command": name, "error": str(no)}, no.status)
-        return told if isinstance(told, Answer) else json_answer({**told, "command": name, "error": None})
+        return result if isinstance(result, Answer) else json_answer({**result, "command": name, "error": None})
 
     return respond
 

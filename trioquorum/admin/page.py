@@ -49,12 +49,12 @@ def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
         return Problem(what="clients", reason=NOT_NAMED)
     owned, room = shared.service.tree.ephemerals, PATH_BYTES_MAX
     found = [client for client in shared.clients() if client.session and not client.closing]
-    told = []
+    infos = []
     for client in found[:CLIENTS_MAX]:
         paths = owned.get(client.session, ())
         shown = sorted(paths)[:PATHS_MAX] if len(paths) <= PATHS_MAX else []
         room -= sum(map(len, shown))
-        told.append(
+        infos.append(
             ClientInfo(
                 session=client.session,
                 address=client.address,
@@ -64,7 +64,7 @@ def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
                 paths=shown if room > 0 else [],
             )
         )
-    return Clients(clients=told, left_out=len(found) - len(told))
+    return Clients(clients=infos, left_out=len(found) - len(infos))
 
 
 # The tree of tasks, from Trio's introspection
@@ -93,13 +93,13 @@ class _Walk:
         left_out = 0
         nurseries: list[list[TaskInfo]] = []
         for nursery in task.child_nurseries:
-            told: list[TaskInfo] = []
+            infos: list[TaskInfo] = []
             for child in sorted(nursery.child_tasks, key=lambda child: child.name):
                 if self._left <= 0 or depth_left <= 1:
                     left_out += 1
                 else:
-                    told.append(self.task(child, depth_left - 1))
-            nurseries.append(told)
+                    infos.append(self.task(child, depth_left - 1))
+            nurseries.append(infos)
         return TaskInfo(name=task.name, nurseries=nurseries, left_out=left_out)
 
 

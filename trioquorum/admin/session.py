@@ -1,4 +1,8 @@
-"""A ZooKeeper client over WebSocket: one frame is one binary message, without the length that goes before it on TCP."""
+"""A ZooKeeper client over WebSocket: one frame is one binary message, without the length that precedes it on TCP.
+
+The admin port hands each such connection to the peer through a listener inside this process. So it is a client like any
+other: sessions, ACLs, quotas, throttles and limits apply, and rules for addresses see the browser's address.
+"""
 
 from collections.abc import Callable
 from typing import Final
@@ -11,11 +15,6 @@ from trioquorum.admin.settings import AdminLimits
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
 from trioquorum.framing import FrameSplitter
 from trioquorum.transport import Address, Link, Transport, Transports
-
-# The admin port's own way to the peer's clients: a listener inside this process that the peer serves like any other.
-#
-# So what comes by WebSocket is a client like all others: sessions, ACLs, quotas, throttles and limits hold, and rules
-# for addresses see the browser's, since that is what its link is called.
 
 SCHEME: Final = "admin"
 PLACE: Final = Address(SCHEME, "inside")

@@ -96,8 +96,8 @@ async def copy_tree(
             except (LinkClosed, PeerProtocolError) as error:
                 reasons[address] = str(error)
         if trio.current_time() >= give_up_at:
-            told = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
-            raise ConnectFailed(f"no leader gave its tree ({told or 'nobody to ask'})")
+            failures = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
+            raise ConnectFailed(f"no leader gave its tree ({failures or 'nobody to ask'})")
         await trio.sleep(RETRY_S)
 
 

@@ -185,8 +185,8 @@ def _print_report(report: dict[str, object]) -> None:
 def _row(each: dict[str, object]) -> str:
     row = dict(each)
     file, problem = row.pop("file"), row.pop("problem")
-    told = [f"{name} {value:#x}" if name.endswith("zxid") else f"{name} {value}" for name, value in row.items()]
-    return f"{file}: {problem or 'good'} ({', '.join(told)})"
+    parts = [f"{name} {value:#x}" if name.endswith("zxid") else f"{name} {value}" for name, value in row.items()]
+    return f"{file}: {problem or 'good'} ({', '.join(parts)})"
 
 
 def recover(

@@ -114,8 +114,8 @@ def dump_snapshot(
         file = files_of(paths, SNAPSHOT)[-1]
         with progress("reading", [file]) as read:
             tree = load(file, read)
-        for told in dump(tree, Wanted(first=first, last=last, session=session, path=path)):
-            print_json(told)
+        for line in dump(tree, Wanted(first=first, last=last, session=session, path=path)):
+            print_json(line)
 
 
 @snapshot_app.command("verify")
@@ -161,9 +161,9 @@ def diff_snapshots(
         with progress("reading", files) as read:
             trees = [load(file, read) for file in files]
     differ = False
-    for told in diff(*trees):
+    for line in diff(*trees):
         differ = True
-        print_json(told)
+        print_json(line)
     if differ:
         raise typer.Exit(1)
 

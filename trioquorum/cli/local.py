@@ -59,11 +59,11 @@ async def _watch_ensemble(specs: tuple[PeerSpec, ...], data_dir: Path, log_level
     from trioquorum.local import ensemble as local
 
     code = 0
-    told = partial(_print_how_to_connect, specs, data_dir)
+    on_serving = partial(_print_how_to_connect, specs, data_dir)
 
     async def run() -> None:
         nonlocal code
-        code = await local.run(specs, data_dir, log_level, notice, told, page_port)
+        code = await local.run(specs, data_dir, log_level, notice, on_serving, page_port)
 
     notice(f"starting {len(specs)} peer{'s' if len(specs) > 1 else ''}; data and logs are in {data_dir}")
     await until_signalled(run, STOP_TIMEOUT_S + local.STOP_TIMEOUT_S * len(specs))

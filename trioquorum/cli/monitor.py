@@ -106,12 +106,12 @@ def explain(
     with failing():
         urls, token = admin_ports(peers, admin, admin_token_file)
         found = trio.run(histories, urls, token)
-        for told in found:
-            if told.problem is not None:
-                typer.echo(f"trioquorum: {told.problem}", err=True)
-        if all(told.problem is not None for told in found):
+        for history in found:
+            if history.problem is not None:
+                typer.echo(f"trioquorum: {history.problem}", err=True)
+        if all(history.problem is not None for history in found):
             raise ConnectFailed(f"no peer answered; {ADMIN_IS_OFF}")
-    elections = elections_of(heard for told in found for heard in told.heard)
+    elections = elections_of(heard for history in found for heard in history.heard)
     if not elections:
         typer.echo("No election since these peers started.")
     for election in elections[-last:]:

@@ -2,6 +2,9 @@
 
 It has the commands for znodes (``cli/znodes.py``) and a few more, which all share one session. While the main thread
 waits for the user's input, the session has to be kept alive; so the client runs in a thread of its own.
+
+``Root``, the group of all commands, is here because it starts the prompt; with it come the layout of the help and the
+handling of Ctrl-C.
 """
 
 import inspect

@@ -161,6 +161,6 @@ def counting(what: str) -> Iterator[Callable[[int], object]]:
         yield partial(bar.advance, bar.add_task(what, total=None))
 
 
-def print_json(told: Any) -> None:
+def print_json(value: Any) -> None:
     """One JSON object on a line of its own."""
-    typer.echo(json_line(told))
+    typer.echo(json_line(value))

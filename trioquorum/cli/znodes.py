@@ -550,8 +550,8 @@ async def follow(here: CommandContext, path: ZnodePath = "/", as_json: AsJson = 
 
 def _print_change(what: str, path: str, node: Node | None, *, as_json: bool) -> None:
     if as_json:
-        told: dict[str, Any] = {"change": what, "path": path}
-        print_json(told if node is None else told | describe_data(node.data) | describe_stat(node.stat))
+        fields: dict[str, Any] = {"change": what, "path": path}
+        print_json(fields if node is None else fields | describe_data(node.data) | describe_stat(node.stat))
     else:
         print_text(f"{what} {path}" + (f"  {shortened(node.data)}" if node is not None and node.data else ""))
     sys.stdout.flush()

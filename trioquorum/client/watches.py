@@ -84,26 +84,26 @@ class Watches:
         One-time watchers are removed. Recursive watches see no change of children: that is a child's creation or
         end.
         """
-        told: dict[Watcher, None] = {}
+        notified: dict[Watcher, None] = {}
         for table in _TOLD[kind]:
-            told.update(self._tables[table].pop(path, {}))
-        told.update(self._tables[Table.PERSISTENT].get(path, {}))
+            notified.update(self._tables[table].pop(path, {}))
+        notified.update(self._tables[Table.PERSISTENT].get(path, {}))
         recursive = self._tables[Table.RECURSIVE]
         if recursive and kind != EventType.NODE_CHILDREN_CHANGED:
-            told.update(recursive.get(path, {}))
+            notified.update(recursive.get(path, {}))
             while path != "/":
                 path = path[: path.rfind("/")] or "/"
-                told.update(recursive.get(path, {}))
-        return list(told)
+                notified.update(recursive.get(path, {}))
+        return list(notified)
 
     def pop_all(self) -> list[tuple[str, list[Watcher]]]:
         """Remove and return everything, by path: the session is gone."""
-        told: dict[str, dict[Watcher, None]] = {}
+        notified: dict[str, dict[Watcher, None]] = {}
         for watchers in self._tables.values():
             for path, of_path in watchers.items():
-                told.setdefault(path, {}).update(of_path)
+                notified.setdefault(path, {}).update(of_path)
             watchers.clear()
-        return [(path, list(of_path)) for path, of_path in told.items()]
+        return [(path, list(of_path)) for path, of_path in notified.items()]
 
     def persistent(self) -> "Watches":
         """Those that last, by themselves."""

@@ -1,4 +1,4 @@
-"""A peer of ``trioquorum ensemble``: as ``trioquorum serve`` runs it, but its parent process can cut its links.
+"""A peer of ``trioquorum ensemble``: runs like ``serve``, over transports whose links its parent process can cut.
 
 ``python -m trioquorum.local.peer_process --id 1 --peers peers.toml ...``. Each line of standard input is a JSON list:
 the peers to part from, from now on. The first one comes before the peer starts. At the end of the input it stops:

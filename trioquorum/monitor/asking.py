@@ -125,10 +125,10 @@ def hand_over(urls: Sequence[str], token: str, to: int | None) -> int:
     """
     refusals = {}
     for url in urls:
-        status, told = _ask(url, "/commands/handover", _bearer(token), ORDER_PATIENCE_S, {"to": to})
+        status, reply = _ask(url, "/commands/handover", _bearer(token), ORDER_PATIENCE_S, {"to": to})
         if status == 200:
-            return int(told["leader_id"])
-        refusals[url] = told.get("error")
+            return int(reply["leader_id"])
+        refusals[url] = reply.get("error")
     said = [f"{url}: {why}" for url, why in refusals.items() if why != DOES_NOT_LEAD]
     raise ConnectFailed("; ".join(said) or "none of these peers leads")
 
@@ -194,8 +194,8 @@ class _Clients:
                 self._known.clear()
             self._known |= {session: {} for session in self._unknown}
             self._unknown.clear()
-            for told in self._ask_all(f"/commands/clients?{query}").values():
-                self._known |= told["clients"]
+            for reply in self._ask_all(f"/commands/clients?{query}").values():
+                self._known |= reply["clients"]
         waiting, self._waiting = self._waiting, []
         for said in waiting:
             self._take(said | self._known.get(said.get("session") or "", {}))
@@ -206,9 +206,9 @@ class _Clients:
         found: dict[str, dict[str, Any]] = {}
 
         async def ask(url: str) -> None:
-            status, told = await trio.to_thread.run_sync(_ask, url, path, self._proofs, ALL_S, abandon_on_cancel=True)
+            status, reply = await trio.to_thread.run_sync(_ask, url, path, self._proofs, ALL_S, abandon_on_cancel=True)
             if status == 200:
-                found[url] = told
+                found[url] = reply
 
         async def ask_them() -> None:
             with trio.move_on_after(ALL_S):
@@ -261,8 +261,8 @@ def _ask_one(url: str, path: str, proofs: str, take: Callable[[dict[str, Any]], 
     try:
         with _answer(url, path, proofs, PAST_PATIENCE_S) as answer:
             if answer.status != 200:
-                told = _decode_answer(answer.read())
-                reason = f"{url}: {told.get('error') or told}"
+                reply = _decode_answer(answer.read())
+                reason = f"{url}: {reply.get('error') or reply}"
                 raise ConfigError(reason) if answer.status in REFUSED else ConnectFailed(reason)
             ended = False
             for line in answer:

@@ -21,7 +21,7 @@ UNTRUSTED_ZXID: Final = -1
 REPEATS_MIN: Final = 3
 """This many equal lines of a peer, or more, are one line that says how often."""
 
-_TOLD: Final = (
+_EXPLAINED: Final = (
     kinds.PeerStarted,
     kinds.StateChanged,
     kinds.RoundStarted,
@@ -39,7 +39,7 @@ _TOLD: Final = (
 )
 
 
-class Heard(msgspec.Struct, frozen=True, kw_only=True):
+class PeerEvent(msgspec.Struct, frozen=True, kw_only=True):
     """An event of ``peer``, by its own clock."""
 
     wall_ms: int
@@ -51,7 +51,7 @@ class Election(msgspec.Struct, frozen=True, kw_only=True):
     """What happened from when the first peer began to look until the last one of them served again, or now."""
 
     began_ms: int
-    heard: list[Heard]
+    heard: list[PeerEvent]
     over: bool
 
     @property
@@ -60,15 +60,15 @@ class Election(msgspec.Struct, frozen=True, kw_only=True):
         return sorted({it.peer for it in self.heard if isinstance(it.event, kinds.RoundStarted)})
 
 
-def elections_of(heard: Iterable[Heard]) -> list[Election]:
+def elections_of(heard: Iterable[PeerEvent]) -> list[Election]:
     """Every election in these events, the oldest first."""
-    told = sorted((it for it in heard if isinstance(it.event, _TOLD)), key=lambda it: it.wall_ms)
+    relevant = sorted((it for it in heard if isinstance(it.event, _EXPLAINED)), key=lambda it: it.wall_ms)
     found: list[Election] = []
-    current: list[Heard] = []
+    current: list[PeerEvent] = []
     looking: set[int] = set()
     served: set[int] = set()  # in the current election
     last_ms = 0
-    for it in told:
+    for it in relevant:
         begins = isinstance(it.event, kinds.StateChanged) and it.event.new == "looking"
         if begins and not looking and (it.peer in served or it.wall_ms - last_ms > TOGETHER_MS):
             _close(found, current, over=True)
@@ -88,7 +88,7 @@ def elections_of(heard: Iterable[Heard]) -> list[Election]:
     return found
 
 
-def _close(found: list[Election], current: list[Heard], *, over: bool) -> None:
+def _close(found: list[Election], current: list[PeerEvent], *, over: bool) -> None:
     """An election ends with the last peer that served; what came later belongs to none."""
     ends = [at for at, it in enumerate(current) if isinstance(it.event, kinds.Established | kinds.LearnerSynced)]
     if current:

@@ -25,7 +25,7 @@ from trioquorum.admin.feed import (
     frames_of,
 )
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError, first_cause
-from trioquorum.monitor.explaining import Heard
+from trioquorum.monitor.explaining import PeerEvent
 
 MESSAGE_BYTES_MAX: Final = 8 << 20
 CONNECT_S: Final = 5.0
@@ -169,7 +169,7 @@ class PeerHistory(msgspec.Struct, kw_only=True):
 
     url: str
     peer: int = -1
-    heard: list[Heard] = msgspec.field(default_factory=list)
+    heard: list[PeerEvent] = msgspec.field(default_factory=list)
     problem: str | None = None
 
 
@@ -177,22 +177,22 @@ async def histories(urls: Sequence[str], token: str) -> list[PeerHistory]:
     """Ask all of them at once for the events they keep."""
     found = [PeerHistory(url=url) for url in urls]
     async with trio.open_nursery() as nursery:
-        for told in found:
-            nursery.start_soon(_ask, told, token)
+        for history in found:
+            nursery.start_soon(_ask, history, token)
     return found
 
 
-async def _ask(told: PeerHistory, token: str) -> None:
+async def _ask(history: PeerHistory, token: str) -> None:
     try:
         with trio.fail_after(ASK_S):
-            async with open_feed(told.url, token) as feed:
-                told.peer = (await _snapshot(feed)).peer
+            async with open_feed(history.url, token) as feed:
+                history.peer = (await _snapshot(feed)).peer
                 events, _ = await feed.history()
     except (LinkClosed, PeerProtocolError, trio.TooSlowError) as error:
-        told.problem = str(error) or "no answer in time"
+        history.problem = str(error) or "no answer in time"
     else:
-        told.heard = [
-            Heard(wall_ms=frame.wall_ms, peer=told.peer, event=event)
+        history.heard = [
+            PeerEvent(wall_ms=frame.wall_ms, peer=history.peer, event=event)
             for frame in events
             if (event := event_of(frame.fact)) is not None
         ]

@@ -254,7 +254,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def dump(
-    files: Sequence[Path], wanted: Wanted, tell: Callable[[Json], object], read: Callable[[int], object]
+    files: Sequence[Path], wanted: Wanted, report: Callable[[Json], object], read: Callable[[int], object]
 ) -> None:
     """Report every transaction of ``files`` that is ``wanted``; ``read`` is called with the number of bytes done.
 
@@ -269,7 +269,7 @@ async def dump(
             for place in places:
                 txn = _decoded(place)
                 if wanted.wants(txn):
-                    tell({"file": file.name, "offset": place.at} | describe_txn(txn))
+                    report({"file": file.name, "offset": place.at} | describe_txn(txn))
             read(places[-1].at - at)
             at = places[-1].at
         read(file.stat().st_size - at)

@@ -72,12 +72,12 @@ def _load(file: Path, read: Callable[[int], object]) -> tuple[DataTree, Snapshot
             parser.feed(chunk)
         parser.finish()
         tree.last_zxid = zxid_of(file.name, SNAPSHOT) or 0
-        told = parser.digest
-        if told is not None and told.zxid == tree.last_zxid and told.digest != tree.digest:
-            raise CorruptSnapshot(f"its digest is {told.digest:#x}, its nodes have {tree.digest:#x}")
+        stored = parser.digest
+        if stored is not None and stored.zxid == tree.last_zxid and stored.digest != tree.digest:
+            raise CorruptSnapshot(f"its digest is {stored.digest:#x}, its nodes have {tree.digest:#x}")
     except CorruptSnapshot as error:
         raise CorruptSnapshot(f"{file}: {error}") from None
-    return tree, told
+    return tree, stored
 
 
 def unpacked(file: Path, read: Callable[[int], object] = lambda _: None) -> Iterator[bytes]:

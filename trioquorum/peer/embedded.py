@@ -86,14 +86,14 @@ class Server:
     ) -> None:
         self.hosts = ""
         self._serve = partial(serve, source, client, settings=settings, events=events)
-        self._told = ended
+        self._on_end = ended
         self._failure: BaseException | None = None
         self._thread = TrioThread[str]("trioquorum", self._ended)
 
     def _ended(self, failure: BaseException | None) -> None:
         self._failure = failure
-        if failure is not None and self._told is not None:
-            self._told(failure)
+        if failure is not None and self._on_end is not None:
+            self._on_end(failure)
 
     def start(self) -> Self:
         """Start it; returns when clients can connect to ``hosts``.

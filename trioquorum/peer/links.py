@@ -324,7 +324,7 @@ class ElectionMesh:
         self._peers = {sid: MeshPeer(sid, address) for sid, address in addresses.items() if sid != my_id}
         self._inbox: deque[tuple[int, Notification]] = deque(maxlen=limits.election_inbox_max)
         self._arrived = trio.lowlevel.ParkingLot()
-        self._told: set[trio.CancelScope] = set()  # links that the log knows
+        self._announced: set[trio.CancelScope] = set()  # links that the log knows
         self._greeting: dict[trio.CancelScope, None] = {}
         self._nursery: trio.Nursery | None = None
         self._listening = trio.CancelScope()
@@ -587,16 +587,16 @@ class ElectionMesh:
                 reason = await self._carry(peer, link, hello)
             finally:
                 reason = peer.link_down(scope, reason)
-                if scope in self._told:
-                    self._told.remove(scope)
+                if scope in self._announced:
+                    self._announced.remove(scope)
                     self._events.emit(LinkDown(kind=KIND, peer=peer.sid, reason=reason))
         if peer.scope is None:
             self._on_link_down(peer.sid)
 
     def _announce_link(self, peer: MeshPeer, link: Link) -> None:
         """Have the log and the page know the link of ``peer``, once."""
-        if peer.scope is not None and peer.scope not in self._told:
-            self._told.add(peer.scope)
+        if peer.scope is not None and peer.scope not in self._announced:
+            self._announced.add(peer.scope)
             self._events.emit(LinkUp(kind=KIND, peer=peer.sid, address=link.remote))
 
     async def _carry(self, peer: MeshPeer, link: Link, hello: bytes | None) -> str:

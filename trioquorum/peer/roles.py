@@ -6,6 +6,13 @@
     ├─ log writer   the only writer of the log
     ├─ election     links to the other peers, answers to peers that look for a leader
     └─ role         LOOKING, then LEADING, FOLLOWING or OBSERVING; one cancel scope each
+
+``peer/run.py`` runs ``Peer`` once the data is loaded. Each turn of its loop finds the next role, by an election or
+because the last leader named a successor, and runs it (``peer/leading.py``, ``peer/following.py``) until it ends. A
+lost link or a broken protocol ends the role and not the peer; errors of the disk and broken invariants end the peer.
+
+The next role never begins before the log is drained: a vote must name what is really on disk. The election links
+outlive roles, or a peer that starts later could not learn who leads.
 """
 
 from collections.abc import Callable

@@ -65,12 +65,12 @@ async def serve(
     around = surroundings or Surroundings()
     metrics = Metrics(trio.current_time)
     certificates = certificates_of(config, events)
-    told = False
+    announced = False
 
     def started(addresses: list[Address]) -> None:
-        nonlocal told
-        if not told:
-            told = True
+        nonlocal announced
+        if not announced:
+            announced = True
             task_status.started(addresses)
 
     with ExitStack() as stack:

@@ -211,7 +211,7 @@ class SlowAnswers(Slices):
             self._service.held.pause_reading(client)
             turn.begin_in_order(step)
 
-    def _continue_answer(self, client: Client, xid: int, slices: Iterator[bytes], told: list[bytes]) -> bool:
+    def _continue_answer(self, client: Client, xid: int, slices: Iterator[bytes], pieces: list[bytes]) -> bool:
         """Make some of the answer; whether that was the end."""
         zxid = self._service.tree.last_zxid
         try:
@@ -219,11 +219,11 @@ class SlowAnswers(Slices):
                 for piece in slices:
                     if not piece:
                         return False
-                    told.append(piece)
-                client.send(long_reply_head(xid, zxid, sum(map(len, told))))
-                for piece in told:
+                    pieces.append(piece)
+                client.send(long_reply_head(xid, zxid, sum(map(len, pieces))))
+                for piece in pieces:
                     client.send(piece)
-                client.sent -= len(told)
+                client.sent -= len(pieces)
         except RequestFailed as failure:
             if isinstance(failure, RequestTooLong):
                 self._service.too_long(client, self._bytes_max)

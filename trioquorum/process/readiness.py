@@ -93,14 +93,14 @@ def log_when_ready(server: int, data_dir: Path) -> EventSink:
     from trioquorum.process.log import log_line
 
     addresses: dict[str, None] = {}
-    told = False
+    logged = False
 
     def read(event: Event) -> None:
-        nonlocal told
+        nonlocal logged
         if isinstance(event, ClientsListening):
             addresses[event.address] = None
-        elif isinstance(event, Established) and not told:
-            told = True
+        elif isinstance(event, Established) and not logged:
+            logged = True
             places = [place for place in map(_place, addresses) if place]
             if places:
                 ready = f"ready, clients connect to {' and '.join(places)}"

@@ -1,4 +1,9 @@
-"""The client addresses of a peer: bound once, above the roles, and served by whatever role the peer has."""
+"""The client addresses of a peer: bound once, above the roles, and served by whatever role the peer has.
+
+``ClientPorts.serve`` starts one port for each address: ``server/port.py`` for sockets, ``server/links.py`` for TLS and
+other transports, and ``server/fronts/`` if helper processes are configured. ``peer/client_turns.py`` decides which
+service it gets. A reconfiguration can change the addresses while it serves.
+"""
 
 import socket
 from collections.abc import AsyncIterator, Sequence
@@ -11,7 +16,7 @@ from trioquorum.config.settings import Settings
 from trioquorum.events import ClientsListening, PortBlocked
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.throttling import RequestThrottle
-from trioquorum.server.addresses import bind_socket as bound_socket
+from trioquorum.server.addresses import bind_socket
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.fronts.processes import FrontPort, Fronts
 from trioquorum.server.links import LinkPort, PortListener, TlsClients
@@ -224,7 +229,7 @@ async def _close(bound: socket.socket | Listener) -> None:
 
 
 def _listen(address: Address, settings: Settings) -> socket.socket:
-    sock = bound_socket(address.host, address.port)
+    sock = bind_socket(address.host, address.port)
     try:
         # What is accepted takes the option over.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, settings.client_keep_alive)

@@ -250,13 +250,13 @@ class Connection(Client):
             return True
         return False
 
-    def _send_answer(self, told: Iterator[str]) -> None:
-        """Go on with the answer to a word for a turn. One that fails costs itself alone."""
+    def _send_answer(self, rest: Iterator[str]) -> None:
+        """Continue the answer to a word for one turn. A failure ends only this answer."""
         pieces: list[str] = []
         clock = self._shared.clock
         turn_ends = clock() + TURN_S
         try:
-            for piece in told:
+            for piece in rest:
                 pieces.append(piece)
                 if len(pieces) % CLOCK_EVERY == 0 and clock() > turn_ends:
                     break

@@ -95,13 +95,13 @@ def unusable_files(config: ServerConfig) -> Iterator[str]:
         tries += [lambda: server_context(peers.for_callers()), lambda: client_context(peers.for_calls())]
     if config.auth.kerberos_keytab:
         tries.append(lambda: acceptor(config.auth, config.data_dir))
-    told = set()
+    reported = set()
     for read in tries:
         try:
             read()
         except ConfigError as error:
-            if str(error) not in told:
-                told.add(str(error))
+            if str(error) not in reported:
+                reported.add(str(error))
                 yield str(error)
 
 

@@ -126,13 +126,13 @@ def quantiles(stats: ServerStats, traffic: Traffic) -> dict[str, object]:
 def _named(name: str, recent: Sequence[float], at_once: float = 0.0) -> dict[str, object]:
     """``at_once`` is the share that is 0."""
     found = sorted(recent)
-    told: dict[str, object] = {}
+    values: dict[str, object] = {}
     for label, share in _QUANTILES.items():
         rest = (share - at_once) / (1 - at_once) if at_once < 1 else -1.0
-        told[f"{label}_{name}"] = (
+        values[f"{label}_{name}"] = (
             round(found[min(int(rest * len(found)), len(found) - 1)], 3) if found and rest > 0 else 0
         )
-    return told
+    return values
 
 
 VERSION: Final = f"3.9.0-trioquorum-{BUILD.replace('+', '-')}, built on {build_date()}"

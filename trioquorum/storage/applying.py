@@ -47,10 +47,10 @@ class DigestCheck:
         self._awaited: SnapshotDigest | None = None
         self._differs = False
 
-    def start_from_snapshot(self, tree: DataTree, told: SnapshotDigest | None) -> None:
-        """``tree`` comes from a snapshot; ``told`` is the digest at the end of that, if any."""
+    def start_from_snapshot(self, tree: DataTree, expected: SnapshotDigest | None) -> None:
+        """``tree`` comes from a snapshot; ``expected`` is the digest at the end of that, if any."""
         self.start_from_leader()
-        self._awaited = told if told and told.zxid >= tree.last_zxid else None
+        self._awaited = expected if expected and expected.zxid >= tree.last_zxid else None
         self.exact = tree.last_zxid == 0
         self._check_awaited(tree)
 
@@ -65,8 +65,8 @@ class DigestCheck:
         """A tree that has applied everything up to ``zxid`` is exact, whatever it was taken over from."""
         self._exact_from = zxid
 
-    def applied(self, tree: DataTree, told: TxnDigest | None) -> None:
-        """The tree has applied one more transaction; ``told`` is the digest in that, if any."""
+    def applied(self, tree: DataTree, expected: TxnDigest | None) -> None:
+        """The tree has applied one more transaction; ``expected`` is the digest in that, if any."""
         if not tree.keeps_digest:
             return
         zxid = tree.last_zxid
@@ -74,8 +74,8 @@ class DigestCheck:
             self.history.append((zxid, tree.digest))
         if self._awaited is not None:
             self._check_awaited(tree)
-        elif told is not None and told.version == VERSION:
-            self._compare(tree, told.tree_digest)
+        elif expected is not None and expected.version == VERSION:
+            self._compare(tree, expected.tree_digest)
 
     def _check_awaited(self, tree: DataTree) -> None:
         """Compare once with the snapshot's digest; until replay comes by there the tree is not exact."""

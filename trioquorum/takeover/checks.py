@@ -292,12 +292,12 @@ def followed_by_all(servers: Sequence[Server]) -> bool:
 
 
 def _memberships(servers: Sequence[Server], files: Sequence[File]) -> Iterator[str]:
-    told: dict[str, list[str]] = {}
+    described: dict[str, list[str]] = {}
     for each in servers:
         if each.config is not None:
-            told.setdefault("\n".join(sorted(each.config.split())), []).append(_name(each))
-    if len(told) > 1:
-        yield f"{'; '.join(' and '.join(names) for names in told.values())} have different lists of members"
+            described.setdefault("\n".join(sorted(each.config.split())), []).append(_name(each))
+    if len(described) > 1:
+        yield f"{'; '.join(' and '.join(names) for names in described.values())} have different lists of members"
     yield from (f"{each.path}: a reconfiguration is not finished" for each in files if each.pending)
 
 
@@ -350,14 +350,14 @@ def remarks(servers: Sequence[Server], files: Iterable[File]) -> list[str]:
     found = [line for file in files for line in file.warnings]
     found += _unseen_names(servers, files)
     for version in sorted({each.version for each in servers if each.kind == "ZooKeeper"}):
-        told = f"ZooKeeper {'.'.join(map(str, version))}"
+        name = f"ZooKeeper {'.'.join(map(str, version))}"
         if version < (3, 8, 5) or (3, 9, 0) <= version < (3, 9, 2):
             found.append(
-                f"{told} acknowledges a new leader's history before it is on its disk: upgrade it first if all servers "
+                f"{name} acknowledges a new leader's history before it is on its disk: upgrade it first if all servers "
                 "can lose power together"
             )
         if version[:2] > NEWEST_TRIED:
-            found.append(f"{told} is newer than any that this version was tried with")
+            found.append(f"{name} is newer than any that this version was tried with")
     return found
 
 

@@ -49,12 +49,12 @@ class Steps(msgspec.Struct, frozen=True, kw_only=True):
     def of(self, server: checks.Server) -> tuple[str, str]:
         """The two commands for one server."""
         names = {"{id}": str(server.member.id), "{host}": server.member.host}
-        told = []
+        lines = []
         for text in (self.stop, self.start):
             for name, value in names.items():
                 text = text.replace(name, value)
-            told.append(text)
-        return told[0], told[1]
+            lines.append(text)
+        return lines[0], lines[1]
 
 
 class Move:

@@ -270,32 +270,32 @@ def multi_read(tree: DataTree, body: bytes, at: int, auth: Auth, bytes_max: int)
         RequestTooLong: the same, if all would be larger than ``bytes_max``: a small request can ask for one large
             znode thousands of times.
     """
-    told: list[bytes] = []
+    pieces: list[bytes] = []
     size = 0
     try:
         for number, (op, part) in enumerate(parts_of_multi_read(body, at), 1):
-            told.append(MultiHeader(op, False, Code.OK).encode())
+            pieces.append(MultiHeader(op, False, Code.OK).encode())
             try:
                 for piece in _read_one(tree, op, part.path, auth):
                     size += len(piece)
                     if size > bytes_max:
                         raise RequestTooLong(Code.MARSHALLINGERROR)
-                    told.append(piece)
+                    pieces.append(piece)
                     if not piece:
-                        yield b"".join(told)
+                        yield b"".join(pieces)
                         yield b""
-                        told = []
+                        pieces = []
             except RequestTooLong:
                 raise
             except RequestFailed as failure:  # before the first piece
-                told[-1] = MultiHeader(Op.ERROR, False, failure.code).encode() + IntResponse(failure.code).encode()
+                pieces[-1] = MultiHeader(Op.ERROR, False, failure.code).encode() + IntResponse(failure.code).encode()
             if number % PARTS_AT_ONCE == 0:
-                yield b"".join(told)
+                yield b"".join(pieces)
                 yield b""
-                told = []
+                pieces = []
     except PeerProtocolError:
         raise RequestFailed(Code.MARSHALLINGERROR) from None
-    yield b"".join(told) + MULTI_END
+    yield b"".join(pieces) + MULTI_END
 
 
 def _read_one(tree: DataTree, op: int, path: str | None, auth: Auth) -> Iterator[bytes]:

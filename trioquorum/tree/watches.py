@@ -210,7 +210,7 @@ class WatchTable:
             del self.by_path[path]
             self._forget(path, found)
             return (found,)
-        told = tuple(found)
+        notified = tuple(found)
         for watcher, modes in tuple(found.items()):
             if modes == Mode.STANDARD:
                 del found[watcher]
@@ -218,7 +218,7 @@ class WatchTable:
             else:
                 found[watcher] = modes & ~Mode.STANDARD
         self._put(path, found)
-        return told
+        return notified
 
     def watchers(self) -> int:
         """How many watch anything."""
@@ -314,12 +314,12 @@ class WatchTables:
 
     def deleted(self, path: str, parent: str, zxid: int, acl: AclList, parent_acl: AclList) -> None:
         """A node is gone; ``acl`` is the one it had. A watcher of both data and children is notified once."""
-        told: Sequence[Watcher] = ()
+        notified: Sequence[Watcher] = ()
         if self.data.by_path:
-            told = self.data.triggered(path)
-            _notify(told, EventType.NODE_DELETED, path, zxid, acl)
+            notified = self.data.triggered(path)
+            _notify(notified, EventType.NODE_DELETED, path, zxid, acl)
         if self.child.by_path:
-            known = frozenset(told)
+            known = frozenset(notified)
             others = [watcher for watcher in self.child.triggered(path) if watcher not in known]
             _notify(others, EventType.NODE_DELETED, path, zxid, acl)
             _notify(self.child.triggered(parent), EventType.NODE_CHILDREN_CHANGED, parent, zxid, parent_acl)

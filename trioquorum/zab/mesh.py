@@ -5,6 +5,10 @@ only to be called back: that is how the other one learns that it is there.
 
 A link can be dead although it is up at both ends: after a partition TCP waits about as long again before it tries what
 was lost, and takes whatever we send meanwhile. Only the silence of the other end shows it.
+
+``peer/links.py`` asks ``judge_incoming`` about every call, and ``is_dead`` whenever it resends a vote. Both ends must
+keep the same link. If each kept the one that it dialled, or the newest, two calls that cross would make each close the
+other's, again and again.
 """
 
 from collections.abc import Container

@@ -149,21 +149,21 @@ def load_zoo_cfg(
     path, warnings = Path(path), list[str]()
     written = read_entries(path, overrides, warnings, environment)
     found = _set_entries(written, warnings)
-    told = _Written(path, written)
+    in_files = _Written(path, written)
     metrics = pop_metrics_port(found)
     settings, limits, throttles = _values(found, warnings)
-    data_dir = _data_dir(found, told)
+    data_dir = _data_dir(found, in_files)
     peers = peers_of(found, path)
     own = [_own_client(found, *keys) for keys in _CLIENT_KEYS]
     if not peers or _is_alone(found, peers, path):
         clients = _clients(own, peers[0] if peers else None, path)
         if not clients:
-            raise told.without("clientPort", "2181")
+            raise in_files.without("clientPort", "2181")
         my_id, peers = 0, ()
     else:
         for key in ("initLimit", "syncLimit"):
             if key not in found:
-                raise told.without(key, "10")
+                raise in_files.without(key, "10")
         me = _me(peers, data_dir, path, my_id)
         my_id, clients = me.id, _clients(own, me, path)
         if (said := found.get("peerType")) and said.value.lower() != me.role:
@@ -240,8 +240,8 @@ def _set_entries(written: Mapping[str, Entry], warnings: list[str]) -> dict[str,
     """The entries that count as set, as ZooKeeper takes them; what it does not know stays as it is."""
     found: dict[str, Entry] = {}
     for key, entry in written.items():
-        told_elsewhere = is_server_key(key) or key in _MAY_BE_EMPTY or not is_known(key, entry)
-        if not entry.value and told_elsewhere:
+        checked_elsewhere = is_server_key(key) or key in _MAY_BE_EMPTY or not is_known(key, entry)
+        if not entry.value and checked_elsewhere:
             found[key] = entry
         elif taken := eased(entry, key, warnings):
             found[key] = taken
@@ -350,9 +350,9 @@ def _merge(own: Address | None, listed: Address | None, path: Path) -> Address |
     raise ConfigError(f"{path}: {key} says {own}, the server line says {listed}; keep one of them")
 
 
-def _data_dir(found: Mapping[str, Entry], told: _Written) -> Path:
+def _data_dir(found: Mapping[str, Entry], in_files: _Written) -> Path:
     if "dataDir" not in found or not found["dataDir"].value:
-        raise told.without("dataDir", "/var/lib/zookeeper")
+        raise in_files.without("dataDir", "/var/lib/zookeeper")
     return _mounted(_folder(found["dataDir"]), found)
 
 

@@ -11,10 +11,10 @@ from trioquorum.events import Events
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
 from trioquorum.peer.learner_master import plan_history
+from trioquorum.pipeline.feeding import RetainedCommits
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.wire.quorum import PacketType, QuorumPacket
-from trioquorum.zab.observer_master import RetainedCommits
 
 
 class Stage:

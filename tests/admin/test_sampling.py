@@ -1,0 +1,60 @@
+"""Members without an admin port, such as ZooKeeper's own servers, on the feed of one that has one."""
+
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import pytest
+import trio
+
+from tests.admin.scene import config
+from tests.monitor.test_status import Answers, answer, serving
+from trioquorum.admin.hub import Hub
+from trioquorum.admin.sampling import MemberProbe
+from trioquorum.admin.settings import AdminLimits
+from trioquorum.admin.state import PeerState
+from trioquorum.events import Event, MemberSeen
+from trioquorum.transport import Address
+
+
+async def looked(tmp_path: Path, said: Answers, host: str = "127.0.0.1", *, own_too: bool = False) -> list[Event]:
+    """What is told of a member whose client port answers so, while a page is open and before.
+
+    With ``own_too`` the peer with the page is listed at the same client address.
+    """
+    told = config(tmp_path)
+    seen: list[Event] = []
+    async with trio.open_nursery() as nursery:
+        (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        await nursery.start(trio.serve_listeners, partial(answer, said), [listener])
+        client = Address("tcp", host, listener.socket.getsockname()[1])
+        java = msgspec.structs.replace(told.peers[1], admin=None, client=client)
+        me = msgspec.structs.replace(told.peers[0], client=client) if own_too else told.peers[0]
+        told = msgspec.structs.replace(told, peers=(me, java, told.peers[2]))
+        hub = Hub(AdminLimits(), lambda: 0)
+        lookout = MemberProbe(hub, PeerState(told, trio.current_time, lambda: 0), seen.append)
+        await lookout.probe()
+        assert seen == []
+        with hub.open_page():
+            await lookout.probe()
+            await lookout.probe()
+        nursery.cancel_scope.cancel()
+    return seen
+
+
+async def test_they_are_asked_at_their_client_ports_while_a_page_is_open(tmp_path: Path) -> None:
+    seen = await looked(tmp_path, serving("leader", 0x200000005))
+    assert seen == [MemberSeen(member=2, runs="ZooKeeper 3.8.0", role="leader", leader=2, zxid=0x200000005)]
+
+
+@pytest.mark.parametrize(("host", "asked"), [("0.0.0.0", True), ("127.0.0.1", False)])
+async def test_an_address_that_all_members_have(tmp_path: Path, host: str, asked: bool) -> None:
+    """``;2181`` in each line is a port of each host; on loopback it is this peer's own."""
+    seen = await looked(tmp_path, serving("leader", 0x200000005), host, own_too=True)
+    assert bool(seen) == asked
+
+
+@pytest.mark.parametrize("zxid", ["", "0x", "none", "0x" + "f" * 17])
+async def test_an_answer_that_makes_no_sense_ends_nothing(tmp_path: Path, zxid: str) -> None:
+    seen = await looked(tmp_path, {"srvr": f"Zxid: {zxid}\nMode: follower\n"})
+    assert seen == [MemberSeen(member=2, runs="", role="follower", leader=-1, zxid=-1)]

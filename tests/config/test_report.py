@@ -1,0 +1,146 @@
+"""Warnings at a start about what is allowed, but probably not meant."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from tests.config.test_peers_toml import THREE
+from trioquorum import config
+from trioquorum.config import AuthSettings, Limits, PeerSpec, ServerConfig, Settings, Throttles, TlsSettings, standalone
+from trioquorum.config.report import cautions
+from trioquorum.config.security import PeerSaslSettings, PeerTlsSettings
+from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
+from trioquorum.transport import Address
+
+DIGEST = "super:gG7s8t3oDEtIqF6DM9LlI/R+9Ss="
+
+
+def written_config(tmp_path: Path, **changes: object) -> ServerConfig:
+    return msgspec.structs.replace(standalone(tmp_path / "data"), **changes)
+
+
+def test_a_configuration_is_written_with_one_import(tmp_path: Path) -> None:
+    tls = TlsSettings(key_file=Path("key.pem"))
+    whole = written_config(
+        tmp_path, limits=Limits(connections_max=5), throttles=Throttles(), auth=AuthSettings(), tls=tls
+    )
+    assert whole.limits.connections_max == 5
+
+
+@pytest.mark.parametrize(
+    ("changes", "told"),
+    [
+        ({}, []),
+        ({"auth": AuthSettings(skip_acl=True)}, ["skip_acl (skipACL) is on"]),
+        ({"super_digest": DIGEST}, []),
+        (
+            {"super_digest": "super:opensesame"},
+            ["super_digest (DigestAuthenticationProvider.superDigest) holds no digest"],
+        ),
+        (
+            {"super_digest": DIGEST, "auth": AuthSettings(digest_enabled=False)},
+            ["super_digest (DigestAuthenticationProvider.superDigest) has no effect"],
+        ),
+        (
+            {"tls": TlsSettings(key_file="k", client_auth="none")},
+            ["there is a key for TLS, but no client port speaks it"],
+        ),
+        ({"tls": TlsSettings(key_file="k", client_auth="none", port_unification=True)}, []),
+        ({"local_sessions_upgrading": True}, ["local_sessions_upgrading"]),
+        ({"local_sessions_upgrading": True, "local_sessions": True}, []),
+        ({"auth": AuthSettings(x509_super_user="CN=a", sasl_super_users=frozenset("a"))}, ["x509_super", "sasl_super"]),
+    ],
+)
+def test_settings_that_protect_nothing(tmp_path: Path, changes: dict[str, object], told: list[str]) -> None:
+    found = list(cautions(written_config(tmp_path, **changes)))
+    assert len(found) == len(told)
+    assert all(line.startswith(start) for line, start in zip(found, told, strict=True))
+
+
+def test_a_peer_that_would_begin_without_the_data_of_a_standalone_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    file = tmp_path / "peers.toml"
+    file.write_text(THREE)
+
+    def told(data_dir: Path | None = None) -> list[str]:
+        return [
+            line for line in cautions(config.load_peers_toml(file, 1, data_dir)) if "of a standalone server" in line
+        ]
+
+    assert told() == []
+    alone = standalone().data_dir
+    (alone / "version-2").mkdir(parents=True)
+    assert f"one peer is started with --data-dir {alone}" in told()[0]
+    assert told(alone) == []
+    Path("trioquorum-data", "peer1", "version-2").mkdir(parents=True)
+    assert told() == []
+
+
+def test_an_ensemble_that_no_client_can_reach(tmp_path: Path) -> None:
+    """As files for ZooKeeper 3.4 list the servers."""
+    (tmp_path / "myid").write_text("1")
+    lines = "".join(f"server.{n}=zoo{n}:2888:3888\n" for n in (1, 2, 3))
+    told = {}
+    for more in ("", "clientPort=2181\n", "server.4=zoo4:2888:3888;2181\n"):
+        (tmp_path / "zoo.cfg").write_text(f"dataDir={tmp_path}\ninitLimit=5\nsyncLimit=2\n{lines}{more}")
+        told[more] = [
+            line for line in cautions(load_zoo_cfg(tmp_path / "zoo.cfg")[0]) if "no client can connect" in line
+        ]
+    assert [len(found) for found in told.values()] == [1, 0, 0]
+    assert "add ;2181 to each server line, or clientPort=2181" in told[""][0]
+
+
+def test_settings_have_their_names_here() -> None:
+    assert {"local_sessions", "local_sessions_upgrading", "super_digest"} <= set(Settings.__struct_fields__)
+
+
+def test_what_everybody_may_read(tmp_path: Path) -> None:
+    server = written_config(
+        tmp_path, tls=TlsSettings(key_file=str(tmp_path / "key"), client_auth="none", port_unification=True)
+    )
+    for name in ("key", "token", "peers.toml"):
+        (tmp_path / name).write_text("secret")
+        (tmp_path / name).chmod(0o644)
+    (tmp_path / "data" / "version-2").mkdir(parents=True)
+    for folder in (tmp_path / "data" / "version-2", tmp_path / "data"):
+        folder.chmod(0o755)
+    found = list(cautions(server, tmp_path / "peers.toml", [tmp_path / "token"]))
+    assert [line.partition(" can be read")[0] for line in found] == [
+        str(tmp_path / name) for name in ("data", "key", "token")
+    ]
+    with_secret = msgspec.structs.replace(server, super_digest=DIGEST)
+    assert list(cautions(with_secret, tmp_path / "peers.toml"))[-1].endswith(f"chmod 600 {tmp_path}/peers.toml")
+    peers = PeerTlsSettings(key_file=str(tmp_path / "a key"), trust_file="ca")
+    (tmp_path / "a key").touch()
+    (tmp_path / "a key").chmod(0o644)
+    assert f"chmod 600 '{tmp_path}/a key'" in "".join(cautions(msgspec.structs.replace(server, peer_tls=peers)))
+    (tmp_path / "data").chmod(0o700)
+    (tmp_path / "key").chmod(0o640)
+    assert list(cautions(server)) == []
+
+
+def test_passwords_for_sasl_count_where_they_stand(tmp_path: Path) -> None:
+    server = written_config(tmp_path, auth=AuthSettings(sasl_users={"ann": "a secret"}))
+    for text, told in (('[auth.sasl_users]\nann = "a secret"\n', 1), ("clientPort=2181\n", 0)):
+        (tmp_path / "file").write_text(text)
+        (tmp_path / "file").chmod(0o644)
+        assert len(list(cautions(server, tmp_path / "file"))) == told
+
+
+@pytest.mark.parametrize(
+    ("host", "changes", "told"),
+    [
+        ("10.0.0.1", {}, True),
+        ("127.0.0.1", {}, False),
+        ("10.0.0.1", {"peer_sasl": PeerSaslSettings(users={"peer": "p"}, user="peer", password="p")}, False),
+    ],
+)
+def test_ports_that_take_anybody_for_a_peer(tmp_path: Path, host: str, changes: dict[str, object], told: bool) -> None:
+    peers = tuple(
+        PeerSpec(id=i, quorum=Address("tcp", host, 2888 + i), election=Address("tcp", host, 3888 + i)) for i in (1, 2)
+    )
+    found = list(cautions(written_config(tmp_path, my_id=1, peers=peers, **changes)))
+    assert [line.startswith(f"tcp://{host}:2889 and tcp://{host}:3889 take") for line in found] == [True] * told
