@@ -190,7 +190,7 @@ INFO = packet(PacketType.LEADERINFO, 3 << 32, b"\0\1\0\0")
 
 
 async def test_what_makes_no_sense_is_refused(autojump_clock: MockClock) -> None:
-    with pytest.raises(PeerProtocolError, match="cut"):
+    with pytest.raises(PeerProtocolError, match="truncate"):
         await visit(INFO, packet(PacketType.TRUNC, -1))
     with pytest.raises(PeerProtocolError, match="damaged"):
         await visit(INFO, packet(PacketType.SNAP, 1), b"\0\0\0\1", b"")

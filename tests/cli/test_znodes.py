@@ -78,7 +78,7 @@ def test_a_tree_is_made_shown_and_deleted(ask):
         (("acl", "/a", "anyone:r"), 2, "write it like world:anyone:r"),
         (("set", "/fixed", "1"), 6, "not allowed"),
         (("ls", "a"), 1, "no path"),
-        (("ls", "--hosts", "nowhere:1:2/"), 2, "is no server"),
+        (("ls", "--hosts", "nowhere:1:2/"), 2, "is not a server address"),
         (("ls", "--hosts", "tcp://127.0.0.1:1/a"), 2, "is a URL; write it without tcp://, like 127.0.0.1:1/a"),
         (("ls", "--hosts", "127.0.0.1:1", "--wait", "0.2"), 4, "Connection refused"),
     ],

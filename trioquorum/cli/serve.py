@@ -53,8 +53,7 @@ def serve(
     ] = None,
     admin_token_file: Annotated[Path | None, typer.Option(help="A file with the secret of the admin port.")] = None,
     admin_origin: Annotated[
-        list[str] | None,
-        typer.Option(help="A page, http://host:port, that may use the admin port, besides the peers' own."),
+        list[str] | None, typer.Option(help="Another page, http://host:port, that may use the admin port.")
     ] = None,
     link_token_file: Annotated[Path | None, typer.Option(help="ws, wss: a file with a secret of all peers.")] = None,
     link_certificate: Annotated[Path | None, typer.Option(help="wss: this peer's certificate, in PEM.")] = None,
