@@ -23,6 +23,8 @@ class EnsembleScene:
     """Clients come from nodes of their own names."""
 
     quotas_enforced = False
+    clients_are_heard = True
+    has_java = False
 
     def __init__(self, ensemble: MemoryEnsemble, network: MemoryNetwork, seed: int, pause_s: float = 0.1) -> None:
         self.rng = random.Random(f"scene/{seed}")

@@ -6,7 +6,7 @@ from tests.kit.samples import a_few
 from tests.simulator.scene import leader_crash, perform
 from trioquorum.client import State
 from trioquorum.simulator.history import StateChange
-from trioquorum.simulator.workloads import ALL_WORKLOADS, Storm
+from trioquorum.simulator.workloads import ALL_WORKLOADS, Resuming, Storm
 from trioquorum.simulator.workloads.register import Crowd
 from trioquorum.testing import seeded
 from trioquorum.wire.records import Op
@@ -20,7 +20,8 @@ def test_a_workload_is_clean_on_a_healthy_ensemble(name: str) -> None:
     history, _ = seeded.run(1, perform, ALL_WORKLOADS[name], 1)
     calls = list(history.all_calls())
     assert len(calls) > 100
-    assert not any(call.unknown for call in calls if call.op != Op.CLOSE_SESSION), "a goodbye may be said to nobody"
+    lost = any(call.unknown for call in calls if call.op != Op.CLOSE_SESSION)  # A goodbye may be said to nobody.
+    assert lost == (name == Resuming.name)
 
 
 @pytest.mark.parametrize("name", a_few(NAMES, QUICK[::2]))

@@ -19,6 +19,7 @@ import trio
 
 from trioquorum.client import State
 from trioquorum.client.core import Core, Effect, Fired, Request, StateChanged
+from trioquorum.client.watches import LASTING, Table
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.invariants import invariant
 from trioquorum.wire.records import EventType, Op
@@ -88,12 +89,14 @@ class StateChange(msgspec.Struct):
     """The session's state, as its client knew it from then on.
 
     ``watched`` is what the client then had watchers for: paths, and whether for their children. None: all it ever had.
+    ``lasting`` is the same for watches that last: paths, and whether recursively.
     """
 
     state: State
     position: int
     at: float
     watched: frozenset[tuple[str, bool]] | None = None
+    lasting: frozenset[tuple[str, bool]] | None = None
 
 
 class SessionRecord:
@@ -102,7 +105,7 @@ class SessionRecord:
     ``calls`` are in the order of asking, ``seen`` in the order of arrival: each call at its end, events, states.
     ``distrust`` says how servers broke the protocol. ``goes_on_elsewhere``: when its connection breaks, another process
     takes the session over, as clients can by its id and password, and numbers requests from 1 again.
-    ``proved``: it said who it is.
+    ``proved``: it said who it is. ``forgets``: it may give up a lasting watch while it has no server to tell.
     """
 
     def __init__(self, history: "History", client: str) -> None:
@@ -114,6 +117,7 @@ class SessionRecord:
         self.distrust: list[str] = []
         self.goes_on_elsewhere = False
         self.proved = False
+        self.forgets = False
         self._history = history
         self._open: dict[int, Call] = {}
 
@@ -157,7 +161,12 @@ class SessionRecord:
             elif effect.state is State.CONNECTING and self.goes_on_elsewhere:
                 self.goes_on_elsewhere = False
                 core._xid = 0
-            self.seen.append(StateChange(effect.state, position, now, core._watches.one_time()))
+            lasting = _lasting(core) if self.forgets else None
+            self.seen.append(StateChange(effect.state, position, now, core._watches.one_time(), lasting))
+
+
+def _lasting(core: Core) -> frozenset[tuple[str, bool]]:
+    return frozenset((path, table is Table.RECURSIVE) for table in LASTING for path in core._watches._tables[table])
 
 
 class History:
@@ -176,6 +185,10 @@ class History:
         record = SessionRecord(self, client)
         self.sessions.append(record)
         return record
+
+    def latest(self, client: str) -> SessionRecord:
+        """The newest session of ``client``."""
+        return next(record for record in reversed(self.sessions) if record.client == client)
 
     def step(self) -> tuple[int, float]:
         """The next position, and the time.

@@ -32,6 +32,9 @@ class Running(Protocol):
     calm: bool
     over: bool
 
+    def hears_of_clients(self) -> bool:
+        """Whether a leader knows of clients what their servers know."""
+
     def join(self, node: str) -> None:
         """A client's node takes part."""
 
@@ -93,6 +96,16 @@ class SimScene:
     def quotas_enforced(self) -> bool:
         """Whether servers refuse what a quota has no room for."""
         return self._run.plan.settings.get("quotas_enforced") is True
+
+    @property
+    def clients_are_heard(self) -> bool:
+        """Whether the leader has known for a while what every server knows of its clients."""
+        return self._run.hears_of_clients()
+
+    @property
+    def has_java(self) -> bool:
+        """Whether some peers pass for ZooKeeper's."""
+        return bool(self._run.plan.java)
 
     # Membership
 

@@ -41,6 +41,7 @@ from trioquorum.limits import Limits, Throttles
 from trioquorum.simulator import at_rest, lasting_faults, questions
 from trioquorum.simulator.breeding import Reached, Steps
 from trioquorum.simulator.checkers import check_history, prompt, sessions, trees
+from trioquorum.simulator.checkers.starts import Starts, check_truncation
 from trioquorum.simulator.failure import Failure, accused, explain, moment
 from trioquorum.simulator.history import History
 from trioquorum.simulator.java_peers import pass_for_java
@@ -133,6 +134,7 @@ class Run:
         self.calm_since = math.inf if plan.strikes else 0.0
         self.served_since = math.inf
         self.manners = ProtocolRules()
+        self._starts = Starts()
         self.lost_roles: list[tuple[float, float, int, str]] = []
         self.serves_since: dict[int, int] = {}
         self._observers_wait_s = msgspec.convert(plan.settings, Settings).observer_election_delay_ms / 1000
@@ -164,6 +166,10 @@ class Run:
                     members = ensemble.running()
                 for peer in members:
                     sessions.check_log(peer, ensemble.peers[peer].disk.files)
+                self.phase = "checks"
+                await self._starts.check()
+                for peer in [peer for peer in members if peer not in self.nemesis.ever_damaged][:1]:
+                    await check_truncation(peer, ensemble.peers[peer].disk.files, random.Random(self.plan.seed))
         finally:
             self.report.virtual_s = trio.current_time()
             self.report.steps = seeded.schedule().steps
@@ -198,6 +204,7 @@ class Run:
         ) as ensemble:
             ensemble.subscribe(self._heard)
             ensemble.subscribe(partial(at_rest.snapshots_stay, ensemble))
+            ensemble.subscribe(partial(self._starts.event, ensemble.peers))
             if plan.java:
                 pass_for_java(ensemble, plan.java, plan.seed)
             if settings.oracle_path:
@@ -267,7 +274,7 @@ class Run:
             # What its disk lost nobody else has, and no epoch begins: the same zxids come again.
             for zxid in [it for it in self._archive if it > event.last_zxid]:
                 del self._archive[zxid]
-        if isinstance(event, SessionExpired) and event.session in self.clients and self._hears_of_clients():
+        if isinstance(event, SessionExpired) and event.session in self.clients and self.hears_of_clients():
             sessions.check_doubts(self.clients[event.session], peer)
         if isinstance(event, Established):
             self.serves_since[peer] = event.zxid
@@ -278,7 +285,7 @@ class Run:
             now = trio.current_time()
             self.lost_roles.append((now - waited_s, now, peer, event.reason))
 
-    def _hears_of_clients(self) -> bool:
+    def hears_of_clients(self) -> bool:
         """Whether a leader knows of clients what their servers know; else it may end what was just proven there."""
         return trio.current_time() > self.nemesis.peers_struck_until and not self.plan.stormy
 

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import Any, Final
 
 import anyio
@@ -9,7 +10,7 @@ import pytest
 
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.client.core import Core, Effect, Request
-from trioquorum.client.recipes import TreeCache
+from trioquorum.client.recipes import ReadWriteLock, TreeCache, line
 from trioquorum.client.session import Session
 from trioquorum.pipeline import slices
 from trioquorum.pipeline.client import Client
@@ -221,3 +222,28 @@ def reply_overtakes_what_waits_in_the_socket(patch: pytest.MonkeyPatch) -> None:
             self._set_interest(client)
 
     patch.setattr(Sockets, "_send", send)
+
+
+# Of sessions that continue in another process
+
+
+@mutant("client-protocol §3", "an answer belongs to its request", workloads=("resuming",), seeds=2, flush_s=0.02)
+def write_of_an_earlier_connection_answers_the_next_one(patch: pytest.MonkeyPatch) -> None:
+    real = Service.settle
+    patch.setattr(Service, "settle", lambda self, client, *, valid, fence=-1: real(self, client, valid=valid))
+
+
+# Of recipes whose holders use something outside
+
+OVERLAP: Final = "a holder stops before the next one begins"
+
+
+@mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=3)
+def holder_goes_on_until_a_server_tells_it(patch: pytest.MonkeyPatch) -> None:
+    """That its session has expired; but it reaches none."""
+    patch.setattr(line, "while_it_lasts", lambda session: nullcontext())
+
+
+@mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=4, safety_s=20.0)
+def writer_waits_for_writers_only(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ReadWriteLock, "writing", lambda self, *, timeout: self._readers.first(self._write, timeout=timeout))

@@ -5,7 +5,8 @@ from typing import Any, Final
 import pytest
 import trio
 
-from tests.simulator.mutants.mutant import mutant
+from tests.simulator.mutants.mutant import mutant, real_truncations_only
+from trioquorum.storage import snapshots
 from trioquorum.storage.disk import AppendFile, Disk
 from trioquorum.storage.txn_log import TxnLog
 from trioquorum.testing.sim_disk import SimDisk
@@ -101,6 +102,7 @@ def log_that_never_began_goes_on_without_a_header(patch: pytest.MonkeyPatch) -> 
     limits={"snap_count": 2, "committed_log_txns_max": 500},
 )
 def truncation_takes_the_file_that_begins_with_the_last_one_kept(patch: pytest.MonkeyPatch) -> None:
+    real_truncations_only(patch)
     real = TxnLog.truncate
 
     async def truncate(self: Any, zxid: int) -> None:
@@ -111,3 +113,13 @@ def truncation_takes_the_file_that_begins_with_the_last_one_kept(patch: pytest.M
         await real(self, zxid)
 
     patch.setattr(TxnLog, "truncate", truncate)
+
+
+@mutant(
+    "disk-format §5", "a start finds what a truncation left", seeds=4, limits={"snap_count": 20, "snapshots_kept": 3}
+)
+def truncation_keeps_newer_snapshots(patch: pytest.MonkeyPatch) -> None:
+    async def keep(disk: object, zxid: int) -> None:
+        await trio.lowlevel.checkpoint()
+
+    patch.setattr(snapshots, "remove_after", keep)

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 import pytest
+import trio
 
 from trioquorum.simulator.campaign import Choice
 from trioquorum.simulator.plan import Plan, Strike
@@ -25,6 +26,15 @@ def patch_apply(patch: pytest.MonkeyPatch, record: type[Record], wrong: Callable
     """Apply transactions with such a record by ``wrong``."""
     by_record: dict[type[Record], Callable[..., apply.Applied]] = {**apply._BY_RECORD, record: wrong}
     patch.setattr(apply, "_BY_RECORD", by_record)
+
+
+def real_truncations_only(patch: pytest.MonkeyPatch) -> None:
+    """Leave out the truncation of a copy after each run: it would find the bug before the rules that it tests."""
+
+    async def skip(*_: object) -> None:
+        await trio.lowlevel.checkpoint()
+
+    patch.setattr("trioquorum.simulator.simulation.check_truncation", skip)
 
 
 class Mutant(msgspec.Struct, frozen=True, kw_only=True):

@@ -25,6 +25,21 @@ def leader_that_stood_still_ends_sessions(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant(
+    "client-protocol §3.4",
+    "who comes back in time finds its session",
+    workloads=("ephemerals",),
+    kinds=("stand_still",),
+    safety_s=15.0,
+    pause_s=1.0,
+    settings={"tick_time_ms": 200, "max_session_timeout_ms": 2000},
+    seeds=20,
+)
+def standstill_counts_as_one_tick(patch: pytest.MonkeyPatch) -> None:
+    real = SessionTracker.postpone
+    patch.setattr(SessionTracker, "postpone", lambda self, by_ms, now_ms: real(self, self._tick_ms, now_ms))
+
+
+@mutant(
     "client-protocol §14",
     "what may pass by itself does",
     workloads=("mixed",),

@@ -5,7 +5,7 @@ from typing import Any, Final
 import pytest
 import trio
 
-from tests.simulator.mutants.mutant import DIGESTS, mutant
+from tests.simulator.mutants.mutant import DIGESTS, mutant, real_truncations_only
 from trioquorum.errors import LinkClosed
 from trioquorum.peer.following import SnapshotFrames
 from trioquorum.peer.learner_master import LearnerHandler
@@ -147,6 +147,8 @@ def part_of_a_snapshot_taken_over(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("trap 19, ZOOKEEPER-3701", *CUT_WRONG, **CUT_BACK)
 def truncation_that_failed_ignored(patch: pytest.MonkeyPatch) -> None:
+    real_truncations_only(patch)
+
     async def fail(self: Database, zxid: int) -> None:
         await trio.lowlevel.checkpoint()
 
@@ -155,6 +157,8 @@ def truncation_that_failed_ignored(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("quorum-protocol §22.2", *CUT_WRONG, **CUT_BACK)
 def truncation_in_memory_only(patch: pytest.MonkeyPatch) -> None:
+    real_truncations_only(patch)
+
     async def keep(self: LogWriter, zxid: int) -> None:
         await self.drained()
         self.queue.last_appended = self.queue.last_flushed = zxid
@@ -164,6 +168,7 @@ def truncation_in_memory_only(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("quorum-protocol §9", *CUT_WRONG, **CUT_BACK)
 def truncation_of_one_too_many(patch: pytest.MonkeyPatch) -> None:
+    real_truncations_only(patch)
     real = Database.truncate
 
     async def truncate(self: Database, zxid: int) -> None:

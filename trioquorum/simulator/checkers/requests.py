@@ -99,8 +99,8 @@ class Committed:
         if len(calls) == 1:
             return next(iter(txns), None)
         told = {other.zxid for other in calls}
-        if call.error is Code.SYSTEMERROR:
-            return None  # Refused for want of room, mostly without a place in the order.
+        if call.error is Code.SYSTEMERROR or call.apart:
+            return None  # Refused, mostly without a place in the order: its zxid may be that of an earlier call.
         if call.zxid is not None:
             return next((txn for txn in txns if txn.header.zxid == call.zxid), None)
         untold = [txn for txn in txns if txn.header.zxid not in told]

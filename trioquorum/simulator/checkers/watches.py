@@ -190,6 +190,8 @@ class _Session:
             # The server is told again of what somebody still waits for.
             if turned.watched is not None:
                 self._watches = {key: watch for key, watch in self._watches.items() if key in turned.watched}
+            if turned.lasting is not None:
+                self._lasting.held = {key: ghost for key, ghost in self._lasting.held.items() if key in turned.lasting}
             for watch in self._watches.values():
                 watch.resumed = True
 

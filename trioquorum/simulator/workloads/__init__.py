@@ -9,6 +9,8 @@ from trioquorum.simulator.workloads.mixed import Mixed, Narrow, Secrets
 from trioquorum.simulator.workloads.quotas import Quotas
 from trioquorum.simulator.workloads.recipes import Ephemerals, Lock, Recipes, Watching
 from trioquorum.simulator.workloads.register import Bank, Crowd, Readers, Register
+from trioquorum.simulator.workloads.resuming import Resuming
+from trioquorum.simulator.workloads.sharing import Sharing
 from trioquorum.simulator.workloads.storm import Storm
 
 WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
@@ -16,8 +18,10 @@ WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
 )
 """By name, those that any ensemble bears."""
 
+_ON_TOP: Final = (Mixed, Narrow, Recipes, Quotas, Secrets, Crowd, Storm, Resuming, Sharing)
+
 ALL_WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
-    {**WORKLOADS, **{workload.name: workload for workload in (Mixed, Narrow, Recipes, Quotas, Secrets, Crowd, Storm)}}
+    {**WORKLOADS, **{workload.name: workload for workload in _ON_TOP}}
 )
 """By name, those that a plan draws on top of the others, too. The storm needs a ``StormScene``."""
 
@@ -34,8 +38,10 @@ __all__ = [
     "Readers",
     "Recipes",
     "Register",
+    "Resuming",
     "Scene",
     "Secrets",
+    "Sharing",
     "Storm",
     "Watching",
     "Workload",

@@ -87,8 +87,7 @@ class Mixed(Workload):
 
     def _go_on_elsewhere(self, name: str) -> None:
         """Another process takes the session over."""
-        record = next(it for it in reversed(self.scene.history.sessions) if it.client == name)
-        record.goes_on_elsewhere = True
+        self.scene.history.latest(name).goes_on_elsewhere = True
         self.scene.disconnect(name)
 
     async def _ask(self, client: Client) -> None:

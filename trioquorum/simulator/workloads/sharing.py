@@ -1,0 +1,198 @@
+"""Clients that share things outside ZooKeeper, and take turns by the recipes of our client.
+
+While a client believes that it holds a lock, a lease or the leadership, it uses a resource that only this workload
+knows. Some holders are cut off from all servers meanwhile, and go on until their recipe stops them. That must happen
+before the next one begins.
+
+One overlap is no bug. A follower that cannot reach its leader still answers pings for a while, so the leader may end a
+session whose client has no reason for doubt. Overlaps are therefore excused if a holder's session expired, and peers
+were struck shortly before.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import ClassVar, Final, Protocol, cast
+
+import msgspec
+import trio
+
+from trioquorum.client import Client, recipes
+from trioquorum.errors import RequestFailed, TimedOut
+from trioquorum.invariants import invariant
+from trioquorum.simulator.truth import Truth
+from trioquorum.simulator.workloads.base import Scene, Workload
+
+BASE: Final = "/sharing"
+TIMEOUT_MS: Final = 4_000
+PATIENCE_S: Final = 10.0
+"""A step ends after this time. It is enough for a session to expire, and for the next holder to begin."""
+
+TURN_S: Final = 4.0
+"""For this long all clients begin the same recipe, so that they meet."""
+
+CUT_OFF_SHARE: Final = 0.15
+TIMEOUTS_S: Final = (None, None, None, 0.0, 0.5)
+LEASES: Final = 2
+LEASE_S: Final = 1_000_000.0
+"""Longer than any run, however its clocks are set."""
+
+ITEMS: Final = ("a", "b")
+
+
+class SharingScene(Scene, Protocol):
+    """What this workload needs besides."""
+
+    @property
+    def clients_are_heard(self) -> bool:
+        """Whether the leader has known for a while what every server knows of its clients."""
+
+
+class Overlap(msgspec.Struct, frozen=True):
+    """More ``sessions`` used a ``resource`` at once than it has room for."""
+
+    resource: str
+    sessions: list[int]
+    at_s: float
+    heard: bool
+
+
+class Sharing(Workload):
+    """It knows who uses each resource."""
+
+    name = "sharing"
+    paths: ClassVar[tuple[str, ...]] = (BASE,)
+
+    def __init__(self, scene: Scene) -> None:
+        super().__init__(scene)
+        self.overlaps: list[Overlap] = []
+        self._users: defaultdict[str, list[tuple[int, float]]] = defaultdict(list)
+        self._arrived: Counter[int] = Counter()
+        self._lessee = ""
+        self._added = 0
+        self._recipes: list[Callable[[str, Client], Awaitable[None]]] = [
+            *(self._lock, self._lock_both, self._read_or_write, self._semaphore, self._lead, self._partition),
+            *(self._lease, self._meet, self._count),
+        ]
+        self.rng.shuffle(self._recipes)
+
+    async def _client(self, name: str) -> None:
+        await self.work(name, partial(self._take_turn, name), session_timeout_ms=TIMEOUT_MS)
+
+    async def _take_turn(self, name: str, client: Client) -> None:
+        await trio.lowlevel.checkpoint()
+        self.scene.history.latest(name).forgets = True  # Caches end with or without a connection.
+        with trio.move_on_after(PATIENCE_S):
+            try:
+                await self._recipes[_turn() % len(self._recipes)](name, client)
+            except* (RequestFailed, TimedOut):
+                await trio.lowlevel.checkpoint()
+
+    # Resources
+
+    @contextmanager
+    def _using(self, client: Client, resource: str, share: float = 1.0) -> Iterator[None]:
+        """In this block the client takes up ``share`` of the resource."""
+        users, mine = self._users[resource], (client.session, share)
+        users.append(mine)
+        if sum(share for _, share in users) > 1.0:
+            heard = cast("SharingScene", self.scene).clients_are_heard
+            self.overlaps.append(Overlap(resource, [session for session, _ in users], trio.current_time(), heard))
+        try:
+            yield
+        finally:
+            users.remove(mine)
+
+    async def _use(self, name: str, client: Client, resource: str, share: float = 1.0) -> None:
+        """For a moment; or without a connection, until cancelled."""
+        with self._using(client, resource, share):
+            if self.rng.random() >= CUT_OFF_SHARE:
+                await self.pause()
+                return
+            self.scene.isolate(name)
+            try:
+                await trio.sleep_forever()
+            finally:
+                self.scene.rejoin(name)
+
+    # Recipes
+
+    async def _lock(self, name: str, client: Client) -> None:
+        async with recipes.Lock(client, f"{BASE}/a").held(timeout=self.rng.choice(TIMEOUTS_S)):
+            await self._use(name, client, "lock a")
+
+    async def _lock_both(self, name: str, client: Client) -> None:
+        async with recipes.MultiLock(client, (f"{BASE}/a", f"{BASE}/b")).held(timeout=self.rng.choice(TIMEOUTS_S)):
+            await self._use(name, client, "lock a")
+
+    async def _read_or_write(self, name: str, client: Client) -> None:
+        lock = recipes.ReadWriteLock(client, f"{BASE}/book")
+        hold, share = self.rng.choice(((lock.reading, 0.01), (lock.writing, 1.0)))
+        async with hold(timeout=self.rng.choice(TIMEOUTS_S)):
+            await self._use(name, client, "book", share)
+
+    async def _semaphore(self, name: str, client: Client) -> None:
+        async with recipes.Semaphore(client, f"{BASE}/pool", LEASES).held(timeout=self.rng.choice(TIMEOUTS_S)):
+            await self._use(name, client, "pool", 1 / LEASES)
+
+    async def _lead(self, name: str, client: Client) -> None:
+        election = recipes.Election(client, f"{BASE}/office")
+        await election.run(lambda _: self._use(name, client, "office"), name.encode())
+        await election.leader()
+
+    async def _partition(self, name: str, client: Client) -> None:
+        async def work(item: str) -> None:
+            with self._using(client, f"item {item}"):
+                await trio.sleep_forever()
+
+        with trio.move_on_after(self.rng.uniform(0.0, TURN_S)):
+            await recipes.Partition(client, f"{BASE}/items", ITEMS, name=name).run(work)
+        await trio.lowlevel.checkpoint()
+
+    async def _lease(self, name: str, client: Client) -> None:
+        """It outlives sessions, so no overlap is excused."""
+        lease = recipes.TimedLease(client, f"{BASE}/lease")
+        if await lease.take(name, LEASE_S):
+            invariant(not self._lessee, "a lease has one holder", holder=self._lessee, too=name)
+            self._lessee = name
+            try:
+                await self.pause()
+            finally:
+                self._lessee = ""
+            await lease.give_up(name)
+
+    async def _meet(self, name: str, client: Client) -> None:
+        meeting, members = _turn(), recipes.Members(client, f"{BASE}/party")
+        async with members.joined(name.encode()):
+            present = await members.present()
+            invariant(name.encode() in present, "a member sees itself", client=name, present=present)
+            self._arrived[meeting] += 1
+            async with recipes.DoubleBarrier(client, f"{BASE}/meeting-{meeting}", 2).together(timeout=TURN_S):
+                invariant(self._arrived[meeting] >= 2, "a barrier waits for all", client=name, meeting=meeting)
+                await self.pause()
+
+    async def _count(self, name: str, client: Client) -> None:
+        counter = recipes.Counter(client, f"{BASE}/counter")
+        async with counter.kept() as kept:
+            self._added += 1
+            value = await counter.add(1)
+            while kept.value < value:
+                await kept.changed()
+            invariant(kept.value <= self._added, "a counter counts", client=name, tried=self._added, value=kept.value)
+
+    def check(self, truth: Truth) -> None:
+        """No resource had more users than it has room for."""
+        expired = {session for session, fate in truth.fates.items() if fate.expired}
+        for overlap in self.overlaps:
+            invariant(
+                not overlap.heard and not expired.isdisjoint(overlap.sessions),
+                "a holder stops before the next one begins",
+                resource=overlap.resource,
+                sessions=overlap.sessions,
+                told_at=round(overlap.at_s, 3),
+            )
+
+
+def _turn() -> int:
+    return int(trio.current_time() / TURN_S)
