@@ -175,6 +175,8 @@ RARE_WORKLOADS: Final[Mapping[str, float]] = {
     "secrets": 0.1,
     "crowd": 0.06,
     "narrow": 0.3,
+    "resuming": 0.1,
+    "sharing": 0.12,
 }
 """Others beside them, and how many plans have each."""
 
