@@ -244,6 +244,8 @@ class Election:
         self._silent_about_links: set[int] = set()  # voters that never say whom they receive
         self._told: Connectivity | None = None  # what all voters were sent of ours
         self._followers: frozenset[int] = frozenset()  # while we lead
+        self._looking: set[int] = set()  # voters whose LOOKING votes arrived since the last silence
+        self._looking_before: set[int] = set()  # and in the wait before that
 
     def set_configs(
         self,
@@ -320,6 +322,7 @@ class Election:
         if not self._voting or self._settling:
             return []
         self._wait_ms = min(2 * self._wait_ms, self._resend_ms_max)
+        self._looking_before, self._looking = self._looking, set()
         self._lone_leader = None
         effects: list[Effect] = []
         if self._receives and self.may_be_strict():
@@ -406,7 +409,7 @@ class Election:
         if sender not in self._voters:
             return effects + self._heard_non_voter(sender, note)
         if note.state is PeerState.LOOKING:
-            return effects + self._heard_looking(sender, note)
+            return effects + self._hurry(sender) + self._heard_looking(sender, note)
         if note.state is PeerState.OBSERVING:
             return [*effects, _observe(sender, note, "ignored: an observer's vote")]
         return effects + self._heard_settled(sender, note)
@@ -430,6 +433,18 @@ class Election:
             return [_observe(sender, note, "ignored: not a voter, it will hear the result")]
         # The vote of this round, not of the last role: that leader is gone.
         return [_observe(sender, note, "answered: not a voter"), Send(sender, self._note())]
+
+    def _hurry(self, sender: int) -> list[Effect]:
+        """After a long time without a result the timer is slow. A voter that was not there before may bring one.
+
+        Only the timer makes us strict, or begins another round.
+        """
+        is_new = sender not in self._looking and sender not in self._looking_before
+        self._looking.add(sender)
+        if not is_new or self._wait_ms == self._resend_ms_min or not self.may_be_strict():
+            return []
+        self._wait_ms = self._resend_ms_min
+        return [] if self._settling else [Wait(self._wait_ms)]
 
     def _heard_looking(self, sender: int, note: Notification) -> list[Effect]:
         """§5.1.4 and §5.2.5."""
