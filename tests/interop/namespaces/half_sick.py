@@ -10,7 +10,7 @@ from typing import Annotated
 import trio
 import typer
 
-from tests.interop.namespaces import network
+from tests.interop.namespaces import network, virtual
 from tests.interop.namespaces.sickness import CASES, Patient, measure
 from tests.interop.namespaces.slow_links import TUN
 from tests.kit.zookeepers import java_missing
@@ -43,6 +43,7 @@ async def _print_status(patient: Patient) -> None:
 def main(
     cases: Annotated[list[str] | None, typer.Argument(help=f"{', '.join(CASES)} [default: all].")] = None,
     java: Annotated[bool, typer.Option("--java", help="Run Apache ZooKeeper's servers.")] = False,
+    in_memory: Annotated[bool, typer.Option("--virtual", help="Run ours in memory, in virtual time.")] = False,
     seconds: Annotated[float, typer.Option(min=2, help="How long each case lasts.")] = 60.0,
     peers: Annotated[int, typer.Option(min=3, max=9, help="How many voters.")] = 5,
     status: Annotated[bool, typer.Option("--status", help="Print `trioquorum status` before healing.")] = False,
@@ -51,16 +52,21 @@ def main(
     """Measure how long writes pause while one part is sick. Exits with 1 if a write is lost. Needs root."""
     if unknown := [case for case in cases or () if case not in CASES]:
         raise typer.BadParameter(f"no case {', '.join(unknown)}; there are {', '.join(CASES)}")
-    if (reason := missing(java=java)) is not None:
+    if in_memory and (java or status):
+        raise typer.BadParameter("--virtual goes with neither --java nor --status")
+    if not in_memory and (reason := missing(java=java)) is not None:
         print(reason, file=sys.stderr)
         raise typer.Exit(2)
     lost = 0
     with tempfile.TemporaryDirectory(prefix="trioquorum-", ignore_cleanup_errors=True) as scratch:
         for case in dict.fromkeys(cases or CASES):
-            own = (folder or Path(scratch)).absolute() / case
-            own.mkdir(parents=True)
-            examine = _print_status if status else None
-            found = trio.run(partial(measure, own, case, seconds, peers=peers, java=java, examine=examine))
+            if in_memory:
+                found = virtual.measure(case, seconds, peers)
+            else:
+                own = (folder or Path(scratch)).absolute() / case
+                own.mkdir(parents=True)
+                examine = _print_status if status else None
+                found = trio.run(partial(measure, own, case, seconds, peers=peers, java=java, examine=examine))
             lost += len(found.lost)
             print(
                 f"{case}: longest pause {found.pause_s:.1f} s; in the second half {found.late_pause_s:.1f} s and "

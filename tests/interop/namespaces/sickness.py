@@ -142,6 +142,18 @@ def longest_pause(times: list[float], start: float, end: float) -> float:
     return max(b - a for a, b in itertools.pairwise(inside))
 
 
+def outcome(acknowledged: dict[str, float], written: set[str], start: float, seconds: float) -> Outcome:
+    """From when each write was acknowledged, and from the znodes that exist in the end."""
+    times, half, end = list(acknowledged.values()), start + seconds / 2, start + seconds
+    return Outcome(
+        pause_s=longest_pause(times, start, end),
+        late_pause_s=longest_pause(times, half, end),
+        late_writes=sum(half < at < end for at in times),
+        acknowledged=len(times),
+        lost=sorted(acknowledged.keys() - written),
+    )
+
+
 async def measure(
     folder: Path,
     case: str,
@@ -166,7 +178,7 @@ async def measure(
             await client.create(ROOT)
         async with trio.open_nursery() as nursery:
             for i in ids:
-                nursery.start_soon(_write, network, i, acknowledged)
+                nursery.start_soon(write, network.dial(i, OBSERVER + i), i, acknowledged)
             await trio.sleep(WARM_UP_S)
             async with CASES[case](patient):
                 start = trio.current_time()
@@ -176,17 +188,10 @@ async def measure(
             nursery.cancel_scope.cancel()
         await _wait_serving(ensemble)
         everywhere = set.intersection(*[await _written(network, i) for i in ids])
-    times, half, end = list(acknowledged.values()), start + seconds / 2, start + seconds
-    return Outcome(
-        pause_s=longest_pause(times, start, end),
-        late_pause_s=longest_pause(times, half, end),
-        late_writes=sum(half < at < end for at in times),
-        acknowledged=len(times),
-        lost=sorted(acknowledged.keys() - everywhere),
-    )
+    return outcome(acknowledged, everywhere, start, seconds)
 
 
-async def _write(network: Network, peer: int, acknowledged: dict[str, float]) -> None:
+async def write(dial: Dial, peer: int, acknowledged: dict[str, float]) -> None:
     """Create znodes through one peer until cancelled, one at a time.
 
     After any failure a new session begins, while the old one is still being closed. Otherwise the client's own waits
@@ -195,9 +200,9 @@ async def _write(network: Network, peer: int, acknowledged: dict[str, float]) ->
     names = (f"{peer}-{number}" for number in itertools.count())
 
     async def session(failed: trio.Event) -> None:
-        dial = _only_once(network.dial(peer, OBSERVER + peer), failed)
+        once = _only_once(dial, failed)
         with suppress(TrioquorumError):
-            async with connect(dial, request_timeout_ms=PATIENCE_MS, connect_timeout_ms=PATIENCE_MS) as client:
+            async with connect(once, request_timeout_ms=PATIENCE_MS, connect_timeout_ms=PATIENCE_MS) as client:
                 try:
                     while not failed.is_set():
                         began, name = trio.current_time(), next(names)

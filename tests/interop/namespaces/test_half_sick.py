@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 import trio
 
+from tests.interop.namespaces import virtual
 from tests.interop.namespaces.half_sick import missing, status_of
-from tests.interop.namespaces.sickness import Patient, longest_pause, measure
+from tests.interop.namespaces.sickness import CASES, Patient, longest_pause, measure
 from trioquorum.client import connect
 
 pytestmark = pytest.mark.interop
@@ -17,6 +18,13 @@ def test_a_pause_may_begin_before_the_sickness_or_outlast_it() -> None:
     assert longest_pause([1, 9, 16, 19], 10, 20) == 7
     assert longest_pause([11, 25], 10, 20) == 9
     assert longest_pause([], 10, 20) == 10
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_writes_go_on_in_virtual_time(case: str) -> None:
+    outcome = virtual.measure(case, 10.0)
+    assert outcome.late_writes > 0
+    assert outcome.lost == []
 
 
 @pytest.mark.namespaces

@@ -1,0 +1,91 @@
+"""The cases of ``sickness.py`` with its clients, but with peers in memory and in virtual time: no machine's noise."""
+
+import itertools
+import random
+from collections import Counter
+from collections.abc import Iterable
+
+import trio
+
+from tests.interop.namespaces import sickness
+from tests.interop.namespaces.alike_peers import INIT_LIMIT_TICKS, SYNC_LIMIT_TICKS, TICK_TIME_MS
+from trioquorum.config import Settings
+from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
+from trioquorum.testing.ensemble import CLIENT_NODE
+from trioquorum.testing.network import dial_over, node_name as node
+from trioquorum.testing.sim_disk import DiskFaults, SimDisk
+from trioquorum_transports.memory import MemoryNetwork
+
+SETTINGS = Settings(tick_time_ms=TICK_TIME_MS, init_limit_ticks=INIT_LIMIT_TICKS, sync_limit_ticks=SYNC_LIMIT_TICKS)
+
+
+def measure(case: str, seconds: float, peers: int = 5) -> sickness.Outcome:
+    """Nothing is healed: lost writes are looked for at the peer that leads in the end."""
+    return seeded.run(1, _measure, case, seconds, peers)
+
+
+async def _measure(case: str, seconds: float, peers: int) -> sickness.Outcome:
+    network, acknowledged = MemoryNetwork(), dict[str, float]()
+    faults = {peer: DiskFaults() for peer in range(1, peers + 1)}
+
+    def disk(peer: int) -> SimDisk:
+        return SimDisk(random.Random(peer), faults[peer], Counter())
+
+    async with open_ensemble(network, peers=peers, settings=SETTINGS, disk=disk) as ensemble:
+        leader = await ensemble.wait_serving()
+        follower = min(faults.keys() - {leader})
+        async with ensemble.client(leader) as client:
+            await client.create(sickness.ROOT)
+        async with trio.open_nursery() as nursery:
+            for peer in faults:
+                dial = dial_over(network.transport(CLIENT_NODE), ensemble.addresses(peer)[-1])
+                nursery.start_soon(sickness.write, dial, peer, acknowledged)
+            await trio.sleep(sickness.WARM_UP_S)
+            if case.endswith("still"):
+                nursery.start_soon(_stand_still, leader if case == "leader-still" else follower)
+            faults[leader].hangs = case == "leader-disk"
+            await _strike(case, ensemble, network, leader, follower)
+            start = trio.current_time()
+            await trio.sleep(seconds)
+            nursery.cancel_scope.cancel()
+        async with ensemble.client() as client:
+            await client.sync(sickness.ROOT)
+            written = set(await client.get_children(sickness.ROOT))
+        faults[leader].hangs = False
+    return sickness.outcome(acknowledged, written, start, seconds)
+
+
+async def _strike(case: str, ensemble: MemoryEnsemble, network: MemoryNetwork, leader: int, hub: int) -> None:
+    """The faults of links, and the kill."""
+
+    def others(one: int) -> Iterable[str]:
+        return [node(peer) for peer in ensemble.peers if peer != one]
+
+    if "behind" in case:
+        for other in others(hub):
+            network.cut(node(hub), other)
+        await trio.sleep(sickness.BEHIND_S)
+    if case.startswith("hub"):
+        for a, b in itertools.combinations(others(hub), 2):
+            network.cut(a, b)
+    if case.endswith("killed"):
+        await ensemble.crash(leader)
+    for other in others(hub):
+        network.heal(node(hub), other)
+    for other in others(leader):
+        if case == "leader-deaf":
+            network.cut_one_way(other, node(leader))
+        elif case == "leader-mute":
+            network.cut_one_way(node(leader), other)
+        elif case == "leader-far":
+            network.delay(node(leader), other, sickness.ONE_WAY_S)
+
+
+async def _stand_still(peer: int) -> None:
+    while True:
+        seeded.schedule().freeze(node(peer))
+        try:
+            await trio.sleep(sickness.STILL_S)
+        finally:
+            seeded.schedule().thaw(node(peer))
+        await trio.sleep(sickness.RUNS_S)
