@@ -228,3 +228,10 @@ async def test_a_follower_that_lost_its_leader_answers_while_its_disk_ends_a_wri
         with trio.fail_after(1):
             assert await link.receive() == b"imok"
         await link.aclose()
+
+
+async def test_a_leader_begins_where_init_limit_is_as_short_as_its_patience(autojump_clock: MockClock) -> None:
+    settings = Settings(tick_time_ms=200, init_limit_ticks=2, sync_limit_ticks=2)
+    async with open_ensemble(MemoryNetwork(), peers=3, settings=settings) as ensemble:
+        leader = await ensemble.wait_serving(within_s=1)
+        assert ensemble.peers[leader].established.epoch == 1

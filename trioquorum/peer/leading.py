@@ -428,8 +428,9 @@ class Leading:
         """Wait for a quorum's decision for initLimit at most; then the caller fails with ``otherwise``."""
         with trio.move_on_after(self.init_limit_s if limit_s is None else limit_s):
             await event.wait()
-            return
-        raise otherwise
+        if not event.is_set():
+            raise otherwise
+        await trio.lowlevel.checkpoint()
 
     async def epoch_to_propose(self, sid: int, accepted_epoch: int) -> int:
         """Rule E for a learner: the epoch above every accepted one of a quorum, once a quorum has come."""
