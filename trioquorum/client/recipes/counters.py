@@ -96,7 +96,7 @@ class Counter(Generic[Number]):
     def _check(self, number: Number) -> None:
         whole = isinstance(self._default, int)
         if not isinstance(number, int if whole else (int, float)):
-            raise TypeError(f"{number!r} is no {'whole ' if whole else ''}number; {self._path} counts such")
+            raise TypeError(f"{number!r} is not {'an integer' if whole else 'a number'}; {self._path} counts these")
         if not math.isfinite(number):
             raise ValueError(f"{number!r} cannot be counted")
 
@@ -107,8 +107,8 @@ class Counter(Generic[Number]):
         try:
             return cast("Number", kind(data.decode()))
         except ValueError:
-            name = "whole number" if kind is int else "number"
-            raise ValueError(f"{self._path} holds {data[:40]!r}, which is no {name}") from None
+            name = "an integer" if kind is int else "a number"
+            raise ValueError(f"{self._path} holds {data[:40]!r}, which is not {name}") from None
 
 
 class KeptCounter(Generic[Number]):
