@@ -287,6 +287,10 @@ class MemoryNetwork:
             wire.deliver_due()
         self._path(a, b).cut = True
 
+    def connected(self, a: str, b: str) -> bool:
+        """Whether neither way between ``a`` and ``b`` is cut."""
+        return not (self._path(a, b).cut or self._path(b, a).cut)
+
     def heal(self, a: str, b: str) -> None:
         """End the cuts between ``a`` and ``b``; what was held arrives in order, unless its link broke meanwhile."""
         self._path(a, b).cut = self._path(b, a).cut = False

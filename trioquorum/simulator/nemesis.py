@@ -19,6 +19,7 @@ from trioquorum.testing.network import SimulatedNetwork
 from trioquorum.testing.peer import Life
 from trioquorum.testing.seeded import schedule
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
+from trioquorum.zab.better_leader import STALLS
 
 T = TypeVar("T")
 
@@ -27,6 +28,9 @@ HEARING: Final = ("stand_still", "clock_jump")
 
 FELT_S: Final = 15.0
 """So long after a fault between peers a leader may still take a client for silent whose server it did not hear."""
+
+ASKING_S: Final = 2.0
+"""For a leader that steps aside to ask its followers."""
 
 FAULTS_PEER: Final = 0
 """A fault's peer in the trace: none."""
@@ -58,7 +62,8 @@ class Nemesis:
 
     ``struck_since`` is when the first strike began, ``parted_since`` the first that may keep a client from being heard;
     ``still`` is when the leader did nothing, from when to when. By ``noticed_at`` peers have found every link dead that
-    is. Until ``peers_struck_until`` a leader may not have heard of clients what their servers did.
+    is. Until ``peers_struck_until`` a leader may not have heard of clients what their servers did. ``lasting`` are the
+    strikes that have begun and not ended, ``ended_at`` is when the last one of each kind ended.
     """
 
     def __init__(
@@ -90,6 +95,9 @@ class Nemesis:
         self.struck_since = self.parted_since = math.inf
         self.noticed_at = self.peers_struck_until = 0.0
         self.still: list[tuple[float, float]] = []
+        self.lasting: set[Strike] = set()
+        self.ended_at: dict[str, float] = {}
+        self._freezes: dict[int, list[float]] = {}  # when each began, by peer
 
     async def run(self, ensemble: MemoryEnsemble) -> None:
         """Carry out every strike at its time, until cancelled."""
@@ -118,7 +126,7 @@ class Nemesis:
             self.thaw(peer)
         for faults in self.disk_faults.values():
             faults.flush_extra_s = faults.stall_rate = faults.fail_rate = 0.0
-            faults.capacity_bytes = FREE_BYTES
+            faults.capacity_bytes, faults.hangs = FREE_BYTES, False
         self.tell("calm", "all faults end")
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -201,7 +209,12 @@ class Nemesis:
 
     async def _carry_out(self, strike: Strike, began: float) -> None:
         await trio.sleep_until(began + strike.at_s)
-        await self._strikes[strike.kind](self, strike)
+        try:
+            await self._strikes[strike.kind](self, strike)
+        finally:
+            if strike in self.lasting:
+                self.lasting.remove(strike)
+                self.ended_at[strike.kind] = trio.current_time()
 
     def begin(self, strike: Strike, what: str) -> None:
         """Count a strike and tell of it."""
@@ -211,6 +224,7 @@ class Nemesis:
             self.parted_since = min(self.parted_since, now)
         if strike.kind not in CLIENTS:
             self.peers_struck_until = max(self.peers_struck_until, now + strike.lasts_s + FELT_S)
+        self.lasting.add(strike)
         self.counts[strike.kind] += 1
         self.tell(strike.kind, what)
 
@@ -222,6 +236,7 @@ class Nemesis:
     def freeze(self, peer: int) -> None:
         """Let a peer take no step, as SIGSTOP does."""
         self.frozen.add(peer)
+        self._freezes.setdefault(peer, []).append(trio.current_time())
         schedule().freeze(self.node(peer))
 
     def thaw(self, peer: int) -> None:
@@ -229,6 +244,21 @@ class Nemesis:
         if peer in self.frozen:
             self.frozen.discard(peer)
             schedule().thaw(self.node(peer))
+            began, now = self._freezes[peer], trio.current_time()
+            if len(began) >= STALLS:
+                # It expects the next standstill for as long again, and may give its leadership away meanwhile.
+                self.noticed_at = max(self.noticed_at, 2 * now - began[0] + ASKING_S)
+
+    async def hold(self, peer: int, lasts_s: float) -> None:
+        """Let a peer stand still for this long, unless it is down or does so already."""
+        stops = self.ensemble.peers[peer].running and peer not in self.frozen
+        try:
+            if stops:
+                self.freeze(peer)
+            await trio.sleep(lasts_s)
+        finally:
+            if stops:
+                self.thaw(peer)
 
     def power_off(self, peer: int) -> None:
         """Cut a peer's power, if it runs."""

@@ -119,6 +119,9 @@ CLIENTS: Final = ("far_clients", "cut_client", "torn_events")
 """Between clients and servers, for long: drawn beside the others."""
 CLIENTS_SHARE: Final = 0.3
 """How many plans have such clients."""
+HALF_SICK: Final = ("half_sick", "hung_disk", "far_peer", "in_turns")
+"""They last long, and leave some server that reaches a quorum: in few plans, in place of other faults between peers."""
+HALF_SICK_SHARE: Final = 0.12
 CORNER_SHARE: Final = 0.15
 """How many plans have a great deal of one thing, and nothing else."""
 CORNERS: Final[Mapping[str, Sequence[str]]] = {
@@ -138,13 +141,13 @@ AT_MOMENT: Final = "at_moment"
 AT_MOMENT_SHARE: Final = 0.4
 """How many plans strike at moments that matter, beside or in place of what strikes by the clock."""
 
-KINDS: Final = (*NETWORK, *RARELY, *DISK, *PROCESS, AT_MOMENT, STAND_STILL, *CLIENTS)
+KINDS: Final = (*NETWORK, *RARELY, *DISK, *PROCESS, AT_MOMENT, STAND_STILL, *CLIENTS, *HALF_SICK)
 GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
     "all": KINDS,
     "none": (),
-    "network": (*NETWORK, "dead_links", *CLIENTS),
-    "disk": (*DISK, "void_promise"),
-    "process": (*PROCESS, "overtaken", "hand_over", "vanish", AT_MOMENT, STAND_STILL),
+    "network": (*NETWORK, "dead_links", *CLIENTS, "half_sick", "far_peer"),
+    "disk": (*DISK, "void_promise", "hung_disk"),
+    "process": (*PROCESS, "overtaken", "hand_over", "vanish", AT_MOMENT, STAND_STILL, "in_turns"),
     "operators": (NEW_LIST, "empty_disk"),
 }
 
@@ -335,7 +338,28 @@ def draw(
         + _at_moments(seed, length_s, kinds)
         + _to_clients(seed, length_s, kinds),
     )
-    return _crowded(_with_options(plan, more), kinds)
+    return _half_sick(_crowded(_with_options(plan, more), kinds), kinds)
+
+
+def _half_sick(plan: Plan, kinds: Sequence[str]) -> Plan:
+    """Mostly as it was; else with a few faults of ``HALF_SICK``, and its own crashes and faults of clients."""
+    rng = random.Random(f"half sick plan/{plan.seed}")
+    if rng.random() >= HALF_SICK_SHARE or plan.peers < 3 or plan.settings.get(READ_ONLY):
+        return plan
+    strikes = [
+        Strike(
+            at_s=round(rng.uniform(0.05, 0.5) * plan.safety_s, 3),
+            kind=rng.choices(HALF_SICK, (4, 2, 1, 2))[0],
+            lasts_s=round(rng.uniform(0.3, 1.0) * plan.safety_s, 3),
+            a=round(rng.random(), 4),
+            b=round(rng.random(), 4),
+            size=round(rng.random(), 4),
+        )
+        for _ in range(rng.choice((1, 1, 2, 3)))
+    ]
+    wanted = [strike for strike in strikes if strike.kind in kinds]
+    kept = [strike for strike in plan.strikes if strike.kind in ("crash", "crash_at", AT_MOMENT, *CLIENTS)]
+    return msgspec.structs.replace(plan, strikes=(*wanted, *kept))
 
 
 def _crowded(plan: Plan, kinds: Sequence[str]) -> Plan:
@@ -533,7 +557,7 @@ def _limits(rng: random.Random) -> dict[str, int]:
 
 
 def _strikes(rng: random.Random, length_s: float, kinds: Sequence[str]) -> tuple[Strike, ...]:
-    usual = [kind for kind in KINDS if kind not in (*RARELY, *CLIENTS, AT_MOMENT, STAND_STILL)]
+    usual = [kind for kind in KINDS if kind not in (*RARELY, *CLIENTS, *HALF_SICK, AT_MOMENT, STAND_STILL)]
     # Drawn for every kind, wanted or not: leaving some out leaves the others as they were.
     present = {kind: rng.random() < 0.35 for kind in usual}
     quiet = rng.random() < 0.05

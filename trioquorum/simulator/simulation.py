@@ -38,7 +38,7 @@ from trioquorum.events import (
 )
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.limits import Limits, Throttles
-from trioquorum.simulator import at_rest, lasting_faults, questions
+from trioquorum.simulator import at_rest, half_sick, lasting_faults, questions
 from trioquorum.simulator.breeding import Reached, Steps
 from trioquorum.simulator.checkers import check_history, prompt, sessions, trees
 from trioquorum.simulator.checkers.starts import Starts, check_truncation
@@ -204,6 +204,7 @@ class Run:
         ) as ensemble:
             ensemble.subscribe(self._heard)
             ensemble.subscribe(partial(at_rest.snapshots_stay, ensemble))
+            ensemble.subscribe(half_sick.Progress(self.nemesis).on_event)
             ensemble.subscribe(partial(self._starts.event, ensemble.peers))
             if plan.java:
                 pass_for_java(ensemble, plan.java, plan.seed)
@@ -330,9 +331,12 @@ class Run:
             if not self.plan.java and self.plan.peers > 1:
                 await at_rest.says_little(ensemble)
                 self.phase = "lasting faults"
+                await half_sick.slow_leader_gives_way(self.nemesis)
                 await lasting_faults.check(ensemble, way_s=self.plan.delay_s, flush_s=self.plan.flush_s)
                 self.phase = "handing over"
                 await at_rest.hands_over(ensemble, answer_s=2 * self.plan.delay_s + self.plan.flush_s)
+                self.phase = "half sick"
+                await half_sick.check(self.nemesis)
         if self.plan.restores and not self.plan.java:
             self.phase = "restoring"
             await at_rest.restores(ensemble)

@@ -84,6 +84,9 @@ class SimulatedNetwork(Network, Protocol):
     def cut_one_way(self, a: str, b: str) -> None:
         """Hold back what one node sends to another."""
 
+    def connected(self, a: str, b: str) -> bool:
+        """Whether neither way between two nodes is cut."""
+
     def heal(self, a: str, b: str) -> None:
         """End the cuts between two nodes."""
 

@@ -13,9 +13,9 @@ from trioquorum.storage.memory_disk import FREE_BYTES
 from trioquorum.testing.sim_disk import SimDisk
 
 STALL_S: Final = 1.5
+"""What the flushes of all but one take on average, so that nothing is committed meanwhile."""
 LOST_S: Final = 0.1
 """What a follower has sent in this time is lost with its link."""
-"""What the flushes of all but one take on average, so that nothing is committed meanwhile."""
 
 
 async def slow_disk(nemesis: Nemesis, strike: Strike) -> None:
@@ -27,6 +27,15 @@ async def slow_disk(nemesis: Nemesis, strike: Strike) -> None:
     faults.flush_extra_s, faults.stall_rate, faults.stall_s = latency_s, strike.b / 20, 10 * latency_s
     await nemesis.last(strike)
     faults.flush_extra_s = faults.stall_rate = 0.0
+
+
+async def hung_disk(nemesis: Nemesis, strike: Strike) -> None:
+    """No flush of a disk ends."""
+    peer = nemesis.peer(strike.a)
+    nemesis.begin(strike, f"peer {peer}")
+    nemesis.disk_faults[peer].hangs = True
+    await nemesis.last(strike)
+    nemesis.disk_faults[peer].hangs = False
 
 
 async def failed_flush(nemesis: Nemesis, strike: Strike) -> None:

@@ -11,6 +11,7 @@ import msgspec
 import trio
 
 from trioquorum.config import Settings
+from trioquorum.simulator.half_sick import draw_sickness, sick
 from trioquorum.simulator.nemesis import Nemesis, chosen
 from trioquorum.simulator.plan import Plan, Strike
 from trioquorum.simulator.questions import read_slowly, stay_silent
@@ -74,6 +75,28 @@ async def partition(nemesis: Nemesis, strike: Strike) -> None:
     await nemesis.last(strike)
     for a, b in combinations(ids, 2):
         nemesis.network.heal(nemesis.node(a), nemesis.node(b))
+
+
+async def half_sick(nemesis: Nemesis, strike: Strike) -> None:
+    """Links are cut in any shape, disks hang and peers stand still, but one voter reaches a quorum."""
+    members = nemesis.ensemble.peers[nemesis.peer(strike.a)].configs[0]
+    sickness = draw_sickness(random.Random(strike.b), members, nemesis.ensemble.leader())
+    nemesis.begin(strike, str(sickness))
+    with sick(nemesis, sickness):
+        await nemesis.last(strike)
+
+
+async def far_peer(nemesis: Nemesis, strike: Strike) -> None:
+    """All links of one peer are slow."""
+    peer, delay_s = nemesis.peer(strike.a), 0.05 + strike.size
+    pairs = [(nemesis.node(peer), nemesis.node(other)) for other in nemesis.ensemble.peers if other != peer]
+    nemesis.begin(strike, f"peer {peer}: {delay_s:.3f} s")
+    with _aftermath(nemesis, 2 * delay_s + patience_s(nemesis.plan)):
+        for pair in pairs:
+            nemesis.network.delay(*pair, delay_s)
+        await nemesis.last(strike)
+        for pair in pairs:
+            nemesis.network.delay(*pair, nemesis.plan.delay_s)
 
 
 @between_peers

@@ -6,6 +6,7 @@ milliseconds.
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import cycle
 from typing import Final
 
 import trio
@@ -283,6 +284,18 @@ async def stand_still(nemesis: Nemesis, strike: Strike) -> None:
         nemesis.thaw(leader)
     finally:
         nemesis.still.append((began, trio.current_time()))
+
+
+async def in_turns(nemesis: Nemesis, strike: Strike) -> None:
+    """One peer stands still for a third of the time, again and again; or all do, one after the other."""
+    peers = [nemesis.peer(strike.a)] if strike.b < 0.6 else nemesis.begun()
+    still_s = 0.2 + strike.size
+    nemesis.begin(strike, f"peers {peers}: {still_s:.3f} s each")
+    with trio.move_on_after(strike.lasts_s):
+        for peer in cycle(peers):
+            await nemesis.hold(peer, still_s)
+            await trio.sleep(2 * still_s / len(peers))
+    nemesis.tell(strike.kind, "is over")
 
 
 async def hand_over(nemesis: Nemesis, strike: Strike) -> None:

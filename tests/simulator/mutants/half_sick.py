@@ -1,0 +1,92 @@
+"""Bugs that show only while one part of an ensemble is sick.
+
+Seeds draw the shape of a sickness, and each of these bugs needs a certain one. To be quick, each is given its own.
+"""
+
+from collections.abc import Iterable
+from itertools import permutations
+from typing import Any, Final
+
+import pytest
+import trio
+
+from tests.simulator.mutants.mutant import mutant
+from trioquorum.peer.following import Following
+from trioquorum.peer.health import Health
+from trioquorum.peer.leading import OwnLog
+from trioquorum.peer.learner_master import LearnerHandler
+from trioquorum.simulator import half_sick
+from trioquorum.simulator.half_sick import RULE, Sickness
+from trioquorum.zab.election import Election
+from trioquorum.zab.handshake import EpochAgreement
+from trioquorum.zab.leader import Leader
+
+SOURCE: Final = "quorum-protocol §5.3"
+GIVES_WAY: Final = "a leader that alone is slow gives way"
+
+TIMES: Final = {"tick_time_ms": 500, "init_limit_ticks": 10, "sync_limit_ticks": 2, "election_resend_ms_max": 1000}
+AT_REST: Final[Any] = {"safety_s": 1.0, "settings": TIMES, "pause_s": 3.0}
+
+
+def shape(patch: pytest.MonkeyPatch, cuts: Iterable[tuple[int, int]], hung: tuple[int, ...] = (), behind: bool = False):
+    """Peers are counted from the leader, which is 0; 1 reaches a quorum."""
+
+    def draw(rng, config, leader):
+        ids = [leader, *sorted(config.voters - {leader})]
+        return Sickness(ids[1], tuple((ids[a], ids[b]) for a, b in cuts), tuple(ids[it] for it in hung), ())
+
+    patch.setattr(half_sick, "draw_sickness", draw)
+    patch.setattr(half_sick, "SHARE", 1.0)
+    patch.setattr(half_sick, "BEHIND_SHARE", float(behind))
+
+
+HUB: Final = list(permutations((0, 2, 3, 4), 2))
+
+
+@mutant(SOURCE, RULE, seeds=2, peers=5, **AT_REST)
+def votes_do_not_say_who_is_reached(patch: pytest.MonkeyPatch) -> None:
+    """As in ZooKeeper."""
+    shape(patch, HUB)
+    patch.setattr(Election, "may_be_strict", lambda self: False)
+
+
+@mutant(SOURCE, RULE, seeds=2, peers=5, **AT_REST)
+def nobody_lends_its_history(patch: pytest.MonkeyPatch) -> None:
+    shape(patch, [*HUB, (0, 1), (1, 0)], behind=True)
+    patch.setattr(Election, "_may_exchange_history", lambda self: False)
+
+
+@mutant(SOURCE, RULE, seeds=2, **AT_REST)
+def a_leader_that_hears_nobody_stays(patch: pytest.MonkeyPatch) -> None:
+    shape(patch, [(1, 0), (2, 0)])
+    patch.setattr(Leader, "keeps_quorum", lambda self, sids: True)
+    patch.setattr(LearnerHandler, "give_up", lambda self, reason: None)
+
+
+@mutant("quorum-protocol §15", RULE, seeds=2, **AT_REST)
+def a_leader_whose_disk_hangs_keeps_its_followers(patch: pytest.MonkeyPatch) -> None:
+    shape(patch, [(0, 2), (2, 0)], hung=(0,))
+    patch.setattr(OwnLog, "watch", lambda self: trio.sleep_forever())
+
+
+@mutant("quorum-protocol §15", RULE, seeds=2, peers=5, **AT_REST)
+def a_new_leader_waits_for_a_hanging_disk(patch: pytest.MonkeyPatch) -> None:
+    leader_is_cut_off = [pair for pair in permutations(range(5), 2) if 0 in pair]
+    shape(patch, [*leader_is_cut_off, (2, 3), (3, 2), (3, 4), (4, 3)], hung=(2,))
+    patch.setattr(Following, "_prove_disk_in_silence", lambda self: trio.sleep_forever())
+    patch.setattr(EpochAgreement, "dispensable_laggards", lambda self: set())
+
+
+@mutant("quorum-protocol §22", GIVES_WAY, seeds=10, **AT_REST | {"settings": TIMES | {"sync_limit_ticks": 5}})
+def standstills_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Health, "_note_standstill", lambda self, now, lost_s: None)
+
+
+@mutant("quorum-protocol §22", GIVES_WAY, seeds=10, **AT_REST)
+def slow_flushes_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Health, "_note_flush", lambda self, now, flush_s: None)
+
+
+@mutant("quorum-protocol §22", GIVES_WAY, seeds=10, **AT_REST)
+def slow_links_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LearnerHandler, "answers_in_s", 0.0)
