@@ -254,6 +254,14 @@ async def test_a_followers_disk_hangs(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"DiskHangs", "NotServing", "LeaderLacksFollowers"}
 
 
+async def test_a_link_is_slow(autojump_clock, tmp_path):
+    async with watched() as (ensemble, _, prometheus), written(ensemble):
+        one, other = others(ensemble)
+        ensemble.network.delay(f"peer{one}", f"peer{other}", 1.5)
+        await prometheus.scrape(5)
+    assert prometheus.firing(tmp_path) == {"LinkSlow"}
+
+
 async def test_two_followers_do_not_reach_each_other(autojump_clock, tmp_path):
     async with watched() as (ensemble, _, prometheus), written(ensemble):
         one, other = others(ensemble)

@@ -15,6 +15,7 @@ from trioquorum.events import (
     Event,
     LeaderIsSlow,
     LearnerSyncing,
+    LinksSlow,
     StandsStill,
     StateChanged,
     SyncReceived,
@@ -137,6 +138,20 @@ async def test_a_link_that_carries_nothing_is_named_while_it_does(autojump_clock
         network.heal_all()
         await trio.sleep(30)
         assert sorted(named[2:]) == sorted([(one, ()), (other, ())])
+
+
+async def test_a_slow_link_is_named_as_slow_and_not_as_cut(autojump_clock: MockClock) -> None:
+    network = MemoryNetwork()
+    async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
+        leader = await ensemble.wait_serving()
+        one, other = (peer for peer in ensemble.peers if peer != leader)
+        named: list[Event] = []
+        kinds = (LinksSlow, VotersUnreached)
+        ensemble.subscribe(lambda peer, event: named.append(event) if peer == one and type(event) in kinds else None)
+        for delay_s in (0.5, 0.0):
+            network.delay(node(one), node(other), delay_s)
+            await trio.sleep(40)
+        assert named == [LinksSlow(peers=(other,), round_trip_ms=1000), LinksSlow(peers=(), round_trip_ms=0)]
 
 
 async def set_apart(ensemble: MemoryEnsemble, network: MemoryNetwork, one: int, leader: int, writes: int) -> None:

@@ -25,10 +25,11 @@ import msgspec
 import trio
 
 from trioquorum.errors import RoleEnded
-from trioquorum.events import Elected, Events, VotersUnreached
+from trioquorum.events import Elected, Events, LinksSlow, VotersUnreached
 from trioquorum.peer.links import ElectionMesh
 from trioquorum.pipeline.stats import ServerStats
 from trioquorum.wire.election import Notification, PeerState
+from trioquorum.zab.better_leader import delay_limit
 from trioquorum.zab.election import (
     AskOracle,
     ConfigHeard,
@@ -60,6 +61,8 @@ HANDOVERS_MAX: Final = 8
 
 LINKS_TICKS: Final = 20
 """How often the links to voters are tried while there is a leader."""
+LATE_TICKS: Final = 4
+"""An answer that is missing after a tick is awaited for this much longer: a slow link is not a cut one."""
 
 LAST_WORDS_S: Final = 0.05
 """For what was said last to arrive before the link ends."""
@@ -163,22 +166,36 @@ class Elections:
         return -1 if time_s is None else math.ceil(1000 * time_s)
 
     async def watch_links(self, stats: ServerStats, tick_s: float) -> None:
-        """Try all links to voters from time to time, and report those that carry nothing, until cancelled."""
+        """Try all links to voters from time to time, and report those that are slow or cut, until cancelled."""
         told: tuple[int, ...] = ()
         while True:
             await trio.sleep(LINKS_TICKS * tick_s)
             self.measure_links()
             asked = self._question
             await trio.sleep(tick_s)
+            if self._silent() & self.mesh.linked():
+                await trio.sleep(LATE_TICKS * tick_s)
             if self._election.state is PeerState.LOOKING or asked != self._question:
                 continue
-            silent = self._answering.intersection(self._election.others) - self._answers.keys()
+            self._report_slow_links(stats, delay_limit(tick_s))
+            silent = self._silent()
             stats.unreached = tuple(sorted(silent))
             # One without a link is down, or so the log says already.
             linked = tuple(sorted(silent & self.mesh.linked()))
             if linked != told:
                 told = linked
                 self._events.emit(VotersUnreached(peers=linked))
+
+    def _silent(self) -> set[int]:
+        return self._answering.intersection(self._election.others) - self._answers.keys()
+
+    def _report_slow_links(self, stats: ServerStats, limit_s: float) -> None:
+        """A link is slow if two answers in a row were late."""
+        times = {sid: min(time_s, self._answers_before.get(sid, 0.0)) for sid, time_s in self._answers.items()}
+        slow = {sid: round(1000 * time_s) for sid, time_s in times.items() if time_s >= limit_s}
+        if slow.keys() != stats.slow_links.keys():
+            self._events.emit(LinksSlow(peers=tuple(sorted(slow)), round_trip_ms=max(slow.values(), default=0)))
+        stats.slow_links = slow
 
     def _measure(self, sender: int, note: Notification) -> None:
         """Only peers that have a leader ask and answer."""
