@@ -365,3 +365,15 @@ async def test_a_leader_whose_disk_alone_is_slow_gives_way(autojump_clock: MockC
         assert (ensemble.leader() in (1, 2)) == (slow == (3,))
         reported = [(event.standstill_ms, event.flush_ms) for _, event in events_of(ensemble, LeaderIsSlow)]
         assert reported == ([(0, 400)] if slow == (3,) else [])
+
+
+async def test_links_that_are_cut_right_after_the_vote_cost_no_more(autojump_clock: MockClock) -> None:
+    network = MemoryNetwork()
+    async with open_ensemble(network, peers=5, settings=SETTINGS) as ensemble:
+        for a, b in combinations(ensemble.peers, 2):
+            network.delay(node(a), node(b), 0.005)
+        await ensemble.crash(await ensemble.wait_serving())
+        await ensemble.wait_until(lambda: all(ensemble.peers[peer].state == "following" for peer in (2, 3)))
+        only_one_reaches_all(network, 5, 4)
+        assert await longest_pause(ensemble, 10) <= GOAL_S + 2 * TICK_S
+        assert ensemble.leader() == 1

@@ -463,7 +463,7 @@ class PeerContext:
         self.health = Health(db.log, stats, events, config.tick_time_ms / 1000, around.cpu_s)
         self.keeper = Keeper(db, config, around.rng, room, events, around.wall_ms)
         read_only = self._read_only_service if config.read_only_enabled else None
-        self._terms_in_vain = 0
+        self._terms_in_vain = self._roles_in_vain = 0
         self.clients = ClientTurns(ports, config.tick_time_ms / 1000, read_only)
 
     def jitter_s(self, up_to_ms: int) -> float:
@@ -493,9 +493,19 @@ class PeerContext:
         tick_s = self.config.tick_time_ms / 1000
         return min(max(tick_s, DISK_PATIENCE_S) * 2**self._terms_in_vain / 2, self.config.init_limit_ticks * tick_s)
 
+    def patience_with_links_s(self) -> float:
+        """How long a new leader and its voters wait for a link to each other; asked once a role.
+
+        The way may have been cut since the vote. A link that is silent for syncLimit counts as lost, so that is enough.
+        But to open one takes several round trips: each role has more patience than the one before, until one serves.
+        """
+        ticks: int = min(self.config.sync_limit_ticks << self._roles_in_vain, self.config.init_limit_ticks)
+        self._roles_in_vain += ticks < self.config.init_limit_ticks
+        return ticks * self.config.tick_time_ms / 1000
+
     def begin_to_serve(self) -> None:
         """The role holds: its service takes the clients over, which find the membership in the config node."""
-        self._terms_in_vain = 0
+        self._terms_in_vain = self._roles_in_vain = 0
         self.members.show(self.db.tree)
         self.clients.hand_over()
 

@@ -164,6 +164,8 @@ class Following:
         fed = self._observer and peer.masters.any_of(peer.members.committed, self._leader)
         # An observer that waits for one follower could be fed by another.
         try_s = min(limit_s, config.connect_timeout_ms / 1000) if fed else limit_s
+        if self._elections.knows_links and not config.learner_connect_limit_ticks:
+            try_s = min(try_s, peer.patience_with_links_s())
         delay_s = DIAL_RETRY_FIRST_S
         while True:
             for sid, address in self._feeding() if fed else self._leading():

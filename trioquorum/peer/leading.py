@@ -329,8 +329,10 @@ class Leading:
         my_id, accepted = peer.config.my_id, peer.epochs.accepted
         peer.events.emit(PhaseChanged(phase="discovery", epoch=accepted))
         self._propose_epoch(my_id, accepted)
-        # A designated leader was not elected: voters that do not come at once are electing another one.
-        patience_s = self.init_limit_s if self._elections.leading_votes else self._designated_limit_s
+        patience_s = peer.patience_with_links_s() if self._elections.knows_links else self.init_limit_s
+        if not self._elections.leading_votes:
+            # A designated leader was not elected: voters that do not come at once are electing another one.
+            patience_s = self._designated_limit_s
         began = trio.current_time()
         with self._watching_electors():
             await self._wait(self._epoch_decided, RoleEnded("no quorum came to agree on an epoch"), patience_s)
