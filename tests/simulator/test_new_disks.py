@@ -91,3 +91,27 @@ async def test_one_disk_is_new(autojump_clock: MockClock) -> None:
     """As long as a quorum has everything that is in order, if the checker is told; otherwise it is a lost promise."""
     await _new_disks(1, told=True)
     assert await _broken(partial(_new_disks, 1, told=False)) == "epochs never decrease"
+
+
+async def test_who_left_before_the_first_write_does_not_lead_an_empty_voter_if_it_knows_of_later_terms(
+    autojump_clock: MockClock,
+) -> None:
+    network = MemoryNetwork()
+    async with open_ensemble(network) as ensemble:
+        assert await ensemble.wait_serving() == 3
+        for other in ("peer1", "peer2"):
+            network.cut_one_way("peer3", other)
+        assert await ensemble.wait_serving(1, 2) == 2
+        async with ensemble.client(2) as client:
+            await client.create("/written")
+        await ensemble.crash(1, 2)
+        ensemble.peers[1].disk = MemoryDisk()
+        ensemble.safety.wiped(1)
+        network.heal_all()
+        await ensemble.start(1)
+        await trio.sleep(60)
+        assert ensemble.leader() is None
+        await ensemble.start(2)
+        await ensemble.wait_serving()
+        async with ensemble.client(3) as client:
+            assert await client.exists("/written")

@@ -62,7 +62,7 @@ def test_a_plan_survives_being_written_down() -> None:
 
 @pytest.mark.parametrize(
     ("text", "kinds"),
-    [("all", KINDS), ("none", ()), ("disk", ("void_promise", *DISK)), ("crash, cut", ("cut", "crash"))],
+    [("all", KINDS), ("none", ()), ("disk", ("void_promise", *DISK, "hung_disk")), ("crash, cut", ("cut", "crash"))],
 )
 def test_faults_are_named(text: str, kinds: tuple[str, ...]) -> None:
     assert kinds_of(text) == kinds

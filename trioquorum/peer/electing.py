@@ -125,6 +125,11 @@ class Elections:
         return self._election.leading_votes
 
     @property
+    def newest_epoch(self) -> int:
+        """The highest currentEpoch that any voter has named since this peer started."""
+        return self._election.newest_epoch
+
+    @property
     def knows_links(self) -> bool:
         """Whether all voters say whom they receive, so that an election finds one that reaches a quorum."""
         return self._election.may_be_strict()

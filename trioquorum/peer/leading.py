@@ -238,7 +238,9 @@ class Leading:
             electors=elections.leading_votes,
             written_under=members.written_under,
         )
-        self._agreement.set_leader_summary(peer.epochs.current, peer.db.last_zxid, untouched=peer.db.untouched)
+        # To have no transaction says nothing about the ensemble, if that has had terms without this peer.
+        untouched = peer.db.untouched and elections.newest_epoch <= peer.epochs.current
+        self._agreement.set_leader_summary(peer.epochs.current, peer.db.last_zxid, untouched=untouched)
         self._snapshot_syncs = SyncThrottle(config.snapshot_syncs_max)
         self._diff_syncs = SyncThrottle(config.diff_syncs_max)
         self._epoch_decided = trio.Event()

@@ -226,6 +226,8 @@ class Election:
         self.round = 0
         self.current_vote = Vote(NO_VOTE, NO_VOTE, 0, NO_VOTE)
         self.leading_votes: frozenset[int] = frozenset()
+        self.newest_epoch = 0
+        """The highest currentEpoch that any voter has named, in any round."""
 
         self._voting = False
         self._settling = False
@@ -395,6 +397,7 @@ class Election:
         """A notification from ``sender``, in any state."""
         if sender in self._voters:
             self._note_links(sender, note)
+            self.newest_epoch = max(self.newest_epoch, note.peer_epoch)
         if self.state is not PeerState.LOOKING:
             return self._heard_while_settled(sender, note)
         if not self._voting:

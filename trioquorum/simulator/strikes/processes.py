@@ -292,6 +292,7 @@ async def in_turns(nemesis: Nemesis, strike: Strike) -> None:
     still_s = 0.2 + strike.size
     nemesis.begin(strike, f"peers {peers}: {still_s:.3f} s each")
     with trio.move_on_after(strike.lasts_s):
+        await trio.lowlevel.checkpoint()
         for peer in cycle(peers):
             await nemesis.hold(peer, still_s)
             await trio.sleep(2 * still_s / len(peers))
