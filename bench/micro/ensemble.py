@@ -77,7 +77,7 @@ class FollowerDesk(Desk):
         service = self.service
         assert isinstance(service, LearnerService)
         while self.to_me:
-            self.followed.take(self.to_me.popleft())
+            self.followed.on_frame(self.to_me.popleft())
         service.flush()
         self.flush_log()
 

@@ -349,7 +349,7 @@ async def test_a_leader_hears_of_voters_that_look(autojump_clock: MockClock) -> 
         assert net.elections[3].leading_votes == {1, 2, 3}
         assert net.elections[1].leading_votes == frozenset()
         looking: list[int] = []
-        with net.elections[3].told_who_looks(looking.append):
+        with net.elections[3].watching_voters(looking.append):
             net.look(1)
             await until(lambda: 1 in net.results)
         assert looking == [1]

@@ -1,6 +1,7 @@
 """While one server reaches a quorum, writes go on, whichever links are cut."""
 
 import random
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import combinations, pairwise
@@ -12,6 +13,7 @@ from trio.testing import MockClock
 from trioquorum.config.settings import Settings
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import (
+    Established,
     Event,
     LeaderIsSlow,
     LearnerSyncing,
@@ -23,6 +25,7 @@ from trioquorum.events import (
 )
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
 from trioquorum.testing.network import node_name as node
+from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum_transports.memory import MemoryNetwork
 
 TICK_S = 0.5
@@ -377,3 +380,32 @@ async def test_links_that_are_cut_right_after_the_vote_cost_no_more(autojump_clo
         only_one_reaches_all(network, 5, 4)
         assert await longest_pause(ensemble, 10) <= GOAL_S + 2 * TICK_S
         assert ensemble.leader() == 1
+
+
+async def ordinary_load(hours: float) -> int:
+    """Writes every few seconds, over links and disks that vary, and now and then a pause or a slow flush of any peer.
+
+    How many terms there were.
+    """
+    rng, network, terms = random.Random(1), MemoryNetwork(), set()
+    faults = {peer: DiskFaults(flush_extra_s=0.005, stall_rate=0.002, stall_s=2.0) for peer in (1, 2, 3)}
+    async with open_ensemble(
+        network, disk=lambda peer: SimDisk(random.Random(peer), faults[peer], Counter())
+    ) as ensemble:
+        for a, b in combinations(ensemble.peers, 2):
+            network.delay(node(a), node(b), 0.001, jitter_s=0.02, random=rng)
+        ensemble.subscribe(lambda _, event: terms.add(event.epoch) if isinstance(event, Established) else None)
+        await ensemble.wait_serving()
+        async with ensemble.client(session_timeout_ms=30_000) as client:
+            while trio.current_time() < 3600 * hours:
+                await client.set("/", b"written")
+                await trio.sleep(rng.expovariate(1 / 3))
+                if rng.random() < 0.01:
+                    with trio.move_on_after(1.5):
+                        await stand_still(rng.randint(1, 3))
+    return len(terms)
+
+
+@pytest.mark.long
+def test_ordinary_load_keeps_its_leader() -> None:
+    assert seeded.run(1, ordinary_load, 1.0) == 1

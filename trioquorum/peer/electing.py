@@ -104,7 +104,7 @@ class Elections:
         self._takes_config = takes_config
         self._reads_config = reads_config
         self._takes_list = takes_list
-        self._told_who_looks: Callable[[int], None] | None = None
+        self._on_voter_looking: Callable[[int], None] | None = None
         self._asked = False
         self._restart = False
         self._lost_quorum = False
@@ -294,13 +294,13 @@ class Elections:
             await trio.sleep(LAST_WORDS_S)
 
     @contextmanager
-    def told_who_looks(self, told: Callable[[int], None]) -> Iterator[None]:
-        """In this block ``told`` is called with every voter that looks for a leader, while we lead (rule Q, §7.1)."""
-        self._told_who_looks = told
+    def watching_voters(self, callback: Callable[[int], None]) -> Iterator[None]:
+        """In this block ``callback`` gets every voter that looks for a leader, while we lead (rule Q, §7.1)."""
+        self._on_voter_looking = callback
         try:
             yield
         finally:
-            self._told_who_looks = None
+            self._on_voter_looking = None
 
     def _look_again(self) -> None:
         """End the round under way, if there is one: it is held by an old configuration."""
@@ -394,8 +394,8 @@ class Elections:
                     self._asked = True
                     self._woken.set()
                 case ReportLooking(sid):
-                    if self._told_who_looks is not None:
-                        self._told_who_looks(sid)
+                    if self._on_voter_looking is not None:
+                        self._on_voter_looking(sid)
                 case ConfigHeard(_, _, text):
                     if self._takes_config is not None and self._takes_config(text):
                         self._look_again()

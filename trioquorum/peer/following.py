@@ -134,7 +134,7 @@ class Following:
             nursery.start_soon(
                 self._peer.members.serves, self._machine.epoch, self._peer.db.last_zxid, config, self._born
             )
-            self._followed.heard = trio.current_time()
+            self._followed.received_at = trio.current_time()
             nursery.start_soon(self._watch_master)
             if not self._observer:
                 nursery.start_soon(self._prove_disk_in_silence)
@@ -352,7 +352,7 @@ class Following:
     async def _follow(self, link: Link, service: LearnerService) -> None:
         self._followed.effects_done()
         while True:
-            await deliver(link, self._followed.take, service.flush)
+            await deliver(link, self._followed.on_frame, service.flush)
             while self._followed.left:
                 effect = self._followed.left.popleft()
                 if isinstance(effect, RECONFIGURES):
@@ -401,7 +401,7 @@ class Following:
         stood_still = False
         while True:
             # One sum decides both: what a subtraction leaves may be too little for the clock to go on by it.
-            give_up_at = self._followed.heard + self._sync_limit_s
+            give_up_at = self._followed.received_at + self._sync_limit_s
             late_s = trio.current_time() - give_up_at
             if late_s > tick_s and not stood_still:
                 stood_still = True
@@ -409,7 +409,7 @@ class Following:
                 continue
             if late_s >= 0:
                 raise RoleEnded(
-                    f"master {self._master} was silent for {trio.current_time() - self._followed.heard:.1f} s"
+                    f"master {self._master} was silent for {trio.current_time() - self._followed.received_at:.1f} s"
                 )
             stood_still = False
             await trio.sleep_until(give_up_at)
@@ -421,9 +421,9 @@ class Following:
         waiting for its promise. As it is, the role cannot end before the write has, and the others elect without it.
         """
         while True:
-            heard = self._followed.heard
+            heard = self._followed.received_at
             await trio.sleep_until(heard + self._sync_limit_s / 2)
-            if self._followed.heard == heard:
+            if self._followed.received_at == heard:
                 await self._peer.epochs.prove_disk()
                 await trio.sleep(self._sync_limit_s / 2)
 

@@ -161,7 +161,9 @@ class HandingOver:
     async def _name(self, successor: int) -> None:
         """Name the successor to all learners, and wait until they have read it: then they leave."""
         told = QuorumPacket(PacketType.HANDOVER, self._service.last_proposed, encode_successor(successor))
-        leaving = [each for each in self._port.handlers.values() if each.tell(told) and each.could_lead_at is not None]
+        leaving = [
+            each for each in self._port.handlers.values() if each.send_own(told) and each.could_lead_at is not None
+        ]
         with trio.move_on_after(self._patience_s):
             await trio.lowlevel.checkpoint()
             while any(self._port.handlers.get(each.sid) is each for each in leaving):

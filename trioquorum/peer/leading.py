@@ -400,7 +400,7 @@ class Leading:
                 deserters.append(sid)
                 scope.cancel(reason="a voter deserted")
 
-        with self._elections.told_who_looks(looks), scope:
+        with self._elections.watching_voters(looks), scope:
             yield
         if self.epoch < 0 and deserters:
             raise RoleEnded(f"peer {deserters[0]} elected this leader, but looks for another one")
@@ -643,11 +643,11 @@ class Leading:
 
     # What learners send
 
-    def ack_taker(self, handler: JoinedLearner) -> Callable[[int], None]:
+    def ack_handler(self, handler: JoinedLearner) -> Callable[[int], None]:
         """What gets the zxid up to which a learner's log holds everything."""
         return partial(self.service.ack, handler.sid)
 
-    def taker(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
+    def write_handler(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
         """What takes the writes of a learner's clients."""
         return self.service.report_to(handler.sid) if handler.can_count else self.service.submit_forwarded
 

@@ -135,10 +135,10 @@ class LearnerMaster(Protocol):
     async def new_leader_acked(self, handler: JoinedLearner, zxid: int) -> None:
         """A learner holds its history; wait until it may serve."""
 
-    def ack_taker(self, handler: JoinedLearner) -> Callable[[int], None]:
+    def ack_handler(self, handler: JoinedLearner) -> Callable[[int], None]:
         """What gets the zxid up to which a learner's log holds everything."""
 
-    def taker(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
+    def write_handler(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
         """What takes the writes of a learner's clients."""
 
     def sync(self, handler: JoinedLearner, session: int, cxid: int, body: bytes) -> None:
@@ -326,9 +326,9 @@ class LearnerHandler:
     def ask_to_lead(self) -> bool:
         """Ask the learner whether it could lead; whether it is one that might."""
         self.could_lead_at = None
-        return self.participant and self.tell(QuorumPacket(PacketType.HANDOVER, -1))
+        return self.participant and self.send_own(QuorumPacket(PacketType.HANDOVER, -1))
 
-    def tell(self, packet: QuorumPacket) -> bool:
+    def send_own(self, packet: QuorumPacket) -> bool:
         """Send what only our own peers know, if the learner is one and serves."""
         if not self.synced or isinstance(self._link, JavaLink):
             return False
@@ -484,9 +484,13 @@ class LearnerHandler:
 
     async def _receive(self) -> None:
         master = self._master
-        taker, sync, ack_taker = master.taker(self), partial(master.sync, self), master.ack_taker(self)
+        write_handler, sync, ack_handler = (
+            master.write_handler(self),
+            partial(master.sync, self),
+            master.ack_handler(self),
+        )
         log = master.peer.db.log
-        self._forwarded = Forwarded(self.owner, log, taker, sync, ack_taker, self._take)
+        self._forwarded = Forwarded(self.owner, log, write_handler, sync, ack_handler, self._take)
         while True:
             await deliver(self._link, self._forwarded.on_frame, master.service.flush)
             await master.peer.log_writer.wait_room()

@@ -124,11 +124,11 @@ class Lending:
         await trio.lowlevel.checkpoint()
         raise LinkClosed(f"peer {handler.sid} has this history")
 
-    def ack_taker(self, handler: JoinedLearner) -> Callable[[int], None]:
+    def ack_handler(self, handler: JoinedLearner) -> Callable[[int], None]:
         """Nothing is proposed, so nothing is acknowledged."""
         raise PeerProtocolError(f"peer {handler.sid} takes this peer for a leader")
 
-    def taker(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
+    def write_handler(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
         """Nobody is served."""
         raise PeerProtocolError(f"peer {handler.sid} takes this peer for a leader")
 

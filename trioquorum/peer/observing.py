@@ -129,7 +129,7 @@ class ObserverMaster:
 
     # What observers send
 
-    def ack_taker(self, handler: JoinedLearner) -> Callable[[int], None]:
+    def ack_handler(self, handler: JoinedLearner) -> Callable[[int], None]:
         """Observers acknowledge no transactions."""
 
         def refuse(zxid: int) -> None:
@@ -137,7 +137,7 @@ class ObserverMaster:
 
         return refuse
 
-    def taker(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
+    def write_handler(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
         """What takes the writes of an observer's clients."""
         return self.feed.submit
 

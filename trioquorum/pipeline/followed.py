@@ -50,7 +50,7 @@ def _unheeded() -> None:
 class Followed:
     """Carries out the effects of ``machine`` while one role lasts; ``put`` sends a frame to the master.
 
-    ``service`` is ``None`` until the leader is established. ``heard`` is when the last frame came, by ``clock``.
+    ``service`` is ``None`` until the leader is established. ``received_at`` is when the last frame came, by ``clock``.
     ``left`` are the effects of a frame from the first on that has to be waited for. ``on_asked_to_lead`` is called when
     the leader looks for a successor. ``in_step`` says that all effects of earlier frames are done: only then may a
     flush commit anything, or it would overtake them.
@@ -67,7 +67,7 @@ class Followed:
         put: Callable[[bytes], None],
     ) -> None:
         self.service: LearnerService | None = None
-        self.heard = 0.0
+        self.received_at = 0.0
         self.on_asked_to_lead: Callable[[], None] = _unheeded
         self.left: deque[Effect] = deque()
         self.in_step = False
@@ -80,9 +80,9 @@ class Followed:
         self._lacks_room = lacks_room
         self._put = put
 
-    def take(self, frame: bytes) -> bool:
+    def on_frame(self, frame: bytes) -> bool:
         """One frame of the master; false if something in it has to be waited for, or the log must catch up."""
-        self.heard = self._clock()
+        self.received_at = self._clock()
         todo = self._machine.receive_batch(decode_packets(frame))
         for index, effect in enumerate(todo):
             kind = type(effect)

@@ -89,7 +89,7 @@ def commits_in_another_order(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("quorum-protocol §8", *NEVER, "all peers hold the same", seeds=1, safety_s=3.0)
 def acknowledgements_of_learners_dropped(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Leading, "ack_taker", lambda *_: lambda _: None)
+    patch.setattr(Leading, "ack_handler", lambda *_: lambda _: None)
 
 
 @mutant("quorum-protocol §7.4", *NEVER, kinds=("partition", "cut"), seeds=6)
