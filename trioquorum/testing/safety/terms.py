@@ -303,6 +303,9 @@ class Terms:
                 self._check_elected(peer, leader, set(voters))
                 if leader == peer:
                     self._check_knowledge(peer, event.round, voters)
+                elif peer not in voters:
+                    # It joined whom others elected. If that one starts again it may count this as a vote (rule A).
+                    self._least.pop((event.round, peer), None)
             case events.Established(role=role) if role not in ("leader", "standalone"):
                 self._forgetful.discard(peer)
             case events.Established(role="leader", epoch=epoch):
