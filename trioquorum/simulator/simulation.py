@@ -351,6 +351,9 @@ class Run:
         began = trio.current_time()
         await self.nemesis.calm(nursery)
         if self.plan.relists:
+            # This may restart peers, also in a run whose strikes all found nothing to do.
+            self.nemesis.struck_since = min(self.nemesis.struck_since, began)
+            self.nemesis.parted_since = min(self.nemesis.parted_since, began)
             await list_all(self.nemesis)
         self.calm = True
         await self._serving(ensemble)

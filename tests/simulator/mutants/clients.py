@@ -229,8 +229,8 @@ def reply_overtakes_what_waits_in_the_socket(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("client-protocol §3", "an answer belongs to its request", workloads=("resuming",), seeds=2, flush_s=0.02)
 def write_of_an_earlier_connection_answers_the_next_one(patch: pytest.MonkeyPatch) -> None:
-    real = Service.settle
-    patch.setattr(Service, "settle", lambda self, client, *, valid, fence=-1: real(self, client, valid=valid))
+    real = Service.answer_connect
+    patch.setattr(Service, "answer_connect", lambda self, client, *, valid, fence=-1: real(self, client, valid=valid))
 
 
 # Of recipes whose holders use something outside
@@ -238,12 +238,12 @@ def write_of_an_earlier_connection_answers_the_next_one(patch: pytest.MonkeyPatc
 OVERLAP: Final = "a holder stops before the next one begins"
 
 
-@mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=3)
+@mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=8)
 def holder_goes_on_until_a_server_tells_it(patch: pytest.MonkeyPatch) -> None:
     """That its session has expired; but it reaches none."""
     patch.setattr(line, "while_it_lasts", lambda session: nullcontext())
 
 
-@mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=4, safety_s=20.0)
+@mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=10, safety_s=20.0)
 def writer_waits_for_writers_only(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ReadWriteLock, "writing", lambda self, *, timeout: self._readers.first(self._write, timeout=timeout))

@@ -95,7 +95,8 @@ def log_that_never_began_goes_on_without_a_header(patch: pytest.MonkeyPatch) -> 
     "history and currentEpoch first",
     "the log first, then ACK",
     "a learner applies what is committed",
-    seeds=12,
+    seeds=40,
+    pause_s=1.0,  # A log file is begun once a second at most: it should hold few transactions.
     kinds=("overtaken", "overtaken", "void_promise"),
     workloads=("register", "bank"),
     safety_s=20.0,
@@ -103,6 +104,13 @@ def log_that_never_began_goes_on_without_a_header(patch: pytest.MonkeyPatch) -> 
 )
 def truncation_takes_the_file_that_begins_with_the_last_one_kept(patch: pytest.MonkeyPatch) -> None:
     real_truncations_only(patch)
+    rehearsed_truncation_takes_one_file_too_many(patch)
+
+
+@mutant(
+    "disk-format §5", "a start finds what a truncation left", seeds=8, limits={"snap_count": 20, "snapshots_kept": 3}
+)
+def rehearsed_truncation_takes_one_file_too_many(patch: pytest.MonkeyPatch) -> None:
     real = TxnLog.truncate
 
     async def truncate(self: Any, zxid: int) -> None:

@@ -32,7 +32,7 @@ PATIENCE_S: Final = 10.0
 TURN_S: Final = 4.0
 """For this long all clients begin the same recipe, so that they meet."""
 
-CUT_OFF_SHARE: Final = 0.15
+CUT_OFF_SHARE: Final = 0.35
 TIMEOUTS_S: Final = (None, None, None, 0.0, 0.5)
 LEASES: Final = 2
 LEASE_S: Final = 1_000_000.0
