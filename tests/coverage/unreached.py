@@ -142,7 +142,13 @@ def short_list(measured: Measured) -> Iterator[str]:
     yield "|---|---|---|---|"
     for folder in FOLDERS:
         files, top = list(_files(folder, measured)), ROOT / "trioquorum" / folder
-        missed = Counter({file.relative_to(top): len(lines) for file, _, lines in files if lines})
+        missed = Counter(
+            {
+                file.relative_to(top if file.parent == top else top.parent): len(lines)
+                for file, _, lines in files
+                if lines
+            }
+        )
         most = ", ".join(f"`{file}` {count}" for file, count in missed.most_common(FILES_SHOWN))
         yield f"| `{folder}` | {sum(count for _, count, _ in files):,} | {missed.total():,} | {most} |"
 
