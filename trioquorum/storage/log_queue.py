@@ -220,7 +220,10 @@ class NowaitWriter:
             self._polled.stop()
 
     def wait_no_longer_than(self, seconds: float, call: Callable[[], None]) -> None:
-        """Call ``call`` after that time if the batch under way is not durable by then."""
+        """Call ``call`` after that time if the batch under way is not durable by then.
+
+        A leader holds small batches back while its log is busy; this keeps a hanging disk from holding them for ever.
+        """
         self._overtakes = call
         self._polled.call_within(seconds, call)
 

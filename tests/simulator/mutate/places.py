@@ -44,10 +44,7 @@ _OF_DATA: Final = frozenset(
 
 _MAKES_DATA: Final = frozenset(("deque", "dict", "frozenset", "len", "list", "max", "min", "set", "sorted", "tuple"))
 
-_FOR_PEOPLE: Final = tuple(
-    f"trioquorum/{name}.py"
-    for name in ("peer/refusals", "pipeline/audit", "pipeline/quota_reports", "pipeline/stats", "storage/digest_check")
-)
+_FOR_PEOPLE: Final = ("trioquorum/pipeline/audit.py", "trioquorum/pipeline/stats.py")
 """They write down, count or compare, and tell people: without them nothing is wrong."""
 
 _SAID_AGAIN: Final = re.compile(r"\b(encode_notification|PacketType\.PING)\b")
