@@ -13,6 +13,7 @@ from trioquorum.config.settings import Settings
 from trioquorum.events import Established, Event, OwnLogHangs, SlowFlush, SnapshotTaken
 from trioquorum.limits import Limits
 from trioquorum.peer.context import Leadership
+from trioquorum.storage.epochs import ACCEPTED
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum_transports.memory import MemoryNetwork
@@ -235,3 +236,21 @@ async def test_a_leader_begins_where_init_limit_is_as_short_as_its_patience(auto
     async with open_ensemble(MemoryNetwork(), peers=3, settings=settings) as ensemble:
         leader = await ensemble.wait_serving(within_s=1)
         assert ensemble.peers[leader].established.epoch == 1
+
+
+@pytest.mark.parametrize("ahead", [1, 3])
+async def test_a_peer_that_promised_an_epoch_which_came_to_nothing_gets_in_again(
+    ahead: int, autojump_clock: MockClock
+) -> None:
+    """As a leader whose disk wrote the epoch after it had given up, while the others began a lower one."""
+    async with case() as it:
+        await it.ensemble.wait_serving()
+        await it.write(1)
+        await it.ensemble.stop(1)
+        it.ensemble.peers[1].disk.files[ACCEPTED] = bytearray(b"%d" % (1 + ahead))
+        await it.ensemble.start(1)
+        await it.ensemble.wait_serving(within_s=5)
+        assert await it.write(1) < 0.1
+        epoch = it.ensemble.peers[1].established.epoch
+        await trio.sleep(30)
+        assert {peer.established.epoch for peer in it.ensemble.peers.values()} == {epoch}

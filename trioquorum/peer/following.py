@@ -57,7 +57,7 @@ from trioquorum.wire.quorum import (
     with_frame_limit,
 )
 from trioquorum.wire.txn import payload_zxid
-from trioquorum.wire.zxid import epoch_of
+from trioquorum.wire.zxid import epoch_of, first_of
 from trioquorum.zab import learner_steps as effects
 from trioquorum.zab.election import Vote
 from trioquorum.zab.learner import Learner
@@ -244,6 +244,7 @@ class Following:
                 self._peer.descent.judge_leader(
                     self._leader, epoch_of(info.zxid), self._elected_at, self._born, history
                 )
+                await self._keep_promise(link, epoch_of(info.zxid))
         await trio.lowlevel.checkpoint()
         while True:
             for effect in self._machine.receive_batch(decode_packets(frame)):
@@ -252,6 +253,18 @@ class Following:
                 self._followed.service.flush()
                 return self._followed.service
             frame = await self._receive(link)
+
+    async def _keep_promise(self, link: Link, epoch: int) -> None:
+        """Ask a leader of ours for another term, if a higher ``epoch`` was promised to one that came to nothing.
+
+        Raises:
+            RoleEnded: so it is.
+        """
+        epochs = self._peer.epochs
+        await trio.lowlevel.checkpoint()
+        if epochs.current <= epoch < epochs.accepted and not isinstance(link, JavaLink):
+            await link.send(encode_packets([QuorumPacket(PacketType.NEWEREPOCH, first_of(epochs.accepted))]))
+            raise RoleEnded(f"leader of epoch {epoch}, but epoch {epochs.accepted} was accepted: a new term is needed")
 
     async def _receive(self, link: Link) -> bytes:
         """The next frame before this peer serves."""

@@ -576,7 +576,9 @@ class Leading:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(peer.members.serves, self.epoch, history, None)
                 nursery.start_soon(handing_over.run)
-                nursery.start_soon(self._leave_full_epoch, handing_over)
+                nursery.start_soon(self._leave_epoch, handing_over, self._full, "has no transaction ids left")
+                too_low = self.port.epoch_too_low
+                nursery.start_soon(self._leave_epoch, handing_over, too_low, "is lower than a member has accepted")
                 nursery.start_soon(partial(peer.clients.serve, self.service, admits=peer.config.leader_serves))
                 nursery.start_soon(own_log.watch, name="own log")
                 nursery.start_soon(stepping_aside.watch, name="stepping aside")
@@ -592,13 +594,13 @@ class Leading:
                 finally:
                     self._door.cancel(reason="the role is about to end")
 
-    async def _leave_full_epoch(self, handing_over: HandingOver) -> None:
-        """Only a new epoch has transaction ids again. Another peer begins it, which takes no election."""
-        await self._full.wait()
+    async def _leave_epoch(self, handing_over: HandingOver, needed: trio.Event, why: str) -> None:
+        """When a new epoch is ``needed``, another peer begins it, which takes no election."""
+        await needed.wait()
         try:
             await handing_over.hand_over(None, leaves=False)
         except NotHandedOver:
-            raise RoleEnded(f"epoch {self.epoch} has no transaction ids left") from None
+            raise RoleEnded(f"epoch {self.epoch} {why}") from None
 
     def _ping(self) -> None:
         """Ask every learner for a sign of life, and say whether writes are taken: a quorum needs room for them."""

@@ -232,6 +232,9 @@ class Callers(Protocol):
     def joined(self, handler: "LearnerHandler") -> None:
         """A learner was admitted."""
 
+    def locked_out(self, handler: "LearnerHandler") -> None:
+        """A learner cannot follow in this epoch, because it has accepted a higher one."""
+
     def left(self, handler: "LearnerHandler") -> None:
         """A learner's link ended."""
 
@@ -399,6 +402,9 @@ class LearnerHandler:
 
     async def _expect(self, kind: PacketType) -> QuorumPacket:
         packets = await self._packets(self._master.init_limit_s)
+        if kind == PacketType.ACKEPOCH and packets[0].type == PacketType.NEWEREPOCH:
+            self._callers.locked_out(self)
+            raise LinkClosed(f"peer {self.sid} has accepted epoch {epoch_of(packets[0].zxid)}, which is higher")
         if len(packets) != 1 or packets[0].type != kind:
             raise PeerProtocolError(f"expected {kind.name}, got {[p.type for p in packets]}")
         return packets[0]
@@ -515,12 +521,14 @@ class LearnerHandler:
 class LearnerPort:
     """The learners of one ``master``: one handler for each link, and for each learner its newest link.
 
-    ``departures`` wakes tasks that wait for learners to leave.
+    ``departures`` wakes tasks that wait for learners to leave. ``epoch_too_low`` is set when a member needs another
+    term to join.
     """
 
     def __init__(self, master: LearnerMaster) -> None:
         self.handlers: dict[int, LearnerHandler] = {}
         self.departures = trio.lowlevel.ParkingLot()
+        self.epoch_too_low = trio.Event()
         self._master = master
         self._silent: dict[LearnerHandler, None] = {}
         self._accepting = trio.CancelScope()
@@ -567,6 +575,11 @@ class LearnerPort:
             older.supersede()
             self._master.forget(handler.sid)
         self.handlers[handler.sid] = handler
+
+    def locked_out(self, handler: LearnerHandler) -> None:
+        """A learner has accepted a higher epoch. No term ends for one that is no member."""
+        if handler.sid in self._master.peer.members.committed.members:
+            self.epoch_too_low.set()
 
     def left(self, handler: LearnerHandler) -> None:
         """A learner's link ended."""

@@ -44,6 +44,7 @@ async def new_list(nemesis: Nemesis, strike: Strike) -> None:
     for peer in (*fresh, *known):
         await _restart(nemesis, peer, chosen, crashes=rng.random() < CRASH_SHARE)
         with trio.move_on_after(PATIENCE_S * rng.choice((0.0, 0.2, 1.0))):
+            await trio.lowlevel.checkpoint()
             while ensemble.peers[peer].established is None:
                 await trio.sleep(0.1)
     nemesis.changing = False

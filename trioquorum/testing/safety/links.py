@@ -31,6 +31,7 @@ LEARNER_STEPS: Final[Mapping[int, tuple[Phase, ...]]] = {
     PacketType.FOLLOWERINFO: (),
     PacketType.OBSERVERINFO: (),
     PacketType.ACKEPOCH: (Phase.CHOOSING,),
+    PacketType.NEWEREPOCH: (Phase.CHOOSING,),
     PacketType.ACK: (Phase.ACKING, Phase.SERVING),
     PacketType.PING: (Phase.SERVING,),
     PacketType.REQUEST: (Phase.SERVING,),
