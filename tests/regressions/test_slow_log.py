@@ -17,7 +17,8 @@ from trioquorum_transports.memory import MemoryNetwork
 
 LIMITS = Limits(log_queue_bytes_max=4 * MEGABYTE, log_batch_bytes_max=2 * MEGABYTE)
 WRITES = 40
-FLUSH_S = 0.5
+FLUSH_S = 0.4
+"""A leader whose flushes take half a second hands over."""
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])

@@ -13,6 +13,7 @@ from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 
 INIT_LIMIT_S = 20.0
+SYNC_LIMIT_S = 10.0
 
 
 def first_term_s(ensemble: MemoryEnsemble, peer: int) -> float:
@@ -25,7 +26,7 @@ def first_term_s(ensemble: MemoryEnsemble, peer: int) -> float:
 @pytest.mark.parametrize(
     ("patience_ms", "at_least_s", "at_most_s"),
     # Who has waited in vain that long pauses, so that the others may choose without it.
-    [(-1, INIT_LIMIT_S + PAUSE_LONGEST_S, INIT_LIMIT_S + PAUSE_LONGEST_S + 0.5), (1500, 1.5, 3.0)],
+    [(-1, SYNC_LIMIT_S + PAUSE_LONGEST_S, SYNC_LIMIT_S + PAUSE_LONGEST_S + 0.5), (1500, 1.5, 3.0)],
 )
 async def test_a_leader_gives_up_when_its_electors_look_again(
     patience_ms: int, at_least_s: float, at_most_s: float, autojump_clock: MockClock

@@ -453,18 +453,20 @@ class _Locals:
 
     def __init__(self, service: Callable[[], Service]) -> None:
         self._service = service
-        self._upgraded: set[int] = set()  # and not known to the leader yet
+        self._upgraded: set[int] = set()  # and not known here yet
 
     def has(self, request: bytes) -> bool:
         """Whether ``request`` is of such a session."""
         service = self._service()
-        if service.local is None or not isinstance(service, LeaderService):
+        if service.local is None:
             return False
+        # A follower that feeds an observer knows a session no later than that observer does.
+        known = service.tracker if isinstance(service, LeaderService) else service.tree.sessions
         session, _, op, _ = decode_request(request)
         if op == Op.CREATE_SESSION:
-            self._upgraded = {each for each in self._upgraded if each not in service.tracker} | {session}
+            self._upgraded = {each for each in self._upgraded if each not in known} | {session}
             return False
-        return session not in service.tracker and session not in self._upgraded
+        return session not in known and session not in self._upgraded
 
 
 def java_packet_bytes_max(limits: Limits) -> int:
