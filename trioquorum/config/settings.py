@@ -50,7 +50,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """How long peers may take to agree on an epoch and to synchronise with the leader."""
 
     sync_limit_ticks: int = 5
-    """How long a learner or the leader may be silent before it counts as lost."""
+    """How long a learner or the leader may be silent before it counts as lost. Among trioquorum's own voters,
+    also how long a new leader and its followers first wait for a connection."""
 
     min_session_timeout_ms: int = 0
     """The shortest session timeout that clients get; 0 means 2 ticks."""
