@@ -10,7 +10,7 @@ import msgspec
 from trioquorum.errors import first_cause, name_cause
 
 PACKAGE: Final = Path(__file__).parents[1]
-_JUDGES: Final = (PACKAGE / "testing", PACKAGE / "invariants.py")
+_JUDGES: Final = (PACKAGE / "testing", PACKAGE / "simulator", PACKAGE / "invariants.py")
 _MOMENT: Final = re.compile(r"\b(?:asked|lost|told)_at=(\d+\.\d+)")
 _ZXID: Final = re.compile(r"\b(?:zxid|changed|seen|told|committed)=(\d{9,})")
 

@@ -24,7 +24,7 @@ import trio
 
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event
-from trioquorum.invariants import invariant
+from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.simulator.nemesis import Nemesis, Struck
 from trioquorum.simulator.plan import CLIENTS
 from trioquorum.zab.better_leader import MUCH, delay_limit
@@ -214,13 +214,13 @@ async def check(nemesis: Nemesis) -> None:
     ways_s = WAYS * (plan.delay_s + plan.flush_s)
     # A tick until the next write shows the fault, and one until it is noticed that syncLimit is over.
     within_s = (config.sync_limit_ticks + 2) * tick_s + ELECTION_S + ways_s
+    await trio.sleep(1 + rng.random() * tick_s)  # What a new term begins with is over, and pings are at any point.
     if (
         rng.random() < BEHIND_SHARE
         and sickness.hub != leader
         and members.contains_quorum(members.voters - {sickness.hub})
     ):
         await _leave_behind(nemesis, sickness.hub, leader, within_s)
-    await trio.sleep(1 + rng.random() * tick_s)  # What a new term begins with is over, and pings are at any point.
     answered = [trio.current_time()]
     nemesis.tell("half_sick", str(sickness))
     async with trio.open_nursery() as nursery:
@@ -233,7 +233,10 @@ async def check(nemesis: Nemesis) -> None:
     facts = {"peer": sickness.hub, "asked_at": round(since, 3), "pause_s": round(pause_s, 3), "leader": leader}
     invariant(pause_s <= within_s, RULE, **facts, within_s=round(within_s, 3), sickness=sickness)
     await trio.sleep(config.sync_limit_ticks * tick_s)  # Terms that only seem to go on are over then.
-    await ensemble.wait_serving()
+    try:
+        await ensemble.wait_serving()
+    except trio.TooSlowError as error:
+        raise InvariantViolation(f"a healed ensemble serves: {error}") from None
 
 
 async def _leave_behind(nemesis: Nemesis, peer: int, leader: int, lasts_s: float) -> None:

@@ -22,7 +22,7 @@ from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
 
 COMMIT = "a quorum's disks first, then COMMIT"
-NEVER = ("a healed ensemble serves", "every call of a client ends", "ConnectFailed")
+NEVER = ("a healed ensemble serves", "every call of a client ends", "ConnectFailed", "so writes go on")
 
 
 @mutant("quorum-protocol §16.4", COMMIT, peers=5, kinds=("slow_disk",), seeds=4)
@@ -30,7 +30,7 @@ def commit_with_the_first_ack(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leader, "_reached", lambda self: max(self._acked.values()))
 
 
-@mutant("quorum-protocol §16.3", COMMIT, kinds=("void_promise",), seeds=8)
+@mutant("quorum-protocol §16.3", COMMIT, kinds=("void_promise",), seeds=20)
 def acknowledgements_outlive_a_cut_of_the_log(patch: pytest.MonkeyPatch) -> None:
     real = Leader.start_forwarding
 
