@@ -420,7 +420,9 @@ class Run:
         """Before the first fault and behind the last one all is well."""
         nemesis, healed_at = self.nemesis, self.calm_since or self.served_since
         calm = ((self.served_since, min(nemesis.struck_since, healed_at)), (healed_at, math.inf))
-        way_s, request_max = self.plan.delay_s + self.plan.flush_s, self.plan.throttles.get("request_max")
+        way_s = self.plan.delay_s + self.plan.flush_s
+        bounds = (self.plan.throttles.get("request_max"), self.plan.limits.get("client_requests_inflight_max"))
+        request_max = min(filter(None, bounds), default=None)
         if not (self.plan.alone and "epoch_txns_max" in self.plan.limits):  # A lone server ends an epoch with a tick.
             for since, until in calm:
                 prompt.check(self.history, calm_since=since, calm_until=until, way_s=way_s, request_max=request_max)
