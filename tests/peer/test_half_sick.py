@@ -409,3 +409,22 @@ async def ordinary_load(hours: float) -> int:
 @pytest.mark.long
 def test_ordinary_load_keeps_its_leader() -> None:
     assert seeded.run(1, ordinary_load, 1.0) == 1
+
+
+@pytest.mark.parametrize("peers", [4, 5])
+async def test_an_epoch_without_writes_leaves_nobody_behind(autojump_clock: MockClock, peers: int) -> None:
+    """Its leader votes with the start of the epoch, the others with the last write before it: that is the same."""
+    network = MemoryNetwork()
+    async with open_ensemble(network, peers=peers, settings=SETTINGS) as ensemble:
+        for a, b in combinations(ensemble.peers, 2):
+            network.delay(node(a), node(b), 0.005)
+        async with ensemble.client(await ensemble.wait_serving()) as client:
+            await client.create("/x")
+        await ensemble.peers[peers].leadership.hand_over(2)
+        await trio.sleep(2)
+        assert await ensemble.wait_serving() == 2
+        only_one_reaches_all(network, peers, 2)
+        await ensemble.crash(peers)
+        await ensemble.wait_until(lambda: ensemble.leader() == 1, within_s=GOAL_S + TICK_S)
+        assert not [it for _, it in events_of(ensemble, StateChanged) if "lacks the history" in it.reason]
+        assert await longest_pause(ensemble, 5) <= GOAL_S

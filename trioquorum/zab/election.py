@@ -57,6 +57,7 @@ from trioquorum.events import Event, RoundStarted, VoteChanged, VoteHeard
 from trioquorum.invariants import invariant
 from trioquorum.wire.election import Connectivity, Notification, PeerState
 from trioquorum.zab.better_leader import time_to_quorum
+from trioquorum.zab.handshake import knowledge
 from trioquorum.zab.quorum import QuorumConfig
 
 # Votes, and the effects that the driver executes.
@@ -692,7 +693,7 @@ class Election:
         better = {
             (report.peer_epoch, report.zxid, sid)
             for sid, report in self._reports.items()
-            if self._is_linked(sid) and (report.peer_epoch, report.zxid) > (mine.peer_epoch, mine.zxid)
+            if self._is_linked(sid) and _knows(report) > _knows(mine)
         }
         able = any(sid not in self._unable() for _, _, sid in better)
         return max(better)[2] if better and not able and self._may_exchange_history() else -1
@@ -709,7 +710,7 @@ class Election:
         if self._links().partner == sender:
             self.abandon()
             return [TakeHistory(sender, theirs.peer_epoch, theirs.zxid)]
-        behind = (theirs.peer_epoch, theirs.zxid) < (mine.peer_epoch, mine.zxid)
+        behind = _knows(theirs) < _knows(mine)
         if not behind or not theirs.has_quorum or self._has_quorum(self._receives):
             return []
         offer = self._note()
@@ -782,7 +783,7 @@ class Election:
         ]
         mine = msgspec.structs.replace(self._initial, round=self.round)
         # One that knows less than we do cannot lead us.
-        votes = [vote for vote in votes if (vote.peer_epoch, vote.zxid) >= (mine.peer_epoch, mine.zxid)]
+        votes = [vote for vote in votes if _knows(vote) >= _knows(mine)]
         if not votes or self._has_quorum(self._receives):
             votes.append(mine)
         return max(votes, key=lambda vote: (vote.peer_epoch, vote.zxid, vote.leader))
@@ -794,6 +795,11 @@ class Election:
         self._receives.clear()
         self._reports.clear()
         return self._change(self._initial, "no result")
+
+
+def _knows(peer: Vote | Connectivity) -> tuple[int, int]:
+    """What to compare histories by. In an epoch without writes equal ones may have different zxids."""
+    return knowledge(peer.peer_epoch, peer.zxid)
 
 
 def _observe(sender: int, note: Notification, outcome: str) -> Observe:

@@ -132,7 +132,7 @@ class EpochAgreement:
         invariant(self.epoch is not None, "an epoch is acknowledged after it was decided", sid=sid)
         if self._acked or current_epoch == -1:
             return self._acked
-        if _knowledge(current_epoch, last_zxid) > _knowledge(*self._summary):
+        if knowledge(current_epoch, last_zxid) > knowledge(*self._summary):
             mine_epoch, mine_zxid = self._summary
             raise PeerProtocolError(
                 f"peer {sid} knows more than this leader: epoch {current_epoch}, zxid {last_zxid:#x} "
@@ -193,7 +193,7 @@ def _is_nothing(current_epoch: int, last_zxid: int) -> bool:
     return current_epoch == last_zxid == 0
 
 
-def _knowledge(current_epoch: int, last_zxid: int) -> tuple[int, int]:
+def knowledge(current_epoch: int, last_zxid: int) -> tuple[int, int]:
     """What a peer has, to compare: all that was there when its current epoch began, and what it logged since.
 
     Without a transaction in that epoch some go by its start, others by the last transaction before it.

@@ -295,7 +295,7 @@ class Terms:
                     self.of(epoch, peer).configs = self._sight.configs(peer)
                 self.check_promised(epoch, peer)
             case events.RoundStarted(round=number, zxid=zxid, peer_epoch=current):
-                self._knows[peer] = current, zxid
+                self._knows[peer] = current, max(zxid, first_of(current)) if zxid >= 0 else zxid
                 self._takes_part(peer, number)
             case events.VoteChanged(round=number):
                 self._takes_part(peer, number)
