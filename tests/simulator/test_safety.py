@@ -303,7 +303,7 @@ def test_the_highest_zxid_of_replies_in_any_pieces() -> None:
 def look(stage: Stage, peer: int, zxid: int, number: int = 1) -> None:
     stage.disk(peer).logged = zxid
     epoch = stage.disk(peer).current
-    stage.tell(peer, RoundStarted(round=number, leader=peer, zxid=zxid, peer_epoch=epoch))
+    stage.tell(peer, RoundStarted(round=number, leader=peer, zxid=epoch << 32 | zxid, peer_epoch=epoch))
 
 
 def elected(stage: Stage, *voters: int) -> None:
