@@ -300,10 +300,10 @@ def test_the_highest_zxid_of_replies_in_any_pieces() -> None:
     assert word.highest_zxid(b"imok" * 100) == 0
 
 
-def look(stage: Stage, peer: int, zxid: int, number: int = 1) -> None:
-    stage.disk(peer).logged = zxid
+def look(stage: Stage, peer: int, counter: int, number: int = 1) -> None:
     epoch = stage.disk(peer).current
-    stage.tell(peer, RoundStarted(round=number, leader=peer, zxid=epoch << 32 | zxid, peer_epoch=epoch))
+    zxid = stage.disk(peer).logged = epoch << 32 | counter
+    stage.tell(peer, RoundStarted(round=number, leader=peer, zxid=zxid, peer_epoch=epoch))
 
 
 def elected(stage: Stage, *voters: int) -> None:
