@@ -29,6 +29,7 @@ import trio
 
 from trioquorum.client import Client
 from trioquorum.config import Settings
+from trioquorum.errors import DiskFailed
 from trioquorum.events import (
     DatabaseLoaded,
     Established,
@@ -45,7 +46,7 @@ from trioquorum.simulator.checkers.starts import Starts, check_truncation
 from trioquorum.simulator.failure import Failure, accused, explain, moment
 from trioquorum.simulator.history import History
 from trioquorum.simulator.java_peers import pass_for_java
-from trioquorum.simulator.nemesis import Nemesis
+from trioquorum.simulator.nemesis import REVIVE_S, Nemesis
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.scene import SimScene
 from trioquorum.simulator.settled import settled_tree
@@ -366,7 +367,12 @@ class Run:
         Links that died are found dead.
         """
         for peer in ensemble.running():
-            await ensemble.peers[peer].database.log_writer.drained()
+            life = ensemble.peers[peer].life
+            try:
+                await ensemble.peers[peer].database.log_writer.drained()
+            except DiskFailed:  # A slow flush was doomed before the calm: its peer stops, and is started again.
+                await life.ended.wait()
+                await trio.sleep(REVIVE_S + AFTERMATH_S)
         await trio.sleep_until(max(self.nemesis.noticed_at, trio.current_time() + AFTERMATH_S))
         await self._serving(ensemble)
         self.calm_since = min(self.calm_since, trio.current_time())
