@@ -90,6 +90,9 @@ async def empty_disk(nemesis: Nemesis, strike: Strike) -> None:
         return
     if any((nemesis.disk(it).epoch(CURRENT) or 0) == 0 for it in others):
         return
+    known = [config for it in nemesis.begun() for config in ensemble.peers[it].configs]
+    if nemesis.plan.stormy and not all(config.contains_quorum(config.voters - {peer}) for config in known):
+        return  # The members have become so few that nobody could vote without it.
     nemesis.damaged.add(peer)
     nemesis.power_off(peer)
     await ensemble.wait_down(peer)
