@@ -12,7 +12,7 @@ from trioquorum.storage.database import Database
 from trioquorum.zab.election import Election, Vote
 
 KNOWS = "whom a quorum elects knows as much as its electors"
-NEVER = ("a healed ensemble serves", "every call of a client ends", "a session that fell silent ends")
+NEVER = ("a healed ensemble serves", "every call of a client ends", "a session that fell silent ends", "writes go on")
 
 
 @mutant(
