@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+import trio
 from trio.testing import MockClock
 
 from tests.kit.samples import a_few
@@ -14,10 +15,11 @@ from tests.simulator.mutants import MUTANTS
 from trioquorum.events import Committed, Proposed
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
+from trioquorum.simulator import simulation
 from trioquorum.simulator.at_rest import SNAPSHOTS_LATE, says_little, snapshots_come
 from trioquorum.simulator.campaign import Choice, campaign
 from trioquorum.simulator.failure import accused, moment
-from trioquorum.simulator.plan import KINDS
+from trioquorum.simulator.plan import KINDS, Strike
 from trioquorum.simulator.simulation import Report, simulate
 from trioquorum.simulator.trace import PAGE_LINES, Trace
 from trioquorum.simulator.truth import committed
@@ -193,3 +195,18 @@ async def test_a_leader_that_asks_too_often_is_found(autojump_clock: MockClock) 
         assert await ensemble.wait_serving() == hasty.id
         with pytest.raises(InvariantViolation, match="peers at rest say little"):
             await says_little(ensemble)
+
+
+def test_a_run_that_fails_while_a_disk_hangs_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fails(nemesis, strike):
+        await trio.lowlevel.checkpoint()
+        raise InvariantViolation("planted")
+
+    monkeypatch.setattr(simulation, "STRIKES", {**simulation.STRIKES, "crash": fails})
+    hang, failure = (
+        Strike(at_s=at_s, kind=kind, lasts_s=9.0, a=0.0, b=0.0, size=0.0)
+        for at_s, kind in ((1.0, "hung_disk"), (4.0, "crash"))
+    )
+    plan = Choice(peers=3, safety_s=8.0, kinds=(), workloads=("register",), plain=True).plan(0)
+    report = simulate(msgspec.structs.replace(plan, strikes=(hang, failure), pause_s=0.1))
+    assert "planted" in report.failure.what

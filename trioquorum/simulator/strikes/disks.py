@@ -34,8 +34,10 @@ async def hung_disk(nemesis: Nemesis, strike: Strike) -> None:
     peer = nemesis.peer(strike.a)
     nemesis.begin(strike, f"peer {peer}")
     nemesis.disk_faults[peer].hangs = True
-    await nemesis.last(strike)
-    nemesis.disk_faults[peer].hangs = False
+    try:
+        await nemesis.last(strike)
+    finally:  # Also when the run has failed: no peer can stop before its flush has ended.
+        nemesis.disk_faults[peer].hangs = False
 
 
 async def failed_flush(nemesis: Nemesis, strike: Strike) -> None:
