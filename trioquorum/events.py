@@ -80,7 +80,7 @@ class Seldom:
         self._cases: OrderedDict[tuple[object, ...], tuple[float, float]] = OrderedDict()
         self._lines = deque([-math.inf] * lines_max, maxlen=lines_max)
         self._left_out = 0
-        self.untold = 0
+        self.suppressed = 0
         """How many were left out before the one that was due last."""
 
     def is_due(self, *case: object) -> bool:
@@ -95,7 +95,7 @@ class Seldom:
         if len(self._cases) > self._cases_max:
             self._cases.popitem(last=False)
         self._lines.append(now)
-        self.untold, self._left_out = self._left_out, 0
+        self.suppressed, self._left_out = self._left_out, 0
         return True
 
 

@@ -101,7 +101,7 @@ class Metrics:
         self.started = clock()
         self.led_since: float | None = None
         """When this peer became the leader it is; none if it is none."""
-        self._looks_since: float | None = None
+        self._electing_since: float | None = None
         self._joins_since: float | None = None
         self._flush_since: float | None = None
         self.reset()
@@ -141,7 +141,7 @@ class Metrics:
         self.led_since = None
         if event.new == "looking":
             self._counters["looking_count"] += 1
-            self._looks_since = now if self._looks_since is None else self._looks_since
+            self._electing_since = now if self._electing_since is None else self._electing_since
         self._joins_since = now if event.new in ("following", "observing") else None
 
     def _elected(self, event: Elected) -> None:
@@ -153,12 +153,12 @@ class Metrics:
             self.led_since = now
         elif self._joins_since is not None:
             self._summaries[f"{event.role}_sync_time"].add((now - self._joins_since) * 1000)
-        if self._looks_since is not None:
-            unavailable_ms = (now - self._looks_since) * 1000
+        if self._electing_since is not None:
+            unavailable_ms = (now - self._electing_since) * 1000
             self._summaries["unavailable_time"].add(unavailable_ms)
             if event.role == "leader":
                 self._summaries["leader_unavailable_time"].add(unavailable_ms)
-        self._looks_since = self._joins_since = None
+        self._electing_since = self._joins_since = None
 
     def _learner_syncing(self, event: LearnerSyncing) -> None:
         if event.mode in ("DIFF", "SNAP"):

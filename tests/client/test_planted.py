@@ -78,7 +78,7 @@ def adds_again_after_a_lost_answer(patch):
 
 
 def misses_what_happened_without_a_connection(patch):
-    patch.setattr(recipes.TreeCache, "_turned", lambda *_: None)
+    patch.setattr(recipes.TreeCache, "_on_state", lambda *_: None)
 
 
 def leaves_before_the_others(patch):

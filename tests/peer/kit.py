@@ -141,7 +141,7 @@ class Ensemble(Net):
                 await nursery.start(elections.run)
                 task_status.started()
                 while True:
-                    self.results[sid] = await elections.look(zxid=self.zxids[sid], peer_epoch=0)
+                    self.results[sid] = await elections.look_for_leader(zxid=self.zxids[sid], peer_epoch=0)
                     self.elected_at[sid] = trio.current_time()
                     await again.receive()
 

@@ -316,7 +316,7 @@ async def test_while_nothing_gets_through_silence_dials_everybody(
     await nursery.start(elections.mesh.run)
     await nursery.start(elections.run)
     with trio.move_on_after(10):
-        await elections.look(zxid=0, peer_epoch=0)
+        await elections.look_for_leader(zxid=0, peer_epoch=0)
     assert {0.0, 0.2, 0.6, 1.4, 3.0, 6.2} <= {round(time, 6) for time in dials}
     nursery.cancel_scope.cancel()
 
@@ -329,14 +329,14 @@ async def test_a_cancelled_look_is_abandoned_and_another_one_works(
     await nursery.start(elections.mesh.run)
     await nursery.start(elections.run)
     with trio.move_on_after(5):
-        await elections.look(zxid=0, peer_epoch=0)
+        await elections.look_for_leader(zxid=0, peer_epoch=0)
     await net.start(nursery, 2)
     await trio.sleep(5)
     # Nobody votes here any more, so 2 is not answered and looks in vain.
     assert net.results == {}
     assert {event.outcome for event in net.seen(1, VoteHeard)} == {"ignored: we do not vote yet"}
 
-    state, vote = await elections.look(zxid=0, peer_epoch=0)
+    state, vote = await elections.look_for_leader(zxid=0, peer_epoch=0)
     assert (state, vote.leader) == (PeerState.FOLLOWING, 2)
     await until(lambda: 2 in net.results)
     assert [event.round for event in net.seen(1, RoundStarted)] == [1, 2]
@@ -402,7 +402,7 @@ async def test_over_tcp() -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(elections.mesh.run)
             await nursery.start(elections.run)
-            state, vote = await elections.look(zxid=0, peer_epoch=0)
+            state, vote = await elections.look_for_leader(zxid=0, peer_epoch=0)
             results[sid] = (state, vote.leader)
             while len(results) < 3:
                 await trio.sleep(0.001)

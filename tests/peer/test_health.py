@@ -6,7 +6,7 @@ from trio.testing import MockClock
 
 from trioquorum.events import Event, Events, StandsStill
 from trioquorum.limits import Limits
-from trioquorum.peer.health import LOOK_S, Health
+from trioquorum.peer.health import POLL_S, Health
 from trioquorum.pipeline.stats import ServerStats
 from trioquorum.storage.log_queue import LogQueue
 
@@ -19,7 +19,7 @@ async def test_a_late_timer_is_a_standstill_unless_the_loop_was_busy(autojump_cl
     async with trio.open_nursery() as nursery:
         nursery.start_soon(Health(log, stats, events, 0.5, lambda: cpu_s[0]).watch)
         for _ in range(5):
-            await trio.sleep(4 * LOOK_S + 0.001)
+            await trio.sleep(4 * POLL_S + 0.001)
             autojump_clock.jump(1.5)
             cpu_s[0] += 1.5 * computes
         await trio.sleep(0.001)

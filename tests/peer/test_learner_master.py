@@ -54,14 +54,14 @@ async def test_nobody_waits_for_a_long_history_as_a_whole(monkeypatch: pytest.Mo
             await client.create("/a")
             await ensemble.stop(behind)
             await write(client, MISSED)
-        heard_as = ensemble.heard_as
+        translate_frame = ensemble.translate_frame
 
         def count(nodes, port, dialler_sends, frame, link):
             if port == QUORUM_PORT and not dialler_sends and ensemble.peers[behind].node in nodes:
                 frames.append(len(decode_packets(frame)))
-            return heard_as(nodes, port, dialler_sends, frame, link)
+            return translate_frame(nodes, port, dialler_sends, frame, link)
 
-        ensemble.heard_as = count
+        ensemble.translate_frame = count
         await ensemble.start(behind)
         database = ensemble.peers[behind].database
         last = database.log.last_appended, database.last_zxid

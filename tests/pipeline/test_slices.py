@@ -287,7 +287,7 @@ def test_a_list_that_waits_for_another_one_is_one_state_too() -> None:
     answers.answer(second, Op.GET_CHILDREN, 1, asked)
     assert (first.held, second.held) == (True, True)
     long.finish()
-    assert (first.held, second.held, held.unheard()) == (False, False, {})
+    assert (first.held, second.held, held.unread_sessions()) == (False, False, {})
     for client, missing in ((first, 0), (second, 1)):
         body = b"".join(client.outbox)[REPLY_HEAD_BYTES:]
         told, end = ChildrenResponse.decode_from(body, 0)

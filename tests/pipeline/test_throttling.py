@@ -136,13 +136,13 @@ def test_who_is_not_read_from_may_have_said_anything() -> None:
         client.session, client.timeout_ms = number, 1000 * number
         room.held.hold(client)
     slow, read_again, closed, gone = clients
-    assert room.held.unheard() == {1: 1000, 2: 2000, 3: 3000, 4: 4000}
+    assert room.held.unread_sessions() == {1: 1000, 2: 2000, 3: 3000, 4: 4000}
     read_again.release()
     closed.close()
     room.held.forget(gone)
-    assert room.held.unheard() == {1: 1000}
+    assert room.held.unread_sessions() == {1: 1000}
     slow.release()
-    assert room.held.unheard() == {}
+    assert room.held.unread_sessions() == {}
 
 
 # The queue in front of the pipeline (request_throttle_…), who waits too long in it, and large requests.

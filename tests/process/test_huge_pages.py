@@ -24,7 +24,7 @@ async def main():
     rollup = Path("/proc/self/smaps_rollup").read_text()
     print(re.search(r"AnonHugePages: +([0-9]+)", rollup)[1])
 
-huge_pages.LOOK_S = 0.1
+huge_pages.POLL_S = 0.1
 trio.run(main)
 """
 

@@ -30,5 +30,5 @@ async def run_disloyal_voter(ensemble: MemoryEnsemble, peer: MemoryPeer) -> None
         await nursery.start(elections.mesh.run)
         await nursery.start(elections.run)
         while True:
-            await elections.look(zxid=0, peer_epoch=0)
+            await elections.look_for_leader(zxid=0, peer_epoch=0)
             await trio.sleep(PAUSE_S)

@@ -26,7 +26,7 @@ from trioquorum.limits import Limits
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import Safety
-from trioquorum.testing.safety.checker import COMMITS_PER_LOOK, Replies, Sessions
+from trioquorum.testing.safety.checker import COMMITS_PER_CHECK, Replies, Sessions
 from trioquorum.testing.safety.history import History
 from trioquorum.testing.safety.terms import Roles
 from trioquorum.wire.client import frame, reply
@@ -247,10 +247,10 @@ async def test_ephemerals_of_nobody_are_found_between_terms() -> None:
     _, (a, _) = await make_peers()
     a.lead(1)
     a.db.tree.ephemerals[7] = {"/e"}
-    for counter in range(1, COMMITS_PER_LOOK):
+    for counter in range(1, COMMITS_PER_CHECK):
         a.commit(*zxids(counter))
     with pytest.raises(InvariantViolation, match="ephemerals have a live session"):
-        a.commit(*zxids(COMMITS_PER_LOOK))
+        a.commit(*zxids(COMMITS_PER_CHECK))
 
 
 async def test_equal_histories_with_different_sessions() -> None:

@@ -110,7 +110,7 @@ class RawLeader:
     async def elect(self, *, zxid: int, peer_epoch: int) -> None:
         """Look for a leader with such a history, which the peers that look too find to be the best."""
         with trio.fail_after(PATIENCE_S):
-            state, _ = await self._elections.look(zxid=zxid, peer_epoch=peer_epoch)
+            state, _ = await self._elections.look_for_leader(zxid=zxid, peer_epoch=peer_epoch)
         assert state is PeerState.LEADING
 
     async def accept(self) -> Raw:
@@ -147,7 +147,7 @@ async def raw_leader(
 async def raw_voter(ensemble: MemoryEnsemble, sid: int) -> AsyncIterator[int]:
     """Peer ``sid`` votes, with no history of its own, and is told whom it elected; the rest is up to the test."""
     async with _elections(ensemble, ensemble.peers[sid].config) as elections:
-        _, vote = await elections.look(zxid=0, peer_epoch=0)
+        _, vote = await elections.look_for_leader(zxid=0, peer_epoch=0)
         yield vote.leader
 
 

@@ -62,7 +62,7 @@ class World:
                 if other != sid:
                     self.wire += [(other, sid, each.note) for each in machine.link_up(sid) if isinstance(each, Send)]
         self.done.pop(sid, None)
-        self._perform(sid, self.machines[sid].look(self.zxids[sid], self.epochs[sid], strict=strict))
+        self._perform(sid, self.machines[sid].start_round(self.zxids[sid], self.epochs[sid], strict=strict))
 
     def crash(self, sid: int) -> None:
         self.machines.pop(sid)
@@ -83,7 +83,7 @@ class World:
 
     def hear(self, to: int, frm: int, note: Notification) -> None:
         if to in self.machines:
-            self._perform(to, self.machines[to].heard(frm, note))
+            self._perform(to, self.machines[to].on_notification(frm, note))
 
     def deliver_all(self) -> None:
         """Until nothing is under way; a storm of answers to answers fails here."""

@@ -11,12 +11,12 @@ from trioquorum.wire.election import Notification, PeerState
 from trioquorum.zab.election import (
     NO_VOTE,
     AskOracle,
-    ConfigHeard,
     ConnectAll,
     Done,
     Effect,
     Election,
     LendHistory,
+    NewerConfigSeen,
     Observe,
     ReportLooking,
     Send,
@@ -223,7 +223,7 @@ class Stage:
                 return "ask the oracle"
             case ReportLooking(sid):
                 return f"report that {sid} looks"
-            case ConfigHeard(sid, version, _):
+            case NewerConfigSeen(sid, version, _):
                 return f"{sid} knows configuration {version:x}"
             case Observe(RoundStarted() as event):
                 return f"round {event.round}"

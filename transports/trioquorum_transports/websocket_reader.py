@@ -84,13 +84,13 @@ class Reader:
 
     async def _run(self, wrap: Wrap) -> None:
         try:
-            await self._keep(wrap)
+            await self._hold_open(wrap)
         finally:
             self._stream.abort()
             self.opened.set()
             self._done.set()
 
-    async def _keep(self, wrap: Wrap) -> None:
+    async def _hold_open(self, wrap: Wrap) -> None:
         await trio.lowlevel.checkpoint()
         try:
             with self._scope:

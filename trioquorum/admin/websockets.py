@@ -163,9 +163,9 @@ async def read_each(
     limits: AdminLimits,
     what: str,
     decode: Callable[[bytes], T],
-    take: Callable[[T], Awaitable[None]],
+    on_message: Callable[[T], Awaitable[None]],
 ) -> None:
-    """Hand each ``what`` that a page sends to ``take``, until it leaves. One that breaks the rules is closed."""
+    """Hand each ``what`` that a page sends to ``on_message``, until it leaves. One that breaks the rules is closed."""
     since, count = trio.current_time(), 0
     while (message := await receive(connection)) is not None:
         if (now := trio.current_time()) - since >= RATE_S:
@@ -181,7 +181,7 @@ async def read_each(
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
                 code, reason = MALFORMED, f"this is no {what}"
             else:
-                await take(found)
+                await on_message(found)
                 continue
         await close(connection, code, reason, limits)
         return

@@ -61,8 +61,8 @@ async def _load(folder: Path, log_folder: Path) -> Loaded:
     for each in (folder, log_folder):
         if not each.is_dir():
             raise StorageError(f"{each}: there is no such directory")
-    heard: list[Event] = []
-    events = Events(heard.append)
+    emitted: list[Event] = []
+    events = Events(emitted.append)
     disk = Overlay(folder)
     log_disk = disk if log_folder == folder else Overlay(log_folder)
     if not sorted_by_zxid(await disk.list(), SNAPSHOT) and not sorted_by_zxid(await log_disk.list(), LOG):
@@ -70,4 +70,4 @@ async def _load(folder: Path, log_folder: Path) -> Loaded:
     db = await Database.load(disk, log_disk, Limits(), events, slow_flush_ms=_SLOW_FLUSH_MS)
     epochs = await Epochs.load(disk, db.last_zxid)
     await trio.lowlevel.checkpoint()
-    return Loaded(tree=db.tree, accepted=epochs.accepted, current=epochs.current, events=heard)
+    return Loaded(tree=db.tree, accepted=epochs.accepted, current=epochs.current, events=emitted)

@@ -16,7 +16,7 @@ import trio
 from trioquorum.backup import archive
 from trioquorum.backup.archive import Counts, counts_of
 from trioquorum.backup.directory import Loaded, load_directory
-from trioquorum.backup.restoring import BESIDE, MY_ID
+from trioquorum.backup.restoring import ALLOWED_IN_TARGET, MY_ID
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import DatabaseLoaded, DigestMismatch, Event, SnapshotSkipped, TornTailCut
@@ -184,7 +184,7 @@ async def take_over(report: Report, data_dir: Path, target: Path, done: Done = l
     """
     if report.refused:
         raise StorageError(report.refused)
-    archive.require_empty(target, BESIDE)
+    archive.require_empty(target, ALLOWED_IN_TARGET)
     sources = _files(Path(report.data_dir), Path(report.log_dir))
     sources += [file for name in (ACCEPTED, CURRENT) if (file := Path(report.data_dir) / name).is_file()]
     target.mkdir(parents=True, exist_ok=True)

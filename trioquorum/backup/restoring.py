@@ -39,7 +39,7 @@ from trioquorum.zab.handshake import EPOCH_MAX
 from trioquorum.zab.reconfig import parse_config
 
 MY_ID: Final = "myid"
-BESIDE: Final = frozenset((MY_ID, PAST_FILE, CLIENTS_FILE))
+ALLOWED_IN_TARGET: Final = frozenset((MY_ID, PAST_FILE, CLIENTS_FILE))
 """What may lie in a data directory that is to be filled."""
 
 
@@ -63,7 +63,7 @@ def restore(
     """
     archive.require_different(data_dirs)
     for folder in (*data_dirs, *log_dirs):
-        archive.require_empty(folder, BESIDE)
+        archive.require_empty(folder, ALLOWED_IN_TARGET)
     manifest, tree = archive.read(backup, done)
     current = max(manifest.epoch, epoch_of(tree.last_zxid))
     if epoch and not current <= epoch <= EPOCH_MAX:

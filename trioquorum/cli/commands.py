@@ -30,7 +30,7 @@ app.command()(monitor.explain)
 app.command()(monitor.watch)
 app.command()(monitor.tasks)
 app.command()(monitor.top)
-for _work, _look in (
+for _work, _past_work in (
     (znodes.ls, history.ls),
     (znodes.get, history.get),
     (znodes.set_, None),
@@ -40,7 +40,9 @@ for _work, _look in (
     (znodes.tree, history.tree),
     (znodes.follow, None),
 ):
-    app.command(_work.__name__.rstrip("_"))(command_alone(_work) if _look is None else history.or_past(_work, _look))
+    app.command(_work.__name__.rstrip("_"))(
+        command_alone(_work) if _past_work is None else history.or_past(_work, _past_work)
+    )
 app.command("acl")(command_alone(znodes.acl))
 app.command()(history.history)
 app.command("undo")(history.command())

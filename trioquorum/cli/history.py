@@ -42,7 +42,7 @@ from trioquorum.process.printable import printable
 from trioquorum.wire.records import Stat
 from trioquorum.wire.zxid import hexadecimal
 
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 """How often a directory is looked at for more."""
 
 INDENT: Final = "    "
@@ -66,8 +66,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     admin_token_file: TokenFile = None
     auth_file: znodes.AuthFile = None
 
-    def ask(self, question: Question, take: Callable[[Json], object], *, follow: bool = False) -> None:
-        """Hand each object of the answer to ``take``.
+    def ask(self, question: Question, on_object: Callable[[Json], object], *, follow: bool = False) -> None:
+        """Hand each object of the answer to ``on_object``.
 
         Raises:
             ConfigError: the question is refused, or the options do not go together.
@@ -78,7 +78,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
             urls, token = admin_ports(self.peers, self.admin, self.admin_token_file)
             command = "tree" if question.want == "tree" else "history"
             try:
-                ask_peers(urls, command, _as_query(question, follow=follow), token, self._identity(), take)
+                ask_peers(urls, command, _as_query(question, follow=follow), token, self._identity(), on_object)
             except ConnectFailed as error:
                 if self.peers is None and not self.admin:
                     raise ConnectFailed(f"{error}; {ADMIN_IS_OFF}; --data-dir reads its files instead") from None
@@ -92,11 +92,11 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
 
         def take_named(said: Json) -> None:
             clients.describe(said)
-            take(said)
+            on_object(said)
 
         async def more() -> None:
             sys.stdout.flush()
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             clients.read_on()
 
         trio.run(partial(answer, files, question, wall_clock_ms(), take_named, more if follow else None))
@@ -126,8 +126,8 @@ PAST: Final = {name: each for name, each in SOURCE.items() if name != "auth_file
 """The options that say who knows the past, of commands that have others, too."""
 
 
-def or_past(work: znodes.Work, look: Callable[..., None]) -> Callable[..., None]:
-    """The command that does ``work`` with the present tree, and with ``--at`` has ``look`` ask a ``Source``."""
+def or_past(work: znodes.Work, past_work: Callable[..., None]) -> Callable[..., None]:
+    """The command that does ``work`` with the present tree, and with ``--at`` has ``past_work`` ask a ``Source``."""
     present = znodes.command_alone(work)
 
     def run(at: str | None, **given: Any) -> None:
@@ -140,7 +140,7 @@ def or_past(work: znodes.Work, look: Callable[..., None]) -> Callable[..., None]
         access = {name: given.pop(name) for name in inspect.signature(znodes.Access).parameters}
         with znodes.answering("", given["path"]):
             chroot = split_hosts(znodes.Access(**access).where)[1].path
-            look(Past(Source(**source, auth_file=access["auth_file"]), at, chroot), **given)
+            past_work(Past(Source(**source, auth_file=access["auth_file"]), at, chroot), **given)
 
     signature = inspect.signature(present)
     moment = inspect.Parameter("at", inspect.Parameter.KEYWORD_ONLY, default=None, annotation=At)
@@ -166,7 +166,7 @@ class Past:
         """
         found: list[Json] = []
 
-        def take(said: Json) -> None:
+        def on_object(said: Json) -> None:
             if "path" in said:
                 found.append(said | {"path": said["path"][len(self._chroot) :] or "/"})
                 return
@@ -177,7 +177,7 @@ class Past:
                 typer.echo(f"trioquorum: {printable(note)}", err=True)
 
         full = f"{self._chroot}{path}".rstrip("/") or "/"
-        self._source.ask(Question(want="tree", path=full, at=self._at, depth=depth), take)
+        self._source.ask(Question(want="tree", path=full, at=self._at, depth=depth), on_object)
         if not found and not may_miss:
             typer.echo(f"trioquorum: there was no znode {printable(path)} then, or not for you", err=True)
             raise typer.Exit(znodes.Answer.NO_ZNODE)

@@ -111,7 +111,7 @@ def explain(
                 typer.echo(f"trioquorum: {history.problem}", err=True)
         if all(history.problem is not None for history in found):
             raise ConnectFailed(f"no peer answered; {ADMIN_IS_OFF}")
-    elections = elections_of(heard for history in found for heard in history.heard)
+    elections = elections_of(event for history in found for event in history.events)
     if not elections:
         typer.echo("No election since these peers started.")
     for election in elections[-last:]:

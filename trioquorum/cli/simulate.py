@@ -193,19 +193,19 @@ def _campaign(
     from trioquorum.simulator.breeding import PlanPool
     from trioquorum.simulator.campaign import campaign, seeds_from
 
-    herd = PlanPool(first, seeds, choice.plan)
+    pool = PlanPool(first, seeds, choice.plan)
 
     with _progress() as progress:
         bar = progress.add_task(f"seeds from {first}", total=seeds)
 
         def done(report: "Report") -> None:
             progress.advance(bar)
-            herd.learn(report.plan, report.reached)
+            pool.learn(report.plan, report.reached)
             if report.failure is not None:
                 progress.print(f"seed {report.plan.seed}, {report.failure.phase}: {report.failure.what}")
 
         limit_s = None if limit_minutes is None else limit_minutes * 60
-        return campaign(herd if breed else seeds_from(first, seeds), choice, jobs=jobs, limit_s=limit_s, done=done)
+        return campaign(pool if breed else seeds_from(first, seeds), choice, jobs=jobs, limit_s=limit_s, done=done)
 
 
 def _progress() -> "Progress":

@@ -38,7 +38,7 @@ class Table(Enum):
 LASTING = (Table.PERSISTENT, Table.RECURSIVE)
 
 
-_TOLD = {
+_NOTIFIED = {
     EventType.NODE_CREATED: (Table.DATA, Table.EXIST),
     EventType.NODE_DATA_CHANGED: (Table.DATA, Table.EXIST),
     EventType.NODE_DELETED: (Table.DATA, Table.EXIST, Table.CHILD),
@@ -85,7 +85,7 @@ class Watches:
         end.
         """
         notified: dict[Watcher, None] = {}
-        for table in _TOLD[kind]:
+        for table in _NOTIFIED[kind]:
             notified.update(self._tables[table].pop(path, {}))
         notified.update(self._tables[Table.PERSISTENT].get(path, {}))
         recursive = self._tables[Table.RECURSIVE]

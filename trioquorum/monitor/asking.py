@@ -159,10 +159,10 @@ REFUSED: Final = range(400, 500)
 class _Clients:
     """Who sessions were, as several peers know it. Changes wait in it until that is asked."""
 
-    def __init__(self, urls: Sequence[str], proofs: str, take: Callable[[dict[str, Any]], object]) -> None:
+    def __init__(self, urls: Sequence[str], proofs: str, on_object: Callable[[dict[str, Any]], object]) -> None:
         self._urls = urls
         self._proofs = proofs
-        self._take = take
+        self._on_object = on_object
         self._waiting: list[dict[str, Any]] = []
         self._unknown: set[str] = set()
         self._known: dict[str, dict[str, Any]] = {}
@@ -198,7 +198,7 @@ class _Clients:
                 self._known |= reply["clients"]
         waiting, self._waiting = self._waiting, []
         for said in waiting:
-            self._take(said | self._known.get(said.get("session") or "", {}))
+            self._on_object(said | self._known.get(said.get("session") or "", {}))
 
     def _ask_all(self, path: str) -> dict[str, dict[str, Any]]:
         """What those peers answer that do so in time."""
@@ -227,9 +227,9 @@ def ask_peers(
     said: dict[str, str],
     token: str,
     identity: str,
-    take: Callable[[dict[str, Any]], object],
+    on_object: Callable[[dict[str, Any]], object],
 ) -> None:
-    """Hand each object of the first peer's answer to ``take``; a peer that does not answer is skipped.
+    """Hand each object of the first peer's answer to ``on_object``; a peer that does not answer is skipped.
 
     ``identity`` is like ``digest:name:password``, or empty.
 
@@ -240,9 +240,9 @@ def ask_peers(
     proofs = ", ".join(filter(None, (_bearer(token), identity.replace(":", " ", 1))))
     path = f"/commands/{command}?{urlencode(said)}"
     if len(urls) == 1:
-        _ask_one(urls[0], path, proofs, take)
+        _ask_one(urls[0], path, proofs, on_object)
         return
-    clients = _Clients(urls, proofs, take)
+    clients = _Clients(urls, proofs, on_object)
     failures = []
     for url in clients.urls_by_life():
         try:
@@ -257,7 +257,7 @@ def ask_peers(
     raise ConnectFailed("; ".join(failures))
 
 
-def _ask_one(url: str, path: str, proofs: str, take: Callable[[dict[str, Any]], object]) -> None:
+def _ask_one(url: str, path: str, proofs: str, on_object: Callable[[dict[str, Any]], object]) -> None:
     try:
         with _answer(url, path, proofs, PAST_PATIENCE_S) as answer:
             if answer.status != 200:
@@ -270,7 +270,7 @@ def _ask_one(url: str, path: str, proofs: str, take: Callable[[dict[str, Any]], 
                     found = msgspec.json.decode(line)
                     if "error" in found:
                         raise ConnectFailed(f"{url}: {found['error']}")
-                    take(found)
+                    on_object(found)
                     ended = "path" not in found
             if not ended:
                 raise ConnectFailed(f"{url}: the answer is truncated")

@@ -51,18 +51,18 @@ class Election(msgspec.Struct, frozen=True, kw_only=True):
     """What happened from when the first peer began to look until the last one of them served again, or now."""
 
     began_ms: int
-    heard: list[PeerEvent]
+    events: list[PeerEvent]
     over: bool
 
     @property
     def peers(self) -> list[int]:
         """The peers that looked for a leader."""
-        return sorted({it.peer for it in self.heard if isinstance(it.event, kinds.RoundStarted)})
+        return sorted({it.peer for it in self.events if isinstance(it.event, kinds.RoundStarted)})
 
 
-def elections_of(heard: Iterable[PeerEvent]) -> list[Election]:
+def elections_of(events: Iterable[PeerEvent]) -> list[Election]:
     """Every election in these events, the oldest first."""
-    relevant = sorted((it for it in heard if isinstance(it.event, _EXPLAINED)), key=lambda it: it.wall_ms)
+    relevant = sorted((it for it in events if isinstance(it.event, _EXPLAINED)), key=lambda it: it.wall_ms)
     found: list[Election] = []
     current: list[PeerEvent] = []
     looking: set[int] = set()
@@ -93,7 +93,7 @@ def _close(found: list[Election], current: list[PeerEvent], *, over: bool) -> No
     ends = [at for at, it in enumerate(current) if isinstance(it.event, kinds.Established | kinds.LearnerSynced)]
     if current:
         kept = current[: ends[-1] + 1] if over and ends else current
-        found.append(Election(began_ms=current[0].wall_ms, heard=kept, over=over))
+        found.append(Election(began_ms=current[0].wall_ms, events=kept, over=over))
 
 
 def explain(election: Election, names: Sequence[int] = ()) -> Iterator[str]:
@@ -103,7 +103,7 @@ def explain(election: Election, names: Sequence[int] = ()) -> Iterator[str]:
         yield f"  (not heard: {_peers(names)})"
     votes: dict[int, kinds.RoundStarted | kinds.VoteChanged] = {}
     last = ("", 0, 0)
-    for it in election.heard:
+    for it in election.events:
         text = sentence(it.event, votes.get(it.peer))
         if isinstance(it.event, kinds.RoundStarted | kinds.VoteChanged):
             votes[it.peer] = it.event
@@ -120,20 +120,20 @@ def explain(election: Election, names: Sequence[int] = ()) -> Iterator[str]:
 
 def summary(election: Election) -> str:
     """One line: which peers looked, which one leads and why, by whose votes, how long it took."""
-    elected = [it for it in election.heard if isinstance(it.event, kinds.Elected)]
-    serving = [it for it in election.heard if isinstance(it.event, kinds.Established)]
+    elected = [it for it in election.events if isinstance(it.event, kinds.Elected)]
+    serving = [it for it in election.events if isinstance(it.event, kinds.Established)]
     end = "" if election.over else "; not all of them serve yet"
     if serving and not elected:
         assert isinstance(serving[0].event, kinds.Established)
         heir, took = serving[0].event, _lasted(serving[0].wall_ms - election.began_ms)
         return f"peer {heir.leader} took the leadership over; epoch {heir.epoch} began after {took}{end}"
-    looked = f"{_peers(election.peers)} looked for a leader"
+    started = f"{_peers(election.peers)} looked for a leader"
     if not elected:
-        return f"{looked}; no quorum has agreed yet"
+        return f"{started}; no quorum has agreed yet"
     last = elected[-1]
     assert isinstance(last.event, kinds.Elected)
     won = last.event
-    said = f"{looked}; peer {won.leader} was elected in round {won.round}"
+    said = f"{started}; peer {won.leader} was elected in round {won.round}"
     leader = next((it for it in elected if it.peer == won.leader), last)
     assert isinstance(leader.event, kinds.Elected)
     said += f" by {_peers(leader.event.voters)} after {_lasted(leader.wall_ms - election.began_ms)}"
@@ -152,7 +152,7 @@ def summary(election: Election) -> str:
 def _reason(election: Election, won: kinds.Elected) -> str:
     """What the vote for the winner has over the best other one of its round; empty if that is not known."""
     candidates: dict[int, _Vote] = {}
-    for it in election.heard:
+    for it in election.events:
         event = it.event
         if not isinstance(event, _Vote) or event.round != won.round or event.leader < 0:
             continue
@@ -167,7 +167,7 @@ def _reason(election: Election, won: kinds.Elected) -> str:
 def _awaited(election: Election, elected_ms: int, voters: Iterable[int]) -> int | None:
     """Who of a quorum that took long began to look last, shortly before there was one."""
     begins: dict[int, int] = {}
-    for it in election.heard:
+    for it in election.events:
         if isinstance(it.event, kinds.RoundStarted):
             begins.setdefault(it.peer, it.wall_ms)
     last = max((sid for sid in voters if sid in begins), key=begins.__getitem__, default=None)
@@ -199,7 +199,7 @@ def sentence(event: Event, mine: "kinds.RoundStarted | kinds.VoteChanged | None"
         case kinds.VoteChanged():
             return f"votes for {_candidate(event)} from now on: {_why_changed(event, mine)}"
         case kinds.VoteHeard():
-            return _vote_heard(event, mine)
+            return _vote_received(event, mine)
         case kinds.Elected():
             return (
                 f"a quorum agrees: peer {event.leader} is elected in round {event.round} by {_peers(event.voters)}, "
@@ -239,7 +239,7 @@ def _candidate(vote: kinds.RoundStarted | kinds.VoteChanged) -> str:
     return f"peer {vote.leader} (epoch {vote.peer_epoch}, {_zxid(vote.zxid)})"
 
 
-def _vote_heard(event: kinds.VoteHeard, mine: "kinds.RoundStarted | kinds.VoteChanged | None") -> str:
+def _vote_received(event: kinds.VoteHeard, mine: "kinds.RoundStarted | kinds.VoteChanged | None") -> str:
     said = f"hears that peer {event.sender}, {event.state} in round {event.round}, is for peer {event.leader}"
     said += f" (epoch {event.peer_epoch}, {_zxid(event.zxid)}); {event.outcome}"
     if event.outcome != "counted" or mine is None:

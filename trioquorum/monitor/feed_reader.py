@@ -169,7 +169,7 @@ class PeerHistory(msgspec.Struct, kw_only=True):
 
     url: str
     peer: int = -1
-    heard: list[PeerEvent] = msgspec.field(default_factory=list)
+    events: list[PeerEvent] = msgspec.field(default_factory=list)
     problem: str | None = None
 
 
@@ -191,7 +191,7 @@ async def _ask(history: PeerHistory, token: str) -> None:
     except (LinkClosed, PeerProtocolError, trio.TooSlowError) as error:
         history.problem = str(error) or "no answer in time"
     else:
-        history.heard = [
+        history.events = [
             PeerEvent(wall_ms=frame.wall_ms, peer=history.peer, event=event)
             for frame in events
             if (event := event_of(frame.fact)) is not None
@@ -206,16 +206,16 @@ async def _snapshot(feed: FeedReader) -> Snapshot:
                 return frame
 
 
-async def follow(url: str, token: str, take: Callable[[str, AnyFrame | str], object]) -> None:
-    """Hand every frame of a peer to ``take``, or why there are none now, until cancelled."""
+async def follow(url: str, token: str, on_frame: Callable[[str, AnyFrame | str], object]) -> None:
+    """Hand every frame of a peer to ``on_frame``, or why there are none now, until cancelled."""
     while True:
         try:
             async with open_feed(url, token) as feed:
                 while True:
                     for frame in await feed.receive():
-                        take(url, frame)
+                        on_frame(url, frame)
         except (LinkClosed, PeerProtocolError) as error:
-            take(url, str(error))
+            on_frame(url, str(error))
         await trio.sleep(REDIAL_S)
 
 

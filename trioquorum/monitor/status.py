@@ -111,8 +111,8 @@ async def ensemble_status(
     That configuration says what a quorum is, if all its members could be asked; else ``ensemble`` does, and without
     it a majority of those asked that are not observers.
     """
-    peers, told, unlisted, links = await _ask_all(targets, tls)
-    live = max(told, key=lambda config: config.version, default=None)
+    peers, configs, unlisted, links = await _ask_all(targets, tls)
+    live = max(configs, key=lambda config: config.version, default=None)
     if live is not None:
         members = _members(live)
         _identify(peers, members)
@@ -138,8 +138,8 @@ async def ensemble_status(
 
 async def membership_of(targets: Sequence[Target]) -> QuorumConfig | None:
     """The newest configuration that any of them serves in; ``None`` when none tells."""
-    _, told, _, _ = await _ask_all(targets)
-    return max(told, key=lambda config: config.version, default=None)
+    _, configs, _, _ = await _ask_all(targets)
+    return max(configs, key=lambda config: config.version, default=None)
 
 
 async def _ask_all(
@@ -149,15 +149,15 @@ async def _ask_all(
     how the links of each are."""
     answers: dict[tuple[int, str], str | None] = {}
 
-    async def keep(index: int, address: Address, word: str) -> None:
+    async def ask_one(index: int, address: Address, word: str) -> None:
         answers[index, word] = await four_letter_answer(address, word, tls=tls)
 
     async with trio.open_nursery() as nursery:
         for index, target in enumerate(targets):
             if target.client is not None:
                 for word in _WORDS:
-                    nursery.start_soon(keep, index, target.client, word)
-    peers, told, unlisted, links = [], [], set(), {}
+                    nursery.start_soon(ask_one, index, target.client, word)
+    peers, configs, unlisted, links = [], [], set(), {}
     for index, target in enumerate(targets):
         srvr, mntr, conf = (answers.get((index, word)) for word in _WORDS)
         peers.append(_status(target, srvr, mntr))
@@ -165,11 +165,11 @@ async def _ask_all(
         if peers[-1].id is None:
             peers[-1].id = my_id
         if config is not None:
-            told.append(config)
+            configs.append(config)
         unlisted |= _ids(conf or "", "unlistedLearners")
         if peers[-1].id is not None:
             links[peers[-1].id] = _links(conf or "", read_mntr(mntr or ""))
-    return peers, told, unlisted, links
+    return peers, configs, unlisted, links
 
 
 def _configuration(conf: str) -> tuple[int | None, QuorumConfig | None]:

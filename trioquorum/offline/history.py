@@ -226,11 +226,11 @@ async def answer(
     files: Files,
     question: Question,
     now_ms: int,
-    take: Callable[[Json], object],
+    on_object: Callable[[Json], object],
     more: Callable[[], Awaitable[int | None]] | None = None,
 ) -> None:
-    """Hand the answer to ``take``: an object for each change or znode, and then one without a ``path`` that says what
-    else there is to know.
+    """Hand the answer to ``on_object``: an object for each change or znode, then a last one without a ``path`` that
+    has the remaining information.
 
     With ``more``, changes come oldest first, and go on to come: it waits until there may be some, and gives the last
     transaction that is ``committed`` then.
@@ -241,7 +241,7 @@ async def answer(
     """
     question.check(now_ms)
     if question.want == "tree":
-        await _tree(files, question, now_ms, take)
+        await _tree(files, question, now_ms, on_object)
         return
     first, last = await _range(files, question, now_ms)
     newest = _Newest(question.count)
@@ -255,9 +255,9 @@ async def answer(
     await replay.apply_until(last)
     kept, left_out = newest.pop_all(), newest.left_out
     for change in kept if more is not None else reversed(kept):
-        take(describe_change(change))
+        on_object(describe_change(change))
     begins = await Span.first(files)
-    take(
+    on_object(
         {
             "seen_from": None if begins is None else _moment(begins.zxid, begins.time_ms),
             "seen_to": _moment(replay.zxid, replay.time_ms),
@@ -268,10 +268,10 @@ async def answer(
     while more is not None:
         await replay.apply_until(await more())
         for change in newest.pop_all():
-            take(describe_change(change))
+            on_object(describe_change(change))
 
 
-async def _tree(files: Files, question: Question, now_ms: int, take: Callable[[Json], object]) -> None:
+async def _tree(files: Files, question: Question, now_ms: int, on_object: Callable[[Json], object]) -> None:
     zxid = await zxid_of_moment(question.at, files, now_ms)
     if question.committed is not None:
         zxid = min(zxid, question.committed)
@@ -282,10 +282,10 @@ async def _tree(files: Files, question: Question, now_ms: int, take: Callable[[J
     shown, hidden = Part(question.path, question.depth), 0
     for path in sorted(filter(shown.covers, replay.tree.nodes), key=lambda each: each.split("/")):
         if replay.may_read(path):
-            take(describe_node(path, replay.tree.nodes[path], replay.acl_of(path)))
+            on_object(describe_node(path, replay.tree.nodes[path], replay.acl_of(path)))
         else:
             hidden += 1
-    take({"at": _moment(replay.zxid, replay.time_ms), "hidden": hidden, "notes": replay.notes})
+    on_object({"at": _moment(replay.zxid, replay.time_ms), "hidden": hidden, "notes": replay.notes})
 
 
 def _moment(zxid: int, time_ms: int) -> Json:

@@ -232,7 +232,7 @@ def _new_tree() -> DataTree:
 class Replay:
     """A ``part`` of the tree on its way through time: it is as it was after ``zxid``, which happened at ``time_ms``.
 
-    ``load_snapshot`` first, then ``apply_until`` as often as wanted. ``tell`` is called for every change; with a
+    ``load_snapshot`` first, then ``apply_until`` as often as wanted. ``report`` is called for every change; with a
     ``reader`` only for those of znodes that such a client could have found and read then. ``next_time_ms`` is the time
     of the transaction after the last one that ``apply_until`` was asked for, if there is one.
     """
@@ -241,7 +241,7 @@ class Replay:
         self,
         files: Files,
         part: Part,
-        tell: Callable[[Change], object] | None = None,
+        report: Callable[[Change], object] | None = None,
         reader: Sequence[Identity] | None = None,
     ) -> None:
         self.notes: list[str] = []
@@ -254,7 +254,7 @@ class Replay:
         self.tree = _new_tree()
         self.part = part
         self._files = files
-        self._report = tell
+        self._report = report
         self._reader = reader
         # What a quota counts stands in its own znode, and all of the tree has to be there to count it.
         self._loaded = Part(ROOT) if is_below(part.top, QUOTA) else part
@@ -488,8 +488,8 @@ class Replay:
     def _change(self, header: TxnHeader, kind: int, record: TxnRecord, path: str) -> None:
         tree = self.tree
         node = tree.nodes.get(path)
-        tells = self._report is not None and self.part.covers(path)
-        before = self._version(tree, path, header.zxid) if tells else None
+        reports = self._report is not None and self.part.covers(path)
+        before = self._version(tree, path, header.zxid) if reports else None
         known = True
         may_read = self._reader is None or isinstance(record, _CREATES) or (node is not None and self.may_read(path))
         if isinstance(record, _CREATES):
@@ -511,7 +511,7 @@ class Replay:
         apply_part(tree, header, kind, record)
         if what != "changed":
             self._guessed.discard(path)
-        if tells and self._report is not None and may_read and (what == "deleted" or self.may_read(path)):
+        if reports and self._report is not None and may_read and (what == "deleted" or self.may_read(path)):
             change = Change(
                 zxid=header.zxid,
                 time_ms=header.time_ms,

@@ -78,7 +78,7 @@ class ClientTurns:
         self._ports = ports
         self._tick_s = tick_s
         self._read_only = read_only
-        self._looking, self._looked = trio.CancelScope(), trio.Event()
+        self._looking, self._reading_ended = trio.CancelScope(), trio.Event()
         self._unserved, self._ports_free = trio.CancelScope(), trio.Event()
         self._ports_free.set()
         self._given_up = trio.Event()
@@ -93,7 +93,7 @@ class ClientTurns:
         """The peer has no role, ``soon`` it has another: ``serve_without_role`` has the ports from now on."""
         self.served = False
         self._soon = soon
-        self._looking, self._looked = trio.CancelScope(), trio.Event()
+        self._looking, self._reading_ended = trio.CancelScope(), trio.Event()
         self._unserved, self._ports_free = trio.CancelScope(), trio.Event()
         self._given_up = trio.Event()
         self._over = False
@@ -109,14 +109,14 @@ class ClientTurns:
             await self._behind_over.wait()
             with self._unserved:
                 if self._soon:
-                    self._looked.set()
+                    self._reading_ended.set()
                     await trio.sleep(CALLERS_WAIT_S)
                 try:
                     if self._read_only is not None and not self._soon:
                         with self._looking:
                             await self._serve_read_only(self._read_only)
                 finally:
-                    self._looked.set()
+                    self._reading_ended.set()
                 await self._ports.serve(None)
         finally:
             self._ports_free.set()
@@ -137,7 +137,7 @@ class ClientTurns:
     async def end_reading(self) -> None:
         """The next role is known: it changes the tree, which no client reads from any more on return."""
         self._looking.cancel(reason="the next role is known")
-        await self._looked.wait()
+        await self._reading_ended.wait()
 
     async def refuse_until(self, ready: Callable[[], Awaitable[None]]) -> None:
         """The role is over, and the next one waits for the disk: if that takes long, clients are rejected."""

@@ -69,7 +69,7 @@ from trioquorum.zab.quorum import QuorumConfig
 
 # Snapshots and old files
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 PURGE_S: Final = 3600.0
 """Old files are removed at the start, after this time, and after each snapshot."""
 HOUR_MS: Final = 3_600_000
@@ -133,14 +133,14 @@ class Keeper:
     async def run(self) -> None:
         """Run while a role serves: snapshots must not meet TRUNC or SNAP."""
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             if self._is_due() and await self._fits():
                 self._draw()
-                await self._keep()
+                await self._snapshot_and_purge()
             elif self._config.purge_enabled and trio.current_time() >= self._purge_at:
                 await self._purge()
 
-    async def _keep(self) -> None:
+    async def _snapshot_and_purge(self) -> None:
         try:
             await self._db.take_snapshot()
         except DiskFull as error:

@@ -1,15 +1,15 @@
 """The elections of a peer: the machine of ``zab/election.py`` with its timer, its links and its log events.
 
 ``Elections`` exists for the whole life of a peer, because a peer that has a leader still answers those that look for
-one. ``run`` gives every notification from the mesh (``peer/links.py``) to the machine, in any state. ``look`` holds one
-round to its end, and ``peer/roles.py`` calls it whenever a role is over. Both execute effects through ``_perform``,
-which never waits, so effects of two calls cannot mix.
+one. ``run`` gives every notification from the mesh (``peer/links.py``) to the machine, in any state.
+``look_for_leader`` holds one round to its end, and ``peer/roles.py`` calls it whenever a role is over. Both execute
+effects through ``_perform``, which never waits, so effects of two calls cannot mix.
 
-The one timer is a time (``_due``) that ``look`` waits for. If it is set again meanwhile, ``look`` is woken and waits
-for the new time; an old timer that ends in the same moment is ignored.
+The one timer is a time (``_due``) that ``look_for_leader`` waits for. If it is set again meanwhile, ``look_for_leader``
+is woken and waits for the new time; an old timer that ends in the same moment is ignored.
 
-Effects that need an answer from outside set a flag and wake ``look``: whether this peer may lead alone (``Oracle``, for
-ensembles of two), and whether the members have changed, so that the round has to begin again.
+Effects that need an answer from outside set a flag and wake ``look_for_leader``: whether this peer may lead alone
+(``Oracle``, for ensembles of two), and whether the members have changed, so that the round has to begin again.
 
 Nothing here decides who wins. That is in ``zab/election.py``, which can be tested without a clock or a network.
 """
@@ -32,19 +32,19 @@ from trioquorum.wire.election import Notification, PeerState
 from trioquorum.zab.better_leader import delay_limit
 from trioquorum.zab.election import (
     AskOracle,
-    ConfigHeard,
     ConnectAll,
     Done,
     Effect,
     Election,
     Farewell,
     LendHistory,
-    ListHeard,
+    NewerConfigSeen,
     Observe,
     ReportLooking,
     Send,
     SendAgain,
     SendAll,
+    ServerListSeen,
     Settle,
     TakeHistory,
     Vote,
@@ -143,10 +143,10 @@ class Elections:
                 self._reads_config(note.config)
             self._measure(sender, note)
             if self._farewell is not None:
-                self._perform(self._farewell.heard(sender, note))
+                self._perform(self._farewell.on_notification(sender, note))
                 self._woken.set()
             else:
-                self._perform(self._election.heard(sender, note))
+                self._perform(self._election.on_notification(sender, note))
 
     @property
     def handovers(self) -> int:
@@ -172,7 +172,7 @@ class Elections:
 
     async def watch_links(self, stats: ServerStats, tick_s: float) -> None:
         """Try all links to voters from time to time, and report those that are slow or cut, until cancelled."""
-        told: tuple[int, ...] = ()
+        reported: tuple[int, ...] = ()
         while True:
             await trio.sleep(LINKS_TICKS * tick_s)
             self.measure_links()
@@ -187,8 +187,8 @@ class Elections:
             stats.unreached = tuple(sorted(silent))
             # One without a link is down, or so the log says already.
             linked = tuple(sorted(silent & self.mesh.linked()))
-            if linked != told:
-                told = linked
+            if linked != reported:
+                reported = linked
                 self._events.emit(VotersUnreached(peers=linked))
 
     def _silent(self) -> set[int]:
@@ -225,7 +225,7 @@ class Elections:
             links = msgspec.structs.replace(note.connectivity, asks=self._question, answers=answers)
             self.mesh.send(sid, msgspec.structs.replace(note, connectivity=links))
 
-    async def look(self, *, zxid: int, peer_epoch: int) -> tuple[PeerState, Vote]:
+    async def look_for_leader(self, *, zxid: int, peer_epoch: int) -> tuple[PeerState, Vote]:
         """Hold a round to its end: the role to take, and for which leader. ``run`` must be running.
 
         ``zxid`` is the last one in our log, applied or not, ``peer_epoch`` our current epoch. Cancelled, the round is
@@ -242,7 +242,7 @@ class Elections:
         self._exchange = None
         try:
             lost_quorum, self._lost_quorum = self._lost_quorum, False
-            self._perform(self._election.look(zxid, peer_epoch, strict=lost_quorum))
+            self._perform(self._election.start_round(zxid, peer_epoch, strict=lost_quorum))
             await trio.lowlevel.checkpoint()
             while self._done is None:
                 if self._restart:
@@ -276,12 +276,12 @@ class Elections:
 
     def leave(self) -> bool:
         """We are about to stop: if we lead servers of ZooKeeper, they need help to elect another leader soon."""
-        heard = self.mesh.linked().intersection(self._election.others)
-        if self._election.state is PeerState.LEADING and any(map(self.mesh.dialects.speaks_java, heard)):
-            self._farewell = Farewell(heard, self._election.config_text)
+        linked_voters = self.mesh.linked().intersection(self._election.others)
+        if self._election.state is PeerState.LEADING and any(map(self.mesh.dialects.speaks_java, linked_voters)):
+            self._farewell = Farewell(linked_voters, self._election.config_text)
         return self.leaves
 
-    async def left(self) -> None:
+    async def wait_farewell(self) -> None:
         """Wait until that is done, or takes too long; no role may be left."""
         farewell = self._farewell
         await trio.lowlevel.checkpoint()
@@ -302,7 +302,7 @@ class Elections:
         finally:
             self._on_voter_looking = None
 
-    def _look_again(self) -> None:
+    def _restart_round(self) -> None:
         """End the round under way, if there is one: it is held by an old configuration."""
         self._restart = True
         self._woken.set()
@@ -396,12 +396,12 @@ class Elections:
                 case ReportLooking(sid):
                     if self._on_voter_looking is not None:
                         self._on_voter_looking(sid)
-                case ConfigHeard(_, _, text):
+                case NewerConfigSeen(_, _, text):
                     if self._takes_config is not None and self._takes_config(text):
-                        self._look_again()
-                case ListHeard(text):
+                        self._restart_round()
+                case ServerListSeen(text):
                     if self._takes_list is not None and self._takes_list(text):
-                        self._look_again()
+                        self._restart_round()
                 case Observe(event):
                     self._events.emit(event)
 

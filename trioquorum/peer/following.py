@@ -434,9 +434,9 @@ class Following:
         waiting for its promise. As it is, the role cannot end before the write has, and the others elect without it.
         """
         while True:
-            heard = self._followed.received_at
-            await trio.sleep_until(heard + self._sync_limit_s / 2)
-            if self._followed.received_at == heard:
+            received_at = self._followed.received_at
+            await trio.sleep_until(received_at + self._sync_limit_s / 2)
+            if self._followed.received_at == received_at:
                 await self._peer.epochs.prove_disk()
                 await trio.sleep(self._sync_limit_s / 2)
 

@@ -18,7 +18,7 @@ from trioquorum.tree.nodes import DataTree
 from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_successor
 from trioquorum.zab.handshake import Handover
 
-LOOK_S: Final = 0.001
+POLL_S: Final = 0.001
 """How often it is looked whether followers have answered, and hold everything."""
 
 
@@ -145,7 +145,7 @@ class HandingOver:
                 or (waited_s >= self._patience_s and enough())
             ):
                 break
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
 
     async def _soon(self, reached: Callable[[], bool]) -> bool:
         """Whether it is so within half a tick."""
@@ -155,14 +155,16 @@ class HandingOver:
                 self._service.flush()
                 if reached():
                     return True
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
         return False
 
     async def _name(self, successor: int) -> None:
         """Name the successor to all learners, and wait until they have read it: then they leave."""
-        told = QuorumPacket(PacketType.HANDOVER, self._service.last_proposed, encode_successor(successor))
+        announcement = QuorumPacket(PacketType.HANDOVER, self._service.last_proposed, encode_successor(successor))
         leaving = [
-            each for each in self._port.handlers.values() if each.send_own(told) and each.could_lead_at is not None
+            each
+            for each in self._port.handlers.values()
+            if each.send_own(announcement) and each.could_lead_at is not None
         ]
         with trio.move_on_after(self._patience_s):
             await trio.lowlevel.checkpoint()

@@ -1,6 +1,6 @@
 """What a peer knows about its own machine: whether it stands still again and again, and whether its disk is slow.
 
-A process cannot see that it is paused or swapped out, only that a timer ended late. So one task sleeps ``LOOK_S`` at a
+A process cannot see that it is paused or swapped out, only that a timer ended late. So one task sleeps ``POLL_S`` at a
 time, for the whole life of the peer. A timer is also late when the event loop is busy, but that work would move with
 the leadership, and no other leader would be spared it. So only time counts in which the loop used no CPU.
 
@@ -20,7 +20,7 @@ from trioquorum.pipeline.stats import ServerStats
 from trioquorum.storage.log_queue import LogQueue
 from trioquorum.zab.better_leader import Stalls, delay_limit
 
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 
 
 class Health:
@@ -41,9 +41,9 @@ class Health:
         """Measure, until cancelled."""
         while True:
             began, cpu_s, flushed = trio.current_time(), self._cpu_s(), self._log.last_flushed
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             now = trio.current_time()
-            self._note_standstill(now, now - began - max(LOOK_S, self._cpu_s() - cpu_s))
+            self._note_standstill(now, now - began - max(POLL_S, self._cpu_s() - cpu_s))
             if self._log.last_flushed != flushed:
                 self._note_flush(now, self._log.flushes.last / 1000)
 

@@ -53,7 +53,7 @@ YOUNG_LINK_S: Final = 1.0
 """A link that held this long was good: when it ends we dial again at once, and a call while it seems up means it is
 dead. A younger one may have crossed the call."""
 
-UNHEARD_MAX: Final = 8
+UNANSWERED_DIALS_MAX: Final = 8
 """This many links in a row are dialled in vain in some seconds; a peer that starts or stops just then ends a few."""
 
 
@@ -77,7 +77,7 @@ class MeshPeer:
         self.scope: trio.CancelScope | None = None  # of its link
         self.up_since = 0.0
         self.silent_resends = 0  # over its link since anything came
-        self.unheard = 0  # links that we dialled since anything came
+        self.unanswered_dials = 0  # links that we dialled since anything came
         self.end_reason = ""
 
     @property
@@ -92,8 +92,8 @@ class MeshPeer:
 
     def is_deaf(self) -> bool:
         """Whether the link that we dialled, and which is over, was one too many without a word from the peer."""
-        self.unheard += 1
-        return self.unheard >= UNHEARD_MAX and self.scope is None
+        self.unanswered_dials += 1
+        return self.unanswered_dials >= UNANSWERED_DIALS_MAX and self.scope is None
 
     def put(self, frame: bytes) -> None:
         """Send ``frame`` in place of what still waits."""
@@ -267,7 +267,7 @@ class _ElectionLink:
         self._introduces = peer is not None
         self._introduced = trio.Event()
         self._java = True
-        self._heard = False
+        self._dialect_judged = False
 
     @property
     def remote(self) -> str:
@@ -284,8 +284,8 @@ class _ElectionLink:
 
     def _ended(self) -> None:
         """Nothing came back: perhaps it did not understand how we greeted."""
-        if self._peer is not None and not self._heard:
-            self._heard = True
+        if self._peer is not None and not self._dialect_judged:
+            self._dialect_judged = True
             _try_otherwise(self._dialects, self._peer)
 
     async def _send_frame(self, frame: bytes) -> None:
@@ -318,7 +318,7 @@ class _ElectionLink:
         except LinkClosed:
             self._ended()
             raise
-        self._heard = True
+        self._dialect_judged = True
         # Our votes are lists, and as such begin with a byte above 0x80; Java's begin with a small number.
         self._java = frame[:1] == b"\0" and not frame.endswith(MARK)
         self._dialects.record(self._sid, java=self._java)
@@ -339,7 +339,7 @@ class _ElectionLink:
             frame = await self._link.receive()
             self._sid = decode_hello(frame).sid
             self._java = False
-            self._heard = True
+            self._dialect_judged = True
             self._dialects.greeted(self._sid)
             return frame
         head = await read_exactly(self._link, _SID_BYTES if first == _BARE_SID else _HEAD_BYTES)
@@ -351,7 +351,7 @@ class _ElectionLink:
         if proofs.demands or keeps_dialled(sid, self._my_id):  # Nobody else stays: it is called back.
             await proofs.check(self._link, election=True)
         self._sid = sid
-        self._heard = True
+        self._dialect_judged = True
         return encode_hello(Hello(sid, f"tcp://{addresses[0]}" if addresses else ""))
 
     async def aclose(self) -> None:

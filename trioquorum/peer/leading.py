@@ -45,7 +45,7 @@ from trioquorum.events import Established, NodesSwept, OwnLogHangs, PhaseChanged
 from trioquorum.peer.client_turns import finished, run_slices
 from trioquorum.peer.context import LAST_REPLIES_S, PeerContext
 from trioquorum.peer.electing import Elections, Oracle
-from trioquorum.peer.handing_over import LOOK_S, HandingOver
+from trioquorum.peer.handing_over import POLL_S, HandingOver
 from trioquorum.peer.learner_master import JoinedLearner, LearnerPort, disk_records, plan_history
 from trioquorum.peer.links import is_unresolved, listen
 from trioquorum.peer.stepping_aside import SteppingAside
@@ -177,7 +177,7 @@ class Reconfiguring:
         await trio.lowlevel.checkpoint()
 
 
-LOOKS_PER_CHECKPOINT: Final = 512
+PATHS_PER_CHECKPOINT: Final = 512
 
 
 async def sweep(peer: PeerContext, service: LeaderService) -> None:
@@ -203,10 +203,10 @@ async def sweep(peer: PeerContext, service: LeaderService) -> None:
 async def _find(service: LeaderService) -> list[str]:
     found = []
     await trio.lowlevel.checkpoint()
-    for looked, path in enumerate(service.expendables(), 1):
+    for checked, path in enumerate(service.expendables(), 1):
         if service.is_expendable(path):
             found.append(path)
-        if looked % LOOKS_PER_CHECKPOINT == 0:
+        if checked % PATHS_PER_CHECKPOINT == 0:
             await trio.lowlevel.checkpoint()
     return sorted(found)
 
@@ -395,12 +395,12 @@ class Leading:
         deserters: list[int] = []
         scope = trio.CancelScope()
 
-        def looks(sid: int) -> None:
+        def on_voter_looking(sid: int) -> None:
             if self._agreement.deserted(sid, (trio.current_time() - began) * 1000, patience_ms):
                 deserters.append(sid)
                 scope.cancel(reason="a voter deserted")
 
-        with self._elections.watching_voters(looks), scope:
+        with self._elections.watching_voters(on_voter_looking), scope:
             yield
         if self.epoch < 0 and deserters:
             raise RoleEnded(f"peer {deserters[0]} elected this leader, but looks for another one")
@@ -456,7 +456,7 @@ class Leading:
 
     async def new_leader_acked(self, handler: JoinedLearner, zxid: int) -> None:
         """Rule N: this learner holds the history; wait until the leader serves."""
-        handler.heard_tick = self.tick
+        handler.received_tick = self.tick
         if handler.participant:
             self.service.machine.start_timing(handler.sid)
         self._ack_new_leader(handler.sid, zxid)
@@ -742,7 +742,7 @@ class Alone:
         peer, service = self._peer, self._service
         while service.machine.outstanding or peer.db.last_logged != service.last_proposed:
             service.flush()
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
         await peer.db.restore(self.tree, service.last_proposed + 1)
 
 

@@ -88,13 +88,14 @@ class JoinedLearner(Protocol):
     """One learner, as its master sees it.
 
     ``participant``: it is fed as followers are. ``can_count``: it can commit without COMMIT (§27). ``owner`` owns the
-    sessions it speaks for. It was heard last in ``heard_tick``, and takes no frame longer than ``frame_bytes_max``.
+    sessions it speaks for. Its last frame arrived in ``received_tick``. It accepts no frame longer than
+    ``frame_bytes_max``.
     """
 
     sid: int
     participant: bool
     can_count: bool
-    heard_tick: int
+    received_tick: int
     frame_bytes_max: int
     owner: object
     outbox: LinkOutbox
@@ -235,7 +236,7 @@ class Callers(Protocol):
     def locked_out(self, handler: "LearnerHandler") -> None:
         """A learner cannot follow in this epoch, because it has accepted a higher one."""
 
-    def left(self, handler: "LearnerHandler") -> None:
+    def on_learner_left(self, handler: "LearnerHandler") -> None:
         """A learner's link ended."""
 
 
@@ -255,7 +256,7 @@ class LearnerHandler:
         self._pings: deque[float] = deque(maxlen=PINGS_MAX)  # when those left that have no answer yet
         self._answered_in_s = 0.0
         self.outbox = LinkOutbox(master.peer.config.limits)
-        self.heard_tick = 0
+        self.received_tick = 0
         self.frame_bytes_max = master.peer.config.limits.link_frame_bytes_max
         self._forwarded: Forwarded | None = None  # while the learner serves
         self._says_limit = False  # of its frames; then it wants to hear ours
@@ -286,7 +287,7 @@ class LearnerHandler:
         events = self._master.peer.events
         self._callers.introduced(self)
         if self._known:
-            self._callers.left(self)
+            self._callers.on_learner_left(self)
             events.emit(LearnerLeft(learner=self.sid, reason=self._reason))
         else:
             self._master.peer.refusals.caller(self._link.remote, self._reason)
@@ -304,10 +305,10 @@ class LearnerHandler:
 
     def silent_ticks(self, tick: int) -> int:
         """How many ticks the learner has been silent; asked once in each, after it has begun."""
-        if self._forwarded is not None and self._forwarded.heard:
-            self._forwarded.heard = False
-            self.heard_tick = tick - 1
-        return tick - self.heard_tick
+        if self._forwarded is not None and self._forwarded.received:
+            self._forwarded.received = False
+            self.received_tick = tick - 1
+        return tick - self.received_tick
 
     def ping(self, last_proposed: int, *, refuses_writes: bool) -> None:
         """Ask for a sign of life and the touched sessions, once the learner has its whole history.
@@ -496,12 +497,12 @@ class LearnerHandler:
             master.ack_handler(self),
         )
         log = master.peer.db.log
-        self._forwarded = Forwarded(self.owner, log, write_handler, sync, ack_handler, self._take)
+        self._forwarded = Forwarded(self.owner, log, write_handler, sync, ack_handler, self._handle_packet)
         while True:
             await deliver(self._link, self._forwarded.on_frame, master.service.flush)
             await master.peer.log_writer.wait_room()
 
-    def _take(self, packet: QuorumPacket) -> None:
+    def _handle_packet(self, packet: QuorumPacket) -> None:
         """The less frequent packets."""
         master = self._master
         data = packet.data or b""
@@ -581,7 +582,7 @@ class LearnerPort:
         if handler.sid in self._master.peer.members.committed.members:
             self.epoch_too_low.set()
 
-    def left(self, handler: LearnerHandler) -> None:
+    def on_learner_left(self, handler: LearnerHandler) -> None:
         """A learner's link ended."""
         if self.handlers.get(handler.sid) is handler:
             del self.handlers[handler.sid]

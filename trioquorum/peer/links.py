@@ -504,7 +504,7 @@ class ElectionMesh:
 
     def _denied(self, peer: MeshPeer, reason: str) -> None:
         """One end of a link that we dialled refuses the other, and says why: no need to guess."""
-        peer.unheard = QUIET_AFTER - 1
+        peer.unanswered_dials = QUIET_AFTER - 1
         self._refusals.denied(peer.sid, str(peer.address), reason)
 
     # -- we are dialled --------------------------------------------------------------------------------------------
@@ -579,7 +579,7 @@ class ElectionMesh:
         peer.end_link("a newer link took its place")
         with trio.CancelScope() as scope:
             peer.link_up(scope)
-            if hello is None or peer.unheard < QUIET_AFTER:
+            if hello is None or peer.unanswered_dials < QUIET_AFTER:
                 self._announce_link(peer, link)
             self._on_link_up(peer.sid)
             reason = "we stop"
@@ -636,7 +636,7 @@ class ElectionMesh:
     async def _receive(self, peer: MeshPeer, link: Link) -> None:
         while True:
             frame = await link.receive()
-            peer.silent_resends = peer.unheard = 0
+            peer.silent_resends = peer.unanswered_dials = 0
             self._announce_link(peer, link)
             try:
                 note = decode_notification(frame)

@@ -50,7 +50,7 @@ class Members:
         self._stored = stored
         self._events = events
         self._audience: tuple[Elections, ClientPorts] | None = None
-        self._heard: QuorumConfig | None = None
+        self._received: QuorumConfig | None = None
         self._name: str | None = None
         self._next_leader: int | None = None
         self.origin: Origin | None = None
@@ -299,9 +299,9 @@ class Members:
             config = parse_config(text)
         except ConfigError:
             return
-        heard = config.members.get(self._my_id)
-        if heard is not None and Address.parse(heard.quorum).host not in WILDCARD_HOSTS:
-            self._name = Address.parse(heard.quorum).host
+        received = config.members.get(self._my_id)
+        if received is not None and Address.parse(received.quorum).host not in WILDCARD_HOSTS:
+            self._name = Address.parse(received.quorum).host
 
     def adopt_name(self) -> None:
         """From now on the configuration has the name that was received; this peer listens where its operator wrote."""
@@ -327,9 +327,9 @@ class Members:
             config = parse_config(text)
         except ConfigError:
             return False
-        if config.version <= max(self.committed.version, self._heard.version if self._heard else -1):
+        if config.version <= max(self.committed.version, self._received.version if self._received else -1):
             return False
-        self._heard = config
+        self._received = config
         return True
 
     def on_vote_list(self, text: str) -> bool:
@@ -350,16 +350,16 @@ class Members:
         self._spread()
         return True
 
-    async def adopt_heard(self) -> None:
+    async def adopt_received(self) -> None:
         """Adopt what was received in the last round.
 
         Raises:
             DiskFailed: that could not be noted.
         """
         await trio.lowlevel.checkpoint()
-        heard, self._heard = self._heard, None
-        if heard is not None:
-            await self.activate(heard, self._my_id, None)
+        received, self._received = self._received, None
+        if received is not None:
+            await self.activate(received, self._my_id, None)
 
 
 def _everywhere_if(written: Address, address: Address) -> Address:

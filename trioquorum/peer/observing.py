@@ -125,7 +125,7 @@ class ObserverMaster:
         await trio.lowlevel.checkpoint()
         if zxid != first_of(self._epoch):
             raise PeerProtocolError(f"observer {handler.sid} acknowledged {zxid:#x} in epoch {self._epoch}")
-        handler.heard_tick = self.tick
+        handler.received_tick = self.tick
 
     # What observers send
 

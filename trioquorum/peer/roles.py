@@ -78,7 +78,7 @@ class Peer:
                 nursery.start_soon(elections.watch_links, self._context.stats, tick_s)
                 nursery.start_soon(self._context.health.watch, name="own health")
                 await self._run_roles(elections)
-            await elections.left()
+            await elections.wait_farewell()
             nursery.cancel_scope.cancel(reason="the peer stops")
 
     async def _run_roles(self, elections: Elections) -> None:
@@ -193,8 +193,8 @@ class Peer:
         if leader is not None:
             state, vote = elections.designated(leader, zxid=db.last_zxid, peer_epoch=epochs.current)
             return state, vote, f"peer {vote.leader} is designated to lead"
-        await members.adopt_heard()
-        state, vote = await elections.look(zxid=db.vote_zxid, peer_epoch=epochs.current)
+        await members.adopt_received()
+        state, vote = await elections.look_for_leader(zxid=db.vote_zxid, peer_epoch=epochs.current)
         members.adopt_name()
         return state, vote, f"peer {vote.leader} was elected"
 

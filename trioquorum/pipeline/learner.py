@@ -174,7 +174,7 @@ class LearnerService(Service):
 
     def pop_touched(self) -> list[tuple[int, int]]:
         """For the leader: sessions (id, timeout in ms) that were active since the last call, or may have been."""
-        self.touch(self.held.unheard())
+        self.touch(self.held.unread_sessions())
         return self.touched.pop_touched()
 
     def commit(self, records: list[tuple[int, bytes]], designated: int | None = None) -> None:
@@ -218,7 +218,7 @@ class Forwarded:
     """Takes one learner's frames apart. ``owner`` stands for the learner, which owns the sessions it speaks for.
 
     ``submit`` gets each write, ``sync`` session, cxid and body of a sync, ``acked`` the zxid up to which the learner's
-    log holds everything, ``other`` all other packets. ``heard`` is set by every frame. ``superseded`` says that
+    log holds everything, ``other`` all other packets. ``received`` is set by every frame. ``superseded`` says that
     the learner has come back on a newer link.
     """
 
@@ -231,7 +231,7 @@ class Forwarded:
         acked: Callable[[int], object],
         other: Callable[[QuorumPacket], None],
     ) -> None:
-        self.heard = False
+        self.received = False
         self.superseded = False
         self._owner = owner
         self._log = log
@@ -251,7 +251,7 @@ class Forwarded:
         if self.superseded:
             # The synchronisation on the newer link may cut what is acknowledged here.
             raise LinkClosed("a newer link took its place")
-        self.heard = True
+        self.received = True
         for packet in packets:
             kind = packet.type
             if kind == _REQUEST:

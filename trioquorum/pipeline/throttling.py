@@ -14,8 +14,8 @@ itself has to wait. Nothing is refused or lost.
 
 ``pipeline/service.py`` calls these for every request, and ``HeldClients.release`` at the end of each wake-up.
 
-A held client is not read from, so its pings are not read either. Its session must not expire for that: ``unheard``
-names these sessions, and they count as alive.
+A held client is not read from, so its pings are not read either. Its session must not expire for that:
+``unread_sessions`` names these sessions, and they count as alive.
 
 To release a client as soon as one request is answered would seem fair, but then each would bring one more request, and
 every later batch would be of that size. So clients come back when half of the limit is free, many at once.
@@ -87,7 +87,7 @@ class HeldClients:
         client.hold()
         self._unread[client] = None
 
-    def unheard(self) -> dict[int, int]:
+    def unread_sessions(self) -> dict[int, int]:
         """The sessions (id → timeout in ms) of those that are not read from: they may have sent a ping."""
         self._unread = {client: None for client in self._unread if client.held and not client.closing}
         return {client.session: client.timeout_ms for client in self._unread}

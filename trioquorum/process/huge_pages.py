@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 SWITCH: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
-LOOK_S: Final = 5.0
+POLL_S: Final = 5.0
 RESIDENT_BYTES_MIN: Final = 256 << 20
 """With half of that nothing was gained."""
 
@@ -31,7 +31,7 @@ async def collapse_memory() -> None:
     due = RESIDENT_BYTES_MIN
     try:
         while "[never]" not in SWITCH.read_text():
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             resident = resident_bytes()
             if resident >= due:
                 due = int(resident * GROWN)

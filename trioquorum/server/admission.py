@@ -102,7 +102,7 @@ class Refusals:
     def report(self, address: str, reason: str, ip: str = "") -> None:
         """A client is refused. Clients with the same ``ip`` count as one."""
         if self._seldom.is_due(ip or address, reason):
-            self._events.emit(ClientsRefused(address=address, reason=reason, untold=self._seldom.untold))
+            self._events.emit(ClientsRefused(address=address, reason=reason, untold=self._seldom.suppressed))
 
 
 class Admission:

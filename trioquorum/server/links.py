@@ -293,7 +293,7 @@ class TlsClients(LinkClients):
     def greet(self, sock: socket.socket, name: str, ip: str, plain: Plain) -> None:
         """``Greeter``: find out what a connection that was admitted speaks, and serve it."""
         if 0 < self._limits.tls_handshakes_max <= self._handshakes:
-            self._turn_away(sock, name, ip, "too many handshakes at once")
+            self._reject(sock, name, ip, "too many handshakes at once")
             return
         self._handshakes += 1
         self._tasks.start_soon(self._run, sock, name, ip, plain, name=f"TLS client {name}")
@@ -310,7 +310,7 @@ class TlsClients(LinkClients):
         finally:
             self._handshakes -= 1
             if found is None:
-                self._turn_away(sock, name, ip, reason)
+                self._reject(sock, name, ip, reason)
         if found is not None:
             link, subject = found
             if link is None:
@@ -318,7 +318,7 @@ class TlsClients(LinkClients):
             else:
                 await self._serve(link, self._new_client(name, ip, subject))
 
-    def _turn_away(self, sock: socket.socket, name: str, ip: str, reason: str) -> None:
+    def _reject(self, sock: socket.socket, name: str, ip: str, reason: str) -> None:
         """Close a connection that was admitted; without a ``reason`` it is because the port ends."""
         sock.close()
         self._shared.admission.release(ip)
@@ -338,8 +338,8 @@ class TlsClients(LinkClients):
             certificate = stream.getpeercert(binary_form=True)
             if certificate is None:
                 return TlsLink(stream, name), ""
-            looks = self._certificates.settings.client_hostname_verification
-            if looks and not await names_host(read_certificate(certificate), ip):
+            verifies_name = self._certificates.settings.client_hostname_verification
+            if verifies_name and not await names_host(read_certificate(certificate), ip):
                 raise HandshakeFailed("the client's certificate does not name its address")
             return TlsLink(stream, name), subject_of(certificate)
         raise HandshakeFailed("no TLS handshake in time")

@@ -278,7 +278,7 @@ class Interpreter:
         self._links: dict[int, _Heard] = {}
 
     def frames(self, nodes: tuple[str, str], port: int, dialler_sends: bool, data: bytes, link: int) -> Iterable[bytes]:
-        """See ``MemoryEnsemble.heard_as``."""
+        """See ``MemoryEnsemble.translate_frame``."""
         if port == CLIENT_PORT or self._java.isdisjoint(nodes):
             return (data,)
         if port in ELECTION_PORTS:
@@ -289,7 +289,7 @@ class Interpreter:
 def pass_for_java(ensemble: MemoryEnsemble, ids: Iterable[int], seed: int) -> None:
     """Let these peers pass for ZooKeeper's from their next start on; nobody may have been started yet."""
     java = frozenset(ensemble.peers[peer].node for peer in ids)
-    ensemble.heard_as = Interpreter(java).frames
+    ensemble.translate_frame = Interpreter(java).frames
     for peer in ensemble.peers.values():
         rng = Random(f"java/{seed}/{peer.id}")
 

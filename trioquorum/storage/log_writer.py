@@ -29,7 +29,7 @@ from trioquorum.storage.txn_log import TxnLog
 
 CLOSE_LIMIT_S: Final = 10
 
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 """How often it is looked whether a flush hangs."""
 
 
@@ -59,7 +59,7 @@ class LogWriter:
     async def watch(self) -> None:
         """Report a slow flush while it lasts, until cancelled."""
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             self.queue.report_slow_flush()
 
     async def wait_room(self) -> None:
@@ -171,7 +171,7 @@ class LogWriter:
 
 # Space on the disks
 
-ROOM_LOOK_S: Final = 1.0
+ROOM_POLL_S: Final = 1.0
 RELIEF: Final = 4
 """A divisor of the reserve. That part must be free on top of the reserve before writes are accepted again, or the
 state would flap; a peer whose disk was full needs that part to start again."""
@@ -198,7 +198,7 @@ class DiskRoom:
         self._disks = list(dict.fromkeys(disks))
         self._reserve_bytes = reserve_bytes
         self._events = events
-        self._pause_s = ROOM_LOOK_S
+        self._pause_s = ROOM_POLL_S
 
     def detach(self) -> None:
         """Notify no role any more."""
@@ -207,7 +207,7 @@ class DiskRoom:
     async def watch(self) -> None:
         """Look every second, until cancelled."""
         while True:
-            await trio.sleep(ROOM_LOOK_S)
+            await trio.sleep(ROOM_POLL_S)
             await self.measure()
 
     async def measure(self) -> None:
@@ -240,7 +240,7 @@ class DiskRoom:
         try_again_at = trio.current_time() + self._pause_s
         self._pause_s = min(2 * self._pause_s, WAIT_S_MAX)
         while True:
-            await trio.sleep(ROOM_LOOK_S)
+            await trio.sleep(ROOM_POLL_S)
             await self.measure()
             if self.free_bytes >= needed and (self.free_bytes >= much or trio.current_time() >= try_again_at):
                 break
@@ -249,4 +249,4 @@ class DiskRoom:
 
     def reset_pause(self) -> None:
         """The peer serves: what it waited for was enough."""
-        self._pause_s = ROOM_LOOK_S
+        self._pause_s = ROOM_POLL_S

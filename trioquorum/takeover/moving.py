@@ -17,7 +17,7 @@ from trioquorum.config import ServerConfig
 from trioquorum.errors import TrioquorumError
 from trioquorum.takeover import checks
 
-LOOK_AGAIN_S: Final = 1.0
+POLL_S: Final = 1.0
 
 DOWN_S: Final = 5.0
 """After this time without an answer a server is down; one that was started a moment ago does not listen yet."""
@@ -125,14 +125,14 @@ class Move:
                 return down[0]
             if trio.current_time() >= began + self._patience_s:
                 raise Stuck(f"server {down[0].member.id} does not answer here, and its leader has it in step")
-            await trio.sleep(LOOK_AGAIN_S)
+            await trio.sleep(POLL_S)
 
     async def _until_up(self, server: checks.Server) -> None:
         give_up_at = trio.current_time() + self._patience_s
         while await _is_down(server):
             if trio.current_time() >= give_up_at:
                 raise Stuck(f"server {server.member.id} was started and {checks.NO_ANSWER}")
-            await trio.sleep(LOOK_AGAIN_S)
+            await trio.sleep(POLL_S)
 
     async def _until_free(self, replaced: checks.Server | None) -> View:
         """Wait until nothing is in the way, and ``replaced`` serves as what it is to be."""
@@ -150,7 +150,7 @@ class Move:
                 return view
             if trio.current_time() >= give_up_at:
                 raise Stuck("; ".join(problems))
-            await trio.sleep(LOOK_AGAIN_S)
+            await trio.sleep(POLL_S)
 
     async def _replace(self, server: checks.Server, steps: Steps) -> None:
         await trio.lowlevel.checkpoint()

@@ -48,7 +48,7 @@ TRACE_EVENTS_MAX: Final = 100_000
 WAIT_S: Final = 60.0
 
 
-HeardAs = Callable[[tuple[str, str], int, bool, bytes, int], Iterable[bytes]]
+FrameTranslator = Callable[[tuple[str, str], int, bool, bytes, int], Iterable[bytes]]
 """Takes what a ``Tap`` does."""
 
 
@@ -75,7 +75,7 @@ class MemoryEnsemble:
         self.frames = 0
         self.peers = {peer.id: peer for peer in peers}
         self.safety = Safety(self.peers)
-        self.heard_as: HeardAs = lambda nodes, port, dialler_sends, frame, link: (frame,)
+        self.translate_frame: FrameTranslator = lambda nodes, port, dialler_sends, frame, link: (frame,)
         """What ``safety`` is told of a frame between peers: frames of ours, whatever the link carries."""
         self._ids = {peer.node: peer.id for peer in self.peers.values()}
         self._tap = network.tap
@@ -90,7 +90,7 @@ class MemoryEnsemble:
 
     async def start(self, *ids: int) -> None:
         """Start these peers, all if none is named; returns when each has its data and its client port."""
-        lives = [self.peers[peer].begin(self._heard, self._failed) for peer in ids or self.peers]
+        lives = [self.peers[peer].begin(self._on_event, self._failed) for peer in ids or self.peers]
         for life in lives:
             self._nursery.start_soon(life.run, name=life.peer.node)
         for life in lives:
@@ -199,7 +199,7 @@ class MemoryEnsemble:
         for reader in tuple(self._readers):
             reader(peer, event)
 
-    def _heard(self, life: Life, event: Event) -> None:
+    def _on_event(self, life: Life, event: Event) -> None:
         peer = life.peer
         if peer.running:
             peer.note(event)
@@ -214,8 +214,8 @@ class MemoryEnsemble:
         self.frames += 1
         if listener in self._ids:
             ids = self._ids
-            for heard in self.heard_as(nodes, port, dialler_sends, frame, link):
-                self.safety.frame(ids.get(dialler), ids[listener], port, link, heard, dialler_sends=dialler_sends)
+            for translated in self.translate_frame(nodes, port, dialler_sends, frame, link):
+                self.safety.frame(ids.get(dialler), ids[listener], port, link, translated, dialler_sends=dialler_sends)
         if self._tap is not None:
             self._tap(nodes, port, dialler_sends, frame, link)
 

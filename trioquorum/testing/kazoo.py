@@ -303,12 +303,12 @@ class KazooTestHarness(unittest.TestCase):
         self.cluster.check()
 
     def _get_nonchroot_client(self) -> Any:
-        return self._keep(KazooClient(self.servers))
+        return self._register(KazooClient(self.servers))
 
     def _get_client(self, **client_options: Any) -> Any:
-        return self._keep(KazooClient(self.hosts, **{"timeout": self.DEFAULT_CLIENT_TIMEOUT} | client_options))
+        return self._register(KazooClient(self.hosts, **{"timeout": self.DEFAULT_CLIENT_TIMEOUT} | client_options))
 
-    def _keep(self, client: Any) -> Any:
+    def _register(self, client: Any) -> Any:
         self._clients.append(client)
         return client
 

@@ -217,7 +217,7 @@ class Life:
         self.started = trio.Event()
         self.ended = trio.Event()
         self.power_off = False
-        self._heard = heard
+        self._on_event = heard
         self._failed = failed
 
     async def run(self) -> None:
@@ -251,7 +251,7 @@ class Life:
         if not self.power_off:
             if isinstance(event, PeerStarted):
                 self.started.set()
-            self._heard(self, event)
+            self._on_event(self, event)
 
 
 # An oracle that is right: of two voters it lets one lead alone, while the other cannot and has nothing of its own.

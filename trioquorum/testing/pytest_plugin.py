@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 ENSEMBLE_PEERS = 3
 """Of ``zookeeper_ensemble``, unless its marker says otherwise."""
 
-WATCHMAN = "trioquorum-watchman"
+ERROR_CHECK_PLUGIN = "trioquorum-watchman"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -70,8 +70,8 @@ def _start(request: pytest.FixtureRequest, peers: int, port: int = 0) -> Iterato
     from trioquorum.testing.zookeeper import ZooKeeper
 
     plugins = request.config.pluginmanager
-    if not plugins.has_plugin(WATCHMAN):
-        plugins.register(ServerErrorsFail(), WATCHMAN)
+    if not plugins.has_plugin(ERROR_CHECK_PLUGIN):
+        plugins.register(ServerErrorsFail(), ERROR_CHECK_PLUGIN)
     wanted: dict[str, Any] = {"peers": peers, "observers": 0} | _settings(request.config)
     for marker in reversed(list(request.node.iter_markers("zookeeper"))):  # the closest one counts most
         if marker.args:

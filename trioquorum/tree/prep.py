@@ -559,7 +559,7 @@ class MembershipView(Protocol):
         """The text of the configuration that ``request`` asks for, with this version, or RequestFailed."""
 
 
-def _unheard(excess: Excess, *, refused: bool) -> None:
+def _ignore_excess(excess: Excess, *, refused: bool) -> None:
     """Report nothing."""
 
 
@@ -578,7 +578,7 @@ class Prep:
         sessions: SessionTracker,
         options: PrepOptions,
         members: MembershipView | None = None,
-        on_excess: ExcessSink = _unheard,
+        on_excess: ExcessSink = _ignore_excess,
         on_too_long: Callable[[int], None] = _unread,
     ) -> None:
         """Without ``members`` nothing is reconfigured here; ``on_excess`` is called for quotas that are exceeded.

@@ -62,7 +62,7 @@ class SessionTracker:
         self._tick_ms = tick_time_ms
         self._sessions: dict[int, _Session] = {}
         self._buckets: dict[int, set[int]] = {}
-        self._looked_ms = 0
+        self._checked_ms = 0
 
     def __contains__(self, session: int) -> bool:
         return session in self._sessions
@@ -120,17 +120,17 @@ class SessionTracker:
 
     def start_ticks(self, now_ms: int) -> None:
         """From now on ``expired_while_awake`` is called once a tick."""
-        self._looked_ms = now_ms
+        self._checked_ms = now_ms
 
     def expired_while_awake(self, now_ms: int) -> list[int]:
         """As ``expired``, but time in which this process stood still is not held against sessions.
 
         It read from no client (SIGSTOP, a machine that was asleep): what clients sent meanwhile waits in its sockets.
         """
-        stood_still_ms = now_ms - self._looked_ms - self._tick_ms
+        stood_still_ms = now_ms - self._checked_ms - self._tick_ms
         if stood_still_ms > self._tick_ms:
             self.postpone(stood_still_ms, now_ms)
-        self._looked_ms = now_ms
+        self._checked_ms = now_ms
         return self.expired(now_ms)
 
     def postpone(self, by_ms: int, now_ms: int) -> None:

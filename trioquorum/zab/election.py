@@ -11,8 +11,8 @@ set to; when it ends, the driver calls ``silence`` after a ``Wait`` and ``settle
 vote is counted here and never sent to itself.
 
 ================  ========================================================================================
-between rounds    LOOKING, but no vote is counted or answered: the old role has ended, ``look`` has not come
-voting            ``look`` has begun a round: send, receive, compare
+between rounds    LOOKING, but no vote is counted or answered: the old role has ended, ``start_round`` has not come
+voting            ``start_round`` has begun a round: send, receive, compare
 settling          a quorum agrees; a better vote leads back to voting
 settled           LEADING, FOLLOWING or OBSERVING: peers that are LOOKING are answered with the result
 ================  ========================================================================================
@@ -141,7 +141,7 @@ class ReportLooking(msgspec.Struct, frozen=True):
     sid: int
 
 
-class ConfigHeard(msgspec.Struct, frozen=True):
+class NewerConfigSeen(msgspec.Struct, frozen=True):
     """We are LOOKING, and a peer has a newer configuration than our committed one."""
 
     sid: int
@@ -149,7 +149,7 @@ class ConfigHeard(msgspec.Struct, frozen=True):
     text: str
 
 
-class ListHeard(msgspec.Struct, frozen=True):
+class ServerListSeen(msgspec.Struct, frozen=True):
     """We have no history, and a voter serves in an ensemble that counts by this list; ours may be another one."""
 
     text: str
@@ -188,12 +188,12 @@ Effect = (
     | Settle
     | Done
     | ReportLooking
-    | ConfigHeard
+    | NewerConfigSeen
     | AskOracle
     | LendHistory
     | TakeHistory
     | Observe
-    | ListHeard
+    | ServerListSeen
 )
 
 
@@ -245,7 +245,7 @@ class Election:
         self._receives: set[int] = set()  # the voters whose votes arrived since the round began
         self._reports: dict[int, Connectivity] = {}  # what those said about themselves that are LOOKING
         self._silent_about_links: set[int] = set()  # voters that never say whom they receive
-        self._told: Connectivity | None = None  # what all voters were sent of ours
+        self._announced: Connectivity | None = None  # what all voters were sent of ours
         self._followers: frozenset[int] = frozenset()  # while we lead
         self._looking: set[int] = set()  # voters whose LOOKING votes arrived since the last silence
         self._looking_before: set[int] = set()  # and in the wait before that
@@ -269,7 +269,7 @@ class Election:
         self.others = tuple(sorted(self._voters - {self._my_id}))
         self.config_text = committed.text()
 
-    def look(self, zxid: int, peer_epoch: int, *, strict: bool = False) -> list[Effect]:
+    def start_round(self, zxid: int, peer_epoch: int, *, strict: bool = False) -> list[Effect]:
         """Start a round: ``zxid`` is the last one in our log, applied or not; ``peer_epoch`` our current epoch.
 
         ``strict``: nothing arrived from a quorum for so long that the others should not wait for us.
@@ -290,7 +290,7 @@ class Election:
         return [Observe(started), *self._propose(self._initial), *self._weigh()]
 
     def abandon(self) -> None:
-        """End the round without a result: until the next ``look`` nothing is counted or answered."""
+        """End the round without a result: until the next ``start_round`` nothing is counted or answered."""
         self._voting = False
         self._forget_votes()
 
@@ -363,7 +363,7 @@ class Election:
         return self._finish(self.proposal, agreeing)
 
     def role_over(self) -> None:
-        """The role that the last vote gave us has ended: until the next ``look`` there is nothing to say."""
+        """The role that the last vote gave us has ended: until the next ``start_round`` there is nothing to say."""
         self.state = PeerState.LOOKING
 
     def current_news(self) -> list[Effect]:
@@ -394,13 +394,13 @@ class Election:
         self._gone.add(sid)
         return self._weigh() if self._voting and self._settling else []
 
-    def heard(self, sender: int, note: Notification) -> list[Effect]:
+    def on_notification(self, sender: int, note: Notification) -> list[Effect]:
         """A notification from ``sender``, in any state."""
         if sender in self._voters:
             self._note_links(sender, note)
             self.newest_epoch = max(self.newest_epoch, note.peer_epoch)
         if self.state is not PeerState.LOOKING:
-            return self._heard_while_settled(sender, note)
+            return self._on_vote_while_settled(sender, note)
         if not self._voting:
             return [_observe(sender, note, "ignored: we do not vote yet")]
         effects = self._newer_config(sender, note)
@@ -409,18 +409,18 @@ class Election:
             # in a new ensemble: nothing is written under its list, which may be wrong.
             has_nothing = self._initial.zxid == self._initial.peer_epoch == 0
             serves = note.state is not PeerState.LOOKING and note.peer_epoch > 0
-            effects += [ListHeard(note.config)] if has_nothing and serves else []
+            effects += [ServerListSeen(note.config)] if has_nothing and serves else []
         if sender not in self._voters:
-            return effects + self._heard_non_voter(sender, note)
+            return effects + self._on_non_voter_vote(sender, note)
         if note.state is PeerState.LOOKING:
-            return effects + self._hurry(sender) + self._heard_looking(sender, note)
+            return effects + self._hurry(sender) + self._on_looking_vote(sender, note)
         if note.state is PeerState.OBSERVING:
             return [*effects, _observe(sender, note, "ignored: an observer's vote")]
-        return effects + self._heard_settled(sender, note)
+        return effects + self._on_settled_vote(sender, note)
 
     # -- what was heard --------------------------------------------------------------------------------------------
 
-    def _heard_while_settled(self, sender: int, note: Notification) -> list[Effect]:
+    def _on_vote_while_settled(self, sender: int, note: Notification) -> list[Effect]:
         if note.state is not PeerState.LOOKING:
             return [_observe(sender, note, "ignored: neither side looks")]
         answer: list[Effect] = [_observe(sender, note, "answered: we have a leader"), Send(sender, self._note())]
@@ -428,7 +428,7 @@ class Election:
             answer.insert(1, ReportLooking(sender))
         return answer
 
-    def _heard_non_voter(self, sender: int, note: Notification) -> list[Effect]:
+    def _on_non_voter_vote(self, sender: int, note: Notification) -> list[Effect]:
         """Answer §5.1.3, but never an answer: two peers that take each other for non-voters would not stop."""
         if note.state is not PeerState.LOOKING or self._my_id not in self._voters:
             return [_observe(sender, note, "ignored: not a voter")]
@@ -450,7 +450,7 @@ class Election:
         self._wait_ms = self._resend_ms_min
         return [] if self._settling else [Wait(self._wait_ms)]
 
-    def _heard_looking(self, sender: int, note: Notification) -> list[Effect]:
+    def _on_looking_vote(self, sender: int, note: Notification) -> list[Effect]:
         """§5.1.4 and §5.2.5."""
         if note.round < self.round:
             older: Effect = _observe(sender, note, "ignored: older round")
@@ -487,9 +487,9 @@ class Election:
             exchange = self._exchange_history(sender, note)
             if exchange:
                 return effects + exchange
-        return effects + self._tell_links() + self._weigh()
+        return effects + self._announce_links() + self._weigh()
 
-    def _heard_settled(self, sender: int, note: Notification) -> list[Effect]:
+    def _on_settled_vote(self, sender: int, note: Notification) -> list[Effect]:
         """§5.2.7: join a leader that says it leads and that a quorum follows."""
         if note.leader not in self._voters:
             return [_observe(sender, note, "ignored: the leader is not a voter")]
@@ -544,7 +544,7 @@ class Election:
             version = int(digits, 16)
         except ValueError:
             return []
-        return [ConfigHeard(sender, version, text)] if version > self._committed.version else []
+        return [NewerConfigSeen(sender, version, text)] if version > self._committed.version else []
 
     # -- votes -----------------------------------------------------------------------------------------------------
 
@@ -560,7 +560,7 @@ class Election:
         self._settling = False
         if self._my_id in self._voters and self._initial.zxid != UNTRUSTED_ZXID:
             self._received[self._my_id] = self.proposal
-        self._told = self._links()
+        self._announced = self._links()
         return [SendAll(self.others, self._note()), Wait(self._wait_ms)]
 
     def _weigh(self) -> list[Effect]:
@@ -589,10 +589,10 @@ class Election:
         self.current_vote = Vote(vote.leader, vote.zxid, self.round, vote.peer_epoch, self.state)
         note = self._note()
         self._forget_links()
-        told = sorted(self._askers.union(self.others) if self._my_id in self._voters else ())
+        receivers = sorted(self._askers.union(self.others) if self._my_id in self._voters else ())
         self.abandon()
         done = Done(self.current_vote, self.state, voters)
-        return [SendAll(tuple(told), note), done] if told else [done]
+        return [SendAll(tuple(receivers), note), done] if receivers else [done]
 
     def _forget_votes(self) -> None:
         self._settling = False
@@ -666,7 +666,7 @@ class Election:
 
     def _forget_links(self) -> None:
         self._strict = False
-        self._told = None
+        self._announced = None
         self._receives.clear()
         self._reports.clear()
 
@@ -755,20 +755,20 @@ class Election:
         report = self._reports.get(leader)
         return report is not None and report.has_quorum and self._is_linked(leader)
 
-    def _tell_links(self) -> list[Effect]:
+    def _announce_links(self) -> list[Effect]:
         """Send all voters what is new about our links, if it matters to any: we may lead now, or some are strict."""
         links = self._links()
         matters = self._strict or any(report.strict for report in self._reports.values())
-        if self._told is None or links == self._told or self._my_id not in self._voters:
+        if self._announced is None or links == self._announced or self._my_id not in self._voters:
             return []
-        if not matters and not (self.proposal.leader == self._my_id and links.has_quorum > self._told.has_quorum):
+        if not matters and not (self.proposal.leader == self._my_id and links.has_quorum > self._announced.has_quorum):
             return []
-        self._told = links
+        self._announced = links
         return [SendAll(self.others, self._note())]
 
     def _become_strict(self) -> list[Effect]:
         self._strict = True
-        return self._vote_strictly() or self._tell_links()
+        return self._vote_strictly() or self._announce_links()
 
     def _vote_strictly(self) -> list[Effect]:
         best = self._best_linked()
@@ -832,7 +832,7 @@ class Farewell:
         self._config = config
         self._votes: dict[int, Notification] = {}
 
-    def heard(self, sender: int, note: Notification) -> list[SendAll]:
+    def on_notification(self, sender: int, note: Notification) -> list[SendAll]:
         """What to say to a notification: nothing, until the last one looks."""
         if note.state is not PeerState.LOOKING or sender not in self.voters:
             return []

@@ -75,7 +75,7 @@ class EpochAgreement:
         self._proposers: set[int] = set()
         self._ackers: set[int] = set()
         self._empty: set[int] = set()  # those of ``_ackers`` that have no history
-        self._heard: set[int] = set()  # whose knowledge is known
+        self._reported: set[int] = set()  # whose knowledge is known
         self._acked = False
         self._synced: set[int] = set()
         self._formed = False
@@ -138,7 +138,7 @@ class EpochAgreement:
                 f"peer {sid} knows more than this leader: epoch {current_epoch}, zxid {last_zxid:#x} "
                 f"against epoch {mine_epoch}, zxid {mine_zxid:#x}"
             )
-        self._heard.add(sid)
+        self._reported.add(sid)
         if last_zxid != -1:
             self._ackers.add(sid)
             if _is_nothing(current_epoch, last_zxid):
@@ -155,7 +155,7 @@ class EpochAgreement:
 
     def _silent(self) -> set[int]:
         """The voters that have not said what they know."""
-        return {sid for config in self._configs for sid in config.voters} - self._heard
+        return {sid for config in self._configs for sid in config.voters} - self._reported
 
     def dispensable_laggards(self) -> set[int]:
         """The voters that came and have not answered, if a quorum waits for them but could be had without them."""

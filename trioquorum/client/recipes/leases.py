@@ -79,11 +79,11 @@ class TimedLease:
     async def holder(self) -> str | None:
         """Who has the lease, if anybody."""
 
-        async def look(_: Client, held: Held | None, now: dt.datetime) -> str | None:
+        async def read_holder(_: Client, held: Held | None, now: dt.datetime) -> str | None:
             await anyio.lowlevel.checkpoint()
             return held.holder if held is not None and held.lasts(now) else None
 
-        return await self._alone("", look)
+        return await self._alone("", read_holder)
 
     async def _alone(self, holder: str, work: Callable[[Client, Held | None, dt.datetime], Awaitable[T]]) -> T:
         """Do ``work`` while nobody else changes the lease, with what it is and the leader's time."""

@@ -169,8 +169,8 @@ class Semaphore:
         async with line.turn(session, self._kind, data, timeout=TRY_S if patience.tries_only else None):
             while not mine:
                 with change_of(session, self._folder) as change:
-                    look = partial(session.get_children2, self._folder, change.seen)
-                    names, stat = await insist(look, Code.NONODE) or ([], None)
+                    list_children = partial(session.get_children2, self._folder, change.seen)
+                    names, stat = await insist(list_children, Code.NONODE) or ([], None)
                     if stat is not None and stat.data_length:
                         await self._compare_leases(session)
                     if len(names) < self._leases:

@@ -151,7 +151,7 @@ class Front:
                 unsent[0] = data[sent:]
                 break
             unsent.popleft()
-        if held.taken >= records.TOLD_BYTES or (waited and held.taken):
+        if held.taken >= records.ACK_BYTES or (waited and held.taken):
             self._queue_record(held, records.TAKEN, held.taken)
             held.taken = 0
         if held.closing and not unsent:

@@ -22,7 +22,7 @@ CLOSE: Final = 4
 
 WINDOW_BYTES: Final = 256 << 10
 """How much of one connection may be on its way in one direction."""
-TOLD_BYTES: Final = WINDOW_BYTES // 4
+ACK_BYTES: Final = WINDOW_BYTES // 4
 """How many bytes were taken is reported from this number on, or sooner if the other end waits for it."""
 DATA_BYTES: Final = 64 << 10
 """The most bytes after one record."""

@@ -69,7 +69,7 @@ class Replies:
 
 # Sessions end once, and their ephemerals with them.
 
-COMMITS_PER_LOOK: Final = 64
+COMMITS_PER_CHECK: Final = 64
 _HEADER: Final = Struct(">qiqqi")  # TxnHeader, of which session and type are wanted
 
 
@@ -107,7 +107,7 @@ class Sessions:
             self._compare(peer, tree, zxid)
         else:
             self._commits[peer] = count = self._commits.get(peer, 0) + 1
-            if count % COMMITS_PER_LOOK:
+            if count % COMMITS_PER_CHECK:
                 return
         for session in tree.ephemerals:
             invariant(
@@ -156,11 +156,11 @@ class ProtocolRules:
     def listening(self) -> Iterator[None]:
         """In this block every ``PeerProtocolError`` is noted: events tell its text, but not what it was."""
 
-        def note(error: PeerProtocolError, *words: object) -> None:
+        def on_error(error: PeerProtocolError, *words: object) -> None:
             super(PeerProtocolError, error).__init__(*words)
             self._accusations.add(str(error))
 
-        PeerProtocolError.__init__ = note  # type: ignore[assignment, method-assign]
+        PeerProtocolError.__init__ = on_error  # type: ignore[assignment, method-assign]
         try:
             yield
         finally:
@@ -223,11 +223,11 @@ class Safety:
         self._peers = peers
         self._past = History(self._delivered)
         self._roles = Roles()
-        sight = self._sight = SafetyView(peers or {})
-        self._terms = Terms(sight, self._roles)
-        self._epochs = EpochsOnDisk(sight)
-        self._memberships = Memberships(sight, self._terms, self._roles)
-        self._order = Order(sight, self._terms, self._memberships, self._past.history)
+        view = self._view = SafetyView(peers or {})
+        self._terms = Terms(view, self._roles)
+        self._epochs = EpochsOnDisk(view)
+        self._memberships = Memberships(view, self._terms, self._roles)
+        self._order = Order(view, self._terms, self._memberships, self._past.history)
         self._links = Links(self._roles, self._order)
         self._sessions = Sessions()
         self._replies: dict[int, Replies] = {}
@@ -289,7 +289,7 @@ class Safety:
             elif isinstance(event, events.SyncReceived) and db is not None:
                 self._links.took_over(peer, db.last_zxid)
             if isinstance(event, events.Established) and event.role in ("leader", "standalone"):
-                logged = self._sight.logged(peer)
+                logged = self._view.logged(peer)
                 invariant(
                     logged >= self._answered,
                     "what was answered outlives every leader",
@@ -323,7 +323,7 @@ class Safety:
     ) -> None:
         fed = port == OBSERVER_MASTER_PORT
         if port == QUORUM_PORT or fed or (port not in USUAL_PORTS and self._is_quorum_link(listener, port, link)):
-            if dialler is not None and not self._sight.strangers & {dialler, listener}:
+            if dialler is not None and not self._view.strangers & {dialler, listener}:
                 self._links.frame(link, dialler, listener, frame, learner_sends=dialler_sends, fed=fed)
         elif port == CLIENT_PORT:
             replies = self._replies.get(link)
@@ -339,15 +339,15 @@ class Safety:
 
     def _check_answer(self, peer: int, zxid: int) -> None:
         """A client of ``peer`` is the first to be told of ``zxid``."""
-        if self._peers is not None and not self._sight.strangers:
-            epoch = self._sight.current(peer)
+        if self._peers is not None and not self._view.strangers:
+            epoch = self._view.current(peer)
             leader = self._terms.leader_of(epoch)
             if leader is not None:
                 self._order.answers(peer, leader, epoch, zxid)
 
     def _is_quorum_link(self, listener: int, port: int, link: int) -> bool:
         """Whether learners come there; a link stands while its listener moves elsewhere."""
-        return self._links.knows(link) or self._sight.is_quorum_port(listener, port)
+        return self._links.knows(link) or self._view.is_quorum_port(listener, port)
 
     def answered(self, zxid: int) -> None:
         """A client was told of transaction ``zxid``: from now on no peer may lead without it."""
@@ -355,7 +355,7 @@ class Safety:
 
     def by_hand(self, peer: int) -> None:
         """From now on ``peer`` is no server but played by a test: what others base on its word is not judged."""
-        self._sight.strangers.add(peer)
+        self._view.strangers.add(peer)
 
     def wiped(self, peer: int) -> None:
         """``peer``, which is down, has lost its disk and will begin with an empty one."""
@@ -367,5 +367,5 @@ class Safety:
 
     def _delivered(self, zxid: int, payload: bytes) -> None:
         self._sessions.committed(zxid, payload)
-        if self._peers is not None and not self._sight.strangers:
+        if self._peers is not None and not self._view.strangers:
             self._terms.check_delivered(zxid)

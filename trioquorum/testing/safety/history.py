@@ -36,7 +36,7 @@ class History:
         self._reached: dict[int, int] = {}
         self._followed: set[tuple[int, int]] = set()  # (follower, epoch)
         self._behind_gaps: set[int] = set()  # it was not told yet what is right in front of these
-        self._untold: set[int] = set()  # where snapshots ended that were sent before anybody told of it
+        self._unreported: set[int] = set()  # where snapshots ended that were sent before anybody told of it
         self._held: dict[int, int] = {}  # peer → the last transaction that it started with, or was brought to
         self._restored: dict[int, int] = {}  # peer → the transaction that its restored tree stands for
 
@@ -72,7 +72,7 @@ class History:
                 self._compare(peer, db)
             case TreeRestored(zxid=zxid):
                 self._restored[peer] = zxid
-                self._untold.add(zxid)
+                self._unreported.add(zxid)
             case SyncReceived(mode=mode, zxid=zxid):
                 self._restored.pop(peer, None)
                 self._held[peer] = zxid
@@ -81,7 +81,7 @@ class History:
                 if mode == "SNAP" and counter_of(zxid):
                     self._reached[peer] = zxid
                     if zxid not in self._payloads:
-                        self._untold.add(zxid)
+                        self._unreported.add(zxid)
                 elif mode == "SNAP":
                     # An epoch without a transaction: its start is part of no history, and another leader lacks it.
                     at = bisect_right(self.history, zxid)
@@ -130,7 +130,7 @@ class History:
             if reached not in self._payloads:
                 if counter_of(reached):
                     self._reached[peer] = reached
-                    self._untold.add(reached)
+                    self._unreported.add(reached)
                 return
         self._reached[peer] = reached
         at = bisect_right(self.history, reached)
@@ -150,14 +150,14 @@ class History:
         reached = self._reached.get(peer, 0)
         at = bisect_right(self.history, reached)
         last = self.history[at - 1] if at else 0
-        return any(last < zxid <= reached for zxid in self._untold)
+        return any(last < zxid <= reached for zxid in self._unreported)
 
     def _place(self, peer: int, zxid: int, payload: bytes, previous: int | None) -> None:
         history = self.history
         at = bisect_left(history, zxid)
         if at == len(history) or (history[at] > zxid and history[at] in self._behind_gaps):
             invariant(
-                at < len(history) or epoch_of(zxid) >= self._newest or any(zxid <= end for end in self._untold),
+                at < len(history) or epoch_of(zxid) >= self._newest or any(zxid <= end for end in self._unreported),
                 "a leader has delivered all of earlier epochs",
                 peer=peer,
                 zxid=zxid,
@@ -166,7 +166,7 @@ class History:
             history.insert(at, zxid)
             self._payloads[zxid] = hash(payload)
             self._behind_gaps.add(zxid)
-            self._untold.discard(zxid)
+            self._unreported.discard(zxid)
             self._delivered(zxid, payload)
         same = history[at] == zxid and self._payloads[zxid] == hash(payload)
         invariant(same, "all commit the same", peer=peer, zxid=zxid, committed=history[at])

@@ -138,7 +138,7 @@ class Links:
 
     def _committed(self, talk: Conversation) -> int:
         """Up to where the learner knows that all is committed."""
-        return max(talk.committed, min(talk.reported, self._order.sight.logged(talk.learner)))
+        return max(talk.committed, min(talk.reported, self._order.view.logged(talk.learner)))
 
     def took_over(self, peer: int, zxid: int) -> None:
         """``peer`` is through with NEWLEADER and has applied everything up to ``zxid``: what was committed before it,
@@ -211,7 +211,7 @@ class Links:
                 self._commit(talk, zxid)
             case PacketType.LEADERINFO:
                 talk.epoch = epoch_of(zxid)
-                self._of(talk).tells_epoch(talk.leader, talk.epoch)
+                self._of(talk).sends_epoch(talk.leader, talk.epoch)
             case PacketType.DIFF | PacketType.TRUNC | PacketType.SNAP:
                 self._synchronise(talk, kind, zxid)
             case PacketType.NEWLEADER:

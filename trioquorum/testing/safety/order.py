@@ -11,8 +11,8 @@ from trioquorum.wire.zxid import counter_of, epoch_of
 class Order:
     """Asked when the packet leaves; ``history`` is what was committed by then."""
 
-    def __init__(self, sight: SafetyView, terms: Terms, memberships: Memberships, history: Sequence[int]) -> None:
-        self.sight = sight
+    def __init__(self, view: SafetyView, terms: Terms, memberships: Memberships, history: Sequence[int]) -> None:
+        self.view = view
         self.terms = terms
         self._memberships = memberships
         self._history = history
@@ -29,9 +29,9 @@ class Order:
 
     # The leader
 
-    def tells_epoch(self, leader: int, epoch: int) -> None:
+    def sends_epoch(self, leader: int, epoch: int) -> None:
         """LEADERINFO."""
-        accepted = self.sight.accepted(leader)
+        accepted = self.view.accepted(leader)
         invariant(accepted >= epoch, "acceptedEpoch first, then LEADERINFO", leader=leader, epoch=epoch, disk=accepted)
         self.terms.proposes_epoch(epoch, leader)
 
@@ -54,7 +54,7 @@ class Order:
 
     def begins_epoch(self, leader: int, epoch: int) -> None:
         """NEWLEADER."""
-        current = self.sight.current(leader)
+        current = self.view.current(leader)
         invariant(current == epoch, "currentEpoch first, then NEWLEADER", leader=leader, epoch=epoch, disk=current)
 
     def serves(self, leader: int, epoch: int) -> None:
@@ -78,10 +78,10 @@ class Order:
 
     def reports(self, leader: int, learner: int, epoch: int, zxid: int) -> None:
         """LOGGED: the learner commits what its own log holds as well."""
-        logged = self.sight.logged(leader)
+        logged = self.view.logged(leader)
         invariant(logged >= zxid, "the leader's log first, then LOGGED", leader=leader, zxid=zxid, logged=logged)
         deciding = self._memberships.deciding(leader, zxid)
-        two = self.sight.is_quorum(leader, {leader, learner}, deciding)
+        two = self.view.is_quorum(leader, {leader, learner}, deciding)
         invariant(
             two and epoch_of(zxid) == epoch and self.terms.of(epoch, leader).established,
             "a follower counts where two decide",
@@ -98,11 +98,11 @@ class Order:
         if zxid <= self._durable or not term.established:
             return {}
         for last in self._memberships.steps(self._durable, zxid):
-            holders = self.sight.holders(last) | {peer for peer, acked in self._forgotten.items() if acked >= last}
+            holders = self.view.holders(last) | {peer for peer, acked in self._forgotten.items() if acked >= last}
             # What was pending when it was proposed may be in force since: a new leader's history is decided by its own.
             old = epoch_of(last) < epoch and term.configs
             deciding = term.configs if old else self._memberships.deciding(leader, last)
-            if not self.sight.is_quorum(leader, holders, deciding):
+            if not self.view.is_quorum(leader, holders, deciding):
                 return {"zxid": last, "on_disk_of": sorted(holders), "deciding": deciding}
         self._durable = zxid
         return {}
@@ -111,9 +111,9 @@ class Order:
 
     def promises(self, learner: int, leader: int, epoch: int, zxid: int, *, counts: bool) -> None:
         """ACKEPOCH."""
-        accepted, logged = self.sight.accepted(learner), self.sight.logged(learner)
+        accepted, logged = self.view.accepted(learner), self.view.logged(learner)
         invariant(
-            accepted >= epoch and self.sight.holds(learner, zxid),
+            accepted >= epoch and self.view.holds(learner, zxid),
             "acceptedEpoch first, then ACKEPOCH",
             learner=learner,
             epoch=epoch,
@@ -132,7 +132,7 @@ class Order:
 
     def check_taken_over(self, learner: int, epoch: int, zxid: int) -> None:
         """The history and its epoch are on disk."""
-        current, logged = self.sight.current(learner), self.sight.logged(learner)
+        current, logged = self.view.current(learner), self.view.logged(learner)
         if counter_of(zxid) == 0:
             at = bisect_right(self._history, zxid)
             zxid = self._history[at - 1] if at else 0
@@ -148,14 +148,14 @@ class Order:
 
     def takes_membership(self, learner: int, version: int) -> None:
         """ACK of NEWLEADER, which told of this one: proposed or not, it may have been decided by that."""
-        disk = self.sight.membership(learner)
+        disk = self.view.membership(learner)
         invariant(
             disk >= version, "the membership first, then the ACK of NEWLEADER", learner=learner, disk=disk, told=version
         )
 
     def acknowledges(self, learner: int, zxid: int) -> None:
         """ACK of a proposal."""
-        logged = self.sight.logged(learner)
+        logged = self.view.logged(learner)
         invariant(logged >= zxid, "the log first, then ACK", learner=learner, zxid=zxid, logged=logged)
         self._acked[learner] = zxid
 
@@ -169,9 +169,9 @@ class HandingOn:
     def __init__(self, order: Order) -> None:
         self._order = order
 
-    def tells_epoch(self, master: int, epoch: int) -> None:
+    def sends_epoch(self, master: int, epoch: int) -> None:
         """LEADERINFO: of the epoch in which it follows."""
-        current = self._order.sight.current(master)
+        current = self._order.view.current(master)
         established = self._order.terms.has_begun(epoch)
         invariant(
             current == epoch and established,

@@ -203,9 +203,9 @@ class Term(msgspec.Struct):
 class Terms:
     """All terms of a run."""
 
-    def __init__(self, sight: SafetyView, roles: Roles) -> None:
+    def __init__(self, view: SafetyView, roles: Roles) -> None:
         self.proposed: dict[int, int] = {}  # epoch → its last proposal
-        self._sight = sight
+        self._view = view
         self._roles = roles
         self._terms: dict[tuple[int, int], Term] = {}
         self._promises: dict[tuple[int, int], int] = {}
@@ -247,8 +247,8 @@ class Terms:
 
         It has all that was there when its current epoch began, whether a transaction followed or not.
         """
-        current = self._sight.current(peer)
-        return current, max(self._sight.logged(peer), first_of(current))
+        current = self._view.current(peer)
+        return current, max(self._view.logged(peer), first_of(current))
 
     def proposes_epoch(self, epoch: int, leader: int) -> None:
         """``leader`` tells its learners an epoch, which it promised itself before."""
@@ -263,7 +263,7 @@ class Terms:
         term = self.of(epoch, leader)
         promised = term.promised
         invariant(
-            term.established or self._sight.is_quorum(leader, promised, self._configs(term, leader)),
+            term.established or self._view.is_quorum(leader, promised, self._configs(term, leader)),
             "a quorum promised to follow",
             epoch=epoch,
             leader=leader,
@@ -275,7 +275,7 @@ class Terms:
         term = self.of(epoch, leader)
         synced = term.synced
         invariant(
-            term.established or self._sight.is_quorum(leader, synced, self._configs(term, leader)),
+            term.established or self._view.is_quorum(leader, synced, self._configs(term, leader)),
             "a quorum took over the history",
             epoch=epoch,
             leader=leader,
@@ -283,7 +283,7 @@ class Terms:
         )
 
     def _configs(self, term: Term, leader: int) -> Sequence[QuorumConfig]:
-        return term.configs or self._sight.configs(leader)
+        return term.configs or self._view.configs(leader)
 
     def event(self, peer: int, event: events.Event) -> None:
         """Look at an event of ``peer``."""
@@ -292,7 +292,7 @@ class Terms:
                 leader = self._leaders.setdefault(epoch, peer)
                 invariant(leader == peer, "one leader per epoch", epoch=epoch, leader=leader, second=peer)
                 if event.phase == "synchronization":
-                    self.of(epoch, peer).configs = self._sight.configs(peer)
+                    self.of(epoch, peer).configs = self._view.configs(peer)
                 self.check_promised(epoch, peer)
             case events.RoundStarted(round=number, zxid=zxid, peer_epoch=current):
                 self._knows[peer] = current, max(zxid, first_of(current)) if zxid >= 0 else zxid
@@ -325,11 +325,11 @@ class Terms:
         A leader needs a pending configuration's votes too, and those of former lists; one that joins a leader goes by
         what is committed or was so.
         """
-        configs, former = self._sight.configs(peer), self._sight.former(peer)
+        configs, former = self._view.configs(peer), self._view.former(peer)
         needed = [(*configs, *former)] if peer == leader else [configs[:1], *((each,) for each in former)]
         invariant(
-            any(self._sight.is_quorum(peer, voters, each) for each in needed)
-            or self._sight.may_lead_alone(peer)
+            any(self._view.is_quorum(peer, voters, each) for each in needed)
+            or self._view.may_lead_alone(peer)
             or (peer != leader and all(config.oracle_may_decide for config in configs)),
             "a quorum elects",
             peer=peer,
@@ -346,7 +346,7 @@ class Terms:
         if leader in self._forgetful:
             return  # Rule A turns it away.
         knows = self._knows[leader]
-        weighty = [voter for voter in voters if all(config.weight(voter) for config in self._sight.configs(leader))]
+        weighty = [voter for voter in voters if all(config.weight(voter) for config in self._view.configs(leader))]
         more = {voter: least for voter in weighty if (least := self._least.get((number, voter), knows)) > knows}
         invariant(
             not more,
@@ -401,14 +401,14 @@ WATCHED: Final = (events.PeerStarted, events.PhaseChanged, events.StateChanged, 
 class EpochsOnDisk:
     """What was seen of each peer, over its restarts."""
 
-    def __init__(self, sight: SafetyView) -> None:
-        self._sight = sight
+    def __init__(self, view: SafetyView) -> None:
+        self._view = view
         self._seen: dict[int, tuple[int, int]] = {}
 
     def event(self, peer: int, event: events.Event) -> None:
         """Look at the disk whenever something may have been written."""
         if isinstance(event, WATCHED):
-            accepted, current = self._sight.accepted(peer), self._sight.current(peer)
+            accepted, current = self._view.accepted(peer), self._view.current(peer)
             had = self._seen.get(peer, (-1, -1))
             invariant(
                 accepted >= had[0] and current >= had[1],
@@ -425,9 +425,9 @@ class EpochsOnDisk:
         elif isinstance(event, events.SyncReceived):
             self._check_history(peer, event.zxid)
         elif isinstance(event, events.RoundStarted) and event.leader == peer and event.zxid != UNTRUSTED:
-            logged, current = self._sight.logged(peer), self._sight.current(peer)
+            logged, current = self._view.logged(peer), self._view.current(peer)
             invariant(
-                self._sight.holds(peer, event.zxid)
+                self._view.holds(peer, event.zxid)
                 and (event.zxid >= logged or event.zxid == -1)  # it may not vote
                 and event.peer_epoch == current,
                 "a vote says what the disk holds",
@@ -440,8 +440,8 @@ class EpochsOnDisk:
 
     def _check_history(self, peer: int, zxid: int) -> None:
         """A learner has written currentEpoch: the history of that epoch's leader must be on disk (ZOOKEEPER-4643)."""
-        logged = self._sight.logged(peer)
-        holds = self._sight.holds(peer, zxid)
+        logged = self._view.logged(peer)
+        holds = self._view.holds(peer, zxid)
         invariant(holds, "history first, then currentEpoch", peer=peer, zxid=zxid, logged=logged)
 
     def wiped(self, peer: int) -> None:
@@ -461,9 +461,9 @@ class Memberships:
     A version takes effect once its proposal is held by quorums of the one before and of itself.
     """
 
-    def __init__(self, sight: SafetyView, terms: Terms, roles: Roles) -> None:
+    def __init__(self, view: SafetyView, terms: Terms, roles: Roles) -> None:
         self._versions: list[int] = []
-        self._sight = sight
+        self._view = view
         self._terms = terms
         self._roles = roles
         self._configs: dict[int, QuorumConfig] = {}
@@ -486,7 +486,7 @@ class Memberships:
         if not isinstance(event, events.PeerStarted | events.MembershipProposed | events.MembershipChanged):
             return
         self._check_on_disk(peer)
-        for config in self._sight.configs(peer):
+        for config in self._view.configs(peer):
             first = self._configs.setdefault(config.version, config)
             invariant(
                 not config.version or first.text() == config.text(),
@@ -496,7 +496,7 @@ class Memberships:
                 first=first,
                 found=config,
             )
-        committed = self._sight.configs(peer)[0]
+        committed = self._view.configs(peer)[0]
         old = self._known.get(peer)
         invariant(
             old is None or committed.version >= old.version,
@@ -515,7 +515,7 @@ class Memberships:
 
     def _check_leads(self, peer: int, zxid: int) -> None:
         """A leader that a membership leaves without a vote commits that membership last (§19.4)."""
-        config = self._sight.configs(peer)[0]
+        config = self._view.configs(peer)[0]
         invariant(
             self._roles.of(peer).state not in LEADS or peer in config.voters or zxid <= config.version,
             "who has no vote any more commits nothing",
@@ -542,23 +542,23 @@ class Memberships:
 
     def _check_on_disk(self, peer: int) -> None:
         """What a start finds on disk, and what a peer tells of, is the newest membership there, proposed or not."""
-        seen, disk = self._sight.configs(peer)[-1].version, self._sight.membership(peer)
+        seen, disk = self._view.configs(peer)[-1].version, self._view.membership(peer)
         invariant(disk == seen, "a membership is on disk before it counts", peer=peer, version=seen, disk=disk)
 
     def _takes_effect(self, peer: int, old: QuorumConfig | None, new: QuorumConfig, *, decides: bool) -> None:
         """``new`` is committed at ``peer``, and nowhere before."""
         version = new.version
-        if old is not None and not self._sight.strangers:
+        if old is not None and not self._view.strangers:
             newest = self._versions[-1] if self._versions else 0
-            epoch = self._sight.current(peer)
+            epoch = self._view.current(peer)
             if decides and self._terms.of(epoch, peer).established:
-                held = self._sight.holders(version)
+                held = self._view.holders(version)
             else:
                 # A new leader completes what was pending: a peer that took over its history has that too.
                 held = self._terms.of(epoch, peer).synced if decides else set()
             facts = {"peer": peer, "version": version, "old": old, "new": new, "held_by": sorted(held)}
             invariant(
-                decides and self._sight.is_quorum(peer, held, (old, new)),
+                decides and self._view.is_quorum(peer, held, (old, new)),
                 "quorums of both, then a new membership",
                 **facts,
             )
@@ -570,7 +570,7 @@ class Memberships:
 
     def deciding(self, leader: int, zxid: int) -> tuple[QuorumConfig, ...]:
         """Quorums of which configurations a proposal of ``leader`` needs."""
-        in_force = self._sight.configs(leader)
+        in_force = self._view.configs(leader)
         pending = tuple(
             config for config in in_force[1:] if config.version <= zxid and config.version not in self._before
         )
