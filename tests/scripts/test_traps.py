@@ -14,7 +14,7 @@ import trio
 from tests.scripts.ensemble_stage import EnsembleStage
 from tests.scripts.runner import Command, run_script_async, scripts
 from tests.scripts.tree_stage import TreeStage
-from tests.zab.test_election_scripts import Stage as ElectionStage
+from tests.zab.test_election import Stage as ElectionStage
 from tests.zab.test_handshake import Stage as HandshakeStage
 from tests.zab.test_leader import Stage as LeaderStage
 from tests.zab.test_learner import Stage as LearnerStage

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 TESTS = Path(__file__).parents[1]
 
-ELECTION = "zab/test_election_scripts.py::test_script[{}]"
+ELECTION = "zab/test_election.py::test_script[{}]"
 LEARNER = "zab/test_learner.py::test_script[{}]"
 LEADER = "zab/test_leader.py::test_script[{}]"
 SYNC = "zab/test_sync_plan.py::test_script[{}]"
@@ -28,7 +28,7 @@ RECONFIG = "reconfig/test_ensembles.py::"
 JOINING = "reconfig/test_joining.py::"
 
 FOLDERS = {
-    "zab/test_election_scripts.py": "election",
+    "zab/test_election.py": "election",
     "zab/test_learner.py": "learner",
     "zab/test_leader.py": "leader",
     "zab/test_sync_plan.py": "sync",

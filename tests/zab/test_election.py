@@ -1,9 +1,270 @@
-"""What a leader that stops says to the voters that it leaves behind, and one that came back to those that stayed."""
+"""The election machine: its stories as scripts, leaders that go and come back, and what holds in any order."""
 
+import random
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings, strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+
+from tests.scripts.runner import Command, run_script, scripts
 from tests.zab.election_world import World, members
+from trioquorum.events import RoundStarted, VoteChanged, VoteHeard
 from trioquorum.wire.election import Notification, PeerState
-from trioquorum.zab.election import Farewell, SendAll
+from trioquorum.zab.election import (
+    NO_VOTE,
+    AskOracle,
+    ConnectAll,
+    Done,
+    Effect,
+    Election,
+    Farewell,
+    LendHistory,
+    NewerConfigSeen,
+    Observe,
+    ReportLooking,
+    Send,
+    SendAgain,
+    SendAll,
+    Settle,
+    TakeHistory,
+    Vote,
+    Wait,
+)
 from trioquorum.zab.quorum import QuorumConfig
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Stories told to the election machine; the scripts say what they are about.
+
+
+class Stage:
+    """The commands. ``brief`` leaves out everything but changed votes and results."""
+
+    def __init__(self) -> None:
+        self.world = World(QuorumConfig(members([1])))
+        self.brief = False
+        self.shown = 0
+
+    def __call__(self, command: Command) -> str:
+        extra = getattr(self, f"do_{command.name.replace('-', '_')}")(command)
+        new, self.shown = self.world.effects[self.shown :], len(self.world.effects)
+        lines = [f"{sid}: {line}" for sid, effect in new if (line := self.line(effect))]
+        return "\n".join([*lines, *([extra] if extra else [])])
+
+    def do_brief(self, _: Command) -> None:
+        self.brief = True
+
+    def do_peers(self, command: Command) -> None:
+        """peers 1,2,3 observers=4 zxid=1:0x5,2:0x7 epoch=1:2 group=1:1,2:1 weight=1:0"""
+        voters, options = numbers(command.words[0]), command.options
+        observers = numbers(options.get("observers", ""))
+        config = QuorumConfig(
+            members(voters, observers, mapping(options.get("group")), mapping(options.get("weight"))),
+            int(options.get("version", "0"), 16),
+        )
+        self.world = World(config)
+        self.world.zxids |= mapping(options.get("zxid"))
+        self.world.epochs |= mapping(options.get("epoch"))
+        self.shown = 0
+
+    def do_data(self, command: Command) -> None:
+        """data zxid=3:0x9 epoch=3:1: what the peers' logs end with from now on"""
+        self.world.zxids |= mapping(command.options.get("zxid"))
+        self.world.epochs |= mapping(command.options.get("epoch"))
+
+    def do_reconfig(self, command: Command) -> None:
+        """reconfig 1 last_seen=1,2,4 version=100: the peer has seen a newer configuration, not yet committed"""
+        (sid,) = numbers(command.words[0])
+        newer = QuorumConfig(members(numbers(command.options["last_seen"])), int(command.options["version"], 16))
+        self.world.machines.setdefault(sid, Election(sid, self.world.config)).set_configs(self.world.config, newer)
+
+    def do_oracle(self, command: Command) -> None:
+        """oracle 1: asks | oracle 1 yes: it may lead alone | oracle 1 no"""
+        (sid,) = numbers(command.words[0])
+        if len(command.words) == 1:
+            self.world.machines[sid] = Election(sid, self.world.config, oracle=True)
+        else:
+            self.world.answer_oracle(sid, lead=command.words[1] == "yes")
+
+    def do_look(self, command: Command) -> None:
+        for sid in numbers(command.words[0]):
+            self.world.look(sid)
+
+    def do_look_deaf(self, command: Command) -> None:
+        """look-deaf 3: a leader looks that nothing arrived at for too long"""
+        for sid in numbers(command.words[0]):
+            self.world.look(sid, strict=True)
+
+    def do_crash(self, command: Command) -> None:
+        for sid in numbers(command.words[0]):
+            self.world.crash(sid)
+
+    def do_down(self, command: Command) -> None:
+        """down 1-3: 1 sees its link to 3 end; up 1-3: there is one again"""
+        for pair in command.words:
+            self.world.link_down(*map(int, pair.split("-")))
+
+    def do_up(self, command: Command) -> None:
+        for pair in command.words:
+            self.world.link_up(*map(int, pair.split("-")))
+
+    def do_abandon(self, command: Command) -> None:
+        for sid in numbers(command.words[0]):
+            self.world.machines[sid].abandon()
+            self.world.timers.pop(sid, None)
+
+    def do_epoch(self, command: Command) -> None:
+        """epoch 1,2 7: these established epoch 7"""
+        for sid in numbers(command.words[0]):
+            self.world.machines[sid].set_peer_epoch(int(command.words[1], 0))
+
+    def do_take(self, command: Command) -> None:
+        """take 1 leading leader=1 round=1: a role without an election"""
+        (sid,) = numbers(command.words[0])
+        leader, zxid, round_, epoch = (
+            int(command.options.get(key, "0"), 0) for key in ("leader", "zxid", "round", "epoch")
+        )
+        self.world.machines.setdefault(sid, Election(sid, self.world.config)).settled(
+            PeerState[command.words[1].upper()], Vote(leader, zxid, round_, epoch)
+        )
+
+    def do_deliver(self, command: Command) -> None:
+        """deliver [1>2 ...]: everything until nobody says anything more, or the oldest message of each pair"""
+        if not command.words:
+            self.world.deliver_all()
+        for pair in command.words:
+            self.world.deliver(self.index(pair))
+
+    def do_lose(self, command: Command) -> None:
+        """lose [1>2 ...]: everything under way, or all of these pairs"""
+        pairs = [tuple(map(int, word.split(">"))) for word in command.words]
+        self.world.wire = [entry for entry in self.world.wire if pairs and entry[:2] not in pairs]
+
+    def do_cut(self, command: Command) -> None:
+        """cut [1>2 3-4 ...]: from now on these messages are lost, one way or both; no others"""
+        ways = [tuple(map(int, word.replace("-", ">").split(">"))) for word in command.words]
+        self.world.cut = {(a, b) for a, b in ways} | {
+            (b, a) for word, (a, b) in zip(command.words, ways, strict=True) if "-" in word
+        }
+
+    def do_note(self, command: Command) -> None:
+        """note 2>1 looking leader=2 zxid=0x0 round=1 epoch=0 version=2 config=...: a message out of the blue"""
+        frm, to = map(int, command.words[0].split(">"))
+        self.world.hear(to, frm, self.note(command.words[1], command.options))
+
+    def do_late(self, command: Command) -> None:
+        """late 1: both timers ring, though the peer called them off"""
+        for sid in numbers(command.words[0]):
+            assert sid not in self.world.timers
+            machine = self.world.machines[sid]
+            assert machine.silence(queue_idle=True) == machine.settle_over() == []
+
+    def do_silence(self, command: Command) -> None:
+        for sid in numbers(command.words[0]):
+            assert isinstance(self.world.timers[sid], Wait)
+            self.world.timer_ends(sid, queue_idle="busy" not in command.words)
+
+    def do_settle(self, command: Command) -> None:
+        for sid in numbers(command.words[0]):
+            assert isinstance(self.world.timers[sid], Settle)
+            self.world.timer_ends(sid)
+
+    def do_later(self, command: Command) -> None:
+        """later 1,2: their timers end, whatever for"""
+        for sid in numbers(command.words[0]):
+            self.world.timer_ends(sid)
+
+    def do_states(self, _: Command) -> str:
+        return "\n".join(
+            f"{sid} {machine.state.name.lower()}"
+            + ("" if machine.state is PeerState.LOOKING else f" {machine.current_vote.leader}")
+            + f" round {machine.round}"
+            for sid, machine in sorted(self.world.machines.items())
+        )
+
+    def index(self, pair: str) -> int:
+        frm, to = map(int, pair.split(">"))
+        return next(i for i, entry in enumerate(self.world.wire) if entry[:2] == (frm, to))
+
+    @staticmethod
+    def note(state: str, options: dict[str, str]) -> Notification:
+        return Notification(
+            state=PeerState[state.upper()],
+            leader=NO_VOTE if options["leader"] == "none" else int(options["leader"]),
+            zxid=int(options.get("zxid", "0"), 0),
+            round=int(options.get("round", "1"), 0),
+            peer_epoch=int(options.get("epoch", "0"), 0),
+            version=int(options.get("version", "2")),
+            config=options.get("config"),
+        )
+
+    def line(self, effect: Effect) -> str:
+        match effect:
+            case Done(vote, state, voters):
+                by = ",".join(map(str, sorted(voters)))
+                return f"done: {state.name.lower()} {show(vote.leader)} round {vote.round}, agreed: {by}"
+            case TakeHistory(sid):
+                return f"takes the history of {sid}"
+            case LendHistory(sid):
+                return f"lends its history to {sid}"
+            case Observe(VoteChanged() as event):
+                return f"votes {show(event.leader)} in round {event.round}: {event.because}"
+        return "" if self.brief else self.detail(effect)
+
+    @staticmethod
+    def detail(effect: Effect) -> str:
+        match effect:
+            case Send(sid, note):
+                return f"send {sid}: {text(note)}"
+            case SendAll(sids, note):
+                return f"send {','.join(map(str, sids))}: {text(note)}"
+            case SendAgain(sids, note):
+                return f"send {','.join(map(str, sids))} again: {text(note)}"
+            case Wait(ms):
+                return f"wait {ms} ms"
+            case Settle(ms):
+                return f"settle {ms} ms"
+            case ConnectAll():
+                return "connect all"
+            case AskOracle():
+                return "ask the oracle"
+            case ReportLooking(sid):
+                return f"report that {sid} looks"
+            case NewerConfigSeen(sid, version, _):
+                return f"{sid} knows configuration {version:x}"
+            case Observe(RoundStarted() as event):
+                return f"round {event.round}"
+            case Observe(VoteHeard() as event):
+                return f"heard {event.sender} {event.state} {show(event.leader)}: {event.outcome}"
+        raise AssertionError(effect)
+
+
+def numbers(text: str) -> list[int]:
+    return [int(word) for word in text.split(",") if word]
+
+
+def mapping(text: str | None) -> dict[int, int]:
+    pairs = (word.split(":") for word in (text or "").split(",") if word)
+    return {int(sid): int(value, 0) for sid, value in pairs}
+
+
+def show(number: int) -> str:
+    return "none" if number == NO_VOTE else str(number)
+
+
+def text(note: Notification) -> str:
+    zxid = "none" if note.zxid == NO_VOTE else f"{note.zxid:#x}"
+    return f"{note.state.name.lower()} {show(note.leader)} zxid {zxid} epoch {show(note.peer_epoch)} round {note.round}"
+
+
+@pytest.mark.parametrize("path", scripts("election"), ids=lambda path: path.stem)
+def test_script(path: Path, rewrite: bool) -> None:
+    run_script(path, Stage(), rewrite=rewrite)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# What a leader that stops says to the voters that it leaves behind, and one that came back to those that stayed.
 
 
 def looking(leader: int, zxid: int, round_: int = 5, epoch: int = 1) -> Notification:
@@ -45,3 +306,161 @@ def test_a_leader_that_came_back_unnoticed_says_what_it_knows_now() -> None:
     world.look(1)
     world.deliver_all()
     assert world.machines[1].current_vote.zxid == (1 << 32) + 9
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Whatever is lost, repeated or overtaken, a stable net in the end has one leader.
+
+
+class Chaos(RuleBasedStateMachine):
+    """First anything goes; then, at the end, messages arrive in order and roles that cannot work are given up."""
+
+    @initialize(
+        voters=st.integers(1, 5),
+        observers=st.integers(0, 1),
+        data=st.lists(st.tuples(st.integers(0, 2), st.integers(-1, 3)), min_size=6, max_size=6),
+    )
+    def begin(self, voters: int, observers: int, data: list[tuple[int, int]]) -> None:
+        ids = range(1, voters + observers + 1)
+        self.world = World(QuorumConfig(members(ids[:voters], ids[voters:])))
+        for sid, (epoch, zxid) in zip(ids, data, strict=False):
+            # At least a quorum has a history that counts, else nobody may ever be elected.
+            self.world.zxids[sid] = max(zxid, 0) if sid <= voters // 2 + 1 else zxid
+            self.world.epochs[sid] = epoch if zxid >= 0 else 0
+
+    @rule(index=st.integers(0, 5))
+    def look(self, index: int) -> None:
+        ids = sorted(self.world.config.members)
+        self.world.look(ids[index % len(ids)])
+
+    @precondition(lambda self: self.world.machines)
+    @rule(index=st.integers(0, 5))
+    def crash(self, index: int) -> None:
+        running = sorted(self.world.machines)
+        self.world.crash(running[index % len(running)])
+
+    @precondition(lambda self: self.world.machines)
+    @rule(index=st.integers(0, 5), other=st.integers(1, 6), up=st.booleans())
+    def link_comes_or_goes(self, index: int, other: int, up: bool) -> None:
+        running = sorted(self.world.machines)
+        sid = running[index % len(running)]
+        if up and other != sid:
+            self.world.link_up(sid, other)
+        elif not up:
+            self.world.link_down(sid, other)
+
+    @precondition(lambda self: self.world.wire)
+    @rule(indexes=st.lists(st.integers(0, 50), min_size=1, max_size=20))
+    def deliver_in_any_order(self, indexes: list[int]) -> None:
+        for index in indexes:
+            if self.world.wire:
+                self.world.deliver(index % len(self.world.wire))
+
+    @precondition(lambda self: self.world.wire)
+    @rule()
+    def deliver_all(self) -> None:
+        self.world.deliver_all()
+
+    @precondition(lambda self: self.world.wire)
+    @rule(index=st.integers(0, 50))
+    def repeat(self, index: int) -> None:
+        self.world.wire.append(self.world.wire[index % len(self.world.wire)])
+
+    @precondition(lambda self: self.world.wire)
+    @rule(keep=st.integers(0, 5))
+    def lose(self, keep: int) -> None:
+        del self.world.wire[keep:]
+
+    @precondition(lambda self: self.world.timers)
+    @rule(index=st.integers(0, 5), queue_idle=st.booleans())
+    def timer_ends(self, index: int, queue_idle: bool) -> None:
+        armed = sorted(self.world.timers)
+        self.world.timer_ends(armed[index % len(armed)], queue_idle=queue_idle)
+
+    @invariant()
+    def results_have_a_quorum_behind_them(self) -> None:
+        for sid, done in self.world.done.items():
+            assert self.world.config.contains_quorum(done.voters)
+            assert done.vote.leader in self.world.config.voters
+            assert done.vote.zxid >= 0
+            assert (done.state is PeerState.LEADING) == (done.vote.leader == sid)
+            assert sid in self.world.config.voters or done.state is PeerState.OBSERVING
+
+    @invariant()
+    def who_looks_has_a_timer(self) -> None:
+        for sid, machine in self.world.machines.items():
+            assert (sid in self.world.timers) == (machine.state is PeerState.LOOKING)
+
+    def teardown(self) -> None:
+        if not hasattr(self, "world"):
+            return
+        for sid in sorted(set(self.world.config.members) - set(self.world.machines)):
+            self.world.look(sid)
+        self.world.deliver_all()
+        for _ in range(30):
+            if self.settled():
+                return
+            for sid in self.disappointed():
+                self.world.look(sid)
+            self.world.deliver_all()
+            # Nothing is under way, so settling is over for all who wait for that before silence is for anybody.
+            due = sorted(self.world.timers, key=lambda sid: not isinstance(self.world.timers[sid], Settle))
+            for sid in due:
+                if sid in self.world.timers:
+                    self.world.timer_ends(sid)
+            self.world.deliver_all()
+        raise AssertionError("no leader that all follow")
+
+    def settled(self) -> bool:
+        machines = self.world.machines
+        leaders = {sid for sid, machine in machines.items() if machine.state is PeerState.LEADING}
+        return not self.world.looking() and all(leaders == {m.current_vote.leader} for m in machines.values())
+
+    def disappointed(self) -> list[int]:
+        """Whose role fails in the end: nobody to follow, or no quorum that follows."""
+        machines = self.world.machines
+
+        def followers(leader: int) -> list[int]:
+            return [
+                sid
+                for sid, machine in machines.items()
+                if machine.state is not PeerState.LOOKING and machine.current_vote.leader == leader
+            ]
+
+        fails: dict[PeerState, Callable[[int, int], bool]] = {
+            PeerState.LOOKING: lambda sid, leader: False,
+            PeerState.LEADING: lambda sid, leader: not self.world.config.contains_quorum(followers(sid)),
+            PeerState.FOLLOWING: lambda sid, leader: machines[leader].state is not PeerState.LEADING,
+            PeerState.OBSERVING: lambda sid, leader: machines[leader].state is not PeerState.LEADING,
+        }
+        return [sid for sid, machine in machines.items() if fails[machine.state](sid, machine.current_vote.leader)]
+
+
+Chaos.TestCase.settings = settings(max_examples=150, stateful_step_count=30, deadline=None)
+test_chaos = Chaos.TestCase
+
+
+@settings(max_examples=150, deadline=None)
+@given(
+    histories=st.lists(st.tuples(st.integers(0, 2), st.integers(0, 3)), min_size=1, max_size=6),
+    chance=st.randoms(use_true_random=False),
+)
+def test_nothing_lost_nothing_late(histories: list[tuple[int, int]], chance: random.Random) -> None:
+    """Peers that start together over links that keep order follow the one with the best history, in the first round."""
+    ids = range(1, len(histories) + 1)
+    world = World(QuorumConfig(members(ids)))
+    for sid, (epoch, zxid) in zip(ids, histories, strict=True):
+        world.epochs[sid], world.zxids[sid] = epoch, zxid
+    best = max(ids, key=lambda sid: (*histories[sid - 1], sid))
+
+    to_start = chance.sample(ids, len(ids))
+    while to_start or world.wire:
+        if to_start and (not world.wire or chance.random() < 0.2):
+            world.look(to_start.pop())
+        else:
+            pair = chance.choice(sorted({entry[:2] for entry in world.wire}))
+            world.deliver(next(i for i, entry in enumerate(world.wire) if entry[:2] == pair))
+    # All votes arrived, so nobody even had to wait.
+    assert {sid: (done.vote.leader, done.vote.round) for sid, done in world.done.items()} == dict.fromkeys(
+        ids, (best, 1)
+    )
