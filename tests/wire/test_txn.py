@@ -1,17 +1,32 @@
-"""Transactions: layouts of older ZooKeepers, digests, and where a payload ends."""
+"""Transactions as bytes: their layouts and digests, and what it costs to encode long ones."""
 
 import struct
+import tracemalloc
+from collections.abc import Callable
+from zlib import crc32
 
 import pytest
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.wire.records import Op
+from trioquorum.storage.log_format import HEADER, encode_records, parse_records
+from trioquorum.tree.apply import apply_txn
+from trioquorum.tree.digest_ahead import digest_behind
+from trioquorum.tree.nodes import DataTree
+from trioquorum.wire.long_txn import BYTES_AT_ONCE, PARTS_AT_ONCE, encode_slowly, is_long
+from trioquorum.wire.quorum import decode_request, encode_request
+from trioquorum.wire.records import OPEN_ACL_LIST, Acl, Op
 from trioquorum.wire.txn import (
     RECORD_TYPES,
     CloseSessionTxn,
+    CreateContainerTxn,
+    CreateTtlTxn,
     CreateTxn,
     CreateTxnV0,
+    DeleteTxn,
     ErrorTxn,
+    MultiTxn,
+    SetDataTxn,
+    SubTxn,
     Txn,
     TxnDigest,
     TxnHeader,
@@ -19,6 +34,9 @@ from trioquorum.wire.txn import (
     decode_txn,
     payload_zxid,
 )
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Transactions: layouts of older ZooKeepers, digests, and where a payload ends.
 
 # Written by Java ZooKeeper 3.8.0 with zookeeper.closeSessionTxn.enabled=false and digests off.
 CLOSE_WITHOUT_BODY = bytes.fromhex("0100004d67a40002000000020000000000000022000001a1fd294801fffffff5")
@@ -83,3 +101,101 @@ def test_unknown_types_are_refused() -> None:
 def test_a_zxid_needs_its_bytes(size: int) -> None:
     with pytest.raises(PeerProtocolError):
         payload_zxid(bytes(size))
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Long transactions have the same bytes whether they are encoded bit by bit or in one go.
+
+MUCH = bytes(range(251)) * (2 * BYTES_AT_ONCE // 250)
+MANY = 2 * PARTS_AT_ONCE + 7
+ACL = [Acl(31, "digest", "näme:x")]
+RECORDS = {
+    "create": (Op.CREATE2, CreateTxn("/größe", MUCH, OPEN_ACL_LIST, False, 7)),
+    "create with an ACL": (Op.CREATE, CreateTxn("/a", MUCH, ACL, True, -1)),
+    "container": (Op.CREATE_CONTAINER, CreateContainerTxn("/a", MUCH, ACL, 1)),
+    "TTL": (Op.CREATE_TTL, CreateTtlTxn("/a", MUCH, ACL, 1, 99)),
+    "setData": (Op.SET_DATA, SetDataTxn("/ü", MUCH, 3)),
+    "closeSession": (Op.CLOSE_SESSION, CloseSessionTxn([f"/lock/{number}" for number in range(MANY)])),
+    "many parts": (Op.MULTI, MultiTxn([SubTxn(Op.DELETE, DeleteTxn(f"/{number}").encode()) for number in range(MANY)])),
+    "a long part": (Op.MULTI, MultiTxn([SubTxn(Op.SET_DATA, SetDataTxn("/a", MUCH, 1).encode())])),
+}
+
+
+@pytest.mark.parametrize(("kind", "record"), RECORDS.values(), ids=RECORDS)
+def test_bit_by_bit_as_in_one_go(kind, record):
+    assert is_long(record)
+    txn = Txn(TxnHeader(1 << 60, 5, 1 << 32 | 9, 1000, kind), record)
+    slices = encode_slowly(txn)
+    turns = 0
+    try:
+        while True:
+            next(slices)
+            turns += 1
+    except StopIteration as end:
+        encoded = end.value
+    assert turns >= 2
+    assert encoded == txn.encode()
+    assert decode_txn(encoded) == txn
+
+
+def test_what_is_usual_is_not_long():
+    for record in (
+        SetDataTxn("/a", bytes(1 << 20), 1),
+        CloseSessionTxn([]),
+        CloseSessionTxn(None),
+        MultiTxn([SubTxn(Op.DELETE, DeleteTxn("/a").encode())] * PARTS_AT_ONCE),
+        DeleteTxn("/a"),
+    ):
+        assert not is_long(record)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Long data is copied once on its way to a payload, a frame, the log, and not at all for a digest.
+
+DATA = bytes(range(256)) * 16_384
+LONG_DIGEST = TxnDigest(2, 77)
+
+
+def txn(zxid: int, record: CreateTxn | SetDataTxn) -> Txn:
+    kind = Op.CREATE if isinstance(record, CreateTxn) else Op.SET_DATA
+    return Txn(TxnHeader(1, 2, zxid, 3, kind), record, LONG_DIGEST)
+
+
+def copies(make: Callable[[], object]) -> float:
+    """What memory this needs at its peak, as a multiple of the data."""
+    tracemalloc.start()
+    try:
+        make()
+        return tracemalloc.get_traced_memory()[1] / len(DATA)
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(
+    "record", [CreateTxn("/a", DATA, OPEN_ACL_LIST, True, 5), SetDataTxn("/é", DATA, 6)], ids=["create", "setData"]
+)
+def test_a_transaction(record: CreateTxn | SetDataTxn) -> None:
+    long = txn(9, record)
+    assert decode_txn(long.encode()) == long
+    assert copies(long.encode) < 1.1
+
+
+def test_the_log_and_forwarded_requests() -> None:
+    payload = txn(9, SetDataTxn("/a", DATA, 6)).encode()
+    data = HEADER + encode_records([payload, payload[:100]])
+    assert parse_records(data, len(HEADER), whole=True).records == [(9, payload), (9, payload[:100])]
+    assert copies(lambda: encode_records([payload])) < 1.1
+    assert decode_request(encode_request(1, 2, 3, DATA)) == (1, 2, 3, DATA)
+    assert copies(lambda: encode_request(1, 2, 3, DATA)) < 1.1
+
+
+def test_digests() -> None:
+    tree, change = DataTree(), txn(2, SetDataTxn("/a", DATA, 1))
+    apply_txn(tree, txn(1, CreateTxn("/a", b"", OPEN_ACL_LIST, False, 1)))
+    foreseen = digest_behind(tree, [change])
+    assert copies(lambda: digest_behind(tree, [change])) < 0.1
+    apply_txn(tree, change)
+    assert copies(lambda: tree.digest) < 0.1
+    assert tree.digest == foreseen
+    stat = tree.nodes["/a"].stat
+    assert tree.nodes["/a"].digest == crc32(b"/a" + DATA + stat[:16] + stat[-8:] + stat[-52:-16])
