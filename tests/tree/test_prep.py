@@ -1,4 +1,6 @@
-"""Order of checks (client-protocol §8.2), pending changes, multi, sessions: what the leader makes of a request."""
+"""What the leader makes of a request: checks, pending changes, multi, long requests, and bounds of the result."""
+
+from collections.abc import Iterator
 
 import pytest
 
@@ -10,6 +12,7 @@ from tests.tree.kit import (
     at,
     code_of,
     codes,
+    contents,
     create,
     create_ttl,
     multi,
@@ -17,20 +20,43 @@ from tests.tree.kit import (
     set_data,
     stat_of,
 )
-from trioquorum.errors import Code
-from trioquorum.tree.prep import LOCAL_OWNER
+from trioquorum.errors import Code, RequestFailed
+from trioquorum.tree.acl import Identity, allowed, fixup_acl
+from trioquorum.tree.apply import apply_txn
+from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.prep import AT_ONCE, LOCAL_OWNER, Prep, PrepOptions, WriteRequest
+from trioquorum.tree.sessions import SessionTracker
 from trioquorum.wire.jute import Record
-from trioquorum.wire.records import Acl, CreateRequest, IntResponse, Op, PathRequest, Perm, ReconfigRequest
+from trioquorum.wire.records import (
+    CONTAINER_OWNER,
+    Acl,
+    CreateFlag,
+    CreateRequest,
+    IntResponse,
+    MultiHeader,
+    Op,
+    PathRequest,
+    Perm,
+    ReconfigRequest,
+)
 from trioquorum.wire.txn import (
+    CheckVersionTxn,
     CloseSessionTxn,
     CreateContainerTxn,
     CreateSessionTxn,
     CreateTtlTxn,
     CreateTxn,
     DeleteTxn,
+    ErrorTxn,
+    MultiTxn,
     SetAclTxn,
     SetDataTxn,
+    decode_record,
+    decode_txn,
 )
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Order of checks (client-protocol §8.2), pending changes, multi, sessions: what the leader makes of a request.
 
 SESSION = 0x0100_0000_0000_0001
 READ_ONLY = [Acl(1, "world", "anyone")]
@@ -351,3 +377,318 @@ def test_only_the_leader_deletes_containers_and_only_idle_ones(server: Server, c
     assert (sweep("/c"), sweep("/t")) == (0, 0)
     assert sweep("/c") == Code.NONODE
     assert code_of(server.prepare(client, Op.CREATE, create("/c/late"))) == Code.NONODE
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# multi on the leader and when applied: all or nothing (client-protocol §7).
+
+
+@pytest.fixture
+def author(server: Server) -> Connection:
+    return server.connect(1)
+
+
+def test_a_multi_sees_its_own_earlier_parts(server: Server, author: Connection) -> None:
+    applied = server.write(
+        author,
+        Op.MULTI,
+        multi(
+            (Op.CREATE, create("/a")),
+            (Op.CREATE2, create("/a/b", b"x")),
+            (Op.CREATE_CONTAINER, create("/a/c", flags=4)),
+            (Op.CREATE_TTL, create_ttl("/a/t", 5, 7)),
+            (Op.SET_DATA, set_data("/a/b", b"y", 0)),
+            (Op.CHECK, at("/a/b", 1)),
+            (Op.DELETE, at("/a/b", 1)),
+        ),
+    )
+    assert [(part.err, part.type) for part in applied.parts or []] == [
+        (0, Op.CREATE),
+        (0, Op.CREATE),
+        (0, Op.CREATE_CONTAINER),
+        (0, Op.CREATE_TTL),
+        (0, Op.SET_DATA),
+        (0, Op.CHECK),
+        (0, Op.DELETE),
+    ]
+    assert sorted(server.tree.nodes["/a"].children or ()) == ["/a/c", "/a/t"]
+    assert server.tree.nodes["/a/c"].owner == CONTAINER_OWNER
+
+
+def test_a_failed_multi_tells_each_part_and_leaves_no_trace(server: Server, author: Connection) -> None:
+    server.write(author, Op.CREATE, create("/m"))
+    before = server.prep.checks.pending.get("/m")
+    failed = server.prepare(
+        author,
+        Op.MULTI,
+        multi(
+            (Op.CREATE, create("/m/s-", flags=2)),
+            (Op.SET_DATA, set_data("/m", b"x")),
+            (Op.CHECK, at("/none")),
+            (Op.DELETE, at("/m")),
+        ),
+    )
+    assert failed.header.type == Op.MULTI
+    assert codes(failed.record) == [OK, OK, Code.NONODE, Code.RUNTIMEINCONSISTENCY]
+    assert server.prep.checks.pending.get("/m") == before
+    # ZOOKEEPER-1624: the parent's counter is rolled back too.
+    assert server.prepare(author, Op.CREATE, create("/m/s-", flags=2)).record == CreateTxn(
+        "/m/s-0000000000", b"", OPEN, False, 1
+    )
+    applied = server.commit(failed)
+    assert applied.err == 0
+    assert [(part.type, part.err) for part in applied.parts or []] == [
+        (Op.ERROR, 0),
+        (Op.ERROR, 0),
+        (Op.ERROR, Code.NONODE),
+        (Op.ERROR, Code.RUNTIMEINCONSISTENCY),
+    ]
+    assert server.tree.nodes["/m"].data == b""
+
+
+def test_a_failed_multi_keeps_earlier_pending_changes(server: Server, author: Connection) -> None:
+    server.prepare(author, Op.CREATE, create("/a"))
+    server.prepare(author, Op.MULTI, multi((Op.DELETE, at("/a")), (Op.CHECK, at("/a"))))
+    assert code_of(server.prepare(author, Op.SET_DATA, set_data("/a"))) == 0
+
+
+def test_checks_inside_a_multi(server: Server, author: Connection) -> None:
+    server.write(author, Op.CREATE, create("/a"))
+    server.write(author, Op.CREATE, create("/secret", acl=[Acl(31, "digest", "a:b")]))
+    for body, code in (
+        (at("/a", 3), Code.BADVERSION),
+        (at("/secret", 3), Code.NOAUTH),
+        (at("/none/", 3), Code.BADARGUMENTS),
+    ):
+        assert codes(server.prepare(author, Op.MULTI, multi((Op.CHECK, body))).record) == [code]
+    good = server.prepare(author, Op.MULTI, multi((Op.CHECK, at("/a", 0))))
+    assert isinstance(good.record, MultiTxn)
+    part = (good.record.txns or [])[0]
+    assert decode_record(part.type, part.data or b"")[0] == CheckVersionTxn("/a", 1)
+
+
+def test_what_fails_a_multi_as_a_whole(server: Server, author: Connection) -> None:
+    bad_flags = server.prepare(author, Op.MULTI, multi((Op.CREATE, create("/a")), (Op.CREATE, create("/b", flags=9))))
+    assert code_of(bad_flags) == Code.MARSHALLINGERROR
+    assert code_of(server.prepare(author, Op.MULTI, multi((Op.GET_DATA, at("/a"))))) == Code.MARSHALLINGERROR
+    moved = server.prepare(author, Op.MULTI, multi((Op.CREATE, create("/a"))), owner=2)
+    assert code_of(moved) == Code.SESSIONMOVED
+    assert code_of(server.prepare(author, Op.CREATE, create("/a"))) == 0
+
+
+def test_an_empty_multi(server: Server, author: Connection) -> None:
+    applied = server.write(author, Op.MULTI, multi())
+    assert (applied.err, applied.parts) == (0, [])
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Requests with very many parts become the same transaction bit by bit as in one go, whatever is applied meanwhile.
+
+MANY = 3 * AT_ONCE + 20
+SENDER, OTHER = 1, 2
+
+
+def multi_of(*parts):
+    heads = [MultiHeader(op, False, -1).encode() + body.encode() for op, body in parts]
+    return b"".join(heads) + MultiHeader(-1, True, -1).encode()
+
+
+def grown(ephemerals=MANY):
+    server = Server()
+    owner, other = server.connect(SENDER), server.connect(OTHER)
+    for path in ("/locks", "/data"):
+        server.write(owner, Op.CREATE, create(path))
+    for first in range(0, ephemerals, AT_ONCE):
+        numbers = range(first, min(first + AT_ONCE, ephemerals))
+        parts = [(Op.CREATE, create(f"/locks/{number:05}", flags=CreateFlag.EPHEMERAL)) for number in numbers]
+        server.write(owner, Op.MULTI, multi_of(*parts))
+    return server, owner, other
+
+
+CREATES = [(Op.CREATE, create(f"/data/{number}")) for number in range(MANY)]
+LONG = {
+    "closeSession": (Op.CLOSE_SESSION, b""),
+    "multi": (Op.MULTI, multi_of(*CREATES, (Op.DELETE, at("/data/3")))),
+    "a multi whose last part fails": (Op.MULTI, multi_of(*CREATES, (Op.SET_DATA, set_data("/data", b"", 17)))),
+}
+
+
+@pytest.mark.parametrize(("op", "body"), LONG.values(), ids=LONG)
+def test_what_is_applied_meanwhile_changes_nothing(op: int, body: bytes) -> None:
+    made = []
+    for slowly in (False, True):
+        server, owner, other = grown()
+        before = [
+            server.prepare(other, Op.DELETE, at("/locks/00001")),
+            server.prepare(owner, Op.CREATE, create("/locks/new", flags=CreateFlag.EPHEMERAL)),
+            server.prepare(other, Op.SET_DATA, set_data("/data", b"1")),
+            server.prepare(other, Op.CREATE, create("/data/of-other")),
+        ]
+        if not slowly:
+            long = server.prepare(owner, op, body)
+            for txn in before:
+                server.commit(txn)
+        else:
+            server.zxid += 1
+            request = WriteRequest(owner.session, 1, op, body, owner.auth, 1)
+            turns = 0
+            for txn_or_none in server.prep.prepare_slowly(request, server.zxid, server.now_ms):
+                long = txn_or_none
+                turns += 1
+                if before:
+                    server.commit(before.pop(0))
+            assert turns > MANY // AT_ONCE
+            assert not before
+            assert not server.prep.checks.pending.proposed("/data/of-other")  # However many such requests follow.
+        assert long is not None
+        behind = server.prepare(other, Op.CREATE, create("/locks/00002"))
+        server.commit(long)
+        server.commit(behind)
+        server.write(other, Op.SET_DATA, set_data("/data", b"2"))
+        made.append((long, code_of(behind), server.tree.digest, contents(server.tree)))
+        assert not server.prep.checks.pending.proposed("/data")
+    assert made[0] == made[1]
+    assert made[0][1] == (Code.OK if op == Op.CLOSE_SESSION else Code.NODEEXISTS)
+
+
+def test_very_many_changes_are_forgotten_bit_by_bit_and_say_what_the_tree_says() -> None:
+    server, owner, other = grown(ephemerals=6000)
+    server.write(owner, Op.CLOSE_SESSION)
+    pending = server.prep.checks.pending
+    assert pending.proposed("/locks")
+    assert pending.get("/locks").children == 0
+    assert code_of(server.prepare(Connection(OTHER, other.auth), Op.DELETE, at("/locks"))) == Code.OK
+
+
+@pytest.mark.parametrize(("parents", "turns"), [(1, MANY // AT_ONCE), (MANY, 2 * (MANY // AT_ONCE))])
+def test_what_is_applied_while_a_session_ends_is_forgotten_at_once(parents: int, turns: int) -> None:
+    """The end of a session cannot fail, so nothing is kept back to be undone, and settled in one long step."""
+    server, owner, other = grown(ephemerals=0)
+    for number in range(MANY):
+        if number < parents:
+            server.write(other, Op.CREATE, create(f"/data/{number}"))
+        path = f"/data/{number % parents}/{number}"
+        server.write(owner, Op.CREATE, create(path, flags=CreateFlag.EPHEMERAL))
+    before = [server.prepare(other, Op.CREATE, create(f"/locks/{number}")) for number in range(turns)]
+    server.zxid += 1
+    request = WriteRequest(owner.session, 1, Op.CLOSE_SESSION, b"", owner.auth, 1)
+    slices = server.prep.prepare_slowly(request, server.zxid, server.now_ms)
+    while next(slices) is None:
+        if before:
+            txn = before.pop(0)
+            server.commit(txn)
+            assert not server.prep.checks.pending.proposed(txn.record.path)
+    assert not before
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# No request becomes a transaction that no log and no link would take.
+
+BOUNDED_SESSION = 7
+WORLD = [Acl(31, "world", "anyone")]
+
+
+class Counted(list[Identity]):
+    """Knows how often it was walked through."""
+
+    walks = 0
+
+    def __iter__(self) -> Iterator[Identity]:
+        self.walks += 1
+        return super().__iter__()
+
+
+class CountedAcl(tuple[Acl, ...]):  # noqa: SLOT001  # It has a counter.
+    """The same."""
+
+    walks = 0
+
+    def __iter__(self) -> Iterator[Acl]:
+        self.walks += 1
+        return super().__iter__()
+
+
+def prepared(txn_bytes_max: int) -> tuple[Prep, DataTree]:
+    tree = DataTree()
+    tracker = SessionTracker(1000)
+    tracker.add(BOUNDED_SESSION, 4000, 0)
+    return Prep(tree, tracker, PrepOptions(txn_bytes_max=txn_bytes_max)), tree
+
+
+def multi_of_creates(count: int, acl: list[Acl], size: int = 0) -> bytes:
+    header = MultiHeader(Op.CREATE, False, -1).encode()
+    parts = [header + CreateRequest(f"/n{i}", bytes(size), acl, 0).encode() for i in range(count)]
+    return b"".join(parts) + MultiHeader(-1, True, -1).encode()
+
+
+def test_a_small_multi_that_would_become_huge_is_refused_and_leaves_nothing_pending() -> None:
+    prep, tree = prepared(100_000)
+    identities = [("digest", f"user{i}:hash") for i in range(99)]
+    body = multi_of_creates(500, [Acl(31, "auth", "")])
+    assert len(body) < 50_000
+    txn = prep.prepare(WriteRequest(BOUNDED_SESSION, 1, Op.MULTI, body, identities, 0), 1, 0)
+    assert txn.record == ErrorTxn(Code.BADARGUMENTS)
+    assert len(txn.encode()) < 100
+    apply_txn(tree, decode_txn(txn.encode()))
+    prep.applied(1)
+    one = prep.prepare(
+        WriteRequest(BOUNDED_SESSION, 2, Op.CREATE, CreateRequest("/n0", b"", WORLD, 0).encode(), [], 0), 2, 0
+    )
+    assert one.header.type == Op.CREATE
+
+
+def test_a_multi_within_the_bound_passes() -> None:
+    prep, _ = prepared(100_000)
+    txn = prep.prepare(WriteRequest(BOUNDED_SESSION, 1, Op.MULTI, multi_of_creates(50, WORLD, 1000), [], 0), 1, 0)
+    assert txn.header.type == Op.MULTI
+
+
+def test_one_acl_is_not_multiplied_without_end() -> None:
+    prep, _ = prepared(1 << 20)
+    identities = [("digest", f"user{i}:hash") for i in range(99)]
+    acl = [Acl(perms, "auth", "") for perms in range(1, 1000)]
+    body = CreateRequest("/n", b"", acl, 0).encode()
+    txn = prep.prepare(WriteRequest(BOUNDED_SESSION, 1, Op.CREATE, body, identities, 0), 1, 0)
+    assert txn.record == ErrorTxn(Code.INVALIDACL)
+
+
+@pytest.mark.parametrize(
+    ("acl", "identities"),
+    [
+        ([Acl(31, "digest", f"{i}:") for i in range(5001)], []),
+        ([Acl(perms, "auth", "") for perms in range(1, 1000)], [("digest", f"{'x' * 4000}:hash")]),
+    ],
+)
+def test_an_acl_is_not_long_without_end(acl: list[Acl], identities: list[Identity]) -> None:
+    with pytest.raises(RequestFailed, match="INVALIDACL"):
+        fixup_acl(acl, identities)
+    assert len(fixup_acl(acl[:200], identities)) == 200
+
+
+def test_who_repeats_auth_in_an_acl_is_looked_at_once() -> None:
+    identities = Counted([("digest", f"user{i}:hash") for i in range(99)])
+    assert len(fixup_acl([Acl(31, "auth", "")] * 1000, identities)) == 99
+    assert identities.walks < 5
+
+
+def test_a_long_acl_is_walked_through_once_whoever_asks() -> None:
+    entries = [Acl(1, "digest", f"other{i}:hash") for i in range(1000)]
+    identities = [("digest", f"user{i}:hash") for i in range(99)]
+    acl = CountedAcl(entries)
+    assert not allowed(acl, 1, identities)
+    assert acl.walks < 5
+    assert allowed((*entries, Acl(1, *identities[7])), 1, identities)
+
+
+def test_a_session_with_too_many_ephemerals_still_ends_with_all_of_them() -> None:
+    prep, tree = prepared(1000)
+    for i in range(200):
+        body = CreateRequest(f"/ephemeral{i}", b"", WORLD, 1).encode()
+        apply_txn(tree, prep.prepare(WriteRequest(BOUNDED_SESSION, i + 1, Op.CREATE, body, [], 0), i + 1, 0))
+        prep.applied(i + 1)
+    assert len(tree.ephemerals[BOUNDED_SESSION]) == 200
+    txn = prep.prepare(WriteRequest(BOUNDED_SESSION, 0, Op.CLOSE_SESSION, b"", [], LOCAL_OWNER), 201, 0)
+    assert txn.record == CloseSessionTxn([])
+    apply_txn(tree, decode_txn(txn.encode()))
+    assert BOUNDED_SESSION not in tree.ephemerals
+    assert not [path for path in tree.nodes if path.startswith("/ephemeral")]

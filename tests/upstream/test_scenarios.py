@@ -239,7 +239,7 @@ ROWS: dict[int, Row] = {
     40: row(
         "later requests see pending changes; a failed multi leaves none; versions wrap; a session's pending ephemerals",
         "tree/test_prep.py::test_later_requests_see_what_is_only_proposed",
-        "tree/test_multi.py::test_a_failed_multi_keeps_earlier_pending_changes",
+        "tree/test_prep.py::test_a_failed_multi_keeps_earlier_pending_changes",
         "tree/test_prep.py::test_versions_wrap_and_leave_out_minus_one",
         "tree/test_prep.py::test_closing_a_session_takes_pending_ephemerals_along",
         TRAP.format("04-multi-leaves-traces"),
@@ -373,15 +373,15 @@ ROWS: dict[int, Row] = {
     58: row(
         "multi and multi-read: results and errors of each part, and no watch of one that failed",
         "tree/test_recorded.py::test_answers_are_zookeepers",
-        "tree/test_multi.py::test_a_failed_multi_tells_each_part_and_leaves_no_trace",
-        "tree/test_multi.py::test_checks_inside_a_multi",
+        "tree/test_prep.py::test_a_failed_multi_tells_each_part_and_leaves_no_trace",
+        "tree/test_prep.py::test_checks_inside_a_multi",
     ),
     59: row(
         "which change fires which watch; watches set again after a reconnect; removal by kind",
         "tree/test_recorded.py::test_answers_are_zookeepers",
         "tree/test_watches.py::test_the_table_agrees_with_a_plain_one",
-        "tree/test_watch_rows.py::test_what_registers_which_watch",
-        "tree/test_watch_rows.py::test_what_fires_which_watch",
+        "tree/test_watches.py::test_what_registers_which_watch",
+        "tree/test_watches.py::test_what_fires_which_watch",
         "tree/test_reads.py::test_set_watches_tells_what_was_missed",
         "client/test_client_core.py::test_many_watches_are_set_again_in_pieces",
     ),
