@@ -1,4 +1,4 @@
-"""What a ``Disk`` promises, on a real directory and in memory; and what only the real one does."""
+"""What a ``Disk`` promises, on a real directory and in memory, and what the real one asks of the system for it."""
 
 import ctypes
 import errno
@@ -8,6 +8,7 @@ import sys
 import threading  # noqa: TID251
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 from random import Random
 
@@ -15,12 +16,16 @@ import pytest
 import trio
 import trio.testing
 
+from tests.storage.kit import OnDisk
 from trioquorum.errors import DiskFailed, DiskFull, StorageError
 from trioquorum.storage import disk as disk_module, disk as settling, system as allocation
-from trioquorum.storage.disk import LOCK_FILE, Disk, RealDisk
+from trioquorum.storage.disk import LOCK_FILE, Disk, RealDisk, make_durable
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.system import System
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
+
+# ----------------------------------------------------------------------------------------------------------------------
+# What a ``Disk`` promises, on a real directory and in memory; and what only the real one does.
 
 STEP = 1 << 16
 
@@ -519,3 +524,159 @@ async def test_settling_writes_again_what_is_doubtful_up_to_preallocated_zeros(
     # Piece by piece, and nothing twice.
     assert (written[0], written[-1]) == (begin, end)
     assert written[1:-1:2] == written[2::2]
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# What a folder lists and what its files hold are on the disk when that is told.
+
+needs_proc = pytest.mark.skipif(sys.platform != "linux", reason="/proc tells which file is flushed")
+
+
+@pytest.fixture
+def flushed(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+    """Every file and folder that is flushed."""
+    found: list[Path] = []
+    fsync = os.fsync
+
+    def noted(fd: int) -> None:
+        fsync(fd)
+        found.append(Path(f"/proc/self/fd/{fd}").readlink())
+
+    monkeypatch.setattr(os, "fsync", noted)
+    return found
+
+
+@needs_proc
+def test_every_new_folder_is_named_durably(tmp_path: Path, flushed: list[Path]) -> None:
+    with RealDisk(tmp_path / "a" / "b" / "c"):
+        assert {tmp_path, tmp_path / "a", tmp_path / "a" / "b"} <= set(flushed)
+    flushed.clear()
+    # Who made them may have been killed before that.
+    with RealDisk(tmp_path / "a" / "b" / "c"):
+        assert {tmp_path, tmp_path / "a", tmp_path / "a" / "b"} <= set(flushed)
+
+
+@needs_proc
+async def test_a_start_flushes_all_that_it_finds(tmp_path: Path, flushed: list[Path]) -> None:
+    for name in ("acceptedEpoch", "snapshot.0", "log.1"):
+        (tmp_path / name).write_bytes(b"copied a moment ago")
+    with RealDisk(tmp_path) as disk:
+        flushed.clear()
+        await disk.make_durable("log.1", 1 << 20)
+    assert set(flushed) == {
+        tmp_path,
+        *(tmp_path / name for name in ("acceptedEpoch", "snapshot.0", "log.1", LOCK_FILE)),
+    }
+
+
+async def create(disk: RealDisk) -> None:
+    await (await disk.create("log.2")).aclose()
+
+
+async def stream(disk: RealDisk) -> None:
+    async with disk.stream_atomic("snapshot.1") as file:
+        await file.write(b"large")
+
+
+@needs_proc
+@pytest.mark.parametrize(
+    "change",
+    [create, stream, lambda disk: disk.write_atomic("acceptedEpoch", b"2"), lambda disk: disk.remove("log.1")],
+    ids=["create", "stream", "write", "remove"],
+)
+async def test_a_changed_name_is_durable_when_that_is_told(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: Callable[[RealDisk], Awaitable[None]]
+) -> None:
+    (tmp_path / "log.1").write_bytes(b"")
+    durable: list[dict[str, int]] = []
+    fsync = os.fsync
+
+    def names() -> dict[str, int]:
+        return {entry.name: entry.inode() for entry in os.scandir(tmp_path)}
+
+    def noted(fd: int) -> None:
+        before = names()
+        fsync(fd)
+        if Path(f"/proc/self/fd/{fd}").readlink() == tmp_path:
+            durable.append(before)
+
+    with RealDisk(tmp_path) as disk:
+        before = names()
+        monkeypatch.setattr(os, "fsync", noted)
+        await change(disk)
+        assert durable[-1] == names() != before
+
+
+@needs_proc
+async def test_what_was_cut_off_a_log_stays_off(tmp_path: Path) -> None:
+    """A leader's other history is written behind it next."""
+    (tmp_path / "log.1").write_bytes(b"good and bad")
+    with OnDisk(tmp_path) as disk, RealDisk(tmp_path) as real:
+        await real.truncate("log.1", 8)
+        assert disk.left() == {"log.1": b"good and"}
+        file = await real.open_append("log.1", 4)
+        assert disk.left() == {"log.1": b"good"}
+        await file.aclose()
+
+
+@needs_proc
+async def test_a_file_that_is_replaced_is_whole_after_a_power_failure(tmp_path: Path) -> None:
+    """The old one or the new one, at any time."""
+    for name in ("acceptedEpoch", "snapshot.1"):
+        (tmp_path / name).write_bytes(b"old")
+    with OnDisk(tmp_path) as disk, RealDisk(tmp_path) as real:
+        await real.write_atomic("acceptedEpoch", b"new")
+        await stream(real)
+    assert {left["acceptedEpoch"] for left in disk.states} == {b"old", b"new"}
+    assert {left["snapshot.1"] for left in disk.states} == {b"old", b"large"}
+    assert disk.left() == disk.there()
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A start trusts the disk, and not what memory holds of its files: in which order the system is asked.
+
+needs_proc_for_calls = pytest.mark.skipif(sys.platform != "linux", reason="/proc tells which file a call is for")
+LOG = "log.1"
+SNAPSHOT = "snapshot.0"
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """What is done to which file; several times in a row count once."""
+    found = []
+
+    def noting(what, call):
+        def noted(fd, *more):
+            found.append((what, Path(f"/proc/self/fd/{fd}").readlink().name))
+            return call(fd, *more)
+
+        return noted
+
+    for what, module, name in (
+        ("read", os, "pread"),
+        ("write", disk_module, "write"),
+        ("flush", os, "fsync"),
+        ("forget", os, "posix_fadvise"),
+    ):
+        monkeypatch.setattr(module, name, noting(what, getattr(module, name)))
+    return found
+
+
+@needs_proc_for_calls
+def test_the_end_of_a_log_goes_from_memory_to_the_disk_and_is_read_from_there(tmp_path, calls):
+    (tmp_path / LOG).write_bytes(b"x" * 3 * disk_module.PIECE_BYTES)
+    make_durable(tmp_path, LOG, disk_module.PIECE_BYTES)
+    steps = [("read", LOG), ("forget", LOG), ("write", LOG), ("flush", LOG), ("forget", LOG), ("flush", tmp_path.name)]
+    assert [call for call, _ in groupby(calls)] == steps
+
+
+@needs_proc_for_calls
+def test_what_cannot_be_flushed_is_not_found_in_memory_by_the_next_start(tmp_path, calls, monkeypatch):
+    def fail(_):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    (tmp_path / SNAPSHOT).write_bytes(b"x")
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises(DiskFailed, match=r"snapshot\.0 cannot be written: Input/output error"):
+        make_durable(tmp_path, "", 0)
+    assert calls == [("forget", SNAPSHOT)]

@@ -1,4 +1,4 @@
-"""Directories that ZooKeeper 3.8 wrote, whole and damaged: what it makes of them, we make of them."""
+"""Directories that others wrote open here as they did there: those of ZooKeeper 3.8, and of earlier versions."""
 
 import json
 
@@ -7,11 +7,15 @@ import pytest
 from tests.storage.kit import IMAGES, PLAIN, Heard, expected_tree, image, load, seen_tree
 from trioquorum.errors import CorruptLog, StorageError
 from trioquorum.events import DatabaseLoaded, DigestMismatch, SnapshotSkipped, TornTailCut
+from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot import SnapshotParser, body_chunks, snapshot_chunks
 from trioquorum.storage.txn_log import FileReader
 from trioquorum.tree.nodes import DataTree
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Directories that ZooKeeper 3.8 wrote, whole and damaged: what it makes of them, we make of them.
 
 GOOD = {
     "standalone-plain": 0x2B,
@@ -227,3 +231,29 @@ def test_every_directory_is_looked_at() -> None:
     """Guards the list of good ones."""
     folders = {file.name for file in IMAGES.iterdir() if file.is_dir()} - {"damaged"}
     assert folders == GOOD.keys() | {"torn-kill9", "ours-2026-12"}
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A data directory that an earlier version of this server wrote opens whole, for ever.
+
+EARLIER = "ours-2026-12"
+"""A standalone server with every kind of node, stopped while a client had a session; the tree is as it saw it."""
+
+SESSION = 45763816824963072
+
+
+@pytest.mark.parametrize("lost", [(), ("snapshot.1f",)], ids=["newest snapshot", "whole log"])
+async def test_data_of_an_earlier_version_opens_whole(lost: tuple[str, ...]) -> None:
+    heard = Heard()
+    files = {name: data for name, data in image(EARLIER).items() if name not in lost}
+    disk = MemoryDisk(files)
+    db = await load(disk, heard=heard)
+    assert seen_tree(db.tree) == expected_tree(EARLIER)
+    assert db.tree.sessions == {SESSION: 8000}
+    assert db.tree.ephemerals == {SESSION: {"/eph"}}
+    assert (db.tree.containers, db.tree.ttls, db.tree.quotas) == ({"/container"}, {"/ttl"}, {"/a2"})
+    assert (db.last_zxid, db.tree.digest, db.digests.mismatches) == (0x26, 47775207007, 0)
+    assert {type(event) for event in heard.all} == {DatabaseLoaded}
+    epochs = await Epochs.load(disk, db.last_zxid)
+    assert (epochs.accepted, epochs.current) == (0, 0)
+    assert {name: bytes(data) for name, data in disk.files.items()} == files
