@@ -20,6 +20,5 @@ Beside them:
 ``sim``         the simulator: its rules and checkers, and the planted bugs that it must find
 ``testkit``     what users import to test their own programs
 ``upstream``    the situations of Apache ZooKeeper's own server tests
-``words``       four-letter words and the audit log
 ==============  ========================================================================================================
 """

@@ -1,8 +1,20 @@
-"""Which of the writes that exceed a quota the operator hears of."""
+"""What the pipeline counts and tells: writes that exceed a quota, operations, and their times."""
 
+import pytest
+import trio
+from trio.testing import MockClock
+
+from tests.kit.frame_client import Raw, slow_disks
 from trioquorum.events import PAUSE_S, Event, Events, QuotaExceeded, Seldom
-from trioquorum.pipeline.stats import QuotaReports
+from trioquorum.pipeline.stats import QuotaReports, ServerStats, Traffic
+from trioquorum.server.words import operations, quantiles
+from trioquorum.testing import open_ensemble
 from trioquorum.tree.quotas import Excess
+from trioquorum.wire.records import Op
+from trioquorum_transports.memory import MemoryNetwork
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Which of the writes that exceed a quota the operator hears of.
 
 
 class Operator:
@@ -42,3 +54,98 @@ def test_so_many_are_remembered_and_no_more() -> None:
     assert seldom.is_due("/4")
     assert not seldom.is_due("/4")
     assert seldom.is_due("/1")
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# ``op_count_*``, quantiles and the quorum's time: what clients did is what is told.
+
+
+async def mntr(ensemble, peer):
+    raw = await Raw.dial(ensemble, peer)
+    await raw.send(b"mntr")
+    said = b""
+    while data := await raw.receive():
+        said += data
+    return {name: value for name, _, value in (line.partition("\t") for line in said.decode().splitlines())}
+
+
+async def test_each_kind_of_request_is_counted_where_it_was_asked(autojump_clock: MockClock) -> None:
+    async with open_ensemble(MemoryNetwork(), peers=3) as ensemble:
+        leader = await ensemble.wait_serving()
+        other = next(peer for peer in ensemble.peers if peer != leader)
+        slow_disks(ensemble, 0.02)
+        async with ensemble.client(other) as client:
+            await client.create("/a", b"")
+            for _ in range(3):
+                await client.get("/a")
+            await client.exists("/b")
+            await client.set("/a", b"1")
+        told = await mntr(ensemble, other)
+        counted = {name.removeprefix("zk_op_count_"): int(told[name]) for name in told if "op_count_" in name}
+        assert {name: count for name, count in counted.items() if count} == {
+            "create_session": 1,
+            "create": 1,
+            "get_data": 3,
+            "exists": 1,
+            "set_data": 1,
+            "close_session": 1,
+            "total": 8,
+        }
+        assert 20 <= float(told["zk_p50_updatelatency"]) < 60
+        assert float(told["zk_p99_readlatency"]) == 0
+        told = await mntr(ensemble, leader)
+        assert int(told["zk_cnt_quorum_ack_latency"]) >= 4
+        assert 20 <= float(told["zk_avg_quorum_ack_latency"]) < 60
+        assert int(told["zk_op_count_total"]) == 0
+
+
+async def test_a_server_counts_on_after_a_reset(autojump_clock: MockClock) -> None:
+    async with open_ensemble(MemoryNetwork(), peers=1) as ensemble:
+        peer = await ensemble.wait_serving()
+        slow_disks(ensemble, 0.02)
+        async with ensemble.client(peer) as client:
+            await client.create("/a", b"")
+            await (await Raw.dial(ensemble, peer)).send(b"srst")
+            await trio.sleep(1)
+            assert float((await mntr(ensemble, peer))["zk_p50_updatelatency"]) == 0
+            await client.set("/a", b"1")
+            told = await mntr(ensemble, peer)
+            assert (int(told["zk_op_count_create"]), int(told["zk_op_count_set_data"])) == (0, 1)
+            assert float(told["zk_p50_updatelatency"]) >= 20
+
+
+async def test_the_leader_tells_which_peer_is_slow(autojump_clock: MockClock) -> None:
+    async with open_ensemble(MemoryNetwork(), peers=3) as ensemble:
+        leader = await ensemble.wait_serving()
+        quick, slow = (peer for peer in ensemble.peers if peer != leader)
+        slow_disks(ensemble, 0.01, leader, quick)
+        slow_disks(ensemble, 0.3, slow)
+        async with ensemble.client(leader) as client:
+            for number in range(200):
+                await client.create(f"/{number}", b"")
+        told = await mntr(ensemble, leader)
+        assert float(told[f"zk_avg_{quick}_ack_latency"]) < 30
+        assert float(told[f"zk_avg_{slow}_ack_latency"]) > 250
+        assert 3 <= int(told[f"zk_cnt_{slow}_ack_latency"]) <= 20
+        assert not any("_ack_latency" in name and name[7].isdecimal() for name in await mntr(ensemble, quick))
+
+
+def test_every_opcode_has_its_own_place() -> None:
+    assert len({op & 127 for op in Op}) == len(Op)
+
+
+@pytest.mark.parametrize(("at_once", "p50", "p99"), [(0, 50, 99), (100, 0, 98), (10_000, 0, 0)])
+def test_reads_that_took_no_time_count_as_zero(at_once: int, p50: float, p99: float) -> None:
+    stats, traffic = ServerStats(), Traffic(at_once=at_once)
+    for value in range(100):
+        stats.recent_reads.append(value)
+        traffic.reads.add(value)
+    told = quantiles(stats, traffic)
+    assert (told["p50_readlatency"], told["p99_readlatency"]) == (p50, p99)
+
+
+def test_a_reset_begins_anew() -> None:
+    stats = ServerStats()
+    stats.ops[Op.GET_DATA] = 5
+    stats.reset()
+    assert operations(stats)["op_count_total"] == 0

@@ -3,7 +3,7 @@
 ``recorded/<scenario>.jsonl.gz``: first the server's settings, then what happened on all connections, in order: frames
 and four-letter words in hex, who connected, who closed, when the server was stopped and started.
 
-Malformed conversations are in ``tests/hostile``, four-letter words to the last letter in ``tests/words``.
+Malformed conversations are in ``tests/hostile``, four-letter words to the last letter in ``tests/server``.
 """
 
 from pathlib import Path
