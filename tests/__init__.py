@@ -3,7 +3,6 @@
 Beside them:
 
 ==============  ========================================================================================================
-``auth``        who clients are: certificates, SASL, ACL schemes, through a whole server
 ``bench``       the benchmark harness
 ``browser``     the live page in a real browser
 ``coverage``    which branches of the protocol the stories and the simulator take

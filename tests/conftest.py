@@ -7,7 +7,7 @@ import pytest
 from hypothesis import settings
 
 IN_REAL_TIME = {
-    "admin", "auth", "backup", "bench", "browser", "cli", "client", "docs", "fuzz", "hostile", "interop", "local",
+    "admin", "backup", "bench", "browser", "cli", "client", "docs", "fuzz", "hostile", "interop", "local",
     "monitor", "offline", "peer", "pipeline", "polling", "process", "promises", "regressions", "replay", "server",
     "takeover", "testkit", "transports", "upstream",
 }  # fmt: skip

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.admin.test_commands import server
-from tests.auth.certificates import Authority
+from tests.kit.certificates import Authority
 from trioquorum.client import connect_tcp
 from trioquorum.config.security import TlsSettings
 from trioquorum.server.tls import own_certificate

@@ -12,7 +12,7 @@ import trio
 from typer.testing import CliRunner
 
 from tests.backup.kit import told
-from tests.kit.peer_certificates import peer_tls
+from tests.kit.certificates import peer_tls
 from tests.storage.kit import expected_tree, image, load, seen_tree
 from trioquorum import Server
 from trioquorum.backup import archive

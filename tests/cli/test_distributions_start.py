@@ -13,12 +13,12 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from kazoo.client import KazooClient
 from kazoo.security import CREATOR_ALL_ACL
 
-from tests.kit.peer_certificates import peer_sasl, peer_tls
+from tests.kit.certificates import peer_sasl, peer_tls
 from tests.kit.processes import Served, four_letter, mode, wait_until
 from trioquorum.local.ensemble import free_ports
 from trioquorum.server import key_stores
 
-STORES = Path(__file__).parents[1] / "auth/stores"
+STORES = Path(__file__).parents[1] / "server/stores"
 COMMON = "tickTime=500\ninitLimit=10\nsyncLimit=5\n4lw.commands.whitelist=srvr, mntr, ruok\n"
 IMAGE = (
     "autopurge.snapRetainCount=3\nautopurge.purgeInterval=0\nmaxClientCnxns=60\n"

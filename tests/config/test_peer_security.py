@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.peer_certificates import peer_sasl, peer_tls
+from tests.kit.certificates import peer_sasl, peer_tls
 from trioquorum.config import ServerConfig
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from kazoo.client import KazooClient
 
+from tests.kit.certificates import peer_tls
 from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
 from tests.kit.operators import Operators
-from tests.kit.peer_certificates import peer_tls
 from tests.kit.processes import wait_until
 from tests.kit.zookeepers import java_missing
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.certificates import peer_sasl, peer_tls
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.peer_certificates import peer_sasl, peer_tls
 from tests.kit.zookeepers import Kind, java_missing
 
 pytestmark = [pytest.mark.interop, pytest.mark.slow]

@@ -9,9 +9,9 @@ from signal import SIGSTOP
 
 import pytest
 
+from tests.kit.certificates import peer_sasl, peer_tls
 from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.peer_certificates import peer_sasl, peer_tls
 from tests.kit.processes import wait_until
 from tests.kit.zookeepers import Kind, java_missing
 

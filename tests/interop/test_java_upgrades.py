@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from tests.interop.test_java_traps import ADDRESSES, SASL
+from tests.kit.certificates import peer_sasl, peer_tls
 from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.peer_certificates import peer_sasl, peer_tls
 from tests.kit.zookeepers import Kind, java_missing
 
 pytestmark = [

@@ -14,7 +14,7 @@ from kazoo.exceptions import NoAuthError
 from kazoo.handlers.threading import SequentialThreadingHandler
 from kazoo.security import make_acl
 
-from tests.auth.certificates import Authority, subject
+from tests.kit.certificates import Authority, subject
 from tests.kit.processes import Ensemble, four_letter, free_ports, wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.slow]

@@ -14,7 +14,7 @@ import trio
 from trio.testing import open_stream_to_socket_listener
 from typer.testing import CliRunner
 
-from tests.auth.certificates import Authority
+from tests.kit.certificates import Authority
 from trioquorum import cli
 from trioquorum.cli import monitor
 from trioquorum.config import PeerSpec, quorum_config

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.auth.certificates import Authority
+from tests.kit.certificates import Authority
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError, LinkClosed
 from trioquorum.peer.security import LinkSecurity, check_use, transports_of

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.auth.certificates import Authority
+from tests.kit.certificates import Authority
 from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.security import AuthSettings, PeerTlsSettings, TlsSettings
 from trioquorum.server.credentials import inspect_certificates, unusable_files

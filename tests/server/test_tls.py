@@ -12,8 +12,8 @@ import pytest
 import trio
 import trio.testing
 
-from tests.auth.certificates import SERVER_NAME, Authority, encrypted, subject
-from tests.auth.kit import INVALIDACL, NOAUTH, OK, PROVE_FIRST, addauth, ask, create_with, read_of, who
+from tests.kit.auth import INVALIDACL, NOAUTH, OK, PROVE_FIRST, addauth, ask, create_with, read_of, who
+from tests.kit.certificates import SERVER_NAME, Authority, encrypted, subject
 from tests.kit.raw_clients import CLOSE, PING, AsyncRaw, Server, buffer, connect_frame, start
 from trioquorum.config import ServerConfig
 from trioquorum.config.security import AuthSettings, TlsSettings

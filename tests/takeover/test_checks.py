@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from tests.kit.peer_certificates import peer_sasl, peer_tls
+from tests.kit.certificates import peer_sasl, peer_tls
 from trioquorum.backup.archive import Counts
 from trioquorum.takeover.checks import (
     File,

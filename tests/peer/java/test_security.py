@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tests.kit.peer_certificates import peer_tls
+from tests.kit.certificates import peer_tls
 from trioquorum.config.security import PeerSaslSettings, PeerTlsSettings
 from trioquorum.errors import CallRefused, FrameRefused, LinkClosed, PeerProtocolError
 from trioquorum.events import Events

@@ -1,4 +1,4 @@
-"""Certificates that live as long as a test: authorities, keys, revocation lists, and TLS contexts of clients."""
+"""Certificates for tests: of clients and their servers, and of peers."""
 
 import datetime as dt
 import ssl
@@ -8,6 +8,9 @@ import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Certificates that live as long as a test: authorities, keys, revocation lists, and TLS contexts of clients.
 
 SERVER_NAME = "server.test"
 
@@ -33,7 +36,7 @@ class Authority:
         """A revocation list in PEM with these certificates on it, good for so many days."""
         ca = x509.load_pem_x509_certificate(self._ca.cert_pem.bytes())
         key = load_pem_private_key(self._ca.private_key_pem.bytes(), None)
-        now = dt.datetime.now(dt.UTC)  # noqa: TID251  (certificates are of the real time)
+        now = dt.datetime.now(dt.UTC)
         made = x509.CertificateRevocationListBuilder().issuer_name(ca.subject).last_update(now - dt.timedelta(days=2))
         made = made.next_update(now + dt.timedelta(days=days))
         for path in certificates:
@@ -64,3 +67,34 @@ def encrypted(path: Path, password: str) -> Path:
     made = path.with_suffix(".secret.pem")
     made.write_bytes(key.private_bytes(encoding, form, protection) + chain)
     return made
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Certificates and users of an ensemble's peers, in the forms that Apache ZooKeeper and we both read.
+
+
+def peer_tls(folder: Path, *names: str, signed_by: trustme.CA | None = None) -> list[str]:
+    """Lines of ``zoo.cfg`` for peers with certificates for ``names``; who else may be one of them signs them."""
+    authority = trustme.CA(key_type=trustme.KeyType.RSA)
+    authority.cert_pem.write_to_path(str(folder / "authority.pem"))
+    issued = (signed_by or authority).issue_cert(*names, key_type=trustme.KeyType.RSA)
+    key = load_pem_private_key(issued.private_key_pem.bytes(), None)
+    encoding, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    chain = b"".join(blob.bytes() for blob in issued.cert_chain_pems)
+    (folder / "peer.pem").write_bytes(key.private_bytes(encoding, form, serialization.NoEncryption()) + chain)
+    return [
+        f"ssl.quorum.keyStore.location={folder / 'peer.pem'}",
+        f"ssl.quorum.trustStore.location={folder / 'authority.pem'}",
+    ]
+
+
+def peer_sasl(folder: Path) -> dict[str, str]:
+    """The property that names a JAAS file with one user for all peers."""
+    file = folder / "jaas.conf"
+    file.write_text(
+        "QuorumServer {\n  org.apache.zookeeper.server.auth.DigestLoginModule required\n"
+        '  user_peer="secret";\n};\n'
+        "QuorumLearner {\n  org.apache.zookeeper.server.auth.DigestLoginModule required\n"
+        '  username="peer"\n  password="secret";\n};\n'
+    )
+    return {"java.security.auth.login.config": str(file)}
