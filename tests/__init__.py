@@ -13,7 +13,6 @@ Beside them:
 ``kit``         what tests of several folders share: processes, clients that speak bytes, load, other servers
 ``promises``    what earlier versions had and this one must have: names, options, programs
 ``reconfig``    whole ensembles that change their members
-``regressions`` one file for each mistake that was made here once
 ``replay``      conversations recorded from Apache ZooKeeper, played again
 ``scripts``     stories of the protocol as text files that one can read and rewrite (``pytest --rewrite``)
 ``sim``         the simulator: its rules and checkers, and the planted bugs that it must find

@@ -8,8 +8,8 @@ from hypothesis import settings
 
 IN_REAL_TIME = {
     "admin", "backup", "bench", "browser", "cli", "client", "docs", "fuzz", "hostile", "interop", "local",
-    "monitor", "offline", "peer", "pipeline", "polling", "process", "promises", "regressions", "replay", "server",
-    "takeover", "testkit", "transports", "upstream",
+    "monitor", "offline", "peer", "pipeline", "polling", "process", "promises", "replay", "server", "takeover",
+    "testkit", "transports", "upstream",
 }  # fmt: skip
 """Folders whose tests open real sockets or start processes: a busy machine can make them fail."""
 

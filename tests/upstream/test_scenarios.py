@@ -232,7 +232,7 @@ ROWS: dict[int, Row] = {
     39: row(
         "order within a session, no waiting between sessions; a commit out of order ends the role",
         CASES + "test_order_within_a_session_and_none_between_sessions",
-        "regressions/test_sync_order.py::test_a_sync_and_the_write_behind_it_are_both_answered",
+        "pipeline/test_learner.py::test_a_sync_and_the_write_behind_it_are_both_answered",
         LEARNER.format("broadcast"),
         "storage/test_database.py::test_commits_follow_the_log",
     ),

@@ -1,21 +1,21 @@
-"""Batches of large packets left in one frame that no peer link carries, which ended the peer that sent it.
-
-Forwarded requests, proposals outstanding when a learner joins, and what observers are told were each encoded as one
-frame, however large they were together. A few clients writing a megabyte at one moment were enough.
-"""
+"""Frames and queues of peers have bounds, and reaching one ends nobody. Each part names a mistake that was made."""
 
 from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
+import msgspec
+import pytest
 import trio
 from hypothesis import given, strategies as st
 from trio.testing import MockClock
 
 from tests.kit.frame_client import MEGABYTE, others, session, slow_disks
 from tests.kit.raw_clients import create, set_data
+from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.config import ServerConfig
+from trioquorum.errors import Code
 from trioquorum.events import Event, LearnerSyncing
 from trioquorum.limits import Limits
 from trioquorum.peer.context import PeerContext
@@ -27,6 +27,12 @@ from trioquorum.wire.quorum import PacketType, QuorumPacket, decode_packets, enc
 from trioquorum.zab.election import Vote
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum_transports.memory import MemoryNetwork
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Batches of large packets left in one frame that no peer link carries, which ended the peer that sent it.
+#
+# Forwarded requests, proposals outstanding when a learner joins, and what observers are told were each encoded as one
+# frame, however large they were together. A few clients writing a megabyte at one moment were enough.
 
 LIMITS = Limits(peer_frame_bytes_max=6 << 20)  # what our links carry beyond the 4 MiB that a batch is cut at
 ENOUGH = 16
@@ -151,4 +157,122 @@ async def test_what_is_outstanding_when_a_learner_comes_back(autojump_clock: Moc
                 answer = await client.reply()
                 assert (answer.xid, answer.err) == (2 + number, 0)
         assert outstanding == ENOUGH
+        assert await ensemble.wait_serving() == leader
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A write larger than a frame between peers ended whichever peer had to send it.
+#
+# ``jute.maxbuffer`` allowed it, and the peers' own limit did not follow. Who retried after "connection lost" ended the
+# next peer. In an ensemble that is being upgraded some peers have the old limit still.
+
+LARGE = bytes(17 << 20)
+RAISED = Limits(client_frame_bytes_max=20 << 20)
+
+
+async def write(ensemble: MemoryEnsemble, peer: int, path: str, data: bytes = b"") -> int:
+    async with session(ensemble, peer) as client:
+        await client.send(create(1, path, data))
+        return (await client.reply()).err
+
+
+@pytest.mark.long
+async def test_the_limit_of_peers_follows_that_of_clients(autojump_clock: MockClock) -> None:
+    async with open_ensemble(MemoryNetwork(), limits=RAISED, observers=1, observer_masters=(1, 2, 3)) as ensemble:
+        leader = await ensemble.wait_serving()
+        for peer in ensemble.peers:
+            assert await write(ensemble, peer, f"/large-{peer}", LARGE) == Code.OK
+        assert ensemble.leader() == leader
+        goal = ensemble.peers[leader].database.last_zxid
+        await ensemble.wait_until(lambda: all(peer.database.last_zxid >= goal for peer in ensemble.peers.values()))
+
+
+async def test_a_peer_with_a_lower_limit_costs_the_write_alone(autojump_clock: MockClock) -> None:
+    async with open_ensemble(MemoryNetwork(), limits=RAISED, start=False) as ensemble:
+        behind = ensemble.peers[1]
+        behind.config = msgspec.structs.replace(behind.config, limits=Limits())
+        await ensemble.start()
+        leader = await ensemble.wait_serving()
+        for peer in (2, 3):
+            assert await write(ensemble, peer, "/large", LARGE) in (Code.BADARGUMENTS, Code.MARSHALLINGERROR)
+            assert await write(ensemble, peer, f"/small-{peer}") == Code.OK
+        assert ensemble.leader() == leader
+
+        await ensemble.stop(1)
+        await ensemble.wait_serving()
+        assert await write(ensemble, 2, "/large", LARGE) == Code.OK
+        await ensemble.start(1)
+        await ensemble.wait_serving()
+        synced = [it.event.mode for it in ensemble.trace if isinstance(it.event, LearnerSyncing)]
+        assert synced[-1] == "SNAP"
+        assert behind.database.tree.nodes["/large"].data == LARGE
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A learner whose DIFF was longer than its queue on the leader could never come back.
+#
+# The whole history was queued at once; the queue's bound, meant for learners that do not keep up, broke the link before
+# a byte had left, and the next attempt went the same way.
+
+MISSED = 6
+
+
+async def test_a_diff_larger_than_the_queue_brings_the_learner_up(autojump_clock: MockClock) -> None:
+    limits = Limits(learner_queue_bytes_max=4 << 20)
+    async with open_ensemble(MemoryNetwork(), limits=limits) as ensemble:
+        leader = await ensemble.wait_serving()
+        learner = others(ensemble, leader)[0]
+        async with session(ensemble, leader) as client:
+            await client.send(create(1, "/big"))
+            await client.reply()
+            await ensemble.crash(learner)
+            for number in range(MISSED):
+                await client.send(set_data(2 + number, "/big", bytes(MEGABYTE)))
+                assert (await client.reply()).err == 0
+        await ensemble.start(learner)
+        await ensemble.wait_serving(within_s=10)
+        last = [it.event for it in events_of(ensemble, LearnerSyncing, leader) if it.event.learner == learner][-1]
+        assert last.mode == "DIFF"
+        assert last.proposals >= MISSED
+        await assert_all_equal(ensemble)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A leader whose own disk is slow, while those of a quorum are not, queued for its log without a bound.
+#
+# Writes commit without the leader's disk, so clients were answered and went on writing; the bound that was meant for
+# the queue was asked by nobody.
+
+SHORT_LOG_QUEUE = Limits(log_queue_bytes_max=4 * MEGABYTE, log_batch_bytes_max=2 * MEGABYTE)
+WRITES = 40
+FLUSH_S = 0.4
+"""A leader whose flushes take half a second hands over."""
+
+
+@pytest.mark.parametrize("at", ["leader", "follower"])
+async def test_writes_wait_for_the_log_of_the_leader(at: str, autojump_clock: MockClock) -> None:
+    async with open_ensemble(MemoryNetwork(), limits=SHORT_LOG_QUEUE) as ensemble:
+        leader = await ensemble.wait_serving()
+        peer = leader if at == "leader" else others(ensemble, leader)[0]
+        async with session(ensemble, peer) as client:
+            await client.send(create(1, "/big"))
+            await client.reply()
+            slow_disks(ensemble, FLUSH_S, leader)
+            log = ensemble.peers[leader].database.log
+            queued: list[int] = []
+
+            def look(_: int, __: Event) -> None:
+                queued.append(log._bytes)
+
+            ensemble.subscribe(look)
+            began = trio.current_time()
+            for number in range(WRITES):
+                await client.send(set_data(2 + number, "/big", bytes(MEGABYTE)))
+                answer = await client.reply()
+                assert (answer.xid, answer.err) == (2 + number, 0)
+            duration_s = trio.current_time() - began
+        assert SHORT_LOG_QUEUE.log_queue_bytes_max < max(queued) <= SHORT_LOG_QUEUE.log_queue_bytes_max + 3 * MEGABYTE
+        # As fast as the disk is, and no slower.
+        behind = SHORT_LOG_QUEUE.log_queue_bytes_max // MEGABYTE + 3
+        assert FLUSH_S * (WRITES - behind) / 2 <= duration_s <= FLUSH_S * WRITES
         assert await ensemble.wait_serving() == leader
