@@ -1,22 +1,33 @@
-"""Whom a learner follows, and a learner among others that are faster."""
+"""A learner in its ensemble: whom it follows, how it keeps up, and when it commits without being told."""
 
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
 import trio
 from trio.testing import MockClock
 
+from bench import distance
 from tests.kit.frame_client import others, slow_disks
 from tests.reconfig.kit import SETTINGS, operator
 from tests.simulator.kit import assert_all_equal, events_of
+from trioquorum.client import Client
 from trioquorum.errors import ConnectFailed
 from trioquorum.events import Committed, Proposed
 from trioquorum.limits import Limits
+from trioquorum.peer import following, learner_master
 from trioquorum.peer.context import PeerContext
+from trioquorum.pipeline import leader as leader_service
+from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.learner import LearnerService
-from trioquorum.testing import open_ensemble, server_line
+from trioquorum.testing import MemoryEnsemble, open_ensemble, server_line
 from trioquorum.testing.network import OBSERVER_MASTER_PORT
+from trioquorum.wire.quorum import PacketType, QuorumPacket
 from trioquorum_transports.memory import MemoryNetwork
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Whom a learner follows, and a learner among others that are faster.
 
 DATA = bytes(10_000)
 QUEUE_BYTES = 5 * len(DATA)
@@ -110,3 +121,134 @@ async def test_the_answer_to_a_reconfiguration_leaves_a_learner_at_once(
             _, stat = await client.reconfig([server_line(4, "observer")])
             await trio.testing.wait_all_tasks_blocked()
             assert sent == {"follower": stat.mzxid, "observer": stat.mzxid}
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Followers that commit by what the leader's log and their own hold (quorum-protocol §27), while packets get lost.
+
+FLUSH_S = 0.01
+THIRD_S = 5.0
+
+
+@asynccontextmanager
+async def answered_by_a_follower() -> AsyncIterator[tuple[MemoryEnsemble, MemoryNetwork, int, int, Client]]:
+    """A follower has set /a to "new" and answered; its ACK is still held back, and the third disk is slow.
+
+    Yields ensemble, network, leader, follower, and a client of the leader.
+    """
+    network = MemoryNetwork()
+    async with open_ensemble(network, flush_latency_s=FLUSH_S) as ensemble:
+        leader = await ensemble.wait_serving()
+        follower, third = (peer for peer in ensemble.peers if peer != leader)
+        async with ensemble.client(leader) as beside, ensemble.client(follower) as client:
+            await client.create("/a", b"old")
+            ensemble.peers[third].disk.flush_latency_s = THIRD_S
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_set, client)
+                await trio.sleep(FLUSH_S / 2)  # The write is with the leader.
+                network.cut_one_way(f"peer{follower}", f"peer{leader}")
+            assert (await client.get("/a"))[0] == b"new"
+            assert (await beside.get("/a"))[0] == b"old"
+            yield ensemble, network, leader, follower, beside
+
+
+async def _set(client: Client) -> None:
+    with trio.fail_after(3 * FLUSH_S):
+        await client.set("/a", b"new")
+
+
+async def test_a_follower_that_comes_back_keeps_what_it_answered(autojump_clock: MockClock) -> None:
+    """Its ACK is lost with the link, and the leader would cut off what no other voter has logged."""
+    async with answered_by_a_follower() as (ensemble, network, leader, follower, beside):
+        network.break_links(f"peer{follower}", f"peer{leader}")
+        network.heal_all()
+        await trio.sleep(THIRD_S / 5)
+        await ensemble.wait_serving(leader, follower)
+        assert (await beside.get("/a"))[0] == b"new"
+        await ensemble.crash(leader)
+        await ensemble.wait_serving()
+        async with ensemble.client(follower) as client:
+            assert (await client.get("/a"))[0] == b"new"
+
+
+async def test_a_sync_at_the_leader_sees_what_a_follower_answered(autojump_clock: MockClock) -> None:
+    async with answered_by_a_follower() as (_, network, _, _, beside):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(beside.sync)
+            await trio.sleep(FLUSH_S)
+            assert len(nursery.child_tasks) == 1
+            network.heal_all()
+        assert (await beside.get("/a"))[0] == b"new"
+
+
+@pytest.mark.parametrize("earlier", ["follower", "leader"])
+async def test_with_an_earlier_version_a_follower_waits_for_the_commit(
+    earlier: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if earlier == "follower":
+        monkeypatch.setattr(following, "with_abilities", lambda body, _: body)
+    else:
+        monkeypatch.setattr(learner_master, "abilities_in", lambda _: 0)
+    found = {it.role: it.round_trips for it in await distance.measure(3)}
+    assert found == {"leader": 1.0, "follower": 2.0, "observer": 2.0}
+
+
+@pytest.mark.parametrize(("at", "reports"), [("leader", 0), ("follower", 10)])
+async def test_the_leader_reports_its_log_only_to_followers_whose_clients_wait(
+    at: str, reports: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent = reported_frames(monkeypatch)
+    async with open_ensemble(MemoryNetwork(), flush_latency_s=FLUSH_S) as ensemble:
+        leader = await ensemble.wait_serving()
+        async with ensemble.client(leader if at == "leader" else leader % 3 + 1) as client:
+            await client.create("/a")
+            sent.clear()
+            for _ in range(10):
+                await client.set("/a", b"x")
+            assert sent == [(1, 1)] * reports
+
+
+async def test_under_load_the_report_travels_with_proposals(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def pass_on(self: LeaderService) -> None:
+        """As on a real disk: while the log is busy, writes are gathered."""
+        if not self._log._batch_count:
+            self._propose()
+
+    monkeypatch.setattr(LeaderService, "pass_on", pass_on)
+    sent = reported_frames(monkeypatch)
+    async with open_ensemble(MemoryNetwork(), flush_latency_s=FLUSH_S) as ensemble:
+        leader = await ensemble.wait_serving()
+        ensemble.peers[leader].disk.flush_latency_s = 0.8 * FLUSH_S  # Else the others' logs would decide.
+        flushes = ensemble.peers[leader].database.log.flushes
+        before = flushes.count
+        async with trio.open_nursery() as nursery:
+            for number in range(20):
+                nursery.start_soon(_write_all_the_time, ensemble, 1 + (leader + number % 2) % 3, number)
+        assert 0 < len(sent) <= flushes.count - before
+        assert sum(packets == 1 for packets, _ in sent) < len(sent) / 4
+
+
+async def _write_all_the_time(ensemble: MemoryEnsemble, peer: int, number: int) -> None:
+    await trio.sleep(0.0007 * number)
+    async with ensemble.client(peer) as client:
+        await client.create(f"/{number}")
+        for _ in range(50):
+            await client.set(f"/{number}", b"x")
+            await trio.sleep(0.0007 * number)
+
+
+def reported_frames(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
+    """Of each frame with LOGGED that leaders send: how many packets it has, and to how many followers it goes."""
+    sent: list[tuple[int, int]] = []
+    real = leader_service.send_packets
+
+    def note(packets: list[QuorumPacket], outboxes: Iterable[leader_service.Outbox]) -> None:
+        outboxes = list(outboxes)
+        if any(packet.type == PacketType.LOGGED for packet in packets):
+            sent.append((len(packets), len(outboxes)))
+        real(packets, outboxes)
+
+    monkeypatch.setattr(leader_service, "send_packets", note)
+    return sent

@@ -25,7 +25,7 @@ RAW_LEARNER = "upstream/test_raw_learner.py::"
 ENSEMBLE = "testkit/test_ensemble.py::"
 LOCAL = "simulator/test_local_sessions.py::"
 RECONFIG = "reconfig/test_ensembles.py::"
-JOINING = "reconfig/test_joining.py::"
+JOINING = "reconfig/test_crashes.py::"
 
 FOLDERS = {
     "zab/test_election.py": "election",

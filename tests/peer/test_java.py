@@ -1,17 +1,22 @@
-"""Election links over TCP to peers of both kinds: who is greeted how, and what each end then says."""
+"""Peers that are ZooKeeper's own: how they are greeted, what is remembered of them, and which are too old."""
 
 import random
-from collections.abc import AsyncIterator
+import socket
+import struct
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
 
 import pytest
 import trio
 
-from tests.kit.processes import free_ports
+from tests.kit.processes import free_ports, wait_until
+from tests.kit.zookeepers import Zookeeper
 from tests.peer.kit import note
+from trioquorum.client import connect_tcp
 from trioquorum.events import Events
 from trioquorum.limits import Limits
-from trioquorum.peer.java import PeerDialects
+from trioquorum.peer.java import CLAIMED_MAX, PeerDialects
 from trioquorum.peer.links import ElectionMesh
 from trioquorum.transport import Address, Transports
 from trioquorum.wire.election import (
@@ -26,8 +31,10 @@ from trioquorum.wire.election import (
     encode_java_notification,
     encode_notification,
 )
+from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_jute
 
-pytestmark = pytest.mark.timeout(20)
+# ----------------------------------------------------------------------------------------------------------------------
+# Election links over TCP to peers of both kinds: who is greeted how, and what each end then says.
 
 HOST = "127.0.0.1"
 
@@ -98,6 +105,7 @@ async def java_hello(stream: trio.SocketStream) -> tuple[int, list[str]]:
     return sid, addresses
 
 
+@pytest.mark.timeout(20)
 async def test_a_java_server_with_a_smaller_id_is_dialled_in_its_way() -> None:
     async with one_peer() as peer:
         listener = await peer.listen(1)
@@ -112,6 +120,7 @@ async def test_a_java_server_with_a_smaller_id_is_dialled_in_its_way() -> None:
         assert decode_java_notification(await read_frame(java)) == note(2, 5)
 
 
+@pytest.mark.timeout(20)
 async def test_a_java_server_with_a_greater_id_is_asked_to_call_and_calls() -> None:
     async with one_peer() as peer:
         listener = await peer.listen(3)
@@ -124,6 +133,7 @@ async def test_a_java_server_with_a_greater_id_is_asked_to_call_and_calls() -> N
         assert decode_java_notification(await read_frame(java)) == note(2)
 
 
+@pytest.mark.timeout(20)
 async def test_a_bare_id_is_an_introduction_too() -> None:
     async with one_peer() as peer:
         java = await peer.dial()
@@ -133,6 +143,7 @@ async def test_a_bare_id_is_an_introduction_too() -> None:
         assert (sid, heard.leader, heard.version) == (3, note(3).leader, 0)
 
 
+@pytest.mark.timeout(20)
 async def test_an_introduction_that_comes_in_pieces() -> None:
     async with one_peer() as peer:
         java = await peer.dial()
@@ -143,6 +154,7 @@ async def test_an_introduction_that_comes_in_pieces() -> None:
         assert await peer.mesh.receive() == (3, note(3))
 
 
+@pytest.mark.timeout(20)
 @pytest.mark.parametrize("sid", [1, 3])
 async def test_a_peer_of_the_first_versions_is_greeted_in_ours_at_once(sid: int) -> None:
     """It ends a link that begins with a negative number, and says nothing."""
@@ -164,6 +176,7 @@ async def test_a_peer_of_the_first_versions_is_greeted_in_ours_at_once(sid: int)
             assert not peer.dialects.is_java(sid)
 
 
+@pytest.mark.timeout(20)
 async def test_who_greets_in_ours_is_answered_in_ours() -> None:
     async with one_peer() as peer:
         old = await peer.dial()
@@ -175,6 +188,7 @@ async def test_who_greets_in_ours_is_answered_in_ours() -> None:
         assert decode_notification(await read_frame(old)) == note(2)
 
 
+@pytest.mark.timeout(20)
 async def test_two_peers_of_ours_find_out_and_go_on_in_ours() -> None:
     async with one_peer() as peer, trio.open_nursery() as nursery:
         dialects = PeerDialects()
@@ -190,6 +204,7 @@ async def test_two_peers_of_ours_find_out_and_go_on_in_ours() -> None:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.timeout(20)
 async def test_a_vote_that_makes_no_sense_does_not_end_the_link() -> None:
     async with one_peer() as peer:
         java = await peer.dial()
@@ -199,7 +214,60 @@ async def test_a_vote_that_makes_no_sense_does_not_end_the_link() -> None:
         assert await peer.mesh.receive() == (3, note(3))
 
 
+@pytest.mark.timeout(20)
 def test_notifications_of_both_kinds_begin_differently() -> None:
     vote = Notification(state=0, leader=1, zxid=2, round=3, peer_epoch=4)
     assert encode_notification(vote)[0] >= 0x80
     assert encode_java_notification(vote)[0] == 0
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# What is remembered of peers that are both kinds of servers.
+
+
+def test_ids_that_somebody_makes_up_are_not_kept_for_ever():
+    dialects = PeerDialects()
+    for sid in range(10 * CLAIMED_MAX):
+        dialects.record(sid, java=sid % 2 == 0)
+        dialects.greeted(sid)
+    known = [sid for sid in range(10 * CLAIMED_MAX) if dialects.speaks_java(sid)]
+    assert len(known) <= CLAIMED_MAX
+    assert len([sid for sid in range(10 * CLAIMED_MAX) if not dialects.is_java(sid)]) <= CLAIMED_MAX
+    assert len([sid for sid in range(10 * CLAIMED_MAX) if dialects.greets_in_ours(sid)]) <= CLAIMED_MAX
+    dialects.record(3, java=True)
+    assert dialects.speaks_java(3)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# ZooKeeper 3.4 ends for good on a log with a container, so it is told why it cannot join before it gets one.
+
+
+@pytest.fixture
+def leader(tmp_path: Path) -> Iterator[tuple[Zookeeper, int]]:
+    """One server that leads an ensemble of its own, and its port for learners."""
+    client, quorum, election = free_ports(3)
+    lines = ["standaloneEnabled=false", "initLimit=10", "syncLimit=5", f"server.1={HOST}:{quorum}:{election};{client}"]
+    server = Zookeeper("ours", tmp_path, client, lines, my_id=1)
+    server.start()
+    try:
+        server.wait_serving()
+        yield server, quorum
+    finally:
+        server.stop()
+
+
+def answer(port: int) -> bytes:
+    """The beginning of what the leader says to a follower of 3.4."""
+    info = struct.pack(">qi", 7, 0x10000)
+    with socket.create_connection((HOST, port), 10) as follower:
+        follower.sendall(encode_jute(QuorumPacket(PacketType.FOLLOWERINFO, 0, info)))
+        return follower.recv(4)
+
+
+async def test_it_is_refused_while_there_are_containers(leader: tuple[Zookeeper, int]) -> None:
+    server, port = leader
+    assert answer(port) == PacketType.LEADERINFO.to_bytes(4)
+    async with connect_tcp(f"{HOST}:{server.port}") as client:
+        await client.create("/c", container=True)
+    assert answer(port) == b""
+    wait_until("it says why", lambda: "ZooKeeper 3.4, which does not start on containers" in server.log.read_text())
