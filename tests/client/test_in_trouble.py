@@ -1,9 +1,18 @@
-"""Recipes keep their promises in trouble."""
+"""Recipes keep their promises in trouble, and the scenes that show it find planted bugs."""
+
+from functools import partial
 
 import pytest
+import trio
 
 from tests.client.trouble import SCENES, play
 from tests.kit.samples import a_few
+from trioquorum.client import recipes
+from trioquorum.client.recipes import barriers, counters, insisting, line, locks, members, queues
+from trioquorum.errors import Code, leaves
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Recipes keep their promises in trouble.
 
 SEEDS = 4
 
@@ -18,3 +27,118 @@ def test_promises_hold_in_trouble(name):
 @pytest.mark.parametrize("name", SCENES)
 def test_promises_hold_with_other_seeds(name, seed):
     play(seed, SCENES[name])
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# The scenes of recipes in trouble find the bugs that are planted here.
+
+PLANTED_SEEDS = 30
+"""Chance decides when somebody gives up; most bugs are found by the first or second seed."""
+
+
+async def nothing(*_):
+    await trio.lowlevel.checkpoint()
+
+
+def goes_on_without_a_session(patch):
+    async def lapsed(self):
+        await trio.sleep_forever()
+
+    patch.setattr("trioquorum.client.calls.Client.lapsed", lapsed)
+
+
+def forgets_a_node_whose_answer_was_lost(patch):
+    async def find(*_):
+        await trio.lowlevel.checkpoint()
+        return []
+
+    patch.setattr(insisting, "_find", find)
+
+
+def deletes_once_at_most(patch):
+    async def remove(client, path):
+        try:
+            await client.delete(path)
+        except Exception:  # noqa: BLE001 - as people write it
+            await trio.lowlevel.checkpoint()
+
+    for module in (line, locks, members, barriers):
+        patch.setattr(module, "remove", remove)
+
+
+def leaves_what_a_cancelled_call_made(patch):
+    patch.setattr(insisting, "_take_back", nothing)
+
+
+def looks_at_nobody_after_the_first_wait(patch):
+    real = insisting.Change.wait
+
+    async def wait(self, session, mine, patience):
+        order = await self.in_order(session, await session.get_children(self.folder), mine)
+        gone = insisting.Change()
+        if order[0] != mine and await session.exists(f"{self.folder}/{order[order.index(mine) - 1]}", gone.seen):
+            await real(gone)
+
+    patch.setattr(line.Line, "_wait", wait)
+
+
+def writers_overlook_readers(patch):
+    patch.setattr(recipes.ReadWriteLock, "writing", lambda self: self._readers.first("__lock__"))
+
+
+def takes_what_another_one_claimed(patch):
+    async def take(self, path):
+        await insisting.insist(partial(self.session.create, path, b"", ephemeral=True), Code.NODEEXISTS)
+        return True
+
+    patch.setattr(queues._Claim, "claim", take)
+
+
+def adds_again_after_a_lost_answer(patch):
+    real = counters.Counter.add
+    patch.setattr(counters.Counter, "add", lambda self, change: insisting.insist(partial(real, self, change)))
+
+
+def misses_what_happened_without_a_connection(patch):
+    patch.setattr(recipes.TreeCache, "_on_state", lambda *_: None)
+
+
+def leaves_before_the_others(patch):
+    async def enter(self, patience, session):
+        mine = f"{self._path}/{session.unique_name()}"
+        await insisting.ensure(session, self._path)
+        await session.create(mine, ephemeral=True)
+        return session, mine
+
+    patch.setattr(barriers.DoubleBarrier, "_enter", enter)
+
+
+PLANTED = [
+    ("lock", goes_on_without_a_session),
+    ("lock", forgets_a_node_whose_answer_was_lost),
+    ("lock", deletes_once_at_most),
+    ("lock", leaves_what_a_cancelled_call_made),
+    ("semaphore", looks_at_nobody_after_the_first_wait),
+    ("members", deletes_once_at_most),
+    ("lock", looks_at_nobody_after_the_first_wait),
+    ("readers_and_writers", writers_overlook_readers),
+    ("queue", takes_what_another_one_claimed),
+    ("queue", goes_on_without_a_session),
+    ("counter", adds_again_after_a_lost_answer),
+    ("copies", misses_what_happened_without_a_connection),
+    ("meetings", leaves_before_the_others),
+]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "bug"), PLANTED, ids=lambda it: getattr(it, "__name__", it))
+def test_a_planted_bug_is_found(name, bug, monkeypatch):
+    bug(monkeypatch)
+    found = []
+    for seed in range(PLANTED_SEEDS):
+        try:
+            play(seed, SCENES[name])
+        except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001 - what it is, is looked at
+            found = [type(each) for each in leaves(error)]
+            break
+    assert {AssertionError, trio.TooSlowError} & set(found), found or f"survives {PLANTED_SEEDS} seeds"

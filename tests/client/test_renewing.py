@@ -1,12 +1,30 @@
-"""A session that expires is followed by another one, unless somebody has to know of it."""
+"""When a session ends: whether another one follows, what goes on in it, and the one error that is raised."""
+
+from contextlib import AsyncExitStack
+from functools import partial
 
 import anyio
 import pytest
 
 from tests.client.kit import BACKENDS
 from trioquorum.client import Client, State, WatchEvent, connect_tcp
+from trioquorum.client.recipes import (
+    Barrier,
+    DoubleBarrier,
+    Election,
+    Lock,
+    Members,
+    MultiLock,
+    Queue,
+    ReadWriteLock,
+    Semaphore,
+    TreeCache,
+)
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import EventType
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A session that expires is followed by another one, unless somebody has to know of it.
 
 LIFE_S = 20
 
@@ -129,3 +147,192 @@ def test_a_call_is_repeated_until_it_is_known_that_it_happened(play, zookeeper):
         assert await failing(client.retry(client.create, "/number")) is Code.NODEEXISTS
 
     play(scene)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A session that expires is an event: what can go on in the next one does, and what was held ends with one error.
+
+LONGER_LIFE_S = 30
+
+
+@pytest.fixture(params=BACKENDS)
+def use(request, zookeeper):
+    """Runs a scene with a client, another one, and what ends the first one's session."""
+
+    def run(scene) -> None:
+        async def main() -> None:
+            with anyio.fail_after(LONGER_LIFE_S):
+                async with connect_tcp(zookeeper.hosts) as client, connect_tcp(zookeeper.hosts) as other:
+                    await scene(client, other, partial(anyio.to_thread.run_sync, zookeeper.expire, client))
+
+        anyio.run(main, backend=request.param)
+
+    return run
+
+
+def test_a_copy_goes_on(use):
+    async def scene(client: Client, other: Client, expire) -> None:
+        await other.create("/a", b"1")
+        async with TreeCache(client, "/a").kept() as copy:
+            for data in (b"2", b"3"):
+                before = client.session
+                await expire()
+                while client.session == before:
+                    await anyio.sleep(0.01)
+                await other.set("/a", data)
+                while copy.nodes["/a"].data != data or not copy.fresh:
+                    await copy.changed()
+
+    use(scene)
+
+
+def test_a_member_comes_back(use):
+    async def scene(client: Client, other: Client, expire) -> None:
+        async with Members(client, "/m").joined(b"me"):
+            (first,) = await other.get_children("/m")
+            await expire()
+            while await other.get_children("/m") == [first] or await Members(other, "/m").present() != [b"me"]:
+                await anyio.sleep(0.01)
+        assert await Members(other, "/m").present() == []
+
+    use(scene)
+
+
+def test_a_candidate_stands_again(use):
+    async def scene(client: Client, other: Client, expire) -> None:
+        tokens = []
+
+        async def work(place) -> str:
+            tokens.append(place.token)
+            if len(tokens) == 1:
+                await expire()
+                await anyio.sleep_forever()
+            return "done"
+
+        assert await Election(client, "/e").run(work) == "done"
+        assert tokens == sorted(set(tokens))
+        assert len(tokens) == 2
+        async with Election(client, "/e").standing(b"me") as me:
+            while not me.leads:
+                await me.changed()
+            before = me.place.token
+            await expire()
+            while not me.leads or me.place.token == before:
+                await me.changed()
+            assert (await Election(other, "/e").leader()).name == "me"
+
+    use(scene)
+
+
+WAITS = {
+    "lock": lambda client: Lock(client, "/x").held(),
+    "several": lambda client: MultiLock(client, ["/a", "/x"]).held(),
+    "lease": lambda client: Semaphore(client, "/s", 1).held(),
+    "entry": lambda client: Queue(client, "/q").taken(),
+    "meeting": lambda client: DoubleBarrier(client, "/d", 2).together(),
+}
+
+
+@pytest.mark.parametrize("kind", WAITS)
+def test_who_waits_goes_on_waiting_and_who_holds_is_told(use, kind):
+    async def scene(client: Client, other: Client, expire) -> None:
+        inside = anyio.Event()
+
+        async def hold() -> None:
+            async with WAITS[kind](client):
+                inside.set()
+                await anyio.sleep_forever()
+
+        async with anyio.create_task_group() as tasks:
+            async with Lock(other, "/x").held(), Semaphore(other, "/s", 1).held():
+                tasks.start_soon(expect_expiry, hold)
+                await anyio.sleep(0.2)
+                before = client.session
+                await expire()
+                while client.session == before:
+                    await anyio.sleep(0.01)
+                await anyio.sleep(0.2)
+                assert not inside.is_set()
+            await Queue(other, "/q").put(b"work")
+            async with DoubleBarrier(other, "/d", 2 if kind == "meeting" else 1).together():
+                await inside.wait()
+                await expire()
+
+    use(scene)
+
+
+async def expect_expiry(hold) -> None:
+    with pytest.raises(RequestFailed) as failed:
+        await hold()
+    assert failed.value.code is Code.SESSIONEXPIRED
+
+
+def test_who_waits_at_a_barrier_goes_on(use):
+    async def scene(client: Client, other: Client, expire) -> None:
+        await Barrier(other, "/b").close()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(Barrier(client, "/b").wait)
+            await anyio.sleep(0.2)
+            await expire()
+            await anyio.sleep(0.5)
+            await Barrier(other, "/b").open()
+
+    use(scene)
+
+
+def test_entries_are_worked_on_in_later_sessions(use):
+    async def scene(client: Client, other: Client, expire) -> None:
+        done = []
+
+        async def work(data: bytes) -> None:
+            if not done:
+                done.append(b"begun")
+                await expire()
+                await anyio.sleep_forever()
+            done.append(data)
+
+        await Queue(other, "/q").put_all([b"1", b"2"])
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(Queue(client, "/q").run, work)
+            while await Queue(other, "/q").size():
+                await anyio.sleep(0.01)
+            tasks.cancel_scope.cancel()
+        assert done == [b"begun", b"1", b"2"]
+
+    use(scene)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# When a session ends there is one error, however many recipes and tasks use it.
+
+BLOCKS = (
+    lambda client: Lock(client, "/lock").held(),
+    lambda client: ReadWriteLock(client, "/rw").reading(),
+    lambda client: Semaphore(client, "/leases", 3).held(),
+    lambda client: DoubleBarrier(client, "/meeting", 1).together(),
+    lambda client: Queue(client, "/queue").taken(),
+)
+
+
+async def hold(client: Client) -> None:
+    async with Lock(client, "/other").held():
+        await anyio.sleep_forever()
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("depth", [1, len(BLOCKS)])
+def test_blocks_in_blocks_end_with_one_error(zookeeper, backend, depth):
+    async def main() -> None:
+        with anyio.fail_after(20):
+            async with connect_tcp(zookeeper.hosts) as client, AsyncExitStack() as stack:
+                await Queue(client, "/queue").put(b"work")
+                for block in BLOCKS[:depth]:
+                    await stack.enter_async_context(block(client))
+                async with anyio.create_task_group() as tasks:  # A program's own tasks are in a group.
+                    tasks.start_soon(hold, client)
+                    await anyio.to_thread.run_sync(zookeeper.expire, client)
+                    await anyio.sleep_forever()
+
+    with pytest.raises(RequestFailed) as failed:
+        anyio.run(main, backend=backend)
+    assert failed.value.code is Code.SESSIONEXPIRED

@@ -383,7 +383,7 @@ ROWS: dict[int, Row] = {
         "tree/test_watches.py::test_what_registers_which_watch",
         "tree/test_watches.py::test_what_fires_which_watch",
         "tree/test_reads.py::test_set_watches_tells_what_was_missed",
-        "client/test_client_core.py::test_many_watches_are_set_again_in_pieces",
+        "client/test_core.py::test_many_watches_are_set_again_in_pieces",
     ),
     60: row(
         "containers go when they are empty, TTL nodes when they are idle and childless, both by the leader alone",
