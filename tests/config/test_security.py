@@ -1,16 +1,20 @@
-"""Who may speak to the server, as ``peers.toml`` and ``zoo.cfg`` say it."""
+"""Who may speak to the server, clients and peers, as ``peers.toml`` and ``zoo.cfg`` say it."""
 
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from tests.kit.certificates import peer_sasl, peer_tls
 from trioquorum.config import ServerConfig, load_peers_toml, standalone
 from trioquorum.config.security import AuthSettings, TlsSettings
 from trioquorum.config.zookeeper.keys import reason_without_effect
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.transport import Address
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Who may speak to the server, as ``peers.toml`` and ``zoo.cfg`` say it.
 
 PEER = '[[peer]]\nid = 1\nquorum = "tcp://a:1"\nelection = "tcp://a:2"\nclient = "tcp://a:3"\n'
 
@@ -350,3 +354,64 @@ def test_server_lines_that_contradict(tmp_path: Path) -> None:
 def test_a_server_on_its_own_has_no_key() -> None:
     with pytest.raises(ConfigError, match="a client port for TLS needs a key"):
         standalone(client=Address("tls", "127.0.0.1", 1))
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# TLS and SASL between peers, as ``zoo.cfg`` asks for them.
+
+SASL = "quorum.auth.enableSasl=true\n"
+
+
+def load(folder: Path, text: str) -> ServerConfig:
+    (folder / "myid").write_text("1")
+    servers = "".join(f"server.{i}=10.0.0.{i}:2888:3888;2181\n" for i in (1, 2, 3))
+    path = folder / "zoo.cfg"
+    path.write_text(f"dataDir={folder}\ninitLimit=5\nsyncLimit=2\n{servers}{text}")
+    return load_zoo_cfg(path)[0]
+
+
+@pytest.mark.parametrize(
+    ("switches", "dials", "plain_too"),
+    [("portUnification=true", False, True), ("sslQuorum=true\nportUnification=true", True, True)]
+    + [("sslQuorum=true", True, False)],
+)
+def test_the_steps_from_plain_text_to_tls(tmp_path: Path, switches: str, *, dials: bool, plain_too: bool) -> None:
+    found = load(tmp_path, "\n".join([switches, *peer_tls(tmp_path, "10.0.0.1")])).peer_tls
+    assert found is not None
+    assert (found.dials, found.port_unification, found.hostname_verification) == (dials, plain_too, True)
+
+
+def test_files_alone_switch_nothing_on(tmp_path: Path) -> None:
+    ((key, file),) = peer_sasl(tmp_path).items()
+    found = load(tmp_path, "\n".join([f"{key}={file}", *peer_tls(tmp_path, "10.0.0.1")]))
+    assert found.peer_tls is None
+    assert found.peer_sasl is None
+    assert found.auth.sasl_users == {}
+
+
+def test_the_steps_to_sasl(tmp_path: Path) -> None:
+    ((key, file),) = peer_sasl(tmp_path).items()
+    text = f"{key}={file}\n{SASL}"
+    found = load(tmp_path, text).peer_sasl
+    assert found is not None
+    assert (found.user, found.users, found.proves, found.required) == ("peer", {"peer": "secret"}, False, False)
+    found = load(tmp_path, f"{text}quorum.auth.learnerRequireSasl=true\nquorum.auth.serverRequireSasl=true").peer_sasl
+    assert found is not None
+    assert (found.proves, found.required) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("sslQuorum=true", "sslQuorum needs a file; name it in ssl.quorum.keyStore.location"),
+        (SASL, "enableSasl needs the users of all peers; add java.security.auth.login.config=FILE"),
+        ("quorum.auth.serverRequireSasl=true", "serverRequireSasl needs quorum.auth.learnerRequireSasl=true; add that"),
+        (f"{SASL}java.security.auth.login.config=/jaas", "there is no section QuorumLearner; add it, or name another"),
+    ],
+)
+def test_what_is_missing_is_named(tmp_path: Path, text: str, message: str) -> None:
+    jaas = tmp_path / "jaas"
+    jaas.write_text("Other {\n  org.example.DigestLoginModule required;\n};\n")
+    with pytest.raises(ConfigError) as caught:
+        load(tmp_path, text.replace("/jaas", str(jaas)))
+    assert message in str(caught.value)
