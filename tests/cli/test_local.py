@@ -1,5 +1,6 @@
-"""``trioquorum ensemble``: ports, files, start, stop, and a peer that dies; peers are played by a little script."""
+"""The commands that start servers on this machine: ``trioquorum ensemble`` and ``run``."""
 
+import os
 import shlex
 import signal
 import subprocess
@@ -12,6 +13,9 @@ import trio
 from trioquorum.config import PeerSpec, load_peers_toml
 from trioquorum.errors import ConfigError
 from trioquorum.local import ensemble
+
+# ----------------------------------------------------------------------------------------------------------------------
+# ``trioquorum ensemble``: ports, files, start, stop, and a peer that dies; peers are played by a little script.
 
 PEER = """
 import pathlib, signal, socket, sys, tomllib
@@ -150,3 +154,62 @@ def test_the_command_tells_how_to_connect_and_stops_on_ctrl_c(tmp_path: Path) ->
     assert lines[5] == "Ctrl-C stops it.\n"
     assert process.returncode == 0, err
     assert (tmp_path / "data" / "stopped").read_text().split() == ["2", "1"]
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# ``trioquorum run``: a command has a ZooKeeper, and what it says and does is its own.
+
+PYTHON_C = [sys.executable, "-c"]
+COMMAND = [sys.executable, "-m", "trioquorum", "run"]
+
+
+def run(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*COMMAND, *words], capture_output=True, text=True, check=False)
+
+
+def test_the_command_finds_its_servers() -> None:
+    program = """
+import os, sys
+from kazoo.client import KazooClient
+client = KazooClient(os.environ["ZOOKEEPER_HOSTS"])
+client.start()
+client.create("/a")
+assert client.exists("/a")
+client.stop()
+print(os.environ["ZOOKEEPER_URL"] == "zookeeper://" + os.environ["ZOOKEEPER_HOSTS"], os.environ["MORE"], sys.argv[1:])
+sys.exit(7)
+"""
+    ended = run(
+        "--peers", "2", "--env", "MORE=<{host}>", "--set", "tick_time_ms=70", "--", *PYTHON_C, program, "-x", "--peers"
+    )
+    assert ended.returncode == 7, ended.stderr
+    assert ended.stdout == "True <127.0.0.1> ['-x', '--peers']\n"
+
+
+def test_options_behind_the_command_are_its_own() -> None:
+    assert run("echo", "--peers", "3").stdout == "--peers 3\n"
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "message"),
+    [
+        (["no-such-command"], 127, "there is no command no-such-command"),
+        ([str(Path(__file__))], 126, "cannot be executed"),
+        (["--set", "tick_tim_ms=5", "true"], 2, "did you mean tick_time_ms?"),
+        (["--set", "tick_time_ms", "true"], 2, "write it as NAME=VALUE"),
+        (["--env", "A", "true"], 2, "write it as NAME=TEXT"),
+    ],
+)
+def test_what_cannot_be_run_is_told(words: list[str], code: int, message: str) -> None:
+    ended = run(*words)
+    assert ended.returncode == code
+    assert message in ended.stderr
+
+
+def test_a_signal_is_for_the_command() -> None:
+    program = "import signal; print('ready', flush=True); signal.pause()"
+    with subprocess.Popen([*COMMAND, "--", *PYTHON_C, program], stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == "ready\n"
+        os.kill(process.pid, signal.SIGTERM)
+        assert process.wait() == 128 + signal.SIGTERM
