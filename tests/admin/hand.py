@@ -1,14 +1,20 @@
-"""What a page does at the admin ports of an ensemble: it reads feeds, and orders by the controls."""
+"""What a page does at the admin ports of an ensemble, done by hand: feeds, controls, and the sessions of clients."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
+import anyio
 import trio
-from trio_websocket import WebSocketConnection, wrap_client_stream
+from anyio.abc import ByteStream
+from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_stream
 
 from trioquorum.admin.controls import CONTROL_PROTOCOL, AnyOrder
 from trioquorum.admin.feed import AnyFrame, EnsembleState, Past, Snapshot, encode, frames_of
+from trioquorum.framing import FrameSplitter
 from trioquorum.monitor.feed_reader import FeedReader, open_feed
+
+# ----------------------------------------------------------------------------------------------------------------------
+# What a page does at the admin ports of an ensemble: it reads feeds, and orders by the controls.
 
 WITHIN_S = 45
 """A bound against hanging, no measure."""
@@ -80,3 +86,41 @@ async def controls(page: str) -> AsyncIterator[Controls]:
 
 def state_of(peer: int, state: str) -> Callable[[EnsembleState], bool]:
     return lambda told: any(each.id == peer and each.state == state for each in told.peers)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Byte streams of a ZooKeeper client over the admin port's WebSocket.
+
+
+class SessionStream(ByteStream):
+    """A frame with its length is a message without it."""
+
+    def __init__(self, below: trio.SocketStream, connection: WebSocketConnection) -> None:
+        self._below = below
+        self._connection = connection
+        self._requests = FrameSplitter(1 << 20)
+        self._rest = b""
+
+    async def receive(self, max_bytes: int = 65536) -> bytes:
+        if not self._rest:
+            try:
+                message = await self._connection.get_message()
+            except ConnectionClosed:
+                raise anyio.EndOfStream from None
+            assert isinstance(message, bytes)
+            self._rest = len(message).to_bytes(4, "big") + message
+        data, self._rest = self._rest[:max_bytes], self._rest[max_bytes:]
+        return data
+
+    async def send(self, item: bytes) -> None:
+        for frame in self._requests.feed(item):
+            try:
+                await self._connection.send_message(frame)
+            except ConnectionClosed as error:
+                raise anyio.BrokenResourceError from error
+
+    async def send_eof(self) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        await trio.aclose_forcefully(self._below)

@@ -10,8 +10,7 @@ import pytest
 import trio
 from trio_websocket import wrap_client_stream
 
-from tests.admin.hand import WITHIN_S, controls, seen, snapshot_of, state_of
-from tests.admin.stream import SessionStream
+from tests.admin.hand import WITHIN_S, SessionStream, controls, seen, snapshot_of, state_of
 from trioquorum.admin.controls import Heal, Kill, Partition, Pause, Restart, Resume
 from trioquorum.admin.feed import (
     AnyFrame,

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.admin.test_explaining import STORY, at, begins, changes, elected, hears, looks, serves
 from tests.browser.conftest import RunningEnsemble, Watched
+from tests.monitor.test_explaining import STORY, at, begins, changes, elected, hears, looks, serves
 from trioquorum.events import Event, PeerStopped, StateChanged
 from trioquorum.monitor.explaining import PeerEvent, elections_of, explain
 

@@ -1,8 +1,9 @@
-"""What ends a server becomes an exit code and one line that says what to do."""
+"""A server as a process: how many files it may open, and what its end becomes."""
 
 import errno
 import os
 import pty
+import resource
 import shutil
 import signal
 import subprocess
@@ -15,6 +16,9 @@ import pytest
 from trioquorum.errors import ConfigError, CorruptLog, DiskFailed, LinkClosed, StorageError
 from trioquorum.invariants import InvariantViolation
 from trioquorum.process.running import Exit, explain
+
+# ----------------------------------------------------------------------------------------------------------------------
+# What ends a server becomes an exit code and one line that says what to do.
 
 
 @pytest.mark.parametrize(
@@ -120,3 +124,21 @@ def test_a_closed_terminal_ends_it_in_order(tmp_path: Path) -> None:
             assert server.wait(10) == 0
         finally:
             server.kill()
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A server opens as many files as the system lets it, whatever it was started with.
+
+SHOW = """
+import resource
+from trioquorum.process.running import allow_many_files
+allow_many_files()
+print(*resource.getrlimit(resource.RLIMIT_NOFILE))
+"""
+
+
+def test_a_low_limit_of_open_files_is_raised() -> None:
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    command = ["prlimit", f"--nofile=256:{hard}", sys.executable, "-c", SHOW]
+    found = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert found.stdout.split() == [str(hard), str(hard)]
