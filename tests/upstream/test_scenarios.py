@@ -114,9 +114,9 @@ ROWS: dict[int, Row] = {
     ),
     16: row(
         "hostile frames at the quorum port leave the leader serving",
-        "hostile/test_quorum_port.py::test_a_wrong_first_frame",
-        "hostile/test_quorum_port.py::test_a_frame_over_the_limit",
-        "hostile/test_quorum_port.py::test_a_synchronised_learner_that_breaks_the_protocol",
+        "hostile/test_peer_ports.py::test_a_wrong_first_frame",
+        "hostile/test_peer_ports.py::test_a_frame_over_the_limit",
+        "hostile/test_peer_ports.py::test_a_synchronised_learner_that_breaks_the_protocol",
     ),
     # Discovery and synchronisation
     19: row(

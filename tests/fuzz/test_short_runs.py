@@ -1,0 +1,27 @@
+"""Short runs of the fuzzers in this folder."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.fuzz.decoder import run as run_decoders
+from tests.fuzz.live import run as run_live
+
+# ----------------------------------------------------------------------------------------------------------------------
+# The decoders of a client's frames under hostile bytes; ``python -m tests.fuzz.decoder`` is the long run.
+
+
+def test_decoders_return_or_raise_what_they_document() -> None:
+    run_decoders(50_000, 3)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A bounded attack on the port of a real server; ``python -m tests.fuzz.live`` is the long one.
+
+
+@pytest.mark.interop
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+@pytest.mark.long
+def test_hostile_connections_end_and_the_server_goes_on(tmp_path: Path) -> None:
+    run_live(tmp_path, 500, 7)
