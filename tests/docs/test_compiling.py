@@ -1,7 +1,8 @@
-"""The modules that ``ops/compiled`` compiles are such that mypyc can; what it could not is refused, with the reason."""
+"""The compiled build: what can be compiled, and what ``pip`` installs."""
 
 import importlib.util
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,9 @@ from types import ModuleType
 from typing import Any
 
 import pytest
+
+# ----------------------------------------------------------------------------------------------------------------------
+# The modules that ``ops/compiled`` compiles are such that mypyc can; what it could not is refused, with the reason.
 
 ROOT = Path(__file__).parents[2]
 EVENTS = sorted(file.stem for file in (ROOT / "trioquorum/events").glob("[a-z]*.py"))
@@ -97,3 +101,56 @@ def test_the_compiler_reads_what_modules_import_and_no_more(
     monkeypatch.chdir(ROOT)
     read = compiling.imported_by(["trioquorum/metrics.py"])
     assert read == ["trioquorum/events.py", *(f"trioquorum/events/{name}.py" for name in EVENTS)]
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Compiled, ``size = read_i32_be(...)`` makes ``size`` a number of 32 bits, which wraps where Python's does not.
+
+BARE = re.compile(r"^\s*(?:\w+, )*\w+ = (?:\w+, )*read_[iu]\d+_be\(", re.MULTILINE)
+
+
+@pytest.mark.parametrize("line", ["size = read_i32_be(data, 0)", "    a, b = read_i64_be(data, 0), 3"])
+def test_the_pattern_finds_it(line: str) -> None:
+    assert BARE.search(line)
+    assert not BARE.search(line.replace(" =", ": int ="))
+
+
+def test_what_is_read_becomes_an_int() -> None:
+    found = {
+        str(file.relative_to(ROOT)): BARE.findall(file.read_text())
+        for package in ("trioquorum", "transports")
+        for file in (ROOT / package).rglob("*.py")
+    }
+    assert {file: lines for file, lines in found.items() if lines} == {}
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# ``pip install`` of a checkout gives a compiled server that works, and leaves the checkout as it was.
+
+COMPILED = "build/compiled"
+"""What ``ops/compiled`` has made is used again; without it this takes minutes."""
+
+
+def files(folder: Path) -> set[Path]:
+    return {file.relative_to(folder) for file in folder.rglob("*")}
+
+
+@pytest.mark.long
+@pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
+def test_the_installed_server_is_compiled_and_works(tmp_path: Path) -> None:
+    checkout, python = tmp_path / "checkout", tmp_path / "new/bin/python"
+    without = shutil.ignore_patterns(".git", ".venv", "build", "dist", "__pycache__", ".*_cache")
+    shutil.copytree(ROOT, checkout, ignore=without)
+    if (ROOT / COMPILED).is_dir():
+        shutil.copytree(ROOT / COMPILED, checkout / COMPILED, ignore=without)
+    before = files(checkout)
+    subprocess.run([sys.executable, "-m", "venv", tmp_path / "new"], check=True)
+    environment = os.environ | {"TRIOQUORUM_COMPILE": "1"}
+    subprocess.run([python, "-m", "pip", "install", "--quiet", "."], cwd=checkout, env=environment, check=True)
+    assert files(checkout) == before
+    command = python.with_name("trioquorum")
+    version = subprocess.run([command, "--version"], capture_output=True, text=True, check=True)
+    assert version.stdout.endswith("+compiled\n")
+    trial = [python, "ops/try_server.py", command]
+    tried = subprocess.run(trial, cwd=checkout, capture_output=True, text=True, check=False)
+    assert tried.stdout.endswith("it works\n"), tried.stdout + tried.stderr
