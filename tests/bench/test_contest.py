@@ -1,17 +1,154 @@
-"""The command line from end to end, with two small servers."""
+"""A contest of servers: its workloads, the race of one server, and the command line from end to end."""
 
 import subprocess
 from pathlib import Path
 
+import msgspec
 import pytest
+import trio
 from typer.testing import CliRunner
 
-from bench import comparators, etcd, generate, java, regress, syncobj
+from bench import comparators, etcd, generate, java, regress, syncobj, wire
 from bench.__main__ import app
-from bench.contest import Contest, left_out
-from bench.results import Lines, read
-from bench.servers import Servers, Trioquorum, trioquorum_of
-from bench.workload import Workload
+from bench.contest import Contest, left_out, setting_of
+from bench.race import Runner, first_write
+from bench.results import FIGURES, Lines, read
+from bench.servers import Servers, Trioquorum, ports_of, trioquorum_of
+from bench.workload import Workload, chosen, suites
+from tests.bench.kit import fake_server, reply
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Workloads and their suites.
+
+EVERYTHING = {name: workload for suite in suites().values() for name, workload in suite.items()}
+
+
+def test_every_name_is_there_once() -> None:
+    assert len(EVERYTHING) == sum(map(len, suites().values())) > 50
+
+
+@pytest.mark.parametrize("name", EVERYTHING)
+def test_goals_are_about_figures_and_aims_are_harder(name: str) -> None:
+    workload = EVERYTHING[name]
+    for figure, goal in [*workload.goals.items(), *workload.floor_goals.items(), *workload.own_goals.items()]:
+        better = FIGURES[figure].better
+        assert better
+        assert goal.aim * better > goal.bound * better
+
+
+def test_suites_and_names_and_files_are_chosen_together(tmp_path: Path) -> None:
+    own = tmp_path / "own.toml"
+    own.write_text("[small]\nmix = { get = 1 }\nclients = 2\n")
+    found = chosen(["latency", "set-16x64", str(own)])
+    assert list(found) == [*suites()["latency"], "set-16x64", "small"]
+    assert found["small"].clients == 2
+
+
+def test_everything_with_a_goal_can_be_asked_for_at_once() -> None:
+    found = chosen(["goals"])
+    assert {"set-16x64", "shared-set", "waits"} <= found.keys()
+    assert all(workload.has_goals for workload in found.values())
+    settings = [setting_of(workload) for workload in found.values() if setting_of(workload) is not None]
+    assert len(set(settings)) == 1
+
+
+def test_what_is_not_there_is_named() -> None:
+    with pytest.raises(KeyError, match="set-17x64"):
+        chosen(["set-17x64"])
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "mix = { delete = 1 }",
+        "mix = { set = 0 }",
+        "clients = 0",
+        "seconds = 0.0",
+        "measure = 'guess'",
+        "sizes = 1",
+        "znodes = 17",
+        "goals = { rate_per_s = [1] }",
+    ],
+)
+def test_what_no_server_can_be_asked_for_is_refused(text: str) -> None:
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.toml.decode(f"[it]\n{text}\n", type=dict[str, Workload])
+
+
+def test_loads_that_want_the_same_servers_share_them() -> None:
+    assert setting_of(Workload(clients=8)) == setting_of(Workload(mix={"get": 1}, measure="half"))
+    assert setting_of(Workload(peers=5)) != setting_of(Workload())
+    assert setting_of(Workload(znodes=160)) != setting_of(Workload())
+    assert setting_of(Workload(measure="failover")) is None
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# One server under one workload.
+
+
+def nothing() -> None:
+    """The servers are alive."""
+
+
+async def race(*ports: int) -> float:
+    return await trio.to_thread.run_sync(first_write, [Runner(port, "t") for port in ports], nothing, 5.0)
+
+
+async def test_a_server_that_is_not_there_is_no_hindrance() -> None:
+    absent = ports_of(1)[0].client
+    async with fake_server() as port:
+        assert await race(absent, port) > 0
+
+
+async def test_a_refused_write_is_tried_again_with_another_path() -> None:
+    bodies: list[bytes] = []
+
+    def refuse_twice(xid: int, op: int, good: bytes) -> bytes | None:
+        bodies.append(good)
+        return [None, reply(xid, -4), good][min(len(bodies), 3) - 1]
+
+    async with fake_server(refuse_twice) as port:
+        await race(port)
+    assert len(set(bodies)) == len(bodies) == 3
+
+
+async def test_nobody_answering_is_an_error() -> None:
+    absent = ports_of(1)[0].client
+    with pytest.raises(TimeoutError, match="no write was acknowledged"):
+        await trio.to_thread.run_sync(first_write, [Runner(absent, "t")], nothing, 0.05)
+
+
+async def test_a_connection_that_is_never_answered_is_given_up() -> None:
+    accepted = 0
+
+    async def silent(stream: trio.SocketStream) -> None:
+        nonlocal accepted
+        accepted += 1
+        if accepted > 2:
+            await stream.receive_some()
+            await stream.send_all(wire.frame(bytes(4) + (9).to_bytes(4, "big") + (7).to_bytes(8, "big") + bytes(4)))
+            await stream.receive_some()
+            await stream.send_all(reply(1, 0, b"\x00\x00\x00\x02/a"))
+        await trio.sleep_forever()
+
+    async with trio.open_nursery() as nursery:
+        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        nursery.start_soon(trio.serve_listeners, silent, listeners)
+        await race(listeners[0].socket.getsockname()[1])
+        assert accepted == 3
+        nursery.cancel_scope.cancel()
+
+
+def test_without_java_the_comparison_is_skipped_with_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    why = java.why_missing()
+    assert why is not None
+    assert "\n" not in why
+    assert "skipped" in why
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# The command line from end to end, with two small servers.
 
 needs_compiler = pytest.mark.skipif(generate.compiler() is None, reason="no C compiler")
 

@@ -1,9 +1,10 @@
-"""etcd's load generator, against an etcd that misbehaves, and against a real one where there is one."""
+"""The others that the harness measures: etcd, the floor, and PySyncObj."""
 
 import base64
 import json
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from urllib.request import urlopen
@@ -11,19 +12,19 @@ from urllib.request import urlopen
 import pytest
 import trio
 
-from bench import etcd, generate
+from bench import etcd, floor, generate, syncobj
 from bench.contest import Contest
 from bench.generate import GeneratorFailed, Job, Outcome
+from bench.loads import Ensemble
 from bench.results import Lines
 from bench.servers import HOST
 from bench.workload import Workload
 from tests.bench.etcd_kit import Fields, decode, encode, fake_etcd
 
-pytestmark = [
-    pytest.mark.skipif(generate.compiler() is None, reason="no C compiler"),
-    pytest.mark.slow,
-]
+# ----------------------------------------------------------------------------------------------------------------------
+# etcd's load generator, against an etcd that misbehaves, and against a real one where there is one.
 
+needs_compiler = pytest.mark.skipif(generate.compiler() is None, reason="no C compiler")
 needs_etcd = pytest.mark.skipif(etcd.why_missing() is not None, reason=etcd.why_missing() or "etcd is there")
 LATER = 40
 
@@ -37,6 +38,8 @@ async def load(wanted: Job) -> Outcome:
     return await trio.to_thread.run_sync(partial(generate.load, wanted, program="etcd"))
 
 
+@needs_compiler
+@pytest.mark.slow
 @pytest.mark.parametrize("mix", [{"get": 1}, {"set": 1}, {"get": 4, "set": 1}, {"create": 1}], ids=str)
 async def test_every_call_is_answered_and_counted(mix: dict[str, int]) -> None:
     asked: Counter[str] = Counter()
@@ -62,6 +65,8 @@ async def test_every_call_is_answered_and_counted(mix: dict[str, int]) -> None:
     assert deleted == around + (puts if "create" in mix else 0)
 
 
+@needs_compiler
+@pytest.mark.slow
 async def test_no_more_is_sent_than_there_is_room_for() -> None:
     async with fake_etcd() as port:
         outcome = await load(job(port, {"set": 1}, value_bytes=8000, depth=32))
@@ -83,6 +88,8 @@ def of_revision(number: int, revision: int) -> Callable[[Fields], Fields]:
     return lambda answer: answer | {number: encode(decode(answer[number]) | {3: revision})}  # type: ignore[arg-type]
 
 
+@needs_compiler
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "spoiled", "message"),
     [
@@ -113,6 +120,8 @@ async def test_a_wrong_answer_ends_the_run(
             await load(job(port, {"get": 1} if method == "Range" else {"set": 1}, measure_s=0.5))
 
 
+@needs_compiler
+@pytest.mark.slow
 @needs_etcd
 async def test_etcd_is_counted_right(tmp_path: Path) -> None:
     """What the generator says it did is what etcd holds."""
@@ -136,6 +145,8 @@ def _version(port: int, key: str) -> int:
         return int(json.load(answer)["kvs"][0]["version"])
 
 
+@needs_compiler
+@pytest.mark.slow
 @needs_etcd
 def test_an_ensemble_of_etcd_is_measured(tmp_path: Path) -> None:
     workloads = {
@@ -149,3 +160,70 @@ def test_an_ensemble_of_etcd_is_measured(tmp_path: Path) -> None:
     assert {"leader_share", "follower_share", "generator_share", "rss_mib"} <= writes.figures.keys()
     assert reads.figures["rate_per_s"] > 0
     assert "ping_p99_ms" not in reads.figures
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# The floor answers as a ZooKeeper does, so that the same load can be put on both.
+
+needs_floor = pytest.mark.skipif(floor.why_missing() is not None, reason=str(floor.why_missing()))
+
+
+@needs_floor
+@pytest.mark.parametrize("peers", [1, 3])
+@pytest.mark.parametrize("mix", ["set", "create"])
+def test_every_reply_is_checked(tmp_path: Path, peers: int, mix: str) -> None:
+    with floor.Floor(tmp_path / "floor", peers) as servers:
+        servers.start()
+        servers.wait_serving()
+        figures, latencies = Ensemble(servers).run(Workload(mix={mix: 1}, peers=peers, clients=4, depth=8, seconds=0.1))
+    assert figures["rate_per_s"] > 0
+    assert sum(count for _, count in latencies) > 0
+
+
+@needs_floor
+@pytest.mark.parametrize("workload", [Workload(mix={"get": 1}), Workload(znodes=16), Workload(measure="start")])
+def test_only_writes_are_asked_of_it(workload: Workload) -> None:
+    assert floor.Floor.why_not(workload)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# PySyncObj under the harness, where the Python that runs the tests has it.
+
+needs_syncobj = pytest.mark.skipif(syncobj.why_missing() is not None, reason=syncobj.why_missing() or "it is there")
+
+
+@needs_syncobj
+@pytest.mark.slow
+@pytest.mark.parametrize("mix", [{"set": 1}, {"create": 1}], ids=str)
+def test_three_peers_are_measured(mix: dict[str, int], tmp_path: Path) -> None:
+    workload = Workload(mix=mix, clients=4, depth=8, seconds=1.0)
+    kind = syncobj.PySyncObj
+    contest = Contest({kind.name: kind}, 1, 0.0, tmp_path / "servers", Lines(tmp_path / "lines"))
+    (run,) = contest.run({"it": workload}).runs
+    assert "not durable" in run.contestant
+    assert run.note == kind.note
+    assert run.figures["rate_per_s"] * 1.0 == pytest.approx(sum(count for _, count in run.latency_us), rel=0.2)
+    assert run.figures["p99_ms"] >= run.figures["p50_ms"] > 0
+    assert {"cpu_s_per_100k", "leader_share", "follower_share", "rss_mib"} <= run.figures.keys()
+    assert not {"generator_share", "fsyncs_per_s", "ping_p99_ms"} & run.figures.keys()
+
+
+@needs_syncobj
+@pytest.mark.slow
+def test_an_answer_that_is_not_the_one_due_ends_the_run(tmp_path: Path) -> None:
+    with syncobj.PySyncObj(tmp_path / "servers", 1) as servers:
+        servers.start()
+        assert servers.wait_serving() == {1: "standalone"}
+        port = servers.peers[1].client
+        job = Job(ports=[port], pids=[], root="/r", mix={"set": 1}, connections=2, depth=4)
+        job.warm_up_s, job.measure_s = 0.1, 0.3
+        for _ in range(2):  # what the first one wrote is forgotten
+            outcome = servers.load(job, lambda line: None)
+            assert outcome.sets == sum(count for _, count in outcome.latency_us)
+            assert outcome.checked >= outcome.sets > 0
+        with ExitStack() as stack:
+            peer = servers.reach(stack, port, 10.0)
+            syncobj.tell(peer, "begin", root="/r", callers=[1], depth=1, value_bytes=10, creates=False)
+            assert syncobj.tell(peer, "end")["failure"] == ""
+        with pytest.raises(GeneratorFailed, match="due: version 1 of /r/1; came: 2"):
+            servers.load(job, lambda line: None)

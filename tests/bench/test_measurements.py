@@ -1,0 +1,196 @@
+"""The benchmarks that measure one thing each, run at a small size."""
+
+import json
+from pathlib import Path
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from bench import cores, data, distance, generate, history, memory, pages, snapshots
+from bench.contest import Contest
+from bench.distance import Distance
+from bench.pages import MODES
+from bench.results import Lines
+from bench.servers import Trioquorum
+from bench.workload import Workload
+from trioquorum.backup.directory import load_directory
+
+# ----------------------------------------------------------------------------------------------------------------------
+# What a process beside a peer takes off it is told for each load.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [cores.Fronted, cores.Observed])
+def test_both_processes_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[cores.Alone]) -> None:
+    monkeypatch.setattr(cores, "LOADS", {"some gets": ({"get": 1}, 4, 1)})
+    found: cores.Measured = {}
+    cores.measure(kind, tmp_path / "servers", 1.0, found)  # The system counts CPU time in hundredths of a second.
+    [(rate, peer_us, beside_us, beside_mib)] = found["some gets", kind.name]
+    assert min(rate, peer_us, beside_us, beside_mib) > 0
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# One directory for all: a small one is written, served, snapshotted and replayed, and nothing of it is missing.
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(generate.compiler() is None, reason="no C compiler")
+def test_a_small_directory_is_measured(tmp_path: Path) -> None:
+    workload = Workload(measure="data", znodes=2000, clients=2, depth=4, peers=1, seconds=6.0, rounds=1)
+    contest = Contest({Trioquorum.name: Trioquorum}, 1, 0.0, tmp_path, Lines(tmp_path / "lines"))
+    (run,) = contest.run({"it": workload}).runs
+    # So little is replayed in no time, so that nothing can be said of it.
+    assert "replay_per_s" in run.figures
+    assert all(run.figures[name] > 0 for name in ("restart_s", "rss_mib", "snapshot_mib", "ping_p50_ms"))
+    assert run.figures["ping_max_ms"] >= run.figures["ping_p99_ms"]
+    assert run.latency_us
+
+
+def test_both_servers_log_is_understood(tmp_path: Path) -> None:
+    java = "2026-11-27 07:00:00,001 INFO  [SyncThread:0] ZooKeeperServer: Snapshot taken in 2345 ms\n"
+    assert [int(a or b) for a, b in data.TAKEN.findall(java)] == [2345]
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# How far a write goes: exact, since it is counted in virtual time.
+
+
+async def test_in_three_voters_a_followers_client_waits_as_long_as_the_leaders(autojump_clock: MockClock) -> None:
+    assert await distance.measure(3) == [
+        Distance(3, "leader", round_trips=1.0, flushes=1),
+        Distance(3, "follower", round_trips=1.0, flushes=1),
+        Distance(3, "observer", round_trips=2.0, flushes=1),
+    ]
+
+
+async def test_in_five_voters_a_follower_waits_for_the_commit(autojump_clock: MockClock) -> None:
+    assert await distance.measure(5) == [
+        Distance(5, "leader", round_trips=1.0, flushes=1),
+        Distance(5, "follower", round_trips=2.0, flushes=1),
+        Distance(5, "observer", round_trips=2.0, flushes=1),
+    ]
+
+
+def test_the_table_says_what_it_means_between_regions() -> None:
+    text = distance.summary([Distance(3, "follower", round_trips=1.0, flushes=1)])
+    assert "40 ms, 80 ms" in text
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Logs of a known size are searched, from files and by a server, and both find the same.
+
+
+@pytest.mark.slow
+def test_a_few_megabytes_are_searched(tmp_path: Path) -> None:
+    found = history.run(Lines(tmp_path / "lines"), tmp_path, [9])
+    assert [json.loads(line) for line in (tmp_path / "lines").read_text().splitlines()] == found
+    (only,) = found
+    assert 2 * history.ZNODES < only["txns"] < 3 * history.ZNODES
+    assert only["changes"] == only["served_changes"] == 2
+    assert only["memory_mib"] > 0 < only["hold_cpu_ms"]
+    assert "9 MB" in history.summary(found)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Memory of things: a few of them are measured on a server of their own.
+
+
+@pytest.mark.slow
+def test_a_few_of_each_are_measured(tmp_path: Path) -> None:
+    lines = Lines(tmp_path / "lines")
+    figures = memory.run(Trioquorum, tmp_path / "server", lines, parents=5, sessions=200)
+    assert list(figures) == list(memory.LABELS)
+    assert 0 < figures["znode_bytes"] < 2000
+    assert len((tmp_path / "lines").read_text().splitlines()) == len(figures)
+    told = memory.summary({"trioquorum": figures})
+    assert all(label in told for label in memory.LABELS.values())
+    assert json.loads((tmp_path / "lines").read_text().splitlines()[0])["contestant"] == "trioquorum"
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Open pages: the feeds are read, the modes take turns, and the figures are those of the peer that serves them.
+
+
+def record(mode: str, round_: int, rate: float) -> dict[str, object]:
+    return {
+        "measure": "load",
+        "mode": mode,
+        "round": round_,
+        "rate_per_s": rate,
+        "cpu_s_per_100k": 100_000 / rate,
+        "leader_cores": 0.5,
+        "p99_ms": 9.0,
+        "frames_dropped": 1,
+    }
+
+
+def test_ratios_are_those_of_the_same_round() -> None:
+    memory = {"measure": "memory", "pages": 10, "before_kib": 1000, "open_kib": 1500, "closed_kib": 1100}
+    idle = {"measure": "idle", "pages": 10, "alone_cores": 0.01, "pages_cores": 0.025}
+    rates = {"no page": (1000.0, 500.0), "pages": (900.0, 450.0), "pages that show transactions": (500.0, 300.0)}
+    told = pages.summary(
+        [memory, idle, *(record(mode, at, rate) for mode in MODES for at, rate in enumerate(rates[mode]))]
+    )
+    assert (
+        "10 pages on the leader of three: 50.0 KiB of its memory each (1,000 → 1,500 KiB; closed again 1,100)" in told
+    )
+    assert "keeps 2.50 % of a core busy with them, 1.00 % without" in told
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in told.splitlines()[5:]]
+    assert [(row[0], row[2], row[3]) for row in rows] == [
+        ("no page", "1.00", "1.00–1.00"),
+        ("pages", "0.900", "0.900–0.900"),
+        ("pages that show transactions", "0.550", "0.500–0.600"),
+    ]
+
+
+@pytest.mark.slow
+def test_pages_are_open_and_read_while_the_load_runs(tmp_path: Path) -> None:
+    said: list[str] = []
+    found = pages.run(tmp_path / "servers", 3, 2, 1.0, Lines(tmp_path / "lines"), said.append, idle_s=0.5)
+    loads = [it for it in found if it["measure"] == "load"]
+    assert [it["mode"] for it in loads] == [*MODES, *list(MODES)[::-1]]
+    assert [it["measure"] for it in found[:2]] == ["memory", "idle"]
+    for it in loads:
+        assert it["cpu_s_per_100k"] >= 0
+        assert (it["kib_per_page"] > 0) == (it["mode"] != "no page")
+        assert (it["frames_read"] > 0) == (it["mode"] != "no page")
+    by_mode = {mode: max(it["kib_per_page"] for it in loads if it["mode"] == mode) for mode in MODES}
+    assert by_mode["pages that show transactions"] > by_mode["pages"]
+    assert any("round 2: no page" in line for line in said)
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A snapshot under load: small ones are measured whole, and the file is what the tree was.
+
+
+@pytest.mark.slow
+def test_a_small_tree_is_measured(tmp_path: Path) -> None:
+    found = snapshots.run(Lines(tmp_path / "lines"), tmp_path, [(10, 50, ""), (1, 6000, "snappy")])
+    assert [json.loads(line) for line in (tmp_path / "lines").read_text().splitlines()] == found
+    for number, it in enumerate(found):
+        assert it["hold_ms"] > 0
+        assert it["size_mib"] > 0
+        assert it["late_max_ms"] >= it["late_p99_ms"]
+        # What was written meanwhile is in the log, so the directory holds all of it.
+        nodes = trio.run(load_directory, tmp_path / str(number)).tree.nodes
+        assert len(nodes) > it["parents"] * it["children"]
+    told = snapshots.summary(found)
+    assert "10 × 50" in told
+    assert "1 × 6,000 snappy" in told
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A follower that lost everything joins, snapshots are taken, and clients are served all the time.
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+@pytest.mark.skipif(generate.compiler() is None, reason="no C compiler")
+def test_the_longest_wait_of_all_is_told(tmp_path: Path) -> None:
+    workload = Workload(measure="waits", znodes=2000, clients=2, depth=4, rate=100, seconds=2.0, rounds=1)
+    contest = Contest({Trioquorum.name: Trioquorum}, 1, 0.0, tmp_path, Lines(tmp_path / "lines"))
+    (run,) = contest.run({"it": workload}).runs
+    assert run.figures["join_s"] > 0
+    assert run.figures["longest_ms"] >= run.figures["ping_max_ms"] > 0
+    assert run.latency_us[-1][0] / 1000 <= run.figures["longest_ms"]
