@@ -1,11 +1,16 @@
-"""What the page concludes from what it was told, tried in a browser without any server."""
+"""The page's code below its views, without any server: what it concludes, and how it encodes requests."""
 
 from typing import Any
 
 import pytest
 from playwright.sync_api import Page
 
+from trioquorum.wire.jute import Bool, Buffer, Int, Long, Record, Text
+
 pytestmark = pytest.mark.slow
+
+# ----------------------------------------------------------------------------------------------------------------------
+# What the page concludes from what it was told, tried in a browser without any server.
 
 MEMBERS = [{"id": peer, "role": "participant", "weight": 1, "group": None} for peer in (1, 2, 3)]
 
@@ -358,3 +363,36 @@ def test_a_member_without_a_feed_is_known_by_what_another_saw(modules: Page) -> 
     assert follows == [True, True, 1, 2, "peer 2 follows, epoch 2, zxid 0x200000005, leader 1"]
     assert gone[:2] == [False, False]
     assert gone[4] == "peer 2 unreachable"
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# The page's own encoding of requests, read by the server's.
+
+SIZES = (0, 1, 90, 116, 127, 128, 129, 10_000, 1_000_000)
+"""Of the data before the other fields, so that each kind of field comes where the buffer has to grow."""
+
+NAME = "/" + "é" * 300
+
+
+class Sent(Record):
+    data: Buffer
+    number: Int
+    text: Text
+    yes: Bool
+    zxid: Long
+    last: Text
+
+
+def test_records_of_every_size_arrive_whole(modules: Page) -> None:
+    written = modules.evaluate(
+        """async ([sizes, name]) => {
+            const { Writer } = await import("/net/jute.js");
+            const hex = (bytes) => [...bytes].map((byte) => byte.toString(16).padStart(2, "0")).join("");
+            return sizes.map((size) => hex(new Writer().buffer(new Uint8Array(size).fill(7))
+                .int(size).string(name).bool(true).long(-size).string("end").done()));
+        }""",
+        [SIZES, NAME],
+    )
+    for size, sent in zip(SIZES, written, strict=True):
+        whole = Sent(data=b"\x07" * size, number=size, text=NAME, yes=True, zxid=-size, last="end")
+        assert Sent.decode(bytes.fromhex(sent)) == whole, f"with {size} bytes of data"

@@ -1,18 +1,24 @@
-"""The page in a real Chromium: it loads, shows elections and partitions, looks back, keeps and opens recordings."""
+"""The page in a real Chromium: of an ensemble, of a feed with gaps, and of ``trioquorum simulate --live``."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import WebSocketRoute, expect
 
-from tests.browser.conftest import WITHIN_MS, RunningEnsemble, Watched
+from tests.browser.conftest import WITHIN_MS, RunningEnsemble, Started, Watched
+from trioquorum.admin.feed import EventFrame, frames_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.interop]
+
+# ----------------------------------------------------------------------------------------------------------------------
+# The page in a real Chromium: it loads, shows elections and partitions, looks back, keeps and opens recordings.
 
 ELECTION_WITHIN_MS = 20_000
 """From the kill of the leader until the page shows the next one. It takes well under a second on a quiet machine."""
@@ -198,3 +204,145 @@ def test_the_tasks_of_every_peer(opened: Watched) -> None:
     opened.tab("tasks")
     for peer in (1, 2, 3):
         expect(opened.page.locator(f'.task-tree[data-peer="{peer}"]')).to_contain_text("LogWriter.run")
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# What the page makes of a feed with gaps, and of somebody who wants less motion.
+
+
+class Leaky:
+    """All feeds go through here; while ``leaks`` their events are lost on the way, and nothing else is."""
+
+    def __init__(self, watched: Watched) -> None:
+        self.leaks = False
+        self.lost: set[str] = set()
+        watched.page.route_web_socket("**/feed", self._route)
+
+    def _route(self, page_end: WebSocketRoute) -> None:
+        peer_end = page_end.connect_to_server()
+
+        def passed(message: str | bytes) -> None:
+            assert isinstance(message, bytes)
+            events = {frame.fact["event"] for frame in frames_of(message) if isinstance(frame, EventFrame)}
+            if self.leaks and events:
+                self.lost |= events
+            else:
+                page_end.send(message)
+
+        peer_end.on_message(passed)
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Started]:
+    with Started(tmp_path_factory.mktemp("gaps"), "simulate", "--live") as running:
+        yield running
+
+
+def test_what_was_lost_on_the_way_is_asked_for_again(blank: Watched, started: Started) -> None:
+    leaky = Leaky(blank)
+    page = blank.page
+    page.goto(started.url)
+    leader = blank.leader()
+    struck = next(peer for peer in (1, 2, 3) if peer != leader)
+    blank.tab("events")
+    page.select_option(".view-events select", str(leader))
+    left = page.locator('.log [data-event="learner_left"]')
+    synced = page.locator('.log [data-event="learner_synced"]')
+    expect(synced).not_to_have_count(0)
+    lefts, syncs = left.count(), synced.count()
+    leaky.leaks = True
+    blank.order(struck, "kill")
+    blank.wait_role(struck, "unreachable")
+    blank.order(struck, "restart")
+    while not leaky.lost >= {"learner_left", "learner_synced"}:
+        page.wait_for_timeout(50)
+    assert (left.count(), synced.count()) == (lefts, syncs), "the page was told nothing"
+    leaky.leaks = False
+    blank.order(struck, "kill")  # whose events show that there were others before
+    expect(left).to_have_count(lefts + 2)
+    expect(synced).to_have_count(syncs + 1)
+    blank.order(struck, "restart")
+    expect(synced).to_have_count(syncs + 2)
+    assert blank.problems == []
+
+
+@pytest.mark.parametrize("motion", ["reduce", "no-preference"])
+def test_nothing_moves_for_who_wants_less_motion(blank: Watched, started: Started, motion: str) -> None:
+    page = blank.page
+    page.emulate_media(reduced_motion="reduce" if motion == "reduce" else "no-preference")
+    page.goto(started.url)
+    leader = blank.leader()
+    page.evaluate(
+        "() => { window.flew = 0; new MutationObserver((seen) => { for (const { addedNodes } of seen)"
+        " for (const node of addedNodes) window.flew += node.classList?.contains('flight') ?? false; })"
+        ".observe(document.querySelector('#picture'), { childList: true, subtree: true }); }"
+    )
+    page.locator("#picture").get_by_label("transactions").check()
+    zxid = page.locator(f'.peer[data-peer="{leader}"] .zxid')
+    seen = zxid.text_content() or ""
+    expect(zxid).not_to_have_text(seen)
+    other = next(peer for peer in (1, 2, 3) if peer != leader)
+    blank.order(other, "restart")  # it looks: votes come and go, and its frame would turn
+    page.wait_for_selector(f'.peer[data-peer="{other}"].serving')
+    moves = page.evaluate("document.getAnimations().length")
+    if motion == "reduce":
+        assert (page.evaluate("window.flew"), moves) == (0, 0)
+    else:
+        page.wait_for_function("window.flew > 0")
+    assert blank.problems == []
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# The page of ``trioquorum simulate --live``: peers in one process, shown and broken like those of an ensemble.
+
+
+@pytest.fixture
+def simulated(tmp_path: Path, blank: Watched) -> Iterator[Watched]:
+    """The page of a simulation that serves; nothing must have gone wrong in it at the end."""
+    with Started(tmp_path, "simulate", "--live") as started:
+        blank.page.goto(started.url)
+        blank.leader()
+        yield blank
+    assert blank.problems == []
+
+
+def test_a_killed_leader_and_the_next_one(simulated: Watched) -> None:
+    page = simulated.page
+    simulated.tab("election")
+    old = simulated.leader()
+    simulated.order(old, "kill")
+    simulated.wait_role(old, "unreachable")
+    expect(page.locator(f'#controls tr[data-peer="{old}"] .state')).to_have_text("✕ ended")
+    page.wait_for_selector(f'.peer.role-leading.serving:not([data-peer="{old}"])')
+    new = simulated.leader()
+    assert new != old
+    expect(page.locator(".election-summary")).to_contain_text(f"peer {new} was elected in round")
+    expect(page.locator("#summary")).to_contain_text("2 of 3 peers serve")
+    simulated.order(old, "restart")
+    page.wait_for_selector(f'.peer[data-peer="{old}"].serving')
+    expect(page.locator("#summary")).to_contain_text("3 of 3 peers serve")
+
+
+def test_a_paused_peer_and_a_partition(simulated: Watched) -> None:
+    page = simulated.page
+    leader = simulated.leader()
+    simulated.order(leader, "pause")
+    simulated.wait_role(leader, "paused")
+    page.wait_for_selector(f'.peer.role-leading.serving:not([data-peer="{leader}"])')
+    simulated.order(leader, "resume")
+    page.wait_for_selector(f'.peer[data-peer="{leader}"][data-role="following"].serving')
+    page.check(f'input[name="side-{leader}"][value="1"]')
+    page.click("#partition")
+    expect(page.locator(".links .cross")).to_have_count(2)
+    simulated.wait_role(leader, "looking")
+    page.click("#heal")
+    expect(page.locator(".links .cross")).to_have_count(0)
+    page.wait_for_selector(f'.peer[data-peer="{leader}"].serving')
+
+
+def test_writes_are_seen_without_anybody_writing(simulated: Watched) -> None:
+    shown = simulated.page.locator(f'.peer[data-peer="{simulated.leader()}"] .zxid')
+    expect(shown).to_have_text(re.compile(r"zxid 0x1[0-9a-f]{8}"))
+    before = shown.text_content()
+    assert before is not None
+    expect(shown).not_to_have_text(before)
