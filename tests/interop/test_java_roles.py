@@ -1,11 +1,15 @@
-"""Observers, their masters, and reconfigurations in ensembles of both kinds."""
+"""Who belongs to an ensemble of both kinds of servers, and as what: observers, their masters, reconfigurations."""
 
+import time
 from pathlib import Path
+from signal import SIGKILL
 
 import pytest
+from kazoo.client import KazooClient
+from kazoo.exceptions import ConnectionLoss, KazooException, NewConfigNoQuorumError
 
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.processes import four_letter, free_ports
+from tests.kit.processes import four_letter, free_ports, mode, wait_until
 from tests.kit.zookeepers import Kind, java_missing, package_version
 
 pytestmark = [
@@ -13,6 +17,9 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(java_missing() is not None, reason=str(java_missing())),
 ]
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Observers, their masters, and reconfigurations in ensembles of both kinds.
 
 
 def write_through(ensemble: MixedEnsemble, i: int) -> None:
@@ -70,3 +77,102 @@ def test_a_follower_feeds_an_observer_of_the_other_kind(tmp_path: Path, voters: 
         assert "zk_synced_observers\t1" in words[1], words[1]
         write_through(ensemble, 3)
         ensemble.wait_equal()
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Servers of the other kind join and leave a live ensemble by reconfiguration.
+
+HANDED_OVER_S = 5.0
+"""For a designated leader to serve, on a busy machine; alone it takes less than 2."""
+
+LINES = ["reconfigEnabled=true", "skipACL=yes"]
+
+
+def members(client: KazooClient) -> set[int]:
+    """Whom the committed configuration lists."""
+    text = client.retry(client.get, "/zookeeper/config")[0].decode()
+    return {int(line.partition("=")[0][7:]) for line in text.splitlines() if line.startswith("server.")}
+
+
+def reconfigure(client: KazooClient, joining: str | None, leaving: str | None, expected: set[int]) -> None:
+    """Change the membership; who removes the leader may be cut off before the answer.
+
+    A new leader refuses until a quorum has caught up with it.
+    """
+
+    def taken() -> bool:
+        try:
+            client.reconfig(joining, leaving, None)
+        except NewConfigNoQuorumError:
+            return False
+        except ConnectionLoss:
+            pass
+        return True
+
+    wait_until("a quorum is in step", taken, 60)
+    wait_until(f"the members are {expected}", lambda: members(client) == expected, 60)
+
+
+@pytest.mark.parametrize(("kind", "other"), [("java", "ours"), ("ours", "java")])
+def test_join_vote_lead_and_leave(tmp_path: Path, kind: Kind, other: Kind) -> None:
+    kinds: dict[int, Kind] = {1: kind, 2: kind, 3: kind, 4: other}
+    with MixedEnsemble(tmp_path, kinds, LINES, joining=[4]) as ensemble:
+        ensemble.start(1, 2, 3).wait_serving()
+        client = ensemble.client(timeout_s=20)
+        client.create("/before", b"x")
+        ensemble.start(4).wait_serving(4)  # A guest, until it is a member.
+        reconfigure(client, ensemble.server_lines[4], None, {1, 2, 3, 4})
+        ensemble.wait_equal()
+        wait_until("its vote counts", lambda: write_without(ensemble, client), 60)
+        for gone in (ensemble.leader(), min(ensemble.running)):
+            began = time.monotonic()
+            reconfigure(client, None, str(gone), members(client) - {gone})
+            took_s = time.monotonic() - began
+            print(f"without server {gone} after {took_s:.2f} s")
+            assert took_s < HANDED_OVER_S
+            ensemble.servers[gone].stop()
+            client.retry(client.set, "/before", b"%d" % gone)
+        assert len(members(client)) == 2
+        ensemble.wait_equal()
+        trees = ensemble.trees()
+        assert trees[0] == trees[1]
+        client.stop()
+        client.close()
+
+
+def write_without(ensemble: MixedEnsemble, client: KazooClient) -> bool:
+    """Write something."""
+    try:
+        client.create("/during", ephemeral=True)
+        client.delete("/during")
+    except KazooException:
+        return False
+    return mode(ensemble.ports[4]) in ("follower", "leader")
+
+
+def test_the_designated_leader_dies_at_once(tmp_path: Path) -> None:
+    kinds: dict[int, Kind] = {1: "ours", 2: "ours", 3: "ours", 4: "java", 5: "java"}
+    with MixedEnsemble(tmp_path, kinds, LINES) as ensemble:
+        ensemble.start(3, 4, 5).wait_serving()
+        ensemble.start(1, 2).wait_serving()
+        assert ensemble.leader() == 5
+        client = ensemble.client(timeout_s=20)
+        client.create("/before", b"x")
+        waiting = client.reconfig_async(None, "5", None, -1)
+        designated = wait_until(
+            "one is designated", lambda: next(filter(lambda i: leads(ensemble, i), (1, 2, 3, 4)), None)
+        )
+        ensemble.servers[designated].signal(SIGKILL)
+        ensemble.servers[designated].stop()
+        print(f"server {designated} was designated")
+        client.retry(client.set, "/before", b"y")
+        assert members(client) == {1, 2, 3, 4}
+        assert ensemble.leader() not in (designated, 5)
+        waiting.wait(1)
+        client.stop()
+        client.close()
+
+
+def leads(ensemble: MixedEnsemble, i: int) -> bool:
+    """Whether a server has begun to lead."""
+    return any(sign in ensemble.said(i) for sign in ("new=leading", "Peer state changed: leading"))

@@ -1,15 +1,21 @@
-"""kazoo's ``reconfig`` against real processes over TCP."""
+"""The members of real ensembles change: by kazoo's ``reconfig``, and by editing the files."""
 
-from collections.abc import Iterator
+import shutil
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Self
 
 import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import BadArgumentsException, BadVersionError, NewConfigNoQuorumError, NoAuthError
 
+from tests.kit.gaps import Writing
 from tests.kit.processes import Ensemble, mode, wait_until
 from trioquorum.tree.acl import digest_id
+
+# ----------------------------------------------------------------------------------------------------------------------
+# kazoo's ``reconfig`` against real processes over TCP.
 
 PASSWORD = "super:secret"
 EXTRA = f'reconfig_enabled = true\nsuper_digest = "{digest_id(PASSWORD.encode())}"'
@@ -68,3 +74,168 @@ def test_the_leader_leaves_and_comes_back(tmp_path: Path) -> None:
         wait_until("it is needed again", lambda: leader_of(ensemble, leader, rest[1]))
         with session(ensemble, leader) as client:
             assert client.get("/zookeeper/config")[0] == text
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Ensembles whose operators change the list of servers in the files, as the runbook says, while clients write.
+
+
+class Listed(Ensemble):
+    """Each server has a file of its own, with the servers that ``lists`` gives it; nobody is started unless named."""
+
+    def __init__(self, folder: Path, peers: int, extra: str = "") -> None:
+        super().__init__(folder, peers, tick_time_ms=500, extra=extra)
+        self._head, *self._parts = self.config.read_text().split("[[peer]]")
+        self.lists: dict[int, Iterable[int]] = {}
+
+    def start(self, *ids: int, listed: Iterable[int] = (), **more: object) -> Self:
+        for i in ids:
+            self.lists[i] = listed or self.lists[i]
+            self.config = self.folder / f"peers-of-{i}.toml"
+            self.config.write_text("[[peer]]".join([self._head, *(self._parts[other - 1] for other in self.lists[i])]))
+            super().start(i, **more)
+        return self
+
+    def restart(self, i: int, listed: Iterable[int]) -> None:
+        """One step: the server stops in order, and is back with another list."""
+        assert self.stop(i) == 0
+        self.start(i, listed=listed).wait_serving()
+        assert sum(mode == "leader" for mode in self.modes().values()) == 1
+
+    def lose_disk(self, i: int) -> None:
+        """The server is gone, and its disk is empty."""
+        self.kill(i)
+        shutil.rmtree(self.data_dir(i))
+
+
+def names(client: KazooClient) -> set[str]:
+    return {f"/{name}" for name in client.get_children("/")}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+def test_from_three_to_five_and_back(tmp_path: Path) -> None:
+    three, five = (1, 2, 3), (1, 2, 3, 4, 5)
+    with Listed(tmp_path, 5) as ensemble:
+        ensemble.start(*three, listed=three).wait_serving()
+        with Writing([ensemble.host(i) for i in three]) as writing:
+            ensemble.start(4, 5, listed=five).wait_serving()
+            leader = ensemble.leader()
+            for i in sorted(three, key=lambda i: i == leader):
+                ensemble.restart(i, five)
+            for i in three:
+                ensemble.restart(i, three)
+            for i in (4, 5):
+                assert ensemble.stop(i) == 0
+                ensemble.wait_serving()
+        # Each of the three serves, and has everything.
+        ensemble.wait_equal()
+        for i in three:
+            client = ensemble.client(i)
+            assert set(writing.acknowledged) <= names(client)
+            client.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+def test_two_lists_have_no_leader_each(tmp_path: Path) -> None:
+    """The old leader and a follower go on, while as many servers as are a quorum of the longer list have that one."""
+    three, five = (1, 2, 3), (1, 2, 3, 4, 5)
+    with Listed(tmp_path, 5) as ensemble:
+        ensemble.start(*three, listed=three).wait_serving()
+        away = ensemble.followers()[0]
+        assert ensemble.stop(away) == 0
+        ensemble.start(4, 5, listed=five)
+        ensemble.start(away, listed=five).wait_serving()
+        assert sorted(mode or "" for mode in ensemble.modes().values()) == ["follower"] * 4 + ["leader"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+def test_from_one_to_three(tmp_path: Path) -> None:
+    three = (1, 2, 3)
+    with Listed(tmp_path, 3) as ensemble:
+        ensemble.start(1, listed=(1,)).wait_serving()
+        client = ensemble.client(1)
+        client.create("/precious", b"x")
+        client.stop()
+        assert ensemble.stop(1) == 0
+        ensemble.start(1, listed=three)
+        ensemble.start(2, listed=three).wait_serving()  # The third is late.
+        ensemble.start(3, listed=three).wait_serving()
+        client = ensemble.client(3)
+        client.sync("/")
+        assert client.get("/precious")[0] == b"x"
+        client.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+def test_a_dead_machine_is_replaced(tmp_path: Path) -> None:
+    three = (1, 2, 3)
+    with Listed(tmp_path, 3) as ensemble:
+        ensemble.start(*three, listed=three).wait_serving()
+        with Writing([ensemble.host(i) for i in three]) as writing:
+            for i in three:
+                ensemble.lose_disk(i)
+                ensemble.start(i).wait_serving()
+        ensemble.wait_equal()
+        client = ensemble.client()
+        assert set(writing.acknowledged) <= names(client)
+        client.stop()
+        assert not any(ensemble.events(i, name) for i in three for name in ("history_kept", "voters_without_data"))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+def test_empty_disks_never_win(tmp_path: Path) -> None:
+    """Two that lost their disks begin anew: the third keeps what it has, says so, and brings it back as it says."""
+    three = (1, 2, 3)
+    with Listed(tmp_path, 3, "init_limit_ticks = 240") as ensemble:
+        ensemble.start(*three, listed=three).wait_serving()
+        client = ensemble.client()
+        client.create("/precious", b"x")
+        client.stop()
+        ensemble.wait_equal()
+        ensemble.kill(3)
+        ensemble.lose_disk(1)
+        ensemble.lose_disk(2)
+        ensemble.start(1, 2).wait_serving()
+        ensemble.start(3)
+        (told,) = wait_until("the third says why it does not join", lambda: ensemble.events(3, "history_kept"))
+        assert "version-2" in told["remedy"]
+        ensemble.lose_disk(1)
+        ensemble.lose_disk(2)
+        # The two must not find each other first, or they begin anew once more.
+        elections = len(ensemble.events(3, "elected"))
+        ensemble.start(1)
+        wait_until("both elect the third", lambda: len(ensemble.events(3, "elected")) > elections)
+        ensemble.start(2).wait_serving()
+        client = ensemble.client(1)
+        client.sync("/")
+        assert client.get("/precious")[0] == b"x"
+        client.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+def test_an_empty_disk_does_not_outvote_who_knows_more(tmp_path: Path) -> None:
+    """One server lags, another has lost its disk: together they wait for the one that has everything."""
+    three = (1, 2, 3)
+    with Listed(tmp_path, 3) as ensemble:
+        ensemble.start(*three, listed=three).wait_serving()
+        client = ensemble.client(1)
+        client.create("/first")
+        ensemble.kill(3)
+        client.retry(client.create, "/acknowledged")
+        client.stop()
+        ensemble.lose_disk(2)
+        ensemble.kill(1)
+        ensemble.start(2, 3)
+        told = wait_until("they say whom they wait for", lambda: ensemble.events(3, "voters_without_data"))
+        assert (told[0]["empty"], told[0]["missing"]) == ([2], [1])
+        ensemble.start(1).wait_serving()
+        client = ensemble.client(2)
+        client.sync("/")
+        assert {"/first", "/acknowledged"} <= names(client)
+        client.stop()

@@ -1,6 +1,7 @@
-"""Unmodified kazoo against three real peers: every operation, through every peer."""
+"""Unmodified kazoo against real peers: its operations, its recipes, and its own tests."""
 
 import threading
+import time
 import uuid
 from collections.abc import Iterator
 
@@ -19,9 +20,11 @@ from kazoo.exceptions import (
 )
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 
+from tests.interop.kazoo_suite.run import FOR_EVERY_RUN, NOT_FOR_EVERY_RUN, differences, judge, referee, run
 from tests.kit.processes import WITHIN_S, Served, wait_until
 
-pytestmark = pytest.mark.interop
+# ----------------------------------------------------------------------------------------------------------------------
+# Unmodified kazoo against three real peers: every operation, through every peer.
 
 
 @pytest.fixture(params=[1, 2, 3])
@@ -39,6 +42,7 @@ def base(zk: KazooClient) -> str:
     return path
 
 
+@pytest.mark.interop
 def test_create_get_set_delete(zk: KazooClient, base: str) -> None:
     path, stat = zk.create(f"{base}/a", b"one", include_data=True)
     assert path == f"{base}/a"
@@ -62,6 +66,7 @@ def test_create_get_set_delete(zk: KazooClient, base: str) -> None:
         zk.delete(path)
 
 
+@pytest.mark.interop
 def test_parent_stat_follows_children(zk: KazooClient, base: str) -> None:
     zk.create(f"{base}/a")
     created = zk.create(f"{base}/b", include_data=True)[1]
@@ -75,11 +80,13 @@ def test_parent_stat_follows_children(zk: KazooClient, base: str) -> None:
     assert (children, stat_of_children) == (["b"], stat)
 
 
+@pytest.mark.interop
 def test_null_and_empty_data_differ(zk: KazooClient, base: str) -> None:
     zk.create(f"{base}/empty", b"")
     assert zk.get(f"{base}/empty")[0] == b""
 
 
+@pytest.mark.interop
 def test_errors_of_create_and_delete(zk: KazooClient, base: str) -> None:
     zk.create(f"{base}/a")
     with pytest.raises(NodeExistsError):
@@ -94,6 +101,7 @@ def test_errors_of_create_and_delete(zk: KazooClient, base: str) -> None:
         zk.create(f"{base}/e/child")
 
 
+@pytest.mark.interop
 def test_sequence_numbers_count_creates_only(zk: KazooClient, base: str) -> None:
     names = [zk.create(f"{base}/n-", sequence=True) for _ in range(3)]
     assert names == [f"{base}/n-{i:010d}" for i in range(3)]
@@ -103,6 +111,7 @@ def test_sequence_numbers_count_creates_only(zk: KazooClient, base: str) -> None
     assert zk.create(f"{base}/m-", sequence=True, ephemeral=True) == f"{base}/m-{5:010d}"
 
 
+@pytest.mark.interop
 def test_ephemerals_belong_to_their_session(ensemble: Served, zk: KazooClient, base: str) -> None:
     other = ensemble.client()
     path = other.create(f"{base}/e", b"x", ephemeral=True)
@@ -117,6 +126,7 @@ def test_ephemerals_belong_to_their_session(ensemble: Served, zk: KazooClient, b
     other.close()
 
 
+@pytest.mark.interop
 def test_multi_is_all_or_nothing(zk: KazooClient, base: str) -> None:
     good = zk.transaction()
     good.create(f"{base}/a", b"1")
@@ -142,6 +152,7 @@ def test_multi_is_all_or_nothing(zk: KazooClient, base: str) -> None:
     assert zk.exists(f"{base}/b") is None
 
 
+@pytest.mark.interop
 def test_acls(ensemble: Served, zk: KazooClient, base: str) -> None:
     anybody = ensemble.client()
     zk.add_auth("digest", "bob:secret")
@@ -173,6 +184,7 @@ def test_acls(ensemble: Served, zk: KazooClient, base: str) -> None:
     anybody.close()
 
 
+@pytest.mark.interop
 def test_watches_fire_once_and_across_peers(
     ensemble: Served, zk: KazooClient, base: str, request: pytest.FixtureRequest
 ) -> None:
@@ -204,6 +216,7 @@ def test_watches_fire_once_and_across_peers(
     assert seen[2:] == [("CHANGED", f"{base}/w"), ("DELETED", f"{base}/w"), ("DELETED", f"{base}/w")]
 
 
+@pytest.mark.interop
 def test_a_thousand_sequential_nodes_from_ten_clients(ensemble: Served) -> None:
     base = f"/seq{uuid.uuid4().hex}"
     clients = [ensemble.client(1 + n % 3) for n in range(10)]
@@ -230,6 +243,7 @@ def test_a_thousand_sequential_nodes_from_ten_clients(ensemble: Served) -> None:
         client.close()
 
 
+@pytest.mark.interop
 def test_own_writes_are_visible_in_order(zk: KazooClient, base: str) -> None:
     """Pipelined: each read behind a write of its session sees it (client-protocol §20.1)."""
     path = zk.create(f"{base}/a", b"")
@@ -244,6 +258,7 @@ def test_own_writes_are_visible_in_order(zk: KazooClient, base: str) -> None:
         assert stat.version == i + 1
 
 
+@pytest.mark.interop
 def test_sync_shows_what_another_peer_wrote(ensemble: Served, base: str, zk: KazooClient) -> None:
     writer = ensemble.client()
     writer.sync(base)
@@ -255,7 +270,152 @@ def test_sync_shows_what_another_peer_wrote(ensemble: Served, base: str, zk: Kaz
     writer.close()
 
 
+@pytest.mark.interop
 def test_large_value_goes_through(zk: KazooClient, base: str) -> None:
     data = bytes(range(256)) * 4000
     zk.create(f"{base}/big", data)
     assert zk.get(f"{base}/big")[0] == data
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# kazoo's recipes between clients of different peers.
+
+
+@pytest.fixture
+def clients(ensemble: Served) -> Iterator[list[KazooClient]]:
+    made = [ensemble.client(i) for i in ensemble.ids]
+    yield made
+    for client in made:
+        client.stop()
+        client.close()
+
+
+@pytest.fixture
+def common(clients: list[KazooClient]) -> str:
+    path = f"/r{uuid.uuid4().hex}"
+    clients[0].create(path)
+    for client in clients:
+        client.sync(path)
+    return path
+
+
+def run_all(*targets: object) -> None:
+    threads = [threading.Thread(target=target) for target in targets]  # type: ignore[arg-type]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(30)
+        assert not thread.is_alive()
+
+
+@pytest.mark.interop
+def test_lock_is_held_by_one(clients: list[KazooClient], common: str) -> None:
+    inside: list[int] = []
+    overlaps: list[int] = []
+    done: list[int] = []
+
+    def work(n: int) -> None:
+        for _ in range(10):
+            with clients[n].Lock(f"{common}/lock", str(n)):
+                inside.append(n)
+                if len(inside) > 1:
+                    overlaps.append(n)
+                time.sleep(0.001)
+                inside.remove(n)
+                done.append(n)
+
+    run_all(*[lambda n=n: work(n) for n in range(3)])
+    assert (len(done), overlaps) == (30, [])
+
+
+@pytest.mark.interop
+def test_election_lets_each_lead_in_turn(clients: list[KazooClient], common: str) -> None:
+    led: list[int] = []
+    run_all(*[lambda n=n: clients[n].Election(f"{common}/election", str(n)).run(led.append, n) for n in range(3)])
+    assert sorted(led) == [0, 1, 2]
+
+
+@pytest.mark.interop
+def test_queue_gives_each_item_to_one(clients: list[KazooClient], common: str) -> None:
+    queues = [client.LockingQueue(f"{common}/queue") for client in clients]
+    for i in range(30):
+        queues[i % 3].put(str(i).encode())
+    taken: list[bytes] = []
+
+    def consume(n: int) -> None:
+        while (item := queues[n].get(timeout=1)) is not None:
+            taken.append(item)
+            assert queues[n].consume()
+
+    run_all(*[lambda n=n: consume(n) for n in range(3)])
+    assert sorted(taken, key=int) == [str(i).encode() for i in range(30)]
+
+
+@pytest.mark.interop
+def test_double_barrier_waits_for_all(clients: list[KazooClient], common: str) -> None:
+    entered: list[float] = []
+    came: list[float] = []
+
+    def take_part(n: int) -> None:
+        barrier = clients[n].DoubleBarrier(f"{common}/barrier", 3)
+        time.sleep(0.05 * n)
+        came.append(time.monotonic())
+        barrier.enter()
+        entered.append(time.monotonic())
+        barrier.leave()
+
+    run_all(*[lambda n=n: take_part(n) for n in range(3)])
+    assert len(entered) == 3
+    assert min(entered) >= max(came)
+
+
+@pytest.mark.interop
+def test_barrier_holds_until_removed(clients: list[KazooClient], common: str) -> None:
+    barrier = clients[0].Barrier(f"{common}/gate")
+    barrier.create()
+    clients[1].sync(f"{common}/gate")
+    waiting = clients[1].Barrier(f"{common}/gate")
+    assert waiting.wait(timeout=0.1) is False
+    barrier.remove()
+    assert waiting.wait(timeout=5) is True
+
+
+@pytest.mark.interop
+def test_counter_and_party(clients: list[KazooClient], common: str) -> None:
+    def count(n: int) -> None:
+        counter = clients[n].Counter(f"{common}/counter")
+        for _ in range(10):
+            counter += 1
+
+    run_all(*[lambda n=n: count(n) for n in range(3)])
+    clients[0].sync(f"{common}/counter")
+    assert clients[0].Counter(f"{common}/counter").value == 30
+    for n, client in enumerate(clients):
+        client.Party(f"{common}/party", str(n)).join()
+    clients[0].sync(f"{common}/party")
+    assert sorted(clients[0].Party(f"{common}/party")) == ["0", "1", "2"]
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# kazoo's own tests pass against us where they pass against Apache ZooKeeper.
+#
+# The whole suite is ``python -m tests.interop.kazoo_suite ours``, or ``inside`` with ``trioquorum.testing.kazoo`` in
+# the place of ``kazoo.testing``; here run the files that say most about a server.
+
+
+@pytest.mark.interop
+@pytest.mark.slow
+def test_what_passes_against_the_referee_passes_against_us() -> None:
+    found = run("inside", FOR_EVERY_RUN, NOT_FOR_EVERY_RUN)
+    assert judge(found) == []
+    expected = {
+        test
+        for test, outcome in referee().items()
+        if outcome == "passed" and test.startswith(tuple(f"tests/test_{file}.py" for file in FOR_EVERY_RUN))
+    }
+    assert len(found) > 0.9 * len(expected)
+
+
+def test_differences_are_of_tests_that_the_referee_passes() -> None:
+    passed = {test for test, outcome in referee().items() if outcome == "passed"}
+    assert differences().keys() <= passed

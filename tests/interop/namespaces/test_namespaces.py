@@ -1,0 +1,116 @@
+"""Real peers in network namespaces: what a run needs, a run under all faults, and writes while one part is sick."""
+
+import socket
+import struct
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.interop.namespaces import virtual
+from tests.interop.namespaces.half_sick import missing as missing_for_sickness, status_of
+from tests.interop.namespaces.nemesis import KINDS
+from tests.interop.namespaces.network import missing
+from tests.interop.namespaces.remains import as_proposed
+from tests.interop.namespaces.run import play
+from tests.interop.namespaces.scene import shut_down
+from tests.interop.namespaces.sickness import CASES, Patient, longest_pause, measure
+from trioquorum.client import connect
+from trioquorum.wire.records import Op
+from trioquorum.wire.txn import MultiTxn, SubTxn, Txn, TxnHeader
+
+pytestmark = pytest.mark.interop
+
+# ----------------------------------------------------------------------------------------------------------------------
+# What a run needs of the machine, and what it makes of logs; no namespaces here.
+
+
+async def test_a_connection_that_the_other_end_has_reset_is_shut_down_without_complaint() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        async with await trio.open_tcp_stream("127.0.0.1", server.getsockname()[1]) as stream:
+            accepted, _ = server.accept()
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            accepted.close()
+            shut_down(stream)
+            with pytest.raises(trio.BrokenResourceError):
+                await stream.send_all(b"1")
+        shut_down(stream)
+
+
+def test_a_multi_that_zookeeper_marked_as_failed_is_what_was_proposed() -> None:
+    header = TxnHeader(1, 2, 3, 4, Op.MULTI)
+    path = b"\0\0\0\2/a"
+    failed = SubTxn(Op.ERROR, b"\xff\xff\xff\x92")
+
+    def logged(first: SubTxn, second: SubTxn) -> bytes:
+        return as_proposed(Txn(header, MultiTxn([first, second])).encode())
+
+    assert logged(SubTxn(Op.ERROR, path), failed) == logged(SubTxn(Op.SET_DATA, path), failed)
+    assert logged(SubTxn(Op.ERROR, path), failed) != logged(SubTxn(Op.ERROR, path + b"b"), failed)
+    done = Txn(header, MultiTxn([SubTxn(Op.SET_DATA, path)])).encode()
+    assert as_proposed(done) == done
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Two minutes of everything that can go wrong with real peers, and nothing wrong in what their clients saw.
+
+SECONDS = 120.0
+SEED = 1
+
+
+@pytest.fixture(scope="module")
+def _namespaces() -> None:
+    reason = missing()
+    if reason is not None:
+        pytest.skip(reason)
+
+
+@pytest.mark.namespaces
+@pytest.mark.slow
+@pytest.mark.usefixtures("_namespaces")
+async def test_nothing_is_lost_or_wrong_whatever_happens(tmp_path: Path) -> None:
+    report = await play(tmp_path, SEED, SECONDS)
+    # It was worth something: every kind of fault, and calls of every outcome.
+    assert len(report.faults) == len(KINDS)
+    assert report.disk_stops > 0
+    assert report.epochs > 1
+    assert min(report.succeeded, report.unknown, report.watch_events, sum(report.failed.values())) > 0
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Writes go on while one part of an ensemble of real peers is sick, and ``status`` names that part.
+
+
+def test_a_pause_may_begin_before_the_sickness_or_outlast_it() -> None:
+    assert longest_pause([9, 13, 12, 17, 18], 10, 20) == 4
+    assert longest_pause([1, 9, 16, 19], 10, 20) == 7
+    assert longest_pause([11, 25], 10, 20) == 9
+    assert longest_pause([], 10, 20) == 10
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_writes_go_on_in_virtual_time(case: str) -> None:
+    outcome = virtual.measure(case, 10.0)
+    assert outcome.late_writes > 0
+    assert outcome.lost == []
+
+
+@pytest.mark.namespaces
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("case", "named"), [("hub", "does not reach peer"), ("leader-disk", "its disk has not answered")]
+)
+async def test_writes_go_on_and_the_sick_part_is_named(tmp_path: Path, case: str, named: str) -> None:
+    if (reason := missing_for_sickness()) is not None:
+        pytest.skip(reason)
+
+    async def examine(patient: Patient) -> None:
+        """Only the limit of the whole test ends these waits."""
+        while named not in " ".join((await status_of(patient)).split()):
+            await trio.sleep(3)
+        async with connect(patient.network.dial(patient.follower), connect_timeout_ms=60_000) as client:
+            await client.retry(client.set, "/", b"while it is sick")
+
+    outcome = await measure(tmp_path, case, 5.0, examine=examine)
+    assert outcome.acknowledged > 0
+    assert outcome.lost == []
