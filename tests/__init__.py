@@ -16,7 +16,6 @@ Beside them:
 ``replay``      conversations recorded from Apache ZooKeeper, played again
 ``scripts``     stories of the protocol as text files that one can read and rewrite (``pytest --rewrite``)
 ``sim``         the simulator: its rules and checkers, and the planted bugs that it must find
-``testkit``     what users import to test their own programs
 ``upstream``    the situations of Apache ZooKeeper's own server tests
 ==============  ========================================================================================================
 """

@@ -9,7 +9,7 @@ from hypothesis import settings
 IN_REAL_TIME = {
     "admin", "backup", "bench", "browser", "cli", "client", "docs", "fuzz", "hostile", "interop", "local",
     "monitor", "offline", "peer", "pipeline", "polling", "process", "promises", "replay", "server", "takeover",
-    "testkit", "transports", "upstream",
+    "testing", "transports", "upstream",
 }  # fmt: skip
 """Folders whose tests open real sockets or start processes: a busy machine can make them fail."""
 

@@ -22,7 +22,7 @@ TRAP = "scripts/test_traps.py::test_script[{}]"
 CASES = "upstream/test_cases.py::"
 RAW_LEADER = "upstream/test_raw_leader.py::"
 RAW_LEARNER = "upstream/test_raw_learner.py::"
-ENSEMBLE = "testkit/test_ensemble.py::"
+ENSEMBLE = "testing/test_ensemble.py::"
 LOCAL = "simulator/test_local_sessions.py::"
 RECONFIG = "reconfig/test_ensembles.py::"
 JOINING = "reconfig/test_crashes.py::"
@@ -266,10 +266,10 @@ ROWS: dict[int, Row] = {
     ),
     44: row(
         "timeouts within bounds; sessions are used again, move, expire on time, also after a change of the leader",
-        "testkit/test_zookeeper.py::test_the_server_grants_timeouts_between_two_and_twenty_ticks",
-        "testkit/test_zookeeper.py::test_a_silent_session_expires_at_its_tick",
-        "testkit/test_zookeeper.py::test_pings_keep_sessions_alive_everywhere",
-        "testkit/test_zookeeper.py::test_a_new_leader_gives_every_session_its_full_timeout",
+        "testing/test_zookeeper.py::test_the_server_grants_timeouts_between_two_and_twenty_ticks",
+        "testing/test_zookeeper.py::test_a_silent_session_expires_at_its_tick",
+        "testing/test_zookeeper.py::test_pings_keep_sessions_alive_everywhere",
+        "testing/test_zookeeper.py::test_a_new_leader_gives_every_session_its_full_timeout",
         ENSEMBLE + "test_five_peers_survive_their_leader",
         LOCAL + "test_it_comes_back_to_its_peer_and_to_no_other",
         LOCAL + "test_who_is_silent_is_expired_by_its_peer_or_by_the_leader",
