@@ -6,7 +6,7 @@ Beside them:
 ``bench``       the benchmark harness
 ``browser``     the live page in a real browser
 ``coverage``    which branches of the protocol the stories and the simulator take
-``docs``        the pages, the rules of the house, the promises to earlier versions
+``docs``        the pages, the rules of the house, the compiled build
 ``fuzz``        decoders and ports against mutated bytes
 ``hostile``     clients and strangers that hold to no protocol, at every port
 ``interop``     programs that others wrote: clients, and Apache ZooKeeper itself
@@ -15,7 +15,6 @@ Beside them:
 ``reconfig``    whole ensembles that change their members
 ``replay``      conversations recorded from Apache ZooKeeper, played again
 ``scripts``     stories of the protocol as text files that one can read and rewrite (``pytest --rewrite``)
-``sim``         the simulator: its rules and checkers, and the planted bugs that it must find
 ``upstream``    the situations of Apache ZooKeeper's own server tests
 ==============  ========================================================================================================
 """

@@ -421,7 +421,7 @@ ROWS: dict[int, Row] = {
 ELSEWHERE: dict[int, str] = {
     17: "TLS between peers is a transport's business: no scenario of the protocol",
     18: "SASL between peers: authentication, no scenario of the protocol",
-    64: "four-letter words concern one server alone, not the quorum; what reads them is tested in cli/test_status.py",
+    64: "four-letter words concern one server alone, not the quorum; they are tested in server/test_words.py",
 }
 """Scenarios without a test here, and why."""
 
