@@ -285,19 +285,28 @@ class Transports:
             self._by_scheme[scheme] = next(iter(found)).load()()
         return self._by_scheme[scheme]
 
+    def extended(self, **given: Transport) -> "Transports":
+        """The same, but with these transports for their schemes."""
+        return _Derived(self, lambda transport: transport, given)
+
+    def wrapped(self, wrap: Callable[[Transport], Transport]) -> "Transports":
+        """The same, but each transport is passed through ``wrap`` at its first use."""
+        return _Derived(self, wrap, {})
+
     def on_all_addresses(self) -> "Transports":
         """The same, but each listener is bound to every address of this host, at the port that was given."""
-        return _OnAllAddresses(self)
+        return self.wrapped(_ListensEverywhere)
 
 
-class _OnAllAddresses(Transports):
-    def __init__(self, inner: Transports) -> None:
-        super().__init__()
+class _Derived(Transports):
+    def __init__(self, inner: Transports, wrap: Callable[[Transport], Transport], given: dict[str, Transport]) -> None:
+        super().__init__(**given)
         self._inner = inner
+        self._wrap = wrap
 
     def __getitem__(self, scheme: str) -> Transport:
         if scheme not in self._by_scheme:
-            self._by_scheme[scheme] = _ListensEverywhere(self._inner[scheme])
+            self._by_scheme[scheme] = self._wrap(self._inner[scheme])
         return self._by_scheme[scheme]
 
 

@@ -1,4 +1,4 @@
-"""What a transport must do: every transport that is registered runs through all of this."""
+"""What a transport must do: every registered transport runs through all of this, and that of test ensembles."""
 
 import gc
 import ssl
@@ -15,6 +15,7 @@ import trustme
 from trio.testing import wait_all_tasks_blocked
 
 from trioquorum.errors import ConnectFailed, LinkClosed, LocalProtocolError, PeerProtocolError
+from trioquorum.testing.server_thread import ThreadNetwork, ThreadTransport
 from trioquorum.transport import ENTRY_POINT_GROUP, Address, Link, Listener, Transport, Transports
 from trioquorum_transports.websocket import WebSocketTransport
 
@@ -23,13 +24,15 @@ QUIET_S = 0.01  # real sockets: nobody woke for this long, so everybody waits fo
 BUFFERED_BYTES_MAX = 32 << 20  # what may be under way between two ends, generously
 
 
-@pytest.fixture(params=sorted({point.name for point in entry_points(group=ENTRY_POINT_GROUP)}))
+@pytest.fixture(params=sorted({point.name for point in entry_points(group=ENTRY_POINT_GROUP)} | {"memory+threads"}))
 def scheme(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
 @pytest.fixture
 def transport(scheme: str) -> Transport:
+    if scheme == "memory+threads":
+        return ThreadTransport(ThreadNetwork(), "127.0.0.1")
     return secure() if scheme == "wss" else Transports()[scheme]
 
 

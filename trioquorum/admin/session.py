@@ -14,7 +14,7 @@ from trioquorum.admin import websockets
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
 from trioquorum.framing import FrameSplitter
-from trioquorum.transport import Address, Link, Transport, Transports
+from trioquorum.transport import Address, Link, Transports
 
 SCHEME: Final = "admin"
 PLACE: Final = Address(SCHEME, "inside")
@@ -106,17 +106,7 @@ class AdminTransport:
 
     def added_to(self, others: Transports) -> Transports:
         """``others``, and this one."""
-        return _With(self, others)
-
-
-class _With(Transports):
-    def __init__(self, inside: AdminTransport, others: Transports) -> None:
-        super().__init__()
-        self._inside = inside
-        self._others = others
-
-    def __getitem__(self, scheme: str) -> Transport:
-        return self._inside if scheme == SCHEME else self._others[scheme]
+        return others.extended(**{SCHEME: self})
 
 
 CLIENT_PROTOCOL: Final = "trioquorum.client"

@@ -7,7 +7,7 @@ nothing watches over it any more.
 
 import argparse
 import sys
-from collections.abc import AsyncIterable, Iterable, Mapping
+from collections.abc import AsyncIterable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -18,118 +18,37 @@ import trio
 from trioquorum.admin.beside import serve
 from trioquorum.admin.settings import AdminSettings, settings_of
 from trioquorum.config import ServerConfig, load_peers_toml
-from trioquorum.errors import LinkClosed, PeerProtocolError
+from trioquorum.cuts import CutLink, Cuts
 from trioquorum.events import Events
 from trioquorum.peer.run import Surroundings
 from trioquorum.process.log import configure, logged_events
 from trioquorum.process.running import allow_many_files, print_error, until_signalled
 from trioquorum.transport import Address, Link, Listener, Transport, Transports
 
-# Links between peers that can be cut at will: how ``trioquorum ensemble`` makes a partition on one machine.
-#
-# The end that dialled a link knows whose it is, and holds back what goes either way over it while the two are parted;
-# so does the other one with the links that it dialled. Nothing is lost: after the partition what was held arrives, as
-# TCP resends it.
 
+class CutTransport:
+    """``inner``, but the links that this peer dials to other peers obey ``cuts``.
 
-class Cuts:
-    """From which peers this one is parted."""
+    Only the end that dialled a link knows whose it is. That is enough, since it holds back both directions.
+    """
 
-    def __init__(self) -> None:
-        self._parted: frozenset[int] = frozenset()
-        self._changed = trio.Event()
-
-    def part_from(self, peers: Iterable[int]) -> None:
-        """Let nothing pass to and from these, and everything to and from all others."""
-        self._parted = frozenset(peers)
-        self._changed.set()
-        self._changed = trio.Event()
-
-    async def wait_unparted(self, peer: int) -> None:
-        """Wait while this peer is parted from ``peer``."""
-        while peer in self._parted:
-            await self._changed.wait()
-        await trio.lowlevel.checkpoint()
-
-
-class CutLink:
-    """A link that this peer dialled."""
-
-    def __init__(self, link: Link, peer: int, cuts: Cuts) -> None:
-        self._link = link
-        self._peer = peer
+    def __init__(self, config: ServerConfig, cuts: Cuts, inner: Transport) -> None:
+        self._my_id = config.my_id
+        self._peers = addresses_of(config)
         self._cuts = cuts
-        self._held: bytes | LinkClosed | PeerProtocolError | None = None
-
-    @property
-    def remote(self) -> str:
-        """As the link below."""
-        return self._link.remote
-
-    async def send(self, frame: bytes) -> None:
-        """Send when there is a way.
-
-        Raises:
-            LinkClosed: the link is gone.
-            LocalProtocolError: the frame is larger than the link's limit.
-        """
-        await self._cuts.wait_unparted(self._peer)
-        await self._link.send(frame)
-
-    async def receive(self) -> bytes:
-        """The next frame, or the end, once there is a way for it.
-
-        Raises:
-            LinkClosed: the link is gone.
-            PeerProtocolError: the other end sent a frame over the limit.
-        """
-        if self._held is None:
-            try:
-                self._held = await self._link.receive()
-            except (LinkClosed, PeerProtocolError) as ended:
-                self._held = ended
-        await self._cuts.wait_unparted(self._peer)
-        held, self._held = self._held, None
-        if isinstance(held, Exception):
-            raise held
-        return held
-
-    async def aclose(self) -> None:
-        """Close at once."""
-        await self._link.aclose()
-
-
-class CutTransports(Transports):
-    """``inner``, but links to ``addresses``, which say whose they are, can be cut."""
-
-    def __init__(self, inner: Transports, addresses: Mapping[Address, int], cuts: Cuts) -> None:
-        super().__init__()
         self._inner = inner
-        self._addresses = addresses
-        self._cuts = cuts
-
-    def __getitem__(self, scheme: str) -> Transport:
-        if scheme not in self._by_scheme:
-            self._by_scheme[scheme] = _CutTransport(self._inner[scheme], self._addresses, self._cuts)
-        return self._by_scheme[scheme]
-
-
-class _CutTransport:
-    def __init__(self, inner: Transport, addresses: Mapping[Address, int], cuts: Cuts) -> None:
-        self._inner = inner
-        self._addresses = addresses
-        self._cuts = cuts
 
     async def listen(self, address: Address, *, frame_bytes_max: int) -> Listener:
+        """``Transport.listen``."""
         return await self._inner.listen(address, frame_bytes_max=frame_bytes_max)
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> Link:
-        peer = self._addresses.get(address)
-        if peer is None:
+        """``Transport.connect``."""
+        if address not in self._peers:
             return await self._inner.connect(address, frame_bytes_max=frame_bytes_max)
-        await self._cuts.wait_unparted(peer)
-        link = await self._inner.connect(address, frame_bytes_max=frame_bytes_max)
-        return CutLink(link, peer, self._cuts)
+        nodes = self._my_id, self._peers[address]
+        await self._cuts.wait_healed(nodes)
+        return CutLink(await self._inner.connect(address, frame_bytes_max=frame_bytes_max), self._cuts, nodes)
 
 
 LINE_BYTES_MAX: Final = 4096
@@ -166,13 +85,13 @@ async def run(config: ServerConfig, events: Events, admin: AdminSettings | None)
         Everything that ``admin.beside.serve`` raises.
     """
     cuts = Cuts()
-    around = Surroundings(transports=CutTransports(Transports(), addresses_of(config), cuts))
+    around = Surroundings(transports=Transports().wrapped(partial(CutTransport, config, cuts)))
     async with trio.lowlevel.FdStream(STDIN) as orders:
         lines = Lines(orders)
-        if not await _obey_next(lines, cuts):
+        if not await _obey_next(lines, cuts, config.my_id):
             return
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_receive_orders, lines, cuts, nursery.cancel_scope, name="orders")
+            nursery.start_soon(_receive_orders, lines, cuts, config.my_id, nursery.cancel_scope, name="orders")
             await serve(config, events, admin, around)
             nursery.cancel_scope.cancel(reason="the peer ended")
 
@@ -205,17 +124,17 @@ class Lines:
         return line
 
 
-async def _obey_next(lines: Lines, cuts: Cuts) -> bool:
+async def _obey_next(lines: Lines, cuts: Cuts, my_id: int) -> bool:
     """Carry the next order out; false when there is none."""
     line = await lines.next()
     if line is None:
         return False
-    cuts.part_from(msgspec.json.decode(line, type=list[int]))
+    cuts.partition([[my_id], msgspec.json.decode(line, type=list[int])])
     return True
 
 
-async def _receive_orders(lines: Lines, cuts: Cuts, scope: trio.CancelScope) -> None:
-    while await _obey_next(lines, cuts):
+async def _receive_orders(lines: Lines, cuts: Cuts, my_id: int, scope: trio.CancelScope) -> None:
+    while await _obey_next(lines, cuts, my_id):
         pass
     scope.cancel(reason="nobody watches over this peer any more")
 

@@ -207,21 +207,7 @@ class _TlsLink:
 
 def secured(transports: Transports, tls: PeerTls) -> Transports:
     """The same transports, of which TCP is spoken as ``tls`` says."""
-    return _Secured(transports, tls)
-
-
-class _Secured(Transports):
-    def __init__(self, inner: Transports, tls: PeerTls) -> None:
-        super().__init__()
-        self._inner = inner
-        self._tls = tls
-
-    def __getitem__(self, scheme: str) -> Transport:
-        if scheme != _SCHEME:
-            return self._inner[scheme]
-        if scheme not in self._by_scheme:
-            self._by_scheme[scheme] = _TlsTransport(self._inner[scheme], self._tls)
-        return self._by_scheme[scheme]
+    return transports.extended(**{_SCHEME: _TlsTransport(transports[_SCHEME], tls)})
 
 
 class _TlsTransport:

@@ -26,6 +26,7 @@ import trio
 from trioquorum.client import Client, Observer, State, connect
 from trioquorum.config import PeerSpec, ServerConfig, Settings, check
 from trioquorum.config.security import AuthSettings
+from trioquorum.cuts import pairs_between
 from trioquorum.events import Event
 from trioquorum.limits import Limits, Throttles
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -37,7 +38,6 @@ from trioquorum.testing.network import (
     Network,
     dial_over,
     node_name,
-    pairs_between,
 )
 from trioquorum.testing.peer import Failed, Life, MemoryPeer
 from trioquorum.testing.safety import Safety

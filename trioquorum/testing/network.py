@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterable
 from importlib.metadata import entry_points
-from itertools import combinations, product
 from random import Random
 from typing import Final, Protocol
 
@@ -123,11 +122,6 @@ def new_network() -> SimulatedNetwork:
         if make is not None:
             return make()
     raise ConfigError("no installed transport for memory:// can be simulated; install trioquorum with its transports")
-
-
-def pairs_between(groups: Iterable[Iterable[str]]) -> list[tuple[str, str]]:
-    """Every two nodes that are of different groups."""
-    return [pair for sides in combinations(map(list, groups), 2) for pair in product(*sides)]
 
 
 def node_name(peer: int) -> str:

@@ -3,13 +3,14 @@
 import errno
 import os
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
 import trio
 
 from trioquorum.config import ServerConfig
+from trioquorum.cuts import CutLink, Cuts
 from trioquorum.errors import ConnectFailed, LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.events import DigestMismatch, Established, Event, Events, StateChanged
 from trioquorum.peer.run import Surroundings, serve
@@ -19,139 +20,106 @@ from trioquorum.process.trio_thread import Main, ThreadEnded, TrioThread
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import Effect, MemoryDisk
 from trioquorum.testing.configuration import ReservedPort
-from trioquorum.testing.network import pairs_between
 from trioquorum.transport import Address, Transports
 
-# Links between the peers of a test's ensemble, each of which runs in a thread of its own: queues, with cuts.
+# Links between the peers of a test's ensemble, each of which runs in a thread of its own: queues, inside ``CutLink``.
 #
-# A cut holds back what is on its way, as TCP sends again what was dropped; dialling across it hangs. All methods of
-# ``ThreadNetwork`` may be called from any thread.
+# The memory transport cannot serve here, because it belongs to one run of Trio. All methods of ``ThreadNetwork`` may be
+# called from any thread.
 
 BUFFER_BYTES_MAX: Final = 4 << 20
 """Sent and not received, in one direction of a link; a larger frame goes alone."""
 
 
 class _Sleeper:
-    """Where tasks of one run of Trio wait; ``wake`` may be called from any thread."""
+    """Where tasks of the run of Trio that has ``token`` wait; ``wake`` may be called from any thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, token: trio.lowlevel.TrioToken) -> None:
+        self.token = token
         self._lot = trio.lowlevel.ParkingLot()
-        self._token = trio.lowlevel.current_trio_token()
 
     async def sleep(self) -> None:
         await self._lot.park()
 
     def wake(self) -> None:
         try:
-            self._token.run_sync_soon(self._lot.unpark_all, idempotent=True)
+            self.token.run_sync_soon(self._lot.unpark_all, idempotent=True)
         except trio.RunFinishedError:
             return  # No thread sleeps there any more.
 
 
-class _Direction:
-    """One direction of a link. Each counter has one thread that changes it."""
+class _ThreadLink:
+    """One end of a ``NowaitLink``, for the run of Trio that has ``token``. Each counter is changed by one thread."""
 
-    def __init__(self) -> None:
-        self.frames: deque[bytes] = deque()
-        self.ended = ""  # why nothing more will come
-        self.put_bytes = 0
-        self.taken_bytes = 0
-
-    def has_room(self, size: int) -> bool:
-        waiting = self.put_bytes - self.taken_bytes
-        return not waiting or waiting + size <= BUFFER_BYTES_MAX
-
-
-class ThreadLink:
-    """One end of a ``Link``; it belongs to the run of Trio that made it."""
+    other: "_ThreadLink"
 
     def __init__(
-        self,
-        network: "ThreadNetwork",
-        nodes: tuple[str, str],
-        outbox: _Direction,
-        inbox: _Direction,
-        frame_bytes_max: int,
+        self, node: str, token: trio.lowlevel.TrioToken, frame_bytes_max: int, open_ends: "set[_ThreadLink]"
     ) -> None:
-        """``nodes`` are this end's and the other one's."""
-        self.nodes = nodes
-        self.sleeper = _Sleeper()
-        self.other: ThreadLink | None = None
-        self._network = network
-        self._outbox, self._inbox = outbox, inbox
+        self.node = node
+        self._sleeper = _Sleeper(token)
         self._frame_bytes_max = frame_bytes_max
-        network.ends.add(self)
+        self._open_ends = open_ends
+        self._inbox: deque[bytes] = deque()
+        self._sent_bytes = 0
+        self._received_bytes = 0
+        self._ended = ""  # why this end sends nothing more
 
     @property
     def remote(self) -> str:
-        """``memory://node`` of the other end."""
-        return f"memory://{self.nodes[1]}"
+        return f"memory://{self.other.node}"
 
     def send_nowait(self, frame: bytes) -> int | None:
-        """``NowaitLink.send_nowait``."""
-        if len(frame) > self._frame_bytes_max or self._gone() or not self._outbox.has_room(len(frame)):
+        other = self.other
+        unread = self._sent_bytes - other._received_bytes
+        full = unread and unread + len(frame) > BUFFER_BYTES_MAX
+        if full or len(frame) > self._frame_bytes_max or self._ended or other._ended:
             return None
-        self._outbox.put_bytes += len(frame)
-        self._outbox.frames.append(frame)
-        if self.other is not None:
-            self.other.sleeper.wake()
+        self._sent_bytes += len(frame)
+        other._inbox.append(frame)
+        other._sleeper.wake()
         return 0
 
     async def send_rest(self) -> None:
-        """Nothing is ever left."""
         await trio.lowlevel.checkpoint()
 
     async def send(self, frame: bytes) -> None:
-        """``Link.send``."""
         if len(frame) > self._frame_bytes_max:
             raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
         await trio.lowlevel.checkpoint()
         while self.send_nowait(frame) is None:
-            if reason := self._gone():
+            if reason := self._ended or self.other._ended:
                 raise LinkClosed(f"{self.remote}: {reason}")
-            await self.sleeper.sleep()
+            await self._sleeper.sleep()
 
     async def receive(self) -> bytes:
-        """``Link.receive``."""
         await trio.lowlevel.checkpoint()
-        inbox = self._inbox
         while True:
-            if self._outbox.ended == _HERE:
-                raise LinkClosed(f"{self.remote}: {_HERE}")
-            if not self._network.parted(*self.nodes):
-                if inbox.frames:
-                    break
-                if inbox.ended:
-                    raise LinkClosed(f"{self.remote}: {inbox.ended}")
-            await self.sleeper.sleep()
-        frame = inbox.frames.popleft()
-        inbox.taken_bytes += len(frame)
-        if self.other is not None:
-            self.other.sleeper.wake()
+            # The end is read first: the other thread may send a last frame and close between the two reads.
+            reason = self._ended or self.other._ended
+            if self._inbox and not self._ended:
+                break
+            if reason:
+                raise LinkClosed(f"{self.remote}: {reason}")
+            await self._sleeper.sleep()
+        frame = self._inbox.popleft()
+        self._received_bytes += len(frame)
+        self.other._sleeper.wake()
         if len(frame) > self._frame_bytes_max:
-            self.end(_HERE)
+            self.end("closed")
             raise PeerProtocolError(f"a frame of {len(frame)} bytes came, at most {self._frame_bytes_max} are allowed")
         return frame
 
-    def _gone(self) -> str:
-        """Why nothing can be sent; what the other end did is not known across a cut."""
-        return self._outbox.ended or ("" if self._network.parted(*self.nodes) else self._inbox.ended)
-
     async def aclose(self) -> None:
-        """``Link.aclose``."""
-        self.end(_HERE)
+        self.end("closed")
         await trio.lowlevel.checkpoint()
 
     def end(self, reason: str) -> None:
-        """Nothing more goes out from here; the other end hears of it behind what was sent."""
-        self._outbox.ended = self._outbox.ended or reason
-        self._network.ends.discard(self)
-        self.sleeper.wake()
-        if self.other is not None:
-            self.other.sleeper.wake()
-
-
-_HERE: Final = "closed"
+        """Send nothing more; the other end is notified after the frames that were sent."""
+        self._ended = self._ended or reason
+        self._open_ends.discard(self)
+        self._sleeper.wake()
+        self.other._sleeper.wake()
 
 
 class _Listener:
@@ -160,105 +128,59 @@ class _Listener:
     def __init__(self, network: "ThreadNetwork", address: Address, frame_bytes_max: int) -> None:
         self.address = address
         self.frame_bytes_max = frame_bytes_max
-        self.sleeper = _Sleeper()
-        self.backlog: deque[tuple[ThreadLink, _Direction, _Direction]] = deque()
+        self.sleeper = _Sleeper(trio.lowlevel.current_trio_token())
+        self._backlog: deque[_ThreadLink] = deque()
         self._network = network
         self._closed = False
 
-    async def accept(self) -> ThreadLink:
-        """``Listener.accept``."""
+    async def accept(self) -> CutLink:
         await trio.lowlevel.checkpoint()
-        while not self.backlog:
-            if self._closed:
-                raise LinkClosed(f"{self.address}: the listener was closed")
+        while not self._closed:
+            if self._backlog:
+                return self._network.with_cuts(self._backlog.popleft())
             await self.sleeper.sleep()
-        dialled, there, back = self.backlog.popleft()
-        here, caller = reversed(dialled.nodes)
-        link = ThreadLink(self._network, (here, caller), back, there, self.frame_bytes_max)
-        link.other, dialled.other = dialled, link
-        return link
+        raise LinkClosed(f"{self.address}: the listener was closed")
 
     async def aclose(self) -> None:
-        """``Listener.aclose``."""
         self.close()
         await trio.lowlevel.checkpoint()
 
     def close(self) -> None:
-        """``aclose`` without the checkpoint."""
         if not self._closed:
             self._closed = True
             self._network.listeners.pop((self.address.host, self.address.port), None)
-            self._refuse()
+            for end in self._backlog.copy():
+                end.end("nobody accepted it")
             self.sleeper.wake()
 
-    def offer(self, dialled: ThreadLink, there: _Direction, back: _Direction) -> None:
+    def offer(self, end: _ThreadLink) -> None:
         """Queue a link for ``accept``; called in the dialler's thread."""
-        self.backlog.append((dialled, there, back))
+        self._backlog.append(end)
         self.sleeper.wake()
         if self._closed:
-            self._refuse()
-
-    def _refuse(self) -> None:
-        while self.backlog:
-            dialled, _, back = self.backlog.popleft()
-            back.ended = "nobody accepted it"
-            dialled.sleeper.wake()
+            end.end("nobody accepted it")
 
 
 class ThreadNetwork:
-    """Names, links and cuts. A peer's node is the host of its addresses."""
+    """Listeners, links and cuts. A peer's node is the host of its addresses."""
 
     def __init__(self) -> None:
         self.listeners: dict[tuple[str, int], _Listener] = {}
-        self.ends: set[ThreadLink] = set()
-        self._diallers: set[_Sleeper] = set()
-        self._cuts: frozenset[tuple[str, str]] = frozenset()
+        self.open_ends: set[_ThreadLink] = set()
+        self.cuts = Cuts()
 
-    def transport(self, node: str) -> "ThreadTransport":
-        """The transport of one node."""
-        return ThreadTransport(self, node)
-
-    def parted(self, a: str, b: str) -> bool:
-        """Whether there is a cut between two nodes."""
-        return (a, b) in self._cuts
-
-    def partition(self, groups: Iterable[Iterable[str]]) -> None:
-        """Cut every way between nodes of different groups, and no other; without groups nothing is cut."""
-        pairs = pairs_between(groups)
-        self._cuts = frozenset(pairs + [(b, a) for a, b in pairs])
-        for each in [*(end.sleeper for end in self.ends.copy()), *self._diallers.copy()]:
-            each.wake()
+    def with_cuts(self, end: _ThreadLink) -> CutLink:
+        """Both ends of a link obey the cuts, so that neither notices across one that the other has closed."""
+        return CutLink(end, self.cuts, (end.node, end.other.node))
 
     def node_down(self, node: str) -> None:
         """Break all links and listeners of a node at once, as its death does; it may listen again later."""
         for (host, _), listener in list(self.listeners.items()):
             if host == node:
                 listener.close()
-        for end in self.ends.copy():
-            if end.nodes[0] == node:
+        for end in self.open_ends.copy():
+            if end.node == node:
                 end.end("went down")
-
-    async def dial(self, node: str, address: Address, frame_bytes_max: int) -> ThreadLink:
-        """A link from ``node`` to the listener of ``address``; hangs while there is a cut between them.
-
-        Raises:
-            ConnectFailed: nothing listens there.
-        """
-        await trio.lowlevel.checkpoint()
-        sleeper = _Sleeper()
-        self._diallers.add(sleeper)
-        try:
-            while self.parted(node, address.host):
-                await sleeper.sleep()
-        finally:
-            self._diallers.discard(sleeper)
-        listener = self.listeners.get((address.host, address.port))
-        if listener is None:
-            raise ConnectFailed(f"{address}: nobody listens")
-        there, back = _Direction(), _Direction()
-        dialled = ThreadLink(self, (node, address.host), there, back, frame_bytes_max)
-        listener.offer(dialled, there, back)
-        return dialled
 
 
 class ThreadTransport:
@@ -277,9 +199,19 @@ class ThreadTransport:
         listener = self._network.listeners[name] = _Listener(self._network, address, frame_bytes_max)
         return listener
 
-    async def connect(self, address: Address, *, frame_bytes_max: int) -> ThreadLink:
+    async def connect(self, address: Address, *, frame_bytes_max: int) -> CutLink:
         """``Transport.connect``."""
-        return await self._network.dial(self._node, address, frame_bytes_max)
+        network = self._network
+        await network.cuts.wait_healed((self._node, address.host))
+        listener = network.listeners.get((address.host, address.port))
+        if listener is None:
+            raise ConnectFailed(f"{address}: nobody listens")
+        here = _ThreadLink(self._node, trio.lowlevel.current_trio_token(), frame_bytes_max, network.open_ends)
+        there = _ThreadLink(address.host, listener.sleeper.token, listener.frame_bytes_max, network.open_ends)
+        here.other, there.other = there, here
+        network.open_ends.update((here, there))
+        listener.offer(there)
+        return network.with_cuts(here)
 
 
 T = TypeVar("T")
@@ -370,7 +302,8 @@ class ServerThread:
             raise
 
     def _main(self) -> Main[object]:
-        transports = Transports() if self._network is None else Transports(memory=self._network.transport(self.name))
+        network = self._network
+        transports = Transports() if network is None else Transports(memory=ThreadTransport(network, self.name))
         around = Surroundings(
             transports=transports, disks=(self.disk, self.disk), on_database=self._loaded, on_service=self._leads
         )

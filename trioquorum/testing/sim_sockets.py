@@ -281,17 +281,11 @@ class _Sockets:
         return await self._transport.connect(address, frame_bytes_max=frame_bytes_max)
 
 
-class _WithSockets(Transports):
-    """``inner``, with sockets at the client port in memory."""
-
-    def __init__(self, inner: Transports, rng: Random) -> None:
-        super().__init__(memory=_Sockets(inner["memory"], rng))
-        self._inner = inner
-
-    def __getitem__(self, scheme: str) -> Transport:
-        return super().__getitem__(scheme) if scheme == "memory" else self._inner[scheme]
-
-
 def with_sockets(reaches: Callable[[Transport], Transports], rng: Random) -> Callable[[Transport], Transports]:
     """``reaches`` of a ``MemoryPeer`` whose clients come over sockets."""
-    return lambda network: _WithSockets(reaches(network), rng)
+
+    def reaches_with_sockets(network: Transport) -> Transports:
+        inner = reaches(network)
+        return inner.extended(memory=_Sockets(inner["memory"], rng))
+
+    return reaches_with_sockets

@@ -462,7 +462,7 @@ class ZooKeeper:
 
     def _cut(self) -> None:
         if self._network is not None:
-            self._network.partition([f"peer{number}" for number in group] for group in self._groups)
+            self._network.cuts.partition([f"peer{number}" for number in group] for group in self._groups)
 
     def _awake(self) -> dict[int, ServerThread]:
         return {number: each for number, each in self._servers.items() if each.running and not each.paused}
