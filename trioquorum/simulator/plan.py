@@ -180,6 +180,7 @@ RARE_WORKLOADS: Final[Mapping[str, float]] = {
     "narrow": 0.3,
     "resuming": 0.1,
     "sharing": 0.12,
+    "rush": 0.25,
 }
 """Others beside them, and how many plans have each."""
 

@@ -9,6 +9,7 @@ import anyio
 import trio
 
 from trioquorum.client import Client, Dial, connect
+from trioquorum.client.words import read_mntr, read_srvr
 from trioquorum.errors import Code, ConnectFailed, LinkClosed, RequestFailed
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.testing.ensemble import MemoryEnsemble
@@ -38,6 +39,7 @@ from trioquorum.wire.records import (
     WhoAmIResponse,
     Xid,
 )
+from trioquorum.wire.zxid import hexadecimal
 
 QUESTIONER: Final = "questioner"
 ANSWERED_WITHIN_S: Final = 10.0
@@ -253,6 +255,9 @@ REFUSED: Final = (
 )
 """Requests that end a connection: of no type there is, and with a proof that is none."""
 
+ALL_WORDS_TICK_MS: Final = 2000
+"""Only ensembles with this tick are asked every word: the others would ping a great deal meanwhile."""
+
 AHEAD: Final = 1000
 """Transactions, or versions: more than there will be."""
 _GOODBYE: Final = (Op.CLOSE_SESSION, Op.CLOSE_SESSION)
@@ -273,18 +278,15 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
         del terms[leader]
     fed = 0
     for peer, term in terms.items():
-        lines = await _word(ensemble, peer, "mntr")
-        told = {name.removeprefix("zk_"): value for name, _, value in (line.partition("\t") for line in lines)}
+        told = read_mntr(await _word(ensemble, peer, "mntr"))
+        said = read_srvr(await _word(ensemble, peer, "srvr"))
         tree = ensemble.peers[peer].database.tree
         expected: dict[str, object] = dict.fromkeys(_NOTHING, 0)
-        expected |= {
-            "server_state": "standalone" if alone else term.role,
-            "znode_count": len(tree.nodes) + 1,
-            "last_zxid": tree.last_zxid,
-        }
+        expected |= {"znode_count": len(tree.nodes) + 1, "last_zxid": tree.last_zxid}
+        _same(peer, {"role": said.role}, {"role": "standalone" if alone else term.role})
         if not alone:
             expected["quorum_size"] = len(ensemble.peers[leader].configs[0].voters)
-            fed += int(told.get("synced_observers", 0))
+            fed += told.get("synced_observers", 0)
         if peer == leader and not alone:
             expected |= {"synced_followers": roles["follower"], "pending_syncs": 0}
         _same(peer, told, expected)
@@ -295,6 +297,8 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
         await _sends_away_who_is_ahead(ensemble, peer)
         if not throttled:
             await check_conversation(ensemble, peer)
+    if terms and ensemble.peers[leader].config.tick_time_ms == ALL_WORDS_TICK_MS:
+        await _tells_of_its_clients(ensemble, max(terms))
     _same_members(ensemble, terms)
     await _lets_users_log_in(ensemble)
     if not alone:
@@ -316,14 +320,41 @@ _NOTHING: Final = (
 )
 
 
-def _same(peer: int, told: Mapping[str, str], expected: Mapping[str, object]) -> None:
-    others = {name: told.get(name) for name, value in expected.items() if told.get(name) != str(value)}
+def _same(peer: int, told: Mapping[str, object], expected: Mapping[str, object]) -> None:
+    others = {name: told.get(name) for name, value in expected.items() if told.get(name) != value}
     wanted = {name: expected[name] for name in others}
     invariant(not others, "a server tells of itself what is so", peer=peer, told=others, is_so=wanted)
 
 
-async def _word(ensemble: MemoryEnsemble, peer: int, word: str) -> list[str]:
-    return (await answer(ensemble, peer, word.encode())).decode().splitlines()
+async def _word(ensemble: MemoryEnsemble, peer: int, word: str) -> str:
+    return (await answer(ensemble, peer, word.encode())).decode()
+
+
+async def _tells_of_its_clients(ensemble: MemoryEnsemble, peer: int) -> None:
+    """Each word shows the one client of ``peer`` with its watch, also after counters were reset."""
+    async with ensemble.client(peer) as client:
+        await client.create(PATH)
+        await client.get(PATH, watch=lambda _: None)
+        session, me = hexadecimal(client.session), ensemble.peers[peer]
+        shown = {
+            "ruok": "imok",
+            "isro": "rw",
+            "envi": "zookeeper.version=",
+            "conf": f"serverId={me.config.my_id}\n",
+            "dirs": "datadir_size: ",
+            "wchs": "1 connections watching 1 paths\nTotal watches:1\n",
+            "wchc": f"{session}\n\t{PATH}\n",
+            "wchp": f"{PATH}\n\t{session}\n",
+            "crst": "reset",
+            "srst": "reset",
+            "cons": f"sid={session},",
+            "stat": f"Node count: {len(me.database.tree.nodes) + 1}\n",
+            "dump": f"sessionId: {session}\n",
+        }
+        for word, part in shown.items():
+            told = await _word(ensemble, peer, word)
+            invariant(part in told, "a server tells of itself what is so", peer=peer, word=word, lacks=part, told=told)
+        await client.delete(PATH)
 
 
 async def _refuses_what_nobody_knows(ensemble: MemoryEnsemble, peer: int, other: int, *, local: bool) -> None:

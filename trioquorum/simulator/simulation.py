@@ -7,8 +7,8 @@
 - **liveness**: all faults end. Within a bound all peers must serve under one leader, and every call must return.
 - **checks**: what clients saw is compared with what the servers committed (``checkers``), and the peers' trees and
   disks with each other (``settled``).
-- **questions**, **lasting faults**, **handing over**, **restoring**: the ensemble at rest gets requests and faults that
-  no workload brings (``questions``, ``lasting_faults``, ``at_rest``).
+- **questions**, **lasting faults**, **handing over**, **half sick**, **replacing**, **restoring**: the ensemble at rest
+  gets requests and faults that no workload brings (``questions``, ``lasting_faults``, ``at_rest``, ``half_sick``).
 - **shutdown**: no link, listener or task may be left.
 
 A run must depend on nothing but its plan, or a failure could not be repeated. So every part draws from a ``Random`` of
@@ -51,7 +51,8 @@ from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.scene import SimScene
 from trioquorum.simulator.settled import settled_tree
 from trioquorum.simulator.strikes import STRIKES
-from trioquorum.simulator.strikes.lists import list_all
+from trioquorum.simulator.strikes.lists import list_all, replaced_machine_counts
+from trioquorum.simulator.strikes.network import patience_s
 from trioquorum.simulator.trace import Tell as Tell, Trace as Trace
 from trioquorum.simulator.truth import Truth, committed
 from trioquorum.simulator.workloads import ALL_WORKLOADS, Workload, storm
@@ -338,6 +339,8 @@ class Run:
                 await at_rest.hands_over(ensemble, answer_s=2 * self.plan.delay_s + self.plan.flush_s)
                 self.phase = "half sick"
                 await half_sick.check(self.nemesis)
+                self.phase = "replacing"
+                await replaced_machine_counts(self.nemesis)
         if self.plan.restores and not self.plan.java:
             self.phase = "restoring"
             await at_rest.restores(ensemble)
@@ -351,6 +354,10 @@ class Run:
     async def _heal(self, ensemble: MemoryEnsemble, nursery: trio.Nursery) -> None:
         began = trio.current_time()
         await self.nemesis.calm(nursery)
+        busy_until = max(self.nemesis.disk(peer).busy_until for peer in self.nemesis.begun())
+        if busy_until > trio.current_time() + self.plan.flush_s:
+            # A learner that waits for its disk in a synchronisation finds its link dead only afterwards.
+            self.nemesis.noticed_at = max(self.nemesis.noticed_at, busy_until + patience_s(self.plan))
         if self.plan.relists:
             # This may restart peers, also in a run whose strikes all found nothing to do.
             self.nemesis.struck_since = min(self.nemesis.struck_since, began)

@@ -1,7 +1,8 @@
 """Client sockets of a peer in memory: ``server/sockets.py`` as in production, over links that pass for sockets.
 
 A kernel takes some of what it is given, or nothing for a while, and hands over what came in pieces of any size. Here
-a seed decides. Readiness is reported as epoll does: again and again while it lasts.
+a seed decides. Readiness is reported as epoll does: again and again while it lasts, and of room only when there is much
+of it. So a socket may take bytes before it is reported as writable.
 """
 
 import errno
@@ -28,8 +29,11 @@ SHORT_SHARE: Final = 0.1
 FULL_S_MAX: Final = 0.02
 """A kernel that took only a part has room again after this time at most."""
 
+EARLY_SHARE: Final = 0.5
+"""How often it takes bytes before that time."""
+
 UNREAD_S: Final = 0.1
-"""One whose client reads nothing is asked again after this time."""
+"""A kernel whose client reads nothing is asked again after this time."""
 
 _FIRST_FD: Final = 1 << 20
 
@@ -47,6 +51,7 @@ class SimSocket:
         self._rng = rng
         self._wake = wake
         self._inbox = b""
+        self._word: bool | None = None
 
     def fileno(self) -> int:
         """The number by which it is polled."""
@@ -55,6 +60,8 @@ class SimSocket:
     def came(self, data: bytes) -> None:
         """These bytes arrived; the link is read on when they were ``taken``."""
         self._inbox = data
+        if self._word is None:
+            self._word = data[:4].isalpha()
         self.taken = trio.Event()
         self._wake()
 
@@ -95,7 +102,8 @@ class SimSocket:
             raise BrokenPipeError(errno.EPIPE, "the client has gone")
         now = trio.current_time()
         size = self._some(min(len(data), CHUNK_BYTES_MAX))
-        if now < self.full_until or self.link.send_nowait(bytes(data[:size])) is None:
+        full = now < self.full_until and self._rng.random() >= EARLY_SHARE
+        if full or self.link.send_nowait(bytes(data[:size])) is None:
             self.full_until = max(self.full_until, now + UNREAD_S)
             raise BlockingIOError(errno.EAGAIN, "no room")
         if size < len(data):
@@ -103,6 +111,8 @@ class SimSocket:
         return size
 
     def _some(self, size: int) -> int:
+        if self._word:
+            return size  # The answer tells of the real process, too: no draw may depend on its length.
         return self._rng.randint(1, size) if size > 1 and self._rng.random() < SHORT_SHARE else size
 
     def shutdown(self, how: int, /) -> None:

@@ -159,6 +159,10 @@ def _check_end(
     heard = any(begin <= max(lost_at - timeout_s, 0.0) and told_at <= end for begin, end in quiet)
     if not heard or history.was_apart(record.client, lost_at):
         return
+    if any(end <= told_at for _, end in still) and not any(call.zxid for call in record.calls):
+        # A leader that stood still and has been replaced does not know the sessions of its successor. It sends away
+        # clients that have seen a later zxid, but this one has seen none, and has nothing to lose.
+        return
     silent_s = told_at - lost_at - sum(max(min(told_at, end) - max(lost_at, begin), 0.0) for begin, end in still)
     invariant(
         silent_s >= LIVES_ON * timeout_s,

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 import trio
 
+from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Strike
 from trioquorum.storage.epochs import CURRENT
@@ -20,6 +21,9 @@ PATIENCE_S: Final = 5.0
 
 CRASH_SHARE: Final = 0.3
 """How often a server is killed instead of stopped before it gets it."""
+
+REPLACED_SHARE: Final = 0.2
+"""In how many runs a machine is replaced at rest."""
 
 
 async def new_list(nemesis: Nemesis, strike: Strike) -> None:
@@ -91,16 +95,52 @@ async def empty_disk(nemesis: Nemesis, strike: Strike) -> None:
     if any((nemesis.disk(it).epoch(CURRENT) or 0) == 0 for it in others):
         return
     known = [config for it in nemesis.begun() for config in ensemble.peers[it].configs]
-    if nemesis.plan.stormy and not all(config.contains_quorum(config.voters - {peer}) for config in known):
-        return  # The members have become so few that nobody could vote without it.
+    needed = not all(config.contains_quorum(config.voters - {peer}) for config in known)
+    if needed and (nemesis.plan.stormy or nemesis.plan.groups):
+        return  # Every quorum has it: the members have become few, or its group is small.
     nemesis.damaged.add(peer)
-    nemesis.power_off(peer)
-    await ensemble.wait_down(peer)
+    await _empty(nemesis, peer)
     nemesis.begin(strike, f"peer {peer}")
-    nemesis.ever_damaged.add(peer)
-    ensemble.peers[peer].disk = nemesis.new_disk(peer)
-    ensemble.safety.wiped(peer)
     await nemesis.revive(peer, strike.lasts_s)
     while ensemble.peers[peer].established is None:
         await trio.sleep(1)
     nemesis.damaged.discard(peer)
+
+
+async def replaced_machine_counts(nemesis: Nemesis) -> None:
+    """At rest: a follower comes back with an empty disk, and then the leader dies. The others must elect one.
+
+    Most runs end before a replaced machine is needed. Where empty disks may not vote, this is always asked.
+
+    Raises:
+        InvariantViolation: it does not come back, or nobody leads afterwards.
+    """
+    ensemble, plan = nemesis.ensemble, nemesis.plan
+    rng = random.Random(f"replaced/{plan.seed}")
+    leader = await ensemble.wait_serving()
+    members = ensemble.peers[leader].configs[0]
+    wanted = rng.random() < REPLACED_SHARE or not plan.settings.get("trust_empty_data", True)
+    spare = all(members.contains_quorum(members.voters - {peer}) for peer in members.voters)
+    if not (wanted and spare and members.voters.issubset(ensemble.running())) or plan.stormy:
+        return
+    peer = rng.choice(sorted(members.voters - {leader}))
+    nemesis.tell("empty_disk", f"peer {peer}, and then leader {leader} dies")
+    try:
+        await _empty(nemesis, peer)
+        await ensemble.start(peer)
+        leader = await ensemble.wait_serving()
+        await ensemble.crash(leader)
+        await ensemble.wait_serving()
+        await ensemble.start(leader)
+        await ensemble.wait_serving()
+    except trio.TooSlowError as error:
+        raise InvariantViolation(f"a replaced machine counts like any other: peer={peer} {error}") from None
+
+
+async def _empty(nemesis: Nemesis, peer: int) -> None:
+    """Cut a peer's power, and give it an empty disk."""
+    nemesis.power_off(peer)
+    await nemesis.ensemble.wait_down(peer)
+    nemesis.ever_damaged.add(peer)
+    nemesis.ensemble.peers[peer].disk = nemesis.new_disk(peer)
+    nemesis.ensemble.safety.wiped(peer)

@@ -147,7 +147,7 @@ async def dead_links(nemesis: Nemesis, strike: Strike, a: str, b: str) -> None:
     """Links between two peers that stand for both, and through which nothing ever comes again; new ones are well."""
     nemesis.begin(strike, f"{a} - {b}")
     nemesis.network.stall_links(a, b)
-    nemesis.noticed_at = trio.current_time() + patience_s(nemesis.plan)
+    nemesis.noticed_at = max(nemesis.noticed_at, trio.current_time() + patience_s(nemesis.plan))
     await trio.lowlevel.checkpoint()
 
 

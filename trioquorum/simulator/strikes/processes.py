@@ -182,7 +182,7 @@ async def vanish(nemesis: Nemesis, strike: Strike) -> None:
     for other in nemesis.begun():
         if other != peer:
             nemesis.network.stall_links(nemesis.node(peer), nemesis.node(other))
-    nemesis.noticed_at = trio.current_time() + patience_s(nemesis.plan)
+    nemesis.noticed_at = max(nemesis.noticed_at, trio.current_time() + patience_s(nemesis.plan))
     nemesis.power_off(peer)
     await nemesis.revive(peer, REVIVE_S * strike.b)
 

@@ -10,6 +10,7 @@ from trioquorum.simulator.workloads.quotas import Quotas
 from trioquorum.simulator.workloads.recipes import Ephemerals, Lock, Recipes, Watching
 from trioquorum.simulator.workloads.register import Bank, Crowd, Readers, Register
 from trioquorum.simulator.workloads.resuming import Resuming
+from trioquorum.simulator.workloads.rush import Rush
 from trioquorum.simulator.workloads.sharing import Sharing
 from trioquorum.simulator.workloads.storm import Storm
 
@@ -18,7 +19,7 @@ WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
 )
 """By name, those that any ensemble bears."""
 
-_ON_TOP: Final = (Mixed, Narrow, Recipes, Quotas, Secrets, Crowd, Storm, Resuming, Sharing)
+_ON_TOP: Final = (Mixed, Narrow, Recipes, Quotas, Secrets, Crowd, Storm, Resuming, Sharing, Rush)
 
 ALL_WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
     {**WORKLOADS, **{workload.name: workload for workload in _ON_TOP}}
@@ -39,6 +40,7 @@ __all__ = [
     "Recipes",
     "Register",
     "Resuming",
+    "Rush",
     "Scene",
     "Secrets",
     "Sharing",

@@ -212,6 +212,7 @@ class Terms:
         self._leaders: dict[int, int] = {}
         self._knows: dict[int, tuple[int, int]] = {}  # (currentEpoch, last zxid) of each peer since it looks
         self._forgetful: set[int] = set()  # they lost data: votes for them may be older
+        self._served: set[int] = set()  # since they last loaded their data
         self._least: dict[tuple[int, int], tuple[int, int]] = {}  # (round, peer) → the least that it knew in it
 
     def of(self, epoch: int, leader: int) -> Term:
@@ -287,7 +288,11 @@ class Terms:
 
     def event(self, peer: int, event: events.Event) -> None:
         """Look at an event of ``peer``."""
+        if isinstance(event, events.Established):
+            self._served.add(peer)
         match event:
+            case events.DatabaseLoaded() | events.DataUntrusted():
+                self._served.discard(peer)
             case events.PhaseChanged(phase="synchronization" | "broadcast", epoch=epoch) if self._leads(peer):
                 leader = self._leaders.setdefault(epoch, peer)
                 invariant(leader == peer, "one leader per epoch", epoch=epoch, leader=leader, second=peer)
@@ -295,6 +300,7 @@ class Terms:
                     self.of(epoch, peer).configs = self._view.configs(peer)
                 self.check_promised(epoch, peer)
             case events.RoundStarted(round=number, zxid=zxid, peer_epoch=current):
+                invariant(zxid != -1 or peer not in self._served, "who has served votes with its history", peer=peer)
                 self._knows[peer] = current, max(zxid, first_of(current)) if zxid >= 0 else zxid
                 self._takes_part(peer, number)
             case events.VoteChanged(round=number):
