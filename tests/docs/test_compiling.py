@@ -16,7 +16,6 @@ import pytest
 # The modules that ``ops/compiled`` compiles are such that mypyc can; what it could not is refused, with the reason.
 
 ROOT = Path(__file__).parents[2]
-EVENTS = sorted(file.stem for file in (ROOT / "trioquorum/events").glob("[a-z]*.py"))
 
 
 @pytest.fixture(scope="module")
@@ -100,7 +99,7 @@ def test_the_compiler_reads_what_modules_import_and_no_more(
 ) -> None:
     monkeypatch.chdir(ROOT)
     read = compiling.imported_by(["trioquorum/metrics.py"])
-    assert read == ["trioquorum/events.py", *(f"trioquorum/events/{name}.py" for name in EVENTS)]
+    assert read == ["trioquorum/events.py"]
 
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -1,6 +1,8 @@
 """The sockets of simulated clients: a kernel that takes and gives what it likes, in order and without a loss."""
 
+from contextlib import suppress
 from random import Random
+from select import POLLOUT
 
 import pytest
 import trio
@@ -81,3 +83,22 @@ def test_such_a_run_is_the_same_each_time() -> None:
     assert plan.sockets
     assert first.failure is None
     assert first.digest == second.digest
+
+
+async def test_a_socket_may_take_bytes_before_it_is_reported_as_writable(autojump_clock: MockClock) -> None:
+    sock, taken = SimSocket(7, Link(1000), Random(1), lambda: None), 0  # type: ignore[arg-type]
+    for _ in range(20):
+        sock.full_until = trio.current_time() + 1
+        assert not sock.ready(POLLOUT, trio.current_time())
+        with suppress(BlockingIOError):
+            taken += sock.send(b"x")
+    assert 0 < taken < 20
+
+
+async def test_the_length_of_the_answer_to_a_word_draws_nothing(autojump_clock: MockClock) -> None:
+    rng = Random(1)
+    sock, before = SimSocket(7, Link(1000), rng, lambda: None), rng.getstate()  # type: ignore[arg-type]
+    sock.came(b"mntr")
+    assert sock.recv(100) == b"mntr"
+    assert [sock.send(DATA[:100]) for _ in range(50)] == [100] * 50
+    assert rng.getstate() == before

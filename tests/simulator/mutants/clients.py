@@ -20,6 +20,7 @@ from trioquorum.pipeline.service import Service
 from trioquorum.server.sockets import SocketClient, Sockets
 from trioquorum.simulator.plan import Strike
 from trioquorum.tree import reads
+from trioquorum.tree.prep import PendingChanges
 from trioquorum.tree.watches import Mode, Watcher, WatchTable
 from trioquorum.wire.client import REQUEST_HEADER, event_frame, reply
 from trioquorum.wire.records import Op
@@ -206,6 +207,7 @@ def event_counts_as_a_transaction_that_was_seen(patch: pytest.MonkeyPatch) -> No
     "servers keep to the protocol",
     "a server tells of itself what is so",
     "truncated ReplyHeader",
+    "a sound ensemble answers soon",
     workloads=("mixed",),
     seeds=4,
     sockets=True,
@@ -247,3 +249,19 @@ def holder_goes_on_until_a_server_tells_it(patch: pytest.MonkeyPatch) -> None:
 @mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=10, safety_s=20.0)
 def writer_waits_for_writers_only(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ReadWriteLock, "writing", lambda self, *, timeout: self._readers.first(self._write, timeout=timeout))
+
+
+# Of requests that are under way together
+
+
+@mutant("trioquorum", "a session's end names all its ephemerals", workloads=("rush",), seeds=6, flush_s=0.02)
+def end_of_a_session_takes_the_node_of_the_next_owner(patch: pytest.MonkeyPatch) -> None:
+    """Neither the deletion of its ephemeral nor the new node of that name is committed yet."""
+    real = PendingChanges.ephemerals_of
+
+    def ephemerals_of(self: PendingChanges, session: int) -> Iterator[str | None]:
+        pending = self._changes
+        again = {path for path in self._tree.ephemerals.get(session, ()) if path in pending and pending[path].exists}
+        yield from sorted(again.union(filter(None, real(self, session))))
+
+    patch.setattr(PendingChanges, "ephemerals_of", ephemerals_of)

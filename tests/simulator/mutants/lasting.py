@@ -8,6 +8,7 @@ import trio
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.events import Events
 from trioquorum.storage import snapshots
+from trioquorum.storage.database import Database
 from trioquorum.storage.disk import Shelf
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_queue import NowaitWriter
@@ -81,3 +82,21 @@ def one_snapshot_is_enough(patch: pytest.MonkeyPatch) -> None:
         await real(files, logs, 1, events, history)
 
     patch.setattr(snapshots, "purge", purge)
+
+
+@mutant(
+    "trioquorum",
+    "who has served votes with its history",
+    safety_s=1.0,
+    settings={"tick_time_ms": 500, "trust_empty_data": False},
+)
+def replaced_machine_stays_without_a_vote(patch: pytest.MonkeyPatch) -> None:
+    """Until its next start, though it has the leader's snapshot."""
+    real = Database.replace
+
+    async def replace(self: Database, *args: Any) -> None:
+        trusted = self._trusted
+        await real(self, *args)
+        self._trusted = trusted
+
+    patch.setattr(Database, "replace", replace)
