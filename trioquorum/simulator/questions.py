@@ -278,8 +278,8 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
         del terms[leader]
     fed = 0
     for peer, term in terms.items():
-        told = read_mntr(await _word(ensemble, peer, "mntr"))
         said = read_srvr(await _word(ensemble, peer, "srvr"))
+        told = read_mntr(await _word(ensemble, peer, "mntr"))  # Last: a container may go at any time.
         tree = ensemble.peers[peer].database.tree
         expected: dict[str, object] = dict.fromkeys(_NOTHING, 0)
         expected |= {"znode_count": len(tree.nodes) + 1, "last_zxid": tree.last_zxid}
@@ -348,7 +348,7 @@ async def _tells_of_its_clients(ensemble: MemoryEnsemble, peer: int) -> None:
             "crst": "reset",
             "srst": "reset",
             "cons": f"sid={session},",
-            "stat": f"Node count: {len(me.database.tree.nodes) + 1}\n",
+            "stat": "Clients:\n /",
             "dump": f"sessionId: {session}\n",
         }
         for word, part in shown.items():

@@ -153,7 +153,7 @@ class Recipes(Workload):
 
     async def _step(self, client: Client) -> None:
         await trio.lowlevel.checkpoint()
-        work = self.rng.choice((self._hold, self._count, self._put, self._take))
+        work = self.rng.choice((self._hold, self._count, self._replace, self._put, self._take, self._consume))
         with trio.move_on_after(PATIENCE_S):
             try:
                 await work(client)
@@ -176,10 +176,30 @@ class Recipes(Workload):
         await SharedCounter(client, f"{RECIPES}/counter").add(1)
         self.counted += 1
 
+    async def _replace(self, client: Client) -> None:
+        counter = SharedCounter(client, f"{RECIPES}/counter")
+        before = await counter.value()
+        self.tried += 1
+        if await counter.replace(before, before + 1):
+            self.counted += 1
+        else:
+            self.tried -= 1
+
     async def _put(self, client: Client) -> None:
-        entry = self.unique()
-        await Queue(client, f"{RECIPES}/queue").put(entry)
-        self.put.add(entry)
+        queue, entries = Queue(client, f"{RECIPES}/queue"), [self.unique() for _ in range(self.rng.randint(1, 4))]
+        await (queue.put_all(entries) if entries[1:] else queue.put(entries[0]))
+        self.put.update(entries)
+
+    async def _consume(self, client: Client) -> None:
+        """For a while; the last entry is mostly given back."""
+
+        async def work(entry: bytes) -> None:
+            await self.pause()
+            self.taken.add(entry)
+
+        with trio.move_on_after(self.rng.uniform(0.0, PATIENCE_S / 4)):
+            await Queue(client, f"{RECIPES}/queue").run(work)
+        await trio.lowlevel.checkpoint()
 
     async def _take(self, client: Client) -> None:
         async with Queue(client, f"{RECIPES}/queue").taken() as entry:

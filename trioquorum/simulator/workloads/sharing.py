@@ -73,7 +73,7 @@ class Sharing(Workload):
         self._added = 0
         self._recipes: list[Callable[[str, Client], Awaitable[None]]] = [
             *(self._lock, self._lock_both, self._read_or_write, self._semaphore, self._lead, self._partition),
-            *(self._lease, self._meet, self._count),
+            *(self._lease, self._meet, self._count, self._stand, self._wait_at_gate),
         ]
         self.rng.shuffle(self._recipes)
 
@@ -140,6 +140,30 @@ class Sharing(Workload):
         election = recipes.Election(client, f"{BASE}/office")
         await election.run(lambda _: self._use(name, client, "office"), name.encode())
         await election.leader()
+
+    async def _stand(self, name: str, client: Client) -> None:
+        """The same office, by a candidate that looks whether it leads."""
+        async with recipes.Election(client, f"{BASE}/office").standing(name.encode()) as candidacy:
+            while not candidacy.leads:
+                await candidacy.changed()
+            with self._using(client, "office"), trio.move_on_after(self.rng.uniform(0.0, TURN_S / 2)):
+                await trio.lowlevel.checkpoint()
+                while candidacy.leads:
+                    await candidacy.changed()
+
+    async def _wait_at_gate(self, name: str, client: Client) -> None:
+        gate, opens = recipes.Barrier(client, f"{BASE}/gate-{self.unique().decode()}"), trio.Event()
+
+        async def open_later() -> None:
+            await self.pause()
+            opens.set()
+            await gate.open()
+
+        await gate.close()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(open_later)
+            await gate.wait()
+            invariant(opens.is_set(), "a closed barrier lets nobody pass", client=name)
 
     async def _partition(self, name: str, client: Client) -> None:
         async def work(item: str) -> None:
