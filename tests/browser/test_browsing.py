@@ -128,7 +128,7 @@ def test_what_one_edits_is_not_lost_when_somebody_else_writes(tree: Watched, cli
     expect(page.locator(".znode").get_by_role("button", name="Watched")).to_be_visible()
     page.fill(".data", "mine")
     client.set("/shared", b"theirs")
-    expect(page.locator(".znode .problem")).to_contain_text("Somebody else has changed this")
+    expect(page.locator(".znode .problem")).to_contain_text("Another client has changed this")
     expect(page.locator(".data")).to_have_value("mine")
     go(tree, "/many")
     go(tree, "/shared")

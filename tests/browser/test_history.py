@@ -148,7 +148,7 @@ def test_crashes_and_partitions_of_a_simulation_are_seen(opened: Watched, tmp_pa
         (6.0, 0, Struck(fault="crash_all", what="every peer")),
     ]
     page.set_input_files("#recording", simulated(tmp_path / "story.rec", told))
-    expect(page.locator("#summary")).to_contain_text("Recording: a story. no peer is heard")
+    expect(page.locator("#summary")).to_contain_text("Recording: a story. no peer is reachable")
     assert shown(opened) == ["unreachable"] * 3
     scrub(page, 2500)
     assert shown(opened) == ["leading", "following", "following"]

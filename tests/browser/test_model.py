@@ -29,7 +29,7 @@ def state(peer: int, role: str, **more: object) -> dict[str, object]:
         "serving": True,
         "since_ms": 1000,
     }
-    return {**known, "epoch": 1, "leader": 3, "heard_ms": 5000, "paused_ms": 0, **more}
+    return {**known, "epoch": 1, "leader": 3, "received_ms": 5000, "paused_ms": 0, **more}
 
 
 MATTERS = """
@@ -88,7 +88,7 @@ def test_a_leader_that_is_cut_off_does_not_lead(modules: Page) -> None:
     leader, _, _, matter = run(modules, MATTERS, MEMBERS, states, [[1, 2], [3]])
     assert leader is None
     assert (matter["kind"], matter["since_ms"]) == ("alone", 4000)
-    assert "still says that it leads epoch 1, but nobody follows" in matter["known"]
+    assert "still claims to lead epoch 1, but nobody follows" in matter["known"]
     assert "needs 2 of 3 votes and waits for peers 1, 2" in matter["awaited"]
 
 

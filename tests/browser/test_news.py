@@ -17,7 +17,7 @@ def test_a_leader_that_is_cut_off_does_not_look_healthy(opened: Watched) -> None
     page.click("#cut-leader")
     expect(page.locator(f'.peer[data-peer="{old}"]')).to_have_class(re.compile(r"\balone\b"))
     news = page.locator(".matters")
-    expect(news).to_contain_text(f"peer {old} still says that it leads epoch")
+    expect(news).to_contain_text(f"peer {old} still claims to lead epoch")
     expect(news).to_contain_text("It needs 2 of 3 votes and waits for peers")
     expect(news).to_contain_text(f"Side B (peer {old}) has no quorum and cannot write")
     expect(page.locator(f'.peer[data-peer="{old}"] .side')).to_have_text("side B")
@@ -66,12 +66,12 @@ def test_a_page_knows_what_was_before_it_was_opened(
     later = Watched(context.new_page())
     later.page.goto(running.url)
     assert later.leader() == new
-    expect(later.page.locator(".matters")).to_contain_text(f"peer {old} is not heard since")
+    expect(later.page.locator(".matters")).to_contain_text(f"peer {old} has been unreachable since")
     expect(later.page.locator(".eras title")).to_contain_text(
         re.compile(rf"peer {old} in epoch \d+, then peer {new} in")
     )
     later.tab("election")
-    expect(later.page.locator(".step", has_text=f"peer {old} is not heard any more")).to_be_visible()
+    expect(later.page.locator(".step", has_text=f"peer {old} became unreachable")).to_be_visible()
     later.tab("charts")
     later.page.locator(".chart", has_text="Znodes").locator("canvas").focus()
     for _ in range(10):  # A fifth of a minute back: the page was not there yet.

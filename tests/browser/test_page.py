@@ -82,7 +82,7 @@ def test_a_killed_leader_and_the_election_after_it(opened: Watched) -> None:
     new = opened.leader()
     assert new != old
     expect(page.locator(".election-summary")).to_contain_text(f"peer {new} was elected in round")
-    expect(page.locator('.step[data-event="vote_heard"]').first).to_contain_text("hears that peer")
+    expect(page.locator('.step[data-event="vote_heard"]').first).to_contain_text("learns that peer")
     expect(page.locator('.step[data-event="elected"]').first).to_contain_text(f"peer {new} is elected")
     expect(page.locator("#summary")).to_contain_text("2 of 3 peers serve")
     opened.order(old, "restart")

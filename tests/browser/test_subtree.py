@@ -145,7 +145,7 @@ def test_a_copy_that_fails_or_is_stopped_leaves_nothing(tree: Watched, client: A
         page.wait_for_timeout(10)
     client.create("/copy/empty/deep", b"somebody else's")
     page.evaluate("goOn()")
-    expect(page.locator("dialog")).to_contain_text("/copy/empty/deep: there is such a node already")
+    expect(page.locator("dialog")).to_contain_text("/copy/empty/deep: the node already exists")
     expect(page.locator("dialog")).to_contain_text("What was created is removed again, except for 2")
     client.sync("/")
     assert held(client, "/copy") == {"": b"open", "/empty": b"", "/empty/deep": b"somebody else's"}

@@ -44,7 +44,7 @@ def test_a_znode_is_created_changed_followed_and_deleted(tree: Watched, client: 
     page.click('.label[data-path="/"]')
     page.fill(".child-name", "a/b")
     page.click(".creation button")
-    expect(page.locator(".toast")).to_contain_text('"a/b" is no name')
+    expect(page.locator(".toast")).to_contain_text('"a/b" is not a valid name')
     page.fill(".child-name", "made")
     page.fill('[aria-label="Data of the child"]', "by the page")
     page.click(".creation button")

@@ -235,8 +235,8 @@ def test_the_log_is_filtered(opened: Watched) -> None:
     rows = page.locator(".log tbody tr")
     expect(page.locator('.log [data-event="established"]').first).to_be_visible()
     expect(page.locator('.log [data-event="vote_heard"]')).to_have_count(0)
-    page.get_by_label("votes heard").check()
-    expect(page.locator('.log [data-event="vote_heard"]').first).to_contain_text("hears that peer")
+    page.get_by_label("votes received").check()
+    expect(page.locator('.log [data-event="vote_heard"]').first).to_contain_text("learns that peer")
     page.select_option('[aria-label="Peer"]', "2")
     assert set(page.eval_on_selector_all(".log .who", "(all) => all.map((it) => it.textContent)")) == {"peer 2"}
     page.fill('[aria-label="Filter by words"]', "ELECTED in round")

@@ -100,7 +100,7 @@ def explain(election: Election, names: Sequence[int] = ()) -> Iterator[str]:
     """Lines about an election; ``names`` are peers that could not be asked."""
     yield summary(election)
     if names:
-        yield f"  (not heard: {_peers(names)})"
+        yield f"  (unreachable: {_peers(names)})"
     votes: dict[int, kinds.RoundStarted | kinds.VoteChanged] = {}
     last = ("", 0, 0)
     for it in election.events:
@@ -229,18 +229,18 @@ def _of_links(event: Event) -> str:
         case kinds.LearnerSynced():
             return f"peer {event.learner} has the history"
         case kinds.SyncReceived():
-            return f"has got {event.mode} to {_zxid(event.zxid)}, {event.proposals} proposals"
+            return f"has received {event.mode} to {_zxid(event.zxid)}, {event.proposals} proposals"
     return ""
 
 
 def _candidate(vote: kinds.RoundStarted | kinds.VoteChanged) -> str:
     if vote.leader < 0:
-        return "nobody, it only looks on"
+        return "nobody, as it has no vote"
     return f"peer {vote.leader} (epoch {vote.peer_epoch}, {_zxid(vote.zxid)})"
 
 
 def _vote_received(event: kinds.VoteHeard, mine: "kinds.RoundStarted | kinds.VoteChanged | None") -> str:
-    said = f"hears that peer {event.sender}, {event.state} in round {event.round}, is for peer {event.leader}"
+    said = f"learns that peer {event.sender}, {event.state} in round {event.round}, is for peer {event.leader}"
     said += f" (epoch {event.peer_epoch}, {_zxid(event.zxid)}); {event.outcome}"
     if event.outcome != "counted" or mine is None:
         return said
@@ -253,7 +253,7 @@ def _vote_received(event: kinds.VoteHeard, mine: "kinds.RoundStarted | kinds.Vot
 def _why_changed(event: kinds.VoteChanged, before: "kinds.RoundStarted | kinds.VoteChanged | None") -> str:
     if event.because != "better vote" or before is None:
         return event.because
-    return f"{event.because}, {_advantage(event, before) or 'by what was heard'}"
+    return f"{event.because}, {_advantage(event, before) or 'according to the votes received'}"
 
 
 def _advantage(one: "_Vote", other: "_Vote") -> str:

@@ -45,7 +45,7 @@ function themed() {
   show();
 }
 
-/** The picture and the controls can be hidden where they are beside the tabs; the browser remembers it. */
+/** The picture and the controls can be hidden where they are next to the tabs; the browser remembers it. */
 function foldable() {
   const fold = document.getElementById("fold");
   const show = () => {
@@ -67,7 +67,7 @@ function toast(text) {
   setTimeout(() => shown.remove(), TOAST_MS);
 }
 
-/** Tabs as a tab list that arrows walk; the chosen one is in the address, and behind it what the tab shows. */
+/** A tab list with arrow-key navigation; the URL holds the selected tab, followed by what it shows. */
 function tabbed(context) {
   const go = ({ name, rest }) => { location.hash = name + rest; };
   const list = document.getElementById("tabs");
@@ -140,7 +140,7 @@ function summary(model) {
   if (chosen) return `${when}peer ${chosen.id} is elected and gathers its quorum`;
   const alone = states.find((state) => state.role === "standalone");
   if (alone) return `${when}one standalone server`;
-  if (states.every((state) => !state.alive)) return `${when}no peer is heard`;
+  if (states.every((state) => !state.alive)) return `${when}no peer is reachable`;
   const looking = states.filter((state) => state.alive && state.role === "looking").length;
   return `${when}no leader; ${looking} of ${ids.length} peers look for one`;
 }

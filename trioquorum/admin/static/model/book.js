@@ -1,4 +1,4 @@
-// The elections that a model knows of, looked for again only when something new was told.
+// The elections in a model, recomputed only after new events.
 import { electionsOf, isTold } from "./elections.js";
 
 export class Book {
@@ -7,9 +7,9 @@ export class Book {
 
   constructor(model) {
     this.#model = model;
-    const anew = () => { this.#known = null; };
-    model.addEventListener("event", ({ detail }) => { if (isTold(detail)) anew(); });
-    for (const kind of ["history", "loaded"]) model.addEventListener(kind, anew);
+    const invalidate = () => { this.#known = null; };
+    model.addEventListener("event", ({ detail }) => { if (isTold(detail)) invalidate(); });
+    for (const kind of ["history", "loaded"]) model.addEventListener(kind, invalidate);
   }
 
   /** The frames that elections are made of, by time. */

@@ -37,7 +37,7 @@ export class Branches {
     this.#rows = null;
   }
 
-  /** What the stat of a node says of it. */
+  /** Record the stat of a node. */
   know(path, { numChildren, ephemeralOwner }) {
     this.#counts.set(path, numChildren);
     if (ephemeralOwner) this.#ephemerals.add(path);
@@ -48,7 +48,7 @@ export class Branches {
     return this.#ephemerals.has(path);
   }
 
-  /** How many children a node has; undefined while nobody asked. */
+  /** How many children a node has; undefined until it was requested. */
   count(path) {
     return this.#counts.get(path);
   }
@@ -76,7 +76,7 @@ export class Branches {
     return this.rows.findIndex((row) => row.path === path);
   }
 
-  /** What begins with the same letters as somebody types, from a row on, around the end. */
+  /** Type-ahead: the next row that begins with the typed letters, wrapping around at the end. */
   startingWith(letters, from) {
     const { rows } = this;
     for (let step = 0; step < rows.length; step++) {

@@ -22,8 +22,8 @@ export function asText(bytes) {
 }
 
 /**
- * How the lines of a text end: "\r\n", or "\n"; "" where they differ. A text field knows "\n" alone, so whoever takes
- * the text back from it has to put the others in again.
+ * How the lines of a text end: "\r\n", or "\n"; "" where they differ. A text field knows "\n" alone, so a caller that
+ * reads the text back has to restore the original line ends.
  */
 export function lineEnd(bytes) {
   let [pairs, ends, returns] = [0, 0, 0];
@@ -92,7 +92,7 @@ export function spliced(bytes, from, to, part) {
   return all;
 }
 
-/** A number of bytes as people say it. */
+/** A size in readable units. */
 export function sizeText(bytes) {
   if (bytes < 1000) return `${bytes} B`;
   return bytes < 1e6 ? `${Number((bytes / 1e3).toPrecision(3))} kB` : `${Number((bytes / 1e6).toPrecision(3))} MB`;

@@ -1,7 +1,7 @@
 // Elections out of events: what belongs to one, its rounds, and its steps with the vote of each peer at the time. Pure.
 import { advantage, lasted, peersText, sentence } from "./words.js";
 
-const TOGETHER_MS = 2000; // who begins to look so soon after the others served holds the same election, unless it did
+const TOGETHER_MS = 2000; // a peer that is LOOKING this soon after the others served is in the same election, unless it served too
 
 const TOLD = new Set([
   "peer_started",
@@ -27,7 +27,7 @@ const TOLD = new Set([
 /** Whether an event frame may belong to an election. */
 export const isTold = ({ fact }) => TOLD.has(fact.event);
 
-const LATE_MS = 3000; // a quorum that took longer waited for somebody
+const LATE_MS = 3000; // a quorum that took longer waited for a peer
 
 const CAUSES = new Set(["peer_stopped", "page_lost", "page_paused", "page_partition", "struck"]);
 const CAUSES_MS = 15000; // what happened so long before an election may be why it began: silence is noticed late
@@ -39,18 +39,18 @@ const VOTES = new Set(["round_started", "vote_changed"]);
 
 /** @typedef {{peer: number, wall_ms: number, fact: {event: string}}} Frame */
 /**
- * @typedef {object} Election from when the first peer began to look until the last one served again, or until now
- * @property {number} began_ms when the first one began to look; what may be why is told from a little earlier
+ * @typedef {object} Election from when the first peer became LOOKING until the last one served again, or until now
+ * @property {number} began_ms when the first one became LOOKING; events shortly before are kept as possible causes
  * @property {Frame[]} frames by time
  * @property {boolean} over all of them serve again, or are gone
- * @property {number[]} peers who looked
- * @property {?number} leader who was elected, null: nobody yet
+ * @property {number[]} peers those that were LOOKING
+ * @property {?number} leader the elected peer, null: none yet
  * @property {?number} round
- * @property {number[]} voters the quorum, as the leader (or who else told it) counted it
+ * @property {number[]} voters the quorum, as the leader (or another peer that reported it) counted it
  * @property {?number} elected_ms from the beginning until the leader had its quorum
  * @property {string} because why that one: what its vote has over the best of the others; empty: not known
  * @property {?number} awaited the peer without which there was no quorum for long
- * @property {boolean} joined nobody was elected anew: who looked found a leader that led already
+ * @property {boolean} joined no new leader was elected: the LOOKING peers found an existing one
  * @property {?number} epoch
  * @property {?number} took_ms from the beginning until the first peer served
  */
@@ -133,7 +133,7 @@ function reasonOf(frames, { leader, round }) {
   return winner && first ? advantage(winner, others.reduce((best, each) => (advantage(each, best) ? each : best), first)) : "";
 }
 
-/** Who of a quorum that took long began to look last, shortly before there was one. */
+/** The voter that a slow quorum waited for: it became LOOKING last, shortly before the quorum formed. */
 function awaitedBy(frames, { wall_ms, fact }, began_ms) {
   const begins = new Map();
   for (const each of frames) {
@@ -164,11 +164,11 @@ export function summaryOf(election) {
 
 /** A step of an election.
  * @typedef {{frame: Frame, mine: object|null, text: string, times: number, section: number|string, key: string}} Step
- * `mine`: the vote of the frame's peer just before; `times`: how often it was said in the same words before that peer
+ * `mine`: the vote of the frame's peer just before; `times`: how often the same text occurred before that peer
  * changed its vote; `section`: the round, or "before" or "after" of it. */
 
 /**
- * The steps of an election, by time; what a peer hears again and again while its own vote stays is one step.
+ * The steps of an election, by time; repeated votes that a peer receives while its own is unchanged are one step.
  * @param {Election} election
  * @returns {Step[]}
  */

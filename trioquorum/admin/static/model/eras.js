@@ -1,4 +1,4 @@
-// Who led when, and what befell the ensemble, for the bar of the history. Pure.
+// The periods of each leader and the faults of the ensemble, for the history bar. Pure.
 
 const ENDS = new Set(["state_changed", "peer_started", "peer_stopped", "page_lost"]);
 const BLOWS = new Set(["page_lost", "page_paused", "page_partition", "peer_stopped"]);
@@ -11,7 +11,7 @@ const isBlow = ({ fact }) => BLOWS.has(fact.event) || (fact.event === "struck" &
 export const isMilestone = (frame) => frame.fact.event === "established" || ENDS.has(frame.fact.event) || isBlow(frame);
 
 /**
- * The times in which somebody led and served, by their beginning, from what all peers told: a leader that is gone for
+ * The periods in which a leader served, by start time, from the events of all peers: a leader that is gone for
  * good is known by its followers.
  * @param {{peer: number, wall_ms: number, fact: object}[]} frames by time
  * @returns {{leader: number, epoch: number, from_ms: number, to_ms: number}[]} `to_ms` is Infinity while it lasts
@@ -42,7 +42,7 @@ export function erasOf(frames) {
   });
 }
 
-/** An era ends with its leader; where that told nothing itself, with the last one who followed. */
+/** An era ends with its leader; if that reported nothing itself, with its last follower. */
 function leave(terms, peer, wall_ms) {
   const era = terms.get(peer);
   if (!era) return;

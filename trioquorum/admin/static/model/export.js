@@ -5,7 +5,7 @@
 //     {"path": "/app", "base64": "AP8=", "acl": ["digest:ann:hash:r"]}]}
 //
 // Paths are those below the top, parents first. Without `text` and `base64`, the data is null. That a znode is a
-// container or has a time to live is not in the file, since servers do not say that to clients.
+// container or has a time to live is not in the file, since servers do not report that to clients.
 import { asText, encoded } from "./bytes.js";
 
 const FORMAT = "znodes";

@@ -3,10 +3,10 @@
 const LEARNS = new Set(["following", "observing"]);
 
 /**
- * What the frames of one peer say of others that are gone.
+ * The peers that are gone, according to the frames of one peer.
  * @param {object[]} frames by time
- * @param {number} leader whom it follows before the first of them, -1: nobody
- * @returns {[number, number][]} who, and when it was noticed
+ * @param {number} leader its leader before the first frame, -1: none
+ * @returns {[number, number][]} each peer, and when it was noticed
  */
 export function missedIn(frames, leader = -1) {
   const found = [];

@@ -1,13 +1,13 @@
-// What one peer told, by time and bounded, and how it was at any time of it. Pure.
+// The frames of one peer, by time and bounded, and its state at any of those times. Pure.
 import { blank, copied, fold, measure } from "./state.js";
 
 export const HISTORY_MS = 10 * 60 * 1000;
 const KEPT_MAX = { state: 20000, other: 20000, batch: 20000 };
 const SAMPLES_MAX = 4000;
-const SLACK = 2048; // what is too much or too old is taken out when so many more came
+const SLACK = 2048; // excess and old frames are removed after this many new ones
 const STEP = 256; // frames between two remembered states
-const FRESH_MS = 5000; // a sample says nothing about a time so long after it
-const ALIVE_MS = 5000; // so often a peer shows that it lives; the last time is kept as `was_alive`
+const FRESH_MS = 5000; // a sample is valid for this long
+const ALIVE_MS = 5000; // interval of a peer's signs of life; the last time is kept as `was_alive`
 
 const ENDS = new Set(["peer_stopped", "page_lost"]);
 const BATCHES = new Set(["proposed", "committed"]);
@@ -23,7 +23,7 @@ const kindOf = ({ fact }) => (!fact ? "state" : BATCHES.has(fact.event) ? "batch
 /** How many of the frames, which are by time, are not after `ms`. */
 export const after = (frames, ms) => count(frames, (wall_ms) => wall_ms <= ms);
 
-/** How many are before `ms`, which is where those from then on begin. */
+/** How many are before `ms`, which is the index of the first one at or after it. */
 export const firstFrom = (frames, ms) => count(frames, (wall_ms) => wall_ms < ms);
 
 function count(frames, isBefore) {
@@ -45,7 +45,7 @@ export class PeerLog {
   #started_ms = 0;
   #known = new Set(); // seq of events since that start
   #trimmed = 0; // how many frames were left when they were trimmed last
-  #states = []; // how the peer was after STEP, 2 * STEP, ... frames; only as far as somebody asked
+  #states = []; // how the peer was after STEP, 2 * STEP, ... frames; computed on demand
   #before = new Set(); // election links of before the first frame
 
   constructor(id, bounded = true) {
@@ -80,19 +80,19 @@ export class PeerLog {
     }
   }
 
-  /** Whether it told anything itself; what the page noticed of it does not count. */
+  /** Whether the peer itself sent anything; the page's own observations do not count. */
   get spoke() {
     return this.frames.some(({ fact }) => !fact?.event.startsWith("page_"));
   }
 
-  /** When it said something last, up to a time; -Infinity: never. */
+  /** When it last sent a frame, up to a time; -Infinity: never. */
   lastWord_ms(until_ms = Infinity) {
     const word = this.frames.findLast(({ fact, wall_ms }) => wall_ms <= until_ms && !fact?.event.startsWith("page_"));
     const sample = this.samples[after(this.samples, until_ms) - 1];
     return Math.max(word?.wall_ms ?? -Infinity, sample?.wall_ms ?? -Infinity);
   }
 
-  /** Somebody else's link to it ended: if it said nothing more until the page missed it, it was gone by then. */
+  /** Another peer's link to it ended: if it sent nothing more until the page missed it, it was gone by then. */
   goneBy(ms) {
     const at = after(this.frames, ms);
     const lost = this.frames[at];
@@ -124,7 +124,7 @@ export class PeerLog {
     for (const frame of found) this.#put(frame);
   }
 
-  /** When the life began in which frame `at` says so: it told other things before, and numbers them from 0 on. */
+  /** When the process started whose start frame `at` reports: it sent other frames before, numbered from 0. */
   #birth_ms(at) {
     let first = at;
     const isNext = (earlier, { seq }) => earlier.seq >= 0 && earlier.seq < seq;
@@ -203,7 +203,7 @@ export class PeerLog {
     if (this.#known.size > 4 * KEPT_MAX.state) this.#known = new Set(this.frames.map(({ seq }) => seq).filter((seq) => seq >= 0));
   }
 
-  /** Links are told while they come and go, for ten minutes: older ones follow from the first snapshot, backwards. */
+  /** Changes of links are kept for ten minutes: older ones follow from the first snapshot, backwards. */
   #linksBefore() {
     const first = this.frames.findIndex(({ frame }) => frame === "snapshot");
     if (first < 0) return new Set();
@@ -219,7 +219,7 @@ export class PeerLog {
   }
 }
 
-/** Put a frame among others by time; where it is then. Nearly all come in order. */
+/** Insert a frame by time, and return its index. Nearly all come in order. */
 function put(frames, frame) {
   if (!frames.length || frames.at(-1).wall_ms <= frame.wall_ms) return frames.push(frame) - 1;
   const at = after(frames, frame.wall_ms);

@@ -7,7 +7,7 @@ const JOIN_MS = 5000; // a peer finds a leader that it reaches much sooner
 const HANGING_FLUSH_MS = 2000; // as `trioquorum status` has it
 
 /**
- * What all peers say of themselves at one time.
+ * The reported state of all peers at one time.
  * @typedef {object} Scene
  * @property {import("./quorum.js").Member[]} members
  * @property {Map<number, object>} states of `state.js`
@@ -21,19 +21,19 @@ const HANGING_FLUSH_MS = 2000; // as `trioquorum status` has it
 const isHere = (state) => state.alive && !state.paused && !state.silent;
 const diskHangs = (state) => state.pending_flush_ms > HANGING_FLUSH_MS;
 
-/** Who stands behind a leader: itself, and who says that it follows and can. */
-export function behind({ states, groups }, id) {
+/** A leader's supporters: itself, and the reachable peers that report following it. */
+export function supporters({ states, groups }, id) {
   const follow = [...states.values()].filter(
     (state) => isHere(state) && LEARNS.has(state.role) && state.leader === id && !areParted(groups, id, state.id),
   );
   return [id, ...follow.map((state) => state.id)];
 }
 
-/** The peer that leads: it says so, serves, and has a quorum behind it; null when there is none. */
+/** The peer that leads: it reports that role, serves, and has a quorum of supporters; null when there is none. */
 export function leaderOf(scene) {
   const leading = [...scene.states.values()]
     .filter((state) => isHere(state) && state.role === "leading" && state.serving)
-    .filter(({ id }) => !scene.members.length || isQuorum(scene.members, behind(scene, id)));
+    .filter(({ id }) => !scene.members.length || isQuorum(scene.members, supporters(scene, id)));
   return leading.sort((a, b) => b.epoch - a.epoch)[0] ?? null;
 }
 
@@ -45,10 +45,10 @@ export function leaderOf(scene) {
  */
 export function matterOf(scene, id) {
   const state = scene.states.get(id);
-  if (state.paused) return gone("is paused: it answers nobody and keeps its connections", state.paused_ms, "be let go on");
-  if (!state.alive && state.role === "unknown") return gone("has not been heard yet", 0, "answer at its admin port");
-  if (!state.alive) return gone(state.role === "stopped" ? "has stopped" : "is not heard", state.since_ms, "be started again");
-  if (state.silent) return gone("says nothing, though its connection is open", state.heard_ms, "answer");
+  if (state.paused) return gone("is paused: it answers nobody and keeps its connections", state.paused_ms, "be resumed");
+  if (!state.alive && state.role === "unknown") return gone("has not answered yet", 0, "answer at its admin port");
+  if (!state.alive) return gone(state.role === "stopped" ? "has stopped" : "has been unreachable", state.since_ms, "be started again");
+  if (state.silent) return gone("keeps its connection open but has been silent", state.received_ms, "answer");
   if (state.role === "leading") return ofLeader(scene, state);
   if (state.role === "looking") return ofLooking(scene, state);
   return LEARNS.has(state.role) ? ofLearner(scene, state) : null;
@@ -57,7 +57,7 @@ export function matterOf(scene, id) {
 const gone = (known, since_ms, awaited) => ({ kind: "gone", known, since_ms, awaited: `It has to ${awaited}.` });
 
 function ofLeader(scene, state) {
-  const with_it = behind(scene, state.id);
+  const with_it = supporters(scene, state.id);
   const enough = !scene.members.length || isQuorum(scene.members, with_it);
   if (enough && state.serving) return null;
   const missing = voters(scene.members).filter((id) => !with_it.includes(id));
@@ -68,7 +68,7 @@ function ofLeader(scene, state) {
   }
   return {
     kind: "alone",
-    known: `still says that it leads epoch ${state.epoch}, but ${with_it.length > 1 ? `only ${peersText(with_it.slice(1))} follow` : "nobody follows"}`,
+    known: `still claims to lead epoch ${state.epoch}, but ${with_it.length > 1 ? `only ${peersText(with_it.slice(1))} follow` : "nobody follows"}`,
     since_ms: lostAt(scene, state, missing),
     awaited: diskHangs(state)
       ? "It cannot take another role before its disk answers."
@@ -78,12 +78,12 @@ function ofLeader(scene, state) {
 
 const voters = (members) => members.filter(({ role }) => role === "participant").map(({ id }) => id);
 
-/** When a leader lost its quorum: when the last of those turned away without whom it has none. */
+/** When a leader lost its quorum: when the follower left without which it has none. */
 function lostAt({ members, states, groups, parted_ms }, leader, missing) {
   const left = missing.map((id) => {
     const state = states.get(id);
     const follows = LEARNS.has(state?.role) && state.leader === leader.id;
-    return { id, ms: areParted(groups, leader.id, id) ? parted_ms : follows ? state.heard_ms : state?.since_ms ?? 0 };
+    return { id, ms: areParted(groups, leader.id, id) ? parted_ms : follows ? state.received_ms : state?.since_ms ?? 0 };
   });
   left.sort((a, b) => a.ms - b.ms);
   const present = new Set([...states.keys()]);
@@ -99,7 +99,7 @@ function ofLooking({ members, states, groups }, state) {
   const known = "looks for a leader";
   if (members.length && !isQuorum(members, reached)) {
     const missing = voters(members).filter((id) => !reached.includes(id));
-    const awaited = `No leader is possible here: it takes ${quorumText(members)}, and ${peersText(missing)} cannot be reached.`;
+    const awaited = `No leader is possible here: that needs ${quorumText(members)}, and ${peersText(missing)} cannot be reached.`;
     return { kind: "alone", known, since_ms: state.since_ms, awaited };
   }
   const leader = leaderOf({ members, states, groups });
@@ -145,10 +145,10 @@ export function ailmentsOf({ states, groups }, id) {
   return found;
 }
 
-/** A partition in words, side by side: who is there, and who can go on. */
+/** A partition in words, for each side: its peers, and whether it can write. */
 export function partitionText({ members, groups }) {
   return groups.map((group, at) => {
-    const can = members.length && isQuorum(members, group) ? "has the quorum and goes on" : "has no quorum and cannot write";
+    const can = members.length && isQuorum(members, group) ? "has the quorum and accepts writes" : "has no quorum and cannot write";
     return `Side ${String.fromCharCode(65 + at)} (${peersText(group)}) ${can}.`;
   }).join(" ");
 }

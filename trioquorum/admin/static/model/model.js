@@ -1,10 +1,10 @@
-// Everything that peers told, and what follows from it for the time that is looked at. No sockets, no elements.
+// Everything that peers reported, and the state derived from it for the selected time. No sockets, no elements.
 import { missedIn } from "./lives.js";
 import { HISTORY_MS, PeerLog, after, firstFrom } from "./log.js";
 import { blank, fold, struckDown } from "./state.js";
 
-const SILENT_MS = 6000; // a peer whose feed is open is heard a few times a second
-const RECENT = 64; // events of each peer that may tell of one that has just gone
+const SILENT_MS = 6000; // a peer whose feed is open sends a few frames per second
+const RECENT = 64; // events of each peer that may show that another one has just gone
 const PAGE = 0; // whose log holds what the page noticed of all, and a simulation's faults
 
 /**
@@ -14,14 +14,14 @@ const PAGE = 0; // whose log holds what the page noticed of all, and a simulatio
 export class Model extends EventTarget {
   members = [];
   recording = null;
-  #ensemble_ms = 0; // of the newest change that its controls told
+  #ensemble_ms = 0; // of the newest change that its controls reported
   #version = -1; // of the configuration that `members` is
   #peers = new Map();
   #shown_ms = null;
   #due = false;
   #scrubbed = new Map();
 
-  /** Ids of members, and of whoever said something, ascending. */
+  /** Ids of members, and of every peer that sent a frame, ascending. */
   ids() {
     return [...new Set([...this.members.map((member) => member.id), ...this.#peers.keys()])].filter(Boolean).sort((a, b) => a - b);
   }
@@ -38,8 +38,8 @@ export class Model extends EventTarget {
   /** The state of a peer at the shown time. */
   state(id) {
     if (this.live) {
-      const { now, heard_ms } = this.#known(id);
-      return Object.assign(now, { heard_ms, silent: this.silence_ms(id) > 0 });
+      const { now, received_ms } = this.#known(id);
+      return Object.assign(now, { received_ms, silent: this.silence_ms(id) > 0 });
     }
     if (!this.#scrubbed.has(id)) this.#scrubbed.set(id, this.#known(id).log.at(this.#shown_ms));
     return this.#scrubbed.get(id);
@@ -50,14 +50,14 @@ export class Model extends EventTarget {
     return this.#known(id).link;
   }
 
-  /** For how long a peer whose feed is open said nothing, if that is strange; else 0. */
+  /** How long a peer whose feed is open has been silent, if that is unusual; else 0. */
   silence_ms(id) {
-    const { link, heard_ms } = this.#known(id);
-    const silence_ms = Date.now() - heard_ms;
+    const { link, received_ms } = this.#known(id);
+    const silence_ms = Date.now() - received_ms;
     return this.live && link === "live" && silence_ms > SILENT_MS ? silence_ms : 0;
   }
 
-  /** Who is connected to a peer, as it was told last; `reason` is why it names nobody. */
+  /** The clients of a peer, as last reported; `reason` explains an empty list. */
   clients(id) {
     return this.#known(id).clients;
   }
@@ -66,7 +66,7 @@ export class Model extends EventTarget {
     return this.#known(id).tasks;
   }
 
-  /** Sides of the partition in force at the shown time, as far as the page was told. */
+  /** Sides of the partition in force at the shown time, as far as the page knows. */
   groups() {
     return this.state(PAGE).groups;
   }
@@ -94,7 +94,7 @@ export class Model extends EventTarget {
 
   /**
    * Event frames between two times, by default up to the shown one, of one peer or all (each has `peer`), by time; only
-   * those that `wanted` says yes to, which is cheap even where most are batches of transactions.
+   * those that `wanted` accepts, which is cheap even where most are batches of transactions.
    */
   events(id = null, from_ms = -Infinity, to_ms = this.now_ms, wanted = () => true) {
     const found = [];
@@ -114,7 +114,7 @@ export class Model extends EventTarget {
     return all.slice(firstFrom(all, from_ms), after(all, to_ms));
   }
 
-  /** Look at another time; null is now. */
+  /** Select another time; null is now. */
   scrub(ms) {
     this.#shown_ms = ms ?? (this.recording ? this.range()[1] : null);
     this.#scrubbed.clear();
@@ -127,7 +127,7 @@ export class Model extends EventTarget {
     if (this.recording) return;
     if (frame.fact?.event === "member_seen" && id !== frame.fact.member) return this.#seen(frame);
     const peer = this.#of(id);
-    peer.heard_ms = Date.now();
+    peer.received_ms = Date.now();
     if (frame.frame === "history") {
       this.#remember(peer, frame.events, frame.samples);
     } else if (frame.frame === "past") {
@@ -147,7 +147,7 @@ export class Model extends EventTarget {
       frame.peer = id;
       const unknown = peer.log.add(frame);
       this.#missed(missedIn([frame], peer.now.leader));
-      fold(peer.now, frame); // Also what a history brought before: that tells of the past, and is not folded.
+      fold(peer.now, frame); // Also what a history brought before: that describes the past, and is not folded.
       if (unknown) this.dispatchEvent(new CustomEvent("event", { detail: frame }));
     }
     this.#changed();
@@ -159,7 +159,7 @@ export class Model extends EventTarget {
     if (link !== "live") this.take(frame.fact.member, { ...frame, seq: -1 });
   }
 
-  /** What a peer that has ended left behind, unless it was heard here before that. */
+  /** Load the saved events of a peer that has ended, unless the page received them live. */
   inherit({ peer: id, events }) {
     const peer = this.#of(id);
     if (this.recording || peer.link === "live" || peer.log.spoke) return;
@@ -204,11 +204,11 @@ export class Model extends EventTarget {
       for (const { log } of this.#peers.values()) this.#missed(missedIn(log.frames.slice(-RECENT)));
     }
     peer.link = link;
-    peer.heard_ms = Date.now();
+    peer.received_ms = Date.now();
     this.#changed();
   }
 
-  /** What the controls of an ensemble say of its processes: first how they were, again each time they are dialled. */
+  /** What the controls of an ensemble report about its processes: first how they were, again each time they are dialled. */
   ensembleIs({ peers, groups, parted_wall_ms }) {
     const changed_ms = Math.max(parted_wall_ms, ...peers.map(({ since_wall_ms }) => since_wall_ms));
     if (this.recording || changed_ms < this.#ensemble_ms) return;
@@ -233,7 +233,7 @@ export class Model extends EventTarget {
     peer.log.add(frame);
   }
 
-  /** Time goes by, even while nobody says anything. */
+  /** Advance the time, also while no frames arrive. */
   tick() {
     if (this.live) this.#changed();
   }
@@ -287,7 +287,7 @@ export class Model extends EventTarget {
   }
 }
 
-const fresh = (id, bounded) => ({ id, link: "dialling", tasks: null, clients: { clients: [], left_out: 0 }, log: new PeerLog(id, bounded), now: blank(id), heard_ms: 0 });
+const fresh = (id, bounded) => ({ id, link: "dialling", tasks: null, clients: { clients: [], left_out: 0 }, log: new PeerLog(id, bounded), now: blank(id), received_ms: 0 });
 
 /** Without what the model put in; a snapshot names its peer itself. */
 function asTold(frame) {

@@ -12,10 +12,10 @@ export function wayTo(path) {
   return ["/", ...names.map((_, at) => `/${names.slice(0, at + 1).join("/")}`)];
 }
 
-/** A path as somebody types it: with a slash before it and none behind. */
+/** Normalise a typed path: a leading slash, and no trailing one. */
 export const typed = (text) => `/${text.trim().split("/").filter(Boolean).join("/")}`;
 
-/** A path as the address of the page has it behind `#tree`. */
+/** A path as it appears in the page's URL after `#tree`. */
 export const asAddress = (path) => path.split("/").map(encodeURIComponent).join("/");
 
 /** The path of an address, however it was written; null without one. */
@@ -28,7 +28,7 @@ export function ofAddress(text) {
   }
 }
 
-// What has no look of its own, or turns the direction of what follows; a blank has one between other letters.
+// Characters that are invisible, or change the text direction; a blank is visible between other letters.
 const UNSEEN = /[\p{C}\p{Default_Ignorable_Code_Point}\u2800]|(?! )\p{Z}|(?<=^|[ /]) | (?=$|[ /])/gu;
 
 /** A name in which everything can be seen: a line end or a change of direction is written as its code. */

@@ -23,7 +23,7 @@ export function isQuorum(members, ids) {
   return won.length > Math.floor(groups.size / 2);
 }
 
-/** What a quorum of these members takes, in words; empty when they are not known. */
+/** What a quorum of these members needs, in words; empty when they are not known. */
 export function quorumText(members) {
   const voters = members.filter(({ role }) => role === "participant");
   if (!voters.length) return "";
@@ -40,13 +40,13 @@ export function placeOf({ client, quorum }) {
   return `${["0.0.0.0", "[::]", "::"].includes(host) ? own : host}:${port}`;
 }
 
-/** The name of the side of a partition that a peer is on, "A" for the first; empty for who is on none. */
+/** The name of the side of a partition that a peer is on, "A" for the first; empty for a peer on no side. */
 export function sideOf(groups, id) {
   const at = groups.findIndex((group) => group.includes(id));
   return at < 0 ? "" : String.fromCharCode(65 + at);
 }
 
-/** Whether nothing passes between two peers; who is on no side is with everybody. */
+/** Whether nothing passes between two peers; a peer on no side reaches all others. */
 export function areParted(groups, one, other) {
   const [a, b] = [sideOf(groups, one), sideOf(groups, other)];
   return a !== "" && b !== "" && a !== b;

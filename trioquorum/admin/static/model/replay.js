@@ -2,11 +2,11 @@
 import { isQuorum } from "./quorum.js";
 
 const SHOWN_MS = 8000; // what a tenth of a second is stretched to
-const LEAD_MS = 30; // at most of the time before and behind it, and half of what it took itself
+const LEAD_MS = 30; // at most of the time before and after it, and half of its own duration
 const LEAD_MIN_MS = 3;
 const SLOWEST = 0.001;
 
-/** Only who was part of the quorum counts: others may look for a leader for as long as they are cut off. */
+/** Only peers of the quorum count: others may look for a leader for as long as they are cut off. */
 function partOf({ frames, voters, leader }) {
   if (leader === null) return frames;
   const quorum = new Set([...voters, leader]);
@@ -35,8 +35,8 @@ export function replayOf(election) {
 }
 
 /**
- * The election to show at a time: the newest one in which somebody was elected anew, or a quorum still looks for a leader;
- * not one of who is cut off and looks for ever. One that is about to begin counts: that is where playing it begins.
+ * The election to show at a time: the newest one in which a new leader was elected, or a quorum still looks for a leader;
+ * not that of a peer that is cut off and stays LOOKING. One that is about to begin counts: that is where playing it begins.
  */
 export function newestOf(elections, until_ms = Infinity, members = []) {
   const known = elections.filter(({ began_ms }) => began_ms <= until_ms + LEAD_MS);

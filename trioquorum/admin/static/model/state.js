@@ -1,4 +1,4 @@
-// What is known of a peer at a time: folded from what it told, pure.
+// What is known of a peer at a time: folded from its frames. Pure.
 
 /** A zxid or session of a frame as BigInt. */
 export const big = (value) => BigInt(value ?? -1);
@@ -13,15 +13,15 @@ export const sessionText = (value) => `0x${BigInt.asUintN(64, big(value)).toStri
 export const zxidParts = (value) => `epoch ${big(value) >> 32n}, transaction ${big(value) & 0xffffffffn}`;
 
 /**
- * A peer of which nothing is known. `zxid_ms` is when its zxid was told; `groups` are the sides of a partition, which
- * only peer 0 (who strikes, or the page itself) tells. `silent`: its feed is open and says nothing since `heard_ms`.
+ * A peer of which nothing is known. `zxid_ms` is when its zxid was reported; `groups` are the sides of a partition, which
+ * only peer 0 (the fault injector, or the page) reports. `silent`: its feed is open, and nothing came since `received_ms`.
  */
 export function blank(id) {
   return {
     id, alive: false, paused: false, role: "unknown", phase: "", serving: false, reason: "", since_ms: 0, paused_ms: 0,
     leader: -1, epoch: 0, zxid: -1n, zxid_ms: 0, round: 0, vote: null,
     election: new Set(), quorum: new Set(), learners: new Map(), sessions: 0, watches: 0, znodes: 0,
-    groups: [], parted_ms: 0, silent: false, heard_ms: 0, runs: "", version: "",
+    groups: [], parted_ms: 0, silent: false, received_ms: 0, runs: "", version: "",
     pending_flush_ms: 0, standstill_ms: 0, unreached: [], slow: [], slow_link_ms: 0,
   };
 }
@@ -43,7 +43,7 @@ const ROLES = { leader: "leading", follower: "following", observer: "observing" 
 
 const FOLDS = new Map(Object.entries({
   peer_started(state, fact, wall_ms) {
-    const { version } = state; // unless it is another program, which says so in its first snapshot
+    const { version } = state; // unless it is another program, which its first snapshot shows
     Object.assign(state, blank(state.id), { version, alive: true, role: "starting", epoch: fact.current_epoch, since_ms: wall_ms });
     reached(state, fact.last_zxid, wall_ms);
   },
@@ -151,7 +151,7 @@ function adopt(state, snapshot) {
   for (const { id, mode, synced } of snapshot.learners) state.learners.set(id, { mode, synced });
 }
 
-/** What a sample says of the peer. */
+/** Update the peer's state from a sample. */
 export function measure(state, sample) {
   reached(state, sample.zxid, sample.wall_ms);
   const { sessions, watches, znodes } = sample;

@@ -1,4 +1,4 @@
-// Events in words, those of elections as `trioquorum explain` says them. Pure.
+// Events in words, those of elections as `trioquorum explain` prints them. Pure.
 import { big, sessionText as hex, zxidText } from "./state.js";
 
 /** The vote of a peer at some time: the fact of a `round_started` or `vote_changed` event.
@@ -13,12 +13,12 @@ export const peersText = (ids) =>
 const history = (zxid) => (big(zxid) === UNTRUSTED_ZXID ? "no history" : zxidText(zxid));
 const candidate = (vote) =>
   vote.leader < 0
-    ? "nobody, it only looks on"
+    ? "nobody, as it has no vote"
     : `peer ${vote.leader} (epoch ${vote.peer_epoch}, ${history(vote.zxid)})`;
 /** "1 byte", "2 bytes". */
 export const count = (number, what) => `${number} ${what}${Number(number) === 1 ? "" : "s"}`;
 
-/** How long something took, as people say it. */
+/** A duration in readable units. */
 export function lasted(ms) {
   if (ms < 10_000) return `${ms} ms`;
   const s = Math.round(ms / 1000);
@@ -37,7 +37,7 @@ export function advantage(one, other) {
   return one.leader > other.leader ? `the histories are equal and ${one.leader} is the higher id` : "";
 }
 
-/** What was done with a vote that was heard, and why; `mine` is what its hearer votes for at the time, or null. */
+/** What was done with a received vote, and why; `mine` is what the receiver votes for at the time, or null. */
 export function verdict(fact, mine) {
   if (fact.outcome !== "counted" || !mine) return fact.outcome;
   if (mine.leader === fact.leader) return "counted, it is for the same peer";
@@ -48,11 +48,11 @@ export function verdict(fact, mine) {
 /** Why a peer changed its vote from `before` (null: not known). */
 export function whyChanged(fact, before) {
   if (fact.because !== "better vote" || !before) return fact.because;
-  return `${fact.because}, ${advantage(fact, before) || "by what was heard"}`;
+  return `${fact.because}, ${advantage(fact, before) || "according to the votes received"}`;
 }
 
-function heard(fact, mine) {
-  const said = `hears that peer ${fact.sender}, ${fact.state} in round ${fact.round}, is for ${candidate(fact)}`;
+function voteReceived(fact, mine) {
+  const said = `learns that peer ${fact.sender}, ${fact.state} in round ${fact.round}, is for ${candidate(fact)}`;
   return `${said}; ${verdict(fact, mine)}`;
 }
 
@@ -84,17 +84,17 @@ const SENTENCES = {
     fact.new === "looking" ? `looks for a leader: ${fact.reason}` : `is ${fact.new}: ${fact.reason}`,
   round_started: (fact) => `round ${fact.round} begins; votes for ${candidate(fact)}`,
   vote_changed: (fact, mine) => `votes for ${candidate(fact)} from now on: ${whyChanged(fact, mine)}`,
-  vote_heard: heard,
+  vote_heard: voteReceived,
   elected,
   phase_changed: (fact) => `${fact.phase}, epoch ${fact.epoch}`,
   established,
-  read_only_began: () => "has no leader for so long that it lets read-only clients in",
+  read_only_began: () => "has been without a leader long enough to accept read-only clients",
   // Links and learners
   link_up: (fact) => `${fact.kind} link with peer ${fact.peer}`,
   link_down: (fact) => `${fact.kind} link with peer ${fact.peer} ended: ${fact.reason}`,
-  link_refused: (fact) => `turned away ${fact.address} at its ${fact.kind} port: ${fact.reason}`,
+  link_refused: (fact) => `rejected ${fact.address} at its ${fact.kind} port: ${fact.reason}`,
   link_denied: (fact) => `no ${fact.kind} link to peer ${fact.peer} at ${fact.address}: ${fact.reason}`,
-  id_claimed_twice: (fact) => `two servers say that they are peer ${fact.peer}: ${fact.addresses.join(" and ")}`,
+  id_claimed_twice: (fact) => `two servers claim to be peer ${fact.peer}: ${fact.addresses.join(" and ")}`,
   frame_dropped: (fact) => `dropped a frame of peer ${fact.peer} (${fact.kind}): ${fact.reason}`,
   own_name_is_loopback: (fact) => `is listed as ${fact.host}, which is ${fact.address} here: ${fact.reason}`,
   port_blocked: (fact) => `cannot bind ${fact.address} for ${fact.kind}, and tries again: ${fact.reason}`,
@@ -102,7 +102,7 @@ const SENTENCES = {
   learner_synced: (fact) => `peer ${fact.learner} has the history`,
   learner_left: (fact) => `peer ${fact.learner} is gone: ${fact.reason}`,
   learners_listening: (fact) => `observers may join at ${fact.address}`,
-  sync_received: (fact) => `has got ${fact.mode} to ${zxidText(fact.zxid)}, ${count(fact.proposals, "proposal")}`,
+  sync_received: (fact) => `has received ${fact.mode} to ${zxidText(fact.zxid)}, ${count(fact.proposals, "proposal")}`,
   // Members
   membership_kept: (fact) => `its file lists other members than version ${fact.version}, which counts`,
   membership_proposed: (fact) => `proposes members, ${members(fact)}`,
@@ -136,31 +136,31 @@ const SENTENCES = {
   disk_has_room: (fact) => `has ${count(fact.free_bytes, "byte")} left on its disk again`,
   disk_full: (fact) => `waits for room on its disk: ${fact.reason}`,
   voters_lack_room: (fact) =>
-    fact.refuses_writes ? `refuses writes: the disks of peers ${fact.peers.join(", ")} are nearly full` : "takes writes again",
+    fact.refuses_writes ? `refuses writes: the disks of peers ${fact.peers.join(", ")} are nearly full` : "accepts writes again",
   tree_restored: (fact) => `has put another tree in the place of everything: ${count(fact.nodes, "znode")}`,
   log_truncated: (fact) => `has cut its log back to zxid ${zxidText(fact.zxid)}`,
   digest_mismatch: (fact) => `its tree is not what it should be after zxid ${zxidText(fact.zxid)}`,
   // Clients
   clients_listening: (fact) => `listens for clients at ${fact.address}`,
   session_created: (fact) => `session ${hex(fact.session)} begins, timeout ${fact.timeout_ms} ms`,
-  session_expired: (fact) => `session ${hex(fact.session)} was not heard of for ${fact.timeout_ms} ms and expires`,
+  session_expired: (fact) => `session ${hex(fact.session)} was silent for ${fact.timeout_ms} ms and expires`,
   session_closed: (fact) => `session ${hex(fact.session)} is closed`,
   local_session_changed: (fact) => `local session ${hex(fact.session)} ${fact.what}`,
-  client_refused: (fact) => `client ${fact.address} was turned away: ${fact.reason}`,
+  client_refused: (fact) => `client ${fact.address} was rejected: ${fact.reason}`,
   // What the page saw itself, and what a simulation struck
-  page_lost: () => "is not heard any more",
-  was_alive: () => "was still there, and told nothing more",
-  page_paused: (fact) => (fact.paused ? "is paused" : "goes on"),
+  page_lost: () => "became unreachable",
+  was_alive: () => "was still running, and reported nothing more",
+  page_paused: (fact) => (fact.paused ? "is paused" : "is resumed"),
   page_partition: (fact) =>
     fact.groups.length
-      ? `the ensemble is parted: ${fact.groups.map((group) => group.join(", ")).join(" | ")}`
+      ? `the ensemble is partitioned: ${fact.groups.map((group) => group.join(", ")).join(" | ")}`
       : "the partition is over",
   struck: (fact) => `${fact.fault}: ${fact.what}`,
 };
 
 /**
- * What an event says of its peer, without the peer's name.
- * @param {{event: string}} fact of an event frame; kinds that are not known are told by their fields
+ * An event as a sentence about its peer, without the peer's name.
+ * @param {{event: string}} fact of an event frame; unknown kinds are shown by their fields
  * @param {?Vote} mine what its peer votes for at the time
  * @returns {string}
  */
@@ -239,7 +239,7 @@ export const GROUPS = [
       "membership_kept",
     ]),
   ],
-  ["votes heard", new Set(["vote_heard"])],
+  ["votes received", new Set(["vote_heard"])],
   [
     "links and learners",
     new Set([

@@ -1,4 +1,4 @@
-// One WebSocket to every peer: what it says goes to the model, what the page asks goes to it.
+// One WebSocket to every peer: its frames go to the model, and the page's requests go to it.
 import { decode, encode } from "../lib/msgpack/index.mjs";
 
 const PROTOCOL = "trioquorum.feed";
@@ -55,22 +55,22 @@ export class Feeds {
     }
   }
 
-  /** The admin port of a peer, or of any that is heard now. */
+  /** The admin port of a peer, or of any that is connected. */
   adminOf(id) {
     return this.#feeds.get(id)?.admin ?? null;
   }
 
-  /** Peers that are heard now. */
-  heard() {
+  /** The peers whose feeds are connected. */
+  connected() {
     return [...this.#feeds.values()].filter((feed) => feed.open).map((feed) => feed.id);
   }
 
-  /** Ask one peer; false when it is not heard now. */
+  /** Ask one peer; false if it is not connected. */
   ask(id, message) {
     return this.#feeds.get(id)?.send(message) ?? false;
   }
 
-  /** Batches of transactions are told while anybody wants them. */
+  /** Batches of transactions are sent while any view needs them. */
   trace(on) {
     const before = this.#tracing > 0;
     this.#tracing += on ? 1 : -1;
@@ -83,7 +83,7 @@ export class Feeds {
     return this.#tracing > 0;
   }
 
-  /** Close all for good: a recording is looked at. */
+  /** Close all for good: a recording is being shown. */
   stop() {
     this.#stopped = true;
     for (const feed of this.#feeds.values()) feed.close();
@@ -138,7 +138,7 @@ class Feed {
     this.#socket = socket;
   }
 
-  /** Whoever says what makes no sense is not listened to any further, and dialled again later. */
+  /** A peer that sends an invalid frame is disconnected, and dialled again later. */
   #read(socket, data) {
     try {
       for (const frame of framesOf(data)) this.#take(frame);

@@ -9,7 +9,7 @@ const OTHERS_MS = 2000; // one that hangs must not hold up the answer
  * Ask a peer for changes or a tree.
  * @param {string} admin its admin port
  * @param {object} question as `Asked` in admin/history.py
- * @returns {Promise<{found: object[], rest: object}>} what was asked for, and what else there is to know
+ * @returns {Promise<{found: object[], rest: object}>} the results, and the remaining information
  */
 export function askPast(admin, token, question) {
   return new Promise((resolve, reject) => {

@@ -6,7 +6,7 @@ const TIMEOUT_MS = 10000;
 const RETRY_MS = 700;
 const PINGS_PER_TIMEOUT = 3;
 const WAITING_MAX = 1000; // requests without a reply yet
-const SILENCE_PART = 2 / 3; // of the timeout: a peer that says nothing for so long is left, before the session expires
+const SILENCE_PART = 2 / 3; // of the timeout: a peer that is silent this long is left, before the session expires
 const GREETING_MS = 3000; // from dialling to the answer
 const LOGINS_MAX = 20;
 const WATCHES_MAX = 1000; // paths in one message
@@ -16,15 +16,15 @@ const OP = { create: 15, delete: 2, exists: 3, getData: 4, setData: 5, getACL: 6
 
 export const ERRORS = {
   "-2": "the server cannot do that now", "-4": "the connection was lost", "-6": "not implemented", "-8": "bad arguments", "-101": "there is no such node",
-  "-102": "no permission: the node's ACL does not allow it", "-103": "another version is there by now", "-108": "ephemeral nodes have no children",
-  "-110": "there is such a node already", "-111": "it has children", "-112": "the session has expired", "-114": "the ACL makes no sense",
+  "-102": "no permission: the node's ACL does not allow it", "-103": "the node has another version by now", "-108": "ephemeral nodes have no children",
+  "-110": "the node already exists", "-111": "it has children", "-112": "the session has expired", "-114": "the ACL is invalid",
   "-115": "authentication failed", "-118": "the session moved", "-125": "a quota is exceeded",
 };
 
 const LOST = -4;
 const TOO_LARGE = "too large";
 const MESSAGE_TOO_BIG = 1009; // how a WebSocket is closed because of one
-ERRORS[TOO_LARGE] = "it is larger than the server takes (jute.maxbuffer, by default just under 1 MiB); nothing was changed";
+ERRORS[TOO_LARGE] = "it is larger than the server accepts (jute.maxbuffer, by default just under 1 MiB); nothing was changed";
 
 export const EVENTS = { 1: "created", 2: "deleted", 3: "changed", 4: "has other children" };
 
@@ -55,11 +55,11 @@ export class Session extends EventTarget {
   #logins = new Set();
   #loggingIn = []; // replies to logins have one xid, and come in their order
   #timeout_ms = TIMEOUT_MS;
-  #heard_ms = 0;
+  #received_ms = 0;
   #watched = { data: new Set(), child: new Set() };
   #closed = false;
 
-  /** `choose` gives `[id, admin URL]` of the peer to dial next, or null; it is told which peer failed last. */
+  /** `choose` gives `[id, admin URL]` of the peer to dial next, or null; its argument is the peer that failed last. */
   constructor(choose, token) {
     super();
     this.#choose = choose;
@@ -77,7 +77,7 @@ export class Session extends EventTarget {
     socket.binaryType = "arraybuffer";
     socket.onopen = () => socket.send(new Writer().int(0).long(this.#last).int(TIMEOUT_MS).long(this.id).buffer(this.#password).bool(false).done());
     socket.onmessage = ({ data }) => {
-      this.#heard_ms = Date.now();
+      this.#received_ms = Date.now();
       if (this.state === "connecting") this.#greeted(new Reader(data));
       else this.#answered(new Reader(data));
     };
@@ -93,7 +93,7 @@ export class Session extends EventTarget {
     const timeout_ms = reader.int();
     this.id = reader.long();
     this.#password = reader.buffer();
-    if (timeout_ms <= 0) { // expired: begin anew
+    if (timeout_ms <= 0) { // expired: start a new session
       this.id = 0n;
       this.#password = new Uint8Array(16);
       this.#watched = { data: new Set(), child: new Set() };
@@ -111,9 +111,9 @@ export class Session extends EventTarget {
     }
   }
 
-  /** A peer that stands still keeps its connections: who hears nothing from it goes to another. */
+  /** A stalled peer keeps its connections, so the session moves to another one after a timeout. */
   #ping() {
-    if (Date.now() - this.#heard_ms < this.#timeout_ms * SILENCE_PART) {
+    if (Date.now() - this.#received_ms < this.#timeout_ms * SILENCE_PART) {
       this.#send(XID.ping, OP.ping);
       return;
     }
@@ -127,7 +127,7 @@ export class Session extends EventTarget {
 
   #ended(code) {
     clearInterval(this.#pinging);
-    this.#socket = null; // its closing may still be told, much later
+    this.#socket = null; // its close event may still arrive, much later
     const waiting = [...this.#waiting.values(), ...this.#loggingIn];
     const largest = code === MESSAGE_TOO_BIG ? Math.max(...waiting.map(({ size }) => size)) : Infinity;
     for (const { reject, size } of waiting) reject(new ZooKeeperError(size === largest ? TOO_LARGE : LOST));
@@ -164,7 +164,7 @@ export class Session extends EventTarget {
 
   /** A request and its answer. One that could not be sent, since the connection is lost, waits for the next one. */
   async #call(op, write, read = () => ({}), xid = ++this.#xid) {
-    if (this.state === "connected" && this.#socket?.readyState !== WebSocket.OPEN) this.#leave(); // its end is not told yet
+    if (this.state === "connected" && this.#socket?.readyState !== WebSocket.OPEN) this.#leave(); // its close event has not arrived yet
     if (this.state !== "connected") await this.#connected();
     return new Promise((resolve, reject) => {
       const full = this.#waiting.size + this.#loggingIn.length >= WAITING_MAX;
@@ -235,7 +235,7 @@ export class Session extends EventTarget {
     return this.#call(OP.delete, (w) => w.string(path).int(version));
   }
 
-  /** Log in by digest, `user:password`; again by itself after each reconnection. */
+  /** Log in by digest, `user:password`; repeated automatically after each reconnection. */
   async login(text) {
     await this.#authenticate(text);
     if (this.#logins.size < LOGINS_MAX) this.#logins.add(text);

@@ -5,7 +5,7 @@ const KEPT_AS = "token";
 const TRIED_AT = "/commands/ruok"; // answers 401 to a wrong one
 
 /**
- * A token that this admin port takes; waits until there is one.
+ * A token that this admin port accepts; waits until there is one.
  * @returns {Promise<string>}
  */
 export async function tokenFor() {
@@ -22,7 +22,7 @@ export async function tokenFor() {
   return token;
 }
 
-/** Nobody who looks over a shoulder, or at a screenshot, shall read the secret. */
+/** Keep the secret off the screen and out of screenshots. */
 function hide() {
   window.history.replaceState(null, "", location.pathname);
 }
@@ -31,7 +31,7 @@ async function isTaken(token) {
   try {
     return (await fetch(TRIED_AT, { headers: { Authorization: `Bearer ${token}` } })).status !== 401;
   } catch {
-    return true; // nobody is there who could refuse it: feeds are dialled again until somebody is
+    return true; // no peer is up to refuse it: feeds are dialled again until one is
   }
 }
 

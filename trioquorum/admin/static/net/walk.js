@@ -6,7 +6,7 @@ const NO_NODE = -101;
 const REST_EVERY = 2000; // nodes; then the page may do something else
 
 /**
- * Tell `found` of every node below `path`, those above before those below, until `signal` is aborted or it returns false.
+ * Call `found` for every node below `path`, parents first, until `signal` is aborted or it returns false.
  * Nodes that go meanwhile, or may not be read, have nothing below them.
  * @returns {Promise<{count: number, unread: number}>}
  */
@@ -41,8 +41,8 @@ function unreadable(error) {
 }
 
 /**
- * Delete nodes, the last ones first: a list that `walk` told of, so that nobody is deleted before what is below it.
- * @param {function(number): void} told hears how many are gone
+ * Delete nodes, the last ones first: a list in the order of `walk`, so that children go before their parents.
+ * @param {function(number): void} told receives how many are deleted
  */
 export async function removeAll(session, paths, told) {
   let gone = 0;

@@ -18,7 +18,7 @@ export const OWN_ACL = [{ perms: ALL, scheme: "auth", id: "" }];
  * The editor of an ACL.
  * @param {{perms: number, scheme: string, id: string}[]} acl
  * @param {function(object[]): void} save
- * @param {function(string): void} tell hears what is wrong with an entry
+ * @param {function(string): void} tell receives what is wrong with an entry
  * @param {string} digest how the servers hash passwords
  * @param {?function(object[]): void} saveAll the same for the znode and all below it
  */
@@ -35,7 +35,7 @@ export function aclEditor(acl, save, tell, digest = "SHA1", saveAll = null) {
     el("p", { class: "row" }, button("Save ACL", () => keep(save), { id: "save-acl" }), saveAll && button("Save for all below, too…", () => keep(saveAll)), add, el("span", { class: "dim" }, "digest: user:password, which is stored as its hash")));
 }
 
-/** Whether an ACL surely lets somebody with these logins (`user:password`) change it again. */
+/** Whether an ACL surely lets a client with these logins (`user:password`) change it again. */
 export async function letsChange(acl, logins, digest = "SHA1") {
   const own = await Promise.all(logins.map((login) => hashed(login, digest).catch(() => null)));
   const isMine = ({ scheme, id }) => scheme === "world" || (scheme === "auth" && logins.length > 0) || (scheme === "digest" && own.includes(id));
@@ -61,7 +61,7 @@ async function read(row, digest) {
   const [{ value: scheme, defaultSelected }] = row.querySelector("select").selectedOptions;
   const { value, defaultValue } = row.querySelector(".acl-id");
   const perms = [...row.querySelectorAll("input:checked")].reduce((all, { value }) => all | Number(value), 0);
-  if (value === defaultValue && defaultSelected) return { perms, scheme, id: value }; // as the server told it, whatever it is
+  if (value === defaultValue && defaultSelected) return { perms, scheme, id: value }; // as the server sent it, whatever it is
   const id = value.trim();
   return { perms, scheme, id: scheme === "digest" && id.includes(":") ? await hashed(id, digest) : id };
 }

@@ -5,7 +5,7 @@ import { nameOf, parentOf, visible, wayTo } from "../model/paths.js";
 
 const ROW = 24; // pixels, as in tree.css
 const MORE = 8; // rows above and below those that can be seen
-const ASK_MS = 80; // the list stands still for so long before its rows are asked whether they have children
+const ASK_MS = 80; // how long the list must be at rest before its rows are checked for children
 const AGAIN_MS = 500; // a node whose children change all the time is asked no more often
 const LETTERS_MS = 700; // letters typed closer than this are one word
 const NO_NODE = -101;
@@ -23,7 +23,7 @@ export class BranchList {
   #due = new Map(); // path -> the timer that asks for its children again
   #letters = { word: "", at: 0 };
 
-  /** `session` gives the session; `chosen(path)` hears what is chosen, `tell(text)` what goes wrong. */
+  /** `session` gives the session; `chosen(path)` receives the selection, `tell(text)` errors. */
   constructor(session, chosen, tell) {
     this.#session = session;
     this.#chosen = chosen;
@@ -129,7 +129,7 @@ export class BranchList {
     return row;
   }
 
-  /** Leaves shall look like leaves: ask for what can be seen and is not known yet. */
+  /** Fetch the missing stats of visible rows, so that leaves are drawn as leaves. */
   async #count(seen) {
     const session = this.#session();
     const unknown = seen.filter(({ path }) => this.#branches.count(path) === undefined);

@@ -27,7 +27,7 @@ const MEASURES = [
 ];
 
 const HINT =
-  "The band above a chart shows who led, in the leader's colour and with its number; a gap: nobody. " +
+  "The band above a chart shows the leader, by colour and number; a gap means no leader. " +
   "Arrow keys in a chart read out earlier values.";
 
 /** The view. */
@@ -58,9 +58,9 @@ export function mount(root, { model }) {
   );
   const turns = inTurns();
   let milestones = null;
-  const anew = () => { milestones = null; };
-  model.addEventListener("event", ({ detail }) => { if (isMilestone(detail)) anew(); });
-  for (const kind of ["history", "loaded"]) model.addEventListener(kind, anew);
+  const invalidate = () => { milestones = null; };
+  model.addEventListener("event", ({ detail }) => { if (isMilestone(detail)) invalidate(); });
+  for (const kind of ["history", "loaded"]) model.addEventListener(kind, invalidate);
   const led = () => (milestones ??= erasOf(model.events(null, -Infinity, Infinity, isMilestone)));
   let known = "";
   const draw = () => {

@@ -1,5 +1,5 @@
-// Who is connected: clients of all peers by address and session, and the znodes that go with them. Asked for only while
-// somebody looks.
+// The clients of all peers by address and session, and their ephemeral znodes. Requested only while the view is
+// visible.
 import { el, whileShown } from "./dom.js";
 import { paced, who } from "./told.js";
 import { asAddress, visible } from "../model/paths.js";
@@ -19,7 +19,7 @@ export function mount(root, { model, feeds }) {
   let last = "";
   let wanted = ""; // the session of the address
   const ask = () => {
-    if (!model.recording) for (const id of feeds.heard()) feeds.ask(id, { ask: "clients" });
+    if (!model.recording) for (const id of feeds.connected()) feeds.ask(id, { ask: "clients" });
   };
   const draw = () => {
     const part = words.value.trim().toLowerCase();

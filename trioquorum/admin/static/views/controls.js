@@ -86,11 +86,11 @@ function update(tr, { state, code }) {
 /** The leader alone on one side, everybody else on the other. */
 function cutOff(model, order, toast) {
   const leader = leaderOf(model.scene());
-  if (!leader) return toast("Nobody leads at the moment; wait for the next leader.");
+  if (!leader) return toast("There is no leader now; wait for the next one.");
   order({ do: "partition", groups: [model.ids().filter((id) => id !== leader.id), [leader.id]] });
 }
 
-/** Part the peers by the side that is chosen for each; sides that nobody is on are left out. */
+/** Partition the peers by the side that is chosen for each; empty sides are left out. */
 function parted(rows, order, toast) {
   const chosen = SIDES.map(() => []);
   for (const tr of rows.children) chosen[Number(tr.querySelector("input:checked").value)].push(Number(tr.dataset.peer));

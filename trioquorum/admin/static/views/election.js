@@ -9,7 +9,7 @@ import { quorumText } from "../model/quorum.js";
 import { lasted, peersText } from "../model/words.js";
 
 const QUIET = new Set(["link_up", "link_down", "learner_syncing", "learner_synced", "sync_received", "phase_changed"]);
-const NONE = "No election is known of in the time that can be looked at.";
+const NONE = "There is no election in the recorded time.";
 const STEP_KEYS = { ArrowDown: 1, ArrowUp: -1, PageDown: 10, PageUp: -10, Home: -Infinity, End: Infinity };
 const NEAR_PX = 40;
 
@@ -97,7 +97,7 @@ class Explained {
     return this.#book.elections.find(({ began_ms }) => began_ms === this.#chosen) ?? this.#newest();
   }
 
-  /** The newest at the shown time; who only came back to a leader is not what one asks about. */
+  /** The newest at the shown time; one in which a peer only rejoined its leader is skipped. */
   #newest() {
     return newestOf(this.#book.elections, this.#model.live ? Infinity : this.#model.now_ms, this.#model.members) ?? this.#book.elections[0];
   }
@@ -199,8 +199,8 @@ function endOf({ leader, round, joined, peers }) {
 }
 
 function facts({ leader, round, voters, elected_ms, epoch, took_ms, frames }, members) {
-  const heard = frames.filter(({ fact }) => fact.event === "vote_heard");
-  const ignored = heard.filter(({ fact }) => fact.outcome.startsWith("ignored"));
+  const received = frames.filter(({ fact }) => fact.event === "vote_heard");
+  const ignored = received.filter(({ fact }) => fact.outcome.startsWith("ignored"));
   const needed = quorumText(members);
   const each = [
     leader !== null && ["Elected", `peer ${leader}, round ${round}`],
@@ -210,7 +210,7 @@ function facts({ leader, round, voters, elected_ms, epoch, took_ms, frames }, me
     ],
     elected_ms !== null && ["Agreed after", lasted(elected_ms)],
     took_ms !== null && ["Served after", `${lasted(took_ms)}, epoch ${epoch}`],
-    ["Votes heard", `${heard.length}, ${ignored.length} ignored`],
+    ["Votes received", `${received.length}, ${ignored.length} ignored`],
   ];
   return each
     .filter(Boolean)

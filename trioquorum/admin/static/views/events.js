@@ -4,7 +4,7 @@ import { arrange, framesOf, paced, styled, told, who } from "./told.js";
 import { GROUPS, groupOf, isWarning, sentence } from "../model/words.js";
 
 const ROWS_MAX = 200;
-const QUIET = new Set(["votes heard", "transactions"]); // groups that are not shown until asked for
+const QUIET = new Set(["votes received", "transactions"]); // groups that are not shown until asked for
 const VOTES = new Set(["round_started", "vote_changed"]);
 
 /** The view. */

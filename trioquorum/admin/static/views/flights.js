@@ -7,7 +7,7 @@ const FLIGHTS_MAX = 60;
 const BATCH_PAUSE_MS = 60; // batches of one leader closer than this are one packet
 const APART_MS = 300; // in slow motion votes start one after the other, however fast they came
 
-/** What flies in a layer of the picture; nothing where somebody asked for less motion. */
+/** What flies in a layer of the picture; nothing if the user prefers reduced motion. */
 export class Flights {
   #layer;
   #slow;
@@ -16,7 +16,7 @@ export class Flights {
   #next_ms = 0; // when the next vote may start
   #still = matchMedia("(prefers-reduced-motion: reduce)");
 
-  /** `slow` tells whether somebody asked for slow motion. */
+  /** `slow` returns whether slow motion is on. */
   constructor(layer, slow) {
     this.#layer = layer;
     this.#slow = slow;

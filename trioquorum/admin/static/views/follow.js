@@ -1,8 +1,8 @@
-// One transaction from its request to its commit on every peer, as the feeds tell it.
+// One transaction from its request to its commit on every peer, as the feeds report it.
 import { big, zxidText } from "../model/state.js";
 import { colour, el } from "./dom.js";
 
-const WAIT_MS = 3000; // for peers to tell of it
+const WAIT_MS = 3000; // for peers to report it
 
 /** `root` is shown at the node that was written. */
 export class Follower {
@@ -10,19 +10,19 @@ export class Follower {
   #path = "";
   #model;
   #feeds;
-  #heard = [];
+  #received = [];
 
   constructor(model, feeds) {
     this.#model = model;
     this.#feeds = feeds;
     feeds.trace(true);
     model.addEventListener("event", ({ detail }) => {
-      if (detail.fact.event === "proposed" || detail.fact.event === "committed") this.#heard.push(detail);
-      if (this.#heard.length > 4000) this.#heard.splice(0, 2000);
+      if (detail.fact.event === "proposed" || detail.fact.event === "committed") this.#received.push(detail);
+      if (this.#received.length > 4000) this.#received.splice(0, 2000);
     });
   }
 
-  /** Tell of the write `zxid` to `path`; times are the browser's. */
+  /** Show the write `zxid` to `path`; times are the browser's. */
   follow(path, zxid, sent_ms, replied_ms) {
     const until = Date.now() + WAIT_MS;
     this.#path = path;
@@ -31,9 +31,9 @@ export class Follower {
       if (path !== this.#path) return;
       const steps = this.#steps(zxid, sent_ms, replied_ms);
       const committed = steps.filter(({ kind }) => kind === "committed");
-      const missing = this.#feeds.heard().length - committed.length;
+      const missing = this.#feeds.connected().length - committed.length;
       const after_ms = (committed.at(-1)?.ms ?? replied_ms) - sent_ms;
-      const where = missing > 0 ? `on ${committed.length} of ${this.#feeds.heard().length} peers` : "on all peers";
+      const where = missing > 0 ? `on ${committed.length} of ${this.#feeds.connected().length} peers` : "on all peers";
       const summary = el("summary", {}, `Written to ${path} as ${zxidText(zxid)}, ${where} after ${Math.max(0, after_ms)} ms`);
       this.root.replaceChildren(summary, timeline(steps, sent_ms));
       if (missing > 0 && Date.now() < until) setTimeout(show, 120);
@@ -49,7 +49,7 @@ export class Follower {
   #steps(zxid, sent_ms, replied_ms) {
     const steps = [{ ms: sent_ms, who: "browser", kind: "sent", text: "request sent" }];
     const done = new Set();
-    for (const { peer, fact, wall_ms } of this.#heard) {
+    for (const { peer, fact, wall_ms } of this.#received) {
       if (fact.event === "proposed" && big(fact.first_zxid) <= zxid && zxid <= big(fact.last_zxid)) {
         steps.push({ ms: wall_ms, who: peer, kind: "proposed", text: "logged and proposed by the leader" });
       } else if (fact.event === "committed" && big(fact.zxid) >= zxid && big(fact.zxid) >> 32n === zxid >> 32n && !done.has(peer)) {

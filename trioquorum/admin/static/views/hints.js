@@ -1,11 +1,11 @@
-// Three things to try for who sees this for the first time; only where an ensemble is there to be tried out.
+// Three things to try for a first-time visitor; only for an ensemble with controls.
 import { button, el } from "./dom.js";
 import { leaderOf } from "../model/matters.js";
 
 const KEPT_AS = "hints";
 const WRITTEN = "/hello";
 
-/** The hints; they are gone for good once somebody has closed them. */
+/** The hints; they are gone for good once the user has closed them. */
 export function mount(root, context) {
   if (localStorage.getItem(KEPT_AS) === "seen") return;
   const { model, toast } = context;
@@ -13,7 +13,7 @@ export function mount(root, context) {
     if (!model.live) return toast("This is the past. Go back to now first.");
     const leader = leaderOf(model.scene());
     if (leader) context.order({ do: "kill", peer: leader.id });
-    else toast("Nobody leads at the moment; wait for the next leader.");
+    else toast("There is no leader now; wait for the next one.");
   };
   const watch = () => {
     location.hash = "election";

@@ -41,7 +41,7 @@ export function mount(root, context) {
     el("div", { class: "row keeping" }, shown, save, open, file));
 
   slider.addEventListener("input", () => {
-    const wanted_ms = Number(slider.value); // before anything renders the bar anew
+    const wanted_ms = Number(slider.value); // before anything renders the bar again
     player.stop();
     model.scrub(wanted_ms);
   });
@@ -97,10 +97,10 @@ function sparing(draw) {
   };
 }
 
-/** Play the last election up to the shown time, as slowly as one can follow, and stop behind it. */
+/** Play the last election up to the shown time, as slowly as one can follow, and stop after it. */
 function again({ model, book, toast }, player, speed) {
   const election = newestOf(book.elections, model.live ? Infinity : model.now_ms);
-  if (!election) return toast("No election is known of in the time that can be looked at.");
+  if (!election) return toast("There is no election in the recorded time.");
   const { from_ms, to_ms, speed: times } = replayOf(election);
   speedIs(speed, times);
   player.stop();

@@ -1,4 +1,4 @@
-// What is known at the shown time: who leads, what is the matter with whom and what it waits for; the last election again.
+// What is known at the shown time: the leader, each peer's problem and what it waits for; replay of the last election.
 import { button, clock, el } from "./dom.js";
 import { paced, who } from "./told.js";
 import { ailmentsOf, leaderOf, matterOf, partitionText } from "../model/matters.js";
@@ -9,7 +9,7 @@ const FRESH_MS = 20000; // so long after an election it is offered in the colour
 
 const time = (ms) => (ms > 0 ? `since ${clock(ms).replace(/\.\d+$/, "")}` : "");
 
-/** The news under the picture; their place is there always, so that nothing moves when there are some. */
+/** The news under the picture; its space is always reserved, so that nothing moves when there is news. */
 export function mount(root, context) {
   const { model, book } = context;
   const lines = el("ul", { class: "matters", role: "status" });
@@ -42,7 +42,7 @@ export function mount(root, context) {
 
 function news(scene, live) {
   const found = [];
-  if (scene.groups.length) found.push(line("parted", "parted", [el("b", {}, "Parted "), `${time(scene.parted_ms)}. ${partitionText(scene)}`]));
+  if (scene.groups.length) found.push(line("parted", "parted", [el("b", {}, "Partitioned "), `${time(scene.parted_ms)}. ${partitionText(scene)}`]));
   for (const id of scene.states.keys()) {
     const ailments = ailmentsOf(scene, id);
     if (ailments.length) found.push(line(`${id}`, "sick", [who(id), ` ${ailments.join("; ")}.`]));
@@ -60,7 +60,7 @@ function news(scene, live) {
   return found;
 }
 
-/** Who has lost its leader is not told of: the leader's own line says that nobody follows it. */
+/** A peer that has lost its leader gets no line: the leader's own line says that nobody follows it. */
 const isImplied = ({ states }, id, { kind }) => kind === "alone" && ["following", "observing"].includes(states.get(id).role);
 
 const line = (name, kind, nodes) => ({ key: `${name} ${nodes.map((node) => node.textContent ?? node).join("")}`, kind, nodes });

@@ -34,8 +34,8 @@ export class NodeView {
   #save = button("Save", () => this.#keep(), { class: "main" });
 
   /**
-   * `tell`: {toast(text), changed(path): its children may be others, gone(path)}; `digest`: how passwords are hashed;
-   * `ask`: questions about the past, where there is somebody to answer them.
+   * `tell`: {toast(text), changed(path): its children may have changed, gone(path)}; `digest`: how passwords are hashed;
+   * `ask`: questions about the past, if a peer can answer them.
    */
   constructor(root, follower, tell, digest, ask = null) {
     if (ask) this.#past = new PastView(ask, (path, bytes, acl) => this.#restore(path, bytes, acl));
@@ -51,7 +51,7 @@ export class NodeView {
     });
   }
 
-  /** Show a znode; what is not allowed or not there is said. What is being edited there stays. */
+  /** Show a znode, or why it is forbidden or missing. Unsaved edits are kept. */
   async show(path) {
     if (path !== this.#path) this.#turnTo(path);
     const watch = this.#watching.has(path);
@@ -114,7 +114,7 @@ export class NodeView {
     this.#parts.acl.replaceChildren(aclEditor(value.acl, save, this.#tell.toast, this.#digest, saveAll));
   }
 
-  /** What was changed at another node and not saved is there again when one comes back. */
+  /** Unsaved edits of a node are restored when the user returns to it. */
   #turnTo(path) {
     const { dirty, bytes } = this.#editor;
     if (dirty && bytes) {
@@ -145,7 +145,7 @@ export class NodeView {
     if (this.#path) this.show(this.#path);
   }
 
-  /** A watch fired: say so, and set it again if it is still wanted. */
+  /** A watch fired: report it, and set it again if it is still wanted. */
   fired({ type, path }, news) {
     if (this.#watching.has(path)) {
       const said = ` ${visible(path)} ${EVENTS[type] ?? `event ${type}`}`;
@@ -173,8 +173,8 @@ export class NodeView {
       this.#version = stat.version;
       this.#notice.hidden = true;
     } else if (stat.version !== this.#version) {
-      this.#notice.replaceChildren("Somebody else has changed this meanwhile. ",
-        button("Show theirs", () => this.#anew()), " ", button("Save mine over it", () => this.#keep(stat.version)));
+      this.#notice.replaceChildren("Another client has changed this meanwhile. ",
+        button("Show theirs", () => this.#reloadValue()), " ", button("Save mine over it", () => this.#keep(stat.version)));
       this.#notice.hidden = false;
     }
     this.#changed();
@@ -182,13 +182,13 @@ export class NodeView {
     const watch = button(watched ? "Watched" : "Watch", () => {
       if (!this.#watching.delete(path)) this.#watching.add(path);
       this.show(path);
-    }, { "aria-pressed": String(watched), title: "Tell whenever it changes" });
+    }, { "aria-pressed": String(watched), title: "Report every change" });
     const remove = button("Delete…", () => this.#remove(path, stat), { disabled: path === "/" });
-    const file = el("input", { type: "file", hidden: true, class: "upload", "aria-label": "File to take the data from" });
+    const file = el("input", { type: "file", hidden: true, class: "upload", "aria-label": "File to load the data from" });
     file.addEventListener("change", () => this.#upload(file));
     if (!this.#parts.data.contains(this.#editor.root)) this.#parts.data.replaceChildren(this.#editor.root, this.#notice);
-    this.#parts.actions.replaceChildren(el("div", { class: "row" }, this.#save, button("Reload", () => { if (this.#mayDiscard()) this.#anew(); }), watch,
-      button("Upload…", () => file.click(), { title: "Take the data from a file; it is saved when you say so" }), file,
+    this.#parts.actions.replaceChildren(el("div", { class: "row" }, this.#save, button("Reload", () => { if (this.#mayDiscard()) this.#reloadValue(); }), watch,
+      button("Upload…", () => file.click(), { title: "Load the data from a file; it is not stored until you save" }), file,
       button("Download", () => download(nameOf(path).replace("/", "root"), [data ?? new Uint8Array()])), el("span", { class: "grow" }), remove),
       subtreeButtons(this.session, path, this.#forSubtree));
     this.#parts.stat.replaceChildren(statTable(stat));
@@ -208,7 +208,7 @@ export class NodeView {
     this.#save.textContent = this.#editor.dirty ? "Save •" : "Save";
   }
 
-  #anew() {
+  #reloadValue() {
     this.#editor.dirty = false;
     this.again();
   }
@@ -264,7 +264,7 @@ export class NodeView {
     const form = el("form", { class: "row" }, name, data, kind, el("label", {}, own, " mine only"), el("button", {}, "Create"));
     form.addEventListener("submit", async (event) => {
       event.preventDefault();
-      if (name.value.includes("/")) return this.#tell.toast(`"${name.value}" is no name, as it has a "/". Create one node after the other.`);
+      if (name.value.includes("/")) return this.#tell.toast(`"${name.value}" is not a valid name: it contains a "/". Create one node at a time.`);
       const acl = own.checked ? OWN_ACL : OPEN_ACL;
       const create = () => this.session.create(joined(path, name.value), encoded(data.value), Number(kind.value), acl);
       if (await this.#write(path, create)) form.reset();

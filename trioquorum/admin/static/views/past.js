@@ -1,4 +1,4 @@
-// The past of a znode beside its value, and a slider through the past of all that is below it.
+// The history of a znode next to its value, and a slider through the history of its subtree.
 import { aclOf, dataOf } from "../net/past.js";
 import { sizeText } from "../model/bytes.js";
 import { visible } from "../model/paths.js";
@@ -40,7 +40,7 @@ export class PastView {
   #ask;
   #restore;
   #path = null;
-  #asked = 0; // each answer takes its own time, and only the last question's counts
+  #asked = 0; // answers may arrive out of order, and only that to the last request counts
   #list = el("ol", { class: "changes" });
   #said = el("p", { class: "dim", role: "status" });
 
@@ -63,7 +63,7 @@ export class PastView {
     const path = this.#path;
     if (!this.root.open || path === null) return;
     const asked = ++this.#asked;
-    this.#said.textContent = "The peer is looking through its logs…";
+    this.#said.textContent = "The peer is searching its logs…";
     try {
       const { found, rest } = await this.#ask({ want: "changes", path, count: CHANGES });
       if (asked !== this.#asked) return;
@@ -112,12 +112,12 @@ export class PastTree {
     });
   }
 
-  /** Take the changes of what is chosen now; the slider begins at the present. */
+  /** Load the changes of the selected subtree; the slider begins at the present. */
   async begin() {
     if (!this.root.open) return;
     const asked = ++this.#asked;
     this.#path = this.#chosen();
-    this.#said.textContent = "The peer is looking through its logs…";
+    this.#said.textContent = "The peer is searching its logs…";
     try {
       const { found } = await this.#ask({ want: "changes", path: this.#path, below: true, count: STEPS });
       if (asked !== this.#asked) return;
@@ -147,7 +147,7 @@ export class PastTree {
       const more = found.length > ROWS ? `Not shown: ${count(found.length - ROWS, "more znode")}. ` : "";
       this.#hint.textContent = `${more}To get this back: trioquorum undo ${visible(this.#path)} --at ${change.zxid}`;
     } catch (error) {
-      this.#said.textContent = `The tree of then cannot be shown: ${error.message}`;
+      this.#said.textContent = `The tree at that time cannot be shown: ${error.message}`;
     }
   }
 }

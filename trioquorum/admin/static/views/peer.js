@@ -1,4 +1,4 @@
-// One peer of the picture: who it is, what it does, how far it is.
+// One peer of the picture: its id, its role and its zxid.
 import { colour, svg } from "./dom.js";
 import { zxidParts, zxidText } from "../model/state.js";
 
@@ -11,18 +11,18 @@ const LOOKS = {
   starting: ["…", "starts"],
   stopped: ["✕", "stopped"],
   unreachable: ["✕", "unreachable"],
-  unknown: ["…", "not heard"],
+  unknown: ["…", "unreachable"],
 };
 const SHORT = { looking: "looks" };
 const PHASES = new Map([["discovery", "new epoch"], ["synchronization", "catches up"]]);
 const BEHIND_MIN = 10n; // fewer are only on their way, and samples of two peers are not of the same moment
-const BEHIND_FULL = 1000n; // so many transactions behind fill the bar
+const BEHIND_FULL = 1000n; // a lag of this many transactions fills the bar
 const ROWS = 5;
 const LETTER = 6.7; // pixels of one in a place
 const FIRST = 20; // from the upper edge to the first line of writing
 const LAST = 11; // from the last one to the lower edge
 
-/** A peer in words, for who cannot see it. */
+/** A peer in words, for screen readers. */
 export function describe(state, silence_ms = 0, matter = null) {
   const [, words] = LOOKS[state.role] ?? LOOKS.unknown;
   const said = `peer ${state.id} ${matter?.kind === "alone" ? matter.known : state.paused ? "is paused" : words}`;

@@ -74,7 +74,7 @@ class Picture {
     this.#strike();
   }
 
-  /** Place the peers anew where there are others, or there is more or less room. */
+  /** Lay the peers out again if the members or the available space have changed. */
   #stand(ids) {
     const { clientWidth: width, clientHeight: height } = this.#room;
     const key = `${ids}|${width}|${height}`;

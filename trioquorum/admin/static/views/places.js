@@ -6,10 +6,10 @@ const GAP = 14; // between peers
 const EDGE = 8;
 const SMALL_BELOW = 520;
 const FAR_MAX = { x: 260, y: 220 };
-const WIDE_MAX = 6; // so many peers have room to be wide
+const WIDE_MAX = 6; // up to this many peers are drawn wide
 
 /**
- * Peers on an ellipse in a room of so many pixels, the first one on top.
+ * Peers on an ellipse in an area of the given size, the first one on top.
  * @param {number[]} ids
  * @param {number} width
  * @param {number} height of the room; a small one is made higher when they have no place in it

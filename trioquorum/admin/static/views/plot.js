@@ -1,9 +1,9 @@
-// One chart on a canvas: a line a peer, told apart by colour, dashes and the number at its end.
+// One chart on a canvas: one line per peer, distinguished by colour, dashes and the number at its end.
 import { clock, dash, el } from "./dom.js";
 
 const GAP_MS = 3000; // samples farther apart than this are not joined
 const PAD = { left: 44, right: 18, top: 14, bottom: 18 };
-const BAND = 9; // how high the band is that shows who led
+const BAND = 9; // height of the band that shows the leader
 const COLOURS = 7;
 const HEADROOM = 1.15;
 const LETTERS = 11; // how far apart, in pixels, two numbers can be read
@@ -42,7 +42,7 @@ export class Plot {
   /**
    * @param {Measure} measure
    * @param {Palette} palette
-   * @param {function(?number): void} point hears which part of the time, 0 to 1, is pointed at; null: none any more
+   * @param {function(?number): void} point receives which part of the time, 0 to 1, is pointed at; null: none any more
    */
   constructor(measure, palette, point) {
     this.#measure = measure;
@@ -73,8 +73,8 @@ export class Plot {
 
   /**
    * @param {[number, object[]][]} series peers and their samples in the time that is shown, ascending
-   * @param {{from_ms: number, to_ms: number, part: ?number, eras: object[]}} time `part` of it is pointed at; `eras` say
-   *   who led when, as `eras.js` does
+   * @param {{from_ms: number, to_ms: number, part: ?number, eras: object[]}} time `part` of it is pointed at; `eras` are
+   *   the periods of each leader, from `eras.js`
    */
   draw(series, { from_ms, to_ms, part, eras }) {
     const { value, upper } = this.#measure;
@@ -214,7 +214,7 @@ function axes(pen, { width, top, height, y }, palette, span_ms) {
   pen.fillText(`−${Math.round(span_ms / 1000)} s`, PAD.left, height - 4);
 }
 
-/** Who led, as a band above the chart that bears the leader's number. */
+/** The leader, as a band above the chart with its number. */
 function led(pen, { leader, from_ms, to_ms }, { x, from_ms: first_ms, to_ms: last_ms }, palette) {
   const [from, to] = [x(Math.max(from_ms, first_ms)), x(Math.min(to_ms, last_ms))];
   pen.fillStyle = palette.of(leader);

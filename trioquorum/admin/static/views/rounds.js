@@ -12,7 +12,7 @@ const since = (ms) => (ms < 0 ? `−${-ms}` : `+${ms}`);
  * Sections: what came before the first round, each round, and what came after the vote.
  * @param {import("../model/elections.js").Election} election
  * @param {import("../model/elections.js").Step[]} all its steps
- * @param {import("../model/elections.js").Step[]} steps those of them that are told one by one
+ * @param {import("../model/elections.js").Step[]} steps those of them that are listed one by one
  * @param {object[]} members
  * @returns {HTMLElement[]}
  */
@@ -59,7 +59,7 @@ function votes({ votes: cast, quorums, ignored }, began_ms, members) {
   else if (cast.size) parts.push(el("p", { class: "dim" }, "No quorum was reached in this round."));
   if (ignored.size) {
     const why = [...ignored].map(([reason, times]) => `${reason} (${times})`).join(", ");
-    parts.push(el("p", { class: "dim" }, `Votes that were heard and did not count: ${why}.`));
+    parts.push(el("p", { class: "dim" }, `Votes that were ignored: ${why}.`));
   }
   return parts;
 }

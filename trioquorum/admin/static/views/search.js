@@ -43,7 +43,7 @@ export function pathField(session, go) {
   return { root: form, is(path) { if (document.activeElement !== field) field.value = path; } };
 }
 
-/** A search through the whole tree, by name or in values; what it finds takes the place of `list` until it is closed. */
+/** A search through the whole tree, by name or in values; its results replace `list` until it is closed. */
 export function searchField(session, list, go, tell) {
   const field = el("input", { id: "find", type: "search", placeholder: "find", "aria-label": "Find znodes", spellcheck: "false" });
   const where = el("select", { id: "find-in", "aria-label": "Where to search" }, el("option", { value: "names" }, "in names"), el("option", { value: "values" }, "in values"));

@@ -11,7 +11,7 @@ const LEFT = 62;
 const LETTER = 6.3; // about the width of one in a mark
 const STEPS_MAX = 500;
 
-/** What a mark on a lifeline says. */
+/** The label of a mark on a lifeline. */
 const MARKS = {
   state_changed: (fact) => fact.new,
   round_started: (fact) => `round ${fact.round}: ${fact.leader < 0 ? "no vote" : `for ${fact.leader}`}`,
@@ -20,7 +20,7 @@ const MARKS = {
   established: (fact) => `serves, epoch ${fact.epoch}`,
   peer_started: () => "starts",
   peer_stopped: () => "✕ stops",
-  page_lost: () => "✕ not heard",
+  page_lost: () => "✕ unreachable",
   page_paused: (fact) => (fact.paused ? "‖ paused" : "▶ goes on"),
   phase_changed: (fact) => fact.phase.replace("synchronization", "syncing"),
   sync_received: (fact) => `got ${fact.mode}`,
@@ -33,7 +33,7 @@ const ACROSS = new Set(["struck", "page_partition"]);
 export const drawable = ({ frame: { fact } }) =>
   fact.event === "vote_heard" || fact.event in MARKS || ACROSS.has(fact.event);
 
-/** How wide a column is when there is so much room. */
+/** The width of a column, given the available space. */
 export const columnFor = (room, peers) =>
   Math.max(COLUMN_MIN, Math.min(COLUMN_MAX, Math.floor((room - LEFT - 8) / Math.max(1, peers))));
 
@@ -88,7 +88,7 @@ export function diagram(steps, ids, { began_ms, column, life }) {
   );
 }
 
-/** Lifelines: dashed while a peer looks, solid while it has a role, thick while it serves, none while it is gone. */
+/** Lifelines: dashed while a peer is LOOKING, solid while it has a role, thick while it serves, none while it is gone. */
 function lives(steps, { ids, x, y, height, life }) {
   return ids.map((id) => {
     const parts = [];
@@ -132,7 +132,7 @@ function shape(step, before, place, y) {
 
 const since = (ms) => (ms < 0 ? `−${-ms}` : `+${ms}`);
 
-/** How a vote fared, in a word or two, and the look of its arrow. */
+/** The outcome of a vote, in a word or two, and the style of its arrow. */
 function fate({ fact, mine }) {
   const [kind, why = ""] = fact.outcome.split(": ");
   if (kind === "ignored") return ["ignored", `✕ ${why}`];

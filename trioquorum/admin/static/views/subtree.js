@@ -14,7 +14,7 @@ const FILE_BYTES_MAX = 200_000_000;
  * The buttons for a znode.
  * @param {object} session
  * @param {string} path
- * @param {{toast: function(string): void, changed: function(string): void}} tell `changed`: the children of a path are others
+ * @param {{toast: function(string): void, changed: function(string): void}} tell `changed`: the children of a path have changed
  */
 export function subtreeButtons(session, path, tell) {
   const file = el("input", { type: "file", hidden: true, accept: ".json,application/json", class: "import", "aria-label": "File to import" });
@@ -29,7 +29,7 @@ export function subtreeButtons(session, path, tell) {
     button("Import…", () => file.click(), { title: "Create the znodes of such a file below this one" }), file);
 }
 
-/** A field for a path. One that nobody changed is taken as it is: its names may begin or end with blanks. */
+/** A field for a path. An unedited value is used as it is: its names may begin or end with blanks. */
 function targetField(path) {
   const field = el("input", { value: path, class: "mono", spellcheck: "false", autocomplete: "off", autocapitalize: "off", size: 40 });
   const first = field.value;

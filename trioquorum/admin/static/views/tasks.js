@@ -1,11 +1,11 @@
-// The nursery tree of each peer: Trio tasks, and what their nurseries hold. Asked for only while somebody looks.
+// The nursery tree of each peer: Trio tasks, and what their nurseries hold. Requested only while the view is visible.
 import { el, whileShown } from "./dom.js";
 import { paced, styled, who } from "./told.js";
 
 const ASK_MS = 2000;
 const LEAD =
   "Every peer is a tree of tasks. A task waits for all that is in its nurseries; when a role ends, its whole " +
-  "subtree is cancelled. This is how it is now, asked every two seconds, whatever time is looked at.";
+  "subtree is cancelled. This view is always live, updated every two seconds, whatever time is selected.";
 
 /** The view. */
 export function mount(root, { model, feeds }) {
@@ -15,7 +15,7 @@ export function mount(root, { model, feeds }) {
   root.append(el("p", { class: "dim lead" }, LEAD), el("div", { class: "row" }, words), trees);
   let timer = null;
   const ask = () => {
-    if (!model.recording) for (const id of feeds.heard()) feeds.ask(id, { ask: "tasks" });
+    if (!model.recording) for (const id of feeds.connected()) feeds.ask(id, { ask: "tasks" });
   };
   const drawn = new Map();
   const draw = () => {
@@ -39,7 +39,7 @@ export function mount(root, { model, feeds }) {
   };
 }
 
-/** Tasks of one peer. What somebody folded stays so, and what is new is marked for a moment. */
+/** Tasks of one peer. What the user folded stays folded, and what is new is marked for a moment. */
 class Tree {
   #place;
   #count = el("span", { class: "dim num" });
@@ -50,7 +50,7 @@ class Tree {
   constructor(id, parent) {
     this.#place = el("div", { class: "task-tree", "data-peer": id });
     parent.append(el("section", {}, el("h3", {}, who(id), " ", this.#count), this.#place));
-    // Keys click as well. "toggle" would come later, perhaps after all was drawn anew.
+    // Keys click as well. "toggle" would come later, perhaps after everything was redrawn.
     this.#place.addEventListener("click", ({ target }) => {
       const details = target.closest("summary")?.parentElement;
       if (details?.open) this.#folded.add(details.dataset.path);

@@ -1,4 +1,4 @@
-// What the scrub bar is on: who led when, as bands that bear the leader's number, and ticks where something befell it.
+// The background of the scrub bar: a band with its number for each leader, and a tick for each fault.
 import { colour, svg } from "./dom.js";
 import { blowsOf, erasOf, isMilestone } from "../model/eras.js";
 
@@ -6,7 +6,7 @@ const HEIGHT = 22;
 const NAMED_FROM = 44; // pixels of a band that has room for words
 const NUMBERED_FROM = 12;
 const APART = 2; // ticks closer than this are one
-const TICK_ROOM = 8; // with more ticks than one every so many pixels there are none: they would hide who led
+const TICK_ROOM = 8; // pixels per tick; denser ticks are left out, as they would hide the leaders
 
 /** The bands of a history. `root` is an SVG element as wide as the slider over it. */
 export class Timeline {
@@ -15,23 +15,23 @@ export class Timeline {
   #bands = svg("g");
   #model;
   #width = 0;
-  #known = null; // eras and blows; null: something new was told
+  #known = null; // eras and blows; null: new events have arrived
   #last = "";
   #shown = "";
 
   constructor(model) {
     this.#model = model;
     this.root.append(this.#title, this.#bands);
-    const anew = () => { this.#known = null; };
-    model.addEventListener("event", ({ detail }) => { if (isMilestone(detail)) anew(); });
-    model.addEventListener("loaded", anew);
+    const invalidate = () => { this.#known = null; };
+    model.addEventListener("event", ({ detail }) => { if (isMilestone(detail)) invalidate(); });
+    model.addEventListener("loaded", invalidate);
     new ResizeObserver(([{ contentRect }]) => {
       this.#width = contentRect.width;
       this.draw();
     }).observe(this.root);
   }
 
-  /** Milestones of before came late: look for them again. */
+  /** Earlier milestones arrived late: compute them again. */
   again() {
     if (!this.#model.recording) this.#known = null;
   }
@@ -67,7 +67,7 @@ export class Timeline {
       ...bands.flatMap(band),
       ...ticks.map((at) => svg("path", { d: `M${at} 0v${HEIGHT}`, class: "blow" })));
     const told = bands.slice(-5).map(({ leader, epoch }) => `peer ${leader} in epoch ${epoch}`);
-    this.#title.textContent = `Who led: ${told.join(", then ") || "nobody"}. Stripes: nobody. Upright lines: a peer was lost, paused or cut off.`;
+    this.#title.textContent = `Leaders: ${told.join(", then ") || "nobody"}. Stripes: no leader. Vertical lines: a peer was lost, paused or cut off.`;
   }
 }
 

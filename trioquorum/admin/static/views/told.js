@@ -1,10 +1,10 @@
-// What the views of what peers tell have in common: a peer's name, words with zxids in them, a pace for drawing.
+// Shared by the views of peers' events: a peer's name, text with zxids in it, a rate limit for drawing.
 import { colour, el } from "./dom.js";
 import { zxidParts } from "../model/state.js";
 
 const PACE_MS = 250;
 const TURN_MS = 12;
-const PART = 3; // the rest of the time is so many times what drawing takes
+const PART = 3; // the pause after drawing is this multiple of the time that drawing took
 const ZXID = /(?<![\w.:-])0x[0-9a-f]{9,16}(?![\w.:])/; // smaller ones have no epoch yet
 
 /** Load a style sheet of the page, once. */
@@ -12,14 +12,14 @@ export function styled(href) {
   if (!document.querySelector(`link[href="${href}"]`)) document.head.append(el("link", { rel: "stylesheet", href }));
 }
 
-/** The name of a peer, in its colour; who strikes in a simulation, and the page itself, are peer 0. */
+/** The name of a peer, in its colour; a simulation's fault injector, and the page itself, are peer 0. */
 export function who(id) {
   const name = el("b", { class: "who" }, id ? `peer ${id}` : "—");
   name.style.color = colour(id);
   return name;
 }
 
-/** Words as nodes: every zxid says in its title what it is made of. */
+/** Words as nodes: the title of every zxid shows its parts. */
 export function told(text) {
   const nodes = [];
   for (let rest = text; rest;) {
@@ -31,7 +31,7 @@ export function told(text) {
   return nodes;
 }
 
-/** Event frames of all peers that `wanted` says yes to, by time; cheap even where most are batches of transactions. */
+/** Event frames of all peers that `wanted` accepts, by time; cheap even where most are batches of transactions. */
 export function framesOf(
   model,
   wanted,

@@ -8,7 +8,7 @@ const JSON_SHOWN = 8 << 10; // letters
 const JSON_AT_ONCE = 64 << 10; // bytes; longer values are read as JSON when they are shown, not at every key
 
 export class ValueEditor {
-  /** Whether somebody changed something that is not saved. */
+  /** Whether there are unsaved changes. */
   dirty = false;
   #bytes = new Uint8Array();
   #from = 0;
