@@ -396,3 +396,20 @@ def test_records_of_every_size_arrive_whole(modules: Page) -> None:
     for size, sent in zip(SIZES, written, strict=True):
         whole = Sent(data=b"\x07" * size, number=size, text=NAME, yes=True, zxid=-size, last="end")
         assert Sent.decode(bytes.fromhex(sent)) == whole, f"with {size} bytes of data"
+
+
+LAST_LOSS = """
+    const { PeerLog } = await import("/model/log.js");
+    const event = (seq, wall_ms, name) => ({ frame: "event", seq, wall_ms, mono_us: 0, fact: { event: name }, peer: 3 });
+    const log = new PeerLog(3);
+    const linksEnded = () => [10_000, 40_000].forEach((ms) => log.goneBy(ms));
+    log.add(event(-1, 50_000, "page_lost"));
+    linksEnded();
+    log.remember([event(0, 20_000, "peer_started"), event(1, 21_000, "state_changed")], []);
+    linksEnded();
+    return log.frames.map(({ fact, wall_ms }) => [fact.event, wall_ms]);
+"""
+
+
+def test_a_peer_that_died_twice_is_gone_since_the_second_time_though_its_past_comes_late(modules: Page) -> None:
+    assert run(modules, LAST_LOSS) == [["peer_started", 20_000], ["state_changed", 21_000], ["page_lost", 40_000]]

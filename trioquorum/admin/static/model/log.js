@@ -65,6 +65,8 @@ export class PeerLog {
   remember(events, samples) {
     const fresh = events.filter((frame) => !this.#isKnown(frame));
     if (fresh.length) {
+      // `goneBy` did not know of these frames: they may show a later life.
+      for (const frame of this.frames) if (frame.missed_ms) frame.wall_ms = frame.missed_ms;
       this.frames.push(...fresh);
       this.frames.sort((a, b) => a.wall_ms - b.wall_ms);
       this.#states.length = 0;
@@ -99,7 +101,7 @@ export class PeerLog {
     if (lost?.fact?.event !== "page_lost" || this.lastWord_ms(lost.wall_ms) > ms) return;
     this.frames.splice(at, 1);
     this.#states.length = 0;
-    this.#put({ ...lost, wall_ms: ms });
+    this.#put({ ...lost, wall_ms: ms, missed_ms: lost.missed_ms ?? lost.wall_ms });
   }
 
   /**
