@@ -463,7 +463,9 @@ class Election:
             joined = _observe(sender, note, "joined: newer round")
             return [joined, *self._change(self._initial, "newer round"), *self._weigh()]
         if note.leader not in self._voters:
-            return [_observe(sender, note, "ignored: the leader is not a voter")]
+            # A voter to be has no vote for itself. Once it is strict, it gives us one only if it knows that we hear it.
+            links = self._announce_links() if note.leader == NO_VOTE else []
+            return [_observe(sender, note, "ignored: the leader is not a voter"), *links]
         if self._initial.zxid == UNTRUSTED_ZXID:
             return [_observe(sender, note, "ignored: our own history is untrusted")]
         if note.zxid == UNTRUSTED_ZXID:
