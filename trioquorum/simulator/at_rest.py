@@ -4,7 +4,7 @@ Sessions and containers must end, snapshots must be written, and peers must be n
 hand its leadership over and to restore a snapshot. ``simulation.Run`` calls these in its last phases.
 """
 
-from collections.abc import AsyncGenerator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
 
@@ -114,13 +114,15 @@ async def snapshots_come(ensemble: MemoryEnsemble, since: Mapping[int, int], sna
         raise InvariantViolation(f"a snapshot comes in time: replayed_by={late()}, snap_count={snap_count}") from None
 
 
-def snapshots_stay(ensemble: MemoryEnsemble, peer: int, event: Event) -> None:
+def snapshots_stay(ensemble: MemoryEnsemble, damaged: Container[int], peer: int, event: Event) -> None:
     """At each event: what ``peer`` removed for its age leaves as many snapshots as its operator wants.
+
+    Peers whose files were ``damaged`` may also remove a snapshot that is of no use.
 
     Raises:
         InvariantViolation: fewer are left.
     """
-    if isinstance(event, FilesPurged) and peer in ensemble.peers:
+    if isinstance(event, FilesPurged) and peer in ensemble.peers and peer not in damaged:
         it = ensemble.peers[peer]
         check_purged(it.disk.files, event.files, it.config.limits.snapshots_kept, peer)
 

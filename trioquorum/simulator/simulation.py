@@ -205,7 +205,7 @@ class Run:
             start=False,
         ) as ensemble:
             ensemble.subscribe(self._heard)
-            ensemble.subscribe(partial(at_rest.snapshots_stay, ensemble))
+            ensemble.subscribe(partial(at_rest.snapshots_stay, ensemble, self.nemesis.ever_damaged))
             ensemble.subscribe(half_sick.Progress(self.nemesis).on_event)
             ensemble.subscribe(partial(self._starts.event, ensemble.peers))
             if plan.java:
