@@ -400,7 +400,7 @@ def test_records_of_every_size_arrive_whole(modules: Page) -> None:
 
 LAST_LOSS = """
     const { PeerLog } = await import("/model/log.js");
-    const event = (seq, wall_ms, name) => ({ frame: "event", seq, wall_ms, mono_us: 0, fact: { event: name }, peer: 3 });
+    const event = (seq, wall_ms, name) => ({ frame: "event", seq, wall_ms, mono_us: 0, fact: { event: name } });
     const log = new PeerLog(3);
     const linksEnded = () => [10_000, 40_000].forEach((ms) => log.goneBy(ms));
     log.add(event(-1, 50_000, "page_lost"));
