@@ -36,7 +36,8 @@ What must never happen, and what prevents it:
 - Votes of different times are added up: each carries its round, and only those of the highest round count.
 - A peer leads again because its old followers still say so: it needs votes of its present round.
 - A peer joins a leader that is gone: the leader itself has to say that it leads, and a quorum that it follows.
-- A peer whose disk was lost outvotes one that has the data: its zxid is ``UNTRUSTED_ZXID``, and it has no vote.
+- A peer whose disk was lost outvotes one that has the data: its zxid is ``UNTRUSTED_ZXID``, it has no vote, and
+  it never leads.
 
 To end a round at the first quorum would be as safe. But a slower voter may have a longer log, and the leader would then
 reject it or cut its log.
@@ -639,8 +640,10 @@ class Election:
         """
         agreeing = self._agreeing(votes, vote)
         if vote.leader == self._my_id:
-            # Followers of an older round of ours must not make us lead again (ZOOKEEPER-1514).
-            wins = vote.round == self.round and self._has_all_quorums(agreeing)
+            # Followers of an older round of ours must not make us lead again (ZOOKEEPER-1514). Nor may any, if
+            # the history is gone that they voted for: after a restart the round can have the same number.
+            trusted = self._initial.zxid != UNTRUSTED_ZXID
+            wins = trusted and vote.round == self.round and self._has_all_quorums(agreeing)
         else:
             leads = vote.leader in votes and votes[vote.leader].state is PeerState.LEADING
             wins = leads and any(each.contains_quorum(agreeing) for each in (self._committed, *self._former))
