@@ -47,7 +47,7 @@ from trioquorum.simulator.failure import Failure, accused, explain, moment
 from trioquorum.simulator.history import History
 from trioquorum.simulator.java_peers import pass_for_java
 from trioquorum.simulator.nemesis import REVIVE_S, Nemesis
-from trioquorum.simulator.plan import Plan
+from trioquorum.simulator.plan import READ_ONLY, Plan
 from trioquorum.simulator.scene import SimScene
 from trioquorum.simulator.settled import settled_tree
 from trioquorum.simulator.strikes import STRIKES
@@ -366,7 +366,10 @@ class Run:
         self.calm = True
         await self._serving(ensemble)
         self.report.healed_s = trio.current_time() - began
-        nursery.start_soon(self._calm_down, ensemble)
+        if self.plan.settings.get(READ_ONLY):
+            await self._calm_down(ensemble)  # Readers must have the time to find a leader that lasts.
+        else:
+            nursery.start_soon(self._calm_down, ensemble)
 
     async def _calm_down(self, ensemble: MemoryEnsemble) -> None:
         """From now on calls are answered soon: no flush lasts any more that began while its disk was slow.
