@@ -237,7 +237,7 @@ class Election:
         self._wait_ms = resend_ms_min
         self._initial = self.proposal = self.current_vote
         self._received: dict[int, Vote] = {}  # votes of this round
-        self._voted_for: dict[int, int] = {}  # peers that had our vote since we look, and the last such round
+        self._voted_for: dict[int, range] = {}  # peers that had our vote since we look: first to last such round
         self._out_of_election: dict[int, Vote] = {}  # what settled peers follow, whatever their round
         self._lone_leader: Vote | None = None  # the other voter's, which leads without a quorum that we know of
         self._askers: set[int] = set()  # non-voters that want to know the result
@@ -525,7 +525,7 @@ class Election:
         named, mine = self._named_by(note), self._initial
         if mine.zxid == UNTRUSTED_ZXID or note.peer_epoch < mine.peer_epoch:
             return False
-        voted_for_it = self._voted_for.get(note.leader) == note.round
+        voted_for_it = note.round in self._voted_for.get(note.leader, ())
         may_join_late = self._strict and mine.peer_epoch > 0
         if not (voted_for_it if self._my_id in named else may_join_late):
             return False
@@ -559,7 +559,8 @@ class Election:
 
     def _propose(self, vote: Vote) -> list[Effect]:
         self.proposal = msgspec.structs.replace(vote, round=self.round)
-        self._voted_for[vote.leader] = self.round
+        before = self._voted_for.get(vote.leader)
+        self._voted_for[vote.leader] = range(before.start if before else self.round, self.round + 1)
         self._settling = False
         if self._my_id in self._voters and self._initial.zxid != UNTRUSTED_ZXID:
             self._received[self._my_id] = self.proposal
