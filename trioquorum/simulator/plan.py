@@ -67,7 +67,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
     settings: dict[str, Setting] = {}
     limits: dict[str, int] = {}
-    throttles: dict[str, int] = {}
+    throttles: dict[str, int | bool] = {}
     log_apart: bool = False
     restores: bool = False
     alone: bool = False
@@ -233,7 +233,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     limits: dict[str, int]
     workloads: tuple[str, ...]
     strikes: tuple[Strike, ...]
-    throttles: dict[str, int] = {}
+    throttles: dict[str, int | bool] = {}
     log_apart: bool = False
     restores: bool = False
     alone: bool = False
