@@ -153,3 +153,9 @@ async def test_a_log_grows_in_steps(step: int, autojump_clock: MockClock) -> Non
     assert len(disk.files[f"{LOG}.1"]) == max(step, 2 * step if step < 100 + 4096 else step)
     await file.aclose()
     assert disk.files[f"{LOG}.1"] == b"x" * 100
+
+
+def test_every_plan_can_be_saved_and_read_again() -> None:
+    for seed in range(300):
+        plan = Choice().plan(seed)
+        assert msgspec.json.decode(msgspec.json.encode(plan), type=Plan) == plan
