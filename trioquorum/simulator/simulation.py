@@ -439,10 +439,11 @@ class Run:
         way_s = self.plan.delay_s + self.plan.flush_s
         bounds = (self.plan.throttles.get("request_max"), self.plan.limits.get("client_requests_inflight_max"))
         request_max = min(filter(None, bounds), default=None)
-        # Where epochs are short, a lone server ends each with a tick, and a throttle refuses clients that return.
-        if not ("epoch_txns_max" in self.plan.limits and (self.plan.alone or "connect_tokens" in self.plan.throttles)):
+        check = partial(prompt.check, way_s=way_s, request_max=request_max)
+        short_epochs = "epoch_txns_max" in self.plan.limits
+        if not (self.plan.alone and short_epochs):  # A lone server ends an epoch with a tick.
             for since, until in calm:
-                prompt.check(self.history, calm_since=since, calm_until=until, way_s=way_s, request_max=request_max)
+                check(self.history, calm_since=since, calm_until=until, short_epochs=short_epochs)
         quiet = ((0.0, min(nemesis.parted_since, healed_at)), (healed_at, math.inf))
         if not self.plan.settings.get("local_sessions"):  # Those end with their peer.
             sessions.check_lives(self.history, quiet=quiet, still=nemesis.still)

@@ -37,17 +37,19 @@ def check(
     calm_until: float = math.inf,
     way_s: float = 0.0,
     request_max: int | None = None,
+    short_epochs: bool = False,
 ) -> None:
     """All calls that began at ``calm_since`` or later, while their connection stood, and could end by ``calm_until``.
 
     ``way_s``: how long a message takes, and the flush of a disk. ``request_max``: how many requests servers take at
-    once, if that is limited.
+    once, if that is limited. With ``short_epochs`` the clients that return may use up the next epoch at once, again and
+    again, so nobody is promised a connection.
 
     Raises:
         InvariantViolation: one was not answered in time, or never, or a client was long without a connection.
     """
     within_s = ANSWERED_WITHIN_S + (WAYS + (QUEUED_WAYS / request_max if request_max else 0)) * way_s
-    back_within_s = BACK_WITHIN_S + WAYS * way_s
+    back_within_s = math.inf if short_epochs else BACK_WITHIN_S + WAYS * way_s
     for record in history.sessions:
         turns = [it for it in record.seen if isinstance(it, StateChange)]
         for gone, back in pairwise(turns):
