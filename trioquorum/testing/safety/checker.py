@@ -291,7 +291,7 @@ class Safety:
             if isinstance(event, events.Established) and event.role in ("leader", "standalone"):
                 logged = self._view.logged(peer)
                 invariant(
-                    logged >= self._answered,
+                    logged >= self._answered or self._past.is_overtaken(peer, event.epoch),
                     "what was answered outlives every leader",
                     leader=peer,
                     epoch=event.epoch,

@@ -4,7 +4,16 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from typing import Final
 
-from trioquorum.events import Committed, DigestMismatch, Established, Event, PeerStarted, SyncReceived, TreeRestored
+from trioquorum.events import (
+    Committed,
+    DigestMismatch,
+    Established,
+    Event,
+    PeerStarted,
+    PhaseChanged,
+    SyncReceived,
+    TreeRestored,
+)
 from trioquorum.invariants import invariant
 from trioquorum.storage.database import Database
 from trioquorum.testing.safety.digests import check_digest
@@ -39,11 +48,20 @@ class History:
         self._unreported: set[int] = set()  # where snapshots ended that were sent before anybody told of it
         self._held: dict[int, int] = {}  # peer → the last transaction that it started with, or was brought to
         self._restored: dict[int, int] = {}  # peer → the transaction that its restored tree stands for
+        self._in_time: dict[int, int] = {}  # peer → the epoch that it synchronises in, if no later one had begun
 
     def reached(self, peer: int) -> int:
         """The last committed transaction that ``peer`` has delivered, 0 without one."""
         at = bisect_right(self.history, self._reached.get(peer, 0))
         return self.history[at - 1] if at else 0
+
+    def is_overtaken(self, peer: int, epoch: int) -> bool:
+        """Whether a later term began while ``peer`` synchronised its learners for ``epoch``.
+
+        It may still get the acknowledgements that were on their way, and then leads like any that was deposed and has
+        not noticed: it commits nothing.
+        """
+        return self._in_time.get(peer) == epoch and epoch not in self.leaders and epoch < self._newest
 
     def wiped(self, peer: int) -> None:
         """``peer`` begins anew, with nothing."""
@@ -53,6 +71,8 @@ class History:
     def event(self, peer: int, db: Database | None, event: Event) -> None:
         """Look at what ``peer`` applied if ``event`` tells of that."""
         match event:
+            case PhaseChanged(phase="synchronization", epoch=epoch) if epoch > self._newest:
+                self._in_time[peer] = epoch
             case Established(role="leader", epoch=epoch) if db is not None:
                 self._new_leader(peer, db, epoch)
             case Established(role="standalone") if db is not None:
@@ -96,6 +116,10 @@ class History:
     def _new_leader(self, peer: int, db: Database, epoch: int) -> None:
         if peer in self._restored:
             self._reached[peer] = self._restored.pop(peer)
+        if self.is_overtaken(peer, epoch):
+            self._compare(peer, db)
+            self.leaders[epoch] = peer
+            return
         newest = max(self.leaders, default=-1)
         invariant(epoch > newest, "each term has an epoch of its own", epoch=epoch, newest=newest, leader=peer)
         self._compare(peer, db)
