@@ -113,3 +113,32 @@ def test_a_loop_that_never_waits_is_found() -> None:
 
     with pytest.raises(seeded.Stuck, match="steps at 0"):
         seeded.run(1, spin)
+
+
+async def _ticks_for_ever() -> None:
+    while True:
+        await trio.sleep(1)
+
+
+@pytest.mark.parametrize("endless", [_ticks_for_ever, trio.sleep_forever])
+def test_a_run_that_is_not_over_in_time_is_ended(endless) -> None:
+    with pytest.raises(seeded.Stuck, match=r"^not over after 100 s$"):
+        seeded.run(1, endless, until_s=100)
+
+
+def test_a_run_that_waits_for_a_frozen_node_is_ended() -> None:
+    async def frozen_for_ever() -> None:
+        seeded.NODE.set("a")
+        seeded.schedule().freeze("a")
+        await trio.sleep(1)
+
+    with pytest.raises(seeded.Stuck, match=r"not over after 100 s; frozen are \['a'\]"):
+        seeded.run(1, frozen_for_ever, until_s=100)
+
+
+def test_a_run_that_is_over_at_its_limit_returns() -> None:
+    async def last() -> float:
+        await trio.sleep(100)
+        return trio.current_time()
+
+    assert seeded.run(1, last, until_s=100) == 100

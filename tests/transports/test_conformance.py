@@ -537,6 +537,7 @@ async def test_nothing_is_left_over(transport: Transport, anywhere: Address) -> 
         assert waits.backend == "epoll"
         return statistics.tasks_living, waits.tasks_waiting_read, waits.tasks_waiting_write
 
+    await wait_all_tasks_blocked(QUIET_S)  # What the fixtures started has begun to wait.
     before = living()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", ResourceWarning)
@@ -547,5 +548,6 @@ async def test_nothing_is_left_over(transport: Transport, anywhere: Address) -> 
             nursery.cancel_scope.cancel()
         del dialled, accepted
         gc.collect()
+    await wait_all_tasks_blocked(QUIET_S)  # Trio's own task that threads wake waits again.
     assert living() == before
     assert [str(warning.message) for warning in caught] == []

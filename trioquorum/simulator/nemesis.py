@@ -17,7 +17,7 @@ from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.needed_files import data_files
 from trioquorum.testing.network import SimulatedNetwork
 from trioquorum.testing.peer import Life
-from trioquorum.testing.seeded import schedule
+from trioquorum.testing.seeded import NODE, schedule
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum.zab.better_leader import STALLS
 
@@ -159,7 +159,9 @@ class Nemesis:
             self.vouch_for_empty(peer.id)
             self.ensemble.safety.wiped(peer.id)
             self.counts["disks wiped"] += 1
+        dying = NODE.set("")  # A task that the peer's own task starts would be frozen with the peer.
         self._nursery.start_soon(self.revive, peer.id, REVIVE_S)
+        NODE.reset(dying)
         return True
 
     def vouch_for_empty(self, peer: int) -> None:

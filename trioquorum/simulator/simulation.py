@@ -76,6 +76,9 @@ ATTEMPTS: Final = 7.5
 ENDING_WITHIN_S: Final = 120.0
 """Virtual time in which every call of a client ends once it makes no new ones."""
 
+OVER_WITHIN_S: Final = 3600.0
+"""Virtual time for all phases after the faults, which take a minute or two: a run that needs more never ends."""
+
 AFTERMATH_S: Final = 0.5
 """What a fault has already ended may take so long to say so."""
 
@@ -109,7 +112,7 @@ def simulate(plan: Plan, *, tell: Tell | None = None, hashed: bool = False, trac
     collects = gc.isenabled()
     gc.disable()  # A run makes little that only it can find, and looking took a tenth of the time.
     try:
-        seeded.run(plan.seed, run.main)
+        seeded.run(plan.seed, run.main, until_s=plan.safety_s + OVER_WITHIN_S)
     except (Exception, BaseExceptionGroup) as error:
         if not isinstance(error, Exception):
             raise

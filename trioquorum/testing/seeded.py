@@ -29,17 +29,19 @@ STEPS_PER_INSTANT_MAX: Final = 200_000
 
 
 class Stuck(Exception):
-    """The run goes round and round without time passing: a bug in what runs, or in the simulation."""
+    """The run does not end, with or without time passing: a bug in what runs, or in the simulation."""
 
 
-def _clock() -> MockClock:
+def _clock(own: "Schedule") -> MockClock:
     """Jumps to the next deadline when nothing can step. It looks at no other clock: every step asks it for the time."""
     clock = MockClock(autojump_threshold=0)
 
     def autojump() -> None:
         deadlines = scheduler.GLOBAL_RUN_CONTEXT.runner.deadlines
         jump = deadlines.next_deadline() - clock._virtual_base
-        if 0 < jump < math.inf:
+        if clock._virtual_base + jump > own.until_s:
+            own.time_is_up()
+        elif 0 < jump < math.inf:
             clock._virtual_base += jump
             deadlines.expire(clock._virtual_base)  # Trio would take one more turn of its loop for this.
 
@@ -127,6 +129,7 @@ class Schedule(random.Random):
         super().__init__(f"schedule/{seed}")
         self.steps = 0
         self.stuck = ""
+        self.until_s = math.inf
         self.now: Callable[[], float] = trio.current_time
         self.everything = trio.CancelScope()
         self._frozen: set[str] = set()
@@ -154,9 +157,23 @@ class Schedule(random.Random):
                 (self._held if task.context.get(NODE) in self._frozen else runs).append(task)
             x[:] = runs
 
+    def time_is_up(self) -> None:
+        """Cancel everything, and give that as much time again.
+
+        Raises:
+            Stuck: that has not ended the run either.
+        """
+        if self.stuck:
+            raise Stuck(self.stuck)
+        frozen = f"; frozen are {sorted(self._frozen)}" if self._frozen else ""
+        self._stuck(f"not over after {self.until_s:g} s{frozen}")
+        self.until_s *= 2
+
     def _stuck(self, why: str) -> None:
         self.stuck = self.stuck or why
         self._steps_at_instant = self.steps
+        for node in sorted(self._frozen):
+            self.thaw(node)
         self.everything.cancel(reason=why)
 
     def freeze(self, node: str) -> None:
@@ -172,11 +189,11 @@ class Schedule(random.Random):
         self._held = [task for task in self._held if task.context.get(NODE) != node]
 
 
-def run(seed: int, main: Callable[..., Awaitable[T]], *args: object) -> T:
+def run(seed: int, main: Callable[..., Awaitable[T]], *args: object, until_s: float = math.inf) -> T:
     """``trio.run`` on a mock clock that jumps over every wait; equal seeds give equal runs, step by step.
 
     Raises:
-        Stuck: time stood still; whatever ran was cancelled.
+        Stuck: time stood still, or virtual time would pass ``until_s``; whatever ran was cancelled.
     """
 
     async def unless_stuck(own: Schedule) -> list[T]:
@@ -187,9 +204,14 @@ def run(seed: int, main: Callable[..., Awaitable[T]], *args: object) -> T:
         return result
 
     with _seeded(seed) as own, _cheap_sleeps():
-        clock = _clock()
-        own.now = clock.current_time
-        result = trio.run(unless_stuck, own, clock=clock)
+        clock = _clock(own)
+        own.now, own.until_s = clock.current_time, until_s
+        try:
+            result = trio.run(unless_stuck, own, clock=clock)
+        except Exception as error:
+            if own.stuck:  # Whatever else went wrong then came of the cancellation.
+                raise Stuck(own.stuck) from error
+            raise
     if own.stuck:
         raise Stuck(own.stuck)
     return result[0]
