@@ -6,14 +6,16 @@ answer.
 """
 
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from typing import Final
 
 import trio
 
+from trioquorum.client import Client
 from trioquorum.errors import NotHandedOver
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.testing.ensemble import MemoryEnsemble
+from trioquorum.testing.network import SimulatedNetwork
 from trioquorum.testing.sim_disk import SimDisk
 
 WRITES: Final = 3
@@ -28,8 +30,16 @@ PROOF_S_SHARE: Final = 0.4
 INIT_LIMIT_S_MIN: Final = 4.0
 """With less, a peer that waits for followers in vain cannot be told from one that starts."""
 
+OVERLAPPING_WRITES: Final = 10
+"""Of each follower, half a flush apart: some wait for the leader's log, and leave when it has the ones before."""
 
-async def check(ensemble: MemoryEnsemble, *, way_s: float, flush_s: float) -> None:
+SLOW_TICK_SHARE: Final = 0.1
+"""How late acknowledgements are: too little for any peer to be called slow."""
+
+
+async def check(
+    ensemble: MemoryEnsemble, network: SimulatedNetwork, *, way_s: float, flush_s: float, throttled: bool
+) -> None:
     """All of them, where a quorum is well without any one voter. Packets take ``way_s``, and flushes ``flush_s``.
 
     Raises:
@@ -40,6 +50,9 @@ async def check(ensemble: MemoryEnsemble, *, way_s: float, flush_s: float) -> No
     if not voters.issubset(ensemble.running()) or not all(_suffice(ensemble, voters - {sid}) for sid in voters):
         return
     await restarts_are_quick(ensemble)
+    if len(voters) == 3 and ensemble.peers[leader].config.leader_serves and not throttled:
+        await syncs_see_every_answer(ensemble, network, way_s, flush_s)
+    await new_link_replaces_old_one(ensemble, network)
     await writes_go_on(ensemble, WRITES * WAYS * (way_s + flush_s))
     if PROOF_S_SHARE * ensemble.peers[leader].config.tick_time_ms / 1000 > 2 * (way_s + flush_s):
         await leaders_are_well(ensemble)
@@ -124,3 +137,54 @@ async def restarts_are_quick(ensemble: MemoryEnsemble) -> None:
         await ensemble.wait_serving()
         took_s = trio.current_time() - began
         invariant(took_s < init_limit_s / 2, "a restart is quick", peer=peer, took_s=took_s, init_limit_s=init_limit_s)
+
+
+async def syncs_see_every_answer(
+    ensemble: MemoryEnsemble, network: SimulatedNetwork, way_s: float, flush_s: float
+) -> None:
+    """Of three voters, followers answer writes before the leader has their ACK. After a sync it has to show them.
+
+    Raises:
+        InvariantViolation: it does not.
+    """
+    leader = await ensemble.wait_serving()
+    master = ensemble.peers[leader]
+    followers = sorted(master.configs[0].voters - {leader})
+
+    def delay_acknowledgements(delay_s: float) -> None:
+        for peer in followers:
+            network.delay_one_way(ensemble.peers[peer].node, master.node, delay_s)
+
+    async def write(client: Client, path: str, after_s: float) -> None:
+        await trio.sleep(after_s)
+        await client.create(path, ephemeral=True)
+        await witness.sync("/")
+        seen = await witness.exists(path)
+        invariant(seen is not None, "a sync at the leader waits for what followers answered", peer=leader, path=path)
+
+    async with AsyncExitStack() as stack:
+        witness, *writers = [await stack.enter_async_context(ensemble.client(peer)) for peer in (leader, *followers)]
+        delay_acknowledgements(way_s + SLOW_TICK_SHARE * master.config.tick_time_ms / 1000)
+        async with trio.open_nursery() as nursery:
+            for peer, client in zip(followers, writers, strict=True):
+                for number in range(OVERLAPPING_WRITES):
+                    nursery.start_soon(write, client, f"/answered-by-{peer}-{number}", number * flush_s / 2)
+        delay_acknowledgements(way_s)
+
+
+async def new_link_replaces_old_one(ensemble: MemoryEnsemble, network: SimulatedNetwork) -> None:
+    """A follower loses power without a word, and is back while the leader still has its old link.
+
+    Raises:
+        InvariantViolation: the end of the old link costs it the new one.
+    """
+    leader = await ensemble.wait_serving()
+    master = ensemble.peers[leader]
+    follower = ensemble.peers[min(master.configs[0].voters - {leader})]
+    network.stall_links(follower.node, master.node)
+    await ensemble.crash(follower.id)
+    await ensemble.start(follower.id)
+    await ensemble.wait_serving()
+    joined = follower.established
+    await trio.sleep((master.config.sync_limit_ticks + 2) * master.config.tick_time_ms / 1000)
+    invariant(follower.established is joined, "a follower that came back stays", peer=follower.id, leader=leader)

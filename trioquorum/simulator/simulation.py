@@ -332,14 +332,16 @@ class Run:
         await trio.lowlevel.checkpoint()
         if "epoch_txns_max" not in self.plan.limits:  # Else a leader may leave at any question.
             self.phase = "questions"
-            await questions.check(ensemble, alone=self.plan.alone, throttled=bool(self.plan.throttles))
+            throttled = bool(self.plan.throttles)
+            await questions.check(ensemble, alone=self.plan.alone, throttled=throttled)
             if not self.plan.java and self.plan.peers > 1:
                 await at_rest.says_little(ensemble)
                 self.phase = "lasting faults"
                 await half_sick.slow_leader_gives_way(self.nemesis)
-                await lasting_faults.check(ensemble, way_s=self.plan.delay_s, flush_s=self.plan.flush_s)
+                way_s, flush_s = self.plan.delay_s, self.plan.flush_s
+                await lasting_faults.check(ensemble, self.network, way_s=way_s, flush_s=flush_s, throttled=throttled)
                 self.phase = "handing over"
-                await at_rest.hands_over(ensemble, answer_s=2 * self.plan.delay_s + self.plan.flush_s)
+                await at_rest.hands_over(ensemble, answer_s=2 * way_s + flush_s)
                 self.phase = "half sick"
                 await half_sick.check(self.nemesis)
                 self.phase = "replacing"

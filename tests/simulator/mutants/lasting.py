@@ -7,6 +7,8 @@ import trio
 
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.events import Events
+from trioquorum.peer.learner_master import LearnerPort
+from trioquorum.pipeline.leader import LeaderService
 from trioquorum.storage import snapshots
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import Shelf
@@ -50,6 +52,35 @@ def links_begin_with_what_was_said_last(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Election, "_finish", finished)
     patch.setattr(Election, "link_up", link_up)
     patch.setattr(Election, "current_news", lambda self: [])
+
+
+@mutant("trioquorum", "a follower that came back stays", **AT_REST)
+def end_of_an_old_link_removes_the_new_one(patch: pytest.MonkeyPatch) -> None:
+    real = LearnerPort.on_learner_left
+
+    def on_learner_left(self, handler):
+        real(self, self.handlers.get(handler.sid, handler))
+
+    patch.setattr(LearnerPort, "on_learner_left", on_learner_left)
+
+
+@mutant(
+    "quorum-protocol §27",
+    "a sync at the leader waits for what followers answered",
+    delay_s=0.0005,
+    flush_s=0.002,
+    **AT_REST,
+)
+def logged_that_leaves_with_proposals_is_forgotten(patch: pytest.MonkeyPatch) -> None:
+    real = LeaderService._report
+
+    def report(self, zxid):
+        before = self.machine.reported
+        real(self, zxid)
+        if self._report_due:
+            self.machine.reported = before
+
+    patch.setattr(LeaderService, "_report", report)
 
 
 @mutant(
