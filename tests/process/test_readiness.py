@@ -21,7 +21,7 @@ def test_systemd_hears_that_a_server_is_ready_and_how_it_is(tmp_path):
         with subprocess.Popen(words, env=os.environ | {"NOTIFY_SOCKET": address}) as server:
             try:
                 while b"EXTEND_TIMEOUT_USEC" in (told := manager.recv(1000)):
-                    continue  # on a busy machine
+                    continue
                 assert told == b"READY=1\nSTATUS=starting"
                 assert manager.recv(1000) == b"STATUS=standalone, epoch 0"
             finally:
@@ -45,8 +45,8 @@ async def test_a_long_start_gets_more_time_and_a_hanging_one_does_not(tmp_path, 
         more = b"EXTEND_TIMEOUT_USEC=60000000\nSTATUS=reading the data directory"
         async with trio.open_nursery() as nursery:
             nursery.start_soon(manager.ask_for_time)
-            for expected in ([], [more], [more], [], [more]):
-                await trio.sleep(2.5 if not expected and trio.current_time() < 1 else readiness.BEAT_S)
+            for expected in ([more], [more], [more], [], [more]):
+                await trio.sleep(2.5 if trio.current_time() < 1 else readiness.BEAT_S)
                 assert told() == expected
             manager.read(PeerStarted(peer=1, last_zxid=0, accepted_epoch=0, current_epoch=0))
         assert told() == [b"READY=1\nSTATUS=starting"]

@@ -20,6 +20,8 @@ MORE_TIME_S: Final = 60
 WORK_S: Final = 0.05
 """Of processor time in a beat; a process that hangs uses less."""
 
+_MORE_TIME: Final = f"EXTEND_TIMEOUT_USEC={MORE_TIME_S * 1_000_000}\nSTATUS=reading the data directory"
+
 
 class ServiceManager:
     """The service manager that started this process. Subscribe ``read`` to the server's events.
@@ -60,13 +62,15 @@ class ServiceManager:
         """
         await trio.lowlevel.checkpoint()
         before = _work_done()
+        if not self._started.is_set():
+            self._send(_MORE_TIME)  # A unit's own limit may be over before the first beat.
         while not self._started.is_set():
             with trio.move_on_after(BEAT_S):
                 await self._started.wait()
                 return
             now = _work_done()
             if now[0] - before[0] > WORK_S or now[1] > before[1]:
-                self._send(f"EXTEND_TIMEOUT_USEC={MORE_TIME_S * 1_000_000}\nSTATUS=reading the data directory")
+                self._send(_MORE_TIME)
             before = now
 
     def _send(self, message: str) -> None:
