@@ -61,7 +61,7 @@ export class Feeds {
   }
 
   /** The peers whose feeds are connected. */
-  connected() {
+  heard() {
     return [...this.#feeds.values()].filter((feed) => feed.open).map((feed) => feed.id);
   }
 

@@ -19,7 +19,7 @@ export function mount(root, { model, feeds }) {
   let last = "";
   let wanted = ""; // the session of the address
   const ask = () => {
-    if (!model.recording) for (const id of feeds.connected()) feeds.ask(id, { ask: "clients" });
+    if (!model.recording) for (const id of feeds.heard()) feeds.ask(id, { ask: "clients" });
   };
   const draw = () => {
     const part = words.value.trim().toLowerCase();

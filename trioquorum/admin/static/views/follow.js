@@ -31,9 +31,9 @@ export class Follower {
       if (path !== this.#path) return;
       const steps = this.#steps(zxid, sent_ms, replied_ms);
       const committed = steps.filter(({ kind }) => kind === "committed");
-      const missing = this.#feeds.connected().length - committed.length;
+      const missing = this.#feeds.heard().length - committed.length;
       const after_ms = (committed.at(-1)?.ms ?? replied_ms) - sent_ms;
-      const where = missing > 0 ? `on ${committed.length} of ${this.#feeds.connected().length} peers` : "on all peers";
+      const where = missing > 0 ? `on ${committed.length} of ${this.#feeds.heard().length} peers` : "on all peers";
       const summary = el("summary", {}, `Written to ${path} as ${zxidText(zxid)}, ${where} after ${Math.max(0, after_ms)} ms`);
       this.root.replaceChildren(summary, timeline(steps, sent_ms));
       if (missing > 0 && Date.now() < until) setTimeout(show, 120);

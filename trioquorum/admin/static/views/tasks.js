@@ -15,7 +15,7 @@ export function mount(root, { model, feeds }) {
   root.append(el("p", { class: "dim lead" }, LEAD), el("div", { class: "row" }, words), trees);
   let timer = null;
   const ask = () => {
-    if (!model.recording) for (const id of feeds.connected()) feeds.ask(id, { ask: "tasks" });
+    if (!model.recording) for (const id of feeds.heard()) feeds.ask(id, { ask: "tasks" });
   };
   const drawn = new Map();
   const draw = () => {

@@ -22,7 +22,7 @@ export function mount(root, context) {
   let session = null;
   let chosen = "/";
   const ask = (question) => {
-    const others = feeds.connected().filter((id) => id !== session.peer).map((id) => feeds.adminOf(id));
+    const others = feeds.heard().filter((id) => id !== session.peer).map((id) => feeds.adminOf(id));
     return askPastOfAll(feeds.adminOf(session.peer), others, token, { ...question, logins: session.logins });
   };
   const past = new PastTree(ask, () => chosen);
@@ -46,7 +46,7 @@ export function mount(root, context) {
   const search = searchField(() => session, list.root, (path) => list.reveal(path), toast);
 
   const choose = (failed) => {
-    const ids = feeds.connected();
+    const ids = feeds.heard();
     const wanted = Number(via.value);
     const others = ids.filter((each) => each !== failed);
     const isWell = (each) => model.state(each).serving && !model.state(each).paused;
