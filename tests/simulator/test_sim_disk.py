@@ -1,5 +1,6 @@
 """Each fault of a simulated disk, seen in what a log, a database or a whole ensemble makes of it."""
 
+import inspect
 import random
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -18,13 +19,14 @@ from trioquorum.events import SlowFlush, SyncReceived, TornTailCut
 from trioquorum.limits import Limits
 from trioquorum.simulator.settled import on_disk
 from trioquorum.storage.database import Database
+from trioquorum.storage.disk import PreparedDisk
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_format import HEADER, encode_records, parse_records
 from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.storage.txn_log import TxnLog
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
 from trioquorum.testing.peer import Life
-from trioquorum.testing.sim_disk import Damage, DiskFaults, SimDisk
+from trioquorum.testing.sim_disk import Damage, DiskFaults, SimDisk, folders
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.nodes import DataTree
 from trioquorum.wire.txn import decode_txn
@@ -583,3 +585,11 @@ async def test_a_seed_decides_everything(autojump_clock: MockClock) -> None:
         return found
 
     assert await life(1) == await life(1) != await life(2)
+
+
+def test_every_python_finds_what_a_folder_can_do() -> None:
+    """Newer ones look as ``getattr_static`` does. Else the same seed would be another run there."""
+    disk = sim_disk()
+    for folder in folders(disk):
+        assert inspect.getattr_static(folder, "prepare_write") == disk.prepare_write
+        assert isinstance(folder, PreparedDisk)
