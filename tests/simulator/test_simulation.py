@@ -16,7 +16,7 @@ from trioquorum.events import Committed, Proposed
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
 from trioquorum.simulator import simulation
-from trioquorum.simulator.at_rest import SNAPSHOTS_LATE, says_little, snapshots_come
+from trioquorum.simulator.at_rest import UNDER_WAY_MAX, says_little, snapshots_come
 from trioquorum.simulator.campaign import Choice, campaign
 from trioquorum.simulator.failure import accused, moment
 from trioquorum.simulator.plan import KINDS, Strike
@@ -161,7 +161,7 @@ async def write_much(ensemble: MemoryEnsemble) -> None:
     """So much that every peer should have a snapshot."""
     await ensemble.wait_serving()
     async with ensemble.client() as client:
-        for _ in range(SNAPSHOTS_LATE * SNAP_COUNT + 1):
+        for _ in range(UNDER_WAY_MAX + 1):
             await client.create("/a-", sequence=True)
 
 

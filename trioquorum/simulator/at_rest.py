@@ -37,6 +37,9 @@ PASSING_S_MAX: Final = 30.0
 SNAPSHOTS_LATE: Final = 2
 """So many times ``snap_count`` may be logged behind a snapshot: what is written meanwhile comes on top."""
 
+UNDER_WAY_MAX: Final = 40
+"""And so many in any case: a peer counts from the end of its log, a snapshot holds only what was committed."""
+
 SNAPSHOTS_WITHIN_S: Final = 10.0
 """Virtual time to look whether one is due, and to write it."""
 
@@ -106,7 +109,7 @@ async def snapshots_come(ensemble: MemoryEnsemble, since: Mapping[int, int], sna
     def late() -> dict[int, int]:
         files = {peer: ensemble.peers[peer].disk.files for peer in ensemble.running() if peer in since}
         logged = {peer: replayed(files[peer], ensemble.safety.history, since[peer]) for peer in files}
-        return {peer: log for peer, log in logged.items() if log > SNAPSHOTS_LATE * snap_count}
+        return {peer: log for peer, log in logged.items() if log > max(SNAPSHOTS_LATE * snap_count, UNDER_WAY_MAX)}
 
     try:
         await ensemble.wait_until(lambda: not late(), within_s=SNAPSHOTS_WITHIN_S)
