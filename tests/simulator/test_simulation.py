@@ -181,6 +181,18 @@ async def test_a_snapshot_that_does_not_come_is_found(autojump_clock: MockClock)
             await snapshots_come(ensemble, {1: last, 2: 0, 3: last}, SNAP_COUNT)
 
 
+async def test_a_few_transactions_after_a_snapshot_are_in_order(autojump_clock):
+    """They may have been proposed when it began, however small ``snap_count`` is."""
+    async with open_ensemble(MemoryNetwork()) as ensemble:
+        await ensemble.wait_serving()
+        async with ensemble.client() as client:
+            for _ in range(5):
+                await client.create("/a-", sequence=True)
+        began = trio.current_time()
+        await snapshots_come(ensemble, dict.fromkeys(ensemble.peers, 0), 2)
+        assert trio.current_time() == began
+
+
 async def test_peers_at_rest_say_little(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
