@@ -8,10 +8,12 @@ import trio
 
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.peer import leading, members
+from trioquorum.peer.following import Following
 from trioquorum.storage.epochs import Membership
 from trioquorum.zab import leader
 from trioquorum.zab.election import Election
 from trioquorum.zab.leader import Leader, Proposal
+from trioquorum.zab.learner_steps import SetLastSeen
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import Outcome, outcome
 
@@ -130,3 +132,13 @@ def votes_of_removed_members_count(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(Election, "set_configs", remembers)
     patch.setattr(Election, "_has_all_quorums", enough)
+
+
+@mutant("quorum-protocol §19.3", "a proposed membership first, then its ACK", **STORM)
+def follower_does_not_note_a_proposed_membership(patch: pytest.MonkeyPatch) -> None:
+    real = Following._reconfigure
+
+    async def reconfigure(self, effect):
+        await (trio.lowlevel.checkpoint() if isinstance(effect, SetLastSeen) else real(self, effect))
+
+    patch.setattr(Following, "_reconfigure", reconfigure)

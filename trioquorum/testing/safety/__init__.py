@@ -68,6 +68,7 @@ acceptedEpoch first, then ACKEPOCH                         D, §25 own traps
 history first, then currentEpoch                           D, T 22
 history and currentEpoch first, then the ACK of NEWLEADER  D, T 21, 22
 the membership first, then the ACK of NEWLEADER            §19.3
+a proposed membership first, then its ACK                  §19.3
 currentEpoch first, then NEWLEADER                         §7.1.8
 the log first, then ACK                                    D, §12
 a quorum's disks first, then COMMIT                        §16.4

@@ -20,7 +20,7 @@ from trioquorum.wire.quorum import (
     decode_successor,
 )
 from trioquorum.wire.records import Op
-from trioquorum.wire.txn import payload_zxid
+from trioquorum.wire.txn import payload_head
 from trioquorum.wire.zxid import counter_of, epoch_of, first_of
 from trioquorum.zab.learner import follows
 from trioquorum.zab.learner_steps import STEPS, Phase
@@ -55,9 +55,9 @@ class Conversation(msgspec.Struct):
     ``queued`` and ``committed`` are the last zxids that the learner was sent, ``pending`` those between them,
     ``reported`` is what it was told that the leader's log holds,
     ``floor`` is where its snapshot ends; ``acks`` counts acknowledgements of NEWLEADER, which came with the version
-    ``membership``. ``held`` is what the learner's log had at its last ping. ``writes`` are those that it forwarded, by
-    session and cxid, with their place among ``asked`` requests; ``syncs`` are the places of syncs without an answer,
-    ``synced`` that of the last one with one.
+    ``membership``; ``reconfig`` is the last change of members that was proposed since. ``held`` is what the learner's
+    log had at its last ping. ``writes`` are those that it forwarded, by session and cxid, with their place among
+    ``asked`` requests; ``syncs`` are the places of syncs without an answer, ``synced`` that of the last one with one.
     """
 
     learner: int
@@ -78,6 +78,7 @@ class Conversation(msgspec.Struct):
     acks: int = 0
     held: int = -1
     membership: int = 0
+    reconfig: int = 0
     promised: bool = False
     pending: deque[int] = msgspec.field(default_factory=deque)
     asked: int = 0
@@ -275,8 +276,11 @@ class Links:
             last=talk.queued,
         )
         fingerprint = adler32(payload)
+        inside, kind = payload_head(payload)
+        if kind == Op.RECONFIG and talk.phase is not Phase.SYNCING:
+            talk.reconfig = zxid
         invariant(
-            payload_zxid(payload) == zxid and self._fingerprints.setdefault(zxid, fingerprint) == fingerprint,
+            inside == zxid and self._fingerprints.setdefault(zxid, fingerprint) == fingerprint,
             "one zxid, one transaction",
             leader=talk.leader,
             zxid=zxid,
@@ -427,5 +431,7 @@ class Links:
             acked=talk.acked,
             sent=talk.queued,
         )
+        if talk.acked < talk.reconfig <= zxid:
+            self._order.acknowledges_reconfig(talk.learner, talk.reconfig)
         talk.acked = zxid
         self._of(talk).acknowledges(talk.learner, zxid)

@@ -153,6 +153,11 @@ class Order:
             disk >= version, "the membership first, then the ACK of NEWLEADER", learner=learner, disk=disk, told=version
         )
 
+    def acknowledges_reconfig(self, learner: int, version: int) -> None:
+        """ACK of a proposed membership: after a restart the learner must ask for its quorum too."""
+        disk = self.view.membership(learner)
+        invariant(disk >= version, "a proposed membership first, then its ACK", peer=learner, disk=disk, told=version)
+
     def acknowledges(self, learner: int, zxid: int) -> None:
         """ACK of a proposal."""
         logged = self.view.logged(learner)
