@@ -13,11 +13,14 @@ import trio
 from tests.kit.processes import free_ports, wait_until
 from tests.kit.zookeepers import Zookeeper
 from tests.peer.kit import note
+from tests.reconfig.kit import SETTINGS, operator
 from trioquorum.client import connect_tcp
-from trioquorum.events import Events
+from trioquorum.events import Events, LearnerLeft
 from trioquorum.limits import Limits
 from trioquorum.peer.java import CLAIMED_MAX, PeerDialects
 from trioquorum.peer.links import ElectionMesh
+from trioquorum.simulator.java_peers import pass_for_java
+from trioquorum.testing import open_ensemble, server_line
 from trioquorum.transport import Address, Transports
 from trioquorum.wire.election import (
     Hello,
@@ -32,6 +35,7 @@ from trioquorum.wire.election import (
     encode_notification,
 )
 from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_jute
+from trioquorum_transports.memory import MemoryNetwork
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Election links over TCP to peers of both kinds: who is greeted how, and what each end then says.
@@ -271,3 +275,23 @@ async def test_it_is_refused_while_there_are_containers(leader: tuple[Zookeeper,
         await client.create("/c", container=True)
     assert answer(port) == b""
     wait_until("it says why", lambda: "ZooKeeper 3.4, which does not start on containers" in server.log.read_text())
+
+
+async def test_zookeepers_learner_gets_no_membership_that_is_only_proposed(autojump_clock):
+    """It would take it for committed. Peer 3 passes for ZooKeeper's, and calls while slow disks hold up the change."""
+    reasons = []
+    async with open_ensemble(MemoryNetwork(), peers=3, joiners=1, settings=SETTINGS, start=False) as ensemble:
+        pass_for_java(ensemble, [3], seed=1)
+        await ensemble.start(1, 2)
+        leader = await ensemble.wait_serving()
+        ensemble.subscribe(lambda _, event: isinstance(event, LearnerLeft) and reasons.append(event.reason))
+        async with operator(ensemble, leader) as client, trio.open_nursery() as nursery:
+            for peer in (1, 2):
+                ensemble.peers[peer].disk.flush_latency_s = 1.0
+            nursery.start_soon(client.reconfig, [server_line(4, "observer")])
+            await trio.sleep(0.1)
+            await ensemble.start(3)
+        for peer in (1, 2):
+            ensemble.peers[peer].disk.flush_latency_s = 0.0
+        await ensemble.wait_serving()
+        assert "the membership is being changed, the learner has to come back" in reasons

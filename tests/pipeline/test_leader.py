@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
+import trio
 from trio.testing import MockClock
 
 from tests.reconfig.kit import SETTINGS, operator
@@ -11,7 +12,9 @@ from trioquorum.errors import Code, RequestFailed
 from trioquorum.peer.run import serve
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.testing import MemoryEnsemble, open_ensemble, server_line
+from trioquorum.tree.digest import VERSION
 from trioquorum.wire.records import SetDataRequest
+from trioquorum.wire.txn import TxnDigest, decode_txn
 from trioquorum_transports.memory import MemoryNetwork
 
 
@@ -53,3 +56,14 @@ async def test_a_request_may_be_as_long_as_learners_can_be_told(autojump_clock: 
                 await client.set("/a", longest + b"1")
             assert refused.value.code is Code.BADARGUMENTS
             assert (await client.get("/a"))[0] == longest
+
+
+async def test_a_write_that_is_alone_carries_the_digest_of_the_tree_after_it(autojump_clock):
+    async with open_ensemble(MemoryNetwork()) as ensemble:
+        db = ensemble.peers[await ensemble.wait_serving()].database
+        async with ensemble.client() as client:
+            for number in range(3):
+                await client.create(f"/{number}")
+                await trio.sleep(0.1)
+                _, payload = db.committed_log.records()[-1]
+                assert decode_txn(payload).digest == TxnDigest(VERSION, db.tree.digest)

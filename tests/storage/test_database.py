@@ -25,11 +25,12 @@ from trioquorum.storage.epochs import ACCEPTED
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot import body_chunks, snapshot_chunks
-from trioquorum.tree.apply import apply_txn
+from trioquorum.tree.apply import AT_ONCE, apply_txn
 from trioquorum.tree.digest import VERSION
 from trioquorum.tree.digest_ahead import digest_behind
 from trioquorum.tree.nodes import DataTree
-from trioquorum.wire.txn import TxnDigest, decode_txn
+from trioquorum.wire.records import Op
+from trioquorum.wire.txn import CreateTxn, MultiTxn, SubTxn, Txn, TxnDigest, TxnHeader, decode_txn
 
 E1, E2, E3 = 1 << 32, 2 << 32, 3 << 32
 
@@ -873,3 +874,19 @@ def test_data_of_a_server_that_runs_is_not_touched(tmp_path):
 def test_a_peer_without_data_gets_only_the_marker(tmp_path):
     assert set_aside(tmp_path / "data", tmp_path / "logs") == []
     assert [file.name for file in (tmp_path / "data").iterdir()] == [RESYNC_MARKER]
+
+
+async def test_a_long_transaction_that_a_role_began_is_finished_before_the_vote():
+    parts = [SubTxn(Op.CREATE, CreateTxn(f"/{n}", b"", None, False, -1).encode()) for n in range(3 * AT_ONCE)]
+    long = Txn(TxnHeader(1, 0, 1, 0, Op.MULTI), MultiTxn(parts))
+    db = await load(MemoryDisk())
+    async with trio.open_nursery() as nursery:
+        await nursery.start(db.log_writer.run)
+        db.append([(1, long.encode()), (2, create(2, "/last"))])
+        assert db.applier.start_long(long)
+        assert db.applier.apply_slice() is None
+        await db.log_writer.drained()
+        nursery.cancel_scope.cancel()
+    db.fast_forward()
+    assert db.last_zxid == 2
+    assert set(db.tree.nodes) >= {"/0", f"/{len(parts) - 1}", "/last"}
