@@ -77,6 +77,8 @@ async def settled_tree(ensemble: MemoryEnsemble) -> DataTree:
                 # A local session makes no transaction.
                 await client.transaction().check("/", -1).commit()
         goal = max(peer.database.last_zxid for peer in peers)
+        if not counter_of(goal):
+            continue  # A new epoch has just begun: no follower gets there without a write.
         await ensemble.wait_until(partial(_reached, peers, goal))
         with trio.fail_after(DISKS_S):
             await _flushed(peers)

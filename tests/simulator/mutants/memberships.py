@@ -139,6 +139,9 @@ def follower_does_not_note_a_proposed_membership(patch: pytest.MonkeyPatch) -> N
     real = Following._reconfigure
 
     async def reconfigure(self, effect):
-        await (trio.lowlevel.checkpoint() if isinstance(effect, SetLastSeen) else real(self, effect))
+        if isinstance(effect, SetLastSeen):
+            await trio.lowlevel.checkpoint()
+        else:
+            await real(self, effect)
 
     patch.setattr(Following, "_reconfigure", reconfigure)

@@ -55,9 +55,10 @@ class Conversation(msgspec.Struct):
     ``queued`` and ``committed`` are the last zxids that the learner was sent, ``pending`` those between them,
     ``reported`` is what it was told that the leader's log holds,
     ``floor`` is where its snapshot ends; ``acks`` counts acknowledgements of NEWLEADER, which came with the version
-    ``membership``; ``reconfig`` is the last change of members that was proposed since. ``held`` is what the learner's
-    log had at its last ping. ``writes`` are those that it forwarded, by session and cxid, with their place among
-    ``asked`` requests; ``syncs`` are the places of syncs without an answer, ``synced`` that of the last one with one.
+    ``membership``; ``reconfig`` is the last change of members that was proposed since. Of ``pings`` it has answered
+    ``pongs``; ``held`` is what its log had when there were ``held_at`` pings. ``writes`` are those that it forwarded,
+    by session and cxid, with their place among ``asked`` requests; ``syncs`` are the places of syncs without an answer,
+    ``synced`` that of the last one with one.
     """
 
     learner: int
@@ -77,6 +78,9 @@ class Conversation(msgspec.Struct):
     acked: int = -1
     acks: int = 0
     held: int = -1
+    held_at: int = 0
+    pings: int = 0
+    pongs: int = 0
     membership: int = 0
     reconfig: int = 0
     promised: bool = False
@@ -226,6 +230,8 @@ class Links:
                 self._as_learner(talk, kind, observer=False)
                 self._order.reports(talk.leader, talk.learner, talk.epoch, zxid)
                 talk.reported = zxid
+            case PacketType.PING if talk.phase is Phase.SERVING:  # Earlier ones get no answer.
+                talk.pings += 1
             case PacketType.SYNC if talk.syncs:
                 talk.synced = talk.syncs.popleft()
         talk.phase = following
@@ -386,9 +392,13 @@ class Links:
                 self._ack_new_leader(talk, zxid)
 
     def _check_acknowledged(self, talk: Conversation) -> None:
-        """What the log of a follower had at its last ping: what it has since may wait in the queue with this one."""
+        """What the log of a follower had when it answered a ping, once it answers one that left the leader after that.
+
+        Answers to earlier pings may have been in its queue already, in front of the ACK.
+        """
         log = self._roles.of(talk.learner).log
-        if talk.observer or talk.acks < 2 or log is None:
+        talk.pongs += 1
+        if talk.observer or talk.acks < 2 or log is None or talk.pongs <= talk.held_at:
             return
         invariant(
             talk.held <= talk.acked,
@@ -398,7 +408,7 @@ class Links:
             logged=talk.held,
             acknowledged=talk.acked,
         )
-        talk.held = log.last_flushed
+        talk.held, talk.held_at = log.last_flushed, talk.pings
 
     def _promise(self, talk: Conversation, zxid: int, current: int) -> None:
         invariant(not talk.promised, "packets come in their phase", learner=talk.learner, type="second ACKEPOCH")
