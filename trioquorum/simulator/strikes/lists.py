@@ -15,6 +15,7 @@ from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Strike
 from trioquorum.storage.epochs import CURRENT
+from trioquorum.storage.origin import MARKER
 
 PATIENCE_S: Final = 5.0
 """So long, at most, an operator waits for a server before the next one gets its new file."""
@@ -100,6 +101,8 @@ async def empty_disk(nemesis: Nemesis, strike: Strike) -> None:
         return  # Every quorum has it: the members have become few, or its group is small.
     nemesis.damaged.add(peer)
     await _empty(nemesis, peer)
+    if needed and not nemesis.plan.settings.get("trust_empty_data", True):
+        nemesis.disk(peer).files[MARKER] = bytearray()  # No quorum lacks it: its operator has to let it vote.
     nemesis.begin(strike, f"peer {peer}")
     await nemesis.revive(peer, strike.lasts_s)
     while ensemble.peers[peer].established is None:
