@@ -190,7 +190,7 @@ class Throttles(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """A request is stale when it waited longer than its session's timeout."""
 
     throttled_op_wait_time_ms: int = 0
-    """A request that waited longer is answered THROTTLEDOP; 0 is off."""
+    """A request that waited longer is answered THROTTLEDOP, but no login; 0 is off."""
 
     large_request_bytes_min: int = -1
     """Requests above this size are large; -1 is off."""

@@ -13,7 +13,19 @@ import trio.testing
 from trio.testing import MockClock
 
 from tests.kit.frame_client import Raw, session, slow_disks
-from tests.kit.raw_clients import PING, AsyncRaw, Server, create, exists, request, running_as, set_data, standalone
+from tests.kit.raw_clients import (
+    PING,
+    AsyncRaw,
+    Server,
+    buffer,
+    create,
+    exists,
+    request,
+    running_as,
+    set_data,
+    standalone,
+    text,
+)
 from tests.pipeline.kit import GatedDisk
 from trioquorum.events import Events
 from trioquorum.limits import Limits, Throttles
@@ -290,6 +302,34 @@ async def test_who_waited_too_long_is_told_so(mock_clock: MockClock) -> None:
         assert await busy.reply() == (1, 0)
         assert [await late.reply() for _ in range(6)] == [(1, -127), (2, -127), (-2, 0), (-8, 0), (3, 0), (4, 0)]
         assert await server.figure("throttled_ops") == 2
+        assert await version(busy) == 2
+
+
+LOGIN = request(-4, 100, bytes(4) + text("digest") + buffer(b"me:secret"))
+
+
+async def test_a_login_that_waited_too_long_is_not_refused(mock_clock):
+    """Clients would end their session as for wrong credentials, and later writes would lack the identity."""
+    async with throttled(request_max=1, throttled_op_wait_time_ms=500) as (server, disk):
+        busy, late = await server.client(), await server.client()
+        disk.close()
+        await sent(busy, write(1))
+        await sent(late, LOGIN)
+        mock_clock.jump(0.6)
+        disk.open()
+        assert await late.reply() == (-4, 0)
+
+
+async def test_no_write_is_executed_without_the_login_before_it():
+    async with throttled(request_max=1, request_drop_stale=False) as (server, disk):
+        busy, gone = await server.client(), await server.client()
+        disk.close()
+        await sent(busy, write(1))
+        await sent(gone, write(1), LOGIN, write(2))
+        await gone.stream.aclose()
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        disk.open()
+        assert await busy.reply() == (1, 0)
         assert await version(busy) == 2
 
 

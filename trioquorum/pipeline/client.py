@@ -50,6 +50,7 @@ class Client:
         "last_op",
         "last_xid",
         "last_zxid",
+        "login_skipped",
         "outbox",
         "outbox_bytes",
         "owed_bytes",
@@ -90,6 +91,7 @@ class Client:
         self.owed_bytes = 0
         self.held = False
         self.closing = False
+        self.login_skipped = False  # It waited in the throttle until the connection was gone.
         self.before: Traffic | None = None
         self.begin_counting()
         self.forget_last()

@@ -148,7 +148,10 @@ class HeldClients:
 
 # The optional queue in front of a service
 
-NEVER_THROTTLED = frozenset({Op.PING, Op.CREATE_SESSION, Op.CLOSE_SESSION, Op.SET_WATCHES, Op.SET_WATCHES2})
+LOGINS = frozenset({Op.AUTH, Op.SASL})
+"""A client takes their refusal for wrong credentials, and what it sent after them counts on the identity."""
+
+NEVER_THROTTLED = LOGINS | {Op.PING, Op.CREATE_SESSION, Op.CLOSE_SESSION, Op.SET_WATCHES, Op.SET_WATCHES2}
 
 
 class Throttled(Protocol):
@@ -218,7 +221,8 @@ class RequestThrottle:
             service.stats.stale_requests += stale
             if client.closing:
                 # No client waits for the answer any more.
-                if op in WRITES:
+                client.login_skipped = client.login_skipped or op in LOGINS
+                if op in WRITES and (op == Op.CLOSE_SESSION or not client.login_skipped):
                     service.submit(WriteRequest(client.session, xid, op, payload[8:], client.auth, client.owner))
             elif op not in NEVER_THROTTLED and 0 < rules.throttled_op_wait_time_ms < waited_ms:
                 service.stats.throttled_ops += 1
