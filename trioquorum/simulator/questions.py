@@ -373,7 +373,9 @@ async def _refuses_what_nobody_knows(ensemble: MemoryEnsemble, peer: int, other:
         rule = "a session is given to nobody without its password"
         invariant(stolen.session == 0, rule, peer=other, session=given.session, told=stolen.session)
         again, codes = await _codes(ensemble, other, given, _GOODBYE)
-        back = again.session == given.session and codes == [Code.OK, *([] if local else [Code.SESSIONEXPIRED])]
+        # A socket may hand over the second goodbye only after the first has ended the connection.
+        both = not local and codes == [Code.OK, Code.SESSIONEXPIRED]
+        back = again.session == given.session and (both or codes == [Code.OK])
         rule = "a session goes on at any peer, until its goodbye"
         invariant(back, rule, given_by=peer, brought_to=other, given=given.session, again=again.session, codes=codes)
 

@@ -212,12 +212,18 @@ class MemoryEnsemble:
     def _frame_left(self, nodes: tuple[str, str], port: int, dialler_sends: bool, frame: bytes, link: int) -> None:
         dialler, listener = nodes
         self.frames += 1
-        if listener in self._ids:
-            ids = self._ids
+        ids = self._ids
+        sender = ids.get(dialler if dialler_sends else listener)
+        # A machine without power takes a few more steps. A stalled link takes their frames, and delivers none.
+        if listener in ids and (sender is None or not self._is_dead(sender)):
             for translated in self.translate_frame(nodes, port, dialler_sends, frame, link):
                 self.safety.frame(ids.get(dialler), ids[listener], port, link, translated, dialler_sends=dialler_sends)
         if self._tap is not None:
             self._tap(nodes, port, dialler_sends, frame, link)
+
+    def _is_dead(self, peer: int) -> bool:
+        it = self.peers[peer]
+        return it.begun and it.life.power_off and not it.life.ended.is_set()
 
     # Faults on the way
 
