@@ -22,9 +22,9 @@ from bench.snapshots import SESSION, VALUE_BYTES, fill
 from bench.workload import Workload
 from trioquorum.events import Events
 from trioquorum.storage.disk import RealDisk
-from trioquorum.storage.snapshots import LOG, file_name, write_snapshot
+from trioquorum.storage.snapshot_files import LOG, file_name, write_snapshot
 from trioquorum.storage.txn_log import TxnLog
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import CreateTxn, Txn, TxnHeader
 

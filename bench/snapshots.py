@@ -21,7 +21,7 @@ from trioquorum.process.huge_pages import resident_bytes
 from trioquorum.storage.compression import Method
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import CreateTxn, DeleteTxn, SetDataTxn, Txn, TxnHeader

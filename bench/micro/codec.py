@@ -7,7 +7,7 @@ from pathlib import Path
 from bench import wire as client
 from bench.micro.timing import BATCH, Micro
 from trioquorum.framing import FrameSplitter
-from trioquorum.pipeline.local import BODY_AT
+from trioquorum.pipeline.reads import BODY_AT
 from trioquorum.wire.client import decode_path_watch, reply
 from trioquorum.wire.quorum import PacketType, QuorumPacket, decode_packets, encode_packets
 from trioquorum.wire.records import CreateRequest, Op, SetDataRequest

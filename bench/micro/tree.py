@@ -10,8 +10,8 @@ from bench.micro.codec import PATH, VALUE
 from bench.micro.timing import Micro
 from trioquorum.tree import reads
 from trioquorum.tree.apply import apply_txn
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest_ahead import digest_behind
-from trioquorum.tree.nodes import DataTree
 from trioquorum.tree.prep import LOCAL_OWNER, Prep, PrepOptions, WriteRequest
 from trioquorum.tree.sessions import SessionTracker
 from trioquorum.wire.records import Op

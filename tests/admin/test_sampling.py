@@ -9,7 +9,7 @@ import trio
 
 from tests.admin.scene import config
 from tests.monitor.test_status import Answers, answer, serving
-from trioquorum.admin.hub import Hub
+from trioquorum.admin.event_broadcaster import Hub
 from trioquorum.admin.sampling import MemberProbe
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.admin.state import PeerState

@@ -15,7 +15,7 @@ from trioquorum.admin.top import KEPT, SLOW_KEPT, TRIMMED, RequestSampler
 from trioquorum.cli import app
 from trioquorum.config import standalone
 from trioquorum.events import Proposed
-from trioquorum.monitor.asking import merged
+from trioquorum.monitor.admin_client import merged
 from trioquorum.wire.client import REQUEST_HEADER
 from trioquorum.wire.fields import encode_text
 from trioquorum.wire.records import Op

@@ -5,10 +5,10 @@ from typing import Any
 
 from tests.storage.kit import content
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshots import LOG, sorted_by_zxid
+from trioquorum.storage.snapshot_files import LOG, sorted_by_zxid
 from trioquorum.storage.txn_log import FileReader
 from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.txn import decode_txn
 

@@ -24,7 +24,7 @@ from trioquorum.errors import CorruptSnapshot
 from trioquorum.local.ensemble import free_ports
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG
 
 GOOD = "ens-restart-snap-s1"

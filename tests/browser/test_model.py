@@ -33,7 +33,7 @@ def state(peer: int, role: str, **more: object) -> dict[str, object]:
 
 
 MATTERS = """
-    const { leaderOf, matterOf } = await import("/model/matters.js");
+    const { leaderOf, matterOf } = await import("/model/diagnosis.js");
     const [members, states, groups] = given;
     const scene = { members, groups, parted_ms: 4000, states: new Map(states.map((state) => [state.id, state])) };
     return [leaderOf(scene)?.id ?? null, ...states.map(({ id }) => matterOf(scene, id))];
@@ -46,7 +46,7 @@ def test_nothing_is_the_matter_with_a_whole_ensemble(modules: Page) -> None:
 
 
 AILMENTS = """
-    const { ailmentsOf } = await import("/model/matters.js");
+    const { ailmentsOf } = await import("/model/diagnosis.js");
     const { blank, fold } = await import("/model/state.js");
     const [samples, groups] = given;
     const states = new Map(samples.map((sample, at) => {

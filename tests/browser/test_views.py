@@ -259,7 +259,7 @@ def test_text_of_peers_is_text(opened: Watched) -> None:
     """Reasons come from other machines: whatever is in them, they are shown and are no HTML."""
     told = opened.page.evaluate(
         """async () => {
-            const { told } = await import("/views/told.js");
+            const { told } = await import("/views/event_text.js");
             const { sentence } = await import("/model/words.js");
             const place = document.createElement("p");
             const reason = "<img src=x onerror=alert()> at tcp://10.0.0.1:2181, [::1]:28, zxid 0x300000011";

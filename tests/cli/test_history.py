@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 
 from trioquorum import Server
 from trioquorum.cli import app
-from trioquorum.client import Client, connect_tcp, undoing
-from trioquorum.client.undoing import ChangedMeanwhile, Plan, Step, Wanted, carry_out, make_plan, read_subtree
+from trioquorum.client import Client, connect_tcp, undo
+from trioquorum.client.undo import ChangedMeanwhile, Plan, Step, Wanted, carry_out, make_plan, read_subtree
 from trioquorum.wire.records import Acl
 
 OPEN = [Acl(31, "world", "anyone")]
@@ -219,8 +219,8 @@ def test_what_was_made_anew_at_the_last_moment_is_named(server: tuple[str, Path]
         await client.delete("/anew")
         await client.create("/anew", b"theirs")
 
-    zxid, check = trio.run(live), undoing._check
-    monkeypatch.setattr(undoing, "_check", check_too_early)
+    zxid, check = trio.run(live), undo._check
+    monkeypatch.setattr(undo, "_check", check_too_early)
     code, said = run(server, "/anew", "--at", zxid, "--go")
     assert code == 7
     assert "/anew was deleted and created again meanwhile, and is overwritten" in said

@@ -20,7 +20,7 @@ from trioquorum import cli
 from trioquorum.cli import serve
 from trioquorum.errors import ConfigError
 from trioquorum.local.ensemble import free_ports
-from trioquorum.process import running
+from trioquorum.process import lifecycle
 from trioquorum.process.build import BUILD
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -120,9 +120,9 @@ async def test_a_peer_that_does_not_stop_is_left(
     monkeypatch.setattr(os, "_exit", leave)
     start_s = trio.current_time()
     with pytest.RaisesGroup(Left) as caught:
-        await running.until_signalled(stuck)
+        await lifecycle.until_signalled(stuck)
     code, end_s = caught.value.exceptions[0].args
-    assert (code, end_s - start_s) == (1, running.STOP_TIMEOUT_S)
+    assert (code, end_s - start_s) == (1, lifecycle.STOP_TIMEOUT_S)
     assert capsys.readouterr().err == "trioquorum: did not stop in time; leaving anyway\n"
 
 

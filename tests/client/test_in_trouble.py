@@ -8,7 +8,7 @@ import trio
 from tests.client.trouble import SCENES, play
 from tests.kit.samples import a_few
 from trioquorum.client import recipes
-from trioquorum.client.recipes import barriers, counters, insisting, line, locks, members, queues
+from trioquorum.client.recipes import barriers, counters, locks, members, queues, retry, waiters
 from trioquorum.errors import Code, leaves
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -44,7 +44,7 @@ def goes_on_without_a_session(patch):
     async def lapsed(self):
         await trio.sleep_forever()
 
-    patch.setattr("trioquorum.client.calls.Client.lapsed", lapsed)
+    patch.setattr("trioquorum.client.client.Client.lapsed", lapsed)
 
 
 def forgets_a_node_whose_answer_was_lost(patch):
@@ -52,7 +52,7 @@ def forgets_a_node_whose_answer_was_lost(patch):
         await trio.lowlevel.checkpoint()
         return []
 
-    patch.setattr(insisting, "_find", find)
+    patch.setattr(retry, "_find", find)
 
 
 def deletes_once_at_most(patch):
@@ -62,24 +62,24 @@ def deletes_once_at_most(patch):
         except Exception:  # noqa: BLE001 - as people write it
             await trio.lowlevel.checkpoint()
 
-    for module in (line, locks, members, barriers):
+    for module in (waiters, locks, members, barriers):
         patch.setattr(module, "remove", remove)
 
 
 def leaves_what_a_cancelled_call_made(patch):
-    patch.setattr(insisting, "_take_back", nothing)
+    patch.setattr(retry, "_take_back", nothing)
 
 
 def looks_at_nobody_after_the_first_wait(patch):
-    real = insisting.Change.wait
+    real = retry.Change.wait
 
     async def wait(self, session, mine, patience):
         order = await self.in_order(session, await session.get_children(self.folder), mine)
-        gone = insisting.Change()
+        gone = retry.Change()
         if order[0] != mine and await session.exists(f"{self.folder}/{order[order.index(mine) - 1]}", gone.seen):
             await real(gone)
 
-    patch.setattr(line.Line, "_wait", wait)
+    patch.setattr(waiters.Line, "_wait", wait)
 
 
 def writers_overlook_readers(patch):
@@ -88,7 +88,7 @@ def writers_overlook_readers(patch):
 
 def takes_what_another_one_claimed(patch):
     async def take(self, path):
-        await insisting.insist(partial(self.session.create, path, b"", ephemeral=True), Code.NODEEXISTS)
+        await retry.insist(partial(self.session.create, path, b"", ephemeral=True), Code.NODEEXISTS)
         return True
 
     patch.setattr(queues._Claim, "claim", take)
@@ -96,7 +96,7 @@ def takes_what_another_one_claimed(patch):
 
 def adds_again_after_a_lost_answer(patch):
     real = counters.Counter.add
-    patch.setattr(counters.Counter, "add", lambda self, change: insisting.insist(partial(real, self, change)))
+    patch.setattr(counters.Counter, "add", lambda self, change: retry.insist(partial(real, self, change)))
 
 
 def misses_what_happened_without_a_connection(patch):
@@ -106,7 +106,7 @@ def misses_what_happened_without_a_connection(patch):
 def leaves_before_the_others(patch):
     async def enter(self, patience, session):
         mine = f"{self._path}/{session.unique_name()}"
-        await insisting.ensure(session, self._path)
+        await retry.ensure(session, self._path)
         await session.create(mine, ephemeral=True)
         return session, mine
 

@@ -22,7 +22,7 @@ from trioquorum.client import (
     WatchEvent,
     connect_tcp,
 )
-from trioquorum.client.client import ask_members
+from trioquorum.client.connector import ask_members
 from trioquorum.client.servers import Server, listed, split_hosts
 from trioquorum.testing import ZooKeeper
 
@@ -166,7 +166,7 @@ def test_new_members_are_asked_where_their_addresses_are_right():
 
 
 def test_a_client_outlives_the_only_server_that_it_was_given(run, zookeeper_ensemble, monkeypatch):
-    monkeypatch.setattr("trioquorum.client.client.FIRST_CHECK_S", 0)
+    monkeypatch.setattr("trioquorum.client.connector.FIRST_CHECK_S", 0)
 
     async def main() -> None:
         async with connect_tcp(zookeeper_ensemble.address(1)) as client:

@@ -12,7 +12,7 @@ from anyio.abc import ByteStream, SocketAttribute, TaskGroup
 from tests.client.kit import BACKENDS
 from tests.client.service import Records, Service, ServiceInThreads
 from trioquorum.client import Client, blocking, connect, connect_tcp
-from trioquorum.client.client import parse_hosts
+from trioquorum.client.connector import parse_hosts
 from trioquorum.client.recipes import Members
 from trioquorum.config import Settings
 from trioquorum.errors import Code, RequestFailed

@@ -19,7 +19,7 @@ from tests.client.kit import (
     stat,
 )
 from trioquorum.client import Client, State, WatchEvent, connect, connect_tcp
-from trioquorum.client.client import parse_hosts
+from trioquorum.client.connector import parse_hosts
 from trioquorum.client.session import CLOSE_TIMEOUT_MS, REQUESTS_INFLIGHT_MAX
 from trioquorum.errors import Code, ConfigError, ConnectFailed, LocalProtocolError, RequestFailed
 from trioquorum.testing import ZooKeeper

@@ -7,7 +7,7 @@ import pytest
 
 from tests.coverage import table
 
-MODULE = "trioquorum/zab/mesh.py"
+MODULE = "trioquorum/zab/link_tiebreak.py"
 
 
 def measured(folder: Path, *, branches: int, missing: list[tuple[int, int]]) -> str:

@@ -52,7 +52,7 @@ def test_a_run_continues_unless_a_source_has_changed(tmp_path: Path) -> None:
     saved.write_bytes(msgspec.json.encode(unreached.Measured("other sources", seeds=5, failed=[2])))
     first = unreached.measure(1, 1, saved)
     assert (first.seeds, first.failed) == (1, [])
-    assert first.lines["trioquorum/tree/nodes.py"]
+    assert first.lines["trioquorum/tree/data_tree.py"]
     first.lines["kept.py"] = {1}
     saved.write_bytes(msgspec.json.encode(first))
     second = unreached.measure(2, 1, saved)

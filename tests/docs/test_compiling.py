@@ -50,7 +50,7 @@ def test_what_is_compiled_still_runs_and_keeps_its_lines(compiling: ModuleType, 
         text=True,
         check=True,
     )
-    nodes = tmp_path / "trioquorum/tree/nodes.py"
+    nodes = tmp_path / "trioquorum/tree/data_tree.py"
     assert ran.stdout == f"{nodes} (<class 'object'>,)\n"
 
 

@@ -18,7 +18,7 @@ from typer.main import get_command
 
 from trioquorum import cli
 from trioquorum.config import load_peers_toml
-from trioquorum.process.running import Exit
+from trioquorum.process.lifecycle import Exit
 
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", "bench/README.md", *sorted(str(it.relative_to(ROOT)) for it in (ROOT / "ops").rglob("*.md"))]

@@ -25,7 +25,7 @@ from tests.kit.raw_clients import (
 from trioquorum.errors import LinkClosed
 from trioquorum.framing import FrameSplitter
 from trioquorum.limits import Limits
-from trioquorum.server.links import ip_of
+from trioquorum.server.stream_clients import ip_of
 from trioquorum.transport import Address, Link, Transports
 from trioquorum.wire.records import Op
 from trioquorum_transports.memory import MemoryNetwork

@@ -28,9 +28,9 @@ from trioquorum.backup.directory import load_directory
 from trioquorum.client import connect_tcp
 from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.errors import StorageError
-from trioquorum.offline.past import Change, Files, Part, Replay
+from trioquorum.offline.replay import Change, Files, Part, Replay
 from trioquorum.storage.log_format import HEADER, parse_records
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG as CONFIG_NODE
 from trioquorum.wire.records import CreateFlag, CreateRequest, CreateTtlRequest, Op, PathStatResponse
 from trioquorum.wire.txn import decode_txn

@@ -21,9 +21,9 @@ from typing import Any, Final
 from trioquorum import cli
 from trioquorum.peer import context
 from trioquorum.storage import disk as disk_module
+from trioquorum.storage.async_log_file import NowaitFile, write
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import AppendFile, RealDisk
-from trioquorum.storage.nowait_file import NowaitFile, write
 
 RUNNING: Final = (
     ("append.torn", "append.unflushed", "append.flushed")

@@ -8,10 +8,10 @@ from typing import Any
 
 from tests.storage.kit import seen_tree
 from trioquorum.storage.log_format import encode_records, header
-from trioquorum.storage.snapshot import snapshot_chunks
+from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.tree.apply import apply_txn
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import both_versions, data_version
-from trioquorum.tree.nodes import DataTree
 from trioquorum.tree.paths import SYSTEM
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import Acl, Op

@@ -22,10 +22,10 @@ from trioquorum.offline import snapshots
 from trioquorum.offline.folders import files_of
 from trioquorum.offline.logs import FileReport, verify
 from trioquorum.storage.log_format import HEADER, encode_records
-from trioquorum.storage.snapshot import snapshot_chunks
-from trioquorum.storage.snapshots import LOG, SNAPSHOT, zxid_of
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, zxid_of
+from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.txn import decode_txn
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from tests.offline.histories import RandomHistory, shown
 from trioquorum.cli import app
-from trioquorum.offline.past import Change, Files, Part, Replay
+from trioquorum.offline.replay import Change, Files, Part, Replay
 
 TOPS = ("/", "/a", "/b", "/a/b", "/c/c/c")
 

@@ -13,7 +13,7 @@ from trioquorum.errors import ConnectFailed
 from trioquorum.events import Event, Events, LinkDown, LinkUp
 from trioquorum.limits import Limits
 from trioquorum.peer.electing import Elections
-from trioquorum.peer.links import ElectionMesh
+from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.transport import Address, Link, Listener, Transports
 from trioquorum.wire.election import Notification, PeerState
 from trioquorum.zab.election import Election, Vote

@@ -11,7 +11,7 @@ from trioquorum.errors import StorageError
 from trioquorum.peer.context import open_disks
 from trioquorum.storage.database import FRESH, RESYNC_MARKER as RESYNC
 from trioquorum.storage.epochs import ACCEPTED
-from trioquorum.storage.origin import MARKER as INITIALIZE
+from trioquorum.storage.provenance import MARKER as INITIALIZE
 
 
 def config(data, logs):

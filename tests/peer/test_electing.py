@@ -16,7 +16,7 @@ from trio.testing import MockClock
 from tests.peer.kit import Ensemble, Unreachable, address, note
 from trioquorum.events import Elected, Events, LinkDown, LinkUp, RoundStarted, VoteHeard
 from trioquorum.peer.electing import Elections
-from trioquorum.peer.links import ElectionMesh
+from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.transport import Address, Transports
 from trioquorum.wire.election import (
     Hello,

@@ -17,8 +17,8 @@ from tests.reconfig.kit import SETTINGS, operator
 from trioquorum.client import connect_tcp
 from trioquorum.events import Events, LearnerLeft
 from trioquorum.limits import Limits
+from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.peer.java import CLAIMED_MAX, PeerDialects
-from trioquorum.peer.links import ElectionMesh
 from trioquorum.simulator.java_peers import pass_for_java
 from trioquorum.testing import open_ensemble, server_line
 from trioquorum.transport import Address, Transports

@@ -19,7 +19,7 @@ from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import QUORUM_PORT
 from trioquorum.transport import Address, Link
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.quorum import (
     LEADER_INFO_BYTES,
     LearnerInfo,

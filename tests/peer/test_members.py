@@ -15,7 +15,7 @@ from trioquorum.config.settings import Settings
 from trioquorum.events import Event, Events, MembershipChanged, MembershipProposed, OwnNameIsLoopback, PortBlocked
 from trioquorum.limits import Limits
 from trioquorum.peer.members import Members, warn_of_loopback
-from trioquorum.server.clients import bind_client_ports
+from trioquorum.server.client_ports import bind_client_ports
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble

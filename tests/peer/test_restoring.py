@@ -10,7 +10,7 @@ from tests.peer.test_handover import leaderships
 from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.errors import NotRestored
 from trioquorum.testing import open_ensemble
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum_transports.memory import MemoryNetwork
 
 

@@ -12,9 +12,9 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from trioquorum.polling import waiting
+from trioquorum.polling import backends
+from trioquorum.polling.dispatch import PolledSockets
 from trioquorum.polling.poller import polled_sockets, run
-from trioquorum.polling.rounds import PolledSockets
 
 needs_epoll = pytest.mark.skipif(not hasattr(select, "epoll"), reason="this system has no epoll")
 
@@ -378,12 +378,12 @@ async def test_rounds_leave_when_a_descriptor_of_a_task_is_ready(
 async def test_a_release_of_trio_that_does_not_show_its_epoll(
     nursery: trio.Nursery, pipes: list[Pipe], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting, "_TRIOS_EPOLL", attrgetter("nowhere"))
+    monkeypatch.setattr(backends, "_TRIOS_EPOLL", attrgetter("nowhere"))
     said: list[str] = []
     owner = Owner(pipes[0], said, "a")
     nursery.start_soon(owner.run)
     await wait_all_tasks_blocked()
-    assert not isinstance(owner.polled.rounds.epoll, waiting.EpollBesideTrio)
+    assert not isinstance(owner.polled.rounds.epoll, backends.EpollBesideTrio)
     pipes[0].send()
     await wait_all_tasks_blocked(0.01)
     assert said == ["a", "a flushes"]

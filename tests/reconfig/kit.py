@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager
 from trioquorum.client import Client
 from trioquorum.config import Settings
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.simulator.settled import on_disk
+from trioquorum.simulator.convergence import on_disk
 from trioquorum.storage.epochs import COMMITTED, NEXT
 from trioquorum.storage.log_format import encode_records, header
-from trioquorum.storage.snapshots import LOG, file_name
+from trioquorum.storage.snapshot_files import LOG, file_name
 from trioquorum.testing import MemoryEnsemble
 from trioquorum.tree.acl import digest_id
 from trioquorum.tree.paths import CONFIG

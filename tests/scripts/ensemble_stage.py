@@ -15,7 +15,7 @@ from trioquorum.config import Settings
 from trioquorum.errors import Code, DiskFailed, LinkClosed, RequestFailed
 from trioquorum.events import DatabaseLoaded, Established, Event, LearnerSyncing, RoundStarted, SyncReceived
 from trioquorum.limits import Limits
-from trioquorum.simulator.settled import on_disk
+from trioquorum.simulator.convergence import on_disk
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.testing.peer import Life

@@ -7,9 +7,9 @@ import trio
 from trioquorum.client import Client
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.events import Event
-from trioquorum.simulator.settled import settled_tree
+from trioquorum.simulator.convergence import settled_tree
 from trioquorum.testing import MemoryEnsemble
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 
 LOST = (Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT)
 """After these a write may have happened or not."""

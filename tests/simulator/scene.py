@@ -8,9 +8,9 @@ import trio
 
 from trioquorum.client import Client
 from trioquorum.simulator.checkers import check_history
+from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.convergence import settled_truth
 from trioquorum.simulator.history import History
-from trioquorum.simulator.settled import settled_truth
-from trioquorum.simulator.truth import Truth
 from trioquorum.simulator.workloads import Workload
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum_transports.memory import MemoryNetwork

@@ -13,12 +13,12 @@ from trioquorum.client import OPEN_ACL, State
 from trioquorum.errors import Code
 from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.checkers import check_history, order, replies, sessions, trees
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.history import Call, EventReceived, History, SessionRecord, StateChange
-from trioquorum.simulator.truth import Truth
 from trioquorum.simulator.workloads import Bank, Ephemerals, Readers, Register, Watching, Workload
 from trioquorum.simulator.workloads.register import ACCOUNTS
 from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import (
     ChildrenResponse,

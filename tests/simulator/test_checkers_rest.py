@@ -12,13 +12,13 @@ from trioquorum.client import State
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.events import LearnerSyncing, LinkDown, LinkUp, StateChanged
 from trioquorum.invariants import InvariantViolation
-from trioquorum.simulator.checkers import prompt, sessions
-from trioquorum.simulator.truth import Truth
+from trioquorum.simulator.checkers import liveness, sessions
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.storage.log_format import HEADER
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.safety.checker import ProtocolRules
 from trioquorum.testing.safety.digests import check_digest
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import Op, PathWatchRequest
 from trioquorum.wire.txn import CreateContainerTxn, CreateSessionTxn, CreateTtlTxn, CreateTxn, DeleteTxn
 from trioquorum_transports.memory import MemoryNetwork
@@ -52,14 +52,14 @@ def test_a_connection_is_kept_by_who_has_its_session() -> None:
     story.fails(A, Op.GET_DATA, PathWatchRequest("/a", watch=False), Code.NONODE)
     story.turns(A, State.CONNECTING)
     calm = ((20.0, math.inf),)
-    prompt.check_steady(story.history, calm=calm)
+    liveness.check_steady(story.history, calm=calm)
     with pytest.raises(InvariantViolation, match="a sound ensemble keeps its clients"):
-        prompt.check_steady(story.history, calm=ALWAYS)
+        liveness.check_steady(story.history, calm=ALWAYS)
     story.turns(A, State.CONNECTED)
     story.now = 31.0
     story.turns(A, State.CONNECTING)
     with pytest.raises(InvariantViolation, match="a sound ensemble keeps its clients"):
-        prompt.check_steady(story.history, calm=calm)
+        liveness.check_steady(story.history, calm=calm)
 
 
 def test_a_write_shows_whose_session_it_is() -> None:
@@ -70,7 +70,7 @@ def test_a_write_shows_whose_session_it_is() -> None:
     story.creates(A, "/a")
     story.turns(A, State.CONNECTING)
     with pytest.raises(InvariantViolation, match="a sound ensemble keeps its clients"):
-        prompt.check_steady(story.history, calm=((20.0, math.inf),))
+        liveness.check_steady(story.history, calm=((20.0, math.inf),))
 
 
 def test_time_in_which_the_leader_stood_still_does_not_count() -> None:

@@ -10,7 +10,7 @@ from trioquorum.simulator.plan import draw
 from trioquorum.simulator.simulation import simulate
 from trioquorum.simulator.workloads import WORKLOADS
 from trioquorum.tree.acl import OPEN_ACL
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.quorum import PacketType as P, QuorumPacket, encode_jute
 
 EPOCH = 1 << 32

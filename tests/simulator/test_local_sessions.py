@@ -13,7 +13,7 @@ from trioquorum.errors import Code, ConnectFailed, RequestFailed, TransactionFai
 from trioquorum.events import Established, LocalSessionChanged, SessionCreated, SessionExpired
 from trioquorum.limits import Limits
 from trioquorum.testing import MemoryEnsemble, open_ensemble
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import EventType, Op
 from trioquorum_transports.memory import MemoryNetwork
 

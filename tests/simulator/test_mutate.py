@@ -16,14 +16,14 @@ from tests.simulator.mutate.score import Places, Verdict, likely, sample, table
 from tests.simulator.mutate.trial import ROOT, Ran, hunt
 from trioquorum import __version__
 from trioquorum.process.build import BUILD
-from trioquorum.tree import nodes
+from trioquorum.tree import data_tree
 from trioquorum.zab.leader import Leader
 
 pytestmark = pytest.mark.skipif(__version__ != BUILD, reason="nothing can be planted in compiled modules")
 
 BUGS = cache(lambda: all_bugs(ROOT))
 
-NODES = "trioquorum/tree/nodes.py"
+NODES = "trioquorum/tree/data_tree.py"
 
 SOURCE = b"""
 def work(queue, limit):
@@ -98,7 +98,7 @@ def test_every_kind_of_bug_can_be_planted_in_what_is_loaded() -> None:
 
 def _functions() -> list[FunctionType]:
     """Those of the module, methods too."""
-    file = nodes.__file__
+    file = data_tree.__file__
     return [it for it in gc.get_objects() if type(it) is FunctionType and it.__code__.co_filename == file]
 
 

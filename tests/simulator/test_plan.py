@@ -14,8 +14,8 @@ from trioquorum.simulator import plan as options
 from trioquorum.simulator.campaign import Choice, shrink
 from trioquorum.simulator.plan import DISK, KINDS, Plan, draw, kinds_of
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.origin import MARKER
-from trioquorum.storage.snapshots import LOG
+from trioquorum.storage.provenance import MARKER
+from trioquorum.storage.snapshot_files import LOG
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk, folders
 
 WORKLOADS = ("a", "b", "c")

@@ -13,7 +13,7 @@ from trioquorum.config import Settings
 from trioquorum.errors import Code, ConnectFailed, RequestFailed
 from trioquorum.events import Event, ReadOnlyBegan, StateChanged
 from trioquorum.invariants import InvariantViolation
-from trioquorum.simulator.checkers import prompt
+from trioquorum.simulator.checkers import liveness
 from trioquorum.simulator.history import Call, History, StateChange
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.tree.watches import AT_ONCE
@@ -42,39 +42,39 @@ class Told:
 @pytest.mark.parametrize("answered_at", [None, 14.0])
 def test_a_call_without_an_answer_in_time_is_found(answered_at: float | None) -> None:
     with pytest.raises(InvariantViolation, match=r"a sound ensemble answers soon: client='a', op='SYNC', xid=1"):
-        prompt.check(Told(answered_at=answered_at).history, calm_since=5.0)
+        liveness.check(Told(answered_at=answered_at).history, calm_since=5.0)
 
 
 def test_a_call_is_answered_or_its_connection_breaks_soon() -> None:
-    prompt.check(Told(answered_at=10.1).history, calm_since=5.0)
-    prompt.check(Told(answered_at=None, lost_at=10.2).history, calm_since=5.0)
-    prompt.check(Told(answered_at=10.5).history, calm_since=5.0, way_s=0.03)
+    liveness.check(Told(answered_at=10.1).history, calm_since=5.0)
+    liveness.check(Told(answered_at=None, lost_at=10.2).history, calm_since=5.0)
+    liveness.check(Told(answered_at=10.5).history, calm_since=5.0, way_s=0.03)
 
 
 def test_a_call_may_wait_behind_others_where_servers_take_few_at_once() -> None:
-    prompt.check(Told(answered_at=12.0).history, calm_since=5.0, way_s=0.03, request_max=2)
+    liveness.check(Told(answered_at=12.0).history, calm_since=5.0, way_s=0.03, request_max=2)
     with pytest.raises(InvariantViolation):
-        prompt.check(Told(answered_at=12.0).history, calm_since=5.0, way_s=0.03, request_max=10)
+        liveness.check(Told(answered_at=12.0).history, calm_since=5.0, way_s=0.03, request_max=10)
 
 
 def test_what_was_asked_under_faults_or_by_a_parted_client_is_not_judged() -> None:
-    prompt.check(Told(answered_at=None).history, calm_since=11.0)
+    liveness.check(Told(answered_at=None).history, calm_since=11.0)
     parted = Told(answered_at=None)
     parted.now = 12.0
     parted.history.part("a")
-    prompt.check(parted.history, calm_since=5.0)
+    liveness.check(parted.history, calm_since=5.0)
 
 
 def test_who_comes_back_is_taken_back_soon() -> None:
     told = Told(answered_at=10.1)
     told.history.sessions[0].seen.append(StateChange(State.CONNECTED, 5, 61.0))
-    prompt.check(told.history, calm_since=5.0)
-    prompt.check(told.history, calm_since=5.0, calm_until=61.0)
+    liveness.check(told.history, calm_since=5.0)
+    liveness.check(told.history, calm_since=5.0, calm_until=61.0)
     told.history.sessions[0].seen[-1] = StateChange(State.CONNECTED, 5, 63.0)
     with pytest.raises(
         InvariantViolation, match=r"takes its clients back soon: client='a', lost_at=60.0, back_at=63.0"
     ):
-        prompt.check(told.history, calm_since=5.0)
+        liveness.check(told.history, calm_since=5.0)
 
 
 # A peer that lost its ensemble lets those read who asked for it (client-protocol §19).

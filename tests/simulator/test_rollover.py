@@ -13,10 +13,10 @@ from trioquorum.events import Established
 from trioquorum.limits import Limits
 from trioquorum.storage.epochs import ACCEPTED, CURRENT
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot import snapshot_chunks
+from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing import MemoryEnsemble, MemoryPeer, open_ensemble
 from trioquorum.transport import Address
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum_transports.memory import MemoryNetwork
 
 COUNTER_LAST = 0xFFFFFFFE

@@ -10,7 +10,7 @@ import trio._core._run as scheduler
 from trioquorum.simulator.campaign import Choice
 from trioquorum.simulator.simulation import simulate
 from trioquorum.testing import seeded
-from trioquorum_transports.wires import ScopedSleeper
+from trioquorum_transports.memory_pipes import ScopedSleeper
 
 
 async def _order(tasks: int) -> list[int]:

@@ -19,7 +19,7 @@ from trioquorum.errors import RequestFailed
 from trioquorum.events import Established, Event, Events, PeerStopped, PhaseChanged, StateChanged
 from trioquorum.limits import Limits
 from trioquorum.peer.run import DATA_FOLDER, serve
-from trioquorum.simulator.settled import on_disk
+from trioquorum.simulator.convergence import on_disk
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk
 from trioquorum.testing import MemoryEnsemble, open_ensemble

@@ -17,18 +17,18 @@ from trioquorum.client import Client
 from trioquorum.errors import DiskFailed, DiskFull, RequestFailed, StorageError
 from trioquorum.events import SlowFlush, SyncReceived, TornTailCut
 from trioquorum.limits import Limits
-from trioquorum.simulator.settled import on_disk
+from trioquorum.simulator.convergence import on_disk
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import PreparedDisk
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_format import HEADER, encode_records, parse_records
-from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.storage.txn_log import TxnLog
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
 from trioquorum.testing.peer import Life
 from trioquorum.testing.sim_disk import Damage, DiskFaults, SimDisk, folders
 from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.txn import decode_txn
 from trioquorum_transports.memory import MemoryNetwork
 

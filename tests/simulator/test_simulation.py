@@ -16,13 +16,13 @@ from trioquorum.events import Committed, Proposed
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
 from trioquorum.simulator import simulation
-from trioquorum.simulator.at_rest import UNDER_WAY_MAX, says_little, snapshots_come
 from trioquorum.simulator.campaign import Choice, campaign
+from trioquorum.simulator.committed_history import committed
 from trioquorum.simulator.failure import accused, moment
 from trioquorum.simulator.plan import KINDS, Strike
+from trioquorum.simulator.quiescent_checks import UNDER_WAY_MAX, says_little, snapshots_come
 from trioquorum.simulator.simulation import Report, simulate
 from trioquorum.simulator.trace import PAGE_LINES, Trace
-from trioquorum.simulator.truth import committed
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 

@@ -8,9 +8,9 @@ from trioquorum.errors import Code
 from trioquorum.events import MembershipChanged
 from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.campaign import Choice
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.history import History
 from trioquorum.simulator.simulation import Run, Trace, simulate
-from trioquorum.simulator.truth import Truth
 from trioquorum.simulator.workloads import Storm
 from trioquorum.testing import seeded
 from trioquorum.wire.records import Op

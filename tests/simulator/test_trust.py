@@ -12,7 +12,7 @@ from trioquorum.errors import DiskFailed, StorageError
 from trioquorum.events import DataUntrusted, Elected, Established, SyncReceived
 from trioquorum.storage.epochs import ACCEPTED, CURRENT
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.origin import MARKER
+from trioquorum.storage.provenance import MARKER
 from trioquorum.testing import MemoryEnsemble, MemoryPeer, open_ensemble
 from trioquorum.testing.peer import Life
 from trioquorum.transport import Address

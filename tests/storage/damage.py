@@ -18,7 +18,7 @@ from trioquorum.events import SnapshotSkipped, TornTailCut
 from trioquorum.storage.compression import packer
 from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.apply import apply_txn
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import Acl, Op

@@ -16,9 +16,9 @@ from trioquorum.storage.database import Database
 from trioquorum.storage.disk import LOCK_FILE
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot import snapshot_chunks
+from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import STAT
-from trioquorum.tree.nodes import DataTree
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import CreateTxn, SetDataTxn, Txn, TxnHeader
 

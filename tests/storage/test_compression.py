@@ -25,9 +25,9 @@ from trioquorum.storage.compression import (
 )
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshots import load_newest, write_snapshot
+from trioquorum.storage.snapshot_files import load_newest, write_snapshot
 from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.txn import decode_txn
 
 METHODS: list[Method] = ["", "gz", "snappy"]

@@ -18,17 +18,17 @@ from trioquorum.events import DatabaseLoaded, DigestMismatch, LogTruncated, LogU
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
 from trioquorum.metrics import Metrics, flat
-from trioquorum.storage.applying import CommittedLog
+from trioquorum.storage.applier import CommittedLog
 from trioquorum.storage.database import FRESH, RESYNC_MARKER, Database, finish_set_aside, set_aside
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.epochs import ACCEPTED
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot import body_chunks, snapshot_chunks
+from trioquorum.storage.snapshot_format import body_chunks, snapshot_chunks
 from trioquorum.tree.apply import AT_ONCE, apply_txn
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import VERSION
 from trioquorum.tree.digest_ahead import digest_behind
-from trioquorum.tree.nodes import DataTree
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import CreateTxn, MultiTxn, SubTxn, Txn, TxnDigest, TxnHeader, decode_txn
 

@@ -10,9 +10,9 @@ from trioquorum.events import DatabaseLoaded, DigestMismatch, SnapshotSkipped, T
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot import SnapshotParser, body_chunks, snapshot_chunks
+from trioquorum.storage.snapshot_format import SnapshotParser, body_chunks, snapshot_chunks
 from trioquorum.storage.txn_log import FileReader
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Directories that ZooKeeper 3.8 wrote, whole and damaged: what it makes of them, we make of them.

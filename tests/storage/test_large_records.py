@@ -12,9 +12,9 @@ from trioquorum.errors import ConfigError
 from trioquorum.limits import REQUEST_BYTES_MAX, Limits
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot import SnapshotParser, body_chunks
+from trioquorum.storage.snapshot_format import SnapshotParser, body_chunks
 from trioquorum.storage.txn_log import TxnLog
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 
 MIB = 1 << 20
 LARGE = bytes(range(256)) * 4096 * 65  # 65 MiB

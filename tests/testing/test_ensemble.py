@@ -17,7 +17,7 @@ from trioquorum.errors import Code, ConnectFailed, RequestFailed, TransactionFai
 from trioquorum.events import Elected, Established, Event, LearnerLeft, LearnerSyncing, StateChanged, SyncReceived
 from trioquorum.limits import Limits
 from trioquorum.simulator.checkers.trees import contents
-from trioquorum.simulator.settled import on_disk
+from trioquorum.simulator.convergence import on_disk
 from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.testing import MemoryEnsemble, ServerFailed, ZooKeeper, open_ensemble
 from trioquorum.testing.peer import MemoryPeer

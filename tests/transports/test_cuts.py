@@ -4,8 +4,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from trioquorum.cuts import CutLink, Cuts
 from trioquorum.errors import LinkClosed
+from trioquorum.partitions import CutLink, Cuts
 from trioquorum.testing.server_thread import ThreadNetwork, ThreadTransport
 from trioquorum.transport import Address
 

@@ -14,7 +14,7 @@ from trioquorum.invariants import InvariantViolation
 from trioquorum.testing.network import LinkStream, new_network
 from trioquorum.transport import Address, Link
 from trioquorum_transports.memory import BACKLOG, MemoryLink, MemoryListener, MemoryNetwork, MemoryTransport
-from trioquorum_transports.wires import BUFFER_BYTES_MAX, BUFFER_FRAMES_MAX
+from trioquorum_transports.memory_pipes import BUFFER_BYTES_MAX, BUFFER_FRAMES_MAX
 
 HOUR_S = 3600.0
 FRAME_BYTES_MAX = 4 * BUFFER_BYTES_MAX

@@ -9,7 +9,7 @@ import trustme
 
 from tests.kit.processes import Ensemble, four_letter, wait_until
 from trioquorum.errors import ConfigError
-from trioquorum.peer.security import LinkSecurity, transports_of
+from trioquorum.peer.websocket_auth import LinkSecurity, transports_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 

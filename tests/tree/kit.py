@@ -9,8 +9,8 @@ from trioquorum.pipeline.service import reply_body
 from trioquorum.tree import reads
 from trioquorum.tree.acl import Identity, digest_id
 from trioquorum.tree.apply import Applied, apply_txn
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node, persisted_stat
-from trioquorum.tree.nodes import DataTree
 from trioquorum.tree.prep import Prep, PrepOptions, WriteRequest
 from trioquorum.tree.reads import multi_read, read_slowly
 from trioquorum.tree.sessions import SessionTracker

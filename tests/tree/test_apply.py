@@ -5,7 +5,7 @@ from zlib import crc32
 import pytest
 
 from trioquorum.tree.apply import AT_ONCE, LongTxn, apply_txn, is_long
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import parent_of
 from trioquorum.wire.long_txn import BYTES_AT_ONCE
 from trioquorum.wire.records import OPEN_ACL_LIST, EventType, Op

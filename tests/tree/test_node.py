@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given, strategies as st
 
 from tests.tree.kit import OPEN, contents, copy_of, stat_of
-from trioquorum.storage.snapshot import SnapshotParser, body_chunks
+from trioquorum.storage.snapshot_format import SnapshotParser, body_chunks
 from trioquorum.tree import node as module
 from trioquorum.tree.apply import apply_txn
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest_ahead import digest_behind
 from trioquorum.tree.node import INLINE_MAX, NARROW_MAX, PARTS, DataAndStat, WideChildren, data_length, walked
-from trioquorum.tree.nodes import DataTree
 from trioquorum.tree.reads import get_data
 from trioquorum.wire.fields import encode_buffer
 from trioquorum.wire.jute import Record

@@ -23,7 +23,7 @@ from tests.tree.kit import (
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.tree.acl import Identity, allowed, fixup_acl
 from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.prep import AT_ONCE, LOCAL_OWNER, Prep, PrepOptions, WriteRequest
 from trioquorum.tree.sessions import SessionTracker
 from trioquorum.wire.jute import Record

@@ -6,7 +6,7 @@ from hypothesis import given, settings, strategies as st
 from tests.tree.kit import Connection, Server, at, code_of, codes, copy_of, create, multi, set_data, stat_of
 from trioquorum.errors import Code
 from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.prep import Prep, PrepOptions
 from trioquorum.tree.quotas import Excess, parse, render
 from trioquorum.wire.records import Op

@@ -3,7 +3,7 @@ import pytest
 from tests.tree.kit import Connection, Server, at, create, listed, set_data, slow
 from trioquorum.errors import Code, RequestFailed, RequestTooLong
 from trioquorum.tree import reads
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.reads import multi_read
 from trioquorum.wire.client import MULTI_END
 from trioquorum.wire.records import (

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from tests.tree.kit import stat_of
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import (
     ACL_IDS,
     INLINE_MAX,
@@ -20,7 +21,6 @@ from trioquorum.tree.node import (
     restored_record,
     unpack,
 )
-from trioquorum.tree.nodes import DataTree
 from trioquorum.tree.table import OPEN_MAX, READ_MAX, NodeTable
 from trioquorum.wire.records import CONTAINER_OWNER, Acl, Perm
 

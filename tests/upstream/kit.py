@@ -13,11 +13,11 @@ from trioquorum.config import ServerConfig
 from trioquorum.errors import LinkClosed
 from trioquorum.events import Events
 from trioquorum.peer.electing import Elections
-from trioquorum.peer.links import ElectionMesh
-from trioquorum.storage.snapshot import body_chunks
+from trioquorum.peer.election_links import ElectionMesh
+from trioquorum.storage.snapshot_format import body_chunks
 from trioquorum.testing import MemoryEnsemble
 from trioquorum.transport import Link, Listener, Transports
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.election import PeerState
 from trioquorum.wire.quorum import (
     LearnerInfo,

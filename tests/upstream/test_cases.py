@@ -24,7 +24,7 @@ from trioquorum.events import (
     VotersWithoutData,
 )
 from trioquorum.limits import Limits
-from trioquorum.simulator.settled import on_disk
+from trioquorum.simulator.convergence import on_disk
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.peer import Life

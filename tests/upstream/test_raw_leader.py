@@ -16,10 +16,10 @@ from tests.zab.kit import zx
 from trioquorum.config import Settings
 from trioquorum.events import Event, SnapshotTaken
 from trioquorum.simulator.checkers.trees import contents
-from trioquorum.simulator.settled import on_disk
+from trioquorum.simulator.convergence import on_disk
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, MemoryPeer, open_ensemble
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.quorum import PacketType as P, decode_ack_epoch
 from trioquorum.zab.quorum import QuorumConfig

@@ -77,7 +77,7 @@ ROWS: dict[int, Row] = {
     9: row("a lost notification is sent again", ELECTION.format("lost_messages"), ELECTION.format("silence")),
     10: row(
         "a notification without sense is dropped and nothing else; a later one elects",
-        "peer/test_links.py::test_a_message_without_sense_is_dropped_and_the_link_lives",
+        "peer/test_election_links.py::test_a_message_without_sense_is_dropped_and_the_link_lives",
         "wire/test_election.py::test_java_notifications_that_are_none",
         TRAP.format("11-one-bad-connection-ends-the-listener"),
     ),
@@ -102,12 +102,12 @@ ROWS: dict[int, Row] = {
     # Election links
     15: row(
         "dead, silent, hostile and doubled links delay nobody, spin nowhere, and leave nothing",
-        "peer/test_links.py::test_a_dial_that_hangs_is_given_up",
-        "peer/test_links.py::test_a_dead_address_delays_nobody_and_is_not_hammered",
-        "peer/test_links.py::test_callers_that_say_nothing_are_bounded",
-        "peer/test_links.py::test_hostile_callers_are_turned_away",
-        "peer/test_links.py::test_a_frame_over_the_limit_ends_the_link_only",
-        "peer/test_links.py::test_nothing_is_left_when_it_stops",
+        "peer/test_election_links.py::test_a_dial_that_hangs_is_given_up",
+        "peer/test_election_links.py::test_a_dead_address_delays_nobody_and_is_not_hammered",
+        "peer/test_election_links.py::test_callers_that_say_nothing_are_bounded",
+        "peer/test_election_links.py::test_hostile_callers_are_turned_away",
+        "peer/test_election_links.py::test_a_frame_over_the_limit_ends_the_link_only",
+        "peer/test_election_links.py::test_nothing_is_left_when_it_stops",
         "wire/test_election.py::test_java_hellos_that_are_none",
         TRAP.format("07-a-dead-peer-blocks-the-others"),
         but="a port in use is an error at start, at once: a second try would hide the other server for a while",
@@ -258,7 +258,7 @@ ROWS: dict[int, Row] = {
     43: row(
         "the end of a session replays equally with and without its list of ephemerals; the first ephemeral upgrades a "
         "local session once, also if its goodbye is right behind",
-        "tree/test_nodes.py::test_closing_a_session_deletes_what_is_listed_and_then_what_is_left",
+        "tree/test_data_tree.py::test_closing_a_session_deletes_what_is_listed_and_then_what_is_left",
         "storage/test_images.py::test_a_directory_of_zookeeper_loads",
         TRAP.format("16-close-session-over-a-fuzzy-snapshot"),
         LOCAL + "test_the_first_ephemeral_upgrades",
@@ -277,7 +277,7 @@ ROWS: dict[int, Row] = {
     45: row(
         "multis while a snapshot is written or sent are all or nothing; counters and sessions are right at once",
         CASES + "test_multis_while_a_snapshot_is_under_way",
-        "storage/test_snapshot.py::test_a_fuzzy_snapshot_and_its_log_load_exactly",
+        "storage/test_snapshot_format.py::test_a_fuzzy_snapshot_and_its_log_load_exactly",
         TRAP.format("15-half-a-multi"),
     ),
     46: row(
@@ -290,13 +290,13 @@ ROWS: dict[int, Row] = {
     47: row(
         "a damaged or cut snapshot gives way to the one before, and is found by its checksum",
         "storage/test_images.py::test_a_bad_snapshot_gives_way_to_an_older_one",
-        "storage/test_snapshot.py::test_any_flipped_bit_is_found",
-        "storage/test_snapshot.py::test_no_part_of_a_snapshot_is_a_snapshot",
+        "storage/test_snapshot_format.py::test_any_flipped_bit_is_found",
+        "storage/test_snapshot_format.py::test_no_part_of_a_snapshot_is_a_snapshot",
     ),
     48: row(
         "a log without a usable snapshot is refused unless an operator vouches for it; a wiped voter does not vote",
-        "storage/test_origin.py::test_a_log_without_a_snapshot_is_refused",
-        "storage/test_origin.py::test_a_log_without_a_snapshot_is_all_there_is_when_an_operator_says_so",
+        "storage/test_provenance.py::test_a_log_without_a_snapshot_is_refused",
+        "storage/test_provenance.py::test_a_log_without_a_snapshot_is_all_there_is_when_an_operator_says_so",
         "simulator/test_trust.py::test_two_voters_of_three_must_not_outvote_what_they_lost",
         TRAP.format("08-lost-snapshot-is-no-empty-database"),
     ),
@@ -421,7 +421,7 @@ ROWS: dict[int, Row] = {
 ELSEWHERE: dict[int, str] = {
     17: "TLS between peers is a transport's business: no scenario of the protocol",
     18: "SASL between peers: authentication, no scenario of the protocol",
-    64: "four-letter words concern one server alone, not the quorum; they are tested in server/test_words.py",
+    64: "four-letter words concern one server alone, not the quorum; they are tested in server/test_four_letter.py",
 }
 """Scenarios without a test here, and why."""
 

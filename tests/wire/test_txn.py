@@ -10,8 +10,8 @@ import pytest
 from trioquorum.errors import PeerProtocolError
 from trioquorum.storage.log_format import HEADER, encode_records, parse_records
 from trioquorum.tree.apply import apply_txn
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest_ahead import digest_behind
-from trioquorum.tree.nodes import DataTree
 from trioquorum.wire.long_txn import BYTES_AT_ONCE, PARTS_AT_ONCE, encode_slowly, is_long
 from trioquorum.wire.quorum import decode_request, encode_request
 from trioquorum.wire.records import OPEN_ACL_LIST, Acl, Op

@@ -11,11 +11,11 @@ from tests.zab.kit import config, payload
 from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.quorum import PacketType, QuorumPacket, decode_ack_epoch
 from trioquorum.wire.txn import payload_zxid
-from trioquorum.zab import learner_steps as effects
+from trioquorum.zab import learner_effects as effects
 from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
-from trioquorum.zab.learner_steps import Effect, Phase
+from trioquorum.zab.learner_effects import Effect, Phase
 from trioquorum.zab.sync_plan import DiskRecords, SyncView, plan_sync, wants_disk
 
 MEMORY_LOG = 3

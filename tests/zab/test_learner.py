@@ -17,9 +17,9 @@ from trioquorum.wire.quorum import (
     encode_revalidate_reply,
 )
 from trioquorum.wire.txn import payload_zxid
-from trioquorum.zab import learner_steps as effects
+from trioquorum.zab import learner_effects as effects
 from trioquorum.zab.learner import Learner
-from trioquorum.zab.learner_steps import STEPS, Effect, Phase
+from trioquorum.zab.learner_effects import STEPS, Effect, Phase
 
 CARRIERS = (PacketType.PROPOSAL, PacketType.INFORM)
 ACTIVATES = (PacketType.COMMITANDACTIVATE, PacketType.INFORMANDACTIVATE)

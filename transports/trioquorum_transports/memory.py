@@ -16,7 +16,7 @@ import trio
 from trioquorum.errors import ConnectFailed, LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.invariants import broken, invariant
 from trioquorum.transport import Address, Take
-from trioquorum_transports.wires import Path, ScopedSleeper, Seam, Sleeper, Tap, Wire
+from trioquorum_transports.memory_pipes import Path, ScopedSleeper, Seam, Sleeper, Tap, Wire
 
 BACKLOG: Final = 128  # links dialled and not yet accepted; further diallers wait
 

@@ -11,7 +11,7 @@ import trio
 
 from trioquorum.errors import ConnectFailed, LinkClosed
 from trioquorum.host_names import Place, places_of
-from trioquorum.polling.waiting import wait_any
+from trioquorum.polling.backends import wait_any
 from trioquorum.transport import Address
 from trioquorum_transports.tcp_link import TcpLink as TcpLink
 

@@ -15,8 +15,8 @@ import trio
 
 from trioquorum.errors import LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.invariants import invariant
+from trioquorum.polling.dispatch import PolledSockets
 from trioquorum.polling.poller import polled_sockets, run
-from trioquorum.polling.rounds import PolledSockets
 from trioquorum.transport import Take
 from trioquorum_transports.framed_socket import BURST_BYTES, FRAME_COST_BYTES, HEADER, RECEIVE_BYTES, FramedSocket
 

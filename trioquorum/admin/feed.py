@@ -11,8 +11,8 @@ clocks differ: two peers are compared by ``wall_ms``.
 
 What is never in here: data of znodes.
 
-A recording is the same frames in a file; ``Recorder`` writes one for a simulation. ``admin/hub.py`` produces the frames
-of a live peer.
+A recording is the same frames in a file; ``Recorder`` writes one for a simulation. ``admin/event_broadcaster.py``
+produces the frames of a live peer.
 """
 
 from collections.abc import Sequence

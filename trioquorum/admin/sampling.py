@@ -14,14 +14,14 @@ from typing import Final
 
 import trio
 
+from trioquorum.admin.event_broadcaster import Hub
 from trioquorum.admin.feed import (
     NOBODY,
     MemberInfo,
     Sample,
 )
-from trioquorum.admin.hub import Hub
 from trioquorum.admin.state import PeerState
-from trioquorum.client.words import four_letter_word, read_srvr
+from trioquorum.client.four_letter import four_letter_word, read_srvr
 from trioquorum.events import Committed, Event, MemberSeen, Proposed
 from trioquorum.metrics import Summary
 from trioquorum.pipeline.stats import ServerStats

@@ -12,8 +12,8 @@ from trioquorum.limits import Limits
 from trioquorum.offline.folders import Overlay, files_in
 from trioquorum.storage.database import Database
 from trioquorum.storage.epochs import Epochs
-from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid
-from trioquorum.tree.nodes import DataTree
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.tree.data_tree import DataTree
 
 TRIES: Final = 3
 """A server that runs there may remove a file while we read."""

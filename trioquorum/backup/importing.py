@@ -24,7 +24,7 @@ from trioquorum.offline import snapshots
 from trioquorum.offline.folders import files_in
 from trioquorum.offline.logs import FileReport, verify
 from trioquorum.storage.epochs import ACCEPTED, CURRENT
-from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.zxid import hexadecimal
 

@@ -32,8 +32,8 @@ from trioquorum.offline.snapshots import load
 from trioquorum.storage.database import move_aside
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.epochs import ACCEPTED, COMMITTED, CURRENT
-from trioquorum.storage.snapshots import SNAPSHOT, file_name
-from trioquorum.tree.nodes import DataTree
+from trioquorum.storage.snapshot_files import SNAPSHOT, file_name
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import epoch_of
 from trioquorum.zab.handshake import EPOCH_MAX
 from trioquorum.zab.reconfig import parse_config

@@ -12,8 +12,8 @@ from trioquorum.cli.shared import LogDir, counted, counting, failing, hosts_of, 
 from trioquorum.config import ServerConfig, load_peers_toml, read_peers
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
-from trioquorum.process.owners import keeping_owners
-from trioquorum.process.running import Exit
+from trioquorum.process.file_ownership import keeping_owners
+from trioquorum.process.lifecycle import Exit
 
 PATIENCE_S: Final = 30.0
 
@@ -54,8 +54,8 @@ def backup(
     """
     from trioquorum.admin.settings import read_token
     from trioquorum.backup.archive import name_by_time, remove_old
-    from trioquorum.backup.taking import back_up_directory, back_up_ensemble
-    from trioquorum.peer.security import LinkSecurity, transports_of
+    from trioquorum.backup.create import back_up_directory, back_up_ensemble
+    from trioquorum.peer.websocket_auth import LinkSecurity, transports_of
     from trioquorum.process.clocks import wall_clock_ms
 
     with failing():

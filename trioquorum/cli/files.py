@@ -10,9 +10,9 @@ import typer
 
 from trioquorum.cli.prompt import Commands
 from trioquorum.cli.shared import LogDir, counted, failing, print_json, progress, zxid
-from trioquorum.process.owners import keeping_owners
-from trioquorum.process.running import Exit
-from trioquorum.storage.snapshots import LOG, SNAPSHOT
+from trioquorum.process.file_ownership import keeping_owners
+from trioquorum.process.lifecycle import Exit
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT
 
 log_app = typer.Typer(cls=Commands, help="Inspect, verify and truncate transaction logs.", no_args_is_help=True)
 snapshot_app = typer.Typer(cls=Commands, help="Inspect, verify and compare snapshots.", no_args_is_help=True)

@@ -1,7 +1,7 @@
 """The past of znodes: ``trioquorum history`` and ``undo``, and ``get``, ``ls``, ``stat`` and ``tree`` with ``--at``.
 
 All of them ask a ``Source``: a data directory (``offline/history.py``) or the admin ports of running peers
-(``monitor/asking.py``). ``undo`` then writes the old state back as an ordinary client (``client/undoing.py``).
+(``monitor/admin_client.py``). ``undo`` then writes the old state back as an ordinary client (``client/undo.py``).
 """
 
 import inspect
@@ -20,7 +20,7 @@ from trioquorum.cli import znodes
 from trioquorum.cli.monitor import ADMIN_IS_OFF, Admin, Peers, TokenFile, admin_ports
 from trioquorum.cli.shared import counted, failing, print_json
 from trioquorum.client.servers import split_hosts
-from trioquorum.client.undoing import (
+from trioquorum.client.undo import (
     ChangedMeanwhile,
     Found,
     Overwritten,
@@ -33,10 +33,10 @@ from trioquorum.client.undoing import (
 )
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import ConfigError, ConnectFailed, RequestFailed
-from trioquorum.monitor.asking import ask_peers
-from trioquorum.offline.describing import Json, describe_acl
+from trioquorum.monitor.admin_client import ask_peers
 from trioquorum.offline.history import CLIENTS_FILE, COUNT, KnownClients, Question, answer, describe_difference
-from trioquorum.offline.past import Files
+from trioquorum.offline.json_format import Json, describe_acl
+from trioquorum.offline.replay import Files
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.process.printable import printable
 from trioquorum.wire.records import Stat

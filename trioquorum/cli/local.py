@@ -23,7 +23,7 @@ import typer
 from trioquorum.cli.shared import BASE_PORT, LogLevel, fail
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
-from trioquorum.process.running import STOP_TIMEOUT_S, Exit, notice, until_signalled
+from trioquorum.process.lifecycle import STOP_TIMEOUT_S, Exit, notice, until_signalled
 
 if TYPE_CHECKING:
     from trioquorum.testing.zookeeper import ZooKeeper

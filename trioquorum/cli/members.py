@@ -65,7 +65,7 @@ def handover(
     to: Annotated[int | None, typer.Option(help="The peer that is to lead [default: the most up-to-date].")] = None,
 ) -> None:
     """Transfer leadership to an up-to-date follower without an election."""
-    from trioquorum.monitor.asking import hand_over
+    from trioquorum.monitor.admin_client import hand_over
 
     with failing():
         urls, token = admin_ports(peers, admin, admin_token_file)

@@ -28,10 +28,10 @@ from trioquorum.cli.shared import (
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.config import quorum_config, read_peers
 from trioquorum.errors import ConfigError, ConnectFailed
-from trioquorum.monitor.asking import EnsembleLoad, ask_who_is_busy
+from trioquorum.monitor.admin_client import EnsembleLoad, ask_who_is_busy
 from trioquorum.monitor.status import EnsembleStatus, PeerStatus, ensemble_status, targets_of
+from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import printable
-from trioquorum.process.running import Exit
 
 if TYPE_CHECKING:
     from rich.console import Group

@@ -13,11 +13,11 @@ from typing import Annotated, Any, Final, NoReturn
 import typer
 from msgspec import structs
 
-from trioquorum.client.words import tls_with_any_server
+from trioquorum.client.four_letter import tls_with_any_server
 from trioquorum.errors import ConfigError, LinkClosed, StorageError
 from trioquorum.monitor.status import Target
+from trioquorum.process.lifecycle import Exit, explain, print_error
 from trioquorum.process.printable import json_line
-from trioquorum.process.running import Exit, explain, print_error
 from trioquorum.transport import Address
 
 DEFAULT_CLIENT_PORT: Final = 2181

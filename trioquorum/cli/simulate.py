@@ -136,7 +136,7 @@ def _live(seed: int, peers: int, load: float, base_port: int) -> NoReturn:
         ConfigError: there are no such ports.
     """
     from trioquorum.local.ensemble import lay_out, page_port
-    from trioquorum.process.running import notice, print_error, until_signalled
+    from trioquorum.process.lifecycle import notice, print_error, until_signalled
     from trioquorum.simulator import live
     from trioquorum.testing.seeded import run_in_real_time
 
@@ -190,8 +190,8 @@ def _run(plan: "Plan", *, trace: bool, record: Path | None) -> "Report":
 def _campaign(
     first: int, seeds: int, choice: "Choice", jobs: int | None, limit_minutes: float | None, *, breed: bool
 ) -> "Summary":
-    from trioquorum.simulator.breeding import PlanPool
     from trioquorum.simulator.campaign import campaign, seeds_from
+    from trioquorum.simulator.coverage_guided import PlanPool
 
     pool = PlanPool(first, seeds, choice.plan)
 

@@ -11,9 +11,9 @@ import typer
 from trioquorum.cli.shared import ClientCertificate, ServersAuthority, failing, tls_by
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.errors import ConfigError
-from trioquorum.process.running import Exit
+from trioquorum.process.lifecycle import Exit
 from trioquorum.takeover.checks import Kind, read_file
-from trioquorum.takeover.moving import Move, Steps, Stuck, View
+from trioquorum.takeover.rolling_replace import Move, Steps, Stuck, View
 
 NAMES: Final = ("id", "address", "runs", "role", "zxid")
 PATIENCE_S: Final = 600

@@ -30,7 +30,7 @@ from trioquorum.cli.shared import counted, failing, print_json, tls_by
 from trioquorum.client import Client, connect_tcp
 from trioquorum.client.recipes import Node, TreeCache
 from trioquorum.client.servers import split_hosts
-from trioquorum.client.walking import ask_all, remove_tree, walk
+from trioquorum.client.walk import ask_all, remove_tree, walk
 from trioquorum.config import read_text
 from trioquorum.errors import (
     Code,
@@ -42,9 +42,9 @@ from trioquorum.errors import (
     first_cause,
     leaves,
 )
-from trioquorum.offline.describing import describe_acl, describe_data
+from trioquorum.offline.json_format import describe_acl, describe_data
+from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import UNSAFE, printable
-from trioquorum.process.running import Exit
 from trioquorum.wire.records import Acl, Perm, Stat
 from trioquorum.wire.zxid import hexadecimal
 
@@ -179,7 +179,7 @@ class Answer(IntEnum):
     NO_ZNODE = 5
     NOT_ALLOWED = 6
     OTHER_VERSION = 7
-    IS_THERE = 8
+    NODE_EXISTS = 8
 
 
 AuthFile = Annotated[Path | None, typer.Option(help="A file with identities, like digest:name:password.")]
@@ -250,7 +250,7 @@ class Access(msgspec.Struct, frozen=True):
         return connect_tcp(self.where, connect_timeout_ms=int(self.wait_s * 1000), sasl=self._sasl(), tls=tls)
 
 
-class NoneAbove(RequestFailed):
+class ParentMissing(RequestFailed):
     """A znode cannot be created, because its parent does not exist."""
 
     def __init__(self) -> None:
@@ -340,7 +340,7 @@ def answering(where: str, path: str | None = None) -> Iterator[None]:
                 raise first_cause(group) from None
         except ConnectFailed as error:
             _fail(Answer.NO_SERVER, f"no server answers at {where}: {error}")
-        except NoneAbove:
+        except ParentMissing:
             _fail(Answer.NO_ZNODE, f"there is no znode above {path}; --parents makes it")
         except RequestFailed as error:
             code, line = explained(error.code, path or "it")
@@ -381,7 +381,7 @@ def explained(code: Code, path: str) -> tuple[Answer, str]:
         case Code.BADVERSION:
             return Answer.OTHER_VERSION, f"{path} has another version by now; nothing was changed"
         case Code.NODEEXISTS:
-            return Answer.IS_THERE, f"{path} is there already"
+            return Answer.NODE_EXISTS, f"{path} is there already"
         case Code.CONNECTIONLOSS | Code.REQUESTTIMEOUT:
             return Answer.NO_SERVER, f"the connection was lost; look whether {path} changed"
     return Answer.REFUSED, _REFUSALS.get(code, "{code}").format(path=path, code=code.name)
@@ -469,7 +469,7 @@ async def create(
             path, data, ephemeral=ephemeral, sequence=sequence, container=container, ttl_ms=ttl_ms
         )
     except RequestFailed as refused:
-        raise NoneAbove if refused.code is Code.NONODE else refused from None
+        raise ParentMissing if refused.code is Code.NONODE else refused from None
     print_text(made)
     if ephemeral and not here.prompt:
         sys.stdout.flush()

@@ -3,8 +3,8 @@
 ``async with connect_tcp("127.0.0.1:2181") as client: await client.create("/a", b"1")``
 """
 
-from trioquorum.client.calls import Client
-from trioquorum.client.client import Connection, connect, connect_tcp
+from trioquorum.client.client import Client
+from trioquorum.client.connector import Connection, connect, connect_tcp
 from trioquorum.client.core import State
 from trioquorum.client.session import Dial, Observer
 from trioquorum.client.transaction import OPEN_ACL, Reads, Result, Transaction

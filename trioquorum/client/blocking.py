@@ -32,8 +32,8 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
 import trio
 
 from trioquorum.client import recipes
-from trioquorum.client.calls import UNKNOWN, Client as AsyncClient
-from trioquorum.client.client import CONNECT_TIMEOUT_MS, SESSION_TIMEOUT_MS, connect_tcp
+from trioquorum.client.client import UNKNOWN, Client as AsyncClient
+from trioquorum.client.connector import CONNECT_TIMEOUT_MS, SESSION_TIMEOUT_MS, connect_tcp
 from trioquorum.client.core import Decode, State
 from trioquorum.client.session import Session
 from trioquorum.client.threads import Holding as Holding, SharedClient, blocking_context, in_thread, result_of

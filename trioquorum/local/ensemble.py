@@ -24,7 +24,7 @@ from trioquorum.admin.settings import AdminSettings, origin_of
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
 from trioquorum.monitor.status import ensemble_status, targets_of
-from trioquorum.process.running import start_python, wait_or_kill
+from trioquorum.process.lifecycle import start_python, wait_or_kill
 from trioquorum.transport import LOOPBACK, Address
 
 # Ports of loopback for ensembles that are laid out by the program.

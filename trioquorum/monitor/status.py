@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 import trio
 
-from trioquorum.client.words import four_letter_word, read_mntr, read_srvr, tls_with_any_server
+from trioquorum.client.four_letter import four_letter_word, read_mntr, read_srvr, tls_with_any_server
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
 from trioquorum.transport import WILDCARD_HOSTS, Address

@@ -13,7 +13,7 @@ import trio
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import DiskFailed, StorageError
 from trioquorum.storage.disk import LOCK_FILE, AppendFile, AtomicFile
-from trioquorum.storage.snapshots import LOG, SNAPSHOT, zxid_of
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, zxid_of
 
 
 def files_in(data_dir: Path) -> Path:

@@ -1,8 +1,8 @@
 """Answers questions about the past of a tree, as JSON objects: what changed, who changed it, and what was there.
 
-``answer`` takes a ``Question`` and replays the files by ``offline/past.py``. Before it are its two helpers: the parser
-of moments (a zxid, a time of day, or an age), and ``KnownClients``, which maps sessions to addresses and identities.
-``cli/history.py`` calls it for a data directory, and ``offline/answering.py`` for an admin port.
+``answer`` takes a ``Question`` and replays the files by ``offline/replay.py``. Before it are its two helpers: the
+parser of moments (a zxid, a time of day, or an age), and ``KnownClients``, which maps sessions to addresses and
+identities. ``cli/history.py`` calls it for a data directory, and ``offline/history_worker.py`` for an admin port.
 """
 
 import difflib
@@ -21,8 +21,8 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConfigError
-from trioquorum.offline.describing import Json, describe_acl, describe_data, describe_node
-from trioquorum.offline.past import Change, Files, Part, Replay, Span, Version, zxid_at
+from trioquorum.offline.json_format import Json, describe_acl, describe_data, describe_node
+from trioquorum.offline.replay import Change, Files, Part, Replay, Span, Version, zxid_at
 from trioquorum.tree.acl import Identity
 from trioquorum.tree.paths import validate_path
 from trioquorum.wire.zxid import hexadecimal

@@ -12,12 +12,12 @@ import trio
 
 from trioquorum.errors import CorruptLog, CorruptSnapshot, PeerProtocolError, StorageError
 from trioquorum.events import Event, Events, FilesPurged
-from trioquorum.offline.describing import Json, describe_txn, is_below, is_same_session, paths_of
 from trioquorum.offline.folders import Folder, existing, files_in
+from trioquorum.offline.json_format import Json, describe_txn, is_below, is_same_session, paths_of
 from trioquorum.offline.snapshots import last_zxid_in
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, Stop
-from trioquorum.storage.snapshots import LOG, SNAPSHOT, purge as purge_folders, sorted_by_zxid, zxid_of
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, purge as purge_folders, sorted_by_zxid, zxid_of
 from trioquorum.storage.txn_log import FileReader, TxnLog, follows
 from trioquorum.wire.txn import Txn, decode_txn
 

@@ -8,12 +8,12 @@ from typing import Final
 import msgspec
 
 from trioquorum.errors import CorruptSnapshot
-from trioquorum.offline.describing import Json, describe_node, is_below, is_same_session
+from trioquorum.offline.json_format import Json, describe_node, is_below, is_same_session
 from trioquorum.storage.compression import unpacker
-from trioquorum.storage.snapshot import SnapshotDigest, SnapshotParser
-from trioquorum.storage.snapshots import SNAPSHOT, zxid_of
+from trioquorum.storage.snapshot_files import SNAPSHOT, zxid_of
+from trioquorum.storage.snapshot_format import SnapshotDigest, SnapshotParser
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node, data_length, mzxid_of, pzxid_of
-from trioquorum.tree.nodes import DataTree
 from trioquorum.wire.zxid import hexadecimal
 
 READ_BYTES: Final = 256 << 10

@@ -4,16 +4,16 @@ An ensemble may mix both kinds of servers, and a server of one kind may be repla
 the dialect is not configured: the first bytes of each link show it, and ``PeerDialects`` remembers what each peer spoke
 last. Elections and roles see our own frames only.
 
-- Election links (quorum-protocol §3): ``peer/links.py`` wraps each by ``called`` or ``calling``. If a peer does not
-  understand our greeting, the next call tries the other dialect.
+- Election links (quorum-protocol §3): ``peer/election_links.py`` wraps each by ``called`` or ``calling``. If a peer
+  does not understand our greeting, the next call tries the other dialect.
 - Links between leader and learner (§2): ``to_master`` goes by what the master spoke in the election, ``from_learner``
   by the learner's first bytes. ``JavaLink`` then translates by ``wire/java.py``.
 
 A Java server must never be sent what it cannot read, or would misread: ``java_packet_bytes_max`` and the ``refuse_...``
 functions at the end guard against that.
 
-``MeshPeer``, the state of the link to one peer, is driven by ``peer/links.py``. It is here because a failed greeting
-makes it dial again.
+``MeshPeer``, the state of the link to one peer, is driven by ``peer/election_links.py``. It is here because a failed
+greeting makes it dial again.
 """
 
 from collections import deque
@@ -28,7 +28,7 @@ from trioquorum.peer.sasl import Proofs, read_exactly
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
 from trioquorum.transport import Address, ByteLink, Link
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.election import (
     Hello,
     decode_hello,
@@ -45,7 +45,7 @@ from trioquorum.wire.election import (
 from trioquorum.wire.java import LACKS_CONTAINERS, FromLearner, FromMaster, Translator
 from trioquorum.wire.quorum import PacketType, decode_request
 from trioquorum.wire.records import Op
-from trioquorum.zab.mesh import keeps_dialled
+from trioquorum.zab.link_tiebreak import keeps_dialled
 
 # Another peer, as the election links know it.
 

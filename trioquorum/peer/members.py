@@ -30,11 +30,11 @@ from trioquorum.errors import ConfigError
 from trioquorum.events import Events, MembershipChanged, MembershipKept, MembershipProposed, OwnNameIsLoopback
 from trioquorum.host_names import places_of
 from trioquorum.peer.electing import Elections
-from trioquorum.server.clients import ClientPorts
+from trioquorum.server.client_ports import ClientPorts
 from trioquorum.storage.epochs import Membership
-from trioquorum.storage.origin import Origin
+from trioquorum.storage.provenance import Origin
 from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import outcome, parse_config

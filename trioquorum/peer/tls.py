@@ -20,8 +20,8 @@ from trioquorum.config.security import PeerTlsSettings
 from trioquorum.errors import CallRefused, FrameRefused, LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.events import Events
 from trioquorum.framing import FrameSplitter
-from trioquorum.server.handshake import is_refusal, reason_of, shake_hands
 from trioquorum.server.tls import Certificates, client_context, names_host
+from trioquorum.server.tls_handshake import is_refusal, reason_of, shake_hands
 from trioquorum.transport import Address, ByteLink, Link, Listener, Transport, Transports
 from trioquorum.wire.certificate import read_certificate
 

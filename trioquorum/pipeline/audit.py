@@ -5,7 +5,7 @@ from typing import Final
 
 from trioquorum.errors import PeerProtocolError
 from trioquorum.events import Audited, Events
-from trioquorum.pipeline.client import Client
+from trioquorum.pipeline.connection_state import Client
 from trioquorum.tree.apply import Applied
 from trioquorum.wire.client import REQUEST_HEADER, decode_multi
 from trioquorum.wire.jute import Record

@@ -18,7 +18,7 @@ from typing import Final
 
 from trioquorum.config.security import DIGEST_ALGORITHMS, AuthSettings
 from trioquorum.errors import Code, PeerProtocolError, TrioquorumError
-from trioquorum.pipeline.client import Client, SaslServer
+from trioquorum.pipeline.connection_state import Client, SaslServer
 from trioquorum.pipeline.kerberos import acceptor
 from trioquorum.tree.acl import SUPER, AclRules, Identity, digest_id
 from trioquorum.wire.client import REQUEST_HEADER, reply

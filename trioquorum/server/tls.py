@@ -1,7 +1,7 @@
 """TLS contexts for a server's ports, and the check of host names in certificates (config §4).
 
 Contexts are made from PEM files or Java's key stores, and ``Certificates`` makes them again when these change.
-``server/links.py`` uses them for clients, and ``peer/tls.py`` between peers.
+``server/stream_clients.py`` uses them for clients, and ``peer/tls.py`` between peers.
 """
 
 import re

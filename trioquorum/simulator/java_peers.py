@@ -9,7 +9,7 @@ import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.peer.java import MARK
-from trioquorum.simulator.workloads.storm import MOVED
+from trioquorum.simulator.workloads.reconfig import MOVED
 from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT
 from trioquorum.transport import Address, Link, Listener, Transport, Transports

@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 import msgspec
 import trio
 
-from trioquorum.admin import beside, page as tasks
+from trioquorum.admin import feed_connection, server as admin_server
 from trioquorum.admin.controls import ControlledPeers, Controls, parted_from
 from trioquorum.admin.feed import MemberInfo, Recorder
 from trioquorum.admin.settings import AdminSettings, origin_of, settings_of
@@ -27,7 +27,7 @@ from trioquorum.events import Event, Events
 from trioquorum.invariants import InvariantViolation
 from trioquorum.peer.run import Surroundings
 from trioquorum.process.clocks import wall_clock_ms
-from trioquorum.process.running import explain
+from trioquorum.process.lifecycle import explain
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.simulation import Report, Tell, Trace, simulate
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
@@ -210,8 +210,8 @@ def _show(peer: MemoryPeer, specs: Sequence[PeerSpec], page: str, past: Path) ->
     settings = msgspec.structs.replace(settings, past_file=past)
 
     async def serve(config: ServerConfig, events: Events, around: Surroundings) -> None:
-        tasks.ROOT.set(trio.lowlevel.current_task())
-        await beside.serve(config, events, settings, msgspec.structs.replace(around, wall_ms=wall_clock_ms))
+        feed_connection.ROOT.set(trio.lowlevel.current_task())
+        await admin_server.serve(config, events, settings, msgspec.structs.replace(around, wall_ms=wall_clock_ms))
 
     peer.serve = serve
 

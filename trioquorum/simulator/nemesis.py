@@ -1,4 +1,4 @@
-"""Carries out the faults of a plan, each by its function of ``trioquorum.simulator.strikes``, and takes them back."""
+"""Carries out the faults of a plan, each by its function of ``trioquorum.simulator.faults``, and takes them back."""
 
 import math
 import random
@@ -12,14 +12,14 @@ from trioquorum.errors import DiskFailed, StorageError, leaves
 from trioquorum.events import Event
 from trioquorum.simulator.plan import CLIENTS, Plan, Strike
 from trioquorum.storage.memory_disk import FREE_BYTES
-from trioquorum.storage.origin import MARKER
+from trioquorum.storage.provenance import MARKER
 from trioquorum.testing.ensemble import MemoryEnsemble
-from trioquorum.testing.needed_files import data_files
 from trioquorum.testing.network import SimulatedNetwork
 from trioquorum.testing.peer import Life
+from trioquorum.testing.retention_model import data_files
 from trioquorum.testing.seeded import NODE, schedule
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
-from trioquorum.zab.better_leader import STALLS
+from trioquorum.zab.leader_placement import STALLS
 
 T = TypeVar("T")
 

@@ -39,24 +39,24 @@ from trioquorum.events import (
 )
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.limits import Limits, Throttles
-from trioquorum.simulator import at_rest, half_sick, lasting_faults, questions
-from trioquorum.simulator.breeding import Reached, Steps
-from trioquorum.simulator.checkers import check_history, prompt, sessions, trees
-from trioquorum.simulator.checkers.starts import Starts, check_truncation
+from trioquorum.simulator import gray_failures, lasting_faults, protocol_probes, quiescent_checks
+from trioquorum.simulator.checkers import check_history, liveness, sessions, trees
+from trioquorum.simulator.checkers.recovery import Starts, check_truncation
+from trioquorum.simulator.committed_history import Truth, committed
+from trioquorum.simulator.convergence import settled_tree
+from trioquorum.simulator.coverage_guided import Reached, Steps
 from trioquorum.simulator.failure import Failure, accused, explain, moment
+from trioquorum.simulator.faults import STRIKES
+from trioquorum.simulator.faults.lists import list_all, replaced_machine_counts
+from trioquorum.simulator.faults.network import patience_s
 from trioquorum.simulator.history import History
 from trioquorum.simulator.java_peers import pass_for_java
 from trioquorum.simulator.nemesis import REVIVE_S, Nemesis
 from trioquorum.simulator.plan import READ_ONLY, Plan
-from trioquorum.simulator.scene import SimScene
-from trioquorum.simulator.settled import settled_tree
-from trioquorum.simulator.strikes import STRIKES
-from trioquorum.simulator.strikes.lists import list_all, replaced_machine_counts
-from trioquorum.simulator.strikes.network import patience_s
 from trioquorum.simulator.trace import Tell as Tell, Trace as Trace
-from trioquorum.simulator.truth import Truth, committed
-from trioquorum.simulator.workloads import ALL_WORKLOADS, Workload, storm
-from trioquorum.storage.origin import MARKER
+from trioquorum.simulator.workload_context import SimScene
+from trioquorum.simulator.workloads import ALL_WORKLOADS, Workload, reconfig
+from trioquorum.storage.provenance import MARKER
 from trioquorum.testing import seeded
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
 from trioquorum.testing.network import new_network
@@ -180,7 +180,7 @@ class Run:
             self.report.steps = seeded.schedule().steps
             self.report.calls = self.history.calls
         self.phase = "shutdown"
-        at_rest.nothing_is_left(self.network)
+        quiescent_checks.nothing_is_left(self.network)
 
     @asynccontextmanager
     async def _ensemble(self) -> AsyncIterator[MemoryEnsemble]:
@@ -188,7 +188,7 @@ class Run:
         told = dict(plan.settings)
         if plan.stormy:
             # Of two voters that are others tomorrow an oracle knows nothing.
-            told = {name: value for name, value in told.items() if name != "oracle_path"} | dict(storm.SETTINGS)
+            told = {name: value for name, value in told.items() if name != "oracle_path"} | dict(reconfig.SETTINGS)
         settings = msgspec.convert(told, Settings)
         async with open_ensemble(
             self.network,
@@ -198,7 +198,7 @@ class Run:
             groups=plan.groups,
             joiners=self._joiners,
             alone=plan.alone,
-            sasl_users=questions.USERS,
+            sasl_users=protocol_probes.USERS,
             settings=settings,
             limits=msgspec.convert(plan.limits, Limits),
             throttles=msgspec.convert(plan.throttles, Throttles),
@@ -208,8 +208,8 @@ class Run:
             start=False,
         ) as ensemble:
             ensemble.subscribe(self._heard)
-            ensemble.subscribe(partial(at_rest.snapshots_stay, ensemble, self.nemesis.ever_damaged))
-            ensemble.subscribe(half_sick.Progress(self.nemesis).on_event)
+            ensemble.subscribe(partial(quiescent_checks.snapshots_stay, ensemble, self.nemesis.ever_damaged))
+            ensemble.subscribe(gray_failures.Progress(self.nemesis).on_event)
             ensemble.subscribe(partial(self._starts.event, ensemble.peers))
             if plan.java:
                 pass_for_java(ensemble, plan.java, plan.seed)
@@ -318,13 +318,13 @@ class Run:
         if self.plan.stormy:
             await trio.sleep(CALM_S)  # The last change may have had an election behind it.
             await self._serving(ensemble)
-        await at_rest.sessions_end(ensemble, self.plan.limits.get("epoch_txns_max", COUNTER_MAX))
+        await quiescent_checks.sessions_end(ensemble, self.plan.limits.get("epoch_txns_max", COUNTER_MAX))
         if "container_check_interval_ms" in self.plan.settings and "epoch_txns_max" not in self.plan.limits:
-            await at_rest.passing_ends(ensemble, clocks_agree=not self.nemesis.clocks_differ_ms)
-        await at_rest.snapshots_come(ensemble, self.serves_since, self.plan.limits.get("snap_count", math.inf))
+            await quiescent_checks.passing_ends(ensemble, clocks_agree=not self.nemesis.clocks_differ_ms)
+        await quiescent_checks.snapshots_come(ensemble, self.serves_since, self.plan.limits.get("snap_count", math.inf))
         self.phase = "checks"
         await self._check(ensemble, workloads)
-        with at_rest.does_what_is_asked(ensemble):
+        with quiescent_checks.does_what_is_asked(ensemble):
             await self._ask(ensemble)
 
     async def _ask(self, ensemble: MemoryEnsemble) -> None:
@@ -333,22 +333,22 @@ class Run:
         if "epoch_txns_max" not in self.plan.limits:  # Else a leader may leave at any question.
             self.phase = "questions"
             throttled = bool(self.plan.throttles)
-            await questions.check(ensemble, alone=self.plan.alone, throttled=throttled)
+            await protocol_probes.check(ensemble, alone=self.plan.alone, throttled=throttled)
             if not self.plan.java and self.plan.peers > 1:
-                await at_rest.says_little(ensemble)
+                await quiescent_checks.says_little(ensemble)
                 self.phase = "lasting faults"
-                await half_sick.slow_leader_gives_way(self.nemesis)
+                await gray_failures.slow_leader_gives_way(self.nemesis)
                 way_s, flush_s = self.plan.delay_s, self.plan.flush_s
                 await lasting_faults.check(ensemble, self.network, way_s=way_s, flush_s=flush_s, throttled=throttled)
                 self.phase = "handing over"
-                await at_rest.hands_over(ensemble, answer_s=2 * way_s + flush_s)
+                await quiescent_checks.hands_over(ensemble, answer_s=2 * way_s + flush_s)
                 self.phase = "half sick"
-                await half_sick.check(self.nemesis)
+                await gray_failures.check(self.nemesis)
                 self.phase = "replacing"
                 await replaced_machine_counts(self.nemesis)
         if self.plan.restores and not self.plan.java:
             self.phase = "restoring"
-            await at_rest.restores(ensemble)
+            await quiescent_checks.restores(ensemble)
 
     async def _first_served(self, ensemble: MemoryEnsemble) -> None:
         await trio.lowlevel.checkpoint()
@@ -444,7 +444,7 @@ class Run:
         way_s = self.plan.delay_s + self.plan.flush_s
         bounds = (self.plan.throttles.get("request_max"), self.plan.limits.get("client_requests_inflight_max"))
         request_max = min(filter(None, bounds), default=None)
-        check = partial(prompt.check, way_s=way_s, request_max=request_max)
+        check = partial(liveness.check, way_s=way_s, request_max=request_max)
         short_epochs = "epoch_txns_max" in self.plan.limits
         if not (self.plan.alone and short_epochs):  # A lone server ends an epoch with a tick.
             for since, until in calm:
@@ -456,7 +456,7 @@ class Run:
             return  # Leaders leave when their epoch is full, and learners are sent away where few may be synchronised.
         calm = (calm[0], (healed_at + silence_s, math.inf))  # Who was silent before is missed so much later.
         if "large_requests_bytes_max" not in self.plan.throttles:  # Else clients are sent away for what others ask.
-            prompt.check_steady(self.history, calm=calm)
+            liveness.check_steady(self.history, calm=calm)
         lost = [it for it in self.lost_roles if any(since <= it[0] and it[1] < until for since, until in calm)]
         invariant(not lost, "a sound ensemble keeps its leader", lost=lost[:3])
         self.manners.check_calm(*calm[0])

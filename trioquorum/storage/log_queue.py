@@ -10,7 +10,7 @@ A transaction passes through ``append`` (queued; never waits), ``next_batch`` (o
 acknowledgement, a follower sends one. Every role uses the same queue, which outlives them.
 
 Two writers can empty the queue. ``LogWriter`` in ``storage/log_writer.py`` is a task; it can do everything, and costs a
-turn of Trio's loop for each batch. ``NowaitWriter`` below is called by ``polling/rounds.py`` when the thread that
+turn of Trio's loop for each batch. ``NowaitWriter`` below is called by ``polling/dispatch.py`` when the thread that
 writes has finished; it costs no turn, and only appends to a file that is open. The task starts it whenever it can, and
 stops it when the log is to be rolled or truncated.
 
@@ -32,9 +32,9 @@ from trioquorum.framing import LONG_BYTES
 from trioquorum.invariants import broken
 from trioquorum.limits import Limits
 from trioquorum.metrics import Summary
-from trioquorum.polling.rounds import PolledSockets
+from trioquorum.polling.dispatch import PolledSockets
+from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.log_format import encode_records
-from trioquorum.storage.nowait_file import NowaitFile
 from trioquorum.storage.txn_log import TxnLog
 from trioquorum.wire.txn import payload_zxid
 

@@ -10,7 +10,7 @@ from trioquorum.errors import DiskFailed, StorageError
 from trioquorum.storage.disk import AppendFile, AtomicFile
 from trioquorum.storage.epochs import COMMITTED, NEXT
 from trioquorum.storage.log_format import last_record
-from trioquorum.storage.snapshots import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 
 FREE_BYTES: Final = 1 << 40
 

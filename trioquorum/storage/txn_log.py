@@ -18,7 +18,7 @@ What a reader finds at the end of the last file decides what happened:
 A missing file is as bad as a damaged one, and harder to see. So a reader compares the zxids of neighbours, and each
 file begins with the zxid that it follows.
 
-``truncate`` removes the newest file first, and ``storage/snapshots.py`` purges the oldest first. Whatever a crash
+``truncate`` removes the newest file first, and ``storage/snapshot_files.py`` purges the oldest first. Whatever a crash
 leaves in between is a history without a hole.
 """
 
@@ -30,6 +30,7 @@ import trio
 
 from trioquorum.errors import CorruptLog, PeerProtocolError
 from trioquorum.events import Events, LogTruncated, TornTailCut
+from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.disk import AppendFile, Disk
 from trioquorum.storage.log_format import (
     FRONT,
@@ -43,8 +44,7 @@ from trioquorum.storage.log_format import (
     parse_records,
     previous_zxid,
 )
-from trioquorum.storage.nowait_file import NowaitFile
-from trioquorum.storage.snapshots import LOG, file_name, sorted_by_zxid
+from trioquorum.storage.snapshot_files import LOG, file_name, sorted_by_zxid
 from trioquorum.wire.txn import payload_zxid
 from trioquorum.wire.zxid import counter_of, epoch_of
 

@@ -1,8 +1,8 @@
 """Whether a server of a live ensemble may be replaced now, and which one is next. Nothing is changed here.
 
 First the facts are gathered: from the servers' client ports (``ask_all``), and from their ``zoo.cfg`` and data
-(``read_file``). ``in_the_way`` and ``remarks`` judge them, without I/O. ``takeover/moving.py`` does so before every
-step.
+(``read_file``). ``in_the_way`` and ``remarks`` judge them, without I/O. ``takeover/rolling_replace.py`` does so before
+every step.
 """
 
 import ssl
@@ -17,7 +17,7 @@ from msgspec import structs
 from trioquorum.backup.archive import Counts, counts_of
 from trioquorum.backup.directory import load_directory
 from trioquorum.client import connect_tcp
-from trioquorum.client.words import read_mntr, read_srvr, tls_with_any_server
+from trioquorum.client.four_letter import read_mntr, read_srvr, tls_with_any_server
 from trioquorum.config import ServerConfig
 from trioquorum.config.text_file import read_my_id
 from trioquorum.config.zookeeper.entries import read_entries
@@ -26,7 +26,7 @@ from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError, StorageError, TrioquorumError, first_cause
 from trioquorum.monitor.status import ASK_TIMEOUT_S, four_letter_answer, reachable
 from trioquorum.process.clocks import wall_clock_ms
-from trioquorum.server.credentials import inspect_certificates, unusable_files
+from trioquorum.server.certificate_checks import inspect_certificates, unusable_files
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import QuorumConfig
 

@@ -26,9 +26,9 @@ import trio
 from trioquorum.client import Client, Observer, State, connect
 from trioquorum.config import PeerSpec, ServerConfig, Settings, check
 from trioquorum.config.security import AuthSettings
-from trioquorum.cuts import pairs_between
 from trioquorum.events import Event
 from trioquorum.limits import Limits, Throttles
+from trioquorum.partitions import pairs_between
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.network import (
     CLIENT_PORT,

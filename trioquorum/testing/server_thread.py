@@ -10,9 +10,9 @@ from typing import Final, TypeVar
 import trio
 
 from trioquorum.config import ServerConfig
-from trioquorum.cuts import CutLink, Cuts
 from trioquorum.errors import ConnectFailed, LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.events import DigestMismatch, Established, Event, Events, StateChanged
+from trioquorum.partitions import CutLink, Cuts
 from trioquorum.peer.run import Surroundings, serve
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.process.program_log import log_events

@@ -16,9 +16,9 @@ import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.pipeline.service import Service
-from trioquorum.polling.rounds import Ready
+from trioquorum.polling.dispatch import Ready
 from trioquorum.server.admission import ClientSide
-from trioquorum.server.port import ServedSockets
+from trioquorum.server.listener import ServedSockets
 from trioquorum.server.sockets import Sockets
 from trioquorum.testing.network import CHUNK_BYTES_MAX, CLIENT_PORT
 from trioquorum.transport import Address, Link, Listener, NowaitLink, Transport, Transports

@@ -24,16 +24,16 @@ from typing import Final, Self, TypeVar
 import trio
 
 from trioquorum.client import Client, connect_tcp
-from trioquorum.client.walking import ask_all, remove_tree, walk
+from trioquorum.client.walk import ask_all, remove_tree, walk
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event, SessionClosed, SessionExpired
 from trioquorum.pipeline.leader import LeaderService
-from trioquorum.process.running import explain
+from trioquorum.process.lifecycle import explain
 from trioquorum.process.trio_thread import TrioThread
 from trioquorum.testing.configuration import Given, ReservedPort, configs_of, speaks_tls
 from trioquorum.testing.server_thread import ServerThread, ThreadNetwork
 from trioquorum.transport import LOOPBACK
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import ROOT, SYSTEM, parent_of
 from trioquorum.tree.prep import LOCAL_OWNER, WriteRequest
 from trioquorum.wire.records import Op

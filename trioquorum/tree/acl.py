@@ -21,7 +21,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 from typing import Final
 
 from trioquorum.errors import Code, CorruptSnapshot, RequestFailed
-from trioquorum.tree.rules import (
+from trioquorum.tree.write_options import (
     DEFAULT_RULES as DEFAULT_RULES,
     AclRules as AclRules,
     is_distinguished_name,

@@ -5,9 +5,9 @@ here: ``tree/prep.py`` has checked the write on the leader, and the transaction 
 come from replay, when a fuzzy snapshot holds the change already; the tree is then as it should be, and the code is
 ignored.
 
-``storage/applying.py`` calls ``apply_txn`` for each committed transaction. It changes nodes through the methods of
-``DataTree`` (``tree/nodes.py``), which fire watches on the way, and returns ``Applied``: what a client's answer is made
-of.
+``storage/applier.py`` calls ``apply_txn`` for each committed transaction. It changes nodes through the methods of
+``DataTree`` (``tree/data_tree.py``), which fire watches on the way, and returns ``Applied``: what a client's answer is
+made of.
 
 A transaction with thousands of parts, or much data, would hold up the event loop. ``LongTxn`` does the same in slices,
 in the same order. In between the tree holds a part of the transaction, under the zxid of the one before, and is not
@@ -24,9 +24,9 @@ from typing import Any, Final
 import msgspec
 
 from trioquorum.errors import Code, PeerProtocolError
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import SUMMED_FROM, checksum_slowly
 from trioquorum.tree.node import NodeRecord, ttl_owner
-from trioquorum.tree.nodes import DataTree
 from trioquorum.tree.paths import parent_of
 from trioquorum.tree.quotas import count_slowly, subject_of_stats
 from trioquorum.wire.jute import Record

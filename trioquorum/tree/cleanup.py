@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import mtime_of, ttl_ms_of
-from trioquorum.tree.nodes import DataTree
 from trioquorum.wire.records import CONTAINER_OWNER
 
 UNUSED_CONTAINER_MS = 0

@@ -2,7 +2,7 @@
 
 All replicas apply the same transactions and must have the same tree. To notice when one does not, the leader adds the
 digest of the tree to some transactions, and each replica compares it with its own after it has applied them
-(``DigestCheck`` in ``storage/applying.py``).
+(``DigestCheck`` in ``storage/applier.py``).
 
 The leader has to know that digest when it proposes, before its own tree has the change. Waiting for the commit would be
 simpler, but by then the transaction is on every disk. So ``digest_behind`` follows the transactions that are proposed
@@ -22,9 +22,9 @@ from zlib import crc32
 import msgspec
 from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
 
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import HIDDEN, checksum_of
 from trioquorum.tree.node import INLINE_MAX, STAT_BYTES, DataAndStat, tail_of, ttl_owner
-from trioquorum.tree.nodes import DataTree
 from trioquorum.tree.paths import ROOT, parent_of
 from trioquorum.wire.jute import Record
 from trioquorum.wire.long_txn import BYTES_AT_ONCE, PARTS_AT_ONCE, is_long

@@ -28,8 +28,8 @@ import msgspec
 
 from trioquorum.errors import Code, MemberIdTooLarge, PeerProtocolError, RequestFailed, RequestTooLong
 from trioquorum.tree.acl import OPEN_ACL, AclList, Identity, check_acl, fixup_acl
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import both_versions, data_length, ttl_owner
-from trioquorum.tree.nodes import DataTree
 from trioquorum.tree.paths import (
     CONFIG,
     SPECIAL,
@@ -40,8 +40,8 @@ from trioquorum.tree.paths import (
     validate_path,
 )
 from trioquorum.tree.quotas import Excess, excesses
-from trioquorum.tree.rules import PrepOptions as PrepOptions
 from trioquorum.tree.sessions import LOCAL_SESSION, SessionTracker
+from trioquorum.tree.write_options import PrepOptions as PrepOptions
 from trioquorum.wire.client import decode_create, decode_set_data, parts_of_multi
 from trioquorum.wire.jute import Record
 from trioquorum.wire.long_txn import encode_slowly, is_long

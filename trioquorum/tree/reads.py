@@ -3,7 +3,7 @@
 Any peer answers reads by itself, without asking the leader. That is why they are fast, and why they may be a little
 behind; ``pipeline/service.py`` makes sure that a client sees at least its own writes.
 
-``pipeline/local.py`` calls these functions with the decoded request. Each returns the body of the reply. Every function
+``pipeline/reads.py`` calls these functions with the decoded request. Each returns the body of the reply. Every function
 that gets a path raises ``RequestFailed``: MARSHALLINGERROR for a null path, NONODE, NOAUTH, or what its docstring
 names.
 
@@ -24,8 +24,8 @@ from librt.strings import BytesWriter, write_i32_be
 
 from trioquorum.errors import Code, PeerProtocolError, RequestFailed, RequestTooLong, TakesLong
 from trioquorum.tree.acl import OPEN_ACL_ID, Identity, allowed, check_acl, redacted
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node, NodeRecord, mzxid_of, pzxid_of
-from trioquorum.tree.nodes import DataTree
 from trioquorum.tree.paths import ROOT, sorted_slowly
 from trioquorum.tree.quotas import count_slowly
 from trioquorum.tree.watches import AT_ONCE, KINDS, Watcher

@@ -8,7 +8,7 @@ import trio
 
 from trioquorum.client import Client
 from trioquorum.errors import Code
-from trioquorum.simulator.truth import Truth
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.workloads import Workload
 from trioquorum.simulator.workloads.base import unless
 

@@ -9,7 +9,7 @@ from trioquorum.events import Events
 from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
 from trioquorum.simulator.checkers import trees
-from trioquorum.simulator.truth import Truth, read_logs
+from trioquorum.simulator.committed_history import Truth, read_logs
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk
 from trioquorum.wire.records import Op

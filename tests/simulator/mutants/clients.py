@@ -10,10 +10,10 @@ import pytest
 
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.client.core import Core, Effect, Request
-from trioquorum.client.recipes import ReadWriteLock, TreeCache, line
+from trioquorum.client.recipes import ReadWriteLock, TreeCache, waiters
 from trioquorum.client.session import Session
 from trioquorum.pipeline import slices
-from trioquorum.pipeline.client import Client
+from trioquorum.pipeline.connection_state import Client
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.learner import LearnerService
 from trioquorum.pipeline.service import Service
@@ -243,7 +243,7 @@ OVERLAP: Final = "a holder stops before the next one begins"
 @mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=8)
 def holder_goes_on_until_a_server_tells_it(patch: pytest.MonkeyPatch) -> None:
     """That its session has expired; but it reaches none."""
-    patch.setattr(line, "while_it_lasts", lambda session: nullcontext())
+    patch.setattr(waiters, "while_it_lasts", lambda session: nullcontext())
 
 
 @mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=10, safety_s=20.0)

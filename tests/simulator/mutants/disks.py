@@ -10,20 +10,20 @@ import trio
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.errors import DiskFailed
 from trioquorum.events import Events
-from trioquorum.storage import log_format, snapshots, snapshots as retention
+from trioquorum.storage import log_format, snapshot_files
+from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.compression import Method
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import TEMPORARY, Disk, SmallFiles
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_queue import LogQueue
-from trioquorum.storage.nowait_file import NowaitFile
-from trioquorum.storage.snapshot import snapshot_chunks
-from trioquorum.storage.snapshots import LOG, SNAPSHOT, file_name, sorted_by_zxid
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name, sorted_by_zxid
+from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.storage.txn_log import LogReader, TxnLog
 from trioquorum.testing.sim_disk import SimDisk
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.zab.learner import Learner
-from trioquorum.zab.learner_steps import SendPacket, SetAcceptedEpoch, SetCurrentEpoch
+from trioquorum.zab.learner_effects import SendPacket, SetAcceptedEpoch, SetCurrentEpoch
 
 ACK: Final = "the log first, then ACK"
 COMMIT: Final = "a quorum's disks first, then COMMIT"
@@ -174,7 +174,7 @@ FAR_BEHIND: Final[Any] = {"kinds": ("crash", "stop"), "limits": SNAPSHOTS, "sett
 
 @mutant("trap 13, ZOOKEEPER-2872", HISTORY, "history first", seeds=6, **FAR_BEHIND)
 def snapshot_of_the_leader_not_written(patch: pytest.MonkeyPatch) -> None:
-    replace, write = Database.replace, snapshots.write_snapshot
+    replace, write = Database.replace, snapshot_files.write_snapshot
 
     async def taking_over(self: Database, chunks: AsyncIterable[bytes], zxid: int) -> None:
         token = _TAKING_OVER.set(True)
@@ -192,7 +192,7 @@ def snapshot_of_the_leader_not_written(patch: pytest.MonkeyPatch) -> None:
         return await write(disk, tree, events, chunk_bytes, compression, exact=exact)
 
     patch.setattr(Database, "replace", taking_over)
-    patch.setattr(snapshots, "write_snapshot", unless)
+    patch.setattr(snapshot_files, "write_snapshot", unless)
 
 
 @mutant(
@@ -221,7 +221,7 @@ def fuzzy_snapshot_named_by_its_end(patch: pytest.MonkeyPatch) -> None:
                 await file.write(chunk)
         return zxid
 
-    patch.setattr(snapshots, "write_snapshot", write)
+    patch.setattr(snapshot_files, "write_snapshot", write)
 
 
 @mutant(
@@ -275,7 +275,7 @@ def purge_of_the_log_that_leads_on_from_the_snapshot(patch: pytest.MonkeyPatch) 
             if zxid <= oldest:
                 await logs.remove(name)
 
-    patch.setattr(retention, "purge", purge)
+    patch.setattr(snapshot_files, "purge", purge)
 
 
 @mutant(
@@ -286,7 +286,7 @@ def purge_of_the_log_that_leads_on_from_the_snapshot(patch: pytest.MonkeyPatch) 
     limits={"snap_count": 20, "snapshots_kept": 3, "committed_log_txns_max": 500},
 )
 def refuses_to_start_though_an_older_snapshot_is_whole(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(snapshots, "CANDIDATES_MAX", 1)
+    patch.setattr(snapshot_files, "CANDIDATES_MAX", 1)
 
 
 @mutant(

@@ -9,7 +9,7 @@ from tests.simulator.mutants.mutant import mutant
 from trioquorum.events import Events
 from trioquorum.peer.learner_master import LearnerPort
 from trioquorum.pipeline.leader import LeaderService
-from trioquorum.storage import snapshots
+from trioquorum.storage import snapshot_files
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import Shelf
 from trioquorum.storage.epochs import Epochs
@@ -106,13 +106,13 @@ def what_was_under_way_is_never_acknowledged(patch: pytest.MonkeyPatch) -> None:
 @mutant("disk-format §6", "as many snapshots stay as are wanted", limits={"snap_count": 20, "snapshots_kept": 3})
 def one_snapshot_is_enough(patch: pytest.MonkeyPatch) -> None:
     """Until it is damaged."""
-    real = snapshots.purge
+    real = snapshot_files.purge
 
     async def purge(files: Shelf, logs: Shelf, keep: int, events: Events, history: Any = None) -> None:
         del keep
         await real(files, logs, 1, events, history)
 
-    patch.setattr(snapshots, "purge", purge)
+    patch.setattr(snapshot_files, "purge", purge)
 
 
 @mutant(

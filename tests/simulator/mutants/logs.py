@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from tests.simulator.mutants.mutant import mutant, real_truncations_only
-from trioquorum.storage import snapshots
+from trioquorum.storage import snapshot_files
 from trioquorum.storage.disk import AppendFile, Disk
 from trioquorum.storage.txn_log import TxnLog
 from trioquorum.testing.sim_disk import SimDisk
@@ -130,4 +130,4 @@ def truncation_keeps_newer_snapshots(patch: pytest.MonkeyPatch) -> None:
     async def keep(disk: object, zxid: int) -> None:
         await trio.lowlevel.checkpoint()
 
-    patch.setattr(snapshots, "remove_after", keep)
+    patch.setattr(snapshot_files, "remove_after", keep)

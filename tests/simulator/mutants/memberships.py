@@ -13,7 +13,7 @@ from trioquorum.storage.epochs import Membership
 from trioquorum.zab import leader
 from trioquorum.zab.election import Election
 from trioquorum.zab.leader import Leader, Proposal
-from trioquorum.zab.learner_steps import SetLastSeen
+from trioquorum.zab.learner_effects import SetLastSeen
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import Outcome, outcome
 

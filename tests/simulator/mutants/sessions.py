@@ -7,7 +7,7 @@ import pytest
 from tests.simulator.mutants.mutant import DIGESTS, mutant, patch_apply
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.tree import apply
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.sessions import SessionTracker
 from trioquorum.wire.txn import CloseSessionTxn, TxnHeader
 

@@ -11,11 +11,11 @@ from trioquorum.peer.following import SnapshotFrames
 from trioquorum.peer.learner_master import LearnerHandler
 from trioquorum.storage.database import Database
 from trioquorum.storage.log_writer import LogWriter
-from trioquorum.storage.snapshot import SnapshotParser
+from trioquorum.storage.snapshot_format import SnapshotParser
 from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_packets
 from trioquorum.zab.leader import Leader, Proposal
 from trioquorum.zab.learner import Learner
-from trioquorum.zab.learner_steps import Phase, SendPacket
+from trioquorum.zab.learner_effects import Phase, SendPacket
 from trioquorum.zab.sync_plan import SyncPlan
 
 HISTORY: Final = "history and currentEpoch first, then the ACK of NEWLEADER"

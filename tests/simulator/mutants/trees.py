@@ -8,7 +8,7 @@ from tests.simulator.mutants.mutant import DIGESTS, mutant, patch_apply
 from trioquorum.errors import Code
 from trioquorum.pipeline.learner import LearnerService
 from trioquorum.tree import apply, prep
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import sequence_suffix
 from trioquorum.tree.prep import Change, PendingChanges
 from trioquorum.wire.txn import MultiTxn, SetDataTxn, Txn, TxnHeader

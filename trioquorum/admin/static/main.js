@@ -1,11 +1,11 @@
 // Puts the page together: feeds into the model, the model into views.
 import { Feeds } from "./net/feed.js";
 import { Model } from "./model/model.js";
-import { leaderOf, matterOf } from "./model/matters.js";
+import { leaderOf, matterOf } from "./model/diagnosis.js";
 import { tokenFor } from "./net/token.js";
 import { el } from "./views/dom.js";
-import { Book } from "./model/book.js";
-import { mount as news } from "./views/news.js";
+import { Book } from "./model/election_cache.js";
+import { mount as news } from "./views/status.js";
 import { mount as hints } from "./views/hints.js";
 import { mount as picture } from "./views/picture.js";
 import { mount as history } from "./views/history.js";

@@ -7,8 +7,8 @@ that contradict each other, and takes time that grows like n log n.
 import math
 
 from trioquorum.simulator.checkers import order, replies, requests, sessions, trees, watches
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.history import History
-from trioquorum.simulator.truth import Truth
 
 
 def check_history(

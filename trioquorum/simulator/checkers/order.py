@@ -5,9 +5,9 @@ from typing import Final
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, parts_of_call
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.history import Call, History, SessionRecord, StateChange
 from trioquorum.simulator.model import parent, parts_of
-from trioquorum.simulator.truth import Truth
 from trioquorum.wire.records import Op
 
 DIGITS = 10

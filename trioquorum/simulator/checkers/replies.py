@@ -8,11 +8,11 @@ import msgspec
 
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
-from trioquorum.simulator.checkers import prompt, trees
+from trioquorum.simulator.checkers import liveness, trees
 from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, Part, parts_of_call
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.history import Call, History
 from trioquorum.simulator.model import OWN_PATHS, Model, Znode, parent, parts_of
-from trioquorum.simulator.truth import Truth
 from trioquorum.wire.client import decode_multi_read, decode_path_watch
 from trioquorum.wire.fields import decode_text
 from trioquorum.wire.jute import Record
@@ -273,7 +273,7 @@ def check(history: History, truth: Truth) -> None:
     waiting: list[Call] = []
     newest: dict[int, int] = {}  # by session
     for call in history.all_calls():
-        if call.read_only and not prompt.shows_history(call, truth):
+        if call.read_only and not liveness.shows_history(call, truth):
             continue
         if call.zxid is not None and call.op in READS and not call.apart:
             waiting.append(call)

@@ -5,8 +5,8 @@ from typing import Final
 import msgspec
 
 from trioquorum.errors import Code
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.history import Call, History
-from trioquorum.simulator.truth import Truth
 from trioquorum.wire.client import decode_multi
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import (

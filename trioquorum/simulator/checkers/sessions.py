@@ -13,15 +13,15 @@ import trio
 from trioquorum.client import Client, State
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
+from trioquorum.simulator.committed_history import SessionLife, Truth
 from trioquorum.simulator.history import Call, EventReceived, History, SessionRecord, StateChange
-from trioquorum.simulator.truth import SessionLife, Truth
 from trioquorum.storage.database import Database
 from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.storage.memory_disk import Files
-from trioquorum.storage.snapshots import LOG, sorted_by_zxid
+from trioquorum.storage.snapshot_files import LOG, sorted_by_zxid
 from trioquorum.tree.acl import OPEN_ACL_ID
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import data_length
-from trioquorum.tree.nodes import DataTree
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import DeleteTxn
 

@@ -11,13 +11,13 @@ from typing import Any, Final
 import msgspec
 
 from trioquorum.invariants import invariant
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.model import OWN_PATHS
-from trioquorum.simulator.truth import Truth
-from trioquorum.storage.snapshot import SnapshotParser, snapshot_chunks
+from trioquorum.storage.snapshot_format import SnapshotParser, snapshot_chunks
 from trioquorum.testing.safety.digests import check_digest
 from trioquorum.tree.acl import OPEN_ACL, OPEN_ACL_ID, READ_ACL, AclList
 from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.records import Stat
 from trioquorum.wire.txn import Txn

@@ -16,9 +16,9 @@ from trioquorum.client import State
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.replies import allows
+from trioquorum.simulator.committed_history import NEVER, Truth
 from trioquorum.simulator.history import Call, EventReceived, History, SessionRecord, StateChange
 from trioquorum.simulator.model import Change, parent
-from trioquorum.simulator.truth import NEVER, Truth
 from trioquorum.wire.client import decode_path_watch
 from trioquorum.wire.records import EventType, Op, PathTypeRequest, Perm
 

@@ -5,14 +5,14 @@ from types import MappingProxyType
 from typing import Final
 
 from trioquorum.simulator.workloads.base import Scene, Workload
+from trioquorum.simulator.workloads.contention import Rush
 from trioquorum.simulator.workloads.mixed import Mixed, Narrow, Secrets
 from trioquorum.simulator.workloads.quotas import Quotas
 from trioquorum.simulator.workloads.recipes import Ephemerals, Lock, Recipes, Watching
+from trioquorum.simulator.workloads.reconfig import Storm
 from trioquorum.simulator.workloads.register import Bank, Crowd, Readers, Register
 from trioquorum.simulator.workloads.resuming import Resuming
-from trioquorum.simulator.workloads.rush import Rush
 from trioquorum.simulator.workloads.sharing import Sharing
-from trioquorum.simulator.workloads.storm import Storm
 
 WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
     {workload.name: workload for workload in (Register, Ephemerals, Lock, Bank, Watching, Readers)}

@@ -10,8 +10,8 @@ import trio
 
 from trioquorum.client import Client
 from trioquorum.errors import Code, ConnectFailed, RequestFailed
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.history import History
-from trioquorum.simulator.truth import Truth
 
 # What a workload is given: clients, chance and a history, whatever the servers run on.
 

@@ -15,7 +15,7 @@ from trioquorum.client.transaction import Transaction
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.replies import decode_several
-from trioquorum.simulator.truth import Truth
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.workloads.base import Workload, unless
 from trioquorum.simulator.workloads.quotas import check_counted
 from trioquorum.tree import quotas

@@ -12,8 +12,8 @@ from trioquorum.client.recipes import Counter as SharedCounter, Lock as SharedLo
 from trioquorum.errors import Code, ConnectFailed, RequestFailed
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers import order
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.history import EventReceived
-from trioquorum.simulator.truth import Truth
 from trioquorum.simulator.workloads.base import RETRY_S, Scene, Workload, unless
 from trioquorum.wire.records import EventType, Op, PathTypeRequest
 

@@ -7,8 +7,8 @@ import trio
 from trioquorum.client import Client, State
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.invariants import invariant
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.history import StateChange
-from trioquorum.simulator.truth import Truth
 from trioquorum.simulator.workloads.base import Scene, Workload, unless
 
 ACCOUNTS: Final = ("/bank/a", "/bank/b", "/bank/c", "/bank/d")

@@ -13,7 +13,7 @@ import trio
 from trioquorum.client import Client, State
 from trioquorum.errors import RequestFailed
 from trioquorum.invariants import invariant
-from trioquorum.simulator.truth import Truth
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.workloads.base import Scene, Workload
 
 BASE: Final = "/resuming"

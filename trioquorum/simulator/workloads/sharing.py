@@ -21,7 +21,7 @@ import trio
 from trioquorum.client import Client, recipes
 from trioquorum.errors import RequestFailed, TimedOut
 from trioquorum.invariants import invariant
-from trioquorum.simulator.truth import Truth
+from trioquorum.simulator.committed_history import Truth
 from trioquorum.simulator.workloads.base import Scene, Workload
 
 BASE: Final = "/sharing"

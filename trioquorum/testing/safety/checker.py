@@ -17,7 +17,7 @@ from trioquorum.testing.safety.history import History
 from trioquorum.testing.safety.links import Links
 from trioquorum.testing.safety.order import Order
 from trioquorum.testing.safety.terms import LEADS, EpochsOnDisk, Memberships, Roles, SafetyView, Terms, Watched
-from trioquorum.tree.nodes import DataTree
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import Op
 from trioquorum.wire.zxid import counter_of, epoch_of
 

@@ -5,8 +5,8 @@ from typing import Final
 from zlib import crc32
 
 from trioquorum.invariants import invariant
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node
-from trioquorum.tree.nodes import DataTree
 from trioquorum.wire.records import Stat
 
 _SUMMED: Final = struct.Struct(">5q3iq")

@@ -23,7 +23,7 @@ from trioquorum.wire.records import Op
 from trioquorum.wire.txn import payload_head
 from trioquorum.wire.zxid import counter_of, epoch_of, first_of
 from trioquorum.zab.learner import follows
-from trioquorum.zab.learner_steps import STEPS, Phase
+from trioquorum.zab.learner_effects import STEPS, Phase
 from trioquorum.zab.reconfig import parse_config
 
 INTRODUCTIONS: Final = (PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO)

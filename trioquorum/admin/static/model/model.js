@@ -1,5 +1,5 @@
 // Everything that peers reported, and the state derived from it for the selected time. No sockets, no elements.
-import { missedIn } from "./lives.js";
+import { missedIn } from "./crash_times.js";
 import { HISTORY_MS, PeerLog, after, firstFrom } from "./log.js";
 import { blank, fold, struckDown } from "./state.js";
 
@@ -71,7 +71,7 @@ export class Model extends EventTarget {
     return this.state(PAGE).groups;
   }
 
-  /** All peers at the shown time, as `matters.js` wants them. */
+  /** All peers at the shown time, as `diagnosis.js` wants them. */
   scene() {
     const { groups, parted_ms } = this.state(PAGE);
     return { members: this.members, states: new Map(this.ids().map((id) => [id, this.state(id)])), groups, parted_ms };

@@ -1,7 +1,7 @@
 // Live charts of all peers, over the time up to the one that is shown; a pointer in one points in all.
 import { colour, dash, el, svg, whileShown } from "./dom.js";
 import { Palette, Plot } from "./plot.js";
-import { inTurns, paced, styled, who } from "./told.js";
+import { inTurns, paced, styled, who } from "./event_text.js";
 import { erasOf, isMilestone } from "../model/eras.js";
 
 const WINDOWS_S = [30, 60, 120, 300, 600];

@@ -1,7 +1,7 @@
 // The clients of all peers by address and session, and their ephemeral znodes. Requested only while the view is
 // visible.
 import { el, whileShown } from "./dom.js";
-import { paced, who } from "./told.js";
+import { paced, who } from "./event_text.js";
 import { asAddress, visible } from "../model/paths.js";
 import { sessionText } from "../model/state.js";
 

@@ -2,7 +2,7 @@
 import { encode } from "../lib/msgpack/index.mjs";
 import { framesOf, protocols, socketUrl } from "../net/feed.js";
 import { button, colour, el } from "./dom.js";
-import { leaderOf } from "../model/matters.js";
+import { leaderOf } from "../model/diagnosis.js";
 
 const RETRY_MS = 1500;
 const SIDES = ["A", "B", "C"];

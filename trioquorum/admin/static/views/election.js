@@ -2,7 +2,7 @@
 import { button, clock, el, whileShown } from "./dom.js";
 import { rounds } from "./rounds.js";
 import { columnFor, diagram, drawable, heads } from "./sequence.js";
-import { paced, styled, told, who } from "./told.js";
+import { paced, styled, told, who } from "./event_text.js";
 import { lifeBefore, stepsOf, summaryOf } from "../model/elections.js";
 import { newestOf } from "../model/replay.js";
 import { quorumText } from "../model/quorum.js";

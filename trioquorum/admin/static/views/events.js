@@ -1,6 +1,6 @@
 // The log of all peers in words, the newest first, with filters by peer, kind and words.
 import { button, clock, el, whileShown } from "./dom.js";
-import { arrange, framesOf, paced, styled, told, who } from "./told.js";
+import { arrange, framesOf, paced, styled, told, who } from "./event_text.js";
 import { GROUPS, groupOf, isWarning, sentence } from "../model/words.js";
 
 const ROWS_MAX = 200;

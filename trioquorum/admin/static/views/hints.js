@@ -1,6 +1,6 @@
 // Three things to try for a first-time visitor; only for an ensemble with controls.
 import { button, el } from "./dom.js";
-import { leaderOf } from "../model/matters.js";
+import { leaderOf } from "../model/diagnosis.js";
 
 const KEPT_AS = "hints";
 const WRITTEN = "/hello";

@@ -4,7 +4,7 @@ import { sizeText } from "../model/bytes.js";
 import { visible } from "../model/paths.js";
 import { count } from "../model/words.js";
 import { button, el } from "./dom.js";
-import { styled } from "./told.js";
+import { styled } from "./event_text.js";
 
 const CHANGES = 200; // of a znode; what is older is for the terminal
 const STEPS = 500; // of the slider

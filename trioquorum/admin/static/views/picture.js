@@ -1,9 +1,9 @@
 // The ensemble as a picture: peers on an ellipse, their links, and what flies along them.
-import { Flights } from "./flights.js";
+import { Flights } from "./packets.js";
 import { colour, el, svg } from "./dom.js";
 import { PeerShape } from "./peer.js";
 import { placed } from "./places.js";
-import { matterOf } from "../model/matters.js";
+import { matterOf } from "../model/diagnosis.js";
 import { areParted, placeOf, sideOf } from "../model/quorum.js";
 
 const JUMP_MS = 1500; // a longer step of the shown time is a jump: nothing flies then

@@ -1,6 +1,6 @@
 // An election round by round: who voted for whom and why that changed, which quorum was reached, each step in words.
 import { colour, el } from "./dom.js";
-import { told, who } from "./told.js";
+import { told, who } from "./event_text.js";
 import { roundsOf } from "../model/elections.js";
 import { quorumText } from "../model/quorum.js";
 import { peersText, whyChanged } from "../model/words.js";

@@ -1,6 +1,6 @@
 // The nursery tree of each peer: Trio tasks, and what their nurseries hold. Requested only while the view is visible.
 import { el, whileShown } from "./dom.js";
-import { paced, styled, who } from "./told.js";
+import { paced, styled, who } from "./event_text.js";
 
 const ASK_MS = 2000;
 const LEAD =

@@ -8,7 +8,7 @@ import { NodeView } from "./node.js";
 import { askPastOfAll } from "../net/past.js";
 import { PastTree } from "./past.js";
 import { pathField, searchField } from "./search.js";
-import { styled } from "./told.js";
+import { styled } from "./event_text.js";
 
 const CHILDREN_CHANGED = 4; // the type of an event
 

@@ -1,0 +1,36 @@
+"""Who is connected, as a page asks a real server; it is told by the rule for the four-letter word `cons`."""
+
+import pytest
+
+from tests.admin.test_commands import server
+from trioquorum.admin.feed import Problem
+from trioquorum.admin.feed_connection import NOT_NAMED, PATHS_MAX, clients_of
+from trioquorum.client import connect_tcp
+from trioquorum.server.client_ports import ClientPorts
+
+
+@pytest.fixture
+def shared(monkeypatch):
+    """What the client ports share."""
+    found = []
+    serve = ClientPorts.serve
+
+    async def noted(ports, *args, **more):
+        found.append(ports._shared)
+        await serve(ports, *args, **more)
+
+    monkeypatch.setattr(ClientPorts, "serve", noted)
+    return found
+
+
+async def test_clients_and_what_goes_with_them(tmp_path, shared):
+    assert clients_of(None, "").clients == []
+    async with server(tmp_path) as (hosts, _), connect_tcp(hosts) as one, connect_tcp(hosts) as other:
+        await one.create("/one", ephemeral=True)
+        for at in range(PATHS_MAX + 1):
+            await other.create(f"/other-{at}", ephemeral=True)
+        told = clients_of(shared[-1], "127.0.0.1")
+        assert [(each.ephemerals, each.paths) for each in told.clients] == [(1, ["/one"]), (PATHS_MAX + 1, [])]
+        assert all(each.address.startswith("127.0.0.1:") for each in told.clients)
+        assert told.left_out == 0
+        assert clients_of(shared[-1], "10.0.0.1") == Problem(what="clients", reason=NOT_NAMED)

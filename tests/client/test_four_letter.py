@@ -1,0 +1,32 @@
+"""What servers of both kinds say of themselves, read."""
+
+import pytest
+
+from trioquorum.client.four_letter import Said, read_mntr, read_srvr
+
+
+@pytest.mark.parametrize(
+    ("answer", "said", "program"),
+    [
+        (
+            "Zookeeper version: 3.8.0-6401e4ad, built on 2022\nZxid: 0x10\nMode: follower\n",
+            Said(version=(3, 8, 0), role="follower", zxid=16),
+            "ZooKeeper 3.8.0",
+        ),
+        (
+            "Zookeeper version: 3.9.0-trioquorum-0.1.0, built on 2026\r\nZxid: 0x1\r\nMode: read-only\r\n",
+            Said(version=(3, 9, 0), build="0.1.0", role="read-only", zxid=1),
+            "trioquorum 0.1.0",
+        ),
+        ("HTTP/1.1 400\r\nZxid: -\r\n", Said(), ""),
+    ],
+)
+def test_the_server_and_its_state(answer: str, said: Said, program: str) -> None:
+    assert read_srvr(answer) == said
+    assert said.program == program
+
+
+def test_numbers_are_whole() -> None:
+    answer = "zk_version\t3.8.0-6401e4ad\nzk_synced_followers\t2.0\nzk_followers\t2\nzk_server_state\tleader\n"
+    assert read_mntr(answer) == {"synced_followers": 2, "followers": 2}
+    assert read_mntr("mntr is not executed because it is not in the whitelist.\n") == {}

@@ -1,0 +1,20 @@
+"""Whole parts of the tree: what stays, and what goes."""
+
+import trio
+
+from trioquorum.client import connect_tcp
+from trioquorum.client.walk import remove_tree, walk
+
+
+def test_what_is_left_out_stays_with_all_above_it(zookeeper):
+    async def main() -> None:
+        with trio.fail_after(20):
+            async with connect_tcp(zookeeper.hosts) as client:
+                for path in ("/top/kept/mine/deep", "/top/kept/other", "/top/gone/other"):
+                    await client.ensure(path)
+                await remove_tree(client, "/top", without=lambda path: path.endswith("/mine"))
+                assert await walk(client, "/top") == ["/top", "/top/kept", "/top/kept/mine", "/top/kept/mine/deep"]
+                await remove_tree(client, "/top")
+                assert await walk(client, "/top") == []
+
+    trio.run(main)

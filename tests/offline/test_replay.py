@@ -1,0 +1,110 @@
+"""The tree as it was, and every change, from a server's files: equal to what was copied at that moment."""
+
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from tests.offline.histories import RandomHistory, shown
+from tests.storage.kit import create, seen_tree, set_data
+from trioquorum.offline.replay import Change, Files, Part, Replay
+from trioquorum.storage.log_format import HEADER, encode_records
+from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.tree.apply import apply_txn
+from trioquorum.tree.data_tree import DataTree
+from trioquorum.wire.txn import decode_txn
+
+TOPS = ("/", "/a", "/b", "/a/b", "/c/c/c")
+
+
+def tree_at(folder: Path, part: Part, zxid: int) -> tuple[dict[str, Any], list[str]]:
+    """What a replay makes of the files."""
+    replay = Replay(Files(folder), part)
+    trio.run(partial(replay.begin_at, zxid))
+    above = [path for path in replay.tree.nodes if not part.covers(path)]  # of which only the paths are wanted
+    for path in above:
+        replay.tree.set_acl(path, None, 0)
+    return {path: node for path, node in seen_tree(replay.tree).items() if path not in above}, replay.notes
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_the_tree_is_as_it_was_after_any_transaction(seed: int, tmp_path: Path) -> None:
+    life = RandomHistory(seed, tmp_path)
+    for zxid in life.rng.sample(sorted(life.trees), 12):
+        top = life.rng.choice(TOPS)
+        found, notes = tree_at(tmp_path, Part(top), zxid)
+        assert notes == []
+        assert shown(found, top) == shown(life.trees[zxid], top), f"{top} at {zxid:#x}"
+        found, _ = tree_at(tmp_path, Part(top, 1), zxid)
+        assert found.get(top) == life.trees[zxid].get(top)
+
+
+def test_what_was_never_committed_is_not_taken_for_what_took_its_place(tmp_path: Path) -> None:
+    """A peer that follows another leader cuts its log, and goes on in the same file."""
+    file = tmp_path / "log.1"
+    common, lost = [create(1, "/a"), create(2, "/a/b")], [create(3, "/a/lost"), create(4, "/a/lost/too")]
+    file.write_bytes(HEADER + encode_records(common + lost))
+    found: list[Change] = []
+    replay = Replay(Files(tmp_path), Part("/a"), found.append)
+
+    async def run() -> None:
+        await replay.load_snapshot(-1)
+        await replay.apply_until(2)
+        assert replay.zxid == 2
+        file.write_bytes(HEADER + encode_records([*common, create(0x1_0000_0001, "/a/new")]))
+        await replay.apply_until(0x1_0000_0001)
+
+    trio.run(run)
+    assert [change.path for change in found] == ["/a", "/a/b", "/a/new"]
+    assert replay.notes == []
+
+
+def test_the_log_is_followed_from_file_to_file(tmp_path: Path) -> None:
+    (tmp_path / "log.1").write_bytes(HEADER + encode_records([create(1, "/a")]) + bytes(100))
+    found: list[Change] = []
+    replay = Replay(Files(tmp_path), Part("/a"), found.append)
+
+    async def run() -> None:
+        await replay.load_snapshot(-1)
+        await replay.apply_until()
+        (tmp_path / "log.1").write_bytes(HEADER + encode_records([create(1, "/a"), create(2, "/a/b")]))
+        (tmp_path / "log.3").write_bytes(HEADER + encode_records([create(3, "/a/c")]))
+        await replay.apply_until()
+        await replay.apply_until()
+
+    trio.run(run)
+    assert [change.path for change in found] == ["/a", "/a/b", "/a/c"]
+
+
+def test_what_a_peer_got_from_its_leader_shows_as_seen_in_the_snapshot(tmp_path: Path) -> None:
+    """Between its log and the snapshot nobody knows who did what."""
+    tree = DataTree()
+    for payload in (create(1, "/a", b"1"), create(2, "/a/gone")):
+        apply_txn(tree, decode_txn(payload))
+    (tmp_path / "log.1").write_bytes(HEADER + encode_records([create(1, "/a", b"1"), create(2, "/a/gone")]))
+    for payload in (set_data(5, "/a", b"2"), create(6, "/a/new")):
+        apply_txn(tree, decode_txn(payload))
+    tree.delete("/a/gone", 7)
+    (tmp_path / "snapshot.9").write_bytes(b"".join(snapshot_chunks(tree, 9, 9999)))
+    (tmp_path / "log.a").write_bytes(HEADER + encode_records([set_data(10, "/a", b"3", 2)]))
+    found: list[Change] = []
+    replay = Replay(Files(tmp_path), Part("/a"), found.append)
+
+    async def run() -> None:
+        await replay.load_snapshot(-1)
+        await replay.apply_until()
+
+    trio.run(run)
+    assert [(change.zxid, change.path, change.what, change.request) for change in found] == [
+        (1, "/a", "created", "create"),
+        (2, "/a/gone", "created", "create"),
+        (5, "/a", "changed", ""),
+        (6, "/a/new", "created", ""),
+        (9, "/a/gone", "deleted", ""),
+        (10, "/a", "changed", "set_data"),
+    ]
+    assert found[-1].before is not None
+    assert found[-1].before.data == b"2"
+    assert replay.notes == []

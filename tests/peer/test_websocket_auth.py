@@ -1,0 +1,427 @@
+"""Who is let in on the links between peers: by a transport's secret, by TLS and by SASL."""
+
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from ipaddress import ip_address
+from pathlib import Path
+
+import msgspec
+import pytest
+import trio
+import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from tests.kit.certificates import Authority, peer_tls
+from trioquorum.config import PeerSpec
+from trioquorum.config.security import PeerSaslSettings, PeerTlsSettings
+from trioquorum.errors import CallRefused, ConfigError, FrameRefused, LinkClosed, PeerProtocolError
+from trioquorum.events import Events
+from trioquorum.peer import sasl
+from trioquorum.peer.sasl import Proofs
+from trioquorum.peer.tls import PeerTls, secured
+from trioquorum.peer.websocket_auth import LinkSecurity, check_use, transports_of
+from trioquorum.transport import Address, ByteLink, Link, Transports
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Who protects the peers' links lets in peers alone, and is told at once where that protects nothing.
+
+PEM = Path("peer.pem")
+
+
+def at(*schemes: str) -> list[PeerSpec]:
+    return [
+        PeerSpec(id=sid, quorum=Address(scheme, f"h{sid}", 1), election=Address(scheme, f"h{sid}", 2))
+        for sid, scheme in enumerate(schemes, 1)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("security", "schemes", "options"),
+    [
+        (LinkSecurity(token="t"), ["tcp", "tcp"], "--link-token-file"),
+        (LinkSecurity(token="t"), [], "--link-token-file"),
+        (LinkSecurity(token="t", authority=PEM), ["tcp", "tcp"], "--link-token-file, --link-authority"),
+        (LinkSecurity(certificate=PEM), ["tcp+ws", "tcp"], "--link-certificate"),
+    ],
+)
+def test_who_protects_nothing_is_refused(security: LinkSecurity, schemes: list[str], options: str) -> None:
+    with pytest.raises(ConfigError, match=f"no effect of {options}: .*, or drop what protects nothing"):
+        list(check_use(security, at(*schemes)))
+
+
+@pytest.mark.parametrize(
+    ("security", "schemes", "open_by"),
+    [
+        (LinkSecurity(), ["tcp", "tcp"], []),
+        (LinkSecurity(token="t"), ["ws", "ws"], []),
+        (LinkSecurity(certificate=PEM, authority=PEM), ["wss", "wss"], []),
+        (LinkSecurity(certificate=PEM, token="t"), ["wss", "wss"], []),
+        (LinkSecurity(token="t", authority=PEM), ["ws", "ws"], ["no effect of --link-authority"]),
+        (LinkSecurity(certificate=PEM), ["wss", "wss"], ["a certificate alone rejects nobody"]),
+        (LinkSecurity(token="t"), ["tcp+ws", "tcp+ws"], ["WebSocket side of tcp+ws:// alone"]),
+        (LinkSecurity(token="t"), ["ws", "tcp"], ["some peers are at tcp://"]),
+    ],
+)
+def test_a_way_that_stays_open_is_told(security: LinkSecurity, schemes: list[str], open_by: list[str]) -> None:
+    told = list(check_use(security, at(*schemes)))
+    assert len(told) == len(open_by)
+    assert all(part in line for part, line in zip(open_by, told, strict=True))
+
+
+async def reached(accepting: LinkSecurity, dialling: LinkSecurity, at: str, by: str) -> bool:
+    """Whether a frame arrives at who listens for ``at``, when it is called by the scheme ``by``."""
+    listener = await transports_of(accepting)[at].listen(Address(at, "127.0.0.1"), frame_bytes_max=100)
+    address = Address(by, "127.0.0.1", listener.address.port)
+    try:
+        with trio.fail_after(10):
+            link = await transports_of(dialling)[by].connect(address, frame_bytes_max=100)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(link.send, b"a vote")
+                accepted = await listener.accept()
+                assert await accepted.receive() == b"a vote"
+            await accepted.aclose()
+            await link.aclose()
+    except LinkClosed:
+        return False
+    finally:
+        await listener.aclose()
+    return True
+
+
+async def test_peers_with_certificates_let_in_and_take_for_peers_those_of_their_authority(tmp_path: Path) -> None:
+    ours, others = Authority(tmp_path, "ours"), Authority(tmp_path, "others")
+    known, foreign = ours.issue("known.pem"), others.issue("foreign.pem")
+    peer = LinkSecurity(certificate=known, authority=ours.file)
+    assert await reached(peer, peer, "wss", "wss")
+    for dialling in (
+        LinkSecurity(authority=ours.file),
+        LinkSecurity(certificate=foreign, authority=ours.file),
+        LinkSecurity(certificate=known, authority=others.file),
+        LinkSecurity(certificate=known),
+    ):
+        assert not await reached(peer, dialling, "wss", "wss")
+    assert await reached(LinkSecurity(certificate=known), LinkSecurity(authority=ours.file), "wss", "wss")
+
+
+@pytest.mark.parametrize("at", ["ws", "tcp+ws"])
+async def test_peers_with_a_token_let_in_who_has_it(at: str) -> None:
+    peer = LinkSecurity(token="ours")
+    assert await reached(peer, peer, at, "ws")
+    for dialling in (LinkSecurity(), LinkSecurity(token="others")):
+        assert not await reached(peer, dialling, at, "ws")
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# TLS and SASL between peers: who is let in, who is not, and what is said about it.
+
+HOST = "127.0.0.1"
+ANYWHERE = Address("tcp", HOST)
+FRAME_BYTES_MAX = 1 << 20
+
+
+def tls(folder: Path, *names: str, signed_by: trustme.CA | None = None, **more: bool | int) -> PeerTls:
+    folder.mkdir(exist_ok=True)
+    peer_tls(folder, *(names or ("127.0.0.1",)), signed_by=signed_by)
+    files = {"key_file": str(folder / "peer.pem"), "trust_file": str(folder / "authority.pem")}
+    return PeerTls(PeerTlsSettings(**files, **more), Events([].append))
+
+
+@asynccontextmanager
+async def linked(accepting: PeerTls | None, dialling: PeerTls | None) -> AsyncIterator[tuple[Link, Link]]:
+    """Both ends of a link, before anything was said; who accepted is first."""
+    ours = Transports() if accepting is None else secured(Transports(), accepting)
+    theirs = Transports() if dialling is None else secured(Transports(), dialling)
+    listener = await ours["tcp"].listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
+    found: list[Link] = []
+
+    async def accept() -> None:
+        accepted.append(await listener.accept())
+        found.append(accepted[0])
+        # The handshake takes both ends.
+        assert isinstance(accepted[0], ByteLink)
+        try:
+            await accepted[0].peek(1)
+        except (LinkClosed, PeerProtocolError) as error:
+            reasons.append(str(error))
+
+    accepted: list[Link] = []
+    reasons: list[str] = []
+    try:
+        with trio.fail_after(10):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(accept)
+                try:
+                    link = await theirs["tcp"].connect(listener.address, frame_bytes_max=FRAME_BYTES_MAX)
+                    found.append(link)
+                    await link.send(b"hello")
+                except LinkClosed as error:
+                    reasons.append(str(error))
+        if reasons:
+            raise LinkClosed("; ".join(reasons))
+        yield accepted[0], link
+    finally:
+        for each in found:
+            await each.aclose()
+        await listener.aclose()
+
+
+@pytest.mark.timeout(30)
+async def test_frames_and_bytes_pass_through_tls(tmp_path: Path) -> None:
+    peer = tls(tmp_path)
+    async with linked(peer, peer) as (accepted, dialled):
+        assert await accepted.receive() == b"hello"
+        frame = bytes(FRAME_BYTES_MAX)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(accepted.send, frame)
+            assert await dialled.receive() == frame
+        assert isinstance(accepted, ByteLink)
+        assert isinstance(dialled, ByteLink)
+        await accepted.write(b"abc")
+        assert await dialled.peek(3) == b"abc"
+        await accepted.write(b"def")
+        assert await dialled.peek(6) == b"abcdef"
+        assert await dialled.read(4) == b"abcd"
+        assert await dialled.read(4) == b"ef"
+
+
+@pytest.mark.timeout(30)
+async def test_both_ends_must_be_of_the_ensemble(tmp_path: Path) -> None:
+    peer, stranger = tls(tmp_path / "a"), tls(tmp_path / "b")
+    with pytest.raises(LinkClosed, match=r"(?i)certificate|unknown ca"):
+        async with linked(peer, stranger):
+            pass
+
+
+@pytest.mark.timeout(30)
+@pytest.mark.parametrize("elsewhere", ["10.9.8.7", "10.0.0.0/8"])
+async def test_a_certificate_must_name_its_peer_unless_that_is_switched_off(tmp_path: Path, elsewhere: str) -> None:
+    other = tls(tmp_path, elsewhere)
+    with pytest.raises(LinkClosed, match="does not name its address"):
+        async with linked(other, other):
+            pass
+    lenient = tls(tmp_path, elsewhere, hostname_verification=False)
+    async with linked(lenient, lenient) as (accepted, _):
+        assert await accepted.receive() == b"hello"
+
+
+@pytest.mark.timeout(30)
+async def test_a_certificate_may_name_a_host_that_is_at_the_address(tmp_path: Path) -> None:
+    peer = tls(tmp_path, "localhost")
+    async with linked(peer, peer) as (accepted, _):
+        assert await accepted.receive() == b"hello"
+
+
+@pytest.mark.timeout(30)
+async def test_who_announces_too_long_a_frame_is_hung_up_on(tmp_path: Path) -> None:
+    peer = tls(tmp_path)
+    async with linked(peer, peer) as (accepted, dialled):
+        assert await accepted.receive() == b"hello"
+        assert isinstance(dialled, ByteLink)
+        await dialled.write((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
+        with pytest.raises(FrameRefused):
+            await accepted.receive()
+        with pytest.raises(LinkClosed):
+            await dialled.receive()
+
+
+@pytest.mark.timeout(30)
+@pytest.mark.parametrize(("said", "reason"), [([b"hello"], "plain text"), ([], "silent")])
+async def test_who_does_not_speak_tls_is_hung_up_on(tmp_path: Path, said: list[bytes], reason: str) -> None:
+    peer = tls(tmp_path, detection_timeout_ms=5000 if said else 10)
+    listener = await secured(Transports(), peer)["tcp"].listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
+    link = await Transports()["tcp"].connect(listener.address, frame_bytes_max=FRAME_BYTES_MAX)
+    for frame in said:
+        await link.send(frame)
+    accepted = await listener.accept()
+    with pytest.raises(PeerProtocolError, match=reason):
+        await accepted.receive()
+    with pytest.raises(LinkClosed):
+        await link.receive()
+    await link.aclose()
+    await listener.aclose()
+
+
+@pytest.mark.timeout(30)
+async def test_plain_text_is_refused_until_the_port_takes_both(tmp_path: Path) -> None:
+    with pytest.raises(LinkClosed, match="plain text, where peers speak TLS alone"):
+        async with linked(tls(tmp_path), None):
+            pass
+    both = tls(tmp_path, port_unification=True, dials=False)
+    secret = PeerTls(msgspec.structs.replace(both.settings, dials=True), Events([].append))
+    for dialling in (both, secret):
+        async with linked(both, dialling) as (accepted, _):
+            assert await accepted.receive() == b"hello"
+
+
+def proofs(password: str = "secret", *, proves: bool = True, required: bool = True, votes: bool = True) -> Proofs:
+    settings = PeerSaslSettings(
+        users={"peer": "secret"}, user="peer", password=password, proves=proves, required=required
+    )
+    return Proofs(settings, lambda: "nonce", votes=votes)
+
+
+async def proven(dialler: Proofs, acceptor: Proofs) -> list[str]:
+    """What either end had against the other."""
+    found: list[str] = []
+
+    async def note(work: Callable[[ByteLink], Awaitable[None]], link: Link) -> None:
+        assert isinstance(link, ByteLink)
+        try:
+            await work(link)
+        except (LinkClosed, PeerProtocolError) as error:
+            found.append(str(error))
+            await link.aclose()
+
+    async with linked(None, None) as (accepted, dialled):
+        assert await accepted.receive() == b"hello"
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(note, acceptor.check, accepted)
+            await note(dialler.prove, dialled)
+            if not found:
+                await dialled.send(b"and now")
+        if not found:
+            assert await accepted.receive() == b"and now"
+    return found
+
+
+@pytest.mark.timeout(30)
+async def test_a_learner_may_take_its_time_to_prove_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine its first bytes come late."""
+    monkeypatch.setattr(sasl, "UNPROVEN_S", 0.0)
+    assert await proven(proofs(), proofs(required=False)) == []
+
+
+@pytest.mark.timeout(30)
+async def test_peers_prove_who_they_are() -> None:
+    assert await proven(proofs(), proofs()) == []
+
+
+@pytest.mark.timeout(30)
+async def test_a_wrong_password_is_refused_by_both_ends() -> None:
+    found = await proven(proofs("guess"), proofs())
+    assert any("does not accept the password of 'peer'" in each for each in found)
+    assert any("'peer' did not prove that it knows its password" in each for each in found)
+
+
+@pytest.mark.timeout(30)
+async def test_who_proves_nothing_is_refused_where_that_is_asked_for() -> None:
+    assert await proven(proofs(proves=False, required=False), proofs()) == ["it does not prove who it is"]
+    assert await proven(proofs(proves=False, required=False), proofs(required=False)) == []
+    assert await proven(proofs("guess"), proofs(required=False)) != []
+
+
+def issued(
+    folder: Path, *, names: Sequence[str] = ("127.0.0.1",), purpose: x509.ObjectIdentifier | None = None
+) -> PeerTls:
+    """TLS with a certificate that its own authority signed, and that lacks something."""
+    folder.mkdir()
+    key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "127.0.0.1")])
+    made = x509.CertificateBuilder().subject_name(subject).issuer_name(subject).public_key(key.public_key())
+    made = (
+        made.serial_number(1)
+        .not_valid_before(datetime(2020, 1, 1, tzinfo=UTC))
+        .not_valid_after(datetime(2100, 1, 1, tzinfo=UTC))
+    )
+    made = made.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+    if names:
+        listed = [x509.IPAddress(ip_address(name)) for name in names]
+        made = made.add_extension(x509.SubjectAlternativeName(listed), critical=False)
+    if purpose is not None:
+        made = made.add_extension(x509.ExtendedKeyUsage([purpose]), critical=False)
+    certificate = made.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    (folder / "peer.pem").write_bytes(private + certificate)
+    (folder / "authority.pem").write_bytes(certificate)
+    files = {"key_file": str(folder / "peer.pem"), "trust_file": str(folder / "authority.pem")}
+    return PeerTls(PeerTlsSettings(**files), Events([].append))
+
+
+@pytest.mark.timeout(30)
+async def test_a_common_name_counts_where_no_other_is_listed(tmp_path: Path) -> None:
+    """So ZooKeeper's guide makes certificates."""
+    nameless, elsewhere = issued(tmp_path / "a", names=()), issued(tmp_path / "b", names=("10.9.8.7",))
+    async with linked(nameless, nameless) as (accepted, _):
+        assert await accepted.receive() == b"hello"
+    with pytest.raises(LinkClosed, match=r"its certificate is for 10\.9\.8\.7, and does not name its address"):
+        async with linked(elsewhere, elsewhere):
+            pass
+
+
+SERVES, CALLS = x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH
+
+
+@pytest.mark.timeout(30)
+async def test_certificates_may_be_for_one_end_each(tmp_path: Path) -> None:
+    """Public authorities sign no others. As with ZooKeeper, one alone does not do."""
+    serving, calling = issued(tmp_path / "a", purpose=SERVES).settings, issued(tmp_path / "b", purpose=CALLS).settings
+    with pytest.raises(LinkClosed, match="extendedKeyUsage"):
+        async with linked(PeerTls(serving, Events()), PeerTls(serving, Events())):
+            pass
+    both = msgspec.structs.replace(serving, calls_key_file=calling.key_file, callers_trust_file=calling.trust_file)
+    peer = PeerTls(both, Events())
+    async with linked(peer, peer) as (accepted, _):
+        assert await accepted.receive() == b"hello"
+
+
+@pytest.mark.timeout(30)
+@pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
+async def test_both_ends_can_say_which_one_refuses_the_other(tmp_path: Path, version: str) -> None:
+    known, stranger = tls(tmp_path / "a"), tls(tmp_path / "b")
+    lenient = msgspec.structs.replace(
+        stranger.settings, trust_file=known.settings.trust_file, protocols=frozenset((version,))
+    )
+    listener = await secured(Transports(), known)["tcp"].listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
+    reasons: list[str] = []
+
+    async def accept() -> None:
+        link = await listener.accept()
+        with pytest.raises(LinkClosed) as refused:
+            await link.receive()
+        reasons.append(str(refused.value))
+
+    async def call() -> None:
+        """In TLS 1.3 the one that calls learns it when it reads."""
+        transport = secured(Transports(), PeerTls(lenient, Events()))["tcp"]
+        link = await transport.connect(listener.address, frame_bytes_max=FRAME_BYTES_MAX)
+        try:
+            await link.receive()
+        finally:
+            await link.aclose()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(accept)
+        with pytest.raises(CallRefused, match="it refuses this server's certificate, whose authority it does not"):
+            await call()
+    await listener.aclose()
+    assert "its certificate is refused: " in reasons[0]
+
+
+@pytest.mark.timeout(30)
+async def test_who_shows_no_certificate_is_refused(tmp_path: Path) -> None:
+    peer = tls(tmp_path)
+    listener = await secured(Transports(), peer)["tcp"].listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
+    stranger = ssl.create_default_context(cafile=str(tmp_path / "authority.pem"))
+    stranger.check_hostname = False
+    async with trio.open_nursery() as nursery:
+
+        async def call() -> None:
+            stream = await trio.open_ssl_over_tcp_stream(HOST, listener.address.port, ssl_context=stranger)
+            try:
+                await stream.send_all(b"hello")
+                await stream.receive_some(1)
+            except trio.BrokenResourceError:
+                await trio.aclose_forcefully(stream)
+
+        nursery.start_soon(call)
+        link = await listener.accept()
+        assert isinstance(link, ByteLink)
+        with pytest.raises((LinkClosed, PeerProtocolError), match=r"(?i)certificate"):
+            await link.peek(1)
+        await link.aclose()
+    await listener.aclose()

@@ -1,0 +1,39 @@
+"""Which writes a peer refuses by its own tree, and which it leaves to the leader."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from tests.tree.kit import at, create, set_acl, set_data
+from trioquorum.errors import Code
+from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.reads import refusal
+from trioquorum.tree.data_tree import DataTree
+from trioquorum.tree.write_options import DEFAULT_RULES
+from trioquorum.wire.client import REQUEST_HEADER
+from trioquorum.wire.records import Acl, Op, Perm
+
+NOT_VALID = [Acl(Perm.ALL, "nonsense", "x")]
+
+
+@pytest.mark.parametrize(
+    ("op", "body", "code"),
+    [
+        (Op.CREATE, create("/shut/new"), Code.NOAUTH),
+        (Op.CREATE2, create("/shut/new"), Code.NOAUTH),
+        (Op.DELETE, at("/shut/child"), Code.NOAUTH),
+        (Op.SET_DATA, set_data("/shut"), Code.NOAUTH),
+        (Op.SET_ACL, set_acl("/shut", None), Code.INVALIDACL),
+        (Op.CREATE, create("/new", acl=NOT_VALID), Code.INVALIDACL),
+        (Op.CREATE, create("/new"), Code.OK),
+        (Op.CREATE, create("new", acl=NOT_VALID), Code.OK),
+        (Op.DELETE, at("/"), Code.OK),
+        (Op.DELETE, at("/none/child"), Code.OK),
+        (Op.SET_DATA, b"\0", Code.OK),
+    ],
+)
+def test_what_the_tree_of_this_peer_forbids_is_refused_and_nothing_else(op, body, code):
+    tree = DataTree()
+    tree.create("/shut", b"", [Acl(Perm.READ, "world", "anyone")], 0, -1, 1, 1)
+    payload = REQUEST_HEADER.pack(1, op) + (body if isinstance(body, bytes) else body.encode())
+    assert refusal(tree, Client(SimpleNamespace(), "", [], 0.0), op, payload, DEFAULT_RULES) is code

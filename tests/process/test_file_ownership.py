@@ -1,0 +1,47 @@
+"""Root leaves no files of its own in somebody else's data directory."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from trioquorum.process.file_ownership import keeping_owners, remarks_on_root
+
+NOBODY = 65534
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """Somebody's data directory, in which one file is root's."""
+    made = tmp_path / "data"
+    (made / "version-2").mkdir(parents=True)
+    for path in (made, made / "version-2"):
+        os.chown(path, NOBODY, NOBODY)
+    (made / "roots").touch()
+    return made
+
+
+def owners(folder: Path) -> dict[str, int]:
+    return {str(path.relative_to(folder)): path.lstat().st_uid for path in folder.rglob("*")}
+
+
+def test_what_is_made_belongs_to_the_owner_of_the_folder(folder: Path) -> None:
+    def fill() -> None:
+        (folder / "version-2/log.1").touch()
+        (folder / "not/there").mkdir(parents=True)
+        (folder / "not/there/file").touch()
+        (folder / "link").symlink_to("/etc/passwd")
+        raise OSError("full")
+
+    with pytest.raises(OSError, match="full"), keeping_owners(folder, None, folder / "not/there"):
+        fill()
+    made = ("version-2", "version-2/log.1", "not", "not/there", "not/there/file", "link")
+    assert owners(folder) == {"roots": 0, **dict.fromkeys(made, NOBODY)}
+    assert Path("/etc/passwd").stat().st_uid == 0
+
+
+def test_a_server_of_root_in_anothers_directory_is_warned_of(folder: Path, tmp_path: Path) -> None:
+    assert f"{folder} belongs to user {NOBODY}" in remarks_on_root(folder)[0]
+    assert remarks_on_root(tmp_path) == []

@@ -1,0 +1,272 @@
+"""Clients whose sockets other processes hold: they notice nothing of that, and every promise is kept."""
+
+import os
+import signal
+import struct
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from pathlib import Path
+
+import pytest
+import trio
+import trio.testing
+
+from tests.kit.processes import four_letter, free_ports, wait_until
+from tests.kit.raw_clients import (
+    PING,
+    AsyncRaw,
+    Raw,
+    Server,
+    connect_frame,
+    create,
+    exists,
+    get_data,
+    quorum,
+    request,
+    running_as,
+    set_data,
+    standalone,
+)
+from trioquorum.events import FrontEnded
+from trioquorum.limits import Limits
+from trioquorum.server.io_workers.records import DATA, HEADER, LOST, TAKEN, RecordSplitter
+
+LARGE = 1_000_000
+"""More than is on its way to a front at a time."""
+
+
+def fronts(peer: int) -> list[int]:
+    """The processes that a peer has beside it, as far as they run."""
+    children = [pid for file in Path(f"/proc/{peer}/task").glob("*/children") for pid in file.read_text().split()]
+    return [int(pid) for pid in children if b"fronts.process" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+
+
+@asynccontextmanager
+async def served_by_fronts(count: int, **settings: object) -> AsyncIterator[Server]:
+    async with running_as(standalone(client_processes=count, **settings)) as server:
+        assert len(fronts(os.getpid())) == count
+        yield server
+
+
+def test_records_come_out_as_they_went_in_however_the_stream_is_cut() -> None:
+    records = [(1, DATA, 3, b"abc"), (2**40, TAKEN, 70_000, b""), (1, DATA, 0, b""), (3, LOST, 0, b"")]
+    stream = b"".join(HEADER.pack(number, kind, size) + data for number, kind, size, data in records)
+    for at in range(len(stream)):
+        splitter = RecordSplitter()
+        assert splitter.feed(stream[:at]) + splitter.feed(stream[at:]) == records
+
+
+async def test_requests_are_answered_in_their_order() -> None:
+    async with served_by_fronts(2) as server:
+        first, second = await server.client(), await server.client()
+        await first.send(
+            create(1, "/a", b"1") + set_data(2, "/a", b"2") + get_data(3, "/a") + exists(4, "/none") + PING
+        )
+        assert [await first.reply(), await first.reply()] == [(1, 0), (2, 0)]
+        answer = await first.frame()
+        assert answer is not None
+        assert answer[20:21] == b"2"
+        assert [await first.reply(), await first.reply()] == [(4, -101), (-2, 0)]
+        await second.send(exists(1, "/a"))
+        assert await second.reply() == (1, 0)
+
+
+async def test_an_event_comes_before_the_answer_that_shows_the_change() -> None:
+    async with served_by_fronts(2) as server:
+        watching, changing = await server.client(), await server.client()
+        await changing.send(create(1, "/a", b"1"))
+        assert await changing.reply() == (1, 0)
+        await watching.send(exists(1, "/a", watch=True))
+        assert await watching.reply() == (1, 0)
+        await changing.send(set_data(2, "/a", b"2"))
+        assert await changing.reply() == (2, 0)
+        await watching.send(get_data(2, "/a"))
+        assert [await watching.reply(), await watching.reply()] == [(-1, 0), (2, 0)]
+
+
+async def with_large_node(server: Server) -> AsyncRaw:
+    """A client that has written ``/large``, and whose system takes little that it does not read."""
+    client = await server.stranger(receive_buffer=1 << 16)
+    await client.handshake()
+    await client.send(create(1, "/large") + set_data(2, "/large", bytes(LARGE)))
+    assert [await client.reply(), await client.reply()] == [(1, 0), (2, 0)]
+    return client
+
+
+async def test_much_goes_both_ways_and_a_slow_reader_holds_up_nobody() -> None:
+    async with served_by_fronts(1, limits=Limits(client_outbox_bytes_max=1 << 20)) as server:
+        slow = await with_large_node(server)
+        await slow.send(b"".join(get_data(xid, "/large") for xid in range(30)))
+        other = await server.client()
+        for _ in range(5):
+            await other.assert_alive()
+        for xid in range(30):
+            answer = await slow.frame()
+            assert answer is not None
+            assert (struct.unpack_from(">i", answer)[0], len(answer) > LARGE) == (xid, True)
+        await slow.assert_alive()
+
+
+async def test_words_count_limit_and_tell_of_these_clients_too() -> None:
+    async with served_by_fronts(1, limits=Limits(connections_per_ip_max=3)) as server:
+        clients = [await server.client(), await server.client()]
+        assert await server.word("ruok") == "imok"
+        assert await server.figure("num_alive_connections") == 3  # with who asks
+        assert (await server.word("cons")).count(f"sid={clients[0].session:#x}") == 1
+        clients.append(await server.client())
+        late = await server.stranger()
+        assert await late.rest() == b""
+        assert [reason[:20] for reason in server.reasons()] == ["too many connections"]
+        await clients[0].stream.aclose()
+        with trio.fail_after(5):
+            while (await server.word("ruok")) != "imok":
+                await trio.sleep(0.01)
+
+
+async def test_a_word_is_answered_to_who_has_nothing_more_to_say() -> None:
+    async with served_by_fronts(1) as server:
+        asking = await server.stranger()
+        await asking.send(b"ruok")
+        await asking.stream.send_eof()
+        assert await asking.rest() == b"imok"
+
+
+async def test_who_takes_no_last_replies_is_cut_as_soon_as_configured() -> None:
+    limits = Limits(client_stuck_ms=300, client_outbox_bytes_max=1 << 26, client_outbox_bytes_cut=1 << 27)
+    async with served_by_fronts(1, limits=limits) as server:
+        slow = await with_large_node(server)
+        [front] = fronts(os.getpid())
+        files = Path(f"/proc/{front}/fd")
+        holds = len(list(files.iterdir()))
+        await slow.send(b"".join(get_data(xid, "/large") for xid in range(20)) + request(20, -11))
+        with trio.fail_after(14):
+            while len(list(files.iterdir())) == holds:
+                await trio.sleep(0.05)
+
+
+async def test_a_killed_front_costs_its_connections_and_no_session() -> None:
+    async with served_by_fronts(1) as server:
+        client = await server.client()
+        await client.send(request(1, 1, _ephemeral("/mine")))
+        assert await client.reply() == (1, 0)
+        [front] = fronts(os.getpid())
+        os.kill(front, signal.SIGKILL)
+        assert await client.rest() == b""
+        again = await server.stranger()
+        await again.handshake(connect_frame(session=client.session, password=client.password))
+        assert again.session == client.session
+        await again.send(exists(1, "/mine"))
+        assert await again.reply() == (1, 0)
+        with trio.fail_after(10):
+            while fronts(os.getpid()) in ([], [front]):
+                await trio.sleep(0.05)
+        assert [event.reason for event in server.seen if isinstance(event, FrontEnded)] == ["exit code -9"]
+        await (await server.client()).assert_alive()
+
+
+async def test_a_killed_front_takes_along_who_left_replies_unread() -> None:
+    """Requests that had come and were kept back are lost with the connection."""
+    async with served_by_fronts(1, limits=Limits(client_outbox_bytes_max=1 << 16)) as server:
+        slow = await with_large_node(server)
+        [connection] = await server.connections()
+        with trio.fail_after(10):
+            while not connection.sock.came:
+                await slow.send(get_data(3, "/large"))
+                await trio.sleep(0.01)
+            [front] = fronts(os.getpid())
+            os.kill(front, signal.SIGKILL)
+            while connection.fd >= 0:
+                await trio.sleep(0.01)
+
+
+async def test_fronts_stay_when_their_peer_gets_another_role() -> None:
+    async with quorum(client_processes=1) as around:
+        leader, home = around.leader, around.peers[around.followers[0]]
+        client = await home.client()
+        await client.send(create(1, "/a"))
+        assert await client.reply() == (1, 0)
+        before = set(fronts(os.getpid()))
+        await around.end(leader)
+        assert await client.rest() == b""
+        with trio.fail_after(20):
+            while not around.all_serve():
+                await trio.sleep(0.01)
+        again = await home.stranger()
+        await again.handshake(connect_frame(session=client.session, password=client.password))
+        await again.send(exists(1, "/a"))
+        assert (again.session, await again.reply()) == (client.session, (1, 0))
+        assert len(before) == 3
+        with trio.fail_after(10):
+            while len(before & set(fronts(os.getpid()))) > 2:  # The one of the leader ends by itself.
+                await trio.sleep(0.01)
+        assert len(before & set(fronts(os.getpid()))) == 2
+
+
+async def test_a_silent_session_expires_and_one_that_pings_does_not() -> None:
+    async with served_by_fronts(1, tick_time_ms=100) as server:
+        silent, pinging = await server.stranger(), await server.client()
+        await silent.handshake(connect_frame(200))
+        await silent.send(request(1, 1, _ephemeral("/silent")))
+        assert await silent.reply() == (1, 0)
+        answer = (0, 0)
+        with trio.fail_after(10):
+            while answer[1] == 0:
+                await trio.sleep(0.05)
+                await pinging.send(exists(1, "/silent"))
+                answer = await pinging.reply() or (0, 0)
+        assert answer == (1, -101)
+        assert await silent.rest() == b""
+        await pinging.assert_alive()
+
+
+def _ephemeral(path: str) -> bytes:
+    return create(0, path)[12:-4] + struct.pack(">i", 1)
+
+
+@contextmanager
+def process_with_fronts(folder: Path, count: int, *before: str) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+    """A server that serves, and its port; ``before`` stands in front of its command."""
+    [port] = free_ports(1)
+    config = folder / "zoo.cfg"
+    config.write_text(
+        f"dataDir={folder}/data\nclientPort={port}\nclientPortAddress=127.0.0.1\nmaxClientCnxns=0\n"
+        f"trioquorum.client_processes={count}\n"
+    )
+    with subprocess.Popen([*before, sys.executable, "-m", "trioquorum", "serve", "--config", str(config)]) as peer:
+        try:
+            wait_until("it serves", lambda: four_letter(port, "ruok") == "imok")
+            assert len(fronts(peer.pid)) == count
+            yield peer, port
+        finally:
+            peer.kill()
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_fronts_end_with_their_peer(tmp_path: Path, number: signal.Signals) -> None:
+    with process_with_fronts(tmp_path, 2) as (peer, port):
+        beside = fronts(peer.pid)
+        with Raw(port) as client:
+            client.handshake()
+            peer.send_signal(number)
+            assert client.rest() == b""
+        wait_until("they are gone", lambda: not any(map(_runs, beside)))
+
+
+def test_a_peer_serves_whom_its_fronts_have_no_files_for(tmp_path: Path) -> None:
+    files_max = 128
+    with (
+        process_with_fronts(tmp_path, 1, "sh", "-c", f'ulimit -n {files_max}; exec "$@"', "sh") as (_, port),
+        ExitStack() as stack,
+    ):
+        for _ in range(files_max + 10):
+            stack.enter_context(Raw(port)).handshake()
+
+
+def _runs(pid: int) -> bool:
+    """A process whose parent has ended may wait for somebody to take note of its own end."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    except OSError:
+        return False

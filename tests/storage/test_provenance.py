@@ -1,0 +1,206 @@
+"""What a server remembers of the ensemble that wrote its history."""
+
+from pathlib import Path
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from tests.storage.kit import Heard, creates
+from trioquorum.errors import CorruptLog, DiskFailed, StorageError
+from trioquorum.events import DataUntrusted
+from trioquorum.limits import Limits
+from trioquorum.storage.database import Database
+from trioquorum.storage.log_format import HEADER, encode_records
+from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.storage.provenance import MARKER, ORIGIN, Origin, Trust, hand_in_marker
+from trioquorum.storage.snapshot_format import body_chunks
+from trioquorum.tree.data_tree import DataTree
+from trioquorum.zab.quorum import Member, QuorumConfig
+
+
+def listed(*ids: int, version: int = 0) -> QuorumConfig:
+    return QuorumConfig([Member(i, f"tcp://h{i}:2888", f"tcp://h{i}:3888") for i in ids], version)
+
+
+def voters(origin: Origin) -> list[frozenset[int]]:
+    return [each.voters for each in origin.lists]
+
+
+async def test_a_new_list_counts_beside_the_old_one_until_its_leader_is_established(autojump_clock: MockClock) -> None:
+    disk = MemoryDisk()
+    origin = await Origin.load(disk, 1, 0)
+    assert not origin.lists
+    await origin.join(listed(1, 2, 3), (listed(1, 2, 3),))
+    await origin.serve(1, 0x100000000, listed(1, 2, 3), born=77)
+    assert (await Origin.load(disk, 1, 5)).committed == 0, "the start of an epoch is no transaction"
+    await origin.join(listed(1, 2, 3, 4, 5), origin.lists)
+    again = await Origin.load(disk, 1, 0x100000009)
+    assert voters(again) == [{1, 2, 3}, {1, 2, 3, 4, 5}]
+    assert (again.epoch, again.born) == (1, 77)
+    await again.serve(2, 0x100000009, listed(1, 2, 3, 4, 5))
+    again = await Origin.load(disk, 1, 0x200000003)
+    assert voters(again) == [{1, 2, 3, 4, 5}]
+    assert (again.epoch, again.committed, again.born) == (2, 0x100000009, 77)
+    await again.serve(3, 0x200000003, listed(1, 2, version=0x300000001))
+    assert not (await Origin.load(disk, 1, 0)).lists, "after a reconfiguration the ensemble decides"
+
+
+async def test_where_no_list_changes_nothing_is_written_before_an_acknowledgement(autojump_clock: MockClock) -> None:
+    disk = MemoryDisk()
+    origin = Origin(disk, 1, 2, [listed(1, 2, 3)])
+    await origin.join(listed(3, 2, 1), origin.lists)
+    assert not disk.files
+
+
+async def test_all_that_a_standalone_server_wrote_is_committed(autojump_clock: MockClock) -> None:
+    """Its data may be of an earlier version, or of ZooKeeper, and its id another one by now."""
+    disk = MemoryDisk()
+    origin = await Origin.load(disk, 7, 0x16)
+    assert (voters(origin), origin.committed) == ([{7}], 0x16)
+    await origin.serve(0, 0x16, origin.lists[0])
+    origin = await Origin.load(disk, 8, 0x20)
+    assert (voters(origin), origin.committed) == ([{8}], 0x20)
+    await origin.join(listed(1, 2, 8), origin.lists)
+    origin = await Origin.load(disk, 8, 0x20)
+    assert (voters(origin), origin.committed) == ([{8}, {1, 2, 8}], 0x20)
+
+
+async def test_what_an_ensemble_wrote_before_this_was_remembered(autojump_clock: MockClock) -> None:
+    origin = await Origin.load(MemoryDisk(), 1, 0x500000003)
+    assert (voters(origin), origin.committed, origin.epoch) == ([], 0, 0)
+
+
+@pytest.mark.parametrize("text", [b"", b"{}", b"[]", b'{"epoch": 1, "committed": "x"}', b"\xff"])
+async def test_a_damaged_file_is_refused(text: bytes, autojump_clock: MockClock) -> None:
+    with pytest.raises(StorageError, match="origin cannot be read"):
+        await Origin.load(MemoryDisk({ORIGIN: text}), 1, 0)
+
+
+# What a start makes of data that is not there (quorum-protocol §21, trap 8).
+
+
+E1 = 1 << 32
+CAREFUL = Trust(empty=False)
+UPGRADE = Trust(no_snapshot=True)
+
+
+def log(*zxids: int) -> dict[str, bytes]:
+    return {f"log.{zxids[0]:x}": HEADER + encode_records([payload for _, payload in creates(zxids)])}
+
+
+async def load(disk: MemoryDisk, trust: Trust, logs: MemoryDisk | None = None, heard: Heard | None = None) -> Database:
+    events = (heard or Heard()).events
+    return await Database.load(disk, logs or disk, Limits(), events, slow_flush_ms=1000, trust=trust)
+
+
+async def test_an_empty_directory_may_vote_when_it_is_trusted() -> None:
+    disk, heard = MemoryDisk(), Heard()
+    db = await load(disk, Trust(), heard=heard)
+    assert (db.last_zxid, db.vote_zxid, db.joinable_zxid) == (0, 0, 0)
+    assert heard.of(DataUntrusted) == []
+
+
+async def test_an_empty_directory_may_not_vote_when_nobody_vouches() -> None:
+    """However often it starts: it must not leave a snapshot that makes it look like a database."""
+    disk = MemoryDisk()
+    for _ in range(2):
+        heard = Heard()
+        db = await load(disk, CAREFUL, heard=heard)
+        assert (db.last_zxid, db.vote_zxid, db.joinable_zxid) == (0, -1, -1)
+        assert disk.files == {}
+        assert len(heard.of(DataUntrusted)) == 1
+
+
+async def test_the_marker_vouches_once() -> None:
+    snapshots, logs = MemoryDisk(), MemoryDisk({MARKER: b""})
+    db = await load(snapshots, CAREFUL, logs)
+    assert db.vote_zxid == 0
+    assert list(logs.files) == []
+    assert list(snapshots.files) == ["snapshot.0"]
+    snapshots.files.clear()
+    assert (await load(snapshots, CAREFUL, logs)).vote_zxid == -1
+
+
+async def test_the_marker_counts_until_the_database_says_so_itself() -> None:
+    class Failing(MemoryDisk):
+        async def flush(self, name: str, size: int) -> None:
+            raise DiskFailed(name)
+
+    logs = MemoryDisk({MARKER: b""})
+    with pytest.raises(DiskFailed):
+        await load(Failing(), CAREFUL, logs)
+    assert (await load(MemoryDisk(), CAREFUL, logs)).vote_zxid == 0
+
+
+async def test_a_marker_beside_data_is_spent() -> None:
+    disk = MemoryDisk({MARKER: b"", **log(E1 + 1)})
+    with pytest.raises(StorageError, match="there is a log but no snapshot"):
+        await load(disk, CAREFUL)
+    await load(disk, UPGRADE)
+    assert MARKER not in disk.files
+
+
+async def test_an_untrusted_database_is_trusted_with_a_leaders_snapshot() -> None:
+    class Body:
+        def __init__(self) -> None:
+            self.chunks = body_chunks(DataTree(), 1000)
+
+        def __aiter__(self) -> "Body":
+            return self
+
+        async def __anext__(self) -> bytes:
+            await trio.lowlevel.checkpoint()
+            try:
+                return next(self.chunks)
+            except StopIteration:
+                raise StopAsyncIteration from None
+
+    disk = MemoryDisk()
+    db = await load(disk, CAREFUL)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(db.log_writer.run)
+        await db.replace(Body(), E1 + 7)
+        nursery.cancel_scope.cancel()
+    assert (db.vote_zxid, db.joinable_zxid) == (E1 + 7, E1 + 7)
+    assert (await load(disk, CAREFUL)).vote_zxid == E1 + 7
+
+
+async def test_a_log_without_a_snapshot_is_refused() -> None:
+    disk = MemoryDisk(log(E1 + 1, E1 + 2))
+    before = {name: bytes(data) for name, data in disk.files.items()}
+    with pytest.raises(StorageError, match="there is a log but no snapshot"):
+        await load(disk, Trust())
+    assert disk.files == before
+
+
+async def test_a_log_without_a_snapshot_is_all_there_is_when_an_operator_says_so() -> None:
+    """And it gets its snapshot, so that it need not be said again."""
+    disk = MemoryDisk(log(E1 + 1, E1 + 2))
+    db = await load(disk, UPGRADE)
+    assert db.vote_zxid == E1 + 2
+    assert set(db.tree.nodes) >= {f"/n{E1 + 1:x}", f"/n{E1 + 2:x}"}
+    again = await load(disk, Trust())
+    assert again.tree.digest == db.tree.digest
+
+
+async def test_nobody_can_vouch_for_a_hole() -> None:
+    with pytest.raises(CorruptLog):
+        await load(MemoryDisk(log(E1 + 2, E1 + 3)), UPGRADE)
+
+
+async def test_snapshots_that_are_damaged_are_not_missing_ones() -> None:
+    disk = MemoryDisk({"snapshot.0": b"", **log(E1 + 1)})
+    with pytest.raises(StorageError, match="none of the 1 snapshots can be used"):
+        await load(disk, UPGRADE)
+
+
+def test_the_marker_lies_beside_the_folder_of_logs(tmp_path: Path) -> None:
+    folder = tmp_path / "version-2"
+    folder.mkdir()
+    hand_in_marker(tmp_path, folder)
+    assert list(folder.iterdir()) == []
+    (tmp_path / MARKER).touch()
+    hand_in_marker(tmp_path, folder)
+    assert [path.name for path in folder.iterdir()] == [MARKER]
+    assert not (tmp_path / MARKER).exists()

@@ -1,0 +1,214 @@
+"""One open page: sends it the feed, and answers its questions.
+
+``PageTask`` runs two tasks on the page's WebSocket: one writes what ``admin/event_broadcaster.py`` has queued for the
+page, the other reads its questions. Two answers are computed on demand, and are here too: the list of clients, and the
+tree of tasks.
+"""
+
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from functools import partial
+from typing import Final
+
+import trio
+from trio_websocket import WebSocketConnection
+
+from trioquorum.admin import feed, websockets
+from trioquorum.admin.event_broadcaster import Hub, Page
+from trioquorum.admin.event_file import EventFile, past_frames
+from trioquorum.admin.feed import (
+    ClientInfo,
+    Clients,
+    Problem,
+    TaskInfo,
+)
+from trioquorum.admin.settings import AdminLimits
+from trioquorum.admin.state import PeerState
+from trioquorum.server.admission import ClientSide
+from trioquorum.server.four_letter import names_clients
+
+# Connected clients, and the ephemeral znodes of each
+
+CLIENTS_MAX: Final = 500
+PATHS_MAX: Final = 20
+"""Of one client."""
+
+PATH_BYTES_MAX: Final = 100 << 10
+"""Of all together."""
+
+NOT_NAMED: Final = (
+    "clients are named on the server's own machine, to callers with the token, or where four_letter_words "
+    "(4lw.commands.whitelist) is set"
+)
+
+
+def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
+    """The answer to a page at ``ip``, by the rule for ``cons``; with a token ``ip`` is empty."""
+    if shared is None or shared.service is None:
+        return Clients(clients=[], left_out=0)
+    if not names_clients(shared.config, ip):
+        return Problem(what="clients", reason=NOT_NAMED)
+    owned, room = shared.service.tree.ephemerals, PATH_BYTES_MAX
+    found = [client for client in shared.clients() if client.session and not client.closing]
+    infos = []
+    for client in found[:CLIENTS_MAX]:
+        paths = owned.get(client.session, ())
+        shown = sorted(paths)[:PATHS_MAX] if len(paths) <= PATHS_MAX else []
+        room -= sum(map(len, shown))
+        infos.append(
+            ClientInfo(
+                session=client.session,
+                address=client.address,
+                timeout_ms=client.timeout_ms,
+                requests=client.traffic.received,
+                ephemerals=len(paths),
+                paths=shown if room > 0 else [],
+            )
+        )
+    return Clients(clients=infos, left_out=len(found) - len(infos))
+
+
+# The tree of tasks, from Trio's introspection
+
+ROOT: Final[ContextVar[trio.lowlevel.Task | None]] = ContextVar("ROOT", default=None)
+"""What all tasks of a peer are below that shares its process with others; inherited from task to task."""
+
+
+def task_tree(tasks_max: int, depth_max: int) -> TaskInfo | None:
+    """Every task below ``ROOT``, else below Trio's own root, at most ``tasks_max`` and none deeper than ``depth_max``.
+
+    ``None`` outside of a Trio program.
+    """
+    root = ROOT.get() or trio.lowlevel.current_root_task()
+    if root is None:
+        return None
+    return _Walk(tasks_max).task(root, depth_max)
+
+
+class _Walk:
+    def __init__(self, tasks_max: int) -> None:
+        self._left = tasks_max
+
+    def task(self, task: trio.lowlevel.Task, depth_left: int) -> TaskInfo:
+        self._left -= 1
+        left_out = 0
+        nurseries: list[list[TaskInfo]] = []
+        for nursery in task.child_nurseries:
+            infos: list[TaskInfo] = []
+            for child in sorted(nursery.child_tasks, key=lambda child: child.name):
+                if self._left <= 0 or depth_left <= 1:
+                    left_out += 1
+                else:
+                    infos.append(self.task(child, depth_left - 1))
+            nurseries.append(infos)
+        return TaskInfo(name=task.name, nurseries=nurseries, left_out=left_out)
+
+
+# The feed of one page
+
+
+class PageTask:
+    """Serves one feed from its first frame to its end."""
+
+    def __init__(
+        self,
+        connection: WebSocketConnection,
+        hub: Hub,
+        state: PeerState,
+        limits: AdminLimits,
+        past: EventFile,
+        clients: Callable[[], feed.Clients | feed.Problem],
+    ) -> None:
+        self._connection = connection
+        self._past = past
+        self._clients = clients
+        self._past_asked = False
+        self._hub = hub
+        self._state = state
+        self._limits = limits
+        self._history_since: int | None = None
+        self._history_at = -limits.history_pause_s
+
+    async def run(self) -> None:
+        """Until the page is closed, breaks the rules, or does not read."""
+        with self._hub.open_page() as page:
+            page.queue(feed.encode(self._snapshot(page)))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._read, page, nursery.cancel_scope, name="page asks")
+                await self._write(page)
+                nursery.cancel_scope.cancel(reason="the page is gone")
+
+    def _snapshot(self, page: Page) -> feed.Snapshot:
+        hub = self._hub
+        return self._state.snapshot(
+            mono_us=hub.mono_us(),
+            started_wall_ms=hub.started_wall_ms,
+            seqs=(hub.oldest_seq, hub.next_seq),
+            dropped=page.dropped,
+            past=self._past.known,
+            tasks=task_tree(self._limits.tasks_max, self._limits.task_depth_max),
+        )
+
+    async def _write(self, page: Page) -> None:
+        while True:
+            await page.waiting.wait()
+            since, self._history_since = self._history_since, None
+            if since is not None and not await self._send(self._hub.history(since)):
+                return
+            asked, self._past_asked = self._past_asked, False
+            if asked and not await self._send(past_frames(self._state.peer, await self._past.before())):
+                return
+            message = page.next_message()
+            if message and not await websockets.send(self._connection, message, self._limits):
+                return
+            # What comes meanwhile goes together: each message costs the peer a wake-up.
+            await trio.sleep(self._limits.coalesce_s)
+
+    async def _send(self, frames: Iterator[bytes]) -> bool:
+        """Send an answer that is too much for the page's queue; false when the page is gone."""
+        for frame in frames:
+            if not await websockets.send(self._connection, feed.message_of([frame]), self._limits):
+                return False
+        await trio.lowlevel.checkpoint()
+        return True
+
+    async def _read(self, page: Page, scope: trio.CancelScope) -> None:
+        await websockets.read_each(
+            self._connection, self._limits, "question", feed.decode_ask, partial(self._answer, page)
+        )
+        scope.cancel(reason="the page left")
+
+    async def _answer(self, page: Page, ask: feed.AnyAsk | feed.Problem) -> None:
+        await trio.lowlevel.checkpoint()
+        match ask:
+            case feed.AskSnapshot():
+                page.queue(feed.encode(self._snapshot(page)))
+            case feed.AskClients():
+                page.queue(feed.encode(self._clients()))
+            case feed.AskTasks():
+                self._send_tasks(page)
+            case feed.AskTrace():
+                if not self._hub.trace(page, on=ask.on):
+                    page.queue(
+                        feed.encode(feed.Problem(what="trace", reason="too many pages trace transactions already"))
+                    )
+            case feed.Problem():
+                page.queue(feed.encode(ask))
+            case feed.AskPast():
+                self._past_asked = True
+                page.waiting.set()
+            case feed.AskHistory():
+                self._ask_history(page, ask.since_seq)
+
+    def _send_tasks(self, page: Page) -> None:
+        tree = task_tree(self._limits.tasks_max, self._limits.task_depth_max)
+        if tree is not None:
+            page.queue(feed.encode(feed.Tasks(wall_ms=self._hub.wall_ms(), mono_us=self._hub.mono_us(), tasks=tree)))
+
+    def _ask_history(self, page: Page, since_seq: int) -> None:
+        now = trio.current_time()
+        if self._history_since is not None or now - self._history_at < self._limits.history_pause_s:
+            page.queue(feed.encode(feed.Problem(what="history", reason="it was asked for a moment ago")))
+            return
+        self._history_at, self._history_since = now, since_seq
+        page.waiting.set()

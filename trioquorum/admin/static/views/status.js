@@ -1,0 +1,66 @@
+// What is known at the shown time: the leader, each peer's problem and what it waits for; replay of the last election.
+import { button, clock, el } from "./dom.js";
+import { paced, who } from "./event_text.js";
+import { ailmentsOf, leaderOf, matterOf, partitionText } from "../model/diagnosis.js";
+import { newestOf } from "../model/replay.js";
+import { lasted } from "../model/words.js";
+
+const FRESH_MS = 20000; // so long after an election it is offered in the colour of what one does next
+
+const time = (ms) => (ms > 0 ? `since ${clock(ms).replace(/\.\d+$/, "")}` : "");
+
+/** The news under the picture; its space is always reserved, so that nothing moves when there is news. */
+export function mount(root, context) {
+  const { model, book } = context;
+  const lines = el("ul", { class: "matters", role: "status" });
+  const said = el("span", { class: "said" });
+  const see = button("▶ See it slowly", () => context.replay(), { class: "see", title: "Play the last election again, in 8 seconds" });
+  const back = button("● Back to now", () => context.toNow(), { class: "main back", hidden: true });
+  const offer = el("p", { class: "offer row", role: "status", hidden: true }, said, see, back);
+  root.append(el("div", { class: "news" }, lines, offer));
+  let last = "";
+  const draw = paced(() => {
+    const found = news(model.scene(), model.live);
+    const key = found.map(({ key }) => key).join("|");
+    if (key !== last) {
+      last = key;
+      lines.replaceChildren(...found.map(({ nodes, kind }) => el("li", { class: `matter ${kind}` }, nodes)));
+    }
+    const election = newestOf(book.elections, model.live ? Infinity : model.now_ms);
+    offer.hidden = election?.leader === undefined || election.leader === null;
+    back.hidden = model.live || model.recording !== null;
+    if (offer.hidden) return;
+    const text = election.joined
+      ? `Last joined: peer ${election.leader}, in ${lasted(election.elected_ms)}.`
+      : `Peer ${election.leader} was elected in ${lasted(election.elected_ms)}${election.because && `: ${election.because}`}.`;
+    if (said.textContent !== text) said.textContent = text;
+    see.classList.toggle("main", model.live && Date.now() - election.began_ms < FRESH_MS);
+  });
+  for (const kind of ["change", "time", "loaded"]) model.addEventListener(kind, draw);
+  draw();
+}
+
+function news(scene, live) {
+  const found = [];
+  if (scene.groups.length) found.push(line("parted", "parted", [el("b", {}, "Partitioned "), `${time(scene.parted_ms)}. ${partitionText(scene)}`]));
+  for (const id of scene.states.keys()) {
+    const ailments = ailmentsOf(scene, id);
+    if (ailments.length) found.push(line(`${id}`, "sick", [who(id), ` ${ailments.join("; ")}.`]));
+    const matter = matterOf(scene, id);
+    if (!matter || isImplied(scene, id, matter)) continue;
+    const { kind, known, since_ms, awaited } = matter;
+    found.push(line(`${id}`, kind, [who(id), ` ${known} ${time(since_ms)}`.trimEnd(), `. ${awaited}`]));
+  }
+  const leader = leaderOf(scene);
+  if (!found.length && leader) {
+    const all = scene.states.size;
+    const told = `leads epoch ${leader.epoch} ${time(leader.since_ms)}; all ${all} peers ${live ? "are well" : "were well"}.`;
+    found.push(line("well", "well", [who(leader.id), ` ${told}`]));
+  }
+  return found;
+}
+
+/** A peer that has lost its leader gets no line: the leader's own line says that nobody follows it. */
+const isImplied = ({ states }, id, { kind }) => kind === "alone" && ["following", "observing"].includes(states.get(id).role);
+
+const line = (name, kind, nodes) => ({ key: `${name} ${nodes.map((node) => node.textContent ?? node).join("")}`, kind, nodes });

@@ -1,0 +1,199 @@
+"""What a peer answers without the leader: reads, watches and pings (client-protocol §5), and early ACL checks.
+
+``ANSWERS`` maps an opcode to a function that decodes the request and calls ``tree/reads.py``. ``pipeline/service.py``
+decides when: only after the session's earlier writes are answered. A request that may take long raises ``TakesLong``,
+and is answered in slices by ``pipeline/slices.py``.
+"""
+
+from collections.abc import Callable
+from struct import error as struct_error
+from typing import Final
+
+from trioquorum.errors import Code, PeerProtocolError, RequestFailed, TakesLong
+from trioquorum.pipeline.connection_state import Client
+from trioquorum.tree import reads
+from trioquorum.tree.acl import AclRules, check_acl, fixup_acl
+from trioquorum.tree.data_tree import DataTree
+from trioquorum.tree.node import NodeRecord, data_length
+from trioquorum.tree.paths import SPECIAL, parent_of, roughly_valid
+from trioquorum.tree.reads import SLICE_NODES
+from trioquorum.wire.client import decode_path_watch
+from trioquorum.wire.fields import decode_text, encode_text
+from trioquorum.wire.jute import Text
+from trioquorum.wire.records import (
+    ClientInfo,
+    CreateRequest,
+    Op,
+    PathRequest,
+    PathTypeRequest,
+    PathVersionRequest,
+    Perm,
+    SetAclRequest,
+    SetDataRequest,
+    WhoAmIResponse,
+)
+
+BODY_AT: Final = 8
+"""A payload's body begins after xid and opcode."""
+
+MULTI_READ_BYTES: Final = 1 << 20
+CHILD_BYTES: Final = 32
+"""What ``answer_bytes`` takes one multiRead, and the name of one child, to be."""
+
+_MAY_BE_LARGE: Final = frozenset(map(int, (Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2)))
+
+Answer = Callable[[DataTree, Client, bytes], NodeRecord]
+
+
+def _exists(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    path, watch = decode_path_watch(payload, BODY_AT)
+    return reads.exists(tree, path, client.auth, client if watch else None)
+
+
+def _get_data(tree: DataTree, client: Client, payload: bytes) -> NodeRecord:
+    path, watch = decode_path_watch(payload, BODY_AT)
+    return reads.get_record(tree, path, client.auth, client if watch else None)
+
+
+def _get_children(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    path, watch = decode_path_watch(payload, BODY_AT)
+    return reads.get_children(tree, path, client.auth, client if watch else None, SLICE_NODES)
+
+
+def _get_children2(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    path, watch = decode_path_watch(payload, BODY_AT)
+    return reads.get_children2(tree, path, client.auth, client if watch else None, SLICE_NODES)
+
+
+def path_of(payload: bytes) -> str | None:
+    """The path that a request begins with; none if it makes no sense."""
+    try:
+        return decode_text(payload, BODY_AT)[0]
+    except PeerProtocolError:
+        return None
+
+
+def asked_path(payload: bytes) -> str | None:
+    """The path that a request consists of."""
+    return PathRequest.decode_from(payload, BODY_AT)[0].path
+
+
+def _get_acl(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    return reads.get_acl(tree, asked_path(payload), client.auth)
+
+
+def _in_slices(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    """What ``SlowAnswers`` does."""
+    raise TakesLong
+
+
+def _add_watch(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    request, _ = PathTypeRequest.decode_from(payload, BODY_AT)
+    return reads.add_watch(tree, request.path, request.type, client)
+
+
+def _check_watches(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    request, _ = PathTypeRequest.decode_from(payload, BODY_AT)
+    return reads.check_watches(tree, request.path, request.type, client)
+
+
+def _remove_watches(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    request, _ = PathTypeRequest.decode_from(payload, BODY_AT)
+    return reads.remove_watches(tree, request.path, request.type, client)
+
+
+def _who_am_i(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    del tree, payload
+    # Of a digest id the part in front of the hash is the user.
+    users = [ClientInfo(scheme, who.split(":")[0] if scheme == "digest" else who) for scheme, who in client.auth]
+    return WhoAmIResponse(users).encode()
+
+
+def _sync(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    """On the leader a sync has nothing to wait for but its turn (§20.4)."""
+    del tree, client
+    return encode_text(asked_path(payload))
+
+
+def _ping(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    del tree, client, payload
+    return b""
+
+
+def answer_bytes(tree: DataTree, op: int, payload: bytes) -> int:
+    """About how long the answer to a read will be that has to wait."""
+    if op == Op.MULTI_READ:
+        return MULTI_READ_BYTES
+    node = tree.nodes.get(path_of(payload) or "") if op in _MAY_BE_LARGE else None
+    if node is None:
+        return 0
+    return data_length(node) if op == Op.GET_DATA else CHILD_BYTES * len(node.children or ())
+
+
+ANSWERS: dict[int, Answer] = {
+    Op.EXISTS: _exists,
+    Op.GET_DATA: _get_data,
+    Op.GET_ACL: _get_acl,
+    Op.GET_CHILDREN: _get_children,
+    Op.GET_CHILDREN2: _get_children2,
+    Op.GET_ALL_CHILDREN_NUMBER: _in_slices,
+    Op.GET_EPHEMERALS: _in_slices,
+    Op.MULTI_READ: _in_slices,
+    Op.SET_WATCHES: _in_slices,
+    Op.SET_WATCHES2: _in_slices,
+    Op.ADD_WATCH: _add_watch,
+    Op.CHECK_WATCHES: _check_watches,
+    Op.REMOVE_WATCHES: _remove_watches,
+    Op.WHO_AM_I: _who_am_i,
+    Op.SYNC: _sync,
+    Op.PING: _ping,
+}
+"""Opcode → the function that answers it from this peer's tree."""
+
+
+# A write that an ACL forbids, refused where its client is (``enableEagerACLCheck``, client-protocol §12).
+
+_NEEDED: Final[dict[int, Perm]] = {
+    Op.CREATE: Perm.CREATE,
+    Op.CREATE2: Perm.CREATE,
+    Op.DELETE: Perm.DELETE,
+    Op.SET_DATA: Perm.WRITE,
+    Op.SET_ACL: Perm.ADMIN,
+}
+
+
+def refusal(tree: DataTree, client: Client, op: int, payload: bytes, rules: AclRules) -> Code:
+    """NOAUTH or INVALIDACL, as far as this peer's tree can tell; OK for whatever the leader must see."""
+    try:
+        path = _checked(client, op, payload, rules)
+        node = None if path is None else tree.nodes.get(path)
+        if node is not None:
+            check_acl(tree.acls.get(node.acl), _NEEDED[op], client.auth)
+    except RequestFailed as failure:
+        return failure.code
+    except (PeerProtocolError, struct_error):
+        return Code.OK
+    return Code.OK
+
+
+def _checked(client: Client, op: int, payload: bytes, rules: AclRules) -> str | None:
+    """The path whose ACL decides; ``None`` if there is none to be checked."""
+    if op in (Op.CREATE, Op.CREATE2):
+        create, _ = CreateRequest.decode_from(payload, BODY_AT)
+        path = _parent(create.path)
+        if path is not None:
+            fixup_acl(create.acl, client.auth, rules)
+        return path
+    if op == Op.DELETE:
+        return _parent(PathVersionRequest.decode_from(payload, BODY_AT)[0].path)
+    if op == Op.SET_DATA:
+        return SetDataRequest.decode_from(payload, BODY_AT)[0].path
+    if op == Op.SET_ACL:
+        set_acl, _ = SetAclRequest.decode_from(payload, BODY_AT)
+        fixup_acl(set_acl.acl, client.auth, rules)
+        return set_acl.path
+    return None
+
+
+def _parent(path: Text) -> str | None:
+    return parent_of(path) if path is not None and roughly_valid(path) and path not in SPECIAL else None

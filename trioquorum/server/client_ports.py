@@ -1,0 +1,241 @@
+"""The client addresses of a peer: bound once, above the roles, and served by whatever role the peer has.
+
+``ClientPorts.serve`` starts one port for each address: ``server/listener.py`` for sockets, ``server/stream_clients.py``
+for TLS and other transports, and ``server/io_workers/`` if helper processes are configured. ``peer/client_gate.py``
+decides which service it gets. A reconfiguration can change the addresses while it serves.
+"""
+
+import socket
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import trio
+
+from trioquorum.config.settings import Settings
+from trioquorum.events import ClientsListening, PortBlocked
+from trioquorum.pipeline.service import Service
+from trioquorum.pipeline.throttling import RequestThrottle
+from trioquorum.server.addresses import bind_socket
+from trioquorum.server.admission import ClientSide
+from trioquorum.server.io_workers.processes import FrontPort, Fronts
+from trioquorum.server.listener import Greeter, Port
+from trioquorum.server.stream_clients import LinkPort, PortListener, TlsClients
+from trioquorum.server.tls import Certificates
+from trioquorum.transport import WILDCARD_HOSTS, Address, Listener, Transports
+
+BACKLOG = 1024
+REBIND_RETRY_S = 1.0
+TCP = "tcp"
+TLS = "tls"
+_SOCKETS = frozenset((TCP, TLS))
+
+
+class ClientPorts:
+    """Bound listeners; ``serve`` runs one task per listener for one role."""
+
+    def __init__(
+        self,
+        addresses: Sequence[Address],
+        transports: Transports,
+        shared: ClientSide,
+        settings: Settings,
+        certificates: Certificates | None = None,
+    ) -> None:
+        plain = any(address.scheme == TCP for address in addresses)
+        count = settings.client_processes if plain else 0
+        self.fronts = Fronts(count, shared.limits.client_stuck_ms, shared.events)
+        self._certificates = certificates
+        self._events = shared.events
+        self._wanted = self._servable(addresses)
+        self._transports = transports
+        self._shared = shared
+        self._settings = settings
+        self._limits = shared.limits
+        self._bound: dict[Address, socket.socket | Listener] = {}
+        self._changed = trio.Event()
+
+    @property
+    def addresses(self) -> list[Address]:
+        """Where clients really reach this peer (port 0 was replaced)."""
+        return [
+            Address(wanted.scheme, _host(wanted, bound), bound.getsockname()[1])
+            if isinstance(bound, socket.socket)
+            else bound.address
+            for wanted, bound in self._bound.items()
+        ]
+
+    async def bind(self) -> None:
+        """Bind what is not bound yet.
+
+        Raises:
+            OSError: an address cannot be bound; ``filename`` holds the address.
+        """
+        for address in self._wanted:
+            if address in self._bound:
+                continue
+            try:
+                if address.scheme in _SOCKETS:
+                    self._bound[address] = _listen(address, self._settings)
+                else:
+                    frame_max = self._limits.client_frame_bytes_max
+                    transport = self._transports[address.scheme]
+                    self._bound[address] = await transport.listen(address, frame_bytes_max=frame_max)
+            except OSError as error:
+                raise OSError(error.errno, error.strerror or str(error), str(address)) from None
+        for bound in self.addresses:
+            self._events.emit(ClientsListening(address=str(bound)))
+        await trio.lowlevel.checkpoint()
+
+    def set_addresses(self, addresses: Sequence[Address]) -> None:
+        """Serve clients there from now on; those at an address that is given up are disconnected."""
+        servable = self._servable(addresses)
+        if servable != self._wanted:
+            self._wanted = servable
+            self._changed.set()
+
+    def _servable(self, addresses: Sequence[Address]) -> tuple[Address, ...]:
+        """Without a key no client can be served by TLS, nor otherwise where TLS is expected."""
+        if self._certificates is not None:
+            return tuple(addresses)
+        for address in addresses:
+            if address.scheme == TLS:
+                self._events.emit(PortBlocked(kind="client", address=str(address), reason="there is no key for TLS"))
+        return tuple(address for address in addresses if address.scheme != TLS)
+
+    async def serve(self, service: Service | None, *, admits: bool = True) -> None:
+        """Serve clients until cancelled. Unless there is a service that ``admits`` them, only answer a few words."""
+        self._shared.service = service
+        try:
+            await self._serve(service if admits else None)
+        finally:
+            self._shared.service = None
+
+    async def _serve(self, service: Service | None) -> None:
+        while True:
+            if tuple(self._bound) != self._wanted:
+                await self._rebind()
+            self._changed = trio.Event()
+            async with trio.open_nursery() as nursery:
+                if service is not None:
+                    nursery.start_soon(drop_leftover_watches, service)
+                if service is not None and service.throttle is not None:
+                    nursery.start_soon(drop_stale_requests, service, service.throttle)
+                hand_on = None
+                if self.fronts.count:
+                    front_port = FrontPort(service, self._shared, self.fronts)
+                    await nursery.start(front_port.run, name="clients of fronts")
+                    hand_on = front_port.serve_connection
+                for address, bound in self._bound.items():
+                    if isinstance(bound, socket.socket):
+                        greet = await self._greeter(address, service, nursery)
+                        port = Port(bound, service, self._shared, greet, hand_on)
+                        nursery.start_soon(port.run, name=f"clients {bound.getsockname()[1]}")
+                    else:
+                        port_of = bound.port if isinstance(bound, PortListener) else partial(LinkPort, bound)
+                        links = port_of(service, self._shared)
+                        nursery.start_soon(links.run, name=f"clients {bound.address}")
+                await self._changed.wait()
+                nursery.cancel_scope.cancel(reason="the client address changed")
+
+    async def _greeter(self, address: Address, service: Service | None, nursery: trio.Nursery) -> Greeter | None:
+        """What looks at the connections to ``address`` first, in ``nursery``; nothing where all are plain."""
+        await trio.lowlevel.checkpoint()
+        certificates = self._certificates
+        plain_too = address.scheme != TLS
+        if certificates is None or (plain_too and not certificates.settings.port_unification):
+            return None
+        clients = TlsClients(service, self._shared, certificates, plain_too=plain_too)
+        await nursery.start(clients.run, name=f"TLS clients {address.port}")
+        return clients.greet
+
+    async def _rebind(self) -> None:
+        """Give up what is not wanted, then bind what is; a port that holds such an address must let go of it first."""
+        for address in [address for address in self._bound if address not in self._wanted]:
+            await _close(self._bound.pop(address))
+        while True:
+            try:
+                await self.bind()
+            except OSError as error:
+                reason = error.strerror or str(error)
+                self._events.emit(PortBlocked(kind="client", address=str(error.filename), reason=reason))
+            else:
+                self._bound = {address: self._bound[address] for address in self._wanted}
+                return
+            await trio.sleep(REBIND_RETRY_S)
+
+    async def aclose(self) -> None:
+        """Close every listener, also when cancelled."""
+        with trio.CancelScope(shield=True):
+            while self._bound:
+                await _close(self._bound.popitem()[1])
+            await trio.lowlevel.checkpoint()
+
+
+async def drop_leftover_watches(service: Service) -> None:
+    """Give up the watches of connections that are gone, where they are too many for one go."""
+    watches = service.tree.watches
+    while True:
+        if not watches.leaving:
+            there_are = trio.Event()
+            service.on_leftovers = there_are.set
+            await there_are.wait()
+        watches.give_up_some()
+        await trio.lowlevel.checkpoint()
+
+
+async def drop_stale_requests(service: Service, throttle: RequestThrottle) -> None:
+    """Requests may become stale in the queue though nothing else happens."""
+    while True:
+        await trio.sleep(throttle.stall_time_ms / 1000)
+        if service.under_way.queued:
+            service.flush()
+
+
+@asynccontextmanager
+async def bind_client_ports(
+    addresses: Sequence[Address],
+    transports: Transports,
+    shared: ClientSide,
+    settings: Settings,
+    certificates: Certificates | None = None,
+) -> AsyncIterator[ClientPorts]:
+    """Bind every address; all are closed at the end of the block.
+
+    Raises:
+        OSError: an address cannot be bound; ``filename`` holds the address.
+    """
+    ports = ClientPorts(addresses, transports, shared, settings, certificates)
+    try:
+        await ports.bind()
+        yield ports
+    finally:
+        await ports.aclose()
+
+
+def _host(wanted: Address, sock: socket.socket) -> str:
+    """The address of a socket; one for IPv4 and IPv6 is given as it was configured."""
+    return wanted.host if wanted.host in WILDCARD_HOSTS else str(sock.getsockname()[0])
+
+
+async def _close(bound: socket.socket | Listener) -> None:
+    if isinstance(bound, socket.socket):
+        with suppress(OSError):
+            bound.shutdown(socket.SHUT_RDWR)  # A forked process may have a copy, which would keep the port.
+        bound.close()
+        await trio.lowlevel.checkpoint()
+    else:
+        await bound.aclose()
+
+
+def _listen(address: Address, settings: Settings) -> socket.socket:
+    sock = bind_socket(address.host, address.port)
+    try:
+        # What is accepted takes the option over.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, settings.client_keep_alive)
+        sock.listen(settings.client_listen_backlog if settings.client_listen_backlog >= 0 else BACKLOG)
+        sock.setblocking(False)
+    except OSError:
+        sock.close()
+        raise
+    return sock

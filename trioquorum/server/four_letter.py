@@ -1,0 +1,739 @@
+"""ZooKeeper's four-letter words: plain-text commands on the client port (config §5, §7).
+
+``answer``, at the end, checks the whitelist and looks the word up; above it is one function for each word. They are
+generators, so that a long answer does not hold up the peer: each yields pieces of text, and an empty piece lets other
+work run. Programs parse these texts, so their form is ZooKeeper's.
+
+``server/connection.py`` calls ``answer`` for a client port, and ``admin/commands.py`` for the admin port. ``metrics``
+is the one source of the numbers in ``mntr``, ``/metrics`` and ``/commands/monitor``.
+"""
+
+import getpass
+import os
+import platform
+import resource
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from trioquorum.config.server import DATA_FOLDER
+from trioquorum.config.settings import FOUR_LETTER_WORDS, OPEN_WORDS, Settings
+from trioquorum.metrics import flat
+from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.leader import LeaderService
+from trioquorum.pipeline.service import Service
+from trioquorum.pipeline.stats import OPS_MASK, ServerStats, Traffic, total
+from trioquorum.process.build import BUILD, build_date
+from trioquorum.process.printable import printable
+from trioquorum.server.admission import ClientSide
+from trioquorum.storage.database import Database
+from trioquorum.tree.data_tree import DataTree
+from trioquorum.tree.paths import FEW_MAX
+from trioquorum.tree.watches import Watcher
+from trioquorum.wire.records import WRITES, Op
+from trioquorum.wire.zxid import hexadecimal
+from trioquorum.zab.reconfig import SID_MAX
+
+# Which callers are answered which four-letter word.
+#
+# Some words reveal sessions, whose ids are as good as their passwords (client-protocol §3.3), clients' addresses
+# and znodes that ACLs hide, or they reset what the server reports. Unless the operator lists words, these are
+# answered on the server's own machine only.
+
+NOT_ALLOWED: Final = "{} is not executed because it is not in the whitelist.\n"
+"""ZooKeeper's own words, which programs look for."""
+
+HOW_TO_ALLOW: Final = (
+    "It reveals sessions, clients or znodes, or resets counters: ask on the server's own machine, "
+    "or list it in four_letter_words (peers.toml) or 4lw.commands.whitelist (zoo.cfg).\n"
+)
+
+
+def refusal(settings: Settings, word: str, ip: str) -> str:
+    """Why a caller at ``ip`` is not answered ``word``; empty if it is.
+
+    An empty ``ip`` is that of a caller inside this process. The admin port calls this with the address of its
+    caller, unless a token proved who that is.
+    """
+    if word in settings.four_letter_words or _is_home(settings, ip):
+        return ""
+    listed = settings.four_letter_words != OPEN_WORDS
+    return NOT_ALLOWED.format(word) + ("" if listed else HOW_TO_ALLOW)
+
+
+def names_clients(settings: Settings, ip: str) -> bool:
+    """Whether ``stat`` lists the clients, as ``cons`` does."""
+    return settings.four_letter_words != OPEN_WORDS or _is_home(settings, ip)
+
+
+def _is_home(settings: Settings, ip: str) -> bool:
+    """Whether the operator listed no words, and the caller is on this machine."""
+    return settings.four_letter_words == OPEN_WORDS and (not ip or ip_address(ip.partition("%")[0]).is_loopback)
+
+
+# Requests of clients by kind, and quantiles, under ZooKeeper's names.
+
+_NAMES: Final[Mapping[str, tuple[Op, ...]]] = {
+    "add_watch": (Op.ADD_WATCH,),
+    "check": (Op.CHECK,),
+    "check_watches": (Op.CHECK_WATCHES,),
+    "close_session": (Op.CLOSE_SESSION,),
+    "create": (Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL),
+    "delete": (Op.DELETE,),
+    "exists": (Op.EXISTS,),
+    "get_acl": (Op.GET_ACL,),
+    "get_all_children_number": (Op.GET_ALL_CHILDREN_NUMBER,),
+    "get_children": (Op.GET_CHILDREN, Op.GET_CHILDREN2),
+    "get_data": (Op.GET_DATA,),
+    "get_ephemerals": (Op.GET_EPHEMERALS,),
+    "multi": (Op.MULTI,),
+    "multi_read": (Op.MULTI_READ,),
+    "ping": (Op.PING,),
+    "reconfig": (Op.RECONFIG,),
+    "remove_watches": (Op.REMOVE_WATCHES,),
+    "set_acl": (Op.SET_ACL,),
+    "set_data": (Op.SET_DATA,),
+    "set_watches": (Op.SET_WATCHES, Op.SET_WATCHES2),
+    "sync": (Op.SYNC,),
+    "who_am_i": (Op.WHO_AM_I,),
+}
+_QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p95": 0.95, "p99": 0.99, "p999": 0.999}
+
+
+def operations(stats: ServerStats) -> dict[str, object]:
+    """``op_count_*``: the requests of this peer's clients, also those that the leader answered."""
+    counts = {name: sum(stats.ops[op & OPS_MASK] for op in ops) for name, ops in _NAMES.items()}
+    counts["create_session"] = stats.sessions_asked - stats.sessions_brought
+    counts["total"] = sum(counts.values())
+    return {f"op_count_{name}": count for name, count in counts.items()}
+
+
+def quantiles(stats: ServerStats, traffic: Traffic) -> dict[str, object]:
+    """Of the newest reads, writes and quorums; reads that were answered at once count as 0 ms, by their share."""
+    waited = traffic.reads.count
+    at_once = traffic.at_once / (traffic.at_once + waited) if waited else 1.0
+    return (
+        _named("readlatency", stats.recent_reads, at_once)
+        | _named("updatelatency", stats.recent_updates)
+        | _named("quorum_ack_latency", stats.recent_quorum_acks)
+    )
+
+
+def _named(name: str, recent: Sequence[float], at_once: float = 0.0) -> dict[str, object]:
+    """``at_once`` is the share that is 0."""
+    found = sorted(recent)
+    values: dict[str, object] = {}
+    for label, share in _QUANTILES.items():
+        rest = (share - at_once) / (1 - at_once) if at_once < 1 else -1.0
+        values[f"{label}_{name}"] = (
+            round(found[min(int(rest * len(found)), len(found) - 1)], 3) if found and rest > 0 else 0
+        )
+    return values
+
+
+VERSION: Final = f"3.9.0-trioquorum-{BUILD.replace('+', '-')}, built on {build_date()}"
+"""Programs parse this: letters, digits, points and dashes, then a date."""
+
+AT_ONCE: Final = 500
+"""This many connections are counted between two pauses."""
+
+_OPEN_FILES: Final = "/proc/self/fd"
+_PEER_STATES: Final = {
+    "leader": "leading - broadcast",
+    "follower": "following - broadcast",
+    "observer": "observing - broadcast",
+    "read-only": "looking - election",
+}
+
+
+def all_traffic(shared: ClientSide) -> Generator[str, None, Traffic]:
+    """Of the connections there are and of those that are gone, with pauses; one that ends meanwhile counts on."""
+    found, clients = total([shared.stats.gone]), shared.clients()
+    for index, client in enumerate(clients, 1):
+        found.add(client.traffic)
+        if not index % AT_ONCE:
+            yield ""
+    return found
+
+
+def node_count(tree: DataTree) -> int:
+    """ZooKeeper counts the root twice."""
+    return len(tree.nodes) + 1
+
+
+# -- srvr, stat --------------------------------------------------------------------------------------------------------
+
+
+def server(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``srvr``."""
+    traffic = yield from all_traffic(shared)
+    yield _version(service) + _state(shared, service, traffic)
+
+
+def statistics(shared: ClientSide, service: Service, *, names_clients: bool) -> Iterator[str]:
+    """``stat``: the clients as well, if the caller may know them."""
+    yield f"{_version(service)}Clients:\n"
+    if names_clients:
+        for client in shared.clients():
+            yield f"{brief(client)})\n"
+    traffic = yield from all_traffic(shared)
+    yield f"\n{_state(shared, service, traffic)}"
+
+
+def brief(client: Client) -> str:
+    """The beginning of a connection's line: what it is ready for, and its packets."""
+    traffic = total([client.traffic] if client.before is None else [client.before, client.traffic])
+    ready = 0 if client.closing or not client.session else 1
+    counts = f"queued={len(client.waiting)},recved={traffic.received},sent={traffic.sent}"
+    return f" /{client.address}[{ready}]({counts}"
+
+
+def _version(service: Service) -> str:
+    text = f"Zookeeper version: {VERSION}\n"
+    return text + "READ-ONLY mode; serving only read-only clients\n" if service.read_only else text
+
+
+def _state(shared: ClientSide, service: Service, traffic: Traffic) -> str:
+    latency, stats = traffic.latency, shared.stats
+    lines = [
+        f"Latency min/avg/max: {latency.min:.0f}/{latency.average}/{latency.max:.0f}",
+        f"Received: {traffic.received}",
+        f"Sent: {traffic.sent}",
+        f"Connections: {len(shared.clients())}",
+        f"Outstanding: {service.under_way.requests}",
+        f"Zxid: {service.tree.last_zxid:#x}",
+        f"Mode: {service.mode}",
+        f"Node count: {node_count(service.tree)}",
+    ]
+    if service.mode == "leader":
+        sizes = (stats.proposal_bytes_last, stats.proposal_bytes_min, stats.proposal_bytes_max)
+        lines.append("Proposal sizes last/min/max: {}/{}/{}".format(*sizes))
+    return "\n".join(lines) + "\n"
+
+
+# -- mntr --------------------------------------------------------------------------------------------------------------
+
+
+def monitor(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``mntr``: every metric of a serving peer by ZooKeeper's name, only what is really measured here."""
+    found = yield from metrics(shared, service, service.db)
+    yield "".join(f"zk_{name}\t{value}\n" for name, value in flat(found).items())
+
+
+def metrics(
+    shared: ClientSide, service: Service | None, db: Database | None
+) -> Generator[str, None, dict[str, object]]:
+    """Numbers, texts and summaries by ZooKeeper's names, with pauses; ``flat`` gives the summaries' parts.
+
+    Much is as true of a peer that does not serve: how full its disk is, how often it looked for a leader. It has no
+    ``service``, and before its data are read no ``db``.
+    """
+    traffic = yield from all_traffic(shared)
+    found: dict[str, object] = {"version": VERSION}
+    if service is not None:
+        found |= _states(service) | _gauges(shared, service)
+    found |= _process(shared, traffic) | _counters(shared) | _summaries(shared, traffic)
+    if db is not None:
+        found |= _disk(db)
+    return found | operations(shared.stats) | quantiles(shared.stats, traffic)
+
+
+def _states(service: Service) -> dict[str, object]:
+    states: dict[str, object] = {"server_state": service.mode}
+    return states | ({"peer_state": _PEER_STATES[service.mode]} if service.mode in _PEER_STATES else {})
+
+
+def _gauges(shared: ClientSide, service: Service) -> dict[str, object]:
+    tree, led_since = service.tree, shared.metrics.led_since
+    values: dict[str, object] = {
+        "outstanding_requests": service.under_way.requests,
+        "znode_count": node_count(tree),
+        "watch_count": tree.watches.count,
+        "ephemerals_count": sum(map(len, tree.ephemerals.values())),
+        "approximate_data_size": tree.data_bytes,
+        "global_sessions": len(tree.sessions),
+        "local_sessions": 0 if service.local is None else len(service.local),
+        "last_zxid": tree.last_zxid,  # a plain number: exporters refuse what is none
+    }
+    if service.mode in ("leader", "follower", "observer"):
+        values["quorum_size"] = len(shared.membership().voters)
+    if led_since is not None:
+        values["leader_uptime"] = shared.metrics.ms_since(led_since)
+    return values | service.monitor()
+
+
+def _process(shared: ClientSide, traffic: Traffic) -> dict[str, object]:
+    latency = traffic.latency
+    values: dict[str, object] = {
+        "avg_latency": latency.average,
+        "max_latency": int(latency.max),
+        "min_latency": int(latency.min),
+        "packets_received": traffic.received,
+        "packets_sent": traffic.sent,
+        "num_alive_connections": len(shared.clients()),
+        "uptime": shared.metrics.ms_since(shared.metrics.started),
+        "slow_link_ms": max(shared.stats.slow_links.values(), default=0),
+        "connection_drop_probability": shared.admission.throttle.drop,
+        "disk_free_bytes": shared.room.free_bytes,
+        "disk_nearly_full": int(shared.room.nearly_full),
+        "standstill_ms": shared.stats.standstill_ms,
+        "unreached_voters": len(shared.stats.unreached),
+    }
+    return values | _files()
+
+
+def _files() -> dict[str, object]:
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limits: dict[str, object] = {"max_file_descriptor_count": soft}
+    try:
+        # Newer kernels report the number as the folder's size; of those that are listed one is the listing's own.
+        files = Path(_OPEN_FILES).stat().st_size or len(tuple(Path(_OPEN_FILES).iterdir())) - 1
+    except OSError:
+        return limits
+    return {"open_file_descriptor_count": files} | limits
+
+
+def _counters(shared: ClientSide) -> dict[str, object]:
+    stats = shared.stats
+    return {
+        "connection_request_count": stats.sessions_asked,
+        "connection_revalidate_count": stats.sessions_brought,
+        "revalidate_count": stats.revalidations,
+        "connection_rejected": stats.connections_refused,
+        "connection_drop_count": stats.connections_dropped,
+        "sessionless_connections_expired": stats.sessionless_dropped,
+        "bytes_received_count": stats.bytes_received,
+        "large_requests_rejected": stats.large_requests_rejected,
+        "stale_requests": stats.stale_requests,
+        "stale_requests_dropped": stats.stale_requests_dropped,
+        "throttled_ops": stats.throttled_ops,
+        "request_throttle_wait_count": stats.throttle_waits,
+        "frames_refused": stats.frames_refused,
+        "auth_failed_count": stats.handshakes_failed,
+        "unsuccessful_handshake": stats.handshakes_failed,
+        "writes_refused": stats.writes_refused,
+        "connection_token_deficit": shared.admission.throttle.deficit,
+        "proposal_count": stats.proposals,
+        "commit_count": stats.commits,
+        "snapshot_rate_limited_count": stats.snapshots_rate_limited,
+        "snapshot_error_count": stats.snapshot_errors,
+        "restore_rate_limited_count": stats.restores_rate_limited,
+        "restore_error_count": stats.restore_errors,
+        "learner_proposal_received_count": stats.learner_proposals,
+        "learner_commit_received_count": stats.learner_commits,
+        "request_commit_queued": stats.commits + stats.learner_commits,
+    }
+
+
+def _summaries(shared: ClientSide, traffic: Traffic) -> dict[str, object]:
+    return shared.metrics.values() | {
+        "readlatency": traffic.read_latency,
+        "updatelatency": traffic.updates,
+        "write_commitproc_time_ms": traffic.updates,  # a write waits for its commit and nothing else
+        "quorum_ack_latency": shared.stats.quorum_acks,
+        "ack_latency": dict(sorted(shared.stats.acks.by_peer.items())),
+    }
+
+
+def _disk(db: Database) -> dict[str, object]:
+    log = db.log
+    return {
+        "sync_processor_request_queued": log.appended,
+        "pending_flush_ms": log.pending_ms,
+        "fsynctime": log.flushes,
+        "sync_processor_queue_flush_time_ms": log.flushes,
+        "sync_processor_batch_size": log.batches,
+    }
+
+
+# -- conf, dirs, envi, hash --------------------------------------------------------------------------------------------
+
+
+def _lines(values: Mapping[str, Callable[[], object]]) -> str:
+    """``name=value`` of everything that is known: a folder, or the user's name, may be gone while a server runs."""
+    lines = []
+    for name, value in values.items():
+        try:
+            lines.append(f"{name}={printable(str(value()))}\n")
+        except (OSError, RuntimeError, KeyError):
+            continue
+    return "".join(lines)
+
+
+def configuration(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``conf``: the settings, and the ensemble's configuration that is in force.
+
+    A leader names learners that it does not list, if there are any.
+    """
+    config, (data, logs) = shared.config, shared.folders
+    yield _lines(
+        {
+            "clientPort": lambda: _port(shared, secure=False),
+            "secureClientPort": lambda: _port(shared, secure=True),
+            "dataDir": (config.data_dir / DATA_FOLDER).absolute,
+            "dataDirSize": data.used_bytes,
+            "dataLogDir": (config.data_log_dir / DATA_FOLDER).absolute,
+            "dataLogSize": logs.used_bytes,
+        }
+    )
+    values: dict[str, object] = {
+        "tickTime": config.tick_time_ms,
+        "maxClientCnxns": config.limits.connections_per_ip_max,
+        "minSessionTimeout": config.min_session_timeout_ms,
+        "maxSessionTimeout": config.max_session_timeout_ms,
+        "clientPortListenBacklog": config.client_listen_backlog,
+        "serverId": config.my_id,
+    }
+    if config.peers:
+        values |= _quorum_values(shared)
+        if shared.stats.unreached:
+            values["unreachedVoters"] = ",".join(map(str, shared.stats.unreached))
+        if shared.stats.slow_links:
+            values["slowVoters"] = ",".join(map(str, sorted(shared.stats.slow_links)))
+    if config.peers and isinstance(service, LeaderService):
+        learners = sorted((service.followers.keys() | service.observers.keys()) - shared.membership().members.keys())
+        if unlisted := [sid for sid in learners if 0 <= sid <= SID_MAX]:  # Others are guests, such as a backup.
+            values["unlistedLearners"] = ",".join(map(str, unlisted))
+    yield "".join(f"{name}={value}\n" for name, value in values.items())
+    if config.peers:
+        yield f"membership: \n{shared.membership().text()}"
+
+
+def _port(shared: ClientSide, *, secure: bool) -> int:
+    addresses = shared.client_addresses()
+    return next((it.port for it in addresses if it.scheme in (("tls",) if secure else ("tcp", "memory"))), -1)
+
+
+def _quorum_values(shared: ClientSide) -> dict[str, object]:
+    config = shared.config
+    values: dict[str, object] = {
+        "initLimit": config.init_limit_ticks,
+        "syncLimit": config.sync_limit_ticks,
+        "electionAlg": 3,
+    }
+    membership = shared.membership()
+    me = membership.members.get(config.my_id)
+    if me is not None:
+        values["electionPort"] = me.election.rpartition(":")[2]
+        values["quorumPort"] = me.quorum.rpartition(":")[2]
+    return values | {"peerType": int(me is None or config.my_id not in membership.voters)}
+
+
+def directories(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``dirs``; a folder that is gone has 0 bytes."""
+    del service
+    for name, folder in zip(("datadir_size", "logdir_size"), shared.folders, strict=True):
+        try:
+            size = folder.used_bytes()
+        except OSError:
+            size = 0
+        yield f"{name}: {size}\n"
+
+
+def environment(shared: ClientSide) -> str:
+    """``envi``: what of ZooKeeper's list there is without a JVM."""
+    del shared
+    system = platform.uname()
+    return "Environment:\n" + _lines(
+        {
+            "zookeeper.version": lambda: VERSION,
+            "host.name": lambda: system.node,
+            "python.version": platform.python_version,
+            "trio.version": lambda: trio.__version__,
+            "os.name": lambda: system.system,
+            "os.arch": lambda: system.machine,
+            "os.version": lambda: system.release,
+            "user.name": process_user,
+            "user.home": lambda: Path("~").expanduser(),
+            "user.dir": Path.cwd,
+        }
+    )
+
+
+def process_user() -> str:
+    """The user that runs this server."""
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # a container may run as a number without a name
+        return str(os.getuid())
+
+
+def digests(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``hash``: the tree's digest at every 128th transaction; equal on all peers, or their trees differ."""
+    del shared
+    yield "".join(f"{zxid:x}: {_signed(digest)}\n" for zxid, digest in service.db.digests.history)
+
+
+def _signed(digest: int) -> int:
+    """As Java writes 64 bits."""
+    return digest if digest < 1 << 63 else digest - (1 << 64)
+
+
+_OPERATIONS: Final[Mapping[int | None, str]] = {
+    Op.CREATE_SESSION: "SESS",
+    Op.PING: "PING",
+    Op.MULTI: "MULT",
+    Op.MULTI_READ: "MLTR",
+    Op.CREATE: "CREA",
+    Op.CREATE2: "CREA",
+    Op.CREATE_TTL: "CREA",
+    Op.CREATE_CONTAINER: "CREA",
+    Op.DELETE: "DELE",
+    Op.DELETE_CONTAINER: "DELE",
+    Op.SET_DATA: "SETD",
+    Op.RECONFIG: "RECO",
+    Op.SET_ACL: "SETA",
+    Op.CLOSE_SESSION: "CLOS",
+    Op.SYNC: "SYNC",
+    Op.CHECK: "CHEC",
+    Op.EXISTS: "EXIS",
+    Op.GET_DATA: "GETD",
+    Op.SET_WATCHES: "SETW",
+    Op.SET_WATCHES2: "STW2",
+    Op.ADD_WATCH: "ADDW",
+    Op.GET_ACL: "GETA",
+    Op.GET_CHILDREN: "GETC",
+    Op.GET_CHILDREN2: "GETC",
+    Op.GET_ALL_CHILDREN_NUMBER: "GETACN",
+    Op.CHECK_WATCHES: "CHKW",
+    Op.REMOVE_WATCHES: "REMW",
+    Op.WHO_AM_I: "HOMI",
+    Op.GET_EPHEMERALS: "GETE",
+}
+
+
+# -- cons, crst, srst --------------------------------------------------------------------------------------------------
+
+
+def connections(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``cons``: every connection with all that is known of it."""
+    del service
+    for client in shared.clients():
+        yield f"{brief(client)}{_session(shared, client)})\n"
+    yield "\n"
+
+
+def _session(shared: ClientSide, client: Client) -> str:
+    if not client.session:
+        return ""
+    traffic = total([client.traffic] if client.before is None else [client.before, client.traffic])
+    latency = traffic.latency
+    # Only of requests that waited for a while is it known how long.
+    waited = traffic.updates if client.last_op in WRITES else traffic.reads
+    parts: dict[str, object] = {
+        "sid": hexadecimal(client.session),
+        "lop": _OPERATIONS.get(client.last_op, "NA"),
+        "est": shared.wall_ms() - int((shared.clock() - client.since) * 1000),
+        "to": client.timeout_ms,
+    }
+    if client.last_xid >= 0:
+        parts["lcxid"] = f"{client.last_xid:#x}"
+    parts |= {
+        "lzxid": hexadecimal(client.last_zxid),
+        "lresp": int(client.responded * 1000),
+        "llat": int(waited.last),
+        "minlat": int(latency.min),
+        "avglat": int(latency.average),
+        "maxlat": int(latency.max),
+    }
+    return "".join(f",{name}={value}" for name, value in parts.items())
+
+
+def reset_connections(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``crst``: reset the numbers of ``cons``, not those of the server."""
+    del service
+    for client in shared.connected():
+        shared.stats.gone.add(client.traffic)
+        client.before = None
+        client.begin_counting()
+        client.forget_last()
+        yield ""
+    yield "Connection stats reset.\n"
+
+
+def reset_server(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``srst``: reset the numbers of the server, not those of ``cons``."""
+    shared.stats.reset()
+    shared.metrics.reset()
+    service.db.log.begin_counting()
+    for client in shared.connected():
+        client.before = total([client.before or Traffic(), client.traffic])
+        client.begin_counting()
+        yield ""
+    yield "Server stats reset.\n"
+
+
+# -- dump --------------------------------------------------------------------------------------------------------------
+
+
+def dump(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``dump``: sessions, the owners of ephemerals, connections."""
+    tree = service.tree
+    yield "SessionTracker dump:\n"
+    yield from _sessions(shared, service)
+    yield f"ephemeral nodes dump:\nSessions with Ephemerals ({len(tree.ephemerals)}):\n"
+    for session, paths in list(tree.ephemerals.items()):
+        yield f"{hexadecimal(session)}:\n"
+        for path in sorted(paths) if len(paths) <= FEW_MAX else list(paths):
+            yield f"\t{printable(path)}\n"
+    yield "Connections dump:\n"
+    yield from _connections(shared)
+
+
+def _sessions(shared: ClientSide, service: Service) -> Iterator[str]:
+    deadlines = service.session_deadlines()
+    if service.local is not None:
+        yield "Local "
+        yield from _session_sets(shared, service.local.deadlines())
+        if deadlines is not None:
+            yield "Global "
+    if deadlines is not None:
+        yield from _session_sets(shared, deadlines)
+        return
+    sessions = service.tree.sessions
+    yield f"Global Sessions({len(sessions)}):\n"
+    for session, timeout_ms in sorted(sessions.items()) if len(sessions) <= FEW_MAX else list(sessions.items()):
+        yield f"{hexadecimal(session)}\t{timeout_ms}ms\n"
+
+
+def _session_sets(shared: ClientSide, deadlines: Mapping[int, list[int]]) -> Iterator[str]:
+    return _sets(shared, "Session", deadlines)
+
+
+def _connections(shared: ClientSide) -> Iterator[str]:
+    """Connections by when they time out: those of a session with it, others when they have not asked for one."""
+    sets: dict[int, list[str]] = {}
+    for client in shared.clients():
+        patience_ms = client.timeout_ms if client.session else shared.limits.client_sessionless_ms
+        last_s = max(client.since, client.responded)
+        line = f"ip: /{client.address} sessionId: {hexadecimal(client.session)}"
+        sets.setdefault(int(last_s * 1000) + patience_ms, []).append(line)
+        yield ""
+    yield from _sets(shared, "Connections", sets)
+
+
+def _sets(shared: ClientSide, what: str, sets: Mapping[int, Sequence[str | int]]) -> Iterator[str]:
+    """What expires, by when: keys are milliseconds of the clock."""
+    wall_ms, clock_ms = shared.wall_ms(), int(shared.clock() * 1000)
+    yield f"{what} Sets ({len(sets)})/({sum(map(len, sets.values()))}):\n"
+    for due, members in sorted(sets.items()):
+        yield f"{len(members)} expire at {_date(wall_ms + due - clock_ms)}:\n"
+        for member in members:
+            yield f"\t{member if isinstance(member, str) else hexadecimal(member)}\n"
+
+
+def _date(wall_ms: int) -> str:
+    return datetime.fromtimestamp(wall_ms / 1000, UTC).strftime("%a %b %d %H:%M:%S UTC %Y")
+
+
+# -- wchs, wchc, wchp: of data watches only, as in ZooKeeper -----------------------------------------------------------
+
+
+def summary(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``wchs``."""
+    del shared
+    table = service.tree.watches.data
+    yield f"{table.watchers()} connections watching {len(table.by_path)} paths\nTotal watches:{table.count}\n"
+
+
+def by_session(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``wchc``."""
+    del shared
+    for watcher, paths in service.tree.watches.data.walk():
+        yield f"{_holder(watcher)}\n"
+        for path in paths:
+            yield f"\t{printable(path)}\n"
+    yield "\n"
+
+
+def by_path(shared: ClientSide, service: Service) -> Iterator[str]:
+    """``wchp``. ``walk`` gives a path once for each watcher; it is listed with the first."""
+    del shared
+    table = service.tree.watches.data
+    for watcher, paths in table.walk():
+        for path in paths:
+            if table.first_at(path) is watcher:
+                yield f"{printable(path)}\n"
+                for holder in table.all_at(path):
+                    yield f"\t{_holder(holder)}\n"
+            else:
+                yield ""
+    yield "\n"
+
+
+def _holder(watcher: Watcher) -> str:
+    return hexadecimal(watcher.session) if isinstance(watcher, Client) else "0x0"
+
+
+# -- The table of words ------------------------------------------------------------------------------------------------
+
+NOT_SERVING: Final = "This ZooKeeper instance is not currently serving requests\n"
+_MASK_BYTES: Final = 8
+
+WORDS: Final = frozenset(word.encode() for word in FOUR_LETTER_WORDS)
+"""The words this server knows; anything else on a new connection is the length of a ConnectRequest."""
+
+
+def answer(shared: ClientSide, word: str, service: Service | None, *, ip: str = "", mask: bytes = b"") -> Iterator[str]:
+    """The reply to ``word``, which a caller at ``ip`` asks, given the service of the present role (none while looking).
+
+    It comes in pieces, each of which takes a moment at most; an empty one is a pause. ``mask`` is what came after the
+    word, which stmk takes.
+    """
+    refused = refusal(shared.config, word, ip)
+    if refused:
+        yield refused
+    elif word == "isro":
+        yield "null" if service is None else "ro" if service.read_only else "rw"
+    elif word == "stmk":
+        if len(mask) >= _MASK_BYTES:
+            shared.trace_mask = int.from_bytes(mask[:_MASK_BYTES], "big", signed=True)
+            yield _trace_mask(shared)
+    elif word in _ALWAYS:
+        yield _ALWAYS[word](shared)
+    elif service is None:
+        # A hanging disk ends a peer's role, so this is the only answer that can name it.
+        hangs_ms = shared.metrics.hanging_flush_ms() if word == "mntr" else 0
+        yield f"{NOT_SERVING}zk_pending_flush_ms\t{hangs_ms}\n" if hangs_ms else NOT_SERVING
+    elif word == "stat":
+        yield from statistics(shared, service, names_clients=names_clients(shared.config, ip))
+    else:
+        yield from _SERVING[word](shared, service)
+
+
+def _imok(shared: ClientSide) -> str:
+    del shared
+    return "imok"
+
+
+def _trace_mask(shared: ClientSide) -> str:
+    """Kept for callers that set it: what this server logs is up to ``--log-level``."""
+    return str(shared.trace_mask)
+
+
+_ALWAYS: Final[Mapping[str, Callable[[ClientSide], str]]] = {
+    "ruok": _imok,
+    "gtmk": _trace_mask,
+    "envi": environment,
+}
+"""Words that are answered whether the peer serves or not."""
+
+_SERVING: Final[Mapping[str, Callable[[ClientSide, Service], Iterable[str]]]] = {
+    "conf": configuration,
+    "cons": connections,
+    "crst": reset_connections,
+    "dirs": directories,
+    "dump": dump,
+    "hash": digests,
+    "mntr": monitor,
+    "srst": reset_server,
+    "srvr": server,
+    "wchc": by_session,
+    "wchp": by_path,
+    "wchs": summary,
+}
+"""Words that need a service."""

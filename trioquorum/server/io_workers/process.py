@@ -1,0 +1,225 @@
+"""What a front runs: clients' sockets on one side, the peer on the other, bytes between them.
+
+It ends when the peer does, and then all its connections do. Signals are the peer's business.
+"""
+
+import contextlib
+import gc
+import select
+import signal
+import socket
+from collections import deque
+from typing import Final
+
+from trioquorum.server.io_workers import records
+
+_BROKEN: Final = select.EPOLLHUP | select.EPOLLERR
+
+
+class HeldSocket:
+    """A client's socket."""
+
+    __slots__ = ("closing", "ended", "fd", "interest", "number", "room", "sock", "taken", "unsent")
+
+    def __init__(self, number: int, sock: socket.socket) -> None:
+        self.number = number
+        self.sock = sock
+        self.fd = sock.fileno()  # −1 once it is closed
+        self.ended = False
+        self.interest: int = select.EPOLLIN
+        self.room = records.WINDOW_BYTES  # for what the client sends
+        self.unsent: deque[bytes] = deque()
+        self.taken = 0  # by the client, and not reported to the peer yet
+        self.closing = False
+
+
+class Front:
+    """Moves bytes until the peer is gone. ``intake`` brings sockets, ``peer`` everything else.
+
+    A connection that the peer has closed ends when its client takes nothing of the last bytes for ``stuck_ms``.
+    """
+
+    def __init__(self, peer: socket.socket, intake: socket.socket, stuck_ms: int) -> None:
+        self._peer = peer
+        self._intake = intake
+        self._stuck_ms = stuck_ms
+        intake.setblocking(False)
+        self._splitter = records.RecordSplitter()
+        self._epoll = select.epoll()
+        self._by_fd: dict[int, HeldSocket] = {}
+        self._by_number: dict[int, HeldSocket] = {}
+        self._out: list[bytes] = []
+
+    def run(self) -> None:
+        """Until the peer closes its end. The first record says that this front is there."""
+        peer, intake, epoll, by_fd = self._peer.fileno(), self._intake.fileno(), self._epoll, self._by_fd
+        epoll.register(peer, select.EPOLLIN)
+        epoll.register(intake, select.EPOLLIN)
+        self._out.append(records.HEADER.pack(0, records.TAKEN, 0))
+        while True:
+            self._flush()
+            for fd, mask in epoll.poll():
+                held = by_fd.get(fd)
+                if held is not None:
+                    self._ready(held, mask)
+                elif (fd == peer and not self._receive_records()) or (fd == intake and not self._receive_sockets()):
+                    return
+
+    def _flush(self) -> None:
+        """Send the peer what this round gave. It never waits for a front, so this ends."""
+        if self._out:
+            out, self._out = self._out, []
+            with contextlib.suppress(OSError):  # If the peer is gone, ``_receive_records`` notices.
+                self._peer.sendall(b"".join(out))
+
+    def _queue_record(self, held: HeldSocket, kind: int, size: int) -> None:
+        self._out.append(records.HEADER.pack(held.number, kind, size))
+
+    # From the peer
+
+    def _receive_sockets(self) -> bool:
+        """Take over the sockets that the peer has handed on; false if it is gone."""
+        while True:
+            try:
+                data, files, _, _ = socket.recv_fds(self._intake, records.NUMBER_BYTES, 1)
+            except BlockingIOError:
+                return True
+            except OSError:
+                return False
+            if not data:
+                return False
+            number = int.from_bytes(data, "big")
+            if not files:  # too many open files
+                self._out.append(records.HEADER.pack(number, records.LOST, 0))
+                continue
+            sock = socket.socket(fileno=files[0])
+            sock.setblocking(False)
+            held = HeldSocket(number, sock)
+            self._by_fd[held.fd] = self._by_number[number] = held
+            self._epoll.register(held.fd, select.EPOLLIN)
+
+    def _receive_records(self) -> bool:
+        """What the peer says; false if it is gone."""
+        try:
+            data = self._peer.recv(records.RECEIVE_BYTES, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            return True
+        except OSError:
+            return False
+        if not data:
+            return False
+        for number, kind, size, payload in self._splitter.feed(data):
+            held = self._by_number.get(number)
+            if held is None:
+                # Its socket came first, but on another way; or its client has left.
+                self._receive_sockets()
+                held = self._by_number.get(number)
+                if held is None:
+                    continue
+            if kind == records.DATA:
+                held.unsent.append(payload)
+                if len(held.unsent) == 1:
+                    self._send(held)
+            elif kind == records.TAKEN:
+                held.room += size
+                self._set_interest(held)
+            elif kind == records.CLOSE:
+                if held.unsent:
+                    held.closing = True
+                    held.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, self._stuck_ms)
+                    self._set_interest(held)
+                else:
+                    self._close(held)
+        return True
+
+    # To and from clients
+
+    def _send(self, held: HeldSocket) -> None:
+        """Give the kernel what it takes."""
+        unsent, waited = held.unsent, bool(held.interest & select.EPOLLOUT)
+        while unsent:
+            data = unsent[0]
+            try:
+                sent = held.sock.send(data)
+            except BlockingIOError:
+                break
+            except OSError:
+                self._lose(held)
+                return
+            held.taken += sent
+            if sent < len(data):
+                unsent[0] = data[sent:]
+                break
+            unsent.popleft()
+        if held.taken >= records.ACK_BYTES or (waited and held.taken):
+            self._queue_record(held, records.TAKEN, held.taken)
+            held.taken = 0
+        if held.closing and not unsent:
+            self._close(held)
+        elif waited or unsent:
+            self._set_interest(held)
+
+    def _ready(self, held: HeldSocket, mask: int) -> None:
+        if mask & select.EPOLLOUT:
+            self._send(held)
+        if mask & _BROKEN:
+            # What had come before that is in the kernel's buffer. Or it was another socket that broke, in this round.
+            while held.fd >= 0 and self._receive(held):
+                pass
+            if held.ended:
+                self._lose(held)
+        elif mask & select.EPOLLIN and held.fd >= 0:
+            self._receive(held)
+
+    def _receive(self, held: HeldSocket) -> bool:
+        """Pass on what the client sent; false if there is nothing more."""
+        try:
+            data = held.sock.recv(records.DATA_BYTES)
+        except BlockingIOError:
+            return False
+        except OSError:
+            self._lose(held)
+            return False
+        if not data:
+            self._queue_record(held, records.ENDED, 0)
+            held.ended = True
+            self._set_interest(held)
+            return False
+        self._queue_record(held, records.DATA, len(data))
+        self._out.append(data)
+        held.room -= len(data)
+        if held.room <= 0:
+            self._set_interest(held)
+        return True
+
+    def _set_interest(self, held: HeldSocket) -> None:
+        interest: int = 0 if held.room <= 0 or held.ended or held.closing else select.EPOLLIN
+        if held.unsent:
+            interest |= select.EPOLLOUT
+        if interest != held.interest:
+            held.interest = interest
+            self._epoll.modify(held.fd, interest)
+
+    def _lose(self, held: HeldSocket) -> None:
+        """The connection is gone, unless that is known already."""
+        if held.fd >= 0:
+            self._queue_record(held, records.LOST, 0)
+            self._close(held)
+
+    def _close(self, held: HeldSocket) -> None:
+        fd, held.fd = held.fd, -1
+        self._epoll.unregister(fd)
+        del self._by_fd[fd], self._by_number[held.number]
+        held.unsent.clear()
+        # The kernel forgets the last replies if something is unread.
+        with contextlib.suppress(OSError):
+            held.sock.recv(records.DATA_BYTES)
+        held.sock.close()
+
+
+def main(peer: int, intake: int, stuck_ms: int) -> None:
+    """Run a front on two sockets that the peer has left open for it."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    gc.disable()  # there are no cycles
+    Front(socket.socket(fileno=peer), socket.socket(fileno=intake), stuck_ms).run()

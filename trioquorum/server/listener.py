@@ -1,0 +1,199 @@
+"""A client port for plain sockets: accepts connections, and serves them or passes them to a front.
+
+A connection that ``Admission`` accepts goes to the first of these that takes it: TLS (``greet``), a front
+(``hand_on``), or this process (``server/sockets.py``). The listening socket belongs to ``ClientPorts``, and stays bound
+when the role of the peer changes.
+"""
+
+import errno
+import math
+import os
+import resource
+import select
+import socket
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from trioquorum.events import ClientRefused
+from trioquorum.pipeline.service import Service
+from trioquorum.polling.dispatch import PolledSockets
+from trioquorum.polling.poller import polled_sockets, run
+from trioquorum.server.addresses import plain_ip
+from trioquorum.server.admission import ClientSide
+from trioquorum.server.sockets import Polled, Sockets
+
+# One task for plain client sockets, a batch per wake-up (design §2.5).
+#
+# A Trio task wake-up costs as much as ten requests, so the poller reads every ready socket, lets the service finish the
+# whole batch, then sends once per connection. Cancelling the task closes all its connections.
+
+SWEEP_S = 1.0
+CHECKED_AT_ONCE = 500
+
+
+class ServedSockets:
+    """Serves ``sockets`` while one role lasts. Subclasses add them: ``Port`` accepts, ``FrontPort`` asks the fronts."""
+
+    sockets: Sockets
+
+    def __init__(self, service: Service | None, shared: ClientSide) -> None:
+        self._service = service
+        self._shared = shared
+
+    def attach(self, polled: PolledSockets) -> Polled:
+        """Called first, with what polls for this task. Returns what polls the sockets of clients."""
+        return polled
+
+    def send(self) -> None:
+        """Send what the batch produced."""
+        self.sockets.flush()
+
+    def after_sweep(self) -> None:
+        """Once a second."""
+
+    def detach(self) -> None:
+        """All connections are closed."""
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve until cancelled."""
+        service, shared = self._service, self._shared
+        with polled_sockets(self.send if service is None else service.flush) as polled:
+            self.sockets = sockets = Sockets(service, shared, self.attach(polled))
+            shared.connections.append(sockets.by_fd)
+            if service is not None:
+                service.outputs.append(self.send)
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._sweep, name="idle connections")
+                    task_status.started()
+                    await run(polled)
+            finally:
+                with trio.CancelScope(shield=True):
+                    await self._drop_all()
+                self.detach()
+                if service is not None:
+                    service.outputs.remove(self.send)
+                shared.connections.remove(sockets.by_fd)
+
+    async def _drop_all(self) -> None:
+        for index, client in enumerate(list(self.sockets.by_fd.values()), 1):
+            self.sockets.drop(client)
+            if not index % CHECKED_AT_ONCE:
+                await trio.lowlevel.checkpoint()
+        self.send()
+        await trio.lowlevel.checkpoint()
+
+    async def _sweep(self) -> None:
+        """Drop clients that are silent for too long or take no last replies."""
+        sessionless_s = self._shared.limits.client_sessionless_ms / 1000
+        swept_at, awake_since = trio.current_time(), -math.inf
+        while True:
+            await trio.sleep(SWEEP_S)
+            now = trio.current_time()
+            self.sockets.sweep(now)
+            if now - swept_at > 2 * SWEEP_S:
+                awake_since = now  # the process stood still: what clients sent meanwhile waits in their sockets
+            if now // sessionless_s != swept_at // sessionless_s:
+                await self._drop_silent(now, awake_since)
+            swept_at = now
+            self.after_sweep()
+            self.send()
+
+    async def _drop_silent(self, now: float, awake_since: float) -> None:
+        """Drop the connections whose session was silent for its timeout; a few at a time, there may be many."""
+        await trio.lowlevel.checkpoint()
+        for index, client in enumerate(list(self.sockets.by_fd.values()), 1):
+            if client.patience_ends(awake_since) <= now and client.fd >= 0:
+                client.report_timeout()
+                self.sockets.drop(client)
+            if not index % CHECKED_AT_ONCE:
+                await trio.lowlevel.checkpoint()
+
+
+ACCEPTS_PER_WAKE_UP: Final = 64
+FILES_KEPT: Final = 64  # descriptors for logs, snapshots and the peers we know
+_GONE = frozenset({errno.EAGAIN, errno.EINTR, errno.ECONNABORTED, errno.EPROTO})
+
+
+Plain = Callable[[socket.socket, str, str], None]
+"""Takes over a plain connection that was admitted: its socket, name and address."""
+
+Greeter = Callable[[socket.socket, str, str, Plain], None]
+"""Takes over any connection that was admitted, and hands it back if it is a plain one; ends as the port does."""
+
+HandOn = Callable[[socket.socket, str, str], bool]
+"""Takes over a plain connection that was admitted, unless it returns false."""
+
+
+class Port(ServedSockets):
+    """All clients of one listening socket while one role lasts."""
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        service: Service | None,
+        shared: ClientSide,
+        greet: Greeter | None = None,
+        hand_on: HandOn | None = None,
+    ) -> None:
+        """With ``greet`` a connection that was admitted goes there first; ``hand_on`` is offered the plain ones."""
+        super().__init__(service, shared)
+        self._polled: PolledSockets
+        self._listener = listener
+        self._greet = greet
+        self._hand_on = hand_on
+        soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        kept = min(FILES_KEPT + 2 * shared.limits.handshake_links_max, soft // 4)
+        self._descriptor_max = soft - kept if soft != resource.RLIM_INFINITY else math.inf
+
+    def attach(self, polled: PolledSockets) -> PolledSockets:
+        """Accept connections."""
+        self._polled = polled
+        polled.add(self._listener.fileno(), select.POLLIN, self._accept)
+        return polled
+
+    def after_sweep(self) -> None:
+        """Accept again after a shortage."""
+        self._wait_for_callers(select.POLLIN)
+
+    def _accept(self, mask: int) -> None:
+        del mask
+        for _ in range(ACCEPTS_PER_WAKE_UP):
+            try:
+                sock, address = self._listener.accept()
+            except OSError as error:
+                if error.errno not in _GONE:
+                    # Out of descriptors or memory: let the backlog wait until the next sweep.
+                    self._shared.events.emit(ClientRefused(address="?", reason=os.strerror(error.errno or 0)))
+                    self._wait_for_callers(0)
+                return
+            self._admit(sock, address)
+
+    def _admit(self, sock: socket.socket, address: tuple[str, int]) -> None:
+        ip = plain_ip(address[0])
+        name = f"[{ip}]:{address[1]}" if ":" in ip else f"{ip}:{address[1]}"
+        admission = self._shared.admission
+        if sock.fileno() >= self._descriptor_max:
+            # A descriptor's number is the lowest that is free, so few are left.
+            admission.report_refused(name, "too few open files are allowed; raise the limit (ulimit -n, LimitNOFILE)")
+            sock.close()
+            return
+        if not admission.admit(name, ip):
+            sock.close()
+            return
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self._greet is None:
+            self._serve(sock, name, ip)
+        else:
+            self._greet(sock, name, ip, self._serve)
+
+    def _serve(self, sock: socket.socket, name: str, ip: str) -> None:
+        """Serve a plain connection that was admitted."""
+        if self._hand_on is None or not self._hand_on(sock, name, ip):
+            self.sockets.add(sock, name, ip, trio.current_time())
+
+    def _wait_for_callers(self, mask: int) -> None:
+        self._polled.modify(self._listener.fileno(), mask)

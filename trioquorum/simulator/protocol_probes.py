@@ -1,0 +1,444 @@
+"""What a server answers to a whole conversation that comes in one go, most of which no workload says."""
+
+from collections import Counter
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Final
+
+import anyio
+import trio
+
+from trioquorum.client import Client, Dial, connect
+from trioquorum.client.four_letter import read_mntr, read_srvr
+from trioquorum.errors import Code, ConnectFailed, LinkClosed, RequestFailed
+from trioquorum.invariants import InvariantViolation, invariant
+from trioquorum.testing.ensemble import MemoryEnsemble
+from trioquorum.testing.network import CLIENT_PORT, LINK_FRAME_BYTES_MAX, LinkStream, Network, dial_over, node_name
+from trioquorum.transport import Address
+from trioquorum.wire.client import frame
+from trioquorum.wire.jute import Record
+from trioquorum.wire.records import (
+    Acl,
+    AuthRequest,
+    ClientInfo,
+    ConnectRequest,
+    ConnectResponse,
+    CreateRequest,
+    DataResponse,
+    EventType,
+    MultiHeader,
+    Op,
+    PathRequest,
+    PathVersionRequest,
+    PathWatchRequest,
+    Perm,
+    ReplyHeader,
+    RequestHeader,
+    SetWatches,
+    WatcherEvent,
+    WhoAmIResponse,
+    Xid,
+)
+from trioquorum.wire.zxid import hexadecimal
+
+QUESTIONER: Final = "questioner"
+ANSWERED_WITHIN_S: Final = 10.0
+CALLERS_APART_S: Final = 0.2
+"""Servers may take few callers at once."""
+
+NEWCOMER: Final = ConnectResponse(0, 0, 0, bytes(16))
+"""Who has no session yet."""
+
+_SESSION_TIMEOUT_MS: Final = 5_000
+_FRAME_BYTES_MAX: Final = 1 << 20
+
+CONVERSATION_PATH: Final = "/asked"
+GONE: Final = "/asked/gone"
+DATA: Final = b"much" * 17_000
+_ME: Final = b"asker:secret"
+_OPEN: Final = [Acl(Perm.ALL, "world", "anyone")]
+_MANY: Final = [*(Acl(Perm.ALL, "digest", f"other:{number}") for number in range(40)), Acl(Perm.ALL, "auth", "")]
+"""An ACL so long that it is looked up, not walked."""
+
+_READS: Final = 12
+"""So many reads wait behind a write that servers look how much they will tell."""
+
+
+def _part(op: Op, path: str) -> bytes:
+    return MultiHeader(op, False, -1).encode() + PathWatchRequest(path, False).encode()
+
+
+def _create(path: str, data: bytes, acl: list[Acl]) -> bytes:
+    return CreateRequest(path, data, acl, 0).encode()
+
+
+_END: Final = MultiHeader(-1, True, -1).encode()
+_PROOF: Final = AuthRequest(0, "digest", _ME).encode()
+_READ: Final = PathWatchRequest(CONVERSATION_PATH, False).encode()
+
+CONVERSATION: Final[Sequence[tuple[int, int, bytes, Code]]] = (
+    (Xid.AUTH, Op.AUTH, _PROOF, Code.OK),
+    (1, Op.CREATE, _create(CONVERSATION_PATH, DATA, _MANY), Code.OK),
+    *((number, Op.GET_DATA, _READ, Code.OK) for number in range(2, 2 + _READS)),
+    (20, Op.MULTI_READ, _part(Op.GET_DATA, CONVERSATION_PATH) + _part(Op.GET_CHILDREN, GONE) + _END, Code.OK),
+    (21, Op.MULTI_READ, b"no parts", Code.MARSHALLINGERROR),
+    (22, Op.GET_DATA, b"\0", Code.MARSHALLINGERROR),
+    (23, Op.WHO_AM_I, b"", Code.OK),
+    (Xid.SET_WATCHES, Op.SET_WATCHES, SetWatches(0, [GONE], [CONVERSATION_PATH], [GONE]).encode(), Code.OK),
+    (Xid.SET_WATCHES, Op.SET_WATCHES, b"\0", Code.MARSHALLINGERROR),
+    (24, Op.CREATE, _create(GONE, b"", _OPEN), Code.OK),
+    (25, Op.DELETE, PathVersionRequest(GONE, -1).encode(), Code.OK),
+    (26, Op.DELETE, PathVersionRequest(CONVERSATION_PATH, -1).encode(), Code.OK),
+    (27, Op.GET_EPHEMERALS, PathRequest("/").encode(), Code.OK),
+    (28, Op.CLOSE_SESSION, b"", Code.OK),
+)
+"""Numbers, types and bodies of requests, and what becomes of each."""
+
+_EVENTS: Final = (
+    (EventType.NODE_DELETED, GONE),
+    (EventType.NODE_CREATED, CONVERSATION_PATH),
+    (EventType.NODE_DELETED, GONE),
+)
+"""What those are told at once who watched before they were away: first of data, then of nodes, then of children."""
+
+
+async def answer(ensemble: MemoryEnsemble, peer: int, asked: bytes) -> bytes:
+    """Everything that comes until the server hangs up.
+
+    Raises:
+        InvariantViolation: it does not.
+    """
+    address = Address("memory", node_name(peer), CLIENT_PORT)
+    told = b""
+    await trio.sleep(CALLERS_APART_S)
+    with trio.move_on_after(ANSWERED_WITHIN_S):
+        link = await ensemble.network.transport(QUESTIONER).connect(address, frame_bytes_max=_FRAME_BYTES_MAX)
+        async with LinkStream(link) as stream:
+            await stream.send(asked)
+            try:
+                while True:
+                    told += await stream.receive()
+            except anyio.EndOfStream:
+                return told
+    raise InvariantViolation(f"a server hangs up behind its last word: peer={peer} asked={asked!r} answer={told!r}")
+
+
+async def replies(
+    ensemble: MemoryEnsemble, peer: int, held: ConnectResponse, asked: Iterable[tuple[int, int, bytes]]
+) -> tuple[ConnectResponse, list[bytes]]:
+    """The session that a peer gives to whom has ``held``, and each frame that it answers to ``asked``, all at once."""
+    greeting = ConnectRequest(0, 0, _SESSION_TIMEOUT_MS, held.session, held.password).encode() + b"\0"
+    requests = [frame(RequestHeader(xid, op).encode() + body) for xid, op, body in asked]
+    told = await answer(ensemble, peer, frame(greeting) + b"".join(requests))
+    frames = []
+    while told:
+        size = 4 + int.from_bytes(told[:4])
+        frames.append(told[4:size])
+        told = told[size:]
+    return (ConnectResponse.decode_from(frames[0], 0)[0] if frames else NEWCOMER), frames[1:]
+
+
+async def check_conversation(ensemble: MemoryEnsemble, peer: int) -> None:
+    """Say all of ``CONVERSATION`` to a peer.
+
+    Raises:
+        InvariantViolation: it answers something else, or in another order.
+    """
+    _, frames = await replies(ensemble, peer, NEWCOMER, [asked[:3] for asked in CONVERSATION])
+    heads = [ReplyHeader.decode_from(told, 0) for told in frames]
+    events = [told[at:] for told, (head, at) in zip(frames, heads, strict=True) if head.xid == Xid.NOTIFICATION]
+    answers = {head.xid: told[at:] for told, (head, at) in zip(frames, heads, strict=True)}
+    seen = [(head.xid, Code(head.err).name) for head, _ in heads if head.xid != Xid.NOTIFICATION]
+    wanted = [(int(xid), code.name) for xid, _, _, code in CONVERSATION]
+    wrong = [pair for pair in zip(seen, wanted, strict=False) if pair[0] != pair[1]]
+    invariant(seen == wanted, "all is answered, in its order", peer=peer, wrong=wrong[:3], told=len(seen))
+    shown = [(it.type, it.path) for it, _ in (WatcherEvent.decode_from(event, 0) for event in events)]
+    invariant(tuple(shown) == _EVENTS, "who was away is told what has changed", peer=peer, told=shown)
+    _same_reply(peer, "who I am", answers[23], WhoAmIResponse([ClientInfo("digest", "asker")]))
+    data = {DataResponse.decode_from(answers[xid], 0)[0].data for xid in range(2, 2 + _READS)}
+    invariant(data == {DATA}, "data is told as it was written", peer=peer, told=[len(it or b"") for it in data])
+
+
+def _same_reply(peer: int, about: str, told: bytes, expected: Record) -> None:
+    invariant(told == expected.encode(), "a server says what is so", peer=peer, about=about, told=told)
+
+
+# Callers that no server likes: one that says nothing, one that asks for much and hardly reads.
+
+STRANGER: Final = "stranger"
+LASTS_S: Final = 60.0
+ASKS: Final = 1000
+"""How often the slow reader asks before it reads."""
+
+SESSION_TIMEOUT_MS: Final = 10_000
+
+
+async def stay_silent(
+    network: Network, addresses: Sequence[Address], *, lasts_s: float = LASTS_S, node: str = STRANGER
+) -> int:
+    """Connect to these addresses of any port and say nothing for ``lasts_s``; how many servers hung up meanwhile."""
+    hung_up = 0
+
+    async def call(address: Address) -> None:
+        nonlocal hung_up
+        try:
+            link = await network.transport(node).connect(address, frame_bytes_max=LINK_FRAME_BYTES_MAX)
+        except ConnectFailed:
+            await trio.lowlevel.checkpoint()
+            return
+        try:
+            while True:
+                await link.receive()
+        except LinkClosed:
+            hung_up += 1
+        finally:
+            await link.aclose()
+
+    with trio.move_on_after(lasts_s):
+        async with trio.open_nursery() as nursery:
+            for address in addresses:
+                nursery.start_soon(call, address)
+    return hung_up
+
+
+async def read_slowly(
+    network: Network,
+    address: Address,
+    *,
+    path: str = "/",
+    bytes_per_s: int = 10,
+    lasts_s: float = LASTS_S,
+    node: str = STRANGER,
+) -> int:
+    """Open a session at a client port, ask ``ASKS`` times for the data of ``path``, and read a few bytes a second.
+
+    Ends after ``lasts_s``, or when the server hangs up; how many bytes were read.
+    """
+    read = 0
+    with trio.move_on_after(lasts_s):
+        try:
+            link = await network.transport(node).connect(address, frame_bytes_max=LINK_FRAME_BYTES_MAX)
+        except ConnectFailed:
+            await trio.lowlevel.checkpoint()
+            return read
+        async with LinkStream(link) as stream, trio.open_nursery() as nursery:
+            nursery.start_soon(_ask, stream, path)
+            try:
+                while True:
+                    read += len(await stream.receive(bytes_per_s))
+                    await trio.sleep(1.0)
+            except anyio.EndOfStream:
+                nursery.cancel_scope.cancel(reason="the server hung up")
+    return read
+
+
+async def _ask(stream: LinkStream, path: str) -> None:
+    """Ask for a session and then for ``path``, for as long as the server takes it."""
+    asked = PathWatchRequest(path, False).encode()
+    try:
+        await stream.send(frame(ConnectRequest(0, 0, SESSION_TIMEOUT_MS, 0, bytes(16)).encode() + b"\0"))
+        for xid in range(1, ASKS + 1):
+            await stream.send(frame(RequestHeader(xid, Op.GET_DATA).encode() + asked))
+    except anyio.BrokenResourceError:
+        await trio.lowlevel.checkpoint()
+
+
+# What servers at rest say to questions that no workload asks: by four-letter words, and by strange requests.
+
+USERS: Final = MappingProxyType({"questioner": "has a password"})
+"""Of SASL."""
+
+PATH: Final = "/questioned"
+REFUSED: Final = (
+    (1, 77, b"", Code.UNIMPLEMENTED),
+    (Xid.AUTH, Op.AUTH, AuthRequest(0, "x509", b"").encode(), Code.AUTHFAILED),
+)
+"""Requests that end a connection: of no type there is, and with a proof that is none."""
+
+ALL_WORDS_TICK_MS: Final = 2000
+"""Only ensembles with this tick are asked every word: the others would ping a great deal meanwhile."""
+
+AHEAD: Final = 1000
+"""Transactions, or versions: more than there will be."""
+_GOODBYE: Final = (Op.CLOSE_SESSION, Op.CLOSE_SESSION)
+
+
+async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = False) -> None:
+    """Ask every peer; all serve, and no client has a session. ``alone``: it is a standalone server.
+
+    Where requests are ``throttled`` none is sent before the last one is answered.
+
+    Raises:
+        InvariantViolation: an answer is not what it should be.
+    """
+    leader = await ensemble.wait_serving()
+    terms = {peer: term for peer in ensemble.running() if (term := ensemble.peers[peer].established) is not None}
+    roles = Counter(term.role for term in terms.values())
+    if not ensemble.peers[leader].config.leader_serves:
+        del terms[leader]
+    fed = 0
+    for peer, term in terms.items():
+        said = read_srvr(await _word(ensemble, peer, "srvr"))
+        told = read_mntr(await _word(ensemble, peer, "mntr"))  # Last: a container may go at any time.
+        tree = ensemble.peers[peer].database.tree
+        expected: dict[str, object] = dict.fromkeys(_NOTHING, 0)
+        expected |= {"znode_count": len(tree.nodes) + 1, "last_zxid": tree.last_zxid}
+        _same(peer, {"role": said.role}, {"role": "standalone" if alone else term.role})
+        if not alone:
+            expected["quorum_size"] = len(ensemble.peers[leader].configs[0].voters)
+            fed += told.get("synced_observers", 0)
+        if peer == leader and not alone:
+            expected |= {"synced_followers": roles["follower"], "pending_syncs": 0}
+        _same(peer, told, expected)
+    invariant(leader not in terms or fed == roles["observer"], "every observer is fed once", fed=fed, roles=roles)
+    for peer, other in zip(terms, [*terms][1:] + [*terms][:1], strict=True):
+        local = ensemble.peers[peer].config.local_sessions and not alone
+        await _refuses_what_nobody_knows(ensemble, peer, peer if local else other, local=local)
+        await _sends_away_who_is_ahead(ensemble, peer)
+        if not throttled:
+            await check_conversation(ensemble, peer)
+    if terms and ensemble.peers[leader].config.tick_time_ms == ALL_WORDS_TICK_MS:
+        await _tells_of_its_clients(ensemble, max(terms))
+    _same_members(ensemble, terms)
+    await _lets_users_log_in(ensemble)
+    if not alone:
+        await _keeps_its_members(ensemble)
+
+
+def _same_members(ensemble: MemoryEnsemble, peers: Iterable[int]) -> None:
+    """However each came by them: by a commit, in a history that it was sent, or when it joined."""
+    known = {f"peer_{peer}": [config.text() for config in ensemble.peers[peer].configs] for peer in peers}
+    invariant(len({tuple(texts) for texts in known.values()}) == 1, "all peers go by one configuration", **known)
+
+
+_NOTHING: Final = (
+    "outstanding_requests",
+    "watch_count",
+    "ephemerals_count",
+    "global_sessions",
+    "local_sessions",
+)
+
+
+def _same(peer: int, told: Mapping[str, object], expected: Mapping[str, object]) -> None:
+    others = {name: told.get(name) for name, value in expected.items() if told.get(name) != value}
+    wanted = {name: expected[name] for name in others}
+    invariant(not others, "a server tells of itself what is so", peer=peer, told=others, is_so=wanted)
+
+
+async def _word(ensemble: MemoryEnsemble, peer: int, word: str) -> str:
+    return (await answer(ensemble, peer, word.encode())).decode()
+
+
+async def _tells_of_its_clients(ensemble: MemoryEnsemble, peer: int) -> None:
+    """Each word shows the one client of ``peer`` with its watch, also after counters were reset."""
+    async with ensemble.client(peer) as client:
+        await client.create(PATH)
+        await client.get(PATH, watch=lambda _: None)
+        session, me = hexadecimal(client.session), ensemble.peers[peer]
+        shown = {
+            "ruok": "imok",
+            "isro": "rw",
+            "envi": "zookeeper.version=",
+            "conf": f"serverId={me.config.my_id}\n",
+            "dirs": "datadir_size: ",
+            "wchs": "1 connections watching 1 paths\nTotal watches:1\n",
+            "wchc": f"{session}\n\t{PATH}\n",
+            "wchp": f"{PATH}\n\t{session}\n",
+            "crst": "reset",
+            "srst": "reset",
+            "cons": f"sid={session},",
+            "stat": "Clients:\n /",
+            "dump": f"sessionId: {session}\n",
+        }
+        for word, part in shown.items():
+            told = await _word(ensemble, peer, word)
+            invariant(part in told, "a server tells of itself what is so", peer=peer, word=word, lacks=part, told=told)
+        await client.delete(PATH)
+
+
+async def _refuses_what_nobody_knows(ensemble: MemoryEnsemble, peer: int, other: int, *, local: bool) -> None:
+    """What is ``REFUSED`` is answered once, and the connection is over; its session goes on at the ``other`` peer.
+
+    So it is behind a goodbye, and at once where no other peer has to hear of that. Nobody else gets it meanwhile.
+    """
+    await trio.lowlevel.checkpoint()
+    for xid, op, body, code in REFUSED:
+        given, frames = await replies(ensemble, peer, NEWCOMER, [(xid, op, body)])
+        codes = [ReplyHeader.decode_from(told, 0)[0].err for told in frames]
+        refused = given.session != 0 and codes == [code]
+        invariant(refused, "what no server takes is refused once", peer=peer, op=op, session=given.session, codes=codes)
+        thief = ConnectResponse(0, 0, given.session, b"?" * 16)
+        stolen, _ = await replies(ensemble, other, thief, ())
+        rule = "a session is given to nobody without its password"
+        invariant(stolen.session == 0, rule, peer=other, session=given.session, told=stolen.session)
+        again, codes = await _codes(ensemble, other, given, _GOODBYE)
+        # A socket may hand over the second goodbye only after the first has ended the connection.
+        both = not local and codes == [Code.OK, Code.SESSIONEXPIRED]
+        back = again.session == given.session and (both or codes == [Code.OK])
+        rule = "a session goes on at any peer, until its goodbye"
+        invariant(back, rule, given_by=peer, brought_to=other, given=given.session, again=again.session, codes=codes)
+
+
+async def _codes(
+    ensemble: MemoryEnsemble, peer: int, held: ConnectResponse, ops: Iterable[int]
+) -> tuple[ConnectResponse, list[int]]:
+    """The session that a peer gives to whom has ``held``, and what it says to ``ops``, none of which takes anything."""
+    given, frames = await replies(ensemble, peer, held, [(xid, op, b"") for xid, op in enumerate(ops, 1)])
+    return given, [ReplyHeader.decode_from(told, 0)[0].err for told in frames]
+
+
+async def _sends_away_who_is_ahead(ensemble: MemoryEnsemble, peer: int) -> None:
+    """Who has seen what a peer does not have yet must not be told of the past: it asks another one."""
+    ahead = ensemble.peers[peer].database.last_zxid + AHEAD
+    told = await answer(ensemble, peer, frame(ConnectRequest(0, ahead, 5_000, 0, bytes(16)).encode() + b"\0"))
+    invariant(not told, "who has seen more than a server has is sent away", peer=peer, seen=ahead, told=told)
+
+
+async def _lets_users_log_in(ensemble: MemoryEnsemble) -> None:
+    """By SASL, and nobody else as them."""
+    name, password = next(iter(USERS.items()))
+    transport = ensemble.network.transport(QUESTIONER)
+    dials = [dial_over(transport, Address("memory", node_name(peer), CLIENT_PORT)) for peer in ensemble.running()]
+    async with connect(*dials, sasl=(name, password)) as user, ensemble.client() as stranger:
+        await user.create(PATH, b"mine", acl=(Acl(Perm.ALL, "sasl", name),))
+        await stranger.sync(PATH)
+        seen = [await _code_of(client.get(PATH)) for client in (user, stranger)]
+        wrong = [[await _code_of(call) for call in _of_no_version(client)] for client in (user, stranger)]
+    invariant(seen == [Code.OK, Code.NOAUTH], "who logs in is known by the name", name=name, seen=seen)
+    rule = "who may not write is told nothing else"
+    invariant(wrong == [[Code.BADVERSION] * 2, [Code.NOAUTH] * 2], rule, user=wrong[0], stranger=wrong[1])
+    refused = await _code_of(_say_hello(dials, (name, f"not {password}")))
+    invariant(refused is Code.AUTHFAILED, "nobody logs in with a wrong password", name=name, code=refused)
+
+
+def _of_no_version(client: Client) -> Sequence[Awaitable[object]]:
+    """Writes for another version of the node than there is."""
+    return client.set(PATH, b"", AHEAD), client.set_acl(PATH, (Acl(Perm.ALL, "world", "anyone"),), AHEAD)
+
+
+async def _say_hello(dials: Sequence[Dial], user: tuple[str, str]) -> None:
+    async with connect(*dials, sasl=user) as client:
+        await client.sync(PATH)
+
+
+async def _code_of(call: Awaitable[object]) -> Code:
+    await trio.lowlevel.checkpoint()
+    try:
+        await call
+    except RequestFailed as failure:
+        return failure.code
+    return Code.OK
+
+
+async def _keeps_its_members(ensemble: MemoryEnsemble) -> None:
+    """Nobody changes the membership who was not allowed to."""
+    async with ensemble.client() as client:
+        try:
+            await client.reconfig(leaving=[1])
+        except RequestFailed as failure:
+            # One voter is never let go of, whoever asks.
+            if failure.code in (Code.NOAUTH, Code.RECONFIGDISABLED, Code.BADARGUMENTS):
+                return
+            raise
+    raise InvariantViolation("members change by whom is allowed to change them")

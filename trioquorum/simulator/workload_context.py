@@ -1,0 +1,155 @@
+"""What the workloads of a simulated run are given of it."""
+
+import random
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from types import MappingProxyType
+from typing import Protocol
+
+import trio
+
+from trioquorum.client import Client
+from trioquorum.simulator.history import History
+from trioquorum.simulator.nemesis import Nemesis
+from trioquorum.simulator.plan import Plan
+from trioquorum.simulator.workloads import reconfig
+from trioquorum.testing.ensemble import MemoryEnsemble, server_line
+from trioquorum.testing.network import SimulatedNetwork
+from trioquorum.transport import Address
+
+
+class Running(Protocol):
+    """As much of ``simulation.Run`` as workloads need; ``calm``: all faults are over, ``over``: it winds down.
+
+    ``clients`` are those of all sessions that ever began here.
+    """
+
+    plan: Plan
+    history: History
+    network: SimulatedNetwork
+    nemesis: Nemesis
+    clients: dict[int, Client]
+    calm: bool
+    over: bool
+
+    def hears_of_clients(self) -> bool:
+        """Whether a leader knows of clients what their servers know."""
+
+    def join(self, node: str) -> None:
+        """A client's node takes part."""
+
+
+class SimScene:
+    """What a workload is given of the run; see ``workloads.scene.Scene``, and those of ``storm`` and ``quotas``."""
+
+    def __init__(self, name: str, run: Running, ensemble: MemoryEnsemble) -> None:
+        self.rng = random.Random(f"workload/{run.plan.seed}/{name}")
+        self.history = run.history
+        self.pause_s = run.plan.pause_s
+        self.everybody = tuple(ensemble.peers)
+        self._run = run
+        self._ensemble = ensemble
+
+    @property
+    def over(self) -> bool:
+        """Whether the run winds down."""
+        return self._run.over
+
+    @asynccontextmanager
+    async def client(
+        self, name: str, *, session_timeout_ms: int = 10_000, read_only: bool = False
+    ) -> AsyncIterator[Client]:
+        """A session of a client called ``name``, which comes from a node of the same name."""
+        node = f"client-{name}"
+        self._run.join(node)
+        order = list(self._ensemble.peers)
+        self.rng.shuffle(order)
+        async with self._ensemble.client(
+            *order,
+            node=node,
+            session_timeout_ms=session_timeout_ms,
+            observer=self.history.session(name),
+            read_only=read_only,
+        ) as client:
+            self._run.clients[client.session] = client
+            yield client
+
+    def disconnect(self, name: str) -> None:
+        """Break every connection of this client."""
+        self.history.breaks(name)
+        for peer in self._ensemble.peers.values():
+            self._run.network.break_links(f"client-{name}", peer.node)
+
+    def isolate(self, name: str) -> None:
+        """Let nothing of this client through, until ``rejoin``."""
+        for peer in self._ensemble.peers.values():
+            self._run.network.cut(f"client-{name}", peer.node)
+        self.history.part(name)
+
+    def rejoin(self, name: str) -> None:
+        """End ``isolate``."""
+        for peer in self._ensemble.peers.values():
+            self._run.network.heal(f"client-{name}", peer.node)
+        self.history.rejoin(name)
+
+    @property
+    def quotas_enforced(self) -> bool:
+        """Whether servers refuse what a quota has no room for."""
+        return self._run.plan.settings.get("quotas_enforced") is True
+
+    @property
+    def clients_are_heard(self) -> bool:
+        """Whether the leader has known for a while what every server knows of its clients."""
+        return self._run.hears_of_clients()
+
+    @property
+    def has_java(self) -> bool:
+        """Whether some peers pass for ZooKeeper's."""
+        return bool(self._run.plan.java)
+
+    # Membership
+
+    @property
+    def begun(self) -> tuple[int, ...]:
+        """Every peer that was ever started."""
+        return tuple(self._run.nemesis.begun())
+
+    @property
+    def calm(self) -> bool:
+        """Whether all faults are over."""
+        return self._run.calm
+
+    def leader(self) -> int | None:
+        """The leader of the newest epoch."""
+        return self._ensemble.leader()
+
+    def line(
+        self, peer: int, role: reconfig.Role | None = None, ports: Mapping[str, int] = MappingProxyType({})
+    ) -> str:
+        """The server line of ``peer``. A member stays at its address but for one that moves by ``ports``, or when all
+        is calm and all go back, and then only while all know of each other: one that is away meanwhile must find
+        those it knew where they were."""
+        me = self._ensemble.peers[peer].config.me
+        assert me is not None
+        newest = max((other.configs[0] for other in self._ensemble.peers.values()), key=lambda config: config.version)
+        member = newest.members.get(peer)
+        if member is not None and not (self._together(newest.version) and (ports or self.calm)):
+            addresses = {"quorum": member.quorum, "election": member.election}
+            ports = {name: Address.parse(address).port for name, address in addresses.items()}
+        return server_line(peer, role or me.role, ports)
+
+    def _together(self, version: int) -> bool:
+        """Whether every peer that was ever started runs and knows the membership of this version."""
+        peers = [self._ensemble.peers[peer] for peer in self.begun]
+        frozen = self._run.nemesis.frozen
+        return all(peer.running and peer.id not in frozen and peer.configs[0].version == version for peer in peers)
+
+    async def start(self, peer: int) -> None:
+        """Start a peer that is down."""
+        await self._run.nemesis.revive(peer, 0.0)
+
+    async def stop(self, peer: int) -> None:
+        """Stop a peer that runs."""
+        await trio.lowlevel.checkpoint()
+        if self._ensemble.peers[peer].running and peer not in self._run.nemesis.frozen:
+            await self._ensemble.stop(peer)

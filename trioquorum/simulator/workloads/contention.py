@@ -1,0 +1,147 @@
+"""Clients of different peers that all want the same two names in the same moment.
+
+Clients that pause at random hardly ever have two requests under way that touch one znode. Yet that is where a leader
+decides by changes which are not committed, where packets share a frame, and where one transaction fires several watches
+of one connection. So these clients wait for a common start. Some write, some end their session, and some are witnesses:
+the moment that any write is answered they ask their own peer, which has to show it after a sync.
+"""
+
+from collections.abc import Awaitable
+from typing import ClassVar, Final
+
+import trio
+
+from trioquorum.client import Client
+from trioquorum.errors import RequestFailed
+from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.workloads.base import Scene, Workload
+
+BASE: Final = "/rush"
+NAMES: Final = (f"{BASE}/a", f"{BASE}/b")
+CLIENTS: Final = 5
+
+PAUSE_S_MAX: Final = 1.5
+"""Between two starts. These clients are few enough to keep their own pace."""
+
+STEPS_S: Final = (0.0, 0.0005, 0.005, 0.02)
+"""Clients start a few steps apart. A step is about what a packet or a flush takes in some run."""
+
+WRITES: Final = (1, 2, 3)
+"""Of one client at one start."""
+
+WITNESS_S: Final = 0.5
+"""How long a witness follows the answers to others."""
+
+
+class Start:
+    """One common start: its writes all want ``name``, and leave up to three times ``step_s`` after ``go``.
+
+    ``answered`` is set, and replaced, at the end of each.
+    """
+
+    def __init__(self, name: str, step_s: float) -> None:
+        self.name = name
+        self.step_s = step_s
+        self.go = trio.Event()
+        self.answered = trio.Event()
+
+
+class Rush(Workload):
+    """What holds for every history is enough: a model predicts each answer and each event."""
+
+    name = "rush"
+    paths: ClassVar[tuple[str, ...]] = (BASE,)
+
+    def __init__(self, scene: Scene) -> None:
+        super().__init__(scene)
+        self._start = self._next_start()
+        self._owners: dict[str, int] = {}  # The session that last got each name.
+
+    async def run(self) -> None:
+        """The clients, and one task that starts them."""
+        async with trio.open_nursery() as nursery:
+            for number in range(CLIENTS):
+                nursery.start_soon(self.work, f"rush-{number}", self._step)
+            while not self.over:
+                await trio.sleep(self.rng.uniform(0.0, PAUSE_S_MAX))
+                self._start.go.set()
+                self._start = self._next_start()
+            self._start.go.set()
+
+    def _next_start(self) -> Start:
+        return Start(self.rng.choice(NAMES), self.rng.choice(STEPS_S))
+
+    async def pause(self, times: float = 1.0) -> None:
+        """The next start is the pause. Only a client that fails before it gets there needs this one."""
+        await trio.sleep(times * STEPS_S[-1])
+
+    async def _step(self, client: Client) -> None:
+        start = self._start
+        await start.go.wait()
+        if self.over:
+            return
+        if self._owners.get(start.name) == client.session and self.rng.randrange(2):
+            await trio.sleep(start.step_s * self.rng.randrange(4))
+            await client.close()
+        elif self.rng.randrange(3):
+            await _together(*(self._write_soon(client, start) for _ in range(self.rng.choice(WRITES))))
+        else:
+            await self._watch_all(client)
+            with trio.move_on_after(WITNESS_S):
+                while True:
+                    await start.answered.wait()
+                    await client.sync(BASE)
+
+    async def _write_soon(self, client: Client, start: Start) -> None:
+        await trio.sleep(start.step_s * self.rng.randrange(4))
+        try:
+            await self._write(client, start.name)
+        finally:
+            start.answered.set()
+            start.answered = trio.Event()
+
+    async def _write(self, client: Client, name: str) -> None:
+        await trio.lowlevel.checkpoint()
+        match self.rng.randrange(10):
+            case 0 | 1:
+                await client.create(name, ephemeral=True)
+                self._owners[name] = client.session
+            case 2 | 3:
+                await client.transaction().delete(name).create(name, ephemeral=True).commit()
+                self._owners[name] = client.session
+            case 4:
+                await _together(client.delete(name), client.create(name, ephemeral=True))
+            case 5:
+                await client.delete(name, recursive=True)
+            case 6:
+                await client.ensure(f"{name}/below")
+            case 7:
+                await client.transaction().set(BASE, self.unique()).set(name, self.unique()).commit()
+            case _:
+                await client.set(BASE, self.unique())
+
+    async def _watch_all(self, client: Client) -> None:
+        """Nearly every write fires two of these watches."""
+        calls = (client.exists(name, watch=_ignore) for name in (BASE, *NAMES))
+        await _together(*calls, client.get_children2(BASE, watch=_ignore))
+
+    def check(self, truth: Truth) -> None:
+        """What holds for every history is enough."""
+
+
+def _ignore(_: object) -> None:
+    """The history has every event."""
+
+
+async def _together(*calls: Awaitable[object]) -> None:
+    """Have all of these under way at once. What became of them, the history knows."""
+
+    async def one(call: Awaitable[object]) -> None:
+        try:
+            await call
+        except RequestFailed:
+            await trio.lowlevel.checkpoint()
+
+    async with trio.open_nursery() as nursery:
+        for call in calls:
+            nursery.start_soon(one, call)

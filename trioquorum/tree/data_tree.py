@@ -1,0 +1,361 @@
+"""The tree: its nodes, the indexes over them, and the changes that a transaction makes (client-protocol §8.3).
+
+``DataTree`` is the replicated state. ``tree/apply.py`` calls one method for each committed change, and
+``storage/snapshot_format.py`` the ``restore`` methods. Each change also updates the indexes, the quotas and the digest,
+and triggers the watches. ``tree/table.py`` stores the nodes, and ``tree/node.py`` has the layout of one.
+
+Nothing is validated here: the leader has checked versions and ACLs (``tree/prep.py``), and every peer must come to the
+same result. For the same reason a change gets its zxid, time and new version from the transaction.
+
+A change must also be right when it is replayed over a fuzzy snapshot, which may contain it, or later ones, already. So
+a node that exists or is missing is a result code and no exception, the parent's counters are updated even then, and
+they never go back. To stop at such a result would leave this peer with another tree than the others.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
+
+from trioquorum.errors import Code, CorruptSnapshot
+from trioquorum.tree import quotas
+from trioquorum.tree.acl import OPEN_ACL_ID, READ_ACL, AclCache
+from trioquorum.tree.digest import kept_apart
+from trioquorum.tree.node import (
+    INLINE_MAX,
+    PERSISTED,
+    STAT_BYTES,
+    DataAndStat,
+    Node,
+    Owners,
+    WideChildren,
+    client_cversion,
+    data_length,
+    new_record,
+    pzxid_of,
+    restored_record,
+    set_tail,
+    tail_of,
+)
+from trioquorum.tree.paths import CONFIG, QUOTA, ROOT, SYSTEM, parent_of
+from trioquorum.tree.table import NodeTable
+from trioquorum.tree.watches import WatchTables
+from trioquorum.wire.fields import write_buffer
+from trioquorum.wire.records import CONTAINER_OWNER, Acl, Op
+
+_QUOTAS: Final = f"{QUOTA}/"
+
+_DATA_READS: Final = frozenset(map(int, (Op.GET_DATA, Op.MULTI_READ)))
+_CHILDREN_READS: Final = frozenset(map(int, (Op.GET_CHILDREN, Op.GET_CHILDREN2, Op.MULTI_READ)))
+
+MUCH_BYTES: Final = 64 << 10
+"""A thousand answers with less data are no burden."""
+
+
+class DataTree:
+    """All nodes, with every index over them. The four ``/zookeeper`` nodes always exist.
+
+    - ``last_zxid``: the last transaction that is applied as a whole; ``whole`` is false while one is applied in part.
+    - ``ephemerals`` by session, ``containers`` and ``ttls``: the paths of such nodes. ``owners`` reads from a node's
+      ephemeralOwner which kind it is.
+    - ``quotas``: the paths that have one.
+    - ``data_bytes``: the length of all paths and data.
+    - ``long_reads``: opcodes whose answers may be long, because a node had much data or many children. They are
+      answered in slices.
+
+    Two values are computed in slices before a long change, which then finds them here: ``counted`` is what lies below
+    the node whose quota is created next, and ``summed`` the checksum of the next node's path and data, or −1.
+    """
+
+    __slots__ = (
+        "acls",
+        "containers",
+        "counted",
+        "data_bytes",
+        "ephemerals",
+        "keeps_digest",
+        "last_zxid",
+        "long_reads",
+        "nodes",
+        "owners",
+        "quotas",
+        "sessions",
+        "summed",
+        "ttls",
+        "watches",
+        "whole",
+    )
+
+    def __init__(self, *, keeps_digest: bool = True, emulates_353: bool = False) -> None:
+        self.keeps_digest = keeps_digest
+        self.owners = Owners(emulates_353=emulates_353)
+        self.watches = WatchTables()
+        self.clear()
+        self.restore_node(ROOT, b"", OPEN_ACL_ID, bytes(PERSISTED.size))
+        self.finish_restore()
+
+    def clear(self) -> None:
+        """Make room for a snapshot: no node at all, not even the root. Watches stay."""
+        self.nodes = NodeTable(self.owners, keeps_digest=self.keeps_digest)
+        self.acls = AclCache()
+        self.ephemerals: dict[int, set[str]] = {}
+        self.containers: set[str] = set()
+        self.ttls: set[str] = set()
+        self.quotas: set[str] = set()
+        self.sessions: dict[int, int] = {}
+        self.counted: quotas.Counted | None = None
+        self.summed = -1
+        self.last_zxid = 0
+        self.whole = True
+        self.long_reads: set[int] = set()
+        self.data_bytes = 0
+
+    @property
+    def digest(self) -> int:
+        """Digest of all nodes as they are (disk-format §7); 0 unless ``keeps_digest`` is set."""
+        return self.nodes.digest
+
+    # Restoring
+
+    def restore_node(self, path: str, data: bytes | None, acl: int, persisted: bytes) -> None:
+        """Take over one node of a snapshot, parents first; ``persisted`` is its 60 bytes. ``""`` is the root.
+
+        All ACLs of the snapshot come before the first node (``acls.restore``).
+
+        Raises:
+            CorruptSnapshot: its parent was not there before it, or it was.
+        """
+        path = path or ROOT
+        parent = None
+        if path != ROOT:
+            parent = self.nodes.parent(path)
+            if parent is None:
+                raise CorruptSnapshot(f"{path} has no parent")
+        self.acls.restore_use(acl)
+        owner: int = read_i64_be(persisted, 44)
+        record = restored_record(data, persisted, self.owners.session_of(owner) if owner else 0)
+        if isinstance(record, DataAndStat):
+            record = self._with_data(path, record.data, record.stat)
+        if not self.nodes.add(parent, path, Node(record, acl, None, owner, read_i32_be(persisted, 36))):
+            raise CorruptSnapshot(f"{path} is there twice")
+        self._count_added(parent, path, len(data) if data else 0, owner)
+
+    def finish_restore(self) -> None:
+        """End of a snapshot: add what old ones lack, finish stats, drop unused ACLs, count quotas, compute the digest.
+
+        Raises:
+            CorruptSnapshot: there is no root.
+        """
+        if ROOT not in self.nodes:
+            raise CorruptSnapshot("the snapshot has no root")
+        for path in (SYSTEM, QUOTA, CONFIG):
+            if path not in self.nodes:
+                self.restore_node(path, b"", OPEN_ACL_ID, bytes(PERSISTED.size))
+                if path == CONFIG:
+                    self.set_acl(path, READ_ACL, -1)
+        for parent in self.nodes.parents():
+            _restat(parent, pzxid_of(parent))
+        self.acls.drop_unused()
+        quotas.load(self.nodes, self.quotas)
+
+    # Changes, one per kind of transaction; each returns a result code
+
+    def create(
+        self,
+        path: str,
+        data: bytes | None,
+        acl: Sequence[Acl] | None,
+        owner: int,
+        parent_cversion: int,
+        zxid: int,
+        time_ms: int,
+    ) -> int:
+        """Add a node; its parent takes ``parent_cversion`` (−1: its own + 1) and the zxid if that is larger."""
+        nodes = self.nodes
+        parent = nodes.parent(path)
+        if parent is None:
+            return Code.NONODE
+        # The ACL is in the map before the node is in the tree: a snapshot writes them in this order.
+        acl_id = self.acls.acquire(acl)
+        length = len(data) if data else 0
+        if owner or length > INLINE_MAX:
+            record = new_record(data, zxid, time_ms, self.owners.session_of(owner))
+            if isinstance(record, DataAndStat):
+                record = self._with_data(path, record.data, record.stat)
+            is_new = nodes.add(parent, path, Node(record, acl_id, None, owner))
+        else:
+            is_new = nodes.add_new(parent, path, data, acl_id, zxid, time_ms)
+        parent_path = parent_of(path)
+        if not is_new:
+            # Replay over a fuzzy snapshot: the node has been there, its ACL and its parent's counters may be older.
+            existing = nodes[path]
+            self.acls.release(existing.acl)
+            existing.acl = acl_id
+            nodes.changed(path, existing)
+            self._update_parent(parent_path, parent, parent_cversion, zxid)
+            return Code.NODEEXISTS
+        self._count_added(parent, path, length, owner)
+        self._update_parent(parent_path, parent, parent_cversion, zxid)
+        if self.quotas or path.startswith(_QUOTAS):
+            quotas.created(nodes, self.quotas, path, length, self.counted)
+        watches = self.watches
+        if watches.data.by_path or watches.child.by_path:
+            watches.created(path, parent_path, zxid, self.acls.get(acl_id), self.acls.get(parent.acl))
+        return 0
+
+    def delete(self, path: str, zxid: int, *, more: bool = False) -> int:
+        """Remove a node; its parent takes the zxid if that is larger, with the last one if ``more`` siblings follow."""
+        nodes = self.nodes
+        parent = nodes.parent(path)
+        if parent is None:
+            return Code.NONODE
+        node = nodes.get(path)
+        if node is not None:
+            if node.children is not None:
+                self._drop_below(node)  # Replay over a fuzzy snapshot: these were made later and will be made again.
+            self._remove_node(parent, path, node)
+        parent_path = parent_of(path)
+        if not more:
+            _restat(parent, max(zxid, pzxid_of(parent)))
+            nodes.changed(parent_path, parent)
+        if node is None:
+            return Code.NONODE
+        watches = self.watches
+        if watches.data.by_path or watches.child.by_path:
+            watches.deleted(path, parent_path, zxid, self.acls.get(node.acl), self.acls.get(parent.acl))
+        self.acls.release(node.acl)
+        return 0
+
+    def set_data(self, path: str, data: bytes | None, version: int, zxid: int, time_ms: int) -> int:
+        """Replace a node's data; ``version`` is the new one."""
+        node = self.nodes.get(path)
+        if node is None:
+            return Code.NONODE
+        tail = tail_of(node)
+        at = len(tail) - STAT_BYTES
+        length = len(data) if data else 0
+        grown: int = length - read_i32_be(tail, at + 52)
+        if grown:
+            self.data_bytes += grown
+            if self.quotas:
+                quotas.resized(self.nodes, self.quotas, path, grown)
+        out = BytesWriter()
+        if length <= INLINE_MAX:
+            write_buffer(out, data)
+        write_i64_be(out, read_i64_be(tail, at))
+        write_i64_be(out, zxid)
+        write_i64_be(out, read_i64_be(tail, at + 16))
+        write_i64_be(out, time_ms)
+        write_i32_be(out, version)
+        write_i64_be(out, read_i64_be(tail, at + 36))  # cversion and aversion
+        write_i64_be(out, read_i64_be(tail, at + 44))
+        write_i32_be(out, length)
+        write_i32_be(out, read_i32_be(tail, at + 56))
+        write_i64_be(out, read_i64_be(tail, at + 60))
+        tail = out.getvalue()
+        node.record = tail if data is None or length <= INLINE_MAX else self._with_data(path, data, tail)
+        self.nodes.changed(path, node)
+        if self.watches.data.by_path:
+            self.watches.changed(path, zxid, self.acls.get(node.acl))
+        return 0
+
+    def set_acl(self, path: str, acl: Sequence[Acl] | None, version: int) -> int:
+        """Replace a node's ACL; ``version`` is the new aversion."""
+        node = self.nodes.get(path)
+        if node is None:
+            return Code.NONODE
+        old = node.acl
+        node.acl = self.acls.acquire(acl)
+        self.acls.release(old)
+        tail = tail_of(node)
+        set_tail(node, tail[:-28] + version.to_bytes(4, "big", signed=True) + tail[-24:])
+        self.nodes.changed(path, node)
+        return 0
+
+    def set_config(self, text: bytes, zxid: int, time_ms: int) -> None:
+        """Write ``/zookeeper/config`` outside any transaction (§16); ``zxid`` is the config's version."""
+        self.set_data(CONFIG, text, -1, zxid, time_ms)
+
+    def _with_data(self, path: str, data: bytes, stat: bytes) -> DataAndStat:
+        if len(data) >= MUCH_BYTES:
+            self.long_reads |= _DATA_READS
+        return kept_apart(path, data, stat, self.summed) if self.keeps_digest else DataAndStat(data, stat)
+
+    def _count_added(self, parent: Node | None, path: str, length: int, owner: int) -> None:
+        self.data_bytes += len(path) + length
+        if owner:
+            self._list_owned(path, owner)
+        if parent is not None and isinstance(parent.children, WideChildren) and not self.long_reads >= _CHILDREN_READS:
+            self.long_reads |= _CHILDREN_READS
+
+    def _list_owned(self, path: str, owner: int) -> None:
+        if owner == CONTAINER_OWNER:
+            self.containers.add(path)
+        elif self.owners.is_ttl(owner):
+            self.ttls.add(path)
+        else:
+            self.ephemerals.setdefault(owner, set()).add(path)
+
+    def _unlist_owned(self, path: str, owner: int) -> None:
+        if owner == CONTAINER_OWNER:
+            self.containers.discard(path)
+        elif self.owners.is_ttl(owner):
+            self.ttls.discard(path)
+        else:
+            paths = self.ephemerals.get(owner)
+            if paths is not None:
+                paths.discard(path)
+                if not paths:
+                    del self.ephemerals[owner]
+
+    def _update_parent(self, path: str, parent: Node, cversion: int, zxid: int) -> None:
+        """A child was made under ``parent``: it takes the zxid and the cversion, unless it knows newer ones."""
+        if cversion == -1:
+            cversion = parent.cversion + 1
+        if cversion <= parent.cversion:
+            _restat(parent, pzxid_of(parent))
+            return
+        parent.cversion = cversion
+        _restat(parent, zxid)
+        self.nodes.changed(path, parent)
+
+    def _remove_node(self, parent: Node, path: str, node: Node) -> None:
+        self.nodes.remove(parent, path, node)
+        length = data_length(node)
+        self.data_bytes -= len(path) + length
+        if node.owner:
+            self._unlist_owned(path, node.owner)
+        if self.quotas:
+            quotas.removed(self.nodes, self.quotas, path, length)
+
+    def _drop_below(self, node: Node) -> None:
+        """Remove all that is below a node, which need not be there as a whole."""
+        found: list[tuple[Node, str, Node]] = []
+        parents = [node]
+        while parents:
+            parent = parents.pop()
+            for path in parent.children or ():
+                child = self.nodes[path]
+                found.append((parent, path, child))
+                if child.children is not None:
+                    parents.append(child)
+        for parent, path, child in reversed(found):
+            self._remove_node(parent, path, child)
+            self.acls.release(child.acl)
+
+
+NewTree = Callable[[], DataTree]
+"""Makes an empty tree, with the options of this server."""
+
+
+def _restat(node: Node, pzxid: int) -> None:
+    """Bring the parts of a stat up to date that depend on the children."""
+    children = 0 if node.children is None else len(node.children)
+    tail = tail_of(node)
+    out = BytesWriter()
+    out.write(tail[:-32])
+    write_i32_be(out, client_cversion(node.cversion, children))
+    out.write(tail[-28:-12])
+    write_i32_be(out, children)
+    write_i64_be(out, pzxid)
+    set_tail(node, out.getvalue())
