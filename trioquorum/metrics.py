@@ -1,5 +1,7 @@
 """A peer's metrics under ZooKeeper's names (config §7): counted where things happen, or derived from events."""
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -21,73 +23,6 @@ from trioquorum.events import (
 )
 
 AVERAGE_DIGITS: Final = 4
-
-
-class Summary(msgspec.Struct, gc=False):
-    """How many values there were, their sum and bounds. Times are milliseconds."""
-
-    count: int = 0
-    sum: float = 0.0
-    min: float = 0.0
-    max: float = 0.0
-    last: float = 0.0
-
-    def add(self, value: float) -> None:
-        """One more value."""
-        if value < self.min or not self.count:
-            self.min = value
-        if value > self.max:
-            self.max = value
-        self.count += 1
-        self.sum += value
-        self.last = value
-
-    def merge(self, other: "Summary") -> None:
-        """All values of another one."""
-        if other.count:
-            self.min = min(self.min, other.min) if self.count else other.min
-            self.max = max(self.max, other.max)
-            self.count += other.count
-            self.sum += other.sum
-
-    @property
-    def average(self) -> float:
-        """Mean, to as many digits as ZooKeeper prints."""
-        return round(self.sum / self.count, AVERAGE_DIGITS) if self.count else 0.0
-
-    def named(self, name: str) -> dict[str, object]:
-        """As ZooKeeper names the parts of a summary; whole milliseconds, but for the average."""
-        return {
-            f"avg_{name}": self.average,
-            f"min_{name}": int(self.min),
-            f"max_{name}": int(self.max),
-            f"cnt_{name}": self.count,
-            f"sum_{name}": int(self.sum),
-        }
-
-
-def flat(numbers: Mapping[str, object]) -> dict[str, object]:
-    """Instead of each summary its parts, as ZooKeeper names them; in a dict, summaries are by their peers."""
-    found: dict[str, object] = {}
-    for name, value in numbers.items():
-        if isinstance(value, Summary):
-            found |= value.named(name)
-        elif isinstance(value, dict):
-            for peer, summary in value.items():
-                found |= summary.named(f"{peer}_{name}")
-        else:
-            found[name] = value
-    return found
-
-
-COUNTERS: Final = ("looking_count", "diff_count", "snap_count", "stale_sessions_expired", "digest_mismatches_count")
-SUMMARIES: Final = (
-    "election_time",
-    "unavailable_time",
-    "leader_unavailable_time",
-    "follower_sync_time",
-    "observer_sync_time",
-) + ("snapshottime", "dbinittime", "startup_txns_loaded", "startup_snap_load_time", "startup_txns_load_time")
 
 
 class Metrics:
@@ -180,6 +115,73 @@ class Metrics:
         self._summaries["startup_txns_loaded"].add(event.log_txns)
         self._summaries["startup_snap_load_time"].add(event.snapshot_ms)
         self._summaries["startup_txns_load_time"].add(event.duration_ms - event.snapshot_ms)
+
+
+class Summary(msgspec.Struct, gc=False):
+    """How many values there were, their sum and bounds. Times are milliseconds."""
+
+    count: int = 0
+    sum: float = 0.0
+    min: float = 0.0
+    max: float = 0.0
+    last: float = 0.0
+
+    def add(self, value: float) -> None:
+        """One more value."""
+        if value < self.min or not self.count:
+            self.min = value
+        if value > self.max:
+            self.max = value
+        self.count += 1
+        self.sum += value
+        self.last = value
+
+    def merge(self, other: Summary) -> None:
+        """All values of another one."""
+        if other.count:
+            self.min = min(self.min, other.min) if self.count else other.min
+            self.max = max(self.max, other.max)
+            self.count += other.count
+            self.sum += other.sum
+
+    @property
+    def average(self) -> float:
+        """Mean, to as many digits as ZooKeeper prints."""
+        return round(self.sum / self.count, AVERAGE_DIGITS) if self.count else 0.0
+
+    def named(self, name: str) -> dict[str, object]:
+        """As ZooKeeper names the parts of a summary; whole milliseconds, but for the average."""
+        return {
+            f"avg_{name}": self.average,
+            f"min_{name}": int(self.min),
+            f"max_{name}": int(self.max),
+            f"cnt_{name}": self.count,
+            f"sum_{name}": int(self.sum),
+        }
+
+
+def flat(numbers: Mapping[str, object]) -> dict[str, object]:
+    """Instead of each summary its parts, as ZooKeeper names them; in a dict, summaries are by their peers."""
+    found: dict[str, object] = {}
+    for name, value in numbers.items():
+        if isinstance(value, Summary):
+            found |= value.named(name)
+        elif isinstance(value, dict):
+            for peer, summary in value.items():
+                found |= summary.named(f"{peer}_{name}")
+        else:
+            found[name] = value
+    return found
+
+
+COUNTERS: Final = ("looking_count", "diff_count", "snap_count", "stale_sessions_expired", "digest_mismatches_count")
+SUMMARIES: Final = (
+    "election_time",
+    "unavailable_time",
+    "leader_unavailable_time",
+    "follower_sync_time",
+    "observer_sync_time",
+) + ("snapshottime", "dbinittime", "startup_txns_loaded", "startup_snap_load_time", "startup_txns_load_time")
 
 
 _READERS: Final[dict[type[Event], Callable[[Metrics, Any], None]]] = {

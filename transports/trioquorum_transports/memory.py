@@ -3,6 +3,8 @@
 Deterministic: no background task, thread or wall clock; order depends on the Trio schedule alone.
 """
 
+from __future__ import annotations
+
 import errno
 import math
 import os
@@ -19,178 +21,6 @@ from trioquorum.transport import Address, Take
 from trioquorum_transports.memory_pipes import Path, ScopedSleeper, Seam, Sleeper, Tap, Wire
 
 BACKLOG: Final = 128  # links dialled and not yet accepted; further diallers wait
-
-
-class MemoryLink:
-    """One end of a ``Link`` between two nodes."""
-
-    def __init__(self, wire: Wire, *, dialled: bool, remote: str, frame_bytes_max: int) -> None:
-        self._wire = wire
-        self._outbox, self._inbox = (wire.there, wire.back) if dialled else (wire.back, wire.there)
-        self._remote = remote
-        self._frame_bytes_max = frame_bytes_max
-        self._closed = False
-
-    @property
-    def remote(self) -> str:
-        """The address dialled, or ``memory://node`` of the dialler."""
-        return self._remote
-
-    async def send(self, frame: bytes) -> None:
-        """Put one frame on its way; waits while the other end has ``BUFFER_*_MAX`` unread. Cancelled, nothing is sent.
-
-        Raises:
-            LinkClosed: the link is gone.
-            LocalProtocolError: the frame is larger than the link's limit.
-        """
-        if len(frame) > self._frame_bytes_max:
-            raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
-        await trio.lowlevel.checkpoint()
-        invariant(not self._outbox.sender, "one task sends on a link at a time", remote=self._remote)
-        while self.send_nowait(frame) is None:
-            if self._closed or self._inbox.ended:
-                raise LinkClosed(self._reason())
-            with trio.move_on_at(self._inbox.deliver_due()):
-                await self._outbox.sender.park()
-
-    def send_nowait(self, frame: bytes) -> int | None:
-        """``NowaitLink.send_nowait``."""
-        self._inbox.deliver_due()  # the other end's close comes this way
-        if self._closed or self._inbox.ended or not self._outbox.has_room(len(frame)):
-            return None
-        if len(frame) > self._frame_bytes_max:
-            return None
-        wire = self._wire
-        if wire.tap is not None:
-            wire.tap(wire.nodes, wire.port, self._outbox is wire.there, frame, wire.number)
-        wire.put(self._outbox, frame)
-        return 0
-
-    async def send_rest(self) -> None:
-        """Nothing is ever left."""
-        await trio.lowlevel.checkpoint()
-
-    async def receive(self) -> bytes:
-        """The next frame that has arrived; cancelling loses nothing.
-
-        Raises:
-            LinkClosed: the link is gone, or the other end closed it.
-            PeerProtocolError: the other end sent a frame over the limit; the link is closed.
-        """
-        inbox = self._inbox
-        if inbox.receiver.waiting:
-            raise broken("one task receives on a link at a time", remote=self._remote)
-        if self._has_news():
-            await trio.lowlevel.checkpoint()
-        else:
-            await inbox.receiver.wait(inbox.deliver_due())
-        while not self._has_news():
-            await inbox.receiver.wait(inbox.deliver_due())
-        return self._pop_frame()
-
-    async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
-        """``PolledLink.deliver``."""
-        while True:
-            frame = await self.receive()
-            try:
-                goes_on = take(frame)
-                while goes_on and self._inbox.arrived and not self._closed:
-                    goes_on = take(self._pop_frame())
-            finally:
-                flush()
-            if not goes_on:
-                return
-
-    def _has_news(self) -> bool:
-        """Whether a frame has arrived, or none will."""
-        inbox = self._inbox
-        inbox.deliver_due()
-        return self._closed or bool(inbox.arrived or inbox.ended)
-
-    def _pop_frame(self) -> bytes:
-        """What has arrived first; there is something, or the link has ended."""
-        if self._closed or not self._inbox.arrived:
-            raise LinkClosed(self._reason())
-        frame = self._inbox.pop_frame()
-        if len(frame) > self._frame_bytes_max:
-            self._close()
-            raise PeerProtocolError(
-                f"{self._remote}: a frame of {len(frame)} bytes came, at most {self._frame_bytes_max} are allowed"
-            )
-        return frame
-
-    async def aclose(self) -> None:
-        """Close both directions; the other end hears of it behind the frames in flight. Idempotent, never waits."""
-        self._close()
-        await trio.lowlevel.checkpoint()
-
-    def _close(self) -> None:
-        if not self._closed:
-            self._closed = True
-            self._outbox.put(None)
-            self._wire.end_closed()
-
-    def _reason(self) -> str:
-        return f"{self._remote}: {'closed at this end' if self._closed else self._inbox.ended}"
-
-
-class MemoryListener:
-    """A bound name; it belongs to the node that is its address's host."""
-
-    def __init__(self, network: "MemoryNetwork", address: Address, frame_bytes_max: int) -> None:
-        self._network = network
-        self._address = address
-        self._frame_bytes_max = frame_bytes_max
-        self._closed = False
-        self._backlog: deque[tuple[Wire, MemoryLink]] = deque()
-        self._arrival = trio.lowlevel.ParkingLot()
-
-    @property
-    def address(self) -> Address:
-        """The address asked for; port 0 is a name like any other."""
-        return self._address
-
-    @property
-    def full(self) -> bool:
-        """True while diallers have to wait."""
-        return len(self._backlog) >= BACKLOG
-
-    async def accept(self) -> MemoryLink:
-        """The next link.
-
-        Raises:
-            LinkClosed: the listener was closed.
-        """
-        await trio.lowlevel.checkpoint()
-        while not self._backlog:
-            if self._closed:
-                raise LinkClosed(f"{self._address}: the listener was closed")
-            await self._arrival.park()
-        _, link = self._backlog.popleft()
-        self._network.dial_again()
-        return link
-
-    def offer(self, wire: Wire) -> None:
-        """Queue a dialled link for ``accept``."""
-        remote = str(Address("memory", wire.nodes[0]))
-        link = MemoryLink(wire, dialled=False, remote=remote, frame_bytes_max=self._frame_bytes_max)
-        self._backlog.append((wire, link))
-        self._arrival.unpark()
-
-    async def aclose(self) -> None:
-        """Stop accepting and break links that were not accepted. Idempotent, never waits."""
-        self.close()
-        await trio.lowlevel.checkpoint()
-
-    def close(self) -> None:
-        """``aclose`` without the checkpoint."""
-        if not self._closed:
-            self._closed = True
-            self._network.unbind(self._address)
-            while self._backlog:
-                self._backlog.popleft()[0].break_off("the listener was closed")
-            self._arrival.unpark_all()
-            self._network.dial_again()
 
 
 class MemoryNetwork:
@@ -210,7 +40,7 @@ class MemoryNetwork:
         self._wires: dict[Wire, None] = {}  # a set that keeps its order
         self._diallers = trio.lowlevel.ParkingLot()
 
-    def transport(self, node: str) -> "MemoryTransport":
+    def transport(self, node: str) -> MemoryTransport:
         """The transport of one node: where the links it dials come from."""
         return MemoryTransport(self, node)
 
@@ -375,6 +205,178 @@ class MemoryNetwork:
     def dial_again(self) -> None:
         """Let every waiting dialler look again."""
         self._diallers.unpark_all()
+
+
+class MemoryLink:
+    """One end of a ``Link`` between two nodes."""
+
+    def __init__(self, wire: Wire, *, dialled: bool, remote: str, frame_bytes_max: int) -> None:
+        self._wire = wire
+        self._outbox, self._inbox = (wire.there, wire.back) if dialled else (wire.back, wire.there)
+        self._remote = remote
+        self._frame_bytes_max = frame_bytes_max
+        self._closed = False
+
+    @property
+    def remote(self) -> str:
+        """The address dialled, or ``memory://node`` of the dialler."""
+        return self._remote
+
+    async def send(self, frame: bytes) -> None:
+        """Put one frame on its way; waits while the other end has ``BUFFER_*_MAX`` unread. Cancelled, nothing is sent.
+
+        Raises:
+            LinkClosed: the link is gone.
+            LocalProtocolError: the frame is larger than the link's limit.
+        """
+        if len(frame) > self._frame_bytes_max:
+            raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
+        await trio.lowlevel.checkpoint()
+        invariant(not self._outbox.sender, "one task sends on a link at a time", remote=self._remote)
+        while self.send_nowait(frame) is None:
+            if self._closed or self._inbox.ended:
+                raise LinkClosed(self._reason())
+            with trio.move_on_at(self._inbox.deliver_due()):
+                await self._outbox.sender.park()
+
+    def send_nowait(self, frame: bytes) -> int | None:
+        """``NowaitLink.send_nowait``."""
+        self._inbox.deliver_due()  # the other end's close comes this way
+        if self._closed or self._inbox.ended or not self._outbox.has_room(len(frame)):
+            return None
+        if len(frame) > self._frame_bytes_max:
+            return None
+        wire = self._wire
+        if wire.tap is not None:
+            wire.tap(wire.nodes, wire.port, self._outbox is wire.there, frame, wire.number)
+        wire.put(self._outbox, frame)
+        return 0
+
+    async def send_rest(self) -> None:
+        """Nothing is ever left."""
+        await trio.lowlevel.checkpoint()
+
+    async def receive(self) -> bytes:
+        """The next frame that has arrived; cancelling loses nothing.
+
+        Raises:
+            LinkClosed: the link is gone, or the other end closed it.
+            PeerProtocolError: the other end sent a frame over the limit; the link is closed.
+        """
+        inbox = self._inbox
+        if inbox.receiver.waiting:
+            raise broken("one task receives on a link at a time", remote=self._remote)
+        if self._has_news():
+            await trio.lowlevel.checkpoint()
+        else:
+            await inbox.receiver.wait(inbox.deliver_due())
+        while not self._has_news():
+            await inbox.receiver.wait(inbox.deliver_due())
+        return self._pop_frame()
+
+    async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
+        """``PolledLink.deliver``."""
+        while True:
+            frame = await self.receive()
+            try:
+                goes_on = take(frame)
+                while goes_on and self._inbox.arrived and not self._closed:
+                    goes_on = take(self._pop_frame())
+            finally:
+                flush()
+            if not goes_on:
+                return
+
+    def _has_news(self) -> bool:
+        """Whether a frame has arrived, or none will."""
+        inbox = self._inbox
+        inbox.deliver_due()
+        return self._closed or bool(inbox.arrived or inbox.ended)
+
+    def _pop_frame(self) -> bytes:
+        """What has arrived first; there is something, or the link has ended."""
+        if self._closed or not self._inbox.arrived:
+            raise LinkClosed(self._reason())
+        frame = self._inbox.pop_frame()
+        if len(frame) > self._frame_bytes_max:
+            self._close()
+            raise PeerProtocolError(
+                f"{self._remote}: a frame of {len(frame)} bytes came, at most {self._frame_bytes_max} are allowed"
+            )
+        return frame
+
+    async def aclose(self) -> None:
+        """Close both directions; the other end hears of it behind the frames in flight. Idempotent, never waits."""
+        self._close()
+        await trio.lowlevel.checkpoint()
+
+    def _close(self) -> None:
+        if not self._closed:
+            self._closed = True
+            self._outbox.put(None)
+            self._wire.end_closed()
+
+    def _reason(self) -> str:
+        return f"{self._remote}: {'closed at this end' if self._closed else self._inbox.ended}"
+
+
+class MemoryListener:
+    """A bound name; it belongs to the node that is its address's host."""
+
+    def __init__(self, network: MemoryNetwork, address: Address, frame_bytes_max: int) -> None:
+        self._network = network
+        self._address = address
+        self._frame_bytes_max = frame_bytes_max
+        self._closed = False
+        self._backlog: deque[tuple[Wire, MemoryLink]] = deque()
+        self._arrival = trio.lowlevel.ParkingLot()
+
+    @property
+    def address(self) -> Address:
+        """The address asked for; port 0 is a name like any other."""
+        return self._address
+
+    @property
+    def full(self) -> bool:
+        """True while diallers have to wait."""
+        return len(self._backlog) >= BACKLOG
+
+    async def accept(self) -> MemoryLink:
+        """The next link.
+
+        Raises:
+            LinkClosed: the listener was closed.
+        """
+        await trio.lowlevel.checkpoint()
+        while not self._backlog:
+            if self._closed:
+                raise LinkClosed(f"{self._address}: the listener was closed")
+            await self._arrival.park()
+        _, link = self._backlog.popleft()
+        self._network.dial_again()
+        return link
+
+    def offer(self, wire: Wire) -> None:
+        """Queue a dialled link for ``accept``."""
+        remote = str(Address("memory", wire.nodes[0]))
+        link = MemoryLink(wire, dialled=False, remote=remote, frame_bytes_max=self._frame_bytes_max)
+        self._backlog.append((wire, link))
+        self._arrival.unpark()
+
+    async def aclose(self) -> None:
+        """Stop accepting and break links that were not accepted. Idempotent, never waits."""
+        self.close()
+        await trio.lowlevel.checkpoint()
+
+    def close(self) -> None:
+        """``aclose`` without the checkpoint."""
+        if not self._closed:
+            self._closed = True
+            self._network.unbind(self._address)
+            while self._backlog:
+                self._backlog.popleft()[0].break_off("the listener was closed")
+            self._arrival.unpark_all()
+            self._network.dial_again()
 
 
 class MemoryTransport:

@@ -8,6 +8,8 @@ state, elections, links). Events of sessions are encoded only while a page is op
 while a page asks for them.
 """
 
+from __future__ import annotations
+
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -21,6 +23,108 @@ from trioquorum import events as kinds
 from trioquorum.admin.feed import EVENT_KINDS, US_PER_S, Dropped, EventFrame, History, Sample, encode, message_of
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.events import Event
+
+
+class Hub:
+    """The feed of one peer. ``read`` is the reader to subscribe; ``wall_ms`` is the time of day."""
+
+    def __init__(self, limits: AdminLimits, wall_ms: Callable[[], int]) -> None:
+        self.limits = limits
+        self.wall_ms = wall_ms
+        self.started_wall_ms = wall_ms()
+        self.next_seq = 0
+        self._began = trio.current_time()
+        self._dropped = 0
+        self._pages: dict[Page, None] = {}
+        self._tracing: dict[Page, None] = {}
+        self._elections = Ring(limits.election_events_max, limits.election_bytes_max)
+        self._others = Ring(limits.other_events_max, limits.other_bytes_max, limits.kept_s)
+        self._samples = Ring(limits.samples_max, limits.samples_bytes_max, limits.kept_s)
+
+    @property
+    def pages(self) -> int:
+        """How many feeds are open."""
+        return len(self._pages)
+
+    @property
+    def dropped(self) -> int:
+        """Frames that pages missed because they were slow, since the beginning."""
+        return self._dropped + sum(page.dropped for page in self._pages)
+
+    @property
+    def oldest_seq(self) -> int:
+        """From where on nothing is missing in the history."""
+        return max(self._elections.lost_seq, self._others.lost_seq) + 1
+
+    def mono_us(self) -> int:
+        """Microseconds since the beginning."""
+        return int((trio.current_time() - self._began) * US_PER_S)
+
+    def read(self, event: Event) -> None:
+        """Take in one event."""
+        wanted = _WANTED.get(type(event))
+        if wanted is None:
+            return
+        if wanted is Wanted.TRACED:
+            self.read_traced(event)
+        elif wanted is not Wanted.WATCHED or self._pages:
+            self._record(event, self._elections if wanted is Wanted.ELECTION else self._others)
+
+    def _record(self, event: Event, ring: Ring) -> None:
+        seq, self.next_seq = self.next_seq, self.next_seq + 1
+        frame = self._framed(seq, event)
+        ring.add(Kept(trio.current_time(), seq, frame))
+        for page in self._pages:
+            page.queue(frame)
+
+    def read_traced(self, event: Event) -> None:
+        """Take in one event of ``TRACED``."""
+        if self._tracing:
+            frame = self._framed(UNKEPT, event)
+            for page in self._tracing:
+                page.queue(frame)
+
+    def _framed(self, seq: int, event: Event) -> bytes:
+        return encode(EventFrame(seq=seq, wall_ms=self.wall_ms(), mono_us=self.mono_us(), fact=event))
+
+    def add_sample(self, sample: Sample) -> None:
+        """Keep a sample, and hand it to every page."""
+        frame = encode(sample)
+        self._samples.add(Kept(trio.current_time(), UNKEPT, frame))
+        for page in self._pages:
+            page.queue(frame)
+
+    @contextmanager
+    def open_page(self) -> Iterator[Page]:
+        """A page that is open during the block."""
+        page = Page(self.limits)
+        self._pages[page] = None
+        try:
+            yield page
+        finally:
+            del self._pages[page]
+            self._dropped += page.dropped
+            self._tracing.pop(page, None)
+
+    def trace(self, page: Page, *, on: bool) -> bool:
+        """Send this page every batch of transactions, or stop that; false if too many pages get them already."""
+        if not on:
+            self._tracing.pop(page, None)
+            return True
+        if page not in self._tracing and len(self._tracing) >= self.limits.tracing_pages_max:
+            return False
+        self._tracing[page] = None
+        return True
+
+    def history(self, since_seq: int) -> Iterator[bytes]:
+        """Encoded ``History`` frames from event ``since_seq`` on; what is kept now, while this is read or not."""
+        now = trio.current_time()
+        self._others.forget(now)
+        self._samples.forget(now)
+        complete = since_seq >= self.oldest_seq
+        rings = (self._elections, self._others)
+        events = sorted((item for ring in rings for item in ring.since(since_seq)), key=lambda item: item.seq)
+        return _chunks(events, self._samples.all(), complete=complete)
 
 
 class Kept(msgspec.Struct, frozen=True, gc=False):
@@ -160,108 +264,6 @@ class Page:
                 self._missing = 0
             self.waiting = trio.Event()
         return message_of(message) if message else b""
-
-
-class Hub:
-    """The feed of one peer. ``read`` is the reader to subscribe; ``wall_ms`` is the time of day."""
-
-    def __init__(self, limits: AdminLimits, wall_ms: Callable[[], int]) -> None:
-        self.limits = limits
-        self.wall_ms = wall_ms
-        self.started_wall_ms = wall_ms()
-        self.next_seq = 0
-        self._began = trio.current_time()
-        self._dropped = 0
-        self._pages: dict[Page, None] = {}
-        self._tracing: dict[Page, None] = {}
-        self._elections = Ring(limits.election_events_max, limits.election_bytes_max)
-        self._others = Ring(limits.other_events_max, limits.other_bytes_max, limits.kept_s)
-        self._samples = Ring(limits.samples_max, limits.samples_bytes_max, limits.kept_s)
-
-    @property
-    def pages(self) -> int:
-        """How many feeds are open."""
-        return len(self._pages)
-
-    @property
-    def dropped(self) -> int:
-        """Frames that pages missed because they were slow, since the beginning."""
-        return self._dropped + sum(page.dropped for page in self._pages)
-
-    @property
-    def oldest_seq(self) -> int:
-        """From where on nothing is missing in the history."""
-        return max(self._elections.lost_seq, self._others.lost_seq) + 1
-
-    def mono_us(self) -> int:
-        """Microseconds since the beginning."""
-        return int((trio.current_time() - self._began) * US_PER_S)
-
-    def read(self, event: Event) -> None:
-        """Take in one event."""
-        wanted = _WANTED.get(type(event))
-        if wanted is None:
-            return
-        if wanted is Wanted.TRACED:
-            self.read_traced(event)
-        elif wanted is not Wanted.WATCHED or self._pages:
-            self._record(event, self._elections if wanted is Wanted.ELECTION else self._others)
-
-    def _record(self, event: Event, ring: Ring) -> None:
-        seq, self.next_seq = self.next_seq, self.next_seq + 1
-        frame = self._framed(seq, event)
-        ring.add(Kept(trio.current_time(), seq, frame))
-        for page in self._pages:
-            page.queue(frame)
-
-    def read_traced(self, event: Event) -> None:
-        """Take in one event of ``TRACED``."""
-        if self._tracing:
-            frame = self._framed(UNKEPT, event)
-            for page in self._tracing:
-                page.queue(frame)
-
-    def _framed(self, seq: int, event: Event) -> bytes:
-        return encode(EventFrame(seq=seq, wall_ms=self.wall_ms(), mono_us=self.mono_us(), fact=event))
-
-    def add_sample(self, sample: Sample) -> None:
-        """Keep a sample, and hand it to every page."""
-        frame = encode(sample)
-        self._samples.add(Kept(trio.current_time(), UNKEPT, frame))
-        for page in self._pages:
-            page.queue(frame)
-
-    @contextmanager
-    def open_page(self) -> Iterator[Page]:
-        """A page that is open during the block."""
-        page = Page(self.limits)
-        self._pages[page] = None
-        try:
-            yield page
-        finally:
-            del self._pages[page]
-            self._dropped += page.dropped
-            self._tracing.pop(page, None)
-
-    def trace(self, page: Page, *, on: bool) -> bool:
-        """Send this page every batch of transactions, or stop that; false if too many pages get them already."""
-        if not on:
-            self._tracing.pop(page, None)
-            return True
-        if page not in self._tracing and len(self._tracing) >= self.limits.tracing_pages_max:
-            return False
-        self._tracing[page] = None
-        return True
-
-    def history(self, since_seq: int) -> Iterator[bytes]:
-        """Encoded ``History`` frames from event ``since_seq`` on; what is kept now, while this is read or not."""
-        now = trio.current_time()
-        self._others.forget(now)
-        self._samples.forget(now)
-        complete = since_seq >= self.oldest_seq
-        rings = (self._elections, self._others)
-        events = sorted((item for ring in rings for item in ring.since(since_seq)), key=lambda item: item.seq)
-        return _chunks(events, self._samples.all(), complete=complete)
 
 
 def _chunks(events: list[Kept], samples: list[Kept], *, complete: bool) -> Iterator[bytes]:

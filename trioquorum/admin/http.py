@@ -1,5 +1,7 @@
 """HTTP as far as the admin port needs it: requests read with bounds, and whole answers."""
 
+from __future__ import annotations
+
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -28,66 +30,6 @@ SAFETY_HEADERS: Final = (
 
 JSON: Final = "application/json"
 TEXT: Final = "text/plain; charset=utf-8"
-
-
-class Refused(Exception):
-    """A request that is rejected: the answer's status, and what it says. ``fatal`` ones end the connection."""
-
-    def __init__(self, status: int, reason: str, *, fatal: bool = False) -> None:
-        super().__init__(reason)
-        self.status = status
-        self.reason = reason
-        self.fatal = fatal
-
-
-class Head(msgspec.Struct, frozen=True, kw_only=True):
-    """A request: ``path`` is decoded and without ``query``, ``headers`` have names in lower case.
-
-    ``raw`` are its bytes, and what has arrived after them. ``ip`` is where it comes from, empty where that decides
-    nothing. ``length`` is that of its body, which ``Caller.body`` reads.
-    """
-
-    method: str
-    path: str
-    headers: dict[str, str]
-    keep_alive: bool
-    raw: bytes
-    query: str = ""
-    ip: str = ""
-    length: int = 0
-    body: bytes = b""
-
-    @property
-    def wants_websocket(self) -> bool:
-        """Whether it asks for a WebSocket."""
-        upgrade = self.headers.get("upgrade", "").lower() == "websocket"
-        tokens = {token.strip().lower() for token in self.headers.get("connection", "").split(",")}
-        return upgrade and "upgrade" in tokens
-
-    @property
-    def waits_to_send(self) -> bool:
-        """Whether the body comes only when it is asked for, or after a while."""
-        return self.headers.get("expect", "").lower() == "100-continue"
-
-
-class Answer(msgspec.Struct, frozen=True, kw_only=True):
-    """What is sent back."""
-
-    status: int = 200
-    body: bytes = b""
-    type: str = TEXT
-    headers: tuple[tuple[str, str], ...] = ()
-    chunks: AsyncIterator[bytes] | None = None
-    """What comes after ``body``: ``length`` bytes, or with -1 as many as come until the connection is closed."""
-    length: int = 0
-    finish: Callable[[], object] = lambda: None
-    """Called when the answer was sent, or cannot be."""
-
-
-def json_answer(value: Any, status: int = 200, headers: tuple[tuple[str, str], ...] = ()) -> Answer:
-    """``value`` as JSON that no cache keeps."""
-    body = json.dumps(value, indent=2).encode() + b"\n"
-    return Answer(status=status, body=body, type=JSON, headers=(*headers, ("Cache-Control", "no-store")))
 
 
 class Caller:
@@ -208,6 +150,66 @@ class Caller:
             answer.finish()
         await trio.lowlevel.checkpoint()
         return keep
+
+
+class Refused(Exception):
+    """A request that is rejected: the answer's status, and what it says. ``fatal`` ones end the connection."""
+
+    def __init__(self, status: int, reason: str, *, fatal: bool = False) -> None:
+        super().__init__(reason)
+        self.status = status
+        self.reason = reason
+        self.fatal = fatal
+
+
+class Head(msgspec.Struct, frozen=True, kw_only=True):
+    """A request: ``path`` is decoded and without ``query``, ``headers`` have names in lower case.
+
+    ``raw`` are its bytes, and what has arrived after them. ``ip`` is where it comes from, empty where that decides
+    nothing. ``length`` is that of its body, which ``Caller.body`` reads.
+    """
+
+    method: str
+    path: str
+    headers: dict[str, str]
+    keep_alive: bool
+    raw: bytes
+    query: str = ""
+    ip: str = ""
+    length: int = 0
+    body: bytes = b""
+
+    @property
+    def wants_websocket(self) -> bool:
+        """Whether it asks for a WebSocket."""
+        upgrade = self.headers.get("upgrade", "").lower() == "websocket"
+        tokens = {token.strip().lower() for token in self.headers.get("connection", "").split(",")}
+        return upgrade and "upgrade" in tokens
+
+    @property
+    def waits_to_send(self) -> bool:
+        """Whether the body comes only when it is asked for, or after a while."""
+        return self.headers.get("expect", "").lower() == "100-continue"
+
+
+class Answer(msgspec.Struct, frozen=True, kw_only=True):
+    """What is sent back."""
+
+    status: int = 200
+    body: bytes = b""
+    type: str = TEXT
+    headers: tuple[tuple[str, str], ...] = ()
+    chunks: AsyncIterator[bytes] | None = None
+    """What comes after ``body``: ``length`` bytes, or with -1 as many as come until the connection is closed."""
+    length: int = 0
+    finish: Callable[[], object] = lambda: None
+    """Called when the answer was sent, or cannot be."""
+
+
+def json_answer(value: Any, status: int = 200, headers: tuple[tuple[str, str], ...] = ()) -> Answer:
+    """``value`` as JSON that no cache keeps."""
+    body = json.dumps(value, indent=2).encode() + b"\n"
+    return Answer(status=status, body=body, type=JSON, headers=(*headers, ("Cache-Control", "no-store")))
 
 
 class Pieces:

@@ -40,94 +40,6 @@ INTERRUPTED: Final = 130
 """The exit code after Ctrl-C, as shells have it."""
 
 
-class Commands(TyperGroup):
-    """A group of commands. Its help has a whole sentence for each; Ctrl-C ends any of them with one line."""
-
-    def invoke(self, ctx: Any) -> object:
-        """Run the command that was asked for."""
-        try:
-            return super().invoke(ctx)
-        except (KeyboardInterrupt, BaseExceptionGroup) as error:
-            if not any(isinstance(each, KeyboardInterrupt) for each in leaves(error)):
-                raise
-        typer.echo("trioquorum: interrupted", err=True)
-        raise typer.Exit(INTERRUPTED)
-
-    def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the table of commands, in the order in which they are most wanted."""
-        found = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, _first_sentence(each.help or "")) for name, each in found.items() if each])
-
-
-class Root(Commands):
-    """The commands of ``trioquorum`` itself; without any it is a prompt, where somebody can type."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Read the command line."""
-        if not args and sys.stdin.isatty() and sys.stdout.isatty():
-            args = ["prompt"]
-        return super().parse_args(ctx, args)
-
-
-def _first_sentence(text: str) -> str:
-    return re.split(r"(?<=\.)\s", " ".join(text.split()), maxsplit=1)[0]
-
-
-WORDS: Final = ("quit", "exit", "help")
-
-
-async def login(
-    here: CommandContext,
-    scheme: Annotated[str, typer.Argument(help="The scheme, usually digest.")],
-    secret: Annotated[str, typer.Argument(help="For digest name:password.")],
-) -> None:
-    """Add an identity, as zkCli's addauth does."""
-    await here.client.add_auth(scheme, secret.encode())
-
-
-async def whoami(here: CommandContext) -> None:
-    """Show as whom the servers know you."""
-    for each in await here.client.who_am_i():
-        typer.echo(f"{each.scheme}:{each.user}")
-
-
-async def sync(here: CommandContext) -> None:
-    """Wait until this server knows all that is committed by now."""
-    await here.client.sync()
-
-
-WORKS: Final[dict[str, Work]] = {
-    "ls": znodes.ls,
-    "get": znodes.get,
-    "set": znodes.set_,
-    "create": znodes.create,
-    "delete": znodes.delete,
-    "stat": znodes.stat,
-    "tree": znodes.tree,
-    "follow": znodes.follow,
-    "acl": znodes.acl,
-    "members": members.members,
-    "login": login,
-    "whoami": whoami,
-    "sync": sync,
-}
-
-
-def _prompt(**given: Any) -> None:
-    """Ask for commands in one session, as trioquorum does without a command in a terminal."""
-    access = Access(**given)
-    with answering(access.where):
-        session = Prompt(access)
-        try:
-            session.run()
-        finally:
-            session.close_session()
-
-
-prompt: Final = command_of(_prompt, _prompt, inspect.signature(Access))
-
-
 class Prompt:
     """Reads commands from the terminal, and runs them with a client that lives in another thread."""
 
@@ -224,6 +136,94 @@ class Prompt:
             return self._thread.run(partial(paths, self._client, text))
         except (TrioquorumError, ThreadEnded):
             return []
+
+
+class Commands(TyperGroup):
+    """A group of commands. Its help has a whole sentence for each; Ctrl-C ends any of them with one line."""
+
+    def invoke(self, ctx: Any) -> object:
+        """Run the command that was asked for."""
+        try:
+            return super().invoke(ctx)
+        except (KeyboardInterrupt, BaseExceptionGroup) as error:
+            if not any(isinstance(each, KeyboardInterrupt) for each in leaves(error)):
+                raise
+        typer.echo("trioquorum: interrupted", err=True)
+        raise typer.Exit(INTERRUPTED)
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write the table of commands, in the order in which they are most wanted."""
+        found = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, _first_sentence(each.help or "")) for name, each in found.items() if each])
+
+
+class Root(Commands):
+    """The commands of ``trioquorum`` itself; without any it is a prompt, where somebody can type."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Read the command line."""
+        if not args and sys.stdin.isatty() and sys.stdout.isatty():
+            args = ["prompt"]
+        return super().parse_args(ctx, args)
+
+
+def _first_sentence(text: str) -> str:
+    return re.split(r"(?<=\.)\s", " ".join(text.split()), maxsplit=1)[0]
+
+
+WORDS: Final = ("quit", "exit", "help")
+
+
+async def login(
+    here: CommandContext,
+    scheme: Annotated[str, typer.Argument(help="The scheme, usually digest.")],
+    secret: Annotated[str, typer.Argument(help="For digest name:password.")],
+) -> None:
+    """Add an identity, as zkCli's addauth does."""
+    await here.client.add_auth(scheme, secret.encode())
+
+
+async def whoami(here: CommandContext) -> None:
+    """Show as whom the servers know you."""
+    for each in await here.client.who_am_i():
+        typer.echo(f"{each.scheme}:{each.user}")
+
+
+async def sync(here: CommandContext) -> None:
+    """Wait until this server knows all that is committed by now."""
+    await here.client.sync()
+
+
+WORKS: Final[dict[str, Work]] = {
+    "ls": znodes.ls,
+    "get": znodes.get,
+    "set": znodes.set_,
+    "create": znodes.create,
+    "delete": znodes.delete,
+    "stat": znodes.stat,
+    "tree": znodes.tree,
+    "follow": znodes.follow,
+    "acl": znodes.acl,
+    "members": members.members,
+    "login": login,
+    "whoami": whoami,
+    "sync": sync,
+}
+
+
+def _prompt(**given: Any) -> None:
+    """Ask for commands in one session, as trioquorum does without a command in a terminal."""
+    access = Access(**given)
+    with answering(access.where):
+        session = Prompt(access)
+        try:
+            session.run()
+        finally:
+            session.close_session()
+
+
+prompt: Final = command_of(_prompt, _prompt, inspect.signature(Access))
 
 
 def _reader(complete: Callable[[str, int], str | None]) -> Callable[[str], str]:

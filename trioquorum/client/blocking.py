@@ -21,6 +21,8 @@ A forked child has the client, but not its threads: its first call begins a sess
 remains the parent's.
 """
 
+from __future__ import annotations
+
 import math
 import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
@@ -48,10 +50,10 @@ T = TypeVar("T")
 
 def _plain(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate["Client", P], T]:
+) -> Callable[Concatenate[Client, P], T]:
     """A call that waits for one reply, unless it is to do the same for other nodes too."""
 
-    def call(self: "Client", /, *args: Any, **options: Any) -> T:
+    def call(self: Client, /, *args: Any, **options: Any) -> T:
         args, options = self._as_callbacks(args), dict(zip(options, self._as_callbacks(options.values()), strict=True))
         if options.get("parents") or options.get("recursive"):
             return self._shared.run(partial(method, self._client, *args, **options))
@@ -62,48 +64,14 @@ def _plain(
 
 def _task(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate["Client", P], T]:
+) -> Callable[Concatenate[Client, P], T]:
     """A call that asks more than once."""
 
-    def call(self: "Client", /, *args: Any, **options: Any) -> T:
+    def call(self: Client, /, *args: Any, **options: Any) -> T:
         args, options = self._as_callbacks(args), dict(zip(options, self._as_callbacks(options.values()), strict=True))
         return self._shared.run(partial(method, self._client, *args, **options))
 
     return cast("Callable[Concatenate[Client, P], T]", update_wrapper(call, method))
-
-
-class Transaction(AsyncTransaction):
-    """Several writes that happen together or not at all: at ``commit``, or at the end of a ``with`` block."""
-
-    def __enter__(self) -> Self:
-        """Collect operations in a block."""
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        """Commit them, unless the block has failed."""
-        if kind is None:
-            self.commit()
-
-    def commit(self) -> list[Result]:  # type: ignore[override]
-        """Do all of it; one result per operation.
-
-        Raises:
-            TransactionFailed: rolled back; it says which operation failed and why.
-            RequestFailed: as every request.
-        """
-        return result_of(super().commit())
-
-
-class Reads(AsyncReads):
-    """Many reads in one request."""
-
-    def fetch(self) -> list[Found]:  # type: ignore[override]
-        """Read all of it; one result for each, which is the code where there is nothing to read.
-
-        Raises:
-            RequestFailed: as every request; UNIMPLEMENTED by servers before 3.6.
-        """
-        return result_of(super().fetch())
 
 
 class Client:
@@ -174,16 +142,16 @@ class Client:
         """Functions among the arguments are watchers."""
         return tuple(self._shared.running().callbacks.wrap(each) if callable(each) else each for each in values)
 
-    def _seen_as(self, view: Callable[[AsyncClient], AsyncClient]) -> "Client":
+    def _seen_as(self, view: Callable[[AsyncClient], AsyncClient]) -> Client:
         other = object.__new__(type(self))
         other._shared, other._view = self._shared, view
         return other
 
-    def below(self, path: str) -> "Client":
+    def below(self, path: str) -> Client:
         """A client of the same session for which ``path`` is the whole tree; ``ensure("/")`` makes it."""
         return self._seen_as(lambda client: self._view(client).below(path))
 
-    def this_session(self) -> "Client":
+    def this_session(self) -> Client:
         """A client for what must end with the present session: after that all its calls raise SESSIONEXPIRED."""
         client = self._client.this_session()
         return self._seen_as(lambda _: client)
@@ -297,6 +265,40 @@ class Client:
     def failure(self) -> str:
         """Why there is no connection; empty while there is one."""
         return self._client.failure
+
+
+class Transaction(AsyncTransaction):
+    """Several writes that happen together or not at all: at ``commit``, or at the end of a ``with`` block."""
+
+    def __enter__(self) -> Self:
+        """Collect operations in a block."""
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        """Commit them, unless the block has failed."""
+        if kind is None:
+            self.commit()
+
+    def commit(self) -> list[Result]:  # type: ignore[override]
+        """Do all of it; one result per operation.
+
+        Raises:
+            TransactionFailed: rolled back; it says which operation failed and why.
+            RequestFailed: as every request.
+        """
+        return result_of(super().commit())
+
+
+class Reads(AsyncReads):
+    """Many reads in one request."""
+
+    def fetch(self) -> list[Found]:  # type: ignore[override]
+        """Read all of it; one result for each, which is the code where there is nothing to read.
+
+        Raises:
+            RequestFailed: as every request; UNIMPLEMENTED by servers before 3.6.
+        """
+        return result_of(super().fetch())
 
 
 # Recipes: those of ``trioquorum.client.recipes``, by the same names.

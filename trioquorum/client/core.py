@@ -5,6 +5,8 @@ to ``feed`` and performs the effects in the order they come: that order is what 
 that shows the change. Requests are answered in the order they were submitted; ``xid`` only proves it.
 """
 
+from __future__ import annotations
+
 from collections import deque
 from collections.abc import Callable, Iterator
 from enum import Enum
@@ -41,107 +43,6 @@ _REQUEST_HEADER = Struct(">iii")  # frame length, xid, op
 _REPLY_HEADER = Struct(">iqi")  # xid, zxid, err
 _NO_PASSWORD = bytes(16)
 _CODES = {int(code): code for code in Code}
-
-
-class State(Enum):
-    """Of the session, as its client knows it."""
-
-    CONNECTING = "connecting"  # no server; the session, if there was one, may live
-    CONNECTED = "connected"
-    CONNECTED_READ_ONLY = "connected_read_only"  # to a server without a leader: old data, no writes
-    EXPIRED = "expired"  # its ephemeral nodes are gone; with ``renew`` the client begins another session
-    LOST = EXPIRED  # as kazoo calls it
-    AUTH_FAILED = "auth_failed"
-    CLOSED = "closed"
-
-    @property
-    def connected(self) -> bool:
-        """Requests can be sent."""
-        return self in (State.CONNECTED, State.CONNECTED_READ_ONLY)
-
-    @property
-    def ended(self) -> bool:
-        """The session is over."""
-        return self in _ENDED
-
-
-_ENDED = {
-    State.EXPIRED: Code.SESSIONEXPIRED,
-    State.AUTH_FAILED: Code.AUTHFAILED,
-    State.CLOSED: Code.SESSIONEXPIRED,
-}
-
-
-def nothing(data: bytes, at: int) -> tuple[None, int]:
-    """Decode the body of a reply that has none."""
-    return None, at
-
-
-def _never(*_: object) -> None:
-    """Wake no task."""
-
-
-class Request(Generic[T]):
-    """One call on its way, and the effect that reports its end: then ``result`` or ``error`` is set.
-
-    ``zxid`` is that of the server's reply, None while or because there is none. ``watch`` names the table of a
-    success, also of one that removes watches. The driver owns ``deadline`` (its clock), ``wake`` (to be called when the
-    request ended) and ``abandoned`` (no task waits any more; the reply is still expected, its watch is not kept).
-    """
-
-    __slots__ = (
-        "abandoned", "body", "deadline", "decode", "error", "op", "reason", "result", "wake", "watch", "xid", "zxid",
-    )  # fmt: skip
-
-    result: T
-    reason: str
-    """Why there is no result, where the code says too little."""
-
-    def __init__(self, op: Op, body: bytes, decode: Decode[T], watch: tuple[Table, str, Watcher] | None = None) -> None:
-        self.op = op
-        self.body = body
-        self.decode = decode
-        self.watch = watch
-        self.xid = 0
-        self.zxid: int | None = None
-        self.error: Code | None = None
-        self.abandoned = False
-        self.deadline = 0.0
-        self.wake: Callable[[], object] = _never
-
-    def outcome(self) -> T:
-        """The result, or raises ``RequestFailed``; only after its end."""
-        if self.error is not None:
-            raise RequestFailed(self.error, path_of(self.op, self.body), getattr(self, "reason", ""))
-        return self.result
-
-
-_PATHLESS: Final = frozenset((Op.AUTH, Op.CLOSE_SESSION, Op.MULTI, Op.MULTI_READ, Op.RECONFIG, Op.SASL, Op.WHO_AM_I))
-
-
-def path_of(op: int, body: bytes) -> str:
-    """The node that a request is about, as servers call it; empty if it is about none, or several."""
-    if op in _PATHLESS:
-        return ""
-    end = 4 + int.from_bytes(body[:4], "big", signed=True)
-    return body[4:end].decode(errors="replace")
-
-
-class StateChanged(msgspec.Struct, frozen=True):
-    """The session's state is now this."""
-
-    state: State
-
-
-class Fired(msgspec.Struct, frozen=True):
-    """Call these watchers, if there are any. ``zxid`` is that of the change, −1 if unknown."""
-
-    event: WatchEvent
-    watchers: list[Watcher]
-    zxid: int = -1
-
-
-Effect = Request[Any] | Fired | StateChanged
 
 
 class Core:
@@ -414,7 +315,7 @@ class Core:
             self._watches = lasting  # for the next session
         return effects
 
-    def successor(self) -> "Core":
+    def successor(self) -> Core:
         """The next session, once this one has expired: with the same identities, and the watches that last."""
         core = Core(self._timeout_ms_asked, read_only=self._read_only, login=self._login)
         core.last_zxid = self.last_zxid
@@ -446,3 +347,104 @@ class Core:
         for request in (*self._pending, *self._auths):
             if request is not None and not request.abandoned:
                 yield request
+
+
+class State(Enum):
+    """Of the session, as its client knows it."""
+
+    CONNECTING = "connecting"  # no server; the session, if there was one, may live
+    CONNECTED = "connected"
+    CONNECTED_READ_ONLY = "connected_read_only"  # to a server without a leader: old data, no writes
+    EXPIRED = "expired"  # its ephemeral nodes are gone; with ``renew`` the client begins another session
+    LOST = EXPIRED  # as kazoo calls it
+    AUTH_FAILED = "auth_failed"
+    CLOSED = "closed"
+
+    @property
+    def connected(self) -> bool:
+        """Requests can be sent."""
+        return self in (State.CONNECTED, State.CONNECTED_READ_ONLY)
+
+    @property
+    def ended(self) -> bool:
+        """The session is over."""
+        return self in _ENDED
+
+
+_ENDED = {
+    State.EXPIRED: Code.SESSIONEXPIRED,
+    State.AUTH_FAILED: Code.AUTHFAILED,
+    State.CLOSED: Code.SESSIONEXPIRED,
+}
+
+
+def nothing(data: bytes, at: int) -> tuple[None, int]:
+    """Decode the body of a reply that has none."""
+    return None, at
+
+
+def _never(*_: object) -> None:
+    """Wake no task."""
+
+
+class Request(Generic[T]):
+    """One call on its way, and the effect that reports its end: then ``result`` or ``error`` is set.
+
+    ``zxid`` is that of the server's reply, None while or because there is none. ``watch`` names the table of a
+    success, also of one that removes watches. The driver owns ``deadline`` (its clock), ``wake`` (to be called when the
+    request ended) and ``abandoned`` (no task waits any more; the reply is still expected, its watch is not kept).
+    """
+
+    __slots__ = (
+        "abandoned", "body", "deadline", "decode", "error", "op", "reason", "result", "wake", "watch", "xid", "zxid",
+    )  # fmt: skip
+
+    result: T
+    reason: str
+    """Why there is no result, where the code says too little."""
+
+    def __init__(self, op: Op, body: bytes, decode: Decode[T], watch: tuple[Table, str, Watcher] | None = None) -> None:
+        self.op = op
+        self.body = body
+        self.decode = decode
+        self.watch = watch
+        self.xid = 0
+        self.zxid: int | None = None
+        self.error: Code | None = None
+        self.abandoned = False
+        self.deadline = 0.0
+        self.wake: Callable[[], object] = _never
+
+    def outcome(self) -> T:
+        """The result, or raises ``RequestFailed``; only after its end."""
+        if self.error is not None:
+            raise RequestFailed(self.error, path_of(self.op, self.body), getattr(self, "reason", ""))
+        return self.result
+
+
+_PATHLESS: Final = frozenset((Op.AUTH, Op.CLOSE_SESSION, Op.MULTI, Op.MULTI_READ, Op.RECONFIG, Op.SASL, Op.WHO_AM_I))
+
+
+def path_of(op: int, body: bytes) -> str:
+    """The node that a request is about, as servers call it; empty if it is about none, or several."""
+    if op in _PATHLESS:
+        return ""
+    end = 4 + int.from_bytes(body[:4], "big", signed=True)
+    return body[4:end].decode(errors="replace")
+
+
+class StateChanged(msgspec.Struct, frozen=True):
+    """The session's state is now this."""
+
+    state: State
+
+
+class Fired(msgspec.Struct, frozen=True):
+    """Call these watchers, if there are any. ``zxid`` is that of the change, −1 if unknown."""
+
+    event: WatchEvent
+    watchers: list[Watcher]
+    zxid: int = -1
+
+
+Effect = Request[Any] | Fired | StateChanged

@@ -1,5 +1,7 @@
 """Several operations in one request (client-protocol §7): atomic writes by multi, consistent reads by multiRead."""
 
+from __future__ import annotations
+
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Self
 
@@ -35,76 +37,6 @@ Result = str | Stat | None
 
 END: Final = MultiHeader(-1, True, -1).encode()
 """After the last part of a request."""
-
-
-class Kind(msgspec.Struct, frozen=True):
-    """What becomes of a node that is created: see ``Client.create``."""
-
-    ephemeral: bool = False
-    sequence: bool = False
-    container: bool = False
-    ttl_ms: int | None = None
-
-    def flags(self) -> int:
-        """As the protocol has it.
-
-        Raises:
-            RequestFailed: BADARGUMENTS: no node is all of that.
-        """
-        if self.ephemeral + self.container + (self.ttl_ms is not None) > 1 or (self.container and self.sequence):
-            raise RequestFailed(Code.BADARGUMENTS)
-        if self.container:
-            return CreateFlag.CONTAINER
-        if self.ttl_ms is not None:
-            return CreateFlag.PERSISTENT_SEQUENTIAL_WITH_TTL if self.sequence else CreateFlag.PERSISTENT_WITH_TTL
-        return CreateFlag.EPHEMERAL * self.ephemeral | CreateFlag.PERSISTENT_SEQUENTIAL * self.sequence
-
-
-def create_request(
-    path: str, data: bytes | None, acl: Sequence[Acl] | None, kind: Kind, plain: Op = Op.CREATE
-) -> tuple[Op, bytes]:
-    """The request of a create, which is ``plain`` unless the node is special; no ACL means open to everybody."""
-    open_to, flags = list(OPEN_ACL if acl is None else acl), kind.flags()
-    if kind.ttl_ms is not None:
-        return Op.CREATE_TTL, CreateTtlRequest(path, data, open_to, flags, kind.ttl_ms).encode()
-    return Op.CREATE_CONTAINER if kind.container else plain, CreateRequest(path, data, open_to, flags).encode()
-
-
-def code_of(error: int) -> Code:
-    """The result code; SYSTEMERROR for one that nobody knows."""
-    return Code(error) if error in _CODES else Code.SYSTEMERROR
-
-
-def decode_results(data: bytes, at: int) -> tuple[list[Result | Code], int]:
-    """The body of a multi's reply: one result per operation, or one code per operation when it was rolled back.
-
-    Raises:
-        PeerProtocolError: truncated, or a result no write has.
-    """
-    results: list[Result | Code] = []
-    while True:
-        header, at = MultiHeader.decode_from(data, at)
-        if header.done:
-            return results, at
-        if header.type == Op.ERROR:
-            error, at = IntResponse.decode_from(data, at)
-            results.append(code_of(error.value))
-        elif header.type == Op.CREATE:
-            created, at = PathResponse.decode_from(data, at)
-            results.append(created.path)
-        elif header.type == Op.CREATE2:
-            created2, at = PathStatResponse.decode_from(data, at)
-            results.append(created2.path)
-        elif header.type == Op.SET_DATA:
-            written, at = StatResponse.decode_from(data, at)
-            results.append(written.stat)
-        elif header.type in (Op.DELETE, Op.CHECK):
-            results.append(None)
-        else:
-            raise PeerProtocolError(f"multi result of type {header.type}")
-
-
-_CODES = frozenset(int(code) for code in Code)
 
 
 class Transaction:
@@ -187,6 +119,76 @@ class Transaction:
             raise TransactionFailed(codes, self._paths)
         results = (result for result in outcome if not isinstance(result, Code))
         return [self._chroot.inside(result) if isinstance(result, str) else result for result in results]
+
+
+class Kind(msgspec.Struct, frozen=True):
+    """What becomes of a node that is created: see ``Client.create``."""
+
+    ephemeral: bool = False
+    sequence: bool = False
+    container: bool = False
+    ttl_ms: int | None = None
+
+    def flags(self) -> int:
+        """As the protocol has it.
+
+        Raises:
+            RequestFailed: BADARGUMENTS: no node is all of that.
+        """
+        if self.ephemeral + self.container + (self.ttl_ms is not None) > 1 or (self.container and self.sequence):
+            raise RequestFailed(Code.BADARGUMENTS)
+        if self.container:
+            return CreateFlag.CONTAINER
+        if self.ttl_ms is not None:
+            return CreateFlag.PERSISTENT_SEQUENTIAL_WITH_TTL if self.sequence else CreateFlag.PERSISTENT_WITH_TTL
+        return CreateFlag.EPHEMERAL * self.ephemeral | CreateFlag.PERSISTENT_SEQUENTIAL * self.sequence
+
+
+def create_request(
+    path: str, data: bytes | None, acl: Sequence[Acl] | None, kind: Kind, plain: Op = Op.CREATE
+) -> tuple[Op, bytes]:
+    """The request of a create, which is ``plain`` unless the node is special; no ACL means open to everybody."""
+    open_to, flags = list(OPEN_ACL if acl is None else acl), kind.flags()
+    if kind.ttl_ms is not None:
+        return Op.CREATE_TTL, CreateTtlRequest(path, data, open_to, flags, kind.ttl_ms).encode()
+    return Op.CREATE_CONTAINER if kind.container else plain, CreateRequest(path, data, open_to, flags).encode()
+
+
+def code_of(error: int) -> Code:
+    """The result code; SYSTEMERROR for one that nobody knows."""
+    return Code(error) if error in _CODES else Code.SYSTEMERROR
+
+
+def decode_results(data: bytes, at: int) -> tuple[list[Result | Code], int]:
+    """The body of a multi's reply: one result per operation, or one code per operation when it was rolled back.
+
+    Raises:
+        PeerProtocolError: truncated, or a result no write has.
+    """
+    results: list[Result | Code] = []
+    while True:
+        header, at = MultiHeader.decode_from(data, at)
+        if header.done:
+            return results, at
+        if header.type == Op.ERROR:
+            error, at = IntResponse.decode_from(data, at)
+            results.append(code_of(error.value))
+        elif header.type == Op.CREATE:
+            created, at = PathResponse.decode_from(data, at)
+            results.append(created.path)
+        elif header.type == Op.CREATE2:
+            created2, at = PathStatResponse.decode_from(data, at)
+            results.append(created2.path)
+        elif header.type == Op.SET_DATA:
+            written, at = StatResponse.decode_from(data, at)
+            results.append(written.stat)
+        elif header.type in (Op.DELETE, Op.CHECK):
+            results.append(None)
+        else:
+            raise PeerProtocolError(f"multi result of type {header.type}")
+
+
+_CODES = frozenset(int(code) for code in Code)
 
 
 # A multiRead: many reads in one request, all of the same moment (client-protocol §7).

@@ -1,5 +1,7 @@
 """The watches a client has set, by table as its server sees them (client-protocol §11). Pure."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator
 from enum import Enum
 
@@ -8,42 +10,6 @@ import msgspec
 from trioquorum.wire.records import EventType, SetWatches, SetWatches2
 
 SET_WATCHES_BYTES_MAX = 128 << 10  # path text in one re-registration, as Java's client splits it
-
-
-class WatchEvent(msgspec.Struct, frozen=True):
-    """What a watcher receives: the change, or ``type`` None when the session was lost.
-
-    Nobody knows then what happened meanwhile. Watches that last go on in the next session, if there is one; others are
-    gone, and no change will come.
-    """
-
-    type: EventType | None
-    path: str
-
-
-Watcher = Callable[[WatchEvent], object]
-"""Called synchronously, in order with replies; it must be quick. What it raises ends the ``connect`` block."""
-
-
-class Table(Enum):
-    """Where a watch is registered: EXIST is a watch on a node that was not there; the last two last until removed."""
-
-    DATA = "data"
-    EXIST = "exist"
-    CHILD = "child"
-    PERSISTENT = "persistent"
-    RECURSIVE = "recursive"
-
-
-LASTING = (Table.PERSISTENT, Table.RECURSIVE)
-
-
-_NOTIFIED = {
-    EventType.NODE_CREATED: (Table.DATA, Table.EXIST),
-    EventType.NODE_DATA_CHANGED: (Table.DATA, Table.EXIST),
-    EventType.NODE_DELETED: (Table.DATA, Table.EXIST, Table.CHILD),
-    EventType.NODE_CHILDREN_CHANGED: (Table.CHILD,),
-}
 
 
 class Watches:
@@ -105,7 +71,7 @@ class Watches:
             watchers.clear()
         return [(path, list(of_path)) for path, of_path in notified.items()]
 
-    def persistent(self) -> "Watches":
+    def persistent(self) -> Watches:
         """Those that last, by themselves."""
         kept = Watches()
         for table in LASTING:
@@ -129,6 +95,42 @@ class Watches:
                 size += len(path)
         if size:
             yield _registration(relative_zxid, paths, lasting=lasting)
+
+
+class WatchEvent(msgspec.Struct, frozen=True):
+    """What a watcher receives: the change, or ``type`` None when the session was lost.
+
+    Nobody knows then what happened meanwhile. Watches that last go on in the next session, if there is one; others are
+    gone, and no change will come.
+    """
+
+    type: EventType | None
+    path: str
+
+
+Watcher = Callable[[WatchEvent], object]
+"""Called synchronously, in order with replies; it must be quick. What it raises ends the ``connect`` block."""
+
+
+class Table(Enum):
+    """Where a watch is registered: EXIST is a watch on a node that was not there; the last two last until removed."""
+
+    DATA = "data"
+    EXIST = "exist"
+    CHILD = "child"
+    PERSISTENT = "persistent"
+    RECURSIVE = "recursive"
+
+
+LASTING = (Table.PERSISTENT, Table.RECURSIVE)
+
+
+_NOTIFIED = {
+    EventType.NODE_CREATED: (Table.DATA, Table.EXIST),
+    EventType.NODE_DATA_CHANGED: (Table.DATA, Table.EXIST),
+    EventType.NODE_DELETED: (Table.DATA, Table.EXIST, Table.CHILD),
+    EventType.NODE_CHILDREN_CHANGED: (Table.CHILD,),
+}
 
 
 def _registration(relative_zxid: int, paths: dict[Table, list[str]], *, lasting: bool) -> SetWatches | SetWatches2:

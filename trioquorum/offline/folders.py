@@ -57,30 +57,6 @@ class Folder:
             return file.read(size)
 
 
-def files_of(paths: list[Path], prefix: str) -> list[Path]:
-    """The files that ``paths`` name, oldest first: files themselves, or all of one kind in a data directory.
-
-    ``prefix`` is ``storage.snapshots.LOG`` or ``SNAPSHOT``. A data directory may be given without ``version-2``.
-
-    Raises:
-        StorageError: there is no such file, or a directory without one.
-    """
-    found: list[Path] = []
-    for path in paths:
-        if path.is_file():
-            found.append(path)
-            continue
-        if not path.is_dir():
-            raise StorageError(f"{path}: there is no such file or directory")
-        folder = files_in(path)
-        inside = [(zxid, file) for file in folder.iterdir() if (zxid := zxid_of(file.name, prefix)) is not None]
-        if not inside:
-            kind = {LOG: "log", SNAPSHOT: "snapshot"}[prefix]
-            raise StorageError(f"{folder}: there is no {kind} in it; name the file or the data directory")
-        found += [file for _, file in sorted(inside)]
-    return found
-
-
 class Overlay(Folder):
     """A ``storage.disk.Disk`` over a folder that may be another server's, running or not. Nothing is appended to it.
 
@@ -175,6 +151,30 @@ class Overlay(Folder):
     def used_bytes(self) -> int:
         """What all files take."""
         return sum(file.stat().st_size for file in self.path.iterdir() if file.is_file())
+
+
+def files_of(paths: list[Path], prefix: str) -> list[Path]:
+    """The files that ``paths`` name, oldest first: files themselves, or all of one kind in a data directory.
+
+    ``prefix`` is ``storage.snapshots.LOG`` or ``SNAPSHOT``. A data directory may be given without ``version-2``.
+
+    Raises:
+        StorageError: there is no such file, or a directory without one.
+    """
+    found: list[Path] = []
+    for path in paths:
+        if path.is_file():
+            found.append(path)
+            continue
+        if not path.is_dir():
+            raise StorageError(f"{path}: there is no such file or directory")
+        folder = files_in(path)
+        inside = [(zxid, file) for file in folder.iterdir() if (zxid := zxid_of(file.name, prefix)) is not None]
+        if not inside:
+            kind = {LOG: "log", SNAPSHOT: "snapshot"}[prefix]
+            raise StorageError(f"{folder}: there is no {kind} in it; name the file or the data directory")
+        found += [file for _, file in sorted(inside)]
+    return found
 
 
 class _Chunks:

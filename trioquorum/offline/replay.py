@@ -15,6 +15,8 @@ meanwhile. Without one, or where a file is damaged, ``notes`` say what is missin
 A server may run there: files that go away and records that are half written are no errors.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -72,161 +74,6 @@ _TIME_AT: Final = slice(20, 28)
 _TYPE_AT: Final = slice(28, 32)
 _CLOSE_SESSION: Final = int(Op.CLOSE_SESSION).to_bytes(4, "big", signed=True)
 _CREATES: Final = (CreateTxn, CreateContainerTxn, CreateTtlTxn)
-
-
-class Part(msgspec.Struct, frozen=True):
-    """``top`` and what is up to ``depth`` levels below it, without a depth all of it."""
-
-    top: str
-    depth: int | None = None
-
-    def covers(self, path: str) -> bool:
-        """Whether ``path`` belongs to it."""
-        if path == self.top:
-            return True
-        if self.depth == 0 or not is_below(path, self.top):
-            return False
-        return self.depth is None or path.count("/") - self.top.rstrip("/").count("/") <= self.depth
-
-    def needs(self, path: str) -> bool:
-        """Whether ``path`` belongs to it or stands above it."""
-        return self.covers(path) or is_below(self.top, path)
-
-
-class Version(msgspec.Struct, frozen=True):
-    """What a znode was between two changes. ``acl`` is None where it is not known."""
-
-    data: bytes | None
-    version: int
-    acl: AclList | None
-    aversion: int
-    owner: int
-
-
-class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """What one transaction did to one znode: ``created``, ``changed``, ``acl`` or ``deleted``.
-
-    ``before`` is None where there was nothing, and where it is not known, which ``known`` tells apart. ``request`` is
-    the type of the transaction. It is empty for what only a snapshot shows: then ``zxid`` is the last one that can have
-    done it, and the session is not known.
-    """
-
-    zxid: int
-    time_ms: int
-    session: int
-    request: str
-    path: str
-    what: str
-    before: Version | None
-    after: Version | None
-    known: bool = True
-
-
-class Files:
-    """The snapshots and logs of one server, as they are at any moment."""
-
-    def __init__(self, data_dir: Path, log_dir: Path | None = None) -> None:
-        """Directories may be named with or without ``version-2``.
-
-        Raises:
-            StorageError: one of them is not there, or both are empty.
-        """
-        self.snapshot_dir, self.log_dir = (existing(each) for each in (data_dir, log_dir or data_dir))
-        if not self.snapshots() and not self.logs():
-            raise StorageError(f"{self.snapshot_dir}: there is neither snapshot nor log in it; name the data directory")
-
-    def snapshots(self) -> list[tuple[int, Path]]:
-        """Their zxids and places, oldest first."""
-        return _found(self.snapshot_dir, SNAPSHOT)
-
-    def logs(self) -> list[tuple[int, Path]]:
-        """The same of logs."""
-        return _found(self.log_dir, LOG)
-
-
-def _found(folder: Path, prefix: str) -> list[tuple[int, Path]]:
-    return [(zxid, folder / name) for zxid, name in sorted_by_zxid([each.name for each in folder.iterdir()], prefix)]
-
-
-class LogCursor:
-    """Reads the log from after a given transaction, file after file. At the end it can be asked again later.
-
-    ``before`` is the zxid that the present file follows, 0 where it does not say.
-    """
-
-    def __init__(self, files: Files, zxid: int, note: Callable[[str], object]) -> None:
-        self.before = 0
-        self._files = files
-        self._note = note
-        logs = files.logs()
-        self._file = max((each for each in logs if each[0] <= zxid + 1), default=logs[0] if logs else None)
-        self._at = len(HEADER)
-        self._reader: FileReader | None = None
-
-    async def next_batch(self) -> list[Record]:
-        """The next records; none at the present end."""
-        while True:
-            await trio.lowlevel.checkpoint()
-            if self._file is not None and (batch := await self._read(self._file[1])):
-                return batch
-            later = [each for each in self._files.logs() if self._file is None or each[0] > self._file[0]]
-            if not later:
-                return []
-            # Something may have been logged after what was the end, before the next file began.
-            if self._file is not None and (batch := await self._read(self._file[1])):
-                return batch
-            self._file, self._at, self._reader = later[0], len(HEADER), None
-
-    async def skip(self, needle: bytes, zxid: int, last: int) -> tuple[int, int]:
-        """Pass over records without ``needle`` that follow ``zxid``, up to ``last``; the last one and its time.
-
-        Most of a log is not about what is looked for, and this is three times as fast as to read it.
-        """
-        await trio.lowlevel.checkpoint()
-        reader, time_ms = self._reader, 0
-        while reader is not None and self._file is not None and reader.stop is None:
-            try:
-                data = await Folder(self._file[1].parent).read_at(reader.name, reader.at, SKIPPED_BYTES)
-            except OSError:
-                break  # ``next_batch`` finds out why.
-            found = data.find(needle)
-            size, last_at, zxid = skip_records(data if found < 0 else data[:found], zxid, last)
-            if not size:
-                break
-            header_at = last_at + RECORD_OVERHEAD_BYTES - 1
-            time_ms = time_of(data[header_at : header_at + HEADER_BYTES])
-            reader.at = self._at = reader.at + size
-            if found >= 0:
-                break
-        return zxid, time_ms
-
-    def put_back(self, records: Sequence[Record]) -> None:
-        """Have the last of those that were read come again, as they are then: what is not committed may be replaced."""
-        self._at -= sum(len(payload) + RECORD_OVERHEAD_BYTES for _, payload in records)
-        self._reader = None
-
-    async def _read(self, file: Path) -> list[Record]:
-        if self._reader is None:
-            self._reader = FileReader(Folder(file.parent), file.name)  # type: ignore[arg-type]  # it reads only
-            self._reader.at = self._at
-        reader = self._reader
-        await trio.lowlevel.checkpoint()
-        try:
-            batch = await reader.next_batch()
-        except FileNotFoundError:
-            self._note(f"{file.name} was removed meanwhile")
-            batch = []
-        except (CorruptLog, OSError) as error:
-            self._note(str(error).partition("; restore")[0])
-            return []
-        self.before, self._at = reader.before, reader.at
-        if not batch:
-            self._reader = None
-        return batch
-
-
-def _new_tree() -> DataTree:
-    return DataTree(keeps_digest=False)
 
 
 class Replay:
@@ -572,6 +419,161 @@ class Replay:
             if path == self.part.top:
                 return True
             path = parent_of(path)
+
+
+class Part(msgspec.Struct, frozen=True):
+    """``top`` and what is up to ``depth`` levels below it, without a depth all of it."""
+
+    top: str
+    depth: int | None = None
+
+    def covers(self, path: str) -> bool:
+        """Whether ``path`` belongs to it."""
+        if path == self.top:
+            return True
+        if self.depth == 0 or not is_below(path, self.top):
+            return False
+        return self.depth is None or path.count("/") - self.top.rstrip("/").count("/") <= self.depth
+
+    def needs(self, path: str) -> bool:
+        """Whether ``path`` belongs to it or stands above it."""
+        return self.covers(path) or is_below(self.top, path)
+
+
+class Version(msgspec.Struct, frozen=True):
+    """What a znode was between two changes. ``acl`` is None where it is not known."""
+
+    data: bytes | None
+    version: int
+    acl: AclList | None
+    aversion: int
+    owner: int
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """What one transaction did to one znode: ``created``, ``changed``, ``acl`` or ``deleted``.
+
+    ``before`` is None where there was nothing, and where it is not known, which ``known`` tells apart. ``request`` is
+    the type of the transaction. It is empty for what only a snapshot shows: then ``zxid`` is the last one that can have
+    done it, and the session is not known.
+    """
+
+    zxid: int
+    time_ms: int
+    session: int
+    request: str
+    path: str
+    what: str
+    before: Version | None
+    after: Version | None
+    known: bool = True
+
+
+class Files:
+    """The snapshots and logs of one server, as they are at any moment."""
+
+    def __init__(self, data_dir: Path, log_dir: Path | None = None) -> None:
+        """Directories may be named with or without ``version-2``.
+
+        Raises:
+            StorageError: one of them is not there, or both are empty.
+        """
+        self.snapshot_dir, self.log_dir = (existing(each) for each in (data_dir, log_dir or data_dir))
+        if not self.snapshots() and not self.logs():
+            raise StorageError(f"{self.snapshot_dir}: there is neither snapshot nor log in it; name the data directory")
+
+    def snapshots(self) -> list[tuple[int, Path]]:
+        """Their zxids and places, oldest first."""
+        return _found(self.snapshot_dir, SNAPSHOT)
+
+    def logs(self) -> list[tuple[int, Path]]:
+        """The same of logs."""
+        return _found(self.log_dir, LOG)
+
+
+def _found(folder: Path, prefix: str) -> list[tuple[int, Path]]:
+    return [(zxid, folder / name) for zxid, name in sorted_by_zxid([each.name for each in folder.iterdir()], prefix)]
+
+
+class LogCursor:
+    """Reads the log from after a given transaction, file after file. At the end it can be asked again later.
+
+    ``before`` is the zxid that the present file follows, 0 where it does not say.
+    """
+
+    def __init__(self, files: Files, zxid: int, note: Callable[[str], object]) -> None:
+        self.before = 0
+        self._files = files
+        self._note = note
+        logs = files.logs()
+        self._file = max((each for each in logs if each[0] <= zxid + 1), default=logs[0] if logs else None)
+        self._at = len(HEADER)
+        self._reader: FileReader | None = None
+
+    async def next_batch(self) -> list[Record]:
+        """The next records; none at the present end."""
+        while True:
+            await trio.lowlevel.checkpoint()
+            if self._file is not None and (batch := await self._read(self._file[1])):
+                return batch
+            later = [each for each in self._files.logs() if self._file is None or each[0] > self._file[0]]
+            if not later:
+                return []
+            # Something may have been logged after what was the end, before the next file began.
+            if self._file is not None and (batch := await self._read(self._file[1])):
+                return batch
+            self._file, self._at, self._reader = later[0], len(HEADER), None
+
+    async def skip(self, needle: bytes, zxid: int, last: int) -> tuple[int, int]:
+        """Pass over records without ``needle`` that follow ``zxid``, up to ``last``; the last one and its time.
+
+        Most of a log is not about what is looked for, and this is three times as fast as to read it.
+        """
+        await trio.lowlevel.checkpoint()
+        reader, time_ms = self._reader, 0
+        while reader is not None and self._file is not None and reader.stop is None:
+            try:
+                data = await Folder(self._file[1].parent).read_at(reader.name, reader.at, SKIPPED_BYTES)
+            except OSError:
+                break  # ``next_batch`` finds out why.
+            found = data.find(needle)
+            size, last_at, zxid = skip_records(data if found < 0 else data[:found], zxid, last)
+            if not size:
+                break
+            header_at = last_at + RECORD_OVERHEAD_BYTES - 1
+            time_ms = time_of(data[header_at : header_at + HEADER_BYTES])
+            reader.at = self._at = reader.at + size
+            if found >= 0:
+                break
+        return zxid, time_ms
+
+    def put_back(self, records: Sequence[Record]) -> None:
+        """Have the last of those that were read come again, as they are then: what is not committed may be replaced."""
+        self._at -= sum(len(payload) + RECORD_OVERHEAD_BYTES for _, payload in records)
+        self._reader = None
+
+    async def _read(self, file: Path) -> list[Record]:
+        if self._reader is None:
+            self._reader = FileReader(Folder(file.parent), file.name)  # type: ignore[arg-type]  # it reads only
+            self._reader.at = self._at
+        reader = self._reader
+        await trio.lowlevel.checkpoint()
+        try:
+            batch = await reader.next_batch()
+        except FileNotFoundError:
+            self._note(f"{file.name} was removed meanwhile")
+            batch = []
+        except (CorruptLog, OSError) as error:
+            self._note(str(error).partition("; restore")[0])
+            return []
+        self.before, self._at = reader.before, reader.at
+        if not batch:
+            self._reader = None
+        return batch
+
+
+def _new_tree() -> DataTree:
+    return DataTree(keeps_digest=False)
 
 
 def time_of(payload: bytes) -> int:

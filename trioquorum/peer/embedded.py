@@ -24,50 +24,6 @@ Source = ServerConfig | str | PathLike[str]
 """The folder for the data of a standalone server, or a whole configuration."""
 
 
-async def serve(
-    source: Source,
-    client: str = LOCAL,
-    *,
-    settings: Mapping[str, Any] | None = None,
-    events: Events | None = None,
-    task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
-) -> None:
-    """Run a server in this Trio program until cancelled; started with its ``host:port`` for clients.
-
-    ``source`` is the folder for the data of a standalone server, which is made when missing. Clients reach it at
-    ``client``; port 0 is a free one. ``settings`` are those of ``peers.toml``: the keys of its ``[ensemble]`` table,
-    and its other tables as mappings. Or ``source`` is a configuration, as the functions of ``trioquorum.config`` make
-    them, which says all of that. Events go to ``events``, if given, else to the logger ``trioquorum``.
-
-    Raises:
-        ConfigError: the configuration cannot be used.
-        StorageError: the data cannot be used, or writing to it failed.
-        OSError: a port cannot be bound; ``filename`` holds the address.
-        InvariantViolation: a safety rule broke, so the server stopped itself.
-    """
-    config = _configuration(source, client, settings)
-    if events is None:
-        events = Events()
-        log_events(events, f"peer{config.my_id}" if config.peers else "server")
-
-    async with trio.open_nursery() as nursery:
-        addresses: list[Address] = await nursery.start(serve_peer, config, events)
-        task_status.started(",".join(str(address).partition("://")[2] for address in addresses))
-
-
-def _configuration(source: Source, client: str, settings: Mapping[str, Any] | None) -> ServerConfig:
-    if isinstance(source, ServerConfig):
-        return source
-    folder = Path(source)
-    address = Address.parse(client if "://" in client else f"tcp://{client}")
-    fields = tables_of(settings or {}).fields()
-    config = ServerConfig(
-        my_id=0, peers=(), client_addresses=(address,), data_dir=folder, data_log_dir=folder, **fields
-    )
-    check(config, "settings")
-    return config
-
-
 class Server:
     """The same server in a thread of its own, for programs without Trio: ``with`` or, in asyncio, ``async with``.
 
@@ -129,3 +85,47 @@ class Server:
     ) -> None:
         with anyio.CancelScope(shield=True):
             await anyio.to_thread.run_sync(self.stop)
+
+
+async def serve(
+    source: Source,
+    client: str = LOCAL,
+    *,
+    settings: Mapping[str, Any] | None = None,
+    events: Events | None = None,
+    task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    """Run a server in this Trio program until cancelled; started with its ``host:port`` for clients.
+
+    ``source`` is the folder for the data of a standalone server, which is made when missing. Clients reach it at
+    ``client``; port 0 is a free one. ``settings`` are those of ``peers.toml``: the keys of its ``[ensemble]`` table,
+    and its other tables as mappings. Or ``source`` is a configuration, as the functions of ``trioquorum.config`` make
+    them, which says all of that. Events go to ``events``, if given, else to the logger ``trioquorum``.
+
+    Raises:
+        ConfigError: the configuration cannot be used.
+        StorageError: the data cannot be used, or writing to it failed.
+        OSError: a port cannot be bound; ``filename`` holds the address.
+        InvariantViolation: a safety rule broke, so the server stopped itself.
+    """
+    config = _configuration(source, client, settings)
+    if events is None:
+        events = Events()
+        log_events(events, f"peer{config.my_id}" if config.peers else "server")
+
+    async with trio.open_nursery() as nursery:
+        addresses: list[Address] = await nursery.start(serve_peer, config, events)
+        task_status.started(",".join(str(address).partition("://")[2] for address in addresses))
+
+
+def _configuration(source: Source, client: str, settings: Mapping[str, Any] | None) -> ServerConfig:
+    if isinstance(source, ServerConfig):
+        return source
+    folder = Path(source)
+    address = Address.parse(client if "://" in client else f"tcp://{client}")
+    fields = tables_of(settings or {}).fields()
+    config = ServerConfig(
+        my_id=0, peers=(), client_addresses=(address,), data_dir=folder, data_log_dir=folder, **fields
+    )
+    check(config, "settings")
+    return config

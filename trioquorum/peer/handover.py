@@ -25,11 +25,11 @@ POLL_S: Final = 0.001
 class HandingOver:
     """The way out of one term, as ``Leadership`` asks for it."""
 
-    def __init__(self, peer: PeerContext, port: LearnerPort, service: LeaderService) -> None:
-        self._peer = peer
+    def __init__(self, context: PeerContext, port: LearnerPort, service: LeaderService) -> None:
+        self._context = context
         self._port = port
         self._service = service
-        self._half_tick_s = peer.config.tick_time_ms / 2000
+        self._half_tick_s = context.config.tick_time_ms / 2000
         self.way_s = 0.0
         """How long the answers of followers take, where that is the reason to hand over."""
         self._under_way = False
@@ -61,13 +61,13 @@ class HandingOver:
             await self._replace(self._tree)
         if self._successor is None:
             raise RoleEnded("the leadership could not be handed over in time")
-        self._peer.members.designate(self._successor)
+        self._context.members.designate(self._successor)
         raise RoleEnded(f"peer {self._successor} has taken the leadership over")
 
     async def hand_over(self, to: int | None, *, leaves: bool) -> int:
         """See ``Leadership.hand_over``."""
         await trio.lowlevel.checkpoint()
-        if to == self._peer.config.my_id:
+        if to == self._context.config.my_id:
             return to
         if self._under_way:
             raise NotHandedOver("the leadership is being handed over already")
@@ -109,7 +109,7 @@ class HandingOver:
             try:
                 if not await self._soon(lambda: handover.settled(self._service.last_proposed)):
                     raise NotRestored("what was being written was not committed in time; an election follows")
-                self._tree, self._successor = tree, self._peer.config.my_id
+                self._tree, self._successor = tree, self._context.config.my_id
             finally:
                 self._resigned.set()
         finally:
@@ -118,13 +118,13 @@ class HandingOver:
 
     def serves(self, tree: DataTree) -> bool:
         """See ``Term``."""
-        return self._peer.db.tree is tree
+        return self._context.db.tree is tree
 
     async def _replace(self, tree: DataTree) -> None:
         """Write it, and have all learners join again to get it."""
-        await self._peer.db.restore(tree, self._service.last_proposed + 1)
+        await self._context.db.restore(tree, self._service.last_proposed + 1)
         self._port.close()  # Else some would come back before this role has ended.
-        await self._name(self._peer.config.my_id)
+        await self._name(self._context.config.my_id)
 
     async def _ask(self, handover: Handover, enough: Callable[[], bool]) -> None:
         """Who could lead? Writes go on meanwhile.

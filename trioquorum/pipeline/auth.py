@@ -12,6 +12,8 @@ reconnects. The list is replaced and never changed in place, since requests unde
 were sent with. If authentication is required, ``guard`` rejects every other request until it has succeeded.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -37,18 +39,6 @@ REASON_CHARS_MAX: Final = 300
 BODY_AT: Final = REQUEST_HEADER.size
 PROVING: Final = frozenset({Op.AUTH, Op.SASL})
 """Requests by which a client says who it is."""
-
-
-class AuthRefused(TrioquorumError):
-    """What a client sent proves nothing: answer AUTHFAILED, or nothing if it is to try another server at once."""
-
-    def __init__(self, *, elsewhere: bool = False) -> None:
-        super().__init__("the client proved nothing")
-        self.elsewhere = elsewhere
-
-
-Scheme = Callable[[bytes | None, Sequence[Identity]], Sequence[Identity]]
-"""What a client sends with addauth, and who it is already → who it proved to be, or ``AuthRefused``."""
 
 
 class Authentication:
@@ -185,6 +175,18 @@ class Authentication:
         xid, _ = REQUEST_HEADER.unpack_from(payload)
         client.send(reply(xid, 0, Code.SESSIONCLOSEDREQUIRESASLAUTH))
         client.refuse("it asks for something and has not proved who it is")
+
+
+class AuthRefused(TrioquorumError):
+    """What a client sent proves nothing: answer AUTHFAILED, or nothing if it is to try another server at once."""
+
+    def __init__(self, *, elsewhere: bool = False) -> None:
+        super().__init__("the client proved nothing")
+        self.elsewhere = elsewhere
+
+
+Scheme = Callable[[bytes | None, Sequence[Identity]], Sequence[Identity]]
+"""What a client sends with addauth, and who it is already → who it proved to be, or ``AuthRefused``."""
 
 
 class _FailedLogin:

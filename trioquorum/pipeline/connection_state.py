@@ -1,5 +1,7 @@
 """One client's connection as the pipeline sees it: a session, its unanswered requests and an outbox."""
 
+from __future__ import annotations
+
 from collections import deque
 from typing import Any, Final, Protocol
 
@@ -9,25 +11,6 @@ from trioquorum.wire.client import event_frame
 
 NOTHING: Final[deque[Any]] = deque(maxlen=0)
 """Shared by all clients without a queue, and never added to: most are idle, and an empty queue takes 600 bytes."""
-
-
-class Driver(Protocol):
-    """What moves a client's bytes (``server/``): notified when there is something to do, never awaited."""
-
-    def output_ready(self, client: "Client") -> None:
-        """``client.outbox`` has frames, or ``client.closing`` was set."""
-
-    def resume(self, client: "Client") -> None:
-        """``client.held`` was cleared: parse what was kept back and read on."""
-
-
-class SaslServer(Protocol):
-    """The server's side of a login by SASL. ``user`` is who the client proved to be, empty until then."""
-
-    user: str
-
-    def step(self, token: bytes) -> bytes | None:
-        """The answer to a client's token; raises ``SaslFailed``."""
 
 
 class Client:
@@ -159,6 +142,25 @@ class Client:
         if self.held:
             self.held = False
             self.driver.resume(self)
+
+
+class Driver(Protocol):
+    """What moves a client's bytes (``server/``): notified when there is something to do, never awaited."""
+
+    def output_ready(self, client: Client) -> None:
+        """``client.outbox`` has frames, or ``client.closing`` was set."""
+
+    def resume(self, client: Client) -> None:
+        """``client.held`` was cleared: parse what was kept back and read on."""
+
+
+class SaslServer(Protocol):
+    """The server's side of a login by SASL. ``user`` is who the client proved to be, empty until then."""
+
+    user: str
+
+    def step(self, token: bytes) -> bytes | None:
+        """The answer to a client's token; raises ``SaslFailed``."""
 
 
 def queue_of(client: Client) -> deque[tuple[int, int, bytes, float]]:

@@ -20,71 +20,6 @@ _TRIOS_EPOLL: Final = attrgetter("_core._run.GLOBAL_RUN_CONTEXT.runner.io_manage
 """Of the ``trio`` module. Nothing public tells that a task could go on, short of a turn of Trio's loop."""
 
 
-async def wait_any(*waits: tuple[Callable[[int], Awaitable[None]], int]) -> None:
-    """Wait until one of these calls returns; the others are cancelled."""
-    async with trio.open_nursery() as nursery:
-
-        async def wait(call: Callable[[int], Awaitable[None]], fd: int) -> None:
-            await call(fd)
-            nursery.cancel_scope.cancel(reason="another one is ready")
-
-        for call, fd in waits:
-            nursery.start_soon(wait, call, fd)
-
-
-class EpollBesideTrio:
-    """An epoll that waits for descriptors of tasks as well, so that rounds may stay for longer than without.
-
-    One call waits for everything: Trio's epoll stands in this one. Trio in turn waits between rounds for ``fileno``, so
-    that has to be another epoll with the same descriptors: the two would be a ring otherwise.
-    """
-
-    def __init__(self, tasks: "Epoll") -> None:
-        """``tasks`` is what Trio waits with."""
-        self._epoll = select.epoll()
-        self._between_rounds = select.epoll()
-        self._tasks_fd = tasks.fileno()
-        self._epoll.register(self._tasks_fd, select.EPOLLIN)
-        self._passed_over = 0
-        self.fileno = self._between_rounds.fileno
-
-    def register(self, fd: int, mask: int) -> None:
-        """Begin to wait for ``fd``."""
-        self._epoll.register(fd, mask)
-        self._between_rounds.register(fd, mask)
-
-    def modify(self, fd: int, mask: int) -> None:
-        """Wait for something else with ``fd``."""
-        self._epoll.modify(fd, mask)
-        self._between_rounds.modify(fd, mask)
-
-    def unregister(self, fd: int) -> None:
-        """Wait for ``fd`` no longer."""
-        self._epoll.unregister(fd)
-        self._between_rounds.unregister(fd)
-
-    def close(self) -> None:
-        """Forget all of them."""
-        self._epoll.close()
-        self._between_rounds.close()
-
-    def poll(self, timeout: float) -> list[tuple[int, int]]:
-        """What is ready, after at most ``timeout`` seconds; nothing when a task is to have its turn first."""
-        ready = self._epoll.poll(timeout)
-        for at, (fd, _) in enumerate(ready):
-            if fd == self._tasks_fd:
-                del ready[at]
-                if timeout == 0:
-                    return ready
-                if ready and self._passed_over < PASSED_OVER_MAX:
-                    self._passed_over += 1
-                    return ready
-                self._passed_over = 0
-                return []
-        self._passed_over = 0
-        return ready
-
-
 class TrioPoll:
     """As much of an epoll as rounds use. ``poll`` asks the system; between rounds a task waits for each descriptor."""
 
@@ -161,6 +96,71 @@ class TrioPoll:
                 self._nursery.cancel_scope.cancel(reason="nobody works the rounds")
                 self._nursery = None
                 self._waits.clear()
+
+
+async def wait_any(*waits: tuple[Callable[[int], Awaitable[None]], int]) -> None:
+    """Wait until one of these calls returns; the others are cancelled."""
+    async with trio.open_nursery() as nursery:
+
+        async def wait(call: Callable[[int], Awaitable[None]], fd: int) -> None:
+            await call(fd)
+            nursery.cancel_scope.cancel(reason="another one is ready")
+
+        for call, fd in waits:
+            nursery.start_soon(wait, call, fd)
+
+
+class EpollBesideTrio:
+    """An epoll that waits for descriptors of tasks as well, so that rounds may stay for longer than without.
+
+    One call waits for everything: Trio's epoll stands in this one. Trio in turn waits between rounds for ``fileno``, so
+    that has to be another epoll with the same descriptors: the two would be a ring otherwise.
+    """
+
+    def __init__(self, tasks: "Epoll") -> None:
+        """``tasks`` is what Trio waits with."""
+        self._epoll = select.epoll()
+        self._between_rounds = select.epoll()
+        self._tasks_fd = tasks.fileno()
+        self._epoll.register(self._tasks_fd, select.EPOLLIN)
+        self._passed_over = 0
+        self.fileno = self._between_rounds.fileno
+
+    def register(self, fd: int, mask: int) -> None:
+        """Begin to wait for ``fd``."""
+        self._epoll.register(fd, mask)
+        self._between_rounds.register(fd, mask)
+
+    def modify(self, fd: int, mask: int) -> None:
+        """Wait for something else with ``fd``."""
+        self._epoll.modify(fd, mask)
+        self._between_rounds.modify(fd, mask)
+
+    def unregister(self, fd: int) -> None:
+        """Wait for ``fd`` no longer."""
+        self._epoll.unregister(fd)
+        self._between_rounds.unregister(fd)
+
+    def close(self) -> None:
+        """Forget all of them."""
+        self._epoll.close()
+        self._between_rounds.close()
+
+    def poll(self, timeout: float) -> list[tuple[int, int]]:
+        """What is ready, after at most ``timeout`` seconds; nothing when a task is to have its turn first."""
+        ready = self._epoll.poll(timeout)
+        for at, (fd, _) in enumerate(ready):
+            if fd == self._tasks_fd:
+                del ready[at]
+                if timeout == 0:
+                    return ready
+                if ready and self._passed_over < PASSED_OVER_MAX:
+                    self._passed_over += 1
+                    return ready
+                self._passed_over = 0
+                return []
+        self._passed_over = 0
+        return ready
 
 
 def cancel_status() -> object:

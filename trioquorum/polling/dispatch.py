@@ -24,6 +24,8 @@ Staying is worth it: with steady load the next request is there a moment later, 
 would cost more than the request.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable
 from time import perf_counter
@@ -39,76 +41,6 @@ LINGER_S: Final = 0.001
 
 Ready = Callable[[int], None]
 """Called with the epoll mask of a descriptor that is ready. Must not wait."""
-
-
-class PolledSockets:
-    """The descriptors of one task, which parks in ``poller.run`` meanwhile; made by ``poller.polled_sockets``.
-
-    Callbacks must not wait. What one of them or ``flush`` raises is raised by ``run`` of the task it belongs to.
-    """
-
-    def __init__(self, rounds: "Rounds", flush: Callable[[], None]) -> None:
-        self.flush = flush
-        self.active = False
-        self.rounds = rounds
-        self.task: trio.lowlevel.Task | None = None
-        self.error: BaseException | None = None
-
-    def add(self, fd: int, mask: int, ready: Ready) -> None:
-        """Call ``ready`` whenever ``fd`` is, while ``run`` lasts."""
-        self.rounds.add(fd, mask, self, ready)
-
-    def modify(self, fd: int, mask: int) -> None:
-        """Wait for something else with ``fd``."""
-        self.rounds.epoll.modify(fd, mask)
-
-    def remove(self, fd: int) -> None:
-        """Forget ``fd``, before it is closed."""
-        self.rounds.remove(fd)
-
-    def again(self, fd: int) -> None:
-        """For a callback: call it in the next round as well, there is more to do than one may take."""
-        self.rounds.again[fd] = None
-
-    def at_end(self, call: Callable[[], None]) -> None:
-        """Call ``call`` at the end of the present round, or at once if there is none."""
-        if self.active:
-            rounds = self.rounds
-            rounds.ends[call] = self
-            if not rounds.in_round:
-                rounds.end_round()
-
-    def call_within(self, seconds: float, call: Callable[[], None]) -> None:
-        """Call ``call`` after that time, whether anything is ready or not; again only after ``forget``, or the call."""
-        rounds = self.rounds
-        if self.active and call not in rounds.due:
-            at = trio.current_time() + seconds
-            rounds.due[call] = (at, self)
-            if not rounds.in_round and at < rounds.driving.deadline:
-                rounds.driving.deadline = at  # The task that drives may be waiting already: then it begins again.
-
-    def forget(self, call: Callable[[], None]) -> None:
-        """Do not call ``call`` any more."""
-        self.rounds.due.pop(call, None)
-
-    def stop(self) -> None:
-        """Let ``run`` return; nothing is called back any more."""
-        self.active = False
-        if not self.wake() and self.rounds.driver is self:
-            self.rounds.driving.cancel(reason="it is to drive no longer")
-
-    def fail(self, error: BaseException) -> None:
-        """Let ``run`` raise ``error``; nothing is called back any more."""
-        self.error = self.error or error
-        self.stop()
-
-    def wake(self) -> bool:
-        """Let the task look around if it is parked; false if it is not."""
-        task, self.task = self.task, None
-        if task is None:
-            return False
-        trio.lowlevel.reschedule(task)
-        return True
 
 
 class Rounds:
@@ -264,3 +196,73 @@ class Rounds:
             except BaseException as error:  # noqa: BLE001 - raised in the task it belongs to
                 polled.fail(error)
         self.in_round = False
+
+
+class PolledSockets:
+    """The descriptors of one task, which parks in ``poller.run`` meanwhile; made by ``poller.polled_sockets``.
+
+    Callbacks must not wait. What one of them or ``flush`` raises is raised by ``run`` of the task it belongs to.
+    """
+
+    def __init__(self, rounds: Rounds, flush: Callable[[], None]) -> None:
+        self.flush = flush
+        self.active = False
+        self.rounds = rounds
+        self.task: trio.lowlevel.Task | None = None
+        self.error: BaseException | None = None
+
+    def add(self, fd: int, mask: int, ready: Ready) -> None:
+        """Call ``ready`` whenever ``fd`` is, while ``run`` lasts."""
+        self.rounds.add(fd, mask, self, ready)
+
+    def modify(self, fd: int, mask: int) -> None:
+        """Wait for something else with ``fd``."""
+        self.rounds.epoll.modify(fd, mask)
+
+    def remove(self, fd: int) -> None:
+        """Forget ``fd``, before it is closed."""
+        self.rounds.remove(fd)
+
+    def again(self, fd: int) -> None:
+        """For a callback: call it in the next round as well, there is more to do than one may take."""
+        self.rounds.again[fd] = None
+
+    def at_end(self, call: Callable[[], None]) -> None:
+        """Call ``call`` at the end of the present round, or at once if there is none."""
+        if self.active:
+            rounds = self.rounds
+            rounds.ends[call] = self
+            if not rounds.in_round:
+                rounds.end_round()
+
+    def call_within(self, seconds: float, call: Callable[[], None]) -> None:
+        """Call ``call`` after that time, whether anything is ready or not; again only after ``forget``, or the call."""
+        rounds = self.rounds
+        if self.active and call not in rounds.due:
+            at = trio.current_time() + seconds
+            rounds.due[call] = (at, self)
+            if not rounds.in_round and at < rounds.driving.deadline:
+                rounds.driving.deadline = at  # The task that drives may be waiting already: then it begins again.
+
+    def forget(self, call: Callable[[], None]) -> None:
+        """Do not call ``call`` any more."""
+        self.rounds.due.pop(call, None)
+
+    def stop(self) -> None:
+        """Let ``run`` return; nothing is called back any more."""
+        self.active = False
+        if not self.wake() and self.rounds.driver is self:
+            self.rounds.driving.cancel(reason="it is to drive no longer")
+
+    def fail(self, error: BaseException) -> None:
+        """Let ``run`` raise ``error``; nothing is called back any more."""
+        self.error = self.error or error
+        self.stop()
+
+    def wake(self) -> bool:
+        """Let the task look around if it is parked; false if it is not."""
+        task, self.task = self.task, None
+        if task is None:
+            return False
+        trio.lowlevel.reschedule(task)
+        return True

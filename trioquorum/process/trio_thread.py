@@ -1,5 +1,7 @@
 """A run of Trio in a thread of its own: so blocking code, other threads and other event loops can use what it runs."""
 
+from __future__ import annotations
+
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
@@ -17,17 +19,6 @@ CALL_TIMEOUT_S: Final = 60.0
 
 SETTLING_ROUNDS: Final = 25
 """An error needs one for each nursery on its way up."""
-
-
-class Main(Protocol[StartedT_co]):
-    """What a thread runs until it is stopped; ``task_status`` is notified once it has started."""
-
-    def __call__(self, *, task_status: trio.TaskStatus[StartedT_co]) -> Awaitable[object]:
-        """Run."""
-
-
-class ThreadEnded(Exception):
-    """The run was stopped or has failed, so nothing can be called in it."""
 
 
 class TrioThread(Generic[StartedT]):
@@ -117,7 +108,7 @@ class TrioThread(Generic[StartedT]):
                 task.cancel()
             raise
 
-    def spawn(self, function: Callable[[], Awaitable[T]]) -> "ThreadTask[T]":
+    def spawn(self, function: Callable[[], Awaitable[T]]) -> ThreadTask[T]:
         """Begin a task of the run.
 
         Raises:
@@ -195,6 +186,17 @@ class TrioThread(Generic[StartedT]):
                 pass
         self._thread.join()
         self._thread = self._token = None
+
+
+class Main(Protocol[StartedT_co]):
+    """What a thread runs until it is stopped; ``task_status`` is notified once it has started."""
+
+    def __call__(self, *, task_status: trio.TaskStatus[StartedT_co]) -> Awaitable[object]:
+        """Run."""
+
+
+class ThreadEnded(Exception):
+    """The run was stopped or has failed, so nothing can be called in it."""
 
 
 class ThreadTask(Generic[T]):

@@ -1,5 +1,7 @@
 """What an ensemble committed: the measure of what its clients saw."""
 
+from __future__ import annotations
+
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final
@@ -19,22 +21,6 @@ from trioquorum.wire.zxid import epoch_of, first_of
 
 NEVER: Final = 1 << 63
 """Behind every zxid."""
-
-
-class SessionLife(msgspec.Struct):
-    """A session from its creation on. ``closed`` is a zxid, None while it lives; ``expired``: a leader closed it.
-
-    Times are the leaders' wall clocks; ``last_ms`` is that of its last write, which a leader heard of itself.
-    """
-
-    session: int
-    timeout_ms: int
-    created: int
-    created_ms: int
-    last_ms: int
-    closed: int | None = None
-    closed_ms: int = 0
-    expired: bool = False
 
 
 class Truth:
@@ -79,7 +65,7 @@ class Truth:
         """Whether there is such a transaction."""
         return zxid in self._zxids
 
-    def replay(self) -> "Iterator[tuple[Txn, Model]]":
+    def replay(self) -> Iterator[tuple[Txn, Model]]:
         """Each transaction with the one model in front of it; apply it, or the next step does."""
         model = Model(local=self.local)
         for zxid, txn in self.txns:
@@ -127,6 +113,22 @@ class Truth:
             fate.last_ms = header.time_ms
         if header.cxid > 0:
             self.by_request.setdefault((header.session, header.cxid), []).append(txn)
+
+
+class SessionLife(msgspec.Struct):
+    """A session from its creation on. ``closed`` is a zxid, None while it lives; ``expired``: a leader closed it.
+
+    Times are the leaders' wall clocks; ``last_ms`` is that of its last write, which a leader heard of itself.
+    """
+
+    session: int
+    timeout_ms: int
+    created: int
+    created_ms: int
+    last_ms: int
+    closed: int | None = None
+    closed_ms: int = 0
+    expired: bool = False
 
 
 _NO_CHANGES: Final[tuple[list[int], list[EventType]]] = ([], [])

@@ -4,6 +4,8 @@ Written from the specification (client-protocol §8.3, disk-format §3) and shar
 transactions that no leader should have proposed.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from typing import Final
 
@@ -30,64 +32,6 @@ from trioquorum.wire.txn import (
 
 OWN_PATHS: Final = ("/zookeeper",)
 """Written by each peer by itself, at times of its own: no model says what is below."""
-
-
-class Znode(msgspec.Struct):
-    """A node. ``owner`` is the session of an ephemeral, ``made`` how many children it ever got.
-
-    ``ttl_ms`` is None where it stays until somebody deletes it, 0 for a container.
-    """
-
-    data: bytes | None = b""
-    czxid: int = 0
-    mzxid: int = 0
-    pzxid: int = 0
-    ctime: int = 0
-    mtime: int = 0
-    version: int = 0
-    aversion: int = 0
-    owner: int = 0
-    made: int = 0
-    ttl_ms: int | None = None
-    acl: list[Acl] | None = None
-    children: dict[str, None] = msgspec.field(default_factory=dict)
-
-    def stat(self) -> Stat:
-        """What clients are shown. A cversion counts children that came and that went."""
-        return Stat(
-            self.czxid,
-            self.mzxid,
-            self.ctime,
-            self.mtime,
-            self.version,
-            2 * self.made - len(self.children),
-            self.aversion,
-            self.owner,
-            len(self.data or b""),
-            len(self.children),
-            self.pzxid,
-        )
-
-
-Change = tuple[EventType, str]
-"""What happened to which node."""
-
-
-def parent(path: str) -> str:
-    """The path of a node's parent."""
-    return path[: path.rfind("/")] or "/"
-
-
-def parts_of(txn: Txn) -> Iterator[tuple[int, Record]]:
-    """What a transaction does, one after the other: types and records, nothing for one that failed."""
-    if not isinstance(txn.record, MultiTxn):
-        if txn.header.type != Op.ERROR:
-            yield txn.header.type, txn.record
-        return
-    parts = txn.record.txns or []
-    if not any(part.type == Op.ERROR for part in parts):
-        for part in parts:
-            yield part.type, decode_record(part.type, part.data or b"")[0]
 
 
 class Model:
@@ -230,6 +174,64 @@ class Model:
         for path in paths or sorted(owned):
             changes += self._delete(zxid, path)
         return changes
+
+
+class Znode(msgspec.Struct):
+    """A node. ``owner`` is the session of an ephemeral, ``made`` how many children it ever got.
+
+    ``ttl_ms`` is None where it stays until somebody deletes it, 0 for a container.
+    """
+
+    data: bytes | None = b""
+    czxid: int = 0
+    mzxid: int = 0
+    pzxid: int = 0
+    ctime: int = 0
+    mtime: int = 0
+    version: int = 0
+    aversion: int = 0
+    owner: int = 0
+    made: int = 0
+    ttl_ms: int | None = None
+    acl: list[Acl] | None = None
+    children: dict[str, None] = msgspec.field(default_factory=dict)
+
+    def stat(self) -> Stat:
+        """What clients are shown. A cversion counts children that came and that went."""
+        return Stat(
+            self.czxid,
+            self.mzxid,
+            self.ctime,
+            self.mtime,
+            self.version,
+            2 * self.made - len(self.children),
+            self.aversion,
+            self.owner,
+            len(self.data or b""),
+            len(self.children),
+            self.pzxid,
+        )
+
+
+Change = tuple[EventType, str]
+"""What happened to which node."""
+
+
+def parent(path: str) -> str:
+    """The path of a node's parent."""
+    return path[: path.rfind("/")] or "/"
+
+
+def parts_of(txn: Txn) -> Iterator[tuple[int, Record]]:
+    """What a transaction does, one after the other: types and records, nothing for one that failed."""
+    if not isinstance(txn.record, MultiTxn):
+        if txn.header.type != Op.ERROR:
+            yield txn.header.type, txn.record
+        return
+    parts = txn.record.txns or []
+    if not any(part.type == Op.ERROR for part in parts):
+        for part in parts:
+            yield part.type, decode_record(part.type, part.data or b"")[0]
 
 
 def _one_more(path: str, had: int, new: int, zxid: int) -> None:

@@ -41,19 +41,6 @@ POWER_CUT_SHARE: Final = 0.3
 """How often a peer that its disk made stop is without power as well before it starts again."""
 
 
-class Struck(Event, frozen=True, tag="struck"):
-    """A fault begins, or ends."""
-
-    level = "warning"
-    fault: str
-    what: str
-
-
-def chosen(items: Sequence[T], share: float) -> T:
-    """The item that ``share`` of the way, 0 to 1, falls on; both ends are drawn."""
-    return items[min(int(share * len(items)), len(items) - 1)]
-
-
 class Nemesis:
     """Strikes an ensemble as ``plan`` says.
 
@@ -277,6 +264,19 @@ class Nemesis:
         if not self.ensemble.peers[peer].running:
             self.disk_faults[peer].fail_rate = 0.0
             await self.ensemble.start(peer)
+
+
+class Struck(Event, frozen=True, tag="struck"):
+    """A fault begins, or ends."""
+
+    level = "warning"
+    fault: str
+    what: str
+
+
+def chosen(items: Sequence[T], share: float) -> T:
+    """The item that ``share`` of the way, 0 to 1, falls on; both ends are drawn."""
+    return items[min(int(share * len(items)), len(items) - 1)]
 
 
 def _disk_of(life: Life) -> SimDisk:

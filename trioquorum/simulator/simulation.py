@@ -86,45 +86,6 @@ CALM_S: Final = 5.0
 """How long clients go on when all is well again."""
 
 
-class Report(msgspec.Struct, kw_only=True):
-    """How a run went. Times are virtual seconds; ``counts`` are faults by kind, calls and outcomes."""
-
-    plan: Plan
-    failure: Failure | None = None
-    counts: Counter[str] = msgspec.field(default_factory=Counter)
-    elections: int = 0
-    transactions: int = 0
-    calls: int = 0
-    virtual_s: float = 0.0
-    healed_s: float = 0.0
-    steps: int = 0
-    digest: str = ""
-    reached: Reached = frozenset()
-    tail: list[str] = msgspec.field(default_factory=list)
-
-
-def simulate(plan: Plan, *, tell: Tell | None = None, hashed: bool = False, trace: Trace | None = None) -> Report:
-    """Carry ``plan`` out. ``tell`` is handed every line of the trace; ``hashed`` asks for its digest.
-
-    Or all of that is up to a ``trace`` of the caller's own.
-    """
-    run = Run(plan, trace or Trace(tell, hashed=hashed))
-    collects = gc.isenabled()
-    gc.disable()  # A run makes little that only it can find, and looking took a tenth of the time.
-    try:
-        seeded.run(plan.seed, run.main, until_s=plan.safety_s + OVER_WITHIN_S)
-    except (Exception, BaseExceptionGroup) as error:
-        if not isinstance(error, Exception):
-            raise
-        run.broke(error)
-    finally:
-        if collects:
-            gc.enable()
-    run.report.digest = run.trace.digest
-    run.report.reached = run.steps.reached
-    return run.report
-
-
 class Run:
     """One run and its report."""
 
@@ -466,6 +427,45 @@ class Run:
         limit = self.plan.limits.get("epoch_txns_max", COUNTER_MAX)
         over = [hex(zxid) for zxid in history if counter_of(zxid) > limit]
         invariant(not over, "an epoch ends before its counter does", limit=limit, zxids=over[:3])
+
+
+class Report(msgspec.Struct, kw_only=True):
+    """How a run went. Times are virtual seconds; ``counts`` are faults by kind, calls and outcomes."""
+
+    plan: Plan
+    failure: Failure | None = None
+    counts: Counter[str] = msgspec.field(default_factory=Counter)
+    elections: int = 0
+    transactions: int = 0
+    calls: int = 0
+    virtual_s: float = 0.0
+    healed_s: float = 0.0
+    steps: int = 0
+    digest: str = ""
+    reached: Reached = frozenset()
+    tail: list[str] = msgspec.field(default_factory=list)
+
+
+def simulate(plan: Plan, *, tell: Tell | None = None, hashed: bool = False, trace: Trace | None = None) -> Report:
+    """Carry ``plan`` out. ``tell`` is handed every line of the trace; ``hashed`` asks for its digest.
+
+    Or all of that is up to a ``trace`` of the caller's own.
+    """
+    run = Run(plan, trace or Trace(tell, hashed=hashed))
+    collects = gc.isenabled()
+    gc.disable()  # A run makes little that only it can find, and looking took a tenth of the time.
+    try:
+        seeded.run(plan.seed, run.main, until_s=plan.safety_s + OVER_WITHIN_S)
+    except (Exception, BaseExceptionGroup) as error:
+        if not isinstance(error, Exception):
+            raise
+        run.broke(error)
+    finally:
+        if collects:
+            gc.enable()
+    run.report.digest = run.trace.digest
+    run.report.reached = run.steps.reached
+    return run.report
 
 
 async def _work(workload: Workload, ended: trio.Event) -> None:

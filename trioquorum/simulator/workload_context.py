@@ -1,5 +1,7 @@
 """What the workloads of a simulated run are given of it."""
 
+from __future__ import annotations
+
 import random
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -16,27 +18,6 @@ from trioquorum.simulator.workloads import reconfig
 from trioquorum.testing.ensemble import MemoryEnsemble, server_line
 from trioquorum.testing.network import SimulatedNetwork
 from trioquorum.transport import Address
-
-
-class Running(Protocol):
-    """As much of ``simulation.Run`` as workloads need; ``calm``: all faults are over, ``over``: it winds down.
-
-    ``clients`` are those of all sessions that ever began here.
-    """
-
-    plan: Plan
-    history: History
-    network: SimulatedNetwork
-    nemesis: Nemesis
-    clients: dict[int, Client]
-    calm: bool
-    over: bool
-
-    def hears_of_clients(self) -> bool:
-        """Whether a leader knows of clients what their servers know."""
-
-    def join(self, node: str) -> None:
-        """A client's node takes part."""
 
 
 class SimScene:
@@ -153,3 +134,24 @@ class SimScene:
         await trio.lowlevel.checkpoint()
         if self._ensemble.peers[peer].running and peer not in self._run.nemesis.frozen:
             await self._ensemble.stop(peer)
+
+
+class Running(Protocol):
+    """As much of ``simulation.Run`` as workloads need; ``calm``: all faults are over, ``over``: it winds down.
+
+    ``clients`` are those of all sessions that ever began here.
+    """
+
+    plan: Plan
+    history: History
+    network: SimulatedNetwork
+    nemesis: Nemesis
+    clients: dict[int, Client]
+    calm: bool
+    over: bool
+
+    def hears_of_clients(self) -> bool:
+        """Whether a leader knows of clients what their servers know."""
+
+    def join(self, node: str) -> None:
+        """A client's node takes part."""

@@ -39,10 +39,6 @@ from trioquorum.storage.txn_log import TxnLog
 from trioquorum.wire.txn import payload_zxid
 
 
-def _ignore(zxid: int) -> None:
-    del zxid
-
-
 class LogQueue:
     """Payloads in the order of their zxids, bounded by callers that ask ``has_room``. Outlives roles.
 
@@ -183,6 +179,10 @@ class LogQueue:
             self.awaited = False
             self._flushed()
         self.on_flushed(self.last_flushed)
+
+
+def _ignore(zxid: int) -> None:
+    del zxid
 
 
 class NowaitWriter:

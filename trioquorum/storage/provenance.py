@@ -39,16 +39,6 @@ ORIGIN: Final = "origin"
 _NOWHERE: Final = "memory://nowhere"
 
 
-class _File(msgspec.Struct, frozen=True):
-    """The file. ``committed`` is a zxid in hexadecimal digits; ``alone``: a standalone server wrote the history."""
-
-    epoch: int
-    committed: str
-    born: int = 0
-    alone: bool = False
-    lists: list[str] = []
-
-
 class Origin:
     """What a server remembers of the ensemble that wrote its history. ``lists`` is empty if that is not known."""
 
@@ -123,6 +113,16 @@ class Origin:
             listed = [each.text() for each in lists if not _is_alone(each)]
             file = _File(epoch, f"{committed:x}", self.born, len(listed) < len(lists), listed)
             await self._disk.write_atomic(ORIGIN, msgspec.json.format(msgspec.json.encode(file), indent=1))
+
+
+class _File(msgspec.Struct, frozen=True):
+    """The file. ``committed`` is a zxid in hexadecimal digits; ``alone``: a standalone server wrote the history."""
+
+    epoch: int
+    committed: str
+    born: int = 0
+    alone: bool = False
+    lists: list[str] = []
 
 
 def alone(my_id: int) -> QuorumConfig:

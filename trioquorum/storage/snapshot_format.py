@@ -14,6 +14,8 @@ memory as a whole. Every length is checked against a bound first: damage must no
 ``storage/snapshot_files.py`` handles the files.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable, Iterator
 from struct import Struct, error as struct_error
 from typing import Final, NamedTuple
@@ -52,108 +54,6 @@ _MZXID_AT: Final = 8
 _PZXID_AT: Final = 52
 _END_OF_NODES: Final = encode_text("/")
 _ZXIDS: Final = (0, 1, 8)  # czxid, mzxid and pzxid in ``PERSISTED``
-
-
-class SnapshotDigest(NamedTuple):
-    """The tree's digest when it had applied everything up to ``zxid``."""
-
-    zxid: int
-    digest: int
-
-
-def body_chunks(tree: DataTree, chunk_bytes: int) -> Iterator[bytes]:
-    """Sessions, ACLs and nodes, as a SNAP carries them: about ``chunk_bytes`` at a time.
-
-    The tree may change between two chunks.
-    """
-    # Sessions and ACLs come first: what is added later is added again by replay.
-    sessions = list(tree.sessions.items())
-    acls = list(tree.acls.by_id.items())
-    yield from _gathered(_front(sessions, acls), chunk_bytes)
-    yield from _nodes(tree, chunk_bytes)
-    yield _END_OF_NODES
-
-
-def snapshot_chunks(tree: DataTree, zxid: int, chunk_bytes: int, *, exact: bool = True) -> Iterator[bytes]:
-    """A whole file of the tree as of ``zxid``, the last transaction applied when the first chunk is asked for.
-
-    A tree that is not ``exact``, because it may hold some of what is after ``zxid``, has no digest to compare. Nor has
-    one that is not ``whole`` at the end.
-    """
-    yield HEADER
-    checksum = adler32(HEADER)
-    for chunk in body_chunks(tree, chunk_bytes):
-        checksum = adler32(chunk, checksum)
-        yield chunk
-    # The digest belongs to the end of the walk: replay comes by there after it has made the fuzzy part exact.
-    digest_zxid = tree.last_zxid if exact and tree.whole else 0
-    digest = tree.digest if digest_zxid else 0
-    blocks = [_DIGEST.pack(digest_zxid, VERSION, digest)] if tree.keeps_digest else []
-    tail = b""
-    for block in (b"", *blocks, _LONG.pack(zxid)):
-        checksum = adler32(block, checksum)
-        seal = _SEAL.pack(checksum, 1, b"/")
-        checksum = adler32(seal, checksum)
-        tail += block + seal
-    yield tail
-
-
-def _front(sessions: list[tuple[int, int]], acls: list[tuple[int, tuple[Acl, ...]]]) -> Iterator[bytes]:
-    yield _INT.pack(len(sessions))
-    for session in sessions:
-        yield _SESSION.pack(*session)
-    yield _INT.pack(len(acls))
-    for acl_id, acl in acls:
-        yield _LONG.pack(acl_id) + _INT.pack(len(acl)) + b"".join([entry.encode() for entry in acl])
-
-
-def _nodes(tree: DataTree, chunk_bytes: int) -> Iterator[bytes]:
-    """Every node after its parent, siblings together, each as it is when its turn comes."""
-    waiting: list[Iterator[str]] = [iter((ROOT,))]
-    while waiting:
-        if chunk := _next_nodes(tree.nodes, waiting, chunk_bytes):
-            yield chunk
-
-
-def _next_nodes(nodes: NodeTable, waiting: list[Iterator[str]], chunk_bytes: int) -> bytes:
-    """The next chunk; ``waiting`` has the paths that are still to be written, the last first."""
-    out = BytesWriter()
-    count = 0
-    while waiting:
-        for path in waiting[-1]:
-            node = nodes.packed(path)
-            if node is None:
-                continue  # deleted since its parent was written
-            write_text(out, path if path != ROOT else "")
-            children = None
-            if isinstance(node, bytes):
-                write_leaf(out, node)
-            else:
-                write_persisted(out, node)
-                children = node.children
-            count += 1
-            if children is not None:
-                waiting.append(walked(children))
-            if count >= NODES_PER_CHUNK or len(out) >= chunk_bytes:
-                return out.getvalue()
-            if children is not None:
-                break
-        else:
-            waiting.pop()
-    return out.getvalue()
-
-
-def _gathered(parts: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
-    chunk: list[bytes] = []
-    size = 0
-    for part in parts:
-        chunk.append(part)
-        size += len(part)
-        if size >= chunk_bytes or len(chunk) >= NODES_PER_CHUNK:
-            yield b"".join(chunk)
-            chunk, size = [], 0
-    if chunk:
-        yield b"".join(chunk)
 
 
 class SnapshotParser:
@@ -386,6 +286,108 @@ class SnapshotParser:
             raise CorruptSnapshot(f"checksum {checksum} where {found} is right")
         self._checksum = adler32(memoryview(self._data)[at + size : end], found)
         return end
+
+
+class SnapshotDigest(NamedTuple):
+    """The tree's digest when it had applied everything up to ``zxid``."""
+
+    zxid: int
+    digest: int
+
+
+def body_chunks(tree: DataTree, chunk_bytes: int) -> Iterator[bytes]:
+    """Sessions, ACLs and nodes, as a SNAP carries them: about ``chunk_bytes`` at a time.
+
+    The tree may change between two chunks.
+    """
+    # Sessions and ACLs come first: what is added later is added again by replay.
+    sessions = list(tree.sessions.items())
+    acls = list(tree.acls.by_id.items())
+    yield from _gathered(_front(sessions, acls), chunk_bytes)
+    yield from _nodes(tree, chunk_bytes)
+    yield _END_OF_NODES
+
+
+def snapshot_chunks(tree: DataTree, zxid: int, chunk_bytes: int, *, exact: bool = True) -> Iterator[bytes]:
+    """A whole file of the tree as of ``zxid``, the last transaction applied when the first chunk is asked for.
+
+    A tree that is not ``exact``, because it may hold some of what is after ``zxid``, has no digest to compare. Nor has
+    one that is not ``whole`` at the end.
+    """
+    yield HEADER
+    checksum = adler32(HEADER)
+    for chunk in body_chunks(tree, chunk_bytes):
+        checksum = adler32(chunk, checksum)
+        yield chunk
+    # The digest belongs to the end of the walk: replay comes by there after it has made the fuzzy part exact.
+    digest_zxid = tree.last_zxid if exact and tree.whole else 0
+    digest = tree.digest if digest_zxid else 0
+    blocks = [_DIGEST.pack(digest_zxid, VERSION, digest)] if tree.keeps_digest else []
+    tail = b""
+    for block in (b"", *blocks, _LONG.pack(zxid)):
+        checksum = adler32(block, checksum)
+        seal = _SEAL.pack(checksum, 1, b"/")
+        checksum = adler32(seal, checksum)
+        tail += block + seal
+    yield tail
+
+
+def _front(sessions: list[tuple[int, int]], acls: list[tuple[int, tuple[Acl, ...]]]) -> Iterator[bytes]:
+    yield _INT.pack(len(sessions))
+    for session in sessions:
+        yield _SESSION.pack(*session)
+    yield _INT.pack(len(acls))
+    for acl_id, acl in acls:
+        yield _LONG.pack(acl_id) + _INT.pack(len(acl)) + b"".join([entry.encode() for entry in acl])
+
+
+def _nodes(tree: DataTree, chunk_bytes: int) -> Iterator[bytes]:
+    """Every node after its parent, siblings together, each as it is when its turn comes."""
+    waiting: list[Iterator[str]] = [iter((ROOT,))]
+    while waiting:
+        if chunk := _next_nodes(tree.nodes, waiting, chunk_bytes):
+            yield chunk
+
+
+def _next_nodes(nodes: NodeTable, waiting: list[Iterator[str]], chunk_bytes: int) -> bytes:
+    """The next chunk; ``waiting`` has the paths that are still to be written, the last first."""
+    out = BytesWriter()
+    count = 0
+    while waiting:
+        for path in waiting[-1]:
+            node = nodes.packed(path)
+            if node is None:
+                continue  # deleted since its parent was written
+            write_text(out, path if path != ROOT else "")
+            children = None
+            if isinstance(node, bytes):
+                write_leaf(out, node)
+            else:
+                write_persisted(out, node)
+                children = node.children
+            count += 1
+            if children is not None:
+                waiting.append(walked(children))
+            if count >= NODES_PER_CHUNK or len(out) >= chunk_bytes:
+                return out.getvalue()
+            if children is not None:
+                break
+        else:
+            waiting.pop()
+    return out.getvalue()
+
+
+def _gathered(parts: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
+    chunk: list[bytes] = []
+    size = 0
+    for part in parts:
+        chunk.append(part)
+        size += len(part)
+        if size >= chunk_bytes or len(chunk) >= NODES_PER_CHUNK:
+            yield b"".join(chunk)
+            chunk, size = [], 0
+    if chunk:
+        yield b"".join(chunk)
 
 
 def _not_after(stat: bytes, zxid_max: int) -> bytes:

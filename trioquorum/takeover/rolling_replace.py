@@ -5,6 +5,8 @@ stopped by the run before, or by a fault: it is replaced before any other. Both 
 how far the first one came.
 """
 
+from __future__ import annotations
+
 import ssl
 import subprocess
 from collections.abc import Callable, Sequence
@@ -21,40 +23,6 @@ POLL_S: Final = 1.0
 
 DOWN_S: Final = 5.0
 """After this time without an answer a server is down; one that was started a moment ago does not listen yet."""
-
-
-class Stuck(TrioquorumError):
-    """A move cannot go on (takeover/moving): the operator reads why, and what to do."""
-
-
-class View(msgspec.Struct, kw_only=True):
-    """An ensemble at one moment. ``left`` are still to be replaced, the next one first."""
-
-    servers: list[checks.Server]
-    left: list[checks.Server]
-    in_the_way: list[str]
-    remarks: list[str]
-
-
-class Steps(msgspec.Struct, frozen=True, kw_only=True):
-    """What an operator does at each server, in words of the shell. ``{id}`` and ``{host}`` are the server's.
-
-    ``runs`` says whether they are to be carried out from here; otherwise somebody does that by hand.
-    """
-
-    stop: str
-    start: str
-    runs: bool
-
-    def of(self, server: checks.Server) -> tuple[str, str]:
-        """The two commands for one server."""
-        names = {"{id}": str(server.member.id), "{host}": server.member.host}
-        lines = []
-        for text in (self.stop, self.start):
-            for name, value in names.items():
-                text = text.replace(name, value)
-            lines.append(text)
-        return lines[0], lines[1]
 
 
 class Move:
@@ -177,6 +145,40 @@ class Move:
         if patience.cancelled_caught:
             raise Stuck(f"{command!r} does not end; it must leave the server to a service manager")
         return f"{command!r} ended with exit code {done.returncode}" if done.returncode else ""
+
+
+class Stuck(TrioquorumError):
+    """A move cannot go on (takeover/moving): the operator reads why, and what to do."""
+
+
+class View(msgspec.Struct, kw_only=True):
+    """An ensemble at one moment. ``left`` are still to be replaced, the next one first."""
+
+    servers: list[checks.Server]
+    left: list[checks.Server]
+    in_the_way: list[str]
+    remarks: list[str]
+
+
+class Steps(msgspec.Struct, frozen=True, kw_only=True):
+    """What an operator does at each server, in words of the shell. ``{id}`` and ``{host}`` are the server's.
+
+    ``runs`` says whether they are to be carried out from here; otherwise somebody does that by hand.
+    """
+
+    stop: str
+    start: str
+    runs: bool
+
+    def of(self, server: checks.Server) -> tuple[str, str]:
+        """The two commands for one server."""
+        names = {"{id}": str(server.member.id), "{host}": server.member.host}
+        lines = []
+        for text in (self.stop, self.start):
+            for name, value in names.items():
+                text = text.replace(name, value)
+            lines.append(text)
+        return lines[0], lines[1]
 
 
 async def _is_down(server: checks.Server) -> bool:

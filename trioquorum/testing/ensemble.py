@@ -13,6 +13,8 @@
 Under a ``trio.testing.MockClock`` that jumps nothing here waits for real time.
 """
 
+from __future__ import annotations
+
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -50,14 +52,6 @@ WAIT_S: Final = 60.0
 
 FrameTranslator = Callable[[tuple[str, str], int, bool, bytes, int], Iterable[bytes]]
 """Takes what a ``Tap`` does."""
-
-
-class Happening(msgspec.Struct, frozen=True):
-    """An event, when (Trio's clock) and at which peer."""
-
-    time_s: float
-    peer: int
-    event: Event
 
 
 class MemoryEnsemble:
@@ -262,6 +256,14 @@ class MemoryEnsemble:
             read_only=read_only,
             renew=renew,
         )
+
+
+class Happening(msgspec.Struct, frozen=True):
+    """An event, when (Trio's clock) and at which peer."""
+
+    time_s: float
+    peer: int
+    event: Event
 
 
 @asynccontextmanager

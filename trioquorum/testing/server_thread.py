@@ -1,5 +1,7 @@
 """One server in a thread of the test's process, with a disk in memory that outlives it."""
 
+from __future__ import annotations
+
 import errno
 import os
 from collections import deque
@@ -29,210 +31,6 @@ from trioquorum.transport import Address, Transports
 
 BUFFER_BYTES_MAX: Final = 4 << 20
 """Sent and not received, in one direction of a link; a larger frame goes alone."""
-
-
-class _Sleeper:
-    """Where tasks of the run of Trio that has ``token`` wait; ``wake`` may be called from any thread."""
-
-    def __init__(self, token: trio.lowlevel.TrioToken) -> None:
-        self.token = token
-        self._lot = trio.lowlevel.ParkingLot()
-
-    async def sleep(self) -> None:
-        await self._lot.park()
-
-    def wake(self) -> None:
-        try:
-            self.token.run_sync_soon(self._lot.unpark_all, idempotent=True)
-        except trio.RunFinishedError:
-            return  # No thread sleeps there any more.
-
-
-class _ThreadLink:
-    """One end of a ``NowaitLink``, for the run of Trio that has ``token``. Each counter is changed by one thread."""
-
-    other: "_ThreadLink"
-
-    def __init__(
-        self, node: str, token: trio.lowlevel.TrioToken, frame_bytes_max: int, open_ends: "set[_ThreadLink]"
-    ) -> None:
-        self.node = node
-        self._sleeper = _Sleeper(token)
-        self._frame_bytes_max = frame_bytes_max
-        self._open_ends = open_ends
-        self._inbox: deque[bytes] = deque()
-        self._sent_bytes = 0
-        self._received_bytes = 0
-        self._ended = ""  # why this end sends nothing more
-
-    @property
-    def remote(self) -> str:
-        return f"memory://{self.other.node}"
-
-    def send_nowait(self, frame: bytes) -> int | None:
-        other = self.other
-        unread = self._sent_bytes - other._received_bytes
-        full = unread and unread + len(frame) > BUFFER_BYTES_MAX
-        if full or len(frame) > self._frame_bytes_max or self._ended or other._ended:
-            return None
-        self._sent_bytes += len(frame)
-        other._inbox.append(frame)
-        other._sleeper.wake()
-        return 0
-
-    async def send_rest(self) -> None:
-        await trio.lowlevel.checkpoint()
-
-    async def send(self, frame: bytes) -> None:
-        if len(frame) > self._frame_bytes_max:
-            raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
-        await trio.lowlevel.checkpoint()
-        while self.send_nowait(frame) is None:
-            if reason := self._ended or self.other._ended:
-                raise LinkClosed(f"{self.remote}: {reason}")
-            await self._sleeper.sleep()
-
-    async def receive(self) -> bytes:
-        await trio.lowlevel.checkpoint()
-        while True:
-            # The end is read first: the other thread may send a last frame and close between the two reads.
-            reason = self._ended or self.other._ended
-            if self._inbox and not self._ended:
-                break
-            if reason:
-                raise LinkClosed(f"{self.remote}: {reason}")
-            await self._sleeper.sleep()
-        frame = self._inbox.popleft()
-        self._received_bytes += len(frame)
-        self.other._sleeper.wake()
-        if len(frame) > self._frame_bytes_max:
-            self.end("closed")
-            raise PeerProtocolError(f"a frame of {len(frame)} bytes came, at most {self._frame_bytes_max} are allowed")
-        return frame
-
-    async def aclose(self) -> None:
-        self.end("closed")
-        await trio.lowlevel.checkpoint()
-
-    def end(self, reason: str) -> None:
-        """Send nothing more; the other end is notified after the frames that were sent."""
-        self._ended = self._ended or reason
-        self._open_ends.discard(self)
-        self._sleeper.wake()
-        self.other._sleeper.wake()
-
-
-class _Listener:
-    """A bound name."""
-
-    def __init__(self, network: "ThreadNetwork", address: Address, frame_bytes_max: int) -> None:
-        self.address = address
-        self.frame_bytes_max = frame_bytes_max
-        self.sleeper = _Sleeper(trio.lowlevel.current_trio_token())
-        self._backlog: deque[_ThreadLink] = deque()
-        self._network = network
-        self._closed = False
-
-    async def accept(self) -> CutLink:
-        await trio.lowlevel.checkpoint()
-        while not self._closed:
-            if self._backlog:
-                return self._network.with_cuts(self._backlog.popleft())
-            await self.sleeper.sleep()
-        raise LinkClosed(f"{self.address}: the listener was closed")
-
-    async def aclose(self) -> None:
-        self.close()
-        await trio.lowlevel.checkpoint()
-
-    def close(self) -> None:
-        if not self._closed:
-            self._closed = True
-            self._network.listeners.pop((self.address.host, self.address.port), None)
-            for end in self._backlog.copy():
-                end.end("nobody accepted it")
-            self.sleeper.wake()
-
-    def offer(self, end: _ThreadLink) -> None:
-        """Queue a link for ``accept``; called in the dialler's thread."""
-        self._backlog.append(end)
-        self.sleeper.wake()
-        if self._closed:
-            end.end("nobody accepted it")
-
-
-class ThreadNetwork:
-    """Listeners, links and cuts. A peer's node is the host of its addresses."""
-
-    def __init__(self) -> None:
-        self.listeners: dict[tuple[str, int], _Listener] = {}
-        self.open_ends: set[_ThreadLink] = set()
-        self.cuts = Cuts()
-
-    def with_cuts(self, end: _ThreadLink) -> CutLink:
-        """Both ends of a link obey the cuts, so that neither notices across one that the other has closed."""
-        return CutLink(end, self.cuts, (end.node, end.other.node))
-
-    def node_down(self, node: str) -> None:
-        """Break all links and listeners of a node at once, as its death does; it may listen again later."""
-        for (host, _), listener in list(self.listeners.items()):
-            if host == node:
-                listener.close()
-        for end in self.open_ends.copy():
-            if end.node == node:
-                end.end("went down")
-
-
-class ThreadTransport:
-    """``memory://node:port`` for one node of a ``ThreadNetwork``."""
-
-    def __init__(self, network: ThreadNetwork, node: str) -> None:
-        self._network = network
-        self._node = node
-
-    async def listen(self, address: Address, *, frame_bytes_max: int) -> _Listener:
-        """``Transport.listen``."""
-        await trio.lowlevel.checkpoint()
-        name = (address.host, address.port)
-        if name in self._network.listeners:
-            raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE), str(address))
-        listener = self._network.listeners[name] = _Listener(self._network, address, frame_bytes_max)
-        return listener
-
-    async def connect(self, address: Address, *, frame_bytes_max: int) -> CutLink:
-        """``Transport.connect``."""
-        network = self._network
-        await network.cuts.wait_healed((self._node, address.host))
-        listener = network.listeners.get((address.host, address.port))
-        if listener is None:
-            raise ConnectFailed(f"{address}: nobody listens")
-        here = _ThreadLink(self._node, trio.lowlevel.current_trio_token(), frame_bytes_max, network.open_ends)
-        there = _ThreadLink(address.host, listener.sleeper.token, listener.frame_bytes_max, network.open_ends)
-        here.other, there.other = there, here
-        network.open_ends.update((here, there))
-        listener.offer(there)
-        return network.with_cuts(here)
-
-
-T = TypeVar("T")
-
-
-class _ReadyDisk(MemoryDisk):
-    """Has files at once: a turn of the loop for each look at them would be a quarter of a server's start.
-
-    Appending takes its turn, so that transactions gather meanwhile.
-    """
-
-    async def list(self) -> list[str]:
-        await trio.lowlevel.checkpoint_if_cancelled()
-        return sorted(self.files)
-
-    async def change(self, name: str, size: int, effect: Effect) -> None:
-        await trio.lowlevel.checkpoint_if_cancelled()
-        del size
-        self._check(name)
-        effect(self.files)
-        self._changed(name)
 
 
 class ServerThread:
@@ -417,3 +215,207 @@ class ServerThread:
         if self._thread is None:
             raise ThreadEnded(f"{self.name} does not run")
         return self._thread
+
+
+class _Sleeper:
+    """Where tasks of the run of Trio that has ``token`` wait; ``wake`` may be called from any thread."""
+
+    def __init__(self, token: trio.lowlevel.TrioToken) -> None:
+        self.token = token
+        self._lot = trio.lowlevel.ParkingLot()
+
+    async def sleep(self) -> None:
+        await self._lot.park()
+
+    def wake(self) -> None:
+        try:
+            self.token.run_sync_soon(self._lot.unpark_all, idempotent=True)
+        except trio.RunFinishedError:
+            return  # No thread sleeps there any more.
+
+
+class _ThreadLink:
+    """One end of a ``NowaitLink``, for the run of Trio that has ``token``. Each counter is changed by one thread."""
+
+    other: _ThreadLink
+
+    def __init__(
+        self, node: str, token: trio.lowlevel.TrioToken, frame_bytes_max: int, open_ends: set[_ThreadLink]
+    ) -> None:
+        self.node = node
+        self._sleeper = _Sleeper(token)
+        self._frame_bytes_max = frame_bytes_max
+        self._open_ends = open_ends
+        self._inbox: deque[bytes] = deque()
+        self._sent_bytes = 0
+        self._received_bytes = 0
+        self._ended = ""  # why this end sends nothing more
+
+    @property
+    def remote(self) -> str:
+        return f"memory://{self.other.node}"
+
+    def send_nowait(self, frame: bytes) -> int | None:
+        other = self.other
+        unread = self._sent_bytes - other._received_bytes
+        full = unread and unread + len(frame) > BUFFER_BYTES_MAX
+        if full or len(frame) > self._frame_bytes_max or self._ended or other._ended:
+            return None
+        self._sent_bytes += len(frame)
+        other._inbox.append(frame)
+        other._sleeper.wake()
+        return 0
+
+    async def send_rest(self) -> None:
+        await trio.lowlevel.checkpoint()
+
+    async def send(self, frame: bytes) -> None:
+        if len(frame) > self._frame_bytes_max:
+            raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
+        await trio.lowlevel.checkpoint()
+        while self.send_nowait(frame) is None:
+            if reason := self._ended or self.other._ended:
+                raise LinkClosed(f"{self.remote}: {reason}")
+            await self._sleeper.sleep()
+
+    async def receive(self) -> bytes:
+        await trio.lowlevel.checkpoint()
+        while True:
+            # The end is read first: the other thread may send a last frame and close between the two reads.
+            reason = self._ended or self.other._ended
+            if self._inbox and not self._ended:
+                break
+            if reason:
+                raise LinkClosed(f"{self.remote}: {reason}")
+            await self._sleeper.sleep()
+        frame = self._inbox.popleft()
+        self._received_bytes += len(frame)
+        self.other._sleeper.wake()
+        if len(frame) > self._frame_bytes_max:
+            self.end("closed")
+            raise PeerProtocolError(f"a frame of {len(frame)} bytes came, at most {self._frame_bytes_max} are allowed")
+        return frame
+
+    async def aclose(self) -> None:
+        self.end("closed")
+        await trio.lowlevel.checkpoint()
+
+    def end(self, reason: str) -> None:
+        """Send nothing more; the other end is notified after the frames that were sent."""
+        self._ended = self._ended or reason
+        self._open_ends.discard(self)
+        self._sleeper.wake()
+        self.other._sleeper.wake()
+
+
+class _Listener:
+    """A bound name."""
+
+    def __init__(self, network: ThreadNetwork, address: Address, frame_bytes_max: int) -> None:
+        self.address = address
+        self.frame_bytes_max = frame_bytes_max
+        self.sleeper = _Sleeper(trio.lowlevel.current_trio_token())
+        self._backlog: deque[_ThreadLink] = deque()
+        self._network = network
+        self._closed = False
+
+    async def accept(self) -> CutLink:
+        await trio.lowlevel.checkpoint()
+        while not self._closed:
+            if self._backlog:
+                return self._network.with_cuts(self._backlog.popleft())
+            await self.sleeper.sleep()
+        raise LinkClosed(f"{self.address}: the listener was closed")
+
+    async def aclose(self) -> None:
+        self.close()
+        await trio.lowlevel.checkpoint()
+
+    def close(self) -> None:
+        if not self._closed:
+            self._closed = True
+            self._network.listeners.pop((self.address.host, self.address.port), None)
+            for end in self._backlog.copy():
+                end.end("nobody accepted it")
+            self.sleeper.wake()
+
+    def offer(self, end: _ThreadLink) -> None:
+        """Queue a link for ``accept``; called in the dialler's thread."""
+        self._backlog.append(end)
+        self.sleeper.wake()
+        if self._closed:
+            end.end("nobody accepted it")
+
+
+class ThreadNetwork:
+    """Listeners, links and cuts. A peer's node is the host of its addresses."""
+
+    def __init__(self) -> None:
+        self.listeners: dict[tuple[str, int], _Listener] = {}
+        self.open_ends: set[_ThreadLink] = set()
+        self.cuts = Cuts()
+
+    def with_cuts(self, end: _ThreadLink) -> CutLink:
+        """Both ends of a link obey the cuts, so that neither notices across one that the other has closed."""
+        return CutLink(end, self.cuts, (end.node, end.other.node))
+
+    def node_down(self, node: str) -> None:
+        """Break all links and listeners of a node at once, as its death does; it may listen again later."""
+        for (host, _), listener in list(self.listeners.items()):
+            if host == node:
+                listener.close()
+        for end in self.open_ends.copy():
+            if end.node == node:
+                end.end("went down")
+
+
+class ThreadTransport:
+    """``memory://node:port`` for one node of a ``ThreadNetwork``."""
+
+    def __init__(self, network: ThreadNetwork, node: str) -> None:
+        self._network = network
+        self._node = node
+
+    async def listen(self, address: Address, *, frame_bytes_max: int) -> _Listener:
+        """``Transport.listen``."""
+        await trio.lowlevel.checkpoint()
+        name = (address.host, address.port)
+        if name in self._network.listeners:
+            raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE), str(address))
+        listener = self._network.listeners[name] = _Listener(self._network, address, frame_bytes_max)
+        return listener
+
+    async def connect(self, address: Address, *, frame_bytes_max: int) -> CutLink:
+        """``Transport.connect``."""
+        network = self._network
+        await network.cuts.wait_healed((self._node, address.host))
+        listener = network.listeners.get((address.host, address.port))
+        if listener is None:
+            raise ConnectFailed(f"{address}: nobody listens")
+        here = _ThreadLink(self._node, trio.lowlevel.current_trio_token(), frame_bytes_max, network.open_ends)
+        there = _ThreadLink(address.host, listener.sleeper.token, listener.frame_bytes_max, network.open_ends)
+        here.other, there.other = there, here
+        network.open_ends.update((here, there))
+        listener.offer(there)
+        return network.with_cuts(here)
+
+
+T = TypeVar("T")
+
+
+class _ReadyDisk(MemoryDisk):
+    """Has files at once: a turn of the loop for each look at them would be a quarter of a server's start.
+
+    Appending takes its turn, so that transactions gather meanwhile.
+    """
+
+    async def list(self) -> list[str]:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        return sorted(self.files)
+
+    async def change(self, name: str, size: int, effect: Effect) -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        del size
+        self._check(name)
+        effect(self.files)
+        self._changed(name)

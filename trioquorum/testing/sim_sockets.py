@@ -5,6 +5,8 @@ a seed decides. Readiness is reported as epoll does: again and again while it la
 of it. So a socket may take bytes before it is reported as writable.
 """
 
+from __future__ import annotations
+
 import errno
 import math
 from collections.abc import Callable, Iterator
@@ -36,91 +38,6 @@ UNREAD_S: Final = 0.1
 """A kernel whose client reads nothing is asked again after this time."""
 
 _FIRST_FD: Final = 1 << 20
-
-
-class SimSocket:
-    """A ``ByteSocket`` over ``link``; ``wake`` is called when it may be ready for something else."""
-
-    def __init__(self, fd: int, link: NowaitLink, rng: Random, wake: Callable[[], None]) -> None:
-        self.link = link
-        self.closed = trio.Event()
-        self.gone = False
-        self.full_until = 0.0
-        self.taken = trio.Event()
-        self._fd = fd
-        self._rng = rng
-        self._wake = wake
-        self._inbox = b""
-        self._word: bool | None = None
-
-    def fileno(self) -> int:
-        """The number by which it is polled."""
-        return self._fd
-
-    def came(self, data: bytes) -> None:
-        """These bytes arrived; the link is read on when they were ``taken``."""
-        self._inbox = data
-        if self._word is None:
-            self._word = data[:4].isalpha()
-        self.taken = trio.Event()
-        self._wake()
-
-    def ended(self) -> None:
-        """Nothing will arrive any more, nor leave."""
-        self.gone = True
-        self._wake()
-
-    def ready(self, interest: int, now: float) -> int:
-        """What epoll would tell who waits for ``interest``."""
-        if self.gone:
-            return POLLHUP | POLLIN
-        mask = POLLIN if self._inbox else 0
-        return interest & (mask | (POLLOUT if now >= self.full_until else 0))
-
-    def recv(self, size: int, /) -> bytes:
-        """What has arrived, or less.
-
-        Raises:
-            BlockingIOError: nothing has.
-        """
-        if not (self._inbox or self.gone):
-            raise BlockingIOError(errno.EAGAIN, "nothing has arrived")
-        size = self._some(min(size, len(self._inbox)))
-        data, self._inbox = self._inbox[:size], self._inbox[size:]
-        if not self._inbox:
-            self.taken.set()
-        return data
-
-    def send(self, data: bytes | memoryview, /) -> int:
-        """Take all of it, or some.
-
-        Raises:
-            BlockingIOError: there is no room.
-            OSError: the client has gone.
-        """
-        if self.gone:
-            raise BrokenPipeError(errno.EPIPE, "the client has gone")
-        now = trio.current_time()
-        size = self._some(min(len(data), CHUNK_BYTES_MAX))
-        full = now < self.full_until and self._rng.random() >= EARLY_SHARE
-        if full or self.link.send_nowait(bytes(data[:size])) is None:
-            self.full_until = max(self.full_until, now + UNREAD_S)
-            raise BlockingIOError(errno.EAGAIN, "no room")
-        if size < len(data):
-            self.full_until = now + self._rng.uniform(0.0, FULL_S_MAX)
-        return size
-
-    def _some(self, size: int) -> int:
-        if self._word:
-            return size  # The answer tells of the real process, too: no draw may depend on its length.
-        return self._rng.randint(1, size) if size > 1 and self._rng.random() < SHORT_SHARE else size
-
-    def shutdown(self, how: int, /) -> None:
-        """``close`` does it all."""
-
-    def close(self) -> None:
-        """What was sent still leaves."""
-        self.closed.set()
 
 
 class SocketPort(ServedSockets):
@@ -247,6 +164,91 @@ class SocketPort(ServedSockets):
         """When a kernel has room again that somebody waits for."""
         waiting = [self._sockets[fd].full_until for fd, (interest, _) in self._polls.items() if interest & POLLOUT]
         return min(waiting, default=math.inf)
+
+
+class SimSocket:
+    """A ``ByteSocket`` over ``link``; ``wake`` is called when it may be ready for something else."""
+
+    def __init__(self, fd: int, link: NowaitLink, rng: Random, wake: Callable[[], None]) -> None:
+        self.link = link
+        self.closed = trio.Event()
+        self.gone = False
+        self.full_until = 0.0
+        self.taken = trio.Event()
+        self._fd = fd
+        self._rng = rng
+        self._wake = wake
+        self._inbox = b""
+        self._word: bool | None = None
+
+    def fileno(self) -> int:
+        """The number by which it is polled."""
+        return self._fd
+
+    def came(self, data: bytes) -> None:
+        """These bytes arrived; the link is read on when they were ``taken``."""
+        self._inbox = data
+        if self._word is None:
+            self._word = data[:4].isalpha()
+        self.taken = trio.Event()
+        self._wake()
+
+    def ended(self) -> None:
+        """Nothing will arrive any more, nor leave."""
+        self.gone = True
+        self._wake()
+
+    def ready(self, interest: int, now: float) -> int:
+        """What epoll would tell who waits for ``interest``."""
+        if self.gone:
+            return POLLHUP | POLLIN
+        mask = POLLIN if self._inbox else 0
+        return interest & (mask | (POLLOUT if now >= self.full_until else 0))
+
+    def recv(self, size: int, /) -> bytes:
+        """What has arrived, or less.
+
+        Raises:
+            BlockingIOError: nothing has.
+        """
+        if not (self._inbox or self.gone):
+            raise BlockingIOError(errno.EAGAIN, "nothing has arrived")
+        size = self._some(min(size, len(self._inbox)))
+        data, self._inbox = self._inbox[:size], self._inbox[size:]
+        if not self._inbox:
+            self.taken.set()
+        return data
+
+    def send(self, data: bytes | memoryview, /) -> int:
+        """Take all of it, or some.
+
+        Raises:
+            BlockingIOError: there is no room.
+            OSError: the client has gone.
+        """
+        if self.gone:
+            raise BrokenPipeError(errno.EPIPE, "the client has gone")
+        now = trio.current_time()
+        size = self._some(min(len(data), CHUNK_BYTES_MAX))
+        full = now < self.full_until and self._rng.random() >= EARLY_SHARE
+        if full or self.link.send_nowait(bytes(data[:size])) is None:
+            self.full_until = max(self.full_until, now + UNREAD_S)
+            raise BlockingIOError(errno.EAGAIN, "no room")
+        if size < len(data):
+            self.full_until = now + self._rng.uniform(0.0, FULL_S_MAX)
+        return size
+
+    def _some(self, size: int) -> int:
+        if self._word:
+            return size  # The answer tells of the real process, too: no draw may depend on its length.
+        return self._rng.randint(1, size) if size > 1 and self._rng.random() < SHORT_SHARE else size
+
+    def shutdown(self, how: int, /) -> None:
+        """``close`` does it all."""
+
+    def close(self) -> None:
+        """What was sent still leaves."""
+        self.closed.set()
 
 
 class _SocketListener:

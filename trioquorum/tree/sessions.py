@@ -15,6 +15,8 @@ A timer for each session would have to be reset by every request. Deadlines are 
 touches change nothing.
 """
 
+from __future__ import annotations
+
 from typing import Final
 
 import msgspec
@@ -24,31 +26,6 @@ from trioquorum.wire.records import CONTAINER_OWNER
 
 LOCAL_SESSION: Final[object] = "a session that only its peer knows"
 """The owner of requests in sessions that the leader does not track (§17.9); compared by ``is``."""
-
-
-class SessionIds:
-    """Ids no other peer gives, and this one never gave before (§17.1).
-
-    ``now_ms`` is wall-clock time: a monotonic clock restarts with the machine and would repeat ids.
-    """
-
-    def __init__(self, server_id: int, now_ms: int) -> None:
-        self._next = (server_id & 0xFF) << 56 | (now_ms & 0xFF_FFFF_FFFF) << 16
-
-    def next(self) -> int:
-        """A new id, a signed 64-bit number; never 0 and never the mark of containers."""
-        session = 0
-        while session in (0, CONTAINER_OWNER):
-            session = self._next if self._next < 2**63 else self._next - 2**64
-            self._next = (self._next + 1) & 0xFFFFFFFFFFFFFFFF
-        return session
-
-
-class _Session(msgspec.Struct, gc=False):
-    timeout_ms: int
-    deadline_ms: int
-    closing: bool = False
-    owner: object = None
 
 
 class SessionTracker:
@@ -184,6 +161,31 @@ class SessionTracker:
         bucket.discard(session)
         if not bucket:
             del self._buckets[known.deadline_ms]
+
+
+class SessionIds:
+    """Ids no other peer gives, and this one never gave before (§17.1).
+
+    ``now_ms`` is wall-clock time: a monotonic clock restarts with the machine and would repeat ids.
+    """
+
+    def __init__(self, server_id: int, now_ms: int) -> None:
+        self._next = (server_id & 0xFF) << 56 | (now_ms & 0xFF_FFFF_FFFF) << 16
+
+    def next(self) -> int:
+        """A new id, a signed 64-bit number; never 0 and never the mark of containers."""
+        session = 0
+        while session in (0, CONTAINER_OWNER):
+            session = self._next if self._next < 2**63 else self._next - 2**64
+            self._next = (self._next + 1) & 0xFFFFFFFFFFFFFFFF
+        return session
+
+
+class _Session(msgspec.Struct, gc=False):
+    timeout_ms: int
+    deadline_ms: int
+    closing: bool = False
+    owner: object = None
 
 
 class TouchTable:

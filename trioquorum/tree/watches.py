@@ -19,6 +19,8 @@ has one watcher, and nearly every client watches one path, so both are held with
 A connection with thousands of watches that ends is cleaned up in slices.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterator, Sequence
 from enum import IntFlag
 from typing import Final, Protocol
@@ -49,15 +51,6 @@ class Mode(IntFlag):
     PERSISTENT = 2
     RECURSIVE = 4
     ANY = 7
-
-
-class _Watchers(dict[Watcher, int]):
-    """Watchers of ``path`` and their modes. All of them hold this one text of it: each request brings its own."""
-
-    __slots__ = ("path",)
-
-    def __init__(self, path: str) -> None:
-        self.path = path
 
 
 class WatchTable:
@@ -239,6 +232,15 @@ class WatchTable:
     def all_at(self, path: str) -> list[Watcher]:
         """All that watch this path."""
         return list(self._at(path))
+
+
+class _Watchers(dict[Watcher, int]):
+    """Watchers of ``path`` and their modes. All of them hold this one text of it: each request brings its own."""
+
+    __slots__ = ("path",)
+
+    def __init__(self, path: str) -> None:
+        self.path = path
 
 
 class WatchTables:

@@ -11,6 +11,8 @@ makes a new one, and until that is committed callers need a quorum of both (``za
 ``text`` is the form in which configurations travel and are stored, also by ZooKeeper's servers.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 from typing import Literal
 
@@ -20,19 +22,6 @@ from trioquorum.errors import ConfigError
 
 _TCP = "tcp://"
 _TLS = "tls://"
-
-
-class Member(msgspec.Struct, frozen=True):
-    """One peer of a configuration. Addresses are URLs; ``weight`` counts only where members have a ``group``."""
-
-    id: int
-    quorum: str
-    election: str
-    client: str | None = None
-    role: Literal["participant", "observer"] = "participant"
-    weight: int = 1
-    group: int | None = None
-    secure_client: str | None = None
 
 
 class QuorumConfig:
@@ -92,7 +81,7 @@ class QuorumConfig:
             return 1
         return self.members[sid].weight if sid in self.voters else 0
 
-    def decides_like(self, other: "QuorumConfig") -> bool:
+    def decides_like(self, other: QuorumConfig) -> bool:
         """Whether the same sets of peers are quorums, wherever these peers are."""
         same_groups = self._groups == other._groups and self._group_weights == other._group_weights
         return (
@@ -126,6 +115,19 @@ class QuorumConfig:
 
     def __repr__(self) -> str:
         return f"QuorumConfig(voters={sorted(self.voters)}, observers={sorted(self.observers)}, {self.version:#x})"
+
+
+class Member(msgspec.Struct, frozen=True):
+    """One peer of a configuration. Addresses are URLs; ``weight`` counts only where members have a ``group``."""
+
+    id: int
+    quorum: str
+    election: str
+    client: str | None = None
+    role: Literal["participant", "observer"] = "participant"
+    weight: int = 1
+    group: int | None = None
+    secure_client: str | None = None
 
 
 def _server_line(member: Member) -> str:

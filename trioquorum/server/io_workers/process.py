@@ -3,6 +3,8 @@
 It ends when the peer does, and then all its connections do. Signals are the peer's business.
 """
 
+from __future__ import annotations
+
 import contextlib
 import gc
 import select
@@ -14,23 +16,6 @@ from typing import Final
 from trioquorum.server.io_workers import records
 
 _BROKEN: Final = select.EPOLLHUP | select.EPOLLERR
-
-
-class HeldSocket:
-    """A client's socket."""
-
-    __slots__ = ("closing", "ended", "fd", "interest", "number", "room", "sock", "taken", "unsent")
-
-    def __init__(self, number: int, sock: socket.socket) -> None:
-        self.number = number
-        self.sock = sock
-        self.fd = sock.fileno()  # −1 once it is closed
-        self.ended = False
-        self.interest: int = select.EPOLLIN
-        self.room = records.WINDOW_BYTES  # for what the client sends
-        self.unsent: deque[bytes] = deque()
-        self.taken = 0  # by the client, and not reported to the peer yet
-        self.closing = False
 
 
 class Front:
@@ -215,6 +200,23 @@ class Front:
         with contextlib.suppress(OSError):
             held.sock.recv(records.DATA_BYTES)
         held.sock.close()
+
+
+class HeldSocket:
+    """A client's socket."""
+
+    __slots__ = ("closing", "ended", "fd", "interest", "number", "room", "sock", "taken", "unsent")
+
+    def __init__(self, number: int, sock: socket.socket) -> None:
+        self.number = number
+        self.sock = sock
+        self.fd = sock.fileno()  # −1 once it is closed
+        self.ended = False
+        self.interest: int = select.EPOLLIN
+        self.room = records.WINDOW_BYTES  # for what the client sends
+        self.unsent: deque[bytes] = deque()
+        self.taken = 0  # by the client, and not reported to the peer yet
+        self.closing = False
 
 
 def main(peer: int, intake: int, stuck_ms: int) -> None:

@@ -1,5 +1,7 @@
 """The peer's side of a front: what stands for the sockets that it has, and for the epoll that waits for them."""
 
+from __future__ import annotations
+
 import socket
 from select import POLLERR, POLLHUP, POLLIN, POLLOUT
 from typing import Final
@@ -8,73 +10,6 @@ from trioquorum.polling.dispatch import PolledSockets, Ready
 from trioquorum.server.io_workers import records
 
 _BROKEN: Final = POLLIN | POLLHUP | POLLERR
-
-
-class FrontSocket:
-    """A client's socket that a front has: as much of a non-blocking socket as ``Sockets`` uses."""
-
-    def __init__(self, front: "FrontLink", number: int) -> None:
-        self.ready: Ready | None = None
-        self.interest = 0
-        self.room = records.WINDOW_BYTES  # for what goes to the client
-        self.came: list[bytes] = []
-        self.ended = False
-        self.lost = False
-        self._front = front
-        self._number = number
-        self._read = 0  # and not reported to the front yet
-
-    def fileno(self) -> int:
-        """The number of the connection."""
-        return self._number
-
-    def wait_for(self, mask: int) -> None:
-        """Have ``ready`` called for this from now on, as ``epoll.modify`` does."""
-        self.interest = mask
-        self._front.recheck(self)
-
-    def shutdown(self, how: int, /) -> None:
-        """Nothing: a front forks no processes, and ``close`` is enough."""
-        del how
-
-    def recv(self, size: int, /) -> bytes:
-        """``socket.recv``, but all that has come, which is no more than a window."""
-        del size
-        if self.came:
-            data = self.came[0] if len(self.came) == 1 else b"".join(self.came)
-            self.came.clear()
-            self._read += len(data)
-            if self._read >= records.ACK_BYTES:
-                self._front.queue_record(self._number, records.TAKEN, self._read)
-                self._read = 0
-            return data
-        if self.ended or self.lost:
-            return b""
-        raise BlockingIOError
-
-    def send(self, data: bytes | memoryview, /) -> int:
-        """``socket.send``."""
-        if self.lost:
-            raise ConnectionResetError
-        size = min(len(data), self.room)
-        if not size:
-            raise BlockingIOError
-        self.room -= size
-        self._front.send(self._number, data if size == len(data) else data[:size])
-        return size
-
-    def close(self) -> None:
-        """``socket.close``: what was sent still goes out."""
-        self._front.close(self._number)
-
-    def mask(self) -> int:
-        """What an epoll would report for it."""
-        if self.lost:
-            return _BROKEN
-        found: int = POLLIN if self.came or self.ended else 0
-        if self.room > 0:
-            found |= POLLOUT
-        return found & self.interest
 
 
 class FrontLink:
@@ -217,3 +152,70 @@ class FrontLink:
         self.lose_all()
         self.link.close()
         self._intake.close()
+
+
+class FrontSocket:
+    """A client's socket that a front has: as much of a non-blocking socket as ``Sockets`` uses."""
+
+    def __init__(self, front: FrontLink, number: int) -> None:
+        self.ready: Ready | None = None
+        self.interest = 0
+        self.room = records.WINDOW_BYTES  # for what goes to the client
+        self.came: list[bytes] = []
+        self.ended = False
+        self.lost = False
+        self._front = front
+        self._number = number
+        self._read = 0  # and not reported to the front yet
+
+    def fileno(self) -> int:
+        """The number of the connection."""
+        return self._number
+
+    def wait_for(self, mask: int) -> None:
+        """Have ``ready`` called for this from now on, as ``epoll.modify`` does."""
+        self.interest = mask
+        self._front.recheck(self)
+
+    def shutdown(self, how: int, /) -> None:
+        """Nothing: a front forks no processes, and ``close`` is enough."""
+        del how
+
+    def recv(self, size: int, /) -> bytes:
+        """``socket.recv``, but all that has come, which is no more than a window."""
+        del size
+        if self.came:
+            data = self.came[0] if len(self.came) == 1 else b"".join(self.came)
+            self.came.clear()
+            self._read += len(data)
+            if self._read >= records.ACK_BYTES:
+                self._front.queue_record(self._number, records.TAKEN, self._read)
+                self._read = 0
+            return data
+        if self.ended or self.lost:
+            return b""
+        raise BlockingIOError
+
+    def send(self, data: bytes | memoryview, /) -> int:
+        """``socket.send``."""
+        if self.lost:
+            raise ConnectionResetError
+        size = min(len(data), self.room)
+        if not size:
+            raise BlockingIOError
+        self.room -= size
+        self._front.send(self._number, data if size == len(data) else data[:size])
+        return size
+
+    def close(self) -> None:
+        """``socket.close``: what was sent still goes out."""
+        self._front.close(self._number)
+
+    def mask(self) -> int:
+        """What an epoll would report for it."""
+        if self.lost:
+            return _BROKEN
+        found: int = POLLIN if self.came or self.ended else 0
+        if self.room > 0:
+            found |= POLLOUT
+        return found & self.interest

@@ -6,6 +6,8 @@ of one connection. So these clients wait for a common start. Some write, some en
 the moment that any write is answered they ask their own peer, which has to show it after a sync.
 """
 
+from __future__ import annotations
+
 from collections.abc import Awaitable
 from typing import ClassVar, Final
 
@@ -31,19 +33,6 @@ WRITES: Final = (1, 2, 3)
 
 WITNESS_S: Final = 0.5
 """How long a witness follows the answers to others."""
-
-
-class Start:
-    """One common start: its writes all want ``name``, and leave up to three times ``step_s`` after ``go``.
-
-    ``answered`` is set, and replaced, at the end of each.
-    """
-
-    def __init__(self, name: str, step_s: float) -> None:
-        self.name = name
-        self.step_s = step_s
-        self.go = trio.Event()
-        self.answered = trio.Event()
 
 
 class Rush(Workload):
@@ -127,6 +116,19 @@ class Rush(Workload):
 
     def check(self, truth: Truth) -> None:
         """What holds for every history is enough."""
+
+
+class Start:
+    """One common start: its writes all want ``name``, and leave up to three times ``step_s`` after ``go``.
+
+    ``answered`` is set, and replaced, at the end of each.
+    """
+
+    def __init__(self, name: str, step_s: float) -> None:
+        self.name = name
+        self.step_s = step_s
+        self.go = trio.Event()
+        self.answered = trio.Event()
 
 
 def _ignore(_: object) -> None:

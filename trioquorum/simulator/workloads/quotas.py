@@ -1,5 +1,7 @@
 """Quotas that refuse: each client fills a subtree of its own, one write after the other, and knows what fits."""
 
+from __future__ import annotations
+
 from collections.abc import Awaitable
 from typing import ClassVar, Final, Protocol
 
@@ -23,14 +25,6 @@ _LIMITS: Final = quotas.render(
 )
 """The soft ones refuse nothing."""
 _NOTHING: Final = quotas.render({quotas.COUNT: 0, quotas.BYTES: 0})
-
-
-class QuotasScene(Scene, Protocol):
-    """What this workload is given besides."""
-
-    @property
-    def quotas_enforced(self) -> bool:
-        """Whether servers refuse what a quota has no room for; else they only tell of it."""
 
 
 class Quotas(Workload):
@@ -112,6 +106,14 @@ class Quotas(Workload):
         """Each quota counts what there is."""
         for path in self.paths[1:]:
             check_counted(truth, path)
+
+
+class QuotasScene(Scene, Protocol):
+    """What this workload is given besides."""
+
+    @property
+    def quotas_enforced(self) -> bool:
+        """Whether servers refuse what a quota has no room for; else they only tell of it."""
 
 
 def _quota(path: str) -> str:

@@ -1,5 +1,7 @@
 """Changes of the membership: peers join, leave, swap roles and move while everything else goes on."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import ClassVar, Final, Literal, Protocol
@@ -39,45 +41,6 @@ WEIGHTS: Final = (5, 2, 2, 3, 2, 3, 2, 3, 2)
 """How often each kind of change is tried."""
 
 Role = Literal["participant", "observer"]
-
-
-class Change(msgspec.Struct, frozen=True):
-    """What ``Client.reconfig`` takes; ``version`` is the one that must be in force."""
-
-    joining: Sequence[str] = ()
-    leaving: Sequence[int] = ()
-    members: Sequence[str] | None = None
-    version: int = ANY_VERSION
-
-
-class StormScene(Scene, Protocol):
-    """A scene whose ensemble can be changed.
-
-    ``everybody`` are the ids of all peers that exist, members or not, and ``begun`` those that were ever started.
-    Once it is ``calm`` nothing is struck any more, and every peer that was ever started runs or is being started.
-    """
-
-    everybody: tuple[int, ...]
-
-    @property
-    def begun(self) -> tuple[int, ...]:
-        """Peers with a history."""
-
-    @property
-    def calm(self) -> bool:
-        """Whether all faults are over."""
-
-    def leader(self) -> int | None:
-        """The leader, as far as any peer knows."""
-
-    def line(self, peer: int, role: Role | None = None, ports: Mapping[str, int] = MappingProxyType({})) -> str:
-        """The server line of ``peer``, in the role it was made for unless one is given."""
-
-    async def start(self, peer: int) -> None:
-        """Start a peer; no effect if it runs."""
-
-    async def stop(self, peer: int) -> None:
-        """Stop a peer in order; no effect if it does not run."""
 
 
 class Storm(Workload):
@@ -256,6 +219,45 @@ class Storm(Workload):
             record = done.get(zxid)
             there = record.data if isinstance(record, SetDataTxn) else None
             invariant(there == text.encode(), "a change that was answered is made", zxid=zxid, told=text, made=there)
+
+
+class Change(msgspec.Struct, frozen=True):
+    """What ``Client.reconfig`` takes; ``version`` is the one that must be in force."""
+
+    joining: Sequence[str] = ()
+    leaving: Sequence[int] = ()
+    members: Sequence[str] | None = None
+    version: int = ANY_VERSION
+
+
+class StormScene(Scene, Protocol):
+    """A scene whose ensemble can be changed.
+
+    ``everybody`` are the ids of all peers that exist, members or not, and ``begun`` those that were ever started.
+    Once it is ``calm`` nothing is struck any more, and every peer that was ever started runs or is being started.
+    """
+
+    everybody: tuple[int, ...]
+
+    @property
+    def begun(self) -> tuple[int, ...]:
+        """Peers with a history."""
+
+    @property
+    def calm(self) -> bool:
+        """Whether all faults are over."""
+
+    def leader(self) -> int | None:
+        """The leader, as far as any peer knows."""
+
+    def line(self, peer: int, role: Role | None = None, ports: Mapping[str, int] = MappingProxyType({})) -> str:
+        """The server line of ``peer``, in the role it was made for unless one is given."""
+
+    async def start(self, peer: int) -> None:
+        """Start a peer; no effect if it runs."""
+
+    async def stop(self, peer: int) -> None:
+        """Stop a peer in order; no effect if it does not run."""
 
 
 def _reconfigurations(truth: Truth) -> Iterator[Txn]:

@@ -9,6 +9,8 @@ session whose client has no reason for doubt. Overlaps are therefore excused if 
 were struck shortly before.
 """
 
+from __future__ import annotations
+
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -39,23 +41,6 @@ LEASE_S: Final = 1_000_000.0
 """Longer than any run, however its clocks are set."""
 
 ITEMS: Final = ("a", "b")
-
-
-class SharingScene(Scene, Protocol):
-    """What this workload needs besides."""
-
-    @property
-    def clients_are_heard(self) -> bool:
-        """Whether the leader has known for a while what every server knows of its clients."""
-
-
-class Overlap(msgspec.Struct, frozen=True):
-    """More ``sessions`` used a ``resource`` at once than it has room for."""
-
-    resource: str
-    sessions: list[int]
-    at_s: float
-    heard: bool
 
 
 class Sharing(Workload):
@@ -216,6 +201,23 @@ class Sharing(Workload):
                 sessions=overlap.sessions,
                 told_at=round(overlap.at_s, 3),
             )
+
+
+class SharingScene(Scene, Protocol):
+    """What this workload needs besides."""
+
+    @property
+    def clients_are_heard(self) -> bool:
+        """Whether the leader has known for a while what every server knows of its clients."""
+
+
+class Overlap(msgspec.Struct, frozen=True):
+    """More ``sessions`` used a ``resource`` at once than it has room for."""
+
+    resource: str
+    sessions: list[int]
+    at_s: float
+    heard: bool
 
 
 def _turn() -> int:

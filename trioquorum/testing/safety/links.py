@@ -1,5 +1,7 @@
 """Every packet between leader and learner, at the moment it leaves: its phase, its number, and what disks hold then."""
 
+from __future__ import annotations
+
 from collections import deque
 from collections.abc import Mapping
 from struct import Struct
@@ -46,49 +48,6 @@ COMMITS: Final = frozenset(
 )
 _AUTHOR: Final = Struct(">qi")
 """Session and cxid, with which a transaction begins."""
-
-
-class Conversation(msgspec.Struct):
-    """One link between a learner and its leader; ``phase`` is what the leader's packets have brought about.
-
-    ``fed``: to a follower that hands its history on to observers and stands for the leader here.
-    ``queued`` and ``committed`` are the last zxids that the learner was sent, ``pending`` those between them,
-    ``reported`` is what it was told that the leader's log holds,
-    ``floor`` is where its snapshot ends; ``acks`` counts acknowledgements of NEWLEADER, which came with the version
-    ``membership``; ``reconfig`` is the last change of members that was proposed since. Of ``pings`` it has answered
-    ``pongs``; ``held`` is what its log had when there were ``held_at`` pings. ``writes`` are those that it forwarded,
-    by session and cxid, with their place among ``asked`` requests; ``syncs`` are the places of syncs without an answer,
-    ``synced`` that of the last one with one.
-    """
-
-    learner: int
-    leader: int
-    observer: bool
-    fed: bool
-    learner_role: int
-    leader_role: int = -1
-    phase: Phase = Phase.JOINING
-    epoch: int = -1
-    learner_zxid: int = -1
-    target: int = -1
-    floor: int = -1
-    queued: int = -1
-    committed: int = -1
-    reported: int = -1
-    acked: int = -1
-    acks: int = 0
-    held: int = -1
-    held_at: int = 0
-    pings: int = 0
-    pongs: int = 0
-    membership: int = 0
-    reconfig: int = 0
-    promised: bool = False
-    pending: deque[int] = msgspec.field(default_factory=deque)
-    asked: int = 0
-    writes: dict[tuple[int, int], int] = msgspec.field(default_factory=dict)
-    syncs: deque[int] = msgspec.field(default_factory=deque)
-    synced: int = 0
 
 
 class Links:
@@ -445,3 +404,46 @@ class Links:
             self._order.acknowledges_reconfig(talk.learner, talk.reconfig)
         talk.acked = zxid
         self._of(talk).acknowledges(talk.learner, zxid)
+
+
+class Conversation(msgspec.Struct):
+    """One link between a learner and its leader; ``phase`` is what the leader's packets have brought about.
+
+    ``fed``: to a follower that hands its history on to observers and stands for the leader here.
+    ``queued`` and ``committed`` are the last zxids that the learner was sent, ``pending`` those between them,
+    ``reported`` is what it was told that the leader's log holds,
+    ``floor`` is where its snapshot ends; ``acks`` counts acknowledgements of NEWLEADER, which came with the version
+    ``membership``; ``reconfig`` is the last change of members that was proposed since. Of ``pings`` it has answered
+    ``pongs``; ``held`` is what its log had when there were ``held_at`` pings. ``writes`` are those that it forwarded,
+    by session and cxid, with their place among ``asked`` requests; ``syncs`` are the places of syncs without an answer,
+    ``synced`` that of the last one with one.
+    """
+
+    learner: int
+    leader: int
+    observer: bool
+    fed: bool
+    learner_role: int
+    leader_role: int = -1
+    phase: Phase = Phase.JOINING
+    epoch: int = -1
+    learner_zxid: int = -1
+    target: int = -1
+    floor: int = -1
+    queued: int = -1
+    committed: int = -1
+    reported: int = -1
+    acked: int = -1
+    acks: int = 0
+    held: int = -1
+    held_at: int = 0
+    pings: int = 0
+    pongs: int = 0
+    membership: int = 0
+    reconfig: int = 0
+    promised: bool = False
+    pending: deque[int] = msgspec.field(default_factory=deque)
+    asked: int = 0
+    writes: dict[tuple[int, int], int] = msgspec.field(default_factory=dict)
+    syncs: deque[int] = msgspec.field(default_factory=deque)
+    synced: int = 0
