@@ -239,7 +239,7 @@ async def test_a_peer_shows_its_own_tasks_only(tmp_path: Path) -> None:
         tree = await tasks_of(await admin_of(run.page, 2), "")
         assert isinstance(tree, TaskInfo)
         assert tree.name == "peer2"
-        assert sum("LogWriter" in name for name in names(tree)) == 1
+        assert names(tree).count("log writer") == 1
 
 
 @pytest.mark.slow

@@ -179,7 +179,7 @@ class WebSocketListener:
             with self._scope, self._ready:
                 async with trio.open_nursery() as nursery:
                     for listener in self._listening:
-                        nursery.start_soon(self._accept_from, listener, nursery)
+                        nursery.start_soon(self._accept_from, listener, nursery, name="WebSocket listener")
         except* OSError:
             pass  # The sockets are broken for good: ``accept`` sees the end of the channel.
 
@@ -192,7 +192,7 @@ class WebSocketListener:
                     raise
                 await trio.sleep(ACCEPT_BACKOFF_S)
             else:
-                nursery.start_soon(self._meet, accepted)
+                nursery.start_soon(self._meet, accepted, name="WebSocket handshake")
 
     async def _meet(self, accepted: trio.SocketStream) -> None:
         """From a connection to a link that is accepted, or to its end."""

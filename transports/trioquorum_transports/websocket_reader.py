@@ -95,7 +95,7 @@ class Reader:
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._end_with_the_stream, nursery.cancel_scope)
+                    nursery.start_soon(self._end_with_the_stream, nursery.cancel_scope, name="WebSocket close")
                     self.connection = await wrap(nursery)
                     self.opened.set()
                     await self._over.wait()

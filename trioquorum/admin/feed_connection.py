@@ -134,7 +134,7 @@ class PageTask:
         with self._hub.open_page() as page:
             page.queue(feed.encode(self._snapshot(page)))
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._read, page, nursery.cancel_scope, name="page asks")
+                nursery.start_soon(self._read, page, nursery.cancel_scope, name="page requests")
                 await self._write(page)
                 nursery.cancel_scope.cancel(reason="the page is gone")
 

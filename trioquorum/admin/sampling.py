@@ -61,7 +61,7 @@ class MemberProbe:
                     client = Address.parse(member.client)
                     # Several may have one address on loopback, each with a proxy in front: here it is this peer's.
                     if client.host in WILDCARD_HOSTS or member.client != own:
-                        nursery.start_soon(self._ask, member, client)
+                        nursery.start_soon(self._ask, member, client, name="member probe")
 
     async def _ask(self, member: MemberInfo, client: Address) -> None:
         await trio.lowlevel.checkpoint()

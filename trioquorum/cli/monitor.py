@@ -215,12 +215,9 @@ async def _all_tasks(urls: list[str], token: str) -> "dict[str, TaskInfo | str]"
 
 def _tree(task: "TaskInfo", indent: str) -> "list[str]":
     lines = [f"{indent}{task.name}"]
-    several = len(task.nurseries) > 1
-    for number, nursery in enumerate(task.nurseries, 1):
-        if several:
-            lines.append(f"{indent}{INDENT}nursery {number}")
+    for nursery in task.nurseries:
         for child in nursery:
-            lines += _tree(child, indent + INDENT * (2 if several else 1))
+            lines += _tree(child, indent + INDENT)
     if task.left_out:
         lines.append(f"{indent}{INDENT}and {task.left_out} more")
     return lines

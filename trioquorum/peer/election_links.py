@@ -615,8 +615,8 @@ class ElectionMesh:
 
         await trio.lowlevel.checkpoint()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(until_closed, partial(self._send_queued, peer, link, hello), name="link io")
-            nursery.start_soon(until_closed, partial(self._receive, peer, link), name="link io")
+            nursery.start_soon(until_closed, partial(self._send_queued, peer, link, hello), name="send")
+            nursery.start_soon(until_closed, partial(self._receive, peer, link), name="receive")
         return reasons[0]
 
     async def _send_queued(self, peer: MeshPeer, link: Link, hello: bytes | None) -> None:

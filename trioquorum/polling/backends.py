@@ -59,7 +59,7 @@ class TrioPoll:
     def _wait_for(self, fd: int) -> None:
         if self._nursery is not None and fd not in self._waits:
             scope = self._waits[fd] = trio.CancelScope()
-            self._nursery.start_soon(self._wait, fd, self._masks[fd], scope)
+            self._nursery.start_soon(self._wait, fd, self._masks[fd], scope, name="poll")
 
     def _forget(self, fd: int) -> None:
         scope = self._waits.pop(fd, None)
@@ -107,7 +107,7 @@ async def wait_any(*waits: tuple[Callable[[int], Awaitable[None]], int]) -> None
             nursery.cancel_scope.cancel(reason="another one is ready")
 
         for call, fd in waits:
-            nursery.start_soon(wait, call, fd)
+            nursery.start_soon(wait, call, fd, name="poll")
 
 
 class EpollBesideTrio:

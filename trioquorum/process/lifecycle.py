@@ -212,12 +212,12 @@ async def until_signalled(
 
         terminal = has_terminal()
         with trio.open_signal_receiver(*signals_that_end()) as signals:
-            nursery.start_soon(work, name="serve")
-            nursery.start_soon(collapse_memory)
+            nursery.start_soon(work, name="peer")
+            nursery.start_soon(collapse_memory, name="huge pages")
             if meanwhile is not None:
-                nursery.start_soon(meanwhile)
+                nursery.start_soon(meanwhile, name="background")
             number = await next_end(signals, terminal=terminal)
-            nursery.start_soon(leave, number)
+            nursery.start_soon(leave, number, name="shutdown")
             with trio.move_on_after(stop_timeout_s):
                 await next_end(signals, terminal=terminal)
             # The work still runs, or this task would have been cancelled. Nothing acknowledged can be lost by leaving:

@@ -118,13 +118,13 @@ class ClientPorts:
             self._changed = trio.Event()
             async with trio.open_nursery() as nursery:
                 if service is not None:
-                    nursery.start_soon(drop_leftover_watches, service)
+                    nursery.start_soon(drop_leftover_watches, service, name="watch cleanup")
                 if service is not None and service.throttle is not None:
-                    nursery.start_soon(drop_stale_requests, service, service.throttle)
+                    nursery.start_soon(drop_stale_requests, service, service.throttle, name="request throttle")
                 hand_on = None
                 if self.fronts.count:
                     front_port = FrontPort(service, self._shared, self.fronts)
-                    await nursery.start(front_port.run, name="clients of fronts")
+                    await nursery.start(front_port.run, name="clients of I/O workers")
                     hand_on = front_port.serve_connection
                 for address, bound in self._bound.items():
                     if isinstance(bound, socket.socket):

@@ -95,7 +95,7 @@ class LinkClients:
         try:
             async with trio.open_nursery() as nursery:
                 client.scope = nursery.cancel_scope
-                nursery.start_soon(self._write, client, link)
+                nursery.start_soon(self._write, client, link, name="send")
                 await self._read(client, link)
                 nursery.cancel_scope.cancel(reason="the client left")
             if client.scope.deadline <= trio.current_time():
@@ -215,7 +215,7 @@ class LinkPort(LinkClients):
                         link = await self._listener.accept()
                         ip = ip_of(link.remote)
                         if self._shared.admission.admit(link.remote, ip):
-                            nursery.start_soon(self._serve, link, self._new_client(link.remote, ip))
+                            nursery.start_soon(self._serve, link, self._new_client(link.remote, ip), name="client")
                         else:
                             await link.aclose()
                 except LinkClosed:

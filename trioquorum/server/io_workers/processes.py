@@ -66,7 +66,7 @@ class Fronts:
         async with trio.open_nursery() as nursery:
             tried = [trio.Event() for _ in range(self.count)]
             for event in tried:
-                nursery.start_soon(self._supervise, event)
+                nursery.start_soon(self._supervise, event, name="I/O worker")
             for event in tried:
                 await event.wait()
             task_status.started()
