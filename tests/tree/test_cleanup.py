@@ -3,14 +3,14 @@
 import pytest
 
 from tests.tree.kit import TIME_MS, Connection, Server, at, create, create_ttl, set_data, stat_of
-from trioquorum.tree.cleanup import candidates, is_expendable
+from trioquorum.tree.cleanup import candidates, is_sweepable
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import PERSISTED, Owners, is_ttl, ttl_ms_of, ttl_owner
 from trioquorum.wire.records import CONTAINER_OWNER, Op
 
 
 def expendable(tree: DataTree, now_ms: int, unused_container_ms: int = 300_000) -> list[str]:
-    return sorted(path for path in candidates(tree) if is_expendable(tree, path, now_ms, unused_container_ms))
+    return sorted(path for path in candidates(tree) if is_sweepable(tree, path, now_ms, unused_container_ms))
 
 
 def test_what_the_clean_up_may_take() -> None:
@@ -47,7 +47,7 @@ def test_nothing_else_is_expendable() -> None:
     server.write(client, Op.CREATE, create("/eph", flags=1))
     assert list(candidates(server.tree)) == []
     for path in ("/", "/plain", "/eph", "/none"):
-        assert not is_expendable(server.tree, path, TIME_MS + 10**12)
+        assert not is_sweepable(server.tree, path, TIME_MS + 10**12)
 
 
 def test_candidates_may_go_while_they_are_looked_at() -> None:

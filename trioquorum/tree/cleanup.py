@@ -17,7 +17,7 @@ def candidates(tree: DataTree, *, ttl: bool = True) -> Iterator[str]:
         yield from list(tree.ttls)
 
 
-def is_expendable(tree: DataTree, path: str, now_ms: int, unused_container_ms: int = UNUSED_CONTAINER_MS) -> bool:
+def is_sweepable(tree: DataTree, path: str, now_ms: int, unused_container_ms: int = UNUSED_CONTAINER_MS) -> bool:
     """Whether a container or TTL node may go now; ``now_ms`` is wall-clock time.
 
     A container may whose last child went, or that never had one for ``unused_container_ms`` (0: forever); a TTL node
