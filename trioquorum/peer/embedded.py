@@ -1,4 +1,4 @@
-"""A durable server inside a program: in its Trio run, or in a thread of its own."""
+"""Embeds a durable server in a program: in its Trio run, or in a separate thread."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -21,14 +21,14 @@ from trioquorum.transport import Address
 LOCAL: Final = f"{STANDALONE_CLIENT.host}:{STANDALONE_CLIENT.port}"
 
 Source = ServerConfig | str | PathLike[str]
-"""The folder for the data of a standalone server, or a whole configuration."""
+"""The data directory of a standalone server, or a complete configuration."""
 
 
 class Server:
-    """The same server in a thread of its own, for programs without Trio: ``with`` or, in asyncio, ``async with``.
+    """Runs ``serve`` in a separate thread, for programs without Trio. Use it with ``with`` or ``async with``.
 
-    The arguments are those of ``serve``. It ends with the block; what it had acknowledged is on disk, however the
-    program ends. ``ended`` is called in its thread should it end before, with the reason.
+    The arguments are those of ``serve``. The server stops at the end of the block. Acknowledged writes are on disk,
+    however the program exits. If the server fails earlier, ``ended`` is called in its thread with the exception.
     """
 
     def __init__(
@@ -52,19 +52,19 @@ class Server:
             self._on_end(failure)
 
     def start(self) -> Self:
-        """Start it; returns when clients can connect to ``hosts``.
+        """Start the server, and return when clients can connect to ``hosts``.
 
         Raises:
-            Exception: as ``serve``.
+            Exception: any error of ``serve``.
         """
         self.hosts = self._thread.start(self._serve)
         return self
 
     def stop(self) -> None:
-        """Stop it in order. Idempotent.
+        """Stop the server gracefully. Idempotent.
 
         Raises:
-            Exception: why it had ended before; as ``serve``.
+            Exception: the error of ``serve`` with which the server had already failed.
         """
         self._thread.stop()
         failure, self._failure = self._failure, None
@@ -95,18 +95,18 @@ async def serve(
     events: Events | None = None,
     task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Run a server in this Trio program until cancelled; started with its ``host:port`` for clients.
+    """Run a server in this Trio program until cancelled; ``task_status`` receives its ``host:port`` for clients.
 
-    ``source`` is the folder for the data of a standalone server, which is made when missing. Clients reach it at
-    ``client``; port 0 is a free one. ``settings`` are those of ``peers.toml``: the keys of its ``[ensemble]`` table,
-    and its other tables as mappings. Or ``source`` is a configuration, as the functions of ``trioquorum.config`` make
-    them, which says all of that. Events go to ``events``, if given, else to the logger ``trioquorum``.
+    ``source`` is the data directory of a standalone server, which is created if missing. The server listens on
+    ``client``; port 0 selects a free port. ``settings`` are those of ``peers.toml``: the keys of its ``[ensemble]``
+    table, and its other tables as mappings. Alternatively, ``source`` is a complete configuration from
+    ``trioquorum.config``. Events go to ``events`` if given, otherwise to the logger ``trioquorum``.
 
     Raises:
-        ConfigError: the configuration cannot be used.
-        StorageError: the data cannot be used, or writing to it failed.
+        ConfigError: the configuration is invalid.
+        StorageError: the data directory is unusable, or a write to it failed.
         OSError: a port cannot be bound; ``filename`` holds the address.
-        InvariantViolation: a safety rule broke, so the server stopped itself.
+        InvariantViolation: a safety invariant was violated, so the server stopped itself.
     """
     config = _configuration(source, client, settings)
     if events is None:

@@ -1,1 +1,1 @@
-"""Bytes and structs: ZooKeeper's jute wire and the peers' msgspec frames. Pure; no I/O, no clock."""
+"""Wire codecs: ZooKeeper's jute records and the msgspec frames between peers. Pure; no I/O, no clock."""

@@ -1,8 +1,8 @@
-"""What an X.509 certificate says: whose it is, for which names and purposes, and until when.
+"""Parses the subject, host names, extended key usages and validity period of an X.509 certificate.
 
-The subject is written as Java does it, since that is an identity of the scheme x509 (client-protocol §12). RFC 2253:
-the last part first, names of types that the RFC knows, every other type as its number with the value in hexadecimal.
-Java decodes every kind of string but two as UTF-8, and so must we, or ACLs made there would not match.
+The subject is formatted as Java does it, because it is an identity of the x509 scheme (client-protocol §12). The format
+is RFC 2253: last RDN first, keywords for the attribute types that the RFC defines, and every other type as its OID with
+a hexadecimal value. Java decodes all but two string types as UTF-8. So do we, or ACLs created there would not match.
 """
 
 from calendar import timegm
@@ -15,7 +15,7 @@ _OID: Final = 0x06
 _SEQUENCE: Final = 0x30
 _VERSION: Final = 0xA0
 _TEXTS: Final = frozenset((0x0C, 0x13, 0x14, 0x16, 0x1B, 0x1E))
-"""UTF8, Printable, T61, IA5, General and BMP strings."""
+"""ASN.1 tags of UTF8, Printable, T61, IA5, General and BMP strings."""
 
 _KEYWORDS: Final = {
     "2.5.4.3": "CN",
@@ -38,17 +38,18 @@ _DNS_NAME, _IP_ADDRESS = 0x82, 0x87
 _COMMON_NAME: Final = "2.5.4.3"
 _UTC_TIME: Final = 0x17
 SERVES, CALLS = "1.3.6.1.5.5.7.3.1", "1.3.6.1.5.5.7.3.2"
-"""Purposes: ``serverAuth`` and ``clientAuth``."""
+"""OIDs of the extended key usages ``serverAuth`` and ``clientAuth``."""
 _ANY_PURPOSE: Final = "2.5.29.37.0"
 
 _Element = tuple[int, bytes, bytes]
-"""Tag, content, and the whole encoding."""
+"""A DER element: its tag, its content and its complete encoding."""
 
 
 class Certificate(NamedTuple):
-    """``names`` are hosts and addresses; the common name is one only where the certificate lists none (RFC 6125).
+    """The fields of a certificate that the server checks.
 
-    ``begins`` and ``ends`` are seconds since 1970. Without ``purposes`` it is for all of them.
+    ``names`` are host names and IP addresses; the common name counts only if there is no subjectAltName (RFC 6125).
+    ``begins`` and ``ends`` are Unix times in seconds. Empty ``purposes`` allow every extended key usage.
     """
 
     subject: str
@@ -58,15 +59,15 @@ class Certificate(NamedTuple):
     purposes: frozenset[str]
 
     def is_for(self, purpose: str) -> bool:
-        """Whether it is for ``SERVES`` or ``CALLS``."""
+        """Return whether the certificate allows the extended key usage ``purpose`` (``SERVES`` or ``CALLS``)."""
         return not self.purposes or purpose in self.purposes or _ANY_PURPOSE in self.purposes
 
 
 def read_certificate(certificate: bytes) -> Certificate:
-    """What a certificate in DER says.
+    """Parse a DER-encoded certificate.
 
     Raises:
-        PeerProtocolError: it is none.
+        PeerProtocolError: the certificate is malformed.
     """
     fields = _fields(certificate)
     validity, subject = _elements(_sequence(fields[3][2])), _elements(_sequence(fields[4][2]))
@@ -85,17 +86,17 @@ def read_certificate(certificate: bytes) -> Certificate:
 
 
 def subject_of(certificate: bytes) -> str:
-    """The subject's distinguished name, ``CN=bob,O=Acme``.
+    """Return the subject's distinguished name, such as ``CN=bob,O=Acme``.
 
     Raises:
-        PeerProtocolError: it is no certificate in DER.
+        PeerProtocolError: the input is not a DER-encoded certificate.
     """
     subject = _elements(_sequence(_fields(certificate)[4][2]))
     return ",".join(reversed([_part(content) for _, content, _ in subject]))
 
 
 def _fields(certificate: bytes) -> list[_Element]:
-    """Serial number, signature, issuer, validity, subject, key, and extensions."""
+    """Return the TBSCertificate fields: serial number, signature, issuer, validity, subject, key, extensions."""
     fields = _elements(_sequence(_sequence(certificate)))
     if fields and fields[0][0] == _VERSION:  # absent in version 1
         del fields[0]
@@ -105,7 +106,7 @@ def _fields(certificate: bytes) -> list[_Element]:
 
 
 def _extensions(content: bytes) -> dict[str, bytes]:
-    """Number → value of each extension."""
+    """Return the value of each extension by OID."""
     found = {}
     for _, extension, _ in _elements(_sequence(content)) if content else ():
         parts = _elements(extension)
@@ -116,7 +117,7 @@ def _extensions(content: bytes) -> dict[str, bytes]:
 
 
 def _names(value: bytes) -> tuple[str, ...]:
-    """Hosts and addresses; a network is neither, though it may be listed."""
+    """Return the host names and IP addresses of a subjectAltName; a network range matches no host."""
     found = []
     for tag, content, _ in _elements(_sequence(value)):
         if tag == _DNS_NAME:
@@ -124,12 +125,12 @@ def _names(value: bytes) -> tuple[str, ...]:
         elif tag == _IP_ADDRESS and len(content) in (4, 16):
             found.append(str(ip_address(content)))
         elif tag == _IP_ADDRESS:
-            found.append("")  # It is listed, so the common name does not count.
+            found.append("")  # A subjectAltName is present, so the common name is ignored.
     return tuple(found)
 
 
 def _common_name(subject: list[_Element]) -> tuple[str, ...]:
-    """The last one, which is the most specific."""
+    """Return the last common name of the subject, which is the most specific one."""
     pairs = [_elements(pair) for _, names, _ in subject for _, pair, _ in _elements(names)]
     found = [pair[1][1].decode("utf-8", "replace") for pair in pairs if _dotted(pair[0][1]) == _COMMON_NAME]
     return tuple(found[-1:])
@@ -138,7 +139,7 @@ def _common_name(subject: list[_Element]) -> tuple[str, ...]:
 def _time(element: _Element) -> int:
     tag, content, _ = element
     text = content.decode("ascii", "replace")
-    if tag == _UTC_TIME:  # It has two digits for the year.
+    if tag == _UTC_TIME:  # UTCTime has a two-digit year.
         text = f"{'19' if text[:2] >= '50' else '20'}{text}"
     if len(text) != 15 or not text[:-1].isdecimal() or text[-1] != "Z":
         raise PeerProtocolError(f"{text!r} is no time in a certificate")
@@ -146,7 +147,7 @@ def _time(element: _Element) -> int:
 
 
 def _part(content: bytes) -> str:
-    """One relative name; it may have several values."""
+    """Format one relative distinguished name, which may be multi-valued."""
     return "+".join(_value(pair) for _, pair, _ in _elements(content))
 
 
@@ -185,7 +186,7 @@ def _dotted(oid: bytes) -> str:
 
 
 def _sequence(data: bytes) -> bytes:
-    """What is in the sequence that ``data`` begins with."""
+    """Return the content of the DER sequence at the start of ``data``."""
     found = _elements(data)
     if not found or found[0][0] != _SEQUENCE:
         raise PeerProtocolError("no certificate")
@@ -193,7 +194,7 @@ def _sequence(data: bytes) -> bytes:
 
 
 def _elements(data: bytes) -> list[_Element]:
-    """The DER elements in ``data``, one after the other."""
+    """Split ``data`` into consecutive DER elements."""
     found = []
     at = 0
     while at < len(data):

@@ -1,4 +1,4 @@
-"""The client protocol's frames that are more than one record: handshake, replies, events, multi (client-protocol)."""
+"""Client protocol frames that consist of several records: handshake, replies, events and multi (client-protocol)."""
 
 from collections.abc import Iterable, Iterator
 from struct import Struct
@@ -27,7 +27,7 @@ from trioquorum.wire.records import (
 )
 
 REQUEST_HEADER: Final = Struct(">ii")
-"""xid, opcode: in front of every request."""
+"""The header of every request: xid and opcode."""
 
 REQUEST_HEADER_BYTES: Final = 8
 
@@ -37,11 +37,11 @@ _REPLY_HEADER_BYTES: Final = 16
 _EVENT_HEAD_BYTES: Final = 24
 _PASSWORD_SALT = 0xB3415C00
 MULTI_END: Final = MultiHeader(-1, True, -1).encode()
-"""After the parts of a multi, and after their results."""
+"""Terminates the operations of a multi request and the results of its reply."""
 
 
 def frame(payload: bytes) -> bytes:
-    """``payload`` with its length in front."""
+    """Prefix ``payload`` with its length."""
     return _LENGTH.pack(len(payload)) + payload
 
 
@@ -49,23 +49,26 @@ def frame(payload: bytes) -> bytes:
 
 
 def decode_connect(payload: bytes) -> tuple[ConnectRequest, bool | None]:
-    """A client's first frame and its readOnly flag, ``None`` where an old client sent none.
+    """Decode a client's first frame and its readOnly flag, which is ``None`` if an old client omitted it.
 
     Raises:
-        PeerProtocolError: truncated.
+        PeerProtocolError: the frame is truncated.
     """
     request, at = ConnectRequest.decode_from(payload)
     return request, bool(payload[at]) if at < len(payload) else None
 
 
 def encode_connect_response(response: ConnectResponse, read_only: bool | None) -> bytes:
-    """The answer's payload; the flag is left out for clients that sent none (ZOOKEEPER-4814)."""
+    """Encode a ConnectResponse; the readOnly flag is omitted for clients that sent none (ZOOKEEPER-4814)."""
     payload = response.encode()
     return payload if read_only is None else payload + bytes((read_only,))
 
 
 def session_password(session: int) -> bytes:
-    """A checksum, no secret: 16 bytes from a session id by Java's ``Random`` (client-protocol §3.3)."""
+    """Derive a session's 16-byte password from its id with Java's ``Random`` (client-protocol §3.3).
+
+    The password is a checksum, not a secret.
+    """
     state = ((session ^ _PASSWORD_SALT) ^ 0x5DEECE66D) & (1 << 48) - 1
     password = b""
     for _ in range(4):
@@ -78,10 +81,10 @@ def session_password(session: int) -> bytes:
 
 
 def decode_path_watch(body: bytes, at: int = 0) -> tuple[str, bool]:
-    """Path and watch flag of exists, getData, getChildren.
+    """Decode the path and the watch flag of exists, getData and getChildren.
 
     Raises:
-        PeerProtocolError: truncated, or no path.
+        PeerProtocolError: the request is truncated or its path is null.
     """
     path, at = decode_text(body, at)
     if path is None or at >= len(body):
@@ -90,10 +93,10 @@ def decode_path_watch(body: bytes, at: int = 0) -> tuple[str, bool]:
 
 
 def decode_create(body: bytes) -> CreateRequest:
-    """The body of create, create2 and createContainer.
+    """Decode the body of create, create2 and createContainer.
 
     Raises:
-        PeerProtocolError: truncated.
+        PeerProtocolError: the body is truncated.
     """
     path, at = decode_text(body, 0)
     data, at = decode_buffer(body, at)
@@ -104,10 +107,10 @@ def decode_create(body: bytes) -> CreateRequest:
 
 
 def decode_set_data(body: bytes) -> SetDataRequest:
-    """The body of setData.
+    """Decode the body of setData.
 
     Raises:
-        PeerProtocolError: truncated.
+        PeerProtocolError: the body is truncated.
     """
     path, at = decode_text(body, 0)
     data, at = decode_buffer(body, at)
@@ -115,7 +118,7 @@ def decode_set_data(body: bytes) -> SetDataRequest:
 
 
 def reply(xid: int, zxid: int, err: int, body: bytes = b"") -> bytes:
-    """A whole reply frame."""
+    """Encode a complete reply frame."""
     out = BytesWriter()
     write_i32_be(out, _REPLY_HEADER_BYTES + len(body))
     write_i32_be(out, xid)
@@ -126,7 +129,7 @@ def reply(xid: int, zxid: int, err: int, body: bytes = b"") -> bytes:
 
 
 def long_reply_head(xid: int, zxid: int, body_bytes: int) -> bytes:
-    """The beginning of a reply whose body follows in pieces."""
+    """Encode the length and header of a reply whose body is sent in chunks."""
     out = BytesWriter()
     write_i32_be(out, _REPLY_HEADER_BYTES + body_bytes)
     write_i32_be(out, xid)
@@ -136,7 +139,7 @@ def long_reply_head(xid: int, zxid: int, body_bytes: int) -> bytes:
 
 
 def reply_head(xid: int, zxid: int, data_bytes: int, more_bytes: int) -> bytes:
-    """The beginning of a reply to getData, up to the data itself, after which ``more_bytes`` follow."""
+    """Encode a getData reply up to the znode's data; ``more_bytes`` is the size of the fields after the data."""
     out = BytesWriter()
     write_i32_be(out, _REPLY_HEADER_BYTES + 4 + data_bytes + more_bytes)
     write_i32_be(out, xid)
@@ -147,7 +150,7 @@ def reply_head(xid: int, zxid: int, data_bytes: int, more_bytes: int) -> bytes:
 
 
 def event_frame(event_type: int, path: str, zxid: int) -> bytes:
-    """A whole notification frame."""
+    """Encode a complete watch notification frame."""
     text = encode_text(path)
     size = _EVENT_HEAD_BYTES + len(text)
     return _EVENT.pack(size, Xid.NOTIFICATION, zxid, 0, event_type, SYNC_CONNECTED) + text
@@ -157,7 +160,7 @@ def event_frame(event_type: int, path: str, zxid: int) -> bytes:
 
 
 class MultiResult(msgspec.Struct, gc=False):
-    """One part of the answer to a multi; ``body`` is its encoded record."""
+    """The result of one operation of a multi; ``body`` is its encoded record."""
 
     type: int
     err: int
@@ -177,26 +180,27 @@ _MULTI_READS: Final[dict[int, type[Record]]] = {Op.GET_CHILDREN: PathWatchReques
 
 
 def decode_multi(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
-    """Opcode and request of each part of a multi.
+    """Decode the opcode and request of each operation of a multi.
 
     Raises:
-        PeerProtocolError: truncated, or a part that a multi must not have: then the whole request fails.
+        PeerProtocolError: the body is truncated or has an operation that a multi does not allow; the whole request
+            fails.
     """
     return list(parts_of_multi(body, at))
 
 
 def decode_multi_read(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
-    """The same for a multiRead."""
+    """Decode the opcode and request of each operation of a multiRead."""
     return list(parts_of_multi_read(body, at))
 
 
 def parts_of_multi(body: bytes, at: int = 0) -> Iterator[tuple[int, Record]]:
-    """As ``decode_multi``, one by one: there may be thousands."""
+    """Decode the operations of a multi lazily, because there may be thousands."""
     return _decode_parts(body, at, _MULTI_WRITES)
 
 
 def parts_of_multi_read(body: bytes, at: int = 0) -> Iterator[tuple[int, PathWatchRequest]]:
-    """As ``decode_multi_read``, one by one."""
+    """Decode the operations of a multiRead lazily."""
     for op, part in _decode_parts(body, at, _MULTI_READS):
         assert isinstance(part, PathWatchRequest)
         yield op, part
@@ -215,6 +219,6 @@ def _decode_parts(body: bytes, at: int, allowed: dict[int, type[Record]]) -> Ite
 
 
 def encode_multi_response(results: Iterable[MultiResult]) -> bytes:
-    """Body of the reply to a multi."""
+    """Encode the body of the reply to a multi."""
     parts = [MultiHeader(result.type, False, result.err).encode() + result.body for result in results]
     return b"".join(parts) + MULTI_END

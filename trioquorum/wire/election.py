@@ -1,4 +1,4 @@
-"""The messages of elections (quorum-protocol §3.2, §4): our msgpack frames and Java's bytes."""
+"""Leader election messages (quorum-protocol §3.2, §4), as msgpack frames and in ZooKeeper's binary format."""
 
 from enum import IntEnum
 from struct import Struct, error as struct_error
@@ -15,7 +15,7 @@ _Long = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
 
 class PeerState(IntEnum):
-    """The sender's role."""
+    """The sender's role; ZooKeeper's ``QuorumPeer.ServerState``."""
 
     LOOKING = 0
     FOLLOWING = 1
@@ -24,13 +24,13 @@ class PeerState(IntEnum):
 
 
 class Connectivity(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a voter of ours says about itself, whatever its vote.
+    """A trioquorum voter's report of its own connectivity and history, independent of its vote.
 
-    ``receives`` are the voters whose votes arrive there, ``zxid`` and ``peer_epoch`` end its own history. It has a
-    quorum if enough of those voters receive its votes too. A ``strict`` one votes only for candidates that have one. A
-    leader names those that ``elected`` it, or follow it by now. Two voters that name each other as ``partner`` are
-    about to bring one of them up to date, which has a quorum and an older history than the other. One that measures its
-    links ``asks`` with a number, and gets it back as ``answers``.
+    ``receives`` lists the voters whose votes reach the sender; ``zxid`` and ``peer_epoch`` are the end of its own
+    history. ``has_quorum`` is true if enough of those voters also receive its votes. A ``strict`` voter votes only for
+    quorum-connected candidates. A leader lists in ``elected`` the voters that elected it or follow it now. Two voters
+    that name each other as ``partner`` are about to transfer history to the one that is quorum-connected but has the
+    older history. To measure the round-trip time, a voter sends a number in ``asks``, which is echoed in ``answers``.
     """
 
     receives: tuple[_Long, ...]
@@ -45,9 +45,10 @@ class Connectivity(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Notification(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A vote: ``round`` is the election epoch, ``peer_epoch`` the proposed leader's current epoch.
+    """A vote, as in ``FastLeaderElection.Notification``.
 
-    ZooKeeper's servers and the first versions of ours have no ``connectivity``, and pass over it.
+    ``round`` is the election epoch and ``peer_epoch`` the proposed leader's current epoch. ZooKeeper and early
+    trioquorum versions send no ``connectivity`` and ignore it.
     """
 
     state: PeerState
@@ -61,7 +62,7 @@ class Notification(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """First frame of the dialling side of an election link; ``address`` is where it can be dialled back."""
+    """The first frame from the initiator of an election link; ``address`` is where it can be called back."""
 
     sid: _Long
     address: str
@@ -75,15 +76,15 @@ _CONNECTIVITY = msgspec.msgpack.Decoder(Connectivity)
 
 
 def encode_notification(note: Notification) -> bytes:
-    """One frame."""
+    """Encode a notification as one msgpack frame."""
     return _ENCODER.encode(note)
 
 
 def decode_notification(frame: bytes) -> Notification:
-    """The notification in a frame.
+    """Decode a notification from a msgpack frame.
 
     Raises:
-        PeerProtocolError: not a notification.
+        PeerProtocolError: the frame is not a notification.
     """
     try:
         return _NOTIFICATION.decode(frame)
@@ -92,15 +93,15 @@ def decode_notification(frame: bytes) -> Notification:
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """One frame."""
+    """Encode a hello as one msgpack frame."""
     return _ENCODER.encode(hello)
 
 
 def decode_hello(frame: bytes) -> Hello:
-    """The introduction in a frame.
+    """Decode a hello from a msgpack frame.
 
     Raises:
-        PeerProtocolError: not an introduction.
+        PeerProtocolError: the frame is not a hello.
     """
     try:
         return _HELLO.decode(frame)
@@ -108,7 +109,7 @@ def decode_hello(frame: bytes) -> Hello:
         raise PeerProtocolError(f"not an introduction: {error}") from None
 
 
-# Java's bytes (frames come with a 4-byte length, which is not part of these)
+# ZooKeeper's binary format (without the 4-byte length prefix of each frame)
 
 _VOTE = Struct(">iqqq")
 _INITIAL = Struct(">qqi")
@@ -120,19 +121,20 @@ _INITIAL_REST_MAX = 2048
 
 
 def encode_java_notification(note: Notification) -> bytes:
-    """A version-2 notification."""
+    """Encode a notification in ZooKeeper's format, version 2."""
     config = (note.config or "").encode()
     head = _VOTE.pack(note.state, note.leader, note.zxid, note.round)
     return head + _LONG.pack(note.peer_epoch) + _INT.pack(note.version) + _INT.pack(len(config)) + config
 
 
 def decode_java_notification(data: bytes) -> Notification:
-    """A notification of any age: 28, 36 or 40 bytes (whose version field means nothing), or 44 and more.
+    """Decode a ZooKeeper notification of any version: 28, 36 or 40 bytes, or 44 and more.
 
-    Version 0 stands for the old forms. No config text and an empty one are the same.
+    The short forms are reported as version 0; the version field of the 40-byte form has no meaning. A missing config
+    and an empty one are equivalent.
 
     Raises:
-        PeerProtocolError: too short, unknown state, or a config length that lies.
+        PeerProtocolError: the message is too short, or its state or config length is invalid.
     """
     if len(data) < _VOTE.size:
         raise PeerProtocolError(f"notification of {len(data)} bytes")
@@ -158,15 +160,15 @@ def decode_java_notification(data: bytes) -> Notification:
 
 
 def encode_connectivity(note: Notification) -> bytes:
-    """What ours add after a notification in Java's form, which Java does not read."""
+    """Encode the connectivity trailer that trioquorum appends to a ZooKeeper notification; ZooKeeper ignores it."""
     return b"" if note.connectivity is None else _ENCODER.encode(note.connectivity)
 
 
 def with_connectivity(note: Notification, data: bytes) -> Notification:
-    """``note`` as it was decoded from ``data``, and what a peer of ours added after it.
+    """Return ``note``, which was decoded from ``data``, with the connectivity trailer of ``data`` if there is one.
 
     Raises:
-        PeerProtocolError: that is something else.
+        PeerProtocolError: the trailer is malformed.
     """
     (size,) = _INT.unpack_from(data, 40) if len(data) >= 44 else (0,)
     added = data[44 + size :]
@@ -179,17 +181,19 @@ def with_connectivity(note: Notification, data: bytes) -> Notification:
 
 
 def encode_java_hello(sid: int, addresses: list[str]) -> bytes:
-    """The initial message of the dialling side: ``host:port``, several only where all peers understand them."""
+    """Encode ZooKeeper's InitialMessage. Give several ``host:port`` addresses only if all peers support that."""
     text = "|".join(addresses).encode()
     protocol = _PROTOCOL_ONE_ADDRESS if len(addresses) == 1 else _PROTOCOL_ADDRESSES
     return _INITIAL.pack(protocol, sid, len(text)) + text
 
 
 def decode_java_hello(data: bytes) -> tuple[int, list[str], int]:
-    """Sender, its addresses, and how many bytes the message took. A first long that is no version is a bare sid.
+    """Decode ZooKeeper's InitialMessage; return the sender's id, its addresses and the size of the message.
+
+    A non-negative first long is a bare server id, as old versions send it.
 
     Raises:
-        PeerProtocolError: unknown version, bad length, truncated, or no ``host:port``.
+        PeerProtocolError: the message is truncated, or its version, length or address is invalid.
     """
     try:
         (first,) = _LONG.unpack_from(data)

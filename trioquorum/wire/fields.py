@@ -1,6 +1,6 @@
-"""The fields of jute that have a length in front (client-protocol §2), as values and as bytes.
+"""Encodes and decodes the length-prefixed jute fields, ustring and buffer (client-protocol §2).
 
-Numbers are read and written by ``librt``, which compiled modules do without a call (``ops/compiling.py``).
+Integers are read and written with ``librt``, which compiled modules inline (``ops/compiling.py``).
 """
 
 import codecs
@@ -16,9 +16,10 @@ LENGTH_BYTES: Final = 4
 
 
 def _read_as_java(error: UnicodeError) -> tuple[str, int]:
-    """One U+FFFD per broken sequence, as Java reads them; an encoded surrogate, whole or cut, counts as one.
+    """Handle a UTF-8 decoding error as Java does: one U+FFFD per malformed sequence.
 
-    Two that are one character become that: Java writes it so, and does not know what it wrote when it reads it.
+    An encoded surrogate, complete or truncated, counts as one sequence. An encoded surrogate pair becomes its
+    character, because Java writes such pairs although it cannot read them back.
     """
     assert isinstance(error, UnicodeDecodeError)
     if pair := _PAIR.match(error.object, error.start):
@@ -33,7 +34,7 @@ codecs.register_error("jute", _read_as_java)
 
 
 def raw_text(text: str) -> bytes:
-    """A ustring's bytes."""
+    """Return the bytes of a ustring, without the length prefix."""
     return text.encode() if text.isascii() else text.encode("utf-8", "surrogatepass")
 
 
@@ -52,20 +53,20 @@ def write_buffer(out: BytesWriter, data: bytes | None) -> None:
 
 
 def encode_text(text: str | None) -> bytes:
-    """A ustring."""
+    """Encode a ustring."""
     return NULL if text is None else encode_buffer(raw_text(text))
 
 
 def encode_buffer(data: bytes | None) -> bytes:
-    """A buffer."""
+    """Encode a buffer."""
     return NULL if data is None else len(data).to_bytes(LENGTH_BYTES, "big") + data
 
 
 def length_at(data: bytes, at: int) -> int:
-    """The length in front of a field.
+    """Read the length prefix of the field at offset ``at``.
 
     Raises:
-        PeerProtocolError: truncated.
+        PeerProtocolError: the data is truncated.
     """
     try:
         return read_i32_be(data, at)
@@ -74,17 +75,17 @@ def length_at(data: bytes, at: int) -> int:
 
 
 def refuse(what: str, size: int, left: int) -> None:
-    """Raise PeerProtocolError for a length that cannot be, in front of a text or a buffer."""
+    """Raise PeerProtocolError for an invalid length prefix of a ustring or buffer."""
     if size == -1:
         raise PeerProtocolError(f"null where a {what} is needed")
     raise PeerProtocolError(f"{what} of length {size}" if size < 0 else f"{what} of {size} bytes in {left}")
 
 
 def decode_text(data: bytes, at: int) -> tuple[str | None, int]:
-    """The ustring at ``at`` and the offset after it; bytes that are no UTF-8 read as U+FFFD, as in Java.
+    """Decode the ustring at ``at``; return it and the offset after it. Invalid UTF-8 becomes U+FFFD, as in Java.
 
     Raises:
-        PeerProtocolError: truncated, or a length that cannot be.
+        PeerProtocolError: the data is truncated or the length is invalid.
     """
     size = length_at(data, at)
     at += LENGTH_BYTES
@@ -97,7 +98,7 @@ def decode_text(data: bytes, at: int) -> tuple[str | None, int]:
 
 
 def decode_str(data: bytes, at: int) -> tuple[str, int]:
-    """As ``decode_text``, but null is refused."""
+    """Decode a ustring like ``decode_text``, but reject null."""
     size = length_at(data, at)
     at += LENGTH_BYTES
     end = at + size
@@ -107,10 +108,10 @@ def decode_str(data: bytes, at: int) -> tuple[str, int]:
 
 
 def decode_buffer(data: bytes, at: int) -> tuple[bytes | None, int]:
-    """The buffer at ``at`` and the offset after it.
+    """Decode the buffer at ``at``; return it and the offset after it.
 
     Raises:
-        PeerProtocolError: truncated, or a length that cannot be.
+        PeerProtocolError: the data is truncated or the length is invalid.
     """
     size = length_at(data, at)
     at += LENGTH_BYTES

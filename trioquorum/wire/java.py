@@ -1,7 +1,7 @@
-"""Java's dialect of the links between leader and learners (quorum-protocol §2, §8–§12), to and from ours. Pure.
+"""Translates between ZooKeeper's leader-learner protocol and trioquorum's (quorum-protocol §2, §8–§12). Pure.
 
-We send lists of packets in a frame, and one ACK or COMMIT speaks for all before it. Java sends packets one by one and
-wants an ACK and a COMMIT for each PROPOSAL. What stands here translates one link in both directions, so that leader,
+trioquorum sends lists of packets in frames, and its ACK and COMMIT are cumulative. ZooKeeper sends single packets and
+expects an ACK and a COMMIT for each PROPOSAL. The classes here translate one link in both directions, so that leader,
 learner and log are the same for both kinds of peers.
 """
 
@@ -29,46 +29,46 @@ from trioquorum.wire.quorum import (
 )
 from trioquorum.wire.txn import makes_containers
 
-# Where a snapshot ends that Java sends in the middle of its packets: nothing says how long it is. Pure.
+# ZooKeeper sends a snapshot inline between packets, without a length, so it must be parsed to find its end.
 
 SIGNATURE: Final = encode_text("BenWasHere")
-"""Follows the snapshot."""
+"""The marker that follows a snapshot."""
 
 FIELD_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX
-"""No text or data of a node is longer; a longer length is damage."""
+"""Upper bound on a znode's path or data; a larger length indicates corruption."""
 
 _SESSION_BYTES: Final = 12
-_ACL_HEAD_BYTES: Final = 12  # number and count
-_NODE_TAIL_BYTES: Final = 68  # ACL number and stat
+_ACL_HEAD_BYTES: Final = 12  # ACL id and entry count
+_NODE_TAIL_BYTES: Final = 68  # ACL id and stat
 _END_OF_NODES: Final = encode_text("/")
 
 
 class SnapshotCutter:
-    """Takes the stream after a SNAP in pieces of any size; ``rest`` is what follows the signature, once that is there.
+    """Finds the end of the snapshot that follows a SNAP packet, in a stream that arrives in chunks of any size.
 
-    Keeps one incomplete node at most.
+    Once the signature has arrived, ``rest`` holds the bytes after it. At most one incomplete znode is buffered.
     """
 
     def __init__(self) -> None:
         self.rest: bytes | None = None
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
-        self._wanted = 0  # bytes needed before parsing can go on
+        self._wanted = 0  # bytes needed before parsing can continue
         self._data = b""
         self._at = 0
         self._left = 0
         self._step: Callable[[], bool] = self._sessions
 
     def feed(self, data: bytes) -> bytes:
-        """The next bytes of the snapshot, without the signature.
+        """Consume a chunk and return the next complete bytes of the snapshot, without the signature.
 
         Raises:
-            PeerProtocolError: this is no snapshot.
+            PeerProtocolError: the snapshot is malformed.
         """
         self._waiting.append(data)
         self._waiting_bytes += len(data)
         if len(self._data) + self._waiting_bytes < self._wanted:
-            return b""  # Joined for each piece, a field would be copied as often as it has pieces.
+            return b""  # Joining on every chunk would copy a large field once per chunk.
         self._data = b"".join((self._data, *self._waiting))
         self._waiting.clear()
         self._at = self._waiting_bytes = self._wanted = 0
@@ -80,7 +80,7 @@ class SnapshotCutter:
             self._data = b""
         return done
 
-    # One step each: go past one part if all of it is there, and say so
+    # Parser steps: each skips one element if it is complete, and returns whether it did
 
     def _count(self, step: Callable[[], bool]) -> bool:
         if len(self._data) - self._at < 4:
@@ -126,7 +126,7 @@ class SnapshotCutter:
         return True
 
     def _field_end(self, at: int) -> int:
-        """Offset after the text or buffer at ``at``; after the data if it is not all there."""
+        """Return the offset after the ustring or buffer at ``at``; it lies beyond the data if the field is incomplete."""
         if at + 4 > len(self._data):
             return len(self._data) + 1
         size: int = read_i32_be(self._data, at)
@@ -173,31 +173,31 @@ _NO_ZXID: Final = -1
 
 
 class Translator(Protocol):
-    """One link: frames of ours to Java's bytes and back."""
+    """Translates one link between trioquorum frames and ZooKeeper's byte stream."""
 
     def outgoing(self, frame: bytes) -> bytes:
-        """What Java gets for a frame of ours; may be nothing."""
+        """Translate a trioquorum frame to the bytes for the ZooKeeper peer, which may be empty."""
 
     def incoming(self, data: bytes) -> list[bytes]:
-        """Frames of ours for what Java sent, however the stream was cut.
+        """Translate a chunk of any size from the ZooKeeper peer to trioquorum frames.
 
         Raises:
-            PeerProtocolError: the stream makes no sense, and cannot be read on.
+            PeerProtocolError: the stream is malformed and cannot be read further.
         """
 
 
 class FromMaster:
-    """What a learner of ours and Java's leader, or a follower that feeds observers, say to each other."""
+    """Translates between a trioquorum learner and a ZooKeeper leader or ObserverMaster."""
 
     def __init__(self, packet_bytes_max: int) -> None:
         self._splitter = JuteSplitter(packet_bytes_max)
-        self._snapshot: SnapshotCutter | None = None  # while one arrives
+        self._snapshot: SnapshotCutter | None = None  # set while a snapshot is being received
         self._to_acknowledge: deque[int] = deque()
         self._has_history = False
         self._last_proposed = _NO_ZXID
 
     def outgoing(self, frame: bytes) -> bytes:
-        """Each proposal is acknowledged separately."""
+        """Translate a frame for the leader; a cumulative ACK becomes one ACK per proposal."""
         return b"".join([self._outgoing(packet) for packet in decode_packets(frame)])
 
     def _outgoing(self, packet: QuorumPacket) -> bytes:
@@ -215,7 +215,7 @@ class FromMaster:
         return encode_jute(packet)
 
     def incoming(self, data: bytes) -> list[bytes]:
-        """A snapshot becomes frames of its own, of which an empty one is the last."""
+        """Translate the leader's bytes to frames; a snapshot becomes raw frames that end with an empty one."""
         frames: list[bytes] = []
         while True:
             if self._snapshot is not None:
@@ -238,7 +238,7 @@ class FromMaster:
             self._to_acknowledge.append(packet.zxid)
             self._last_proposed = packet.zxid
         elif kind in (PacketType.COMMIT, PacketType.COMMITANDACTIVATE) and not self._has_history:
-            # The acknowledgement of the whole history covers it.
+            # The ACK of NEWLEADER covers these proposals.
             while self._to_acknowledge and self._to_acknowledge[0] <= packet.zxid:
                 self._to_acknowledge.popleft()
         elif kind == PacketType.NEWLEADER:
@@ -247,29 +247,29 @@ class FromMaster:
             self._last_proposed = max(self._last_proposed, packet.zxid)
             return QuorumPacket(kind, packet.zxid)
         elif kind == PacketType.REVALIDATE:
-            # Java does not say what it had proposed by then; this much we know.
+            # ZooKeeper does not send its last proposed zxid here, so use the last one received.
             return QuorumPacket(kind, self._last_proposed, packet.data)
         return packet
 
 
 class FromLearner:
-    """What a master of ours and Java's follower or observer say to each other.
+    """Translates between a trioquorum learner master and a ZooKeeper follower or observer.
 
-    ``is_local`` tells whether a request may be of a session that only the learner knows.
+    ``is_local`` returns whether a forwarded request may belong to a local session of the learner.
     """
 
     def __init__(self, packet_bytes_max: int, is_local: Callable[[bytes], bool]) -> None:
         self._splitter = JuteSplitter(packet_bytes_max)
         self._is_local = is_local
         self.knows_containers = True
-        """False for ZooKeeper 3.4, which ends for good on a log with a container, or a node that lives for a time."""
+        """False for ZooKeeper 3.4, which cannot start with a container or TTL node in its log."""
         self._in_snapshot = False
         self._serves = False
-        self._proposed: deque[int] = deque()  # and not committed, of what this learner was sent
-        self._held: list[bytes] | None = None  # commits from NEWLEADER to UPTODATE
+        self._proposed: deque[int] = deque()  # sent to this learner and not committed yet
+        self._held: list[bytes] | None = None  # commits deferred between NEWLEADER and UPTODATE
 
     def outgoing(self, frame: bytes) -> bytes:
-        """Each proposal is committed separately."""
+        """Translate a frame for the learner; a cumulative COMMIT becomes one COMMIT per proposal."""
         if self._in_snapshot:
             if frame:
                 return frame
@@ -291,7 +291,7 @@ class FromLearner:
         elif kind == PacketType.NEWLEADER:
             self._held = []
         elif kind == PacketType.UPTODATE:
-            # Java fails on a commit that comes sooner, for a proposal from before NEWLEADER (ZOOKEEPER-4394).
+            # ZooKeeper fails on an earlier commit of a proposal from before NEWLEADER (ZOOKEEPER-4394).
             held, self._held = self._held or [], None
             self._serves = True
             return b"".join([encode_jute(QuorumPacket(kind, packet.zxid)), *held])
@@ -306,7 +306,7 @@ class FromLearner:
             raise PeerProtocolError(LACKS_CONTAINERS)
 
     def _commit(self, packet: QuorumPacket) -> bytes:
-        """A commit for each proposal up to this one; Java ends its process when one is missing or out of order."""
+        """Encode a COMMIT for each proposal up to ``packet``; ZooKeeper exits if one is missing or out of order."""
         waiting, commits = self._proposed, []
         while waiting and waiting[0] <= packet.zxid:
             zxid = waiting.popleft()
@@ -318,7 +318,7 @@ class FromLearner:
         return b"".join(commits)
 
     def incoming(self, data: bytes) -> list[bytes]:
-        """One packet a frame until the learner serves; then all that came together."""
+        """Translate the learner's bytes to frames: one packet per frame during synchronization, batches after that."""
         packets = [self._incoming(packet) for packet in self._splitter.feed(data)]
         if self._serves and packets:
             return [encode_packets(packets)]

@@ -1,8 +1,9 @@
 """Jute, ZooKeeper's record encoding (client-protocol §2): big-endian, fields in declared order, no tags.
 
-A record is a ``Record`` subclass whose annotations are the jute types below. Its codec is generated once, with
-neighbouring fixed-size fields merged into one ``struct.Struct``.
-A field annotated ``str`` (or an item of ``list[str]``) refuses null, which ``Text`` takes.
+A record is a ``Record`` subclass whose annotations are the jute types below. Its codec is generated once, with adjacent
+fixed-size fields merged into one ``struct.Struct``.
+
+A field annotated ``str`` (or an item of ``list[str]``) rejects null; ``Text`` accepts it.
 """
 
 from collections.abc import Callable
@@ -40,7 +41,7 @@ def _decode_vector(
     at += _INT_SIZE
     if count == -1:
         return None, at
-    # Every item takes at least one byte, so a count can never make us build more than what was sent.
+    # Every item takes at least one byte, so this bounds the allocation by the size of the input.
     if not 0 <= count <= len(data) - at:
         raise PeerProtocolError(f"vector of {count} items in {len(data) - at} bytes")
     items = []
@@ -51,40 +52,41 @@ def _decode_vector(
 
 
 class Record(msgspec.Struct, gc=False):
-    """Base of every jute record: ``encode()`` to bytes, ``decode(data)`` of exactly one record.
+    """Base class of every jute record.
 
-    The first use of a class gives it an ``encode`` and a ``decode_from`` of its own. A record has no descendants.
+    The first use of a record class generates its own ``encode`` and ``decode_from``. Record classes cannot be
+    subclassed.
     """
 
     _codec: ClassVar[_Codec | None] = None
     _frequent: ClassVar[tuple[bytes, list[Any]] | None] = None
 
     def __init_subclass__(cls) -> None:
-        """Refuse descendants: a codec would be inherited and know none of their fields."""
+        """Reject subclasses of records: they would inherit a codec that ignores their fields."""
         if Record not in cls.__bases__:
             raise TypeError(f"{cls.__name__} must derive from Record itself")
 
     def encode(self) -> bytes:
-        """The record's bytes."""
+        """Encode the record."""
         return codec_of(type(self))[0](self)
 
     @classmethod
     def decode_from(cls, data: bytes, at: int = 0) -> tuple[Self, int]:
-        """The record at ``at`` and the offset after it.
+        """Decode the record at ``at``; return it and the offset after it.
 
         Raises:
-            PeerProtocolError: truncated or not such a record.
+            PeerProtocolError: the record is truncated or malformed.
         """
         return codec_of(cls)[1](data, at)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """The record that ``data`` starts with; bytes after it are ignored, as ZooKeeper does."""
+        """Decode the record at the start of ``data``; trailing bytes are ignored, as in ZooKeeper."""
         return cls.decode_from(data)[0]
 
 
 def codec_of(cls: type[Record]) -> _Codec:
-    """The functions behind ``encode`` and ``decode_from``, for callers that use them often."""
+    """Return the generated encode and decode functions of a record class, for callers on a hot path."""
     codec: _Codec | None = cls._codec
     if codec is None:
         codec = cls._codec = _generate(cls)
@@ -94,9 +96,9 @@ def codec_of(cls: type[Record]) -> _Codec:
 
 
 def recognize(vector: list[Any]) -> bytes:
-    """From now on such a vector is known by its bytes, which are returned, and read as this list: never change it.
+    """Intern a frequent vector and return its encoding. Those bytes then decode to this same list: never modify it.
 
-    Call it before the first use of any record with such a field.
+    Call this before the first use of any record with such a field.
     """
     cls = type(vector[0])
     encoded = _encode_vector(vector, codec_of(cls)[0])
@@ -105,7 +107,7 @@ def recognize(vector: list[Any]) -> bytes:
 
 
 def _generate(cls: type[Record]) -> _Codec:
-    """Write and compile the two functions of ``cls``, the way dataclasses write ``__init__``."""
+    """Generate and compile the encode and decode functions of ``cls``, as dataclasses do for ``__init__``."""
     scope: dict[str, Any] = {
         "cls": cls,
         "encode_text": encode_text,
@@ -158,9 +160,9 @@ def _generate(cls: type[Record]) -> _Codec:
 
 
 def _field(hint: Any, scope: dict[str, Any]) -> tuple[str, list[str]]:
-    """Source of one variable-size field's encode and lines of its decode, both with ``{value}``.
+    """Return the encode expression and the decode lines of a variable-size field, as templates with ``{value}``.
 
-    Texts and buffers are read in place: a call for each would cost as much as the reading.
+    Ustrings and buffers are decoded inline, because a call would cost as much as the decoding.
     """
     if hint is str:
         return "encode_text({value})", _read("text", ".decode('utf-8', 'jute')", null=False)
@@ -195,7 +197,7 @@ def _vector(item: type[Record], encode: str, decode: str, scope: dict[str, Any])
 
 
 def _read(what: str, convert: str, *, null: bool) -> list[str]:
-    """Lines that read a length and as many bytes, or null."""
+    """Return source lines that decode a length-prefixed field, which may be null if ``null`` is set."""
     lines = [
         "(size,) = length_at(data, at)",
         "at += 4",

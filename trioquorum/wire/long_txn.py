@@ -1,4 +1,4 @@
-"""Encodes transactions with thousands of parts, or megabytes of data, a few milliseconds at a time."""
+"""Encodes transactions with thousands of operations or megabytes of data in slices of a few milliseconds."""
 
 from collections.abc import Generator
 from io import BytesIO
@@ -15,7 +15,7 @@ BYTES_AT_ONCE: Final = 4 << 20
 
 
 def is_long(record: Record) -> bool:
-    """Whether to encode it, or to look through its data, takes more than a moment."""
+    """Return whether a record is too large to encode or scan without yielding to the event loop."""
     if isinstance(record, CloseSessionTxn):
         return len(record.paths or ()) > PARTS_AT_ONCE
     if isinstance(record, MultiTxn):
@@ -25,9 +25,9 @@ def is_long(record: Record) -> bool:
 
 
 def encode_slowly(txn: Txn) -> Generator[None, None, bytes]:
-    """What ``txn.encode()`` gives, for one that ``is_long`` and has no digest."""
+    """Encode a large transaction that has no digest like ``txn.encode()``, yielding between slices."""
     record = txn.record
-    out = BytesIO()  # Its content becomes bytes without a copy.
+    out = BytesIO()  # getvalue() returns the content without a copy.
     if isinstance(record, CloseSessionTxn):
         out.write(txn.header.encode())
         paths = record.paths or []

@@ -1,4 +1,4 @@
-"""The records of ZooKeeper's wire, in jute field order: of clients (client-protocol §3–§7), and last those of peers."""
+"""ZooKeeper's jute records and constants: first the client protocol (client-protocol §3–§7), then the quorum's."""
 
 from enum import IntEnum, IntFlag
 from typing import Annotated, Final
@@ -49,7 +49,7 @@ class Op(IntEnum):
 
 
 WRITES = frozenset(
-    int(op)  # A plain number is found at once, a member only after a comparison.
+    int(op)  # Plain ints are faster to look up than enum members.
     for op in (
         Op.CREATE,
         Op.CREATE2,
@@ -64,14 +64,14 @@ WRITES = frozenset(
         Op.CLOSE_SESSION,
     )
 )
-"""Opcodes that go through the leader and come back as transactions."""
+"""Opcodes that go through the leader and become transactions."""
 
 REFUSED_WITHOUT_ROOM = WRITES - {Op.CLOSE_SESSION, Op.RECONFIG}
-"""What is not taken while disks are nearly full. Sessions begin, go on and end; an operator may change the members."""
+"""Opcodes refused while disks are nearly full. Session operations and reconfig are still accepted."""
 
 
 class Xid(IntEnum):
-    """xids that mean something."""
+    """Reserved xids."""
 
     NOTIFICATION = -1
     PING = -2
@@ -80,7 +80,7 @@ class Xid(IntEnum):
 
 
 class EventType(IntEnum):
-    """What a watch reports. Servers send only these."""
+    """Watch event types. Servers send only these."""
 
     NODE_CREATED = 1
     NODE_DELETED = 2
@@ -120,7 +120,7 @@ TTL_MS_MAX = 2**40 - 1
 
 
 class Id(Record):
-    """What a client is, by an authentication scheme."""
+    """A client identity in an authentication scheme."""
 
     scheme: Text
     id: Text
@@ -135,7 +135,7 @@ class Acl(Record):
 
 
 OPEN_ACL_LIST: Final = [Acl(Perm.ALL, "world", "anyone")]
-"""The ACL that nearly every node has. Decoding gives this very list, so that it is known without a look."""
+"""The default ACL. Decoding returns this same list object, so an identity comparison recognizes it."""
 OPEN_ACL_BYTES: Final = recognize(OPEN_ACL_LIST)
 
 
@@ -156,7 +156,7 @@ class Stat(Record):
 
 
 class StatPersisted(Record):
-    """A znode's stat as snapshots hold it: 60 bytes; ``cversion`` counts creates only."""
+    """A znode's stat as stored in snapshots: 60 bytes; ``cversion`` counts creates only."""
 
     czxid: Long
     mzxid: Long
@@ -180,7 +180,7 @@ class ConnectRequest(Record):
 
 
 class ConnectResponse(Record):
-    """Answer to it, without the optional trailing readOnly byte; timeout 0 = no such session."""
+    """The reply to a ConnectRequest, without the optional trailing readOnly byte; timeout 0 means session expired."""
 
     protocol_version: Int
     timeout_ms: Int
@@ -189,14 +189,14 @@ class ConnectResponse(Record):
 
 
 class RequestHeader(Record):
-    """In front of every request but the first frame."""
+    """The header of every request after the ConnectRequest."""
 
     xid: Int
     op: Int
 
 
 class ReplyHeader(Record):
-    """In front of every reply and event."""
+    """The header of every reply and watch notification."""
 
     xid: Int
     zxid: Long
@@ -204,7 +204,7 @@ class ReplyHeader(Record):
 
 
 class WatcherEvent(Record):
-    """Body of a notification."""
+    """The body of a watch notification."""
 
     type: Int
     state: Int
@@ -212,7 +212,7 @@ class WatcherEvent(Record):
 
 
 class CreateRequest(Record):
-    """create, create2, createContainer."""
+    """The request of create, create2 and createContainer."""
 
     path: Text
     data: Buffer
@@ -221,7 +221,7 @@ class CreateRequest(Record):
 
 
 class CreateTtlRequest(Record):
-    """createTTL."""
+    """The request of createTTL."""
 
     path: Text
     data: Buffer
@@ -231,34 +231,34 @@ class CreateTtlRequest(Record):
 
 
 class PathRequest(Record):
-    """getACL, sync, getEphemerals, getAllChildrenNumber, deleteContainer."""
+    """The request of getACL, sync, getEphemerals, getAllChildrenNumber and deleteContainer."""
 
     path: Text
 
 
 class PathWatchRequest(Record):
-    """exists, getData, getChildren, getChildren2."""
+    """The request of exists, getData, getChildren and getChildren2."""
 
     path: Text
     watch: Bool
 
 
 class PathVersionRequest(Record):
-    """delete, check."""
+    """The request of delete and check."""
 
     path: Text
     version: Int
 
 
 class PathTypeRequest(Record):
-    """checkWatches, removeWatches, addWatch (whose second field is the mode)."""
+    """The request of checkWatches, removeWatches and addWatch (where ``type`` is the mode)."""
 
     path: Text
     type: Int
 
 
 class SetDataRequest(Record):
-    """setData."""
+    """The request of setData."""
 
     path: Text
     data: Buffer
@@ -266,7 +266,7 @@ class SetDataRequest(Record):
 
 
 class SetAclRequest(Record):
-    """setACL; ``version`` is the expected aversion."""
+    """The request of setACL; ``version`` is the expected aversion."""
 
     path: Text
     acl: list[Acl] | None
@@ -274,7 +274,7 @@ class SetAclRequest(Record):
 
 
 class ReconfigRequest(Record):
-    """reconfig."""
+    """The request of reconfig."""
 
     joining: Text
     leaving: Text
@@ -283,7 +283,7 @@ class ReconfigRequest(Record):
 
 
 class AuthRequest(Record):
-    """addauth; ``type`` is ignored."""
+    """The request of addauth; ``type`` is ignored."""
 
     type: Int
     scheme: Text
@@ -291,13 +291,13 @@ class AuthRequest(Record):
 
 
 class SaslToken(Record):
-    """sasl, request and response."""
+    """A SASL token, in both request and response."""
 
     token: Buffer
 
 
 class SetWatches(Record):
-    """Re-registration after a reconnect."""
+    """The request that registers watches again after a reconnect."""
 
     relative_zxid: Long
     data: list[str] | None
@@ -306,7 +306,7 @@ class SetWatches(Record):
 
 
 class SetWatches2(Record):
-    """The same with persistent watches."""
+    """``SetWatches`` extended with persistent and recursive watches."""
 
     relative_zxid: Long
     data: list[str] | None
@@ -317,7 +317,7 @@ class SetWatches2(Record):
 
 
 class MultiHeader(Record):
-    """In front of each part of a multi; ``done`` ends it."""
+    """The header of each operation of a multi; one with ``done`` set terminates the list."""
 
     type: Int
     done: Bool
@@ -325,53 +325,53 @@ class MultiHeader(Record):
 
 
 class PathResponse(Record):
-    """create, sync."""
+    """The response to create and sync."""
 
     path: Text
 
 
 class PathStatResponse(Record):
-    """create2, createContainer, createTTL."""
+    """The response to create2, createContainer and createTTL."""
 
     path: Text
     stat: Stat
 
 
 class StatResponse(Record):
-    """exists, setData, setACL."""
+    """The response to exists, setData and setACL."""
 
     stat: Stat
 
 
 class DataResponse(Record):
-    """getData, reconfig."""
+    """The response to getData and reconfig."""
 
     data: Buffer
     stat: Stat
 
 
 class AclResponse(Record):
-    """getACL."""
+    """The response to getACL."""
 
     acl: list[Acl] | None
     stat: Stat
 
 
 class ChildrenResponse(Record):
-    """getChildren, getEphemerals."""
+    """The response to getChildren and getEphemerals."""
 
     children: list[str] | None
 
 
 class Children2Response(Record):
-    """getChildren2."""
+    """The response to getChildren2."""
 
     children: list[str] | None
     stat: Stat
 
 
 class IntResponse(Record):
-    """getAllChildrenNumber, addWatch, ErrorResponse."""
+    """The response to getAllChildrenNumber and addWatch, and ZooKeeper's ErrorResponse."""
 
     value: Int
 
@@ -384,16 +384,16 @@ class ClientInfo(Record):
 
 
 class WhoAmIResponse(Record):
-    """whoAmI."""
+    """The response to whoAmI."""
 
     clients: list[ClientInfo] | None
 
 
-# What goes between leader and learners, as structs; ``wire/quorum.py`` makes bytes of them.
+# Leader-learner packets; ``wire/quorum.py`` encodes them.
 
 
 class QuorumPacket(msgspec.Struct, array_like=True, gc=False):
-    """One packet; ``data`` has the bytes Java sends, ``auth`` the (scheme, id) pairs of a forwarded request."""
+    """One quorum packet; ``data`` is the body in ZooKeeper's format, ``auth`` the identities of a forwarded request."""
 
     type: Annotated[int, msgspec.Meta(ge=-(2**31), le=2**31 - 1)]
     zxid: Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
@@ -402,7 +402,7 @@ class QuorumPacket(msgspec.Struct, array_like=True, gc=False):
 
 
 class JutePacket(Record):
-    """The same as Java writes it."""
+    """A quorum packet in ZooKeeper's jute format."""
 
     type: Int
     zxid: Long

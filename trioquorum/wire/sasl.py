@@ -1,9 +1,9 @@
-"""SASL DIGEST-MD5 (RFC 2831), both ends, sans-I/O: ZooKeeper's names and passwords (client-protocol §12).
+"""Sans-I/O client and server of SASL DIGEST-MD5 (RFC 2831), as ZooKeeper uses it (client-protocol §12).
 
-Only authentication is offered (qop ``auth``), with MD5-sess, once per exchange. The server sends a challenge, checks
-the answer against its user's password and proves that it knows the password too.
+Only authentication is offered (qop ``auth``), with MD5-sess, once per exchange. The server sends a challenge, verifies
+the response against the user's password, and authenticates itself in return.
 
-Peers use the same exchange in packets of their own, which are at the end.
+Peers use the same exchange in their own packet format, defined at the end of this module.
 """
 
 import hashlib
@@ -18,7 +18,7 @@ from trioquorum.errors import PeerProtocolError
 
 PROTOCOL: Final = "zookeeper"
 SERVER_NAME: Final = "zk-sasl-md5"
-"""Stands for every server's name: in the realm, and in the service that a client asks for."""
+"""The fixed server name that ZooKeeper uses in the realm and in the digest URI."""
 
 TOKEN_BYTES_MAX: Final = 4096
 
@@ -29,16 +29,16 @@ _ONCE: Final = b"00000001"
 
 
 class SaslFailed(PeerProtocolError):
-    """The other end did not prove what it claims, or broke the exchange: it has no name."""
+    """SASL authentication failed: the credentials were wrong or the exchange was malformed."""
 
 
 class DigestServer:
-    """The server's side of one exchange. ``user`` is the name that was proved, empty until then."""
+    """The server side of one exchange. ``user`` is the authenticated user name, empty until authentication succeeds."""
 
     def __init__(
         self, passwords: Mapping[str, str], nonce: str, *, protocol: str = PROTOCOL, server_name: str = SERVER_NAME
     ) -> None:
-        """``nonce`` must never have been used before and be impossible to guess."""
+        """Start an exchange; ``nonce`` must be fresh and unpredictable."""
         self.user = ""
         self._passwords = passwords
         self._nonce = nonce.encode()
@@ -47,10 +47,10 @@ class DigestServer:
         self._steps = 0
 
     def step(self, token: bytes) -> bytes:
-        """The answer to a client's token; what the first one holds does not matter, as with Java.
+        """Process a client token and return the reply. The content of the first token is ignored, as in Java.
 
         Raises:
-            SaslFailed: the client is not who it claims to be, or its token is none of this exchange.
+            SaslFailed: the credentials are wrong, or the token does not belong to this exchange.
         """
         self._steps += 1
         if self._steps == 1:
@@ -69,7 +69,7 @@ class DigestServer:
         return b"rspauth=" + _proof(secret, said, b"")
 
     def _claimed(self, said: Mapping[str, bytes]) -> str:
-        """Who the client says it is, in an answer to our challenge."""
+        """Validate the directives of a client's response against the challenge, and return the claimed user name."""
         expected = {"nonce": self._nonce, "nc": _ONCE, "realm": self._realm}
         if any(said.get(name, value) != value for name, value in expected.items()) or "nonce" not in said:
             raise SaslFailed("an answer to another challenge")
@@ -81,12 +81,12 @@ class DigestServer:
 
 
 class DigestClient:
-    """The client's side of one exchange. ``done`` when the server has proved that it knows the password."""
+    """The client side of one exchange. ``done`` is true once the server has authenticated itself."""
 
     def __init__(
         self, user: str, password: str, cnonce: str, *, protocol: str = PROTOCOL, server_name: str = SERVER_NAME
     ) -> None:
-        """``cnonce`` must be impossible to guess."""
+        """Start an exchange; ``cnonce`` must be unpredictable."""
         self.done = False
         self._user = user
         self._password = password
@@ -95,10 +95,10 @@ class DigestClient:
         self._expected = b""
 
     def step(self, challenge: bytes | None) -> bytes:
-        """The answer to a server's token; None begins. When ``done`` there is nothing more to send.
+        """Process a server token (None to start) and return the response. Nothing is left to send once ``done`` is set.
 
         Raises:
-            SaslFailed: the server does not know the password, or its token is none of this exchange.
+            SaslFailed: the server failed to authenticate, or its token does not belong to this exchange.
         """
         if challenge is None:
             return b""
@@ -135,10 +135,10 @@ _QUOTED: Final = re.compile(rb'["\\]')
 
 
 def _directives(token: bytes) -> dict[str, bytes]:
-    """``name=value,name="value"``, each name once.
+    """Parse a token of the form ``name=value,name="value"``.
 
     Raises:
-        SaslFailed: it is not that.
+        SaslFailed: the token is too long or malformed, or repeats a directive.
     """
     if len(token) > TOKEN_BYTES_MAX:
         raise SaslFailed(f"a token of {len(token)} bytes, at most {TOKEN_BYTES_MAX} are taken")
@@ -164,7 +164,7 @@ def _text(value: bytes) -> str:
 
 
 def _bytes(text: str) -> bytes:
-    """Names and passwords are hashed in ISO 8859-1 where that is possible (section 2.1.2.1 there)."""
+    """Encode a user name or password for hashing: ISO 8859-1 if possible, else UTF-8 (RFC 2831 §2.1.2.1)."""
     try:
         return text.encode("iso-8859-1")
     except UnicodeEncodeError:
@@ -176,7 +176,7 @@ def _md5(data: bytes) -> bytes:
 
 
 def _secret(said: Mapping[str, bytes], user: str, password: str) -> bytes:
-    """H(A1) in hexadecimal: what takes the password to compute, for this exchange alone."""
+    """Return H(A1) in hexadecimal, the per-exchange secret derived from the password."""
     shared = _md5(b":".join((_bytes(user), said.get("realm", b""), _bytes(password))))
     parts = [shared, said["nonce"], said["cnonce"]]
     if said.get("authzid"):
@@ -190,10 +190,10 @@ def _proof(secret: bytes, said: Mapping[str, bytes], method: bytes) -> bytes:
     return _md5(b":".join(parts)).hex().encode()
 
 
-# How peers prove to each other who they are, where they do by SASL DIGEST-MD5 (quorum-protocol §23). Pure.
+# SASL DIGEST-MD5 between peers (quorum-protocol §23), ZooKeeper's QuorumAuthPacket.
 #
-# The dialler proves itself first, then the one who accepts; each step is a packet with a number that nothing else on
-# these links begins with.
+# The initiator authenticates first, then the acceptor. Each step is a packet that starts with a magic number which no
+# other message on these links starts with.
 
 MAGIC: Final = bytes.fromhex("5f2435013501edcc")
 PEER_PROTOCOL: Final = "zookeeper-quorum"
@@ -204,7 +204,7 @@ _HEAD: Final = Struct(">8sii")
 
 
 class Status(IntEnum):
-    """How far the exchange is."""
+    """The state of a quorum authentication exchange."""
 
     ERROR = -1
     GOING_ON = 0
@@ -212,15 +212,15 @@ class Status(IntEnum):
 
 
 def encode_proof(status: Status, token: bytes = b"") -> bytes:
-    """One packet."""
+    """Encode one quorum authentication packet."""
     return _HEAD.pack(MAGIC, status, len(token)) + token
 
 
 def decode_head(head: bytes) -> tuple[int, int]:
-    """Status and length of the token that follows.
+    """Decode the header of a quorum authentication packet; return the status and the length of the token.
 
     Raises:
-        PeerProtocolError: no such packet.
+        PeerProtocolError: the magic number or the length is invalid.
     """
     magic, status, size = _HEAD.unpack(head)
     if magic != MAGIC or not -1 <= size <= TOKEN_BYTES_MAX:

@@ -1,7 +1,7 @@
-"""Transactions (disk-format §3): what the leader proposes, logs hold and trees apply.
+"""Encodes and decodes transactions (disk-format §3), as ZooKeeper's ``SerializeUtils`` does.
 
-A transaction's *payload* is ``TxnHeader + record [+ TxnDigest]``. It is encoded once, on the leader; the same bytes
-travel in PROPOSAL and INFORM, lie in the log and sit in the committed log.
+A transaction's *payload* is ``TxnHeader + record [+ TxnDigest]``. It is encoded once, on the leader; the same bytes are
+sent in PROPOSAL and INFORM, written to the log and kept in the committed log.
 """
 
 from typing import Final
@@ -50,7 +50,7 @@ _OPEN_ACL_BYTES: Final = len(OPEN_ACL_BYTES)
 
 
 class TxnHeader(msgspec.Struct, gc=False):
-    """32 bytes in front of every transaction; ``time_ms`` is the leader's wall clock."""
+    """The 32-byte header of every transaction; ``time_ms`` is the leader's wall clock time."""
 
     session: int
     cxid: int
@@ -59,7 +59,7 @@ class TxnHeader(msgspec.Struct, gc=False):
     type: int
 
     def write(self, out: BytesWriter) -> None:
-        """Append the bytes."""
+        """Append the encoded header to ``out``."""
         write_i64_be(out, self.session)
         write_i32_be(out, self.cxid)
         write_i64_be(out, self.zxid)
@@ -67,21 +67,21 @@ class TxnHeader(msgspec.Struct, gc=False):
         write_i32_be(out, self.type)
 
     def encode(self) -> bytes:
-        """The bytes."""
+        """Encode the header."""
         out = BytesWriter()
         self.write(out)
         return out.getvalue()
 
 
 class TxnDigest(msgspec.Struct, gc=False):
-    """Digest of the whole tree after the transaction, signed; absent when the leader writes none."""
+    """The digest of the whole tree after a transaction, as a signed long; absent if the leader writes none."""
 
     version: int
     tree_digest: int
 
 
 class Txn(msgspec.Struct, gc=False):
-    """A decoded payload. ``encoded`` is what ``encode`` gives, if that is known already."""
+    """A decoded transaction. ``encoded`` caches its payload, if that is already known."""
 
     header: TxnHeader
     record: Record
@@ -89,13 +89,13 @@ class Txn(msgspec.Struct, gc=False):
     encoded: bytes | None = None
 
     def encode(self) -> bytes:
-        """The payload."""
+        """Encode the transaction's payload."""
         if self.encoded is not None:
             return self.encoded
         out = BytesWriter()
         self.header.write(out)
         record = self.record
-        if type(record) is SetDataTxn:  # The two most frequent ones by far are written in place.
+        if type(record) is SetDataTxn:  # The two most frequent types are encoded inline.
             data = record.data
             write_text(out, record.path)
             if data is not None and len(data) >= LONG_BYTES:
@@ -121,32 +121,32 @@ class Txn(msgspec.Struct, gc=False):
         return out.getvalue()
 
     def _encode_long(self, data: bytes, without: Record, at: int) -> bytes:
-        """The payload of ``without``, with ``data`` at this offset: that is copied once."""
+        """Encode the record ``without`` and splice ``data`` in at offset ``at``, copying the data only once."""
         rest = Txn(self.header, without, self.digest).encode()
         return b"".join((rest[:at], len(data).to_bytes(LENGTH_BYTES, "big"), data, rest[at + LENGTH_BYTES :]))
 
 
 def payload_zxid(payload: bytes) -> int:
-    """The zxid inside a payload, without decoding the rest."""
+    """Return the zxid of a payload without decoding the rest."""
     if len(payload) < _ZXID_AT + 8:
         raise PeerProtocolError(f"transaction of {len(payload)} bytes")
     return read_i64_be(payload, _ZXID_AT)
 
 
 def payload_head(payload: bytes) -> tuple[int, int]:
-    """The zxid inside a payload and the type of its record, without decoding the rest."""
+    """Return the zxid and the record type of a payload without decoding the rest."""
     if len(payload) < HEADER_BYTES:
         raise PeerProtocolError(f"transaction of {len(payload)} bytes")
     return read_i64_be(payload, _ZXID_AT), read_i32_be(payload, _TYPE_AT)
 
 
 def is_reconfig(payload: bytes) -> bool:
-    """Whether a payload proposes a configuration, without decoding the rest."""
+    """Return whether a payload is a reconfig transaction, without decoding the rest."""
     return len(payload) >= HEADER_BYTES and read_i32_be(payload, _TYPE_AT) == _RECONFIG
 
 
 def makes_containers(payload: bytes) -> bool:
-    """Whether a payload creates a container, or a node that lives for a time."""
+    """Return whether a payload creates a container or TTL node."""
     _, kind = payload_head(payload)
     kinds = {kind}
     if kind == Op.MULTI:
@@ -156,17 +156,17 @@ def makes_containers(payload: bytes) -> bool:
 
 
 def data_of(record: Record) -> bytes:
-    """The data that it gives a node."""
+    """Return the znode data that a record writes, or empty bytes if it writes none."""
     if isinstance(record, WITH_DATA):
         return record.data or b""
     return b""
 
 
 def decode_record(kind: int, data: bytes, at: int = 0) -> tuple[Record, int]:
-    """The transaction record of type ``kind`` at ``at``, older layouts included, and the offset after it.
+    """Decode a record of type ``kind`` at ``at``, in the current or an older layout; return it and the next offset.
 
     Raises:
-        PeerProtocolError: unknown type or truncated.
+        PeerProtocolError: the type is unknown or the record is truncated.
     """
     cls = RECORD_TYPES.get(kind)
     if cls is None:
@@ -183,7 +183,7 @@ def decode_record(kind: int, data: bytes, at: int = 0) -> tuple[Record, int]:
 
 
 def _no_close_session_body(data: bytes, at: int) -> bool:
-    # A ZooKeeper configured to write no body may still write a digest; no list of two paths is as short as that.
+    # A ZooKeeper configured to write no body may still write a digest; no list of two paths is that short.
     left = len(data) - at
     return left == 0 or (left == _DIGEST_BYTES and data.startswith(_DIGEST_VERSION, at))
 
@@ -195,7 +195,7 @@ def _decode_set_data(data: bytes, at: int) -> tuple[Record, int]:
 
 
 def _decode_create(data: bytes, at: int) -> tuple[Record, int]:
-    """With the open ACL, all fields and no surprise, as nearly always; otherwise ``decode_record`` knows more."""
+    """Decode a create record: a fast path for the open ACL in the current layout, else ``decode_record``."""
     path, acl_at = decode_str(data, at)
     value, acl_at = decode_buffer(data, acl_at)
     behind = acl_at + _OPEN_ACL_BYTES
@@ -206,10 +206,10 @@ def _decode_create(data: bytes, at: int) -> tuple[Record, int]:
 
 
 def decode_txn(payload: bytes) -> Txn:
-    """Header, record and digest of a payload.
+    """Decode the header, record and digest of a payload.
 
     Raises:
-        PeerProtocolError: not a transaction.
+        PeerProtocolError: the payload is truncated or malformed.
     """
     try:
         kind: int = read_i32_be(payload, _TYPE_AT)

@@ -1,4 +1,4 @@
-"""What transactions change (disk-format §3): one record for each type."""
+"""The jute record of each transaction type (disk-format §3)."""
 
 from typing import Final
 
@@ -7,7 +7,7 @@ from trioquorum.wire.records import Acl, Op
 
 
 class CreateTxn(Record):
-    """create, create2. ``path`` is final; ``parent_cversion`` −1 means the parent's + 1 (logs before 3.4)."""
+    """A create or create2. ``path`` is final; ``parent_cversion`` −1 means the parent's + 1 (logs before 3.4)."""
 
     path: str
     data: Buffer
@@ -17,7 +17,7 @@ class CreateTxn(Record):
 
 
 class CreateTxnV0(Record):
-    """create as logged before 3.4."""
+    """A create as logged before ZooKeeper 3.4."""
 
     path: str
     data: Buffer
@@ -26,7 +26,7 @@ class CreateTxnV0(Record):
 
 
 class CreateTtlTxn(Record):
-    """createTTL."""
+    """The creation of a TTL node."""
 
     path: str
     data: Buffer
@@ -36,7 +36,7 @@ class CreateTtlTxn(Record):
 
 
 class CreateContainerTxn(Record):
-    """createContainer."""
+    """The creation of a container node."""
 
     path: str
     data: Buffer
@@ -45,13 +45,13 @@ class CreateContainerTxn(Record):
 
 
 class DeleteTxn(Record):
-    """delete, deleteContainer."""
+    """A delete or deleteContainer."""
 
     path: str
 
 
 class SetDataTxn(Record):
-    """setData, reconfig; ``version`` is the new version."""
+    """A setData or reconfig; ``version`` is the new version."""
 
     path: str
     data: Buffer
@@ -59,7 +59,7 @@ class SetDataTxn(Record):
 
 
 class SetAclTxn(Record):
-    """setACL; ``version`` is the new aversion."""
+    """A setACL; ``version`` is the new aversion."""
 
     path: str
     acl: list[Acl] | None
@@ -67,39 +67,39 @@ class SetAclTxn(Record):
 
 
 class CheckVersionTxn(Record):
-    """check, inside a multi only."""
+    """A version check, which occurs only inside a multi."""
 
     path: str
     version: Int
 
 
 class SubTxn(Record):
-    """One part of a multi: its type and its encoded record."""
+    """One operation of a multi: its type and its encoded record."""
 
     type: Int
     data: Buffer
 
 
 class MultiTxn(Record):
-    """multi."""
+    """A multi: operations that are applied atomically."""
 
     txns: list[SubTxn] | None
 
 
 class CreateSessionTxn(Record):
-    """A session begins."""
+    """The creation of a session."""
 
     timeout_ms: Int
 
 
 class CloseSessionTxn(Record):
-    """A session ends; the ephemerals that go with it (absent in logs before 3.6)."""
+    """The end of a session, with the paths of its ephemeral nodes (absent in logs before 3.6)."""
 
     paths: list[str] | None
 
 
 class ErrorTxn(Record):
-    """A write that failed: it keeps its place in the order and changes nothing."""
+    """A failed write: it consumes a zxid and changes nothing."""
 
     err: Int
 
@@ -120,7 +120,7 @@ TxnRecord = (
 
 
 WITH_DATA: Final = (SetDataTxn, CreateTxn, CreateTtlTxn, CreateContainerTxn)
-"""Records that give a node its data."""
+"""The record types that carry znode data."""
 
 RECORD_TYPES: dict[int, type[Record]] = {
     Op.CREATE: CreateTxn,

@@ -1,6 +1,6 @@
-"""Transaction ids: the leader's epoch in the upper 32 bits, a counter in the lower ones.
+"""Transaction ids: the leader's epoch in the upper 32 bits, a counter in the lower ones (``ZxidUtils``).
 
-Counter 0 is not a transaction: it is where an epoch begins.
+Counter 0 is not a transaction: it marks the start of an epoch.
 """
 
 from typing import Final
@@ -10,20 +10,20 @@ _EPOCH_SHIFT: Final = 32
 
 
 def epoch_of(zxid: int) -> int:
-    """The epoch whose leader proposed it."""
+    """Return the epoch part of a zxid."""
     return zxid >> _EPOCH_SHIFT
 
 
 def counter_of(zxid: int) -> int:
-    """Its place in the epoch; 0 where the epoch begins."""
+    """Return the counter part of a zxid; 0 marks the start of an epoch."""
     return zxid & COUNTER_MAX
 
 
 def first_of(epoch: int) -> int:
-    """Where an epoch begins: one below its first transaction."""
+    """Return the zxid that marks the start of an epoch, one below its first transaction."""
     return epoch << _EPOCH_SHIFT
 
 
 def hexadecimal(number: int) -> str:
-    """A zxid or session id as ZooKeeper prints it."""
+    """Format a zxid or session id as ZooKeeper does."""
     return f"{number & 0xFFFFFFFFFFFFFFFF:#x}"
