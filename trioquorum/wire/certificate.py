@@ -72,7 +72,7 @@ def read_certificate(certificate: bytes) -> Certificate:
     fields = _fields(certificate)
     validity, subject = _elements(_sequence(fields[3][2])), _elements(_sequence(fields[4][2]))
     if len(validity) != 2:
-        raise PeerProtocolError("a certificate without a beginning and an end")
+        raise PeerProtocolError("malformed validity period in a certificate")
     extensions = _extensions(next((content for tag, content, _ in fields if tag == _EXTENSIONS), b""))
     names = _names(extensions[_NAMES]) if _NAMES in extensions else ()
     purposes = _elements(_sequence(extensions[_PURPOSES])) if _PURPOSES in extensions else ()
@@ -101,7 +101,7 @@ def _fields(certificate: bytes) -> list[_Element]:
     if fields and fields[0][0] == _VERSION:  # absent in version 1
         del fields[0]
     if len(fields) < 6:
-        raise PeerProtocolError("a truncated certificate")
+        raise PeerProtocolError("truncated certificate")
     return fields
 
 
@@ -111,7 +111,7 @@ def _extensions(content: bytes) -> dict[str, bytes]:
     for _, extension, _ in _elements(_sequence(content)) if content else ():
         parts = _elements(extension)
         if len(parts) < 2 or parts[0][0] != _OID or parts[-1][0] != _OCTETS:
-            raise PeerProtocolError("an extension in a certificate that is no type and value")
+            raise PeerProtocolError("malformed extension in a certificate")
         found[_dotted(parts[0][1])] = parts[-1][1]
     return found
 
@@ -142,7 +142,7 @@ def _time(element: _Element) -> int:
     if tag == _UTC_TIME:  # UTCTime has a two-digit year.
         text = f"{'19' if text[:2] >= '50' else '20'}{text}"
     if len(text) != 15 or not text[:-1].isdecimal() or text[-1] != "Z":
-        raise PeerProtocolError(f"{text!r} is no time in a certificate")
+        raise PeerProtocolError(f"invalid time {text!r} in a certificate")
     return timegm((int(text[:4]), *(int(text[at : at + 2]) for at in range(4, 14, 2))))
 
 
@@ -154,7 +154,7 @@ def _part(content: bytes) -> str:
 def _value(pair: bytes) -> str:
     found = _elements(pair)
     if len(found) != 2 or found[0][0] != _OID:
-        raise PeerProtocolError("a name in a certificate that is no type and value")
+        raise PeerProtocolError("malformed name attribute in a certificate")
     (_, oid, _), (tag, content, whole) = found
     number = _dotted(oid)
     keyword = _KEYWORDS.get(number)
@@ -180,7 +180,7 @@ def _dotted(oid: bytes) -> str:
             numbers.append(value)
             value = 0
     if not numbers:
-        raise PeerProtocolError("an empty object identifier in a certificate")
+        raise PeerProtocolError("empty object identifier in a certificate")
     first = min(numbers[0] // 40, 2)
     return ".".join(map(str, (first, numbers[0] - 40 * first, *numbers[1:])))
 
@@ -189,7 +189,7 @@ def _sequence(data: bytes) -> bytes:
     """Return the content of the DER sequence at the start of ``data``."""
     found = _elements(data)
     if not found or found[0][0] != _SEQUENCE:
-        raise PeerProtocolError("no certificate")
+        raise PeerProtocolError("malformed certificate: expected a DER sequence")
     return found[0][1]
 
 
@@ -200,7 +200,7 @@ def _elements(data: bytes) -> list[_Element]:
     while at < len(data):
         start = at
         if len(data) - at < 2:
-            raise PeerProtocolError("a truncated certificate")
+            raise PeerProtocolError("truncated certificate")
         tag, size = data[at], data[at + 1]
         at += 2
         if size & 0x80:
@@ -208,7 +208,7 @@ def _elements(data: bytes) -> list[_Element]:
             size = int.from_bytes(data[at : at + more])
             at += more
         if at + size > len(data):
-            raise PeerProtocolError("a truncated certificate")
+            raise PeerProtocolError("truncated certificate")
         at += size
         found.append((tag, data[at - size : at], data[start:at]))
     return found

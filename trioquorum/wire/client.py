@@ -213,7 +213,7 @@ def _decode_parts(body: bytes, at: int, allowed: dict[int, type[Record]]) -> Ite
             return
         record_type = allowed.get(header.type)
         if record_type is None:
-            raise PeerProtocolError(f"operation {header.type} inside a multi")
+            raise PeerProtocolError(f"operation {header.type} is not allowed inside a multi")
         record, at = record_type.decode_from(body, at)
         yield header.type, record
 

@@ -137,10 +137,10 @@ def decode_java_notification(data: bytes) -> Notification:
         PeerProtocolError: the message is too short, or its state or config length is invalid.
     """
     if len(data) < _VOTE.size:
-        raise PeerProtocolError(f"notification of {len(data)} bytes")
+        raise PeerProtocolError(f"truncated notification of {len(data)} bytes")
     state, leader, zxid, round_ = _VOTE.unpack_from(data)
     if state not in PeerState._value2member_map_:
-        raise PeerProtocolError(f"notification of a peer in state {state}")
+        raise PeerProtocolError(f"notification with unknown peer state {state}")
     if len(data) == _VOTE.size:
         return Notification(PeerState(state), leader, zxid, round_, epoch_of(zxid), 0)
     try:
@@ -152,9 +152,9 @@ def decode_java_notification(data: bytes) -> Notification:
             return Notification(PeerState(state), leader, zxid, round_, peer_epoch, version)
         (size,) = _INT.unpack_from(data, 40)
     except struct_error:
-        raise PeerProtocolError(f"notification of {len(data)} bytes") from None
+        raise PeerProtocolError(f"truncated notification of {len(data)} bytes") from None
     if not 0 <= size <= len(data) - 44:
-        raise PeerProtocolError(f"config of {size} bytes in a notification of {len(data)}")
+        raise PeerProtocolError(f"invalid config length {size} in a notification of {len(data)} bytes")
     config = data[44 : 44 + size].decode("utf-8", "replace")
     return Notification(PeerState(state), leader, zxid, round_, peer_epoch, version, config or None)
 
@@ -203,10 +203,10 @@ def decode_java_hello(data: bytes) -> tuple[int, list[str], int]:
             raise PeerProtocolError(f"unknown election protocol {first}")
         _, sid, size = _INITIAL.unpack_from(data)
     except struct_error:
-        raise PeerProtocolError(f"initial message of {len(data)} bytes") from None
+        raise PeerProtocolError(f"truncated initial message of {len(data)} bytes") from None
     end = _INITIAL.size + size
     if not 0 < size <= _INITIAL_REST_MAX or end > len(data):
-        raise PeerProtocolError(f"address of {size} bytes in an initial message of {len(data)}")
+        raise PeerProtocolError(f"invalid address length {size} in an initial message of {len(data)} bytes")
     addresses = data[_INITIAL.size : end].decode("utf-8", "replace").split("|")
     for address in addresses:
         host, _, port = address.rpartition(":")

@@ -87,7 +87,7 @@ class SnapshotCutter:
             return False
         self._left = read_i32_be(self._data, self._at)
         if self._left < 0:
-            raise PeerProtocolError(f"a list of {self._left} in a snapshot")
+            raise PeerProtocolError(f"invalid list length {self._left} in a snapshot")
         self._at += 4
         self._step = step
         return True
@@ -116,7 +116,7 @@ class SnapshotCutter:
             return False
         count: int = read_i32_be(self._data, at - 4)
         if count > FIELD_BYTES_MAX:
-            raise PeerProtocolError(f"an ACL of {count} entries in a snapshot")
+            raise PeerProtocolError(f"invalid ACL length {count} in a snapshot")
         for _ in range(count):
             at = self._field_end(self._field_end(at + 4))
             if at > len(self._data):
@@ -131,7 +131,7 @@ class SnapshotCutter:
             return len(self._data) + 1
         size: int = read_i32_be(self._data, at)
         if size > FIELD_BYTES_MAX:
-            raise PeerProtocolError(f"a field of {size} bytes in a snapshot")
+            raise PeerProtocolError(f"invalid field length {size} in a snapshot")
         end: int = at + 4 + max(size, 0)
         if end > len(self._data):
             self._wanted = end
@@ -159,7 +159,7 @@ class SnapshotCutter:
         end = self._at + len(SIGNATURE)
         found = self._data[self._at : end]
         if not SIGNATURE.startswith(found):
-            raise PeerProtocolError("a snapshot does not end as it should")
+            raise PeerProtocolError("missing signature at the end of a snapshot")
         if len(found) == len(SIGNATURE):
             self.rest = self._data[end:]
         return False
@@ -167,7 +167,7 @@ class SnapshotCutter:
 
 COUNTER_MASK: Final = 0xFFFFFFFF
 LACKS_CONTAINERS: Final = (
-    "it runs ZooKeeper 3.4, which does not start on containers or nodes that live for a time; delete them or upgrade it"
+    "it runs ZooKeeper 3.4, which does not start on containers or TTL nodes; delete them or upgrade it"
 )
 _NO_ZXID: Final = -1
 

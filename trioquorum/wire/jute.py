@@ -179,7 +179,7 @@ def _field(hint: Any, scope: dict[str, Any]) -> tuple[str, list[str]]:
     if isinstance(item, type) and issubclass(item, Record):
         encode, decode = _record_functions(item, scope)
         return _vector(item, f"encode_vector({{value}}, {encode})", f"decode_vector(data, at, {decode})", scope)
-    raise TypeError(f"{hint} is no jute type")
+    raise TypeError(f"{hint} is not a jute type")
 
 
 def _vector(item: type[Record], encode: str, decode: str, scope: dict[str, Any]) -> tuple[str, list[str]]:

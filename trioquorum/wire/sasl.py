@@ -56,7 +56,7 @@ class DigestServer:
         if self._steps == 1:
             return b'realm="%b",nonce="%b",qop="auth",charset=utf-8,algorithm=md5-sess' % (self._realm, self._nonce)
         if self._steps != 2:
-            raise SaslFailed("a token out of turn")
+            raise SaslFailed("unexpected token after the end of the exchange")
         said = _directives(token)
         user = self._claimed(said)
         password = self._passwords.get(user)
@@ -64,7 +64,7 @@ class DigestServer:
         if password is None or not hmac.compare_digest(
             said.get("response", b""), _proof(secret, said, b"AUTHENTICATE")
         ):
-            raise SaslFailed(f"{user!r} did not prove that it knows its password")
+            raise SaslFailed(f"authentication failed for {user!r}")
         self.user = user
         return b"rspauth=" + _proof(secret, said, b"")
 
@@ -72,11 +72,11 @@ class DigestServer:
         """Validate the directives of a client's response against the challenge, and return the claimed user name."""
         expected = {"nonce": self._nonce, "nc": _ONCE, "realm": self._realm}
         if any(said.get(name, value) != value for name, value in expected.items()) or "nonce" not in said:
-            raise SaslFailed("an answer to another challenge")
+            raise SaslFailed("the response does not match the challenge")
         if said.get("qop", b"auth") != b"auth" or not said.get("cnonce"):
-            raise SaslFailed("an answer that the challenge does not allow")
+            raise SaslFailed("the response has an unsupported qop or no cnonce")
         if said.get("digest-uri", b"").lower() != self._uri:
-            raise SaslFailed("an answer for another server")
+            raise SaslFailed("the response has the digest-uri of another server")
         return _text(said.get("username", b""))
 
 
@@ -105,11 +105,11 @@ class DigestClient:
         said = _directives(challenge)
         if self._expected:
             if not hmac.compare_digest(said.get("rspauth", b""), self._expected):
-                raise SaslFailed("the server did not prove that it knows the password")
+                raise SaslFailed("the server failed to authenticate: wrong rspauth")
             self.done = True
             return b""
         if not said.get("nonce"):
-            raise SaslFailed("a challenge without a nonce")
+            raise SaslFailed("the challenge has no nonce")
         realm = said.get("realm", b"")
         answer = {
             "username": self._user.encode(),
@@ -141,16 +141,16 @@ def _directives(token: bytes) -> dict[str, bytes]:
         SaslFailed: the token is too long or malformed, or repeats a directive.
     """
     if len(token) > TOKEN_BYTES_MAX:
-        raise SaslFailed(f"a token of {len(token)} bytes, at most {TOKEN_BYTES_MAX} are taken")
+        raise SaslFailed(f"token of {len(token)} bytes exceeds the limit of {TOKEN_BYTES_MAX}")
     found: dict[str, bytes] = {}
     at = 0
     while at < len(token):
         match = _DIRECTIVE.match(token, at)
         if match is None:
-            raise SaslFailed("a token that is no list of directives")
+            raise SaslFailed("malformed token: expected a list of directives")
         name = match[1].decode().lower()
         if name in found:
-            raise SaslFailed(f"a token with two of {name}")
+            raise SaslFailed(f"duplicate directive {name} in a token")
         found[name] = match[3] if match[2] is None else re.sub(rb"\\(.)", rb"\1", match[2], flags=re.DOTALL)
         at = match.end()
     return found

@@ -129,14 +129,14 @@ class Txn(msgspec.Struct, gc=False):
 def payload_zxid(payload: bytes) -> int:
     """Return the zxid of a payload without decoding the rest."""
     if len(payload) < _ZXID_AT + 8:
-        raise PeerProtocolError(f"transaction of {len(payload)} bytes")
+        raise PeerProtocolError(f"truncated transaction of {len(payload)} bytes")
     return read_i64_be(payload, _ZXID_AT)
 
 
 def payload_head(payload: bytes) -> tuple[int, int]:
     """Return the zxid and the record type of a payload without decoding the rest."""
     if len(payload) < HEADER_BYTES:
-        raise PeerProtocolError(f"transaction of {len(payload)} bytes")
+        raise PeerProtocolError(f"truncated transaction of {len(payload)} bytes")
     return read_i64_be(payload, _ZXID_AT), read_i32_be(payload, _TYPE_AT)
 
 
