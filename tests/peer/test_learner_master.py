@@ -24,10 +24,10 @@ from trioquorum.wire.quorum import (
     LEADER_INFO_BYTES,
     LearnerInfo,
     PacketType,
+    append_frame_limit,
     decode_packets,
     encode_leader_info,
     frame_limit,
-    with_frame_limit,
 )
 from trioquorum_transports.memory import MemoryNetwork
 
@@ -92,7 +92,7 @@ async def test_both_keep_to_the_lower_limit_of_frames(lower: str, autojump_clock
         await ensemble.start(LEADER)
         async with raw_voter(ensemble, LEARNER):
             info = LearnerInfo(LEARNER, PROTOCOL, 0).encode()
-            for said in (info, with_frame_limit(info, asked)):
+            for said in (info, append_frame_limit(info, asked)):
                 raw = await dial(ensemble, LEARNER, LEADER)
                 await raw.send(PacketType.FOLLOWERINFO, 0, said)
                 answer = (await raw.take(PacketType.LEADERINFO)).data

@@ -14,9 +14,9 @@ from trioquorum.errors import PeerProtocolError
 from trioquorum.limits import REQUEST_BYTES_MAX
 from trioquorum.wire.election import decode_java_hello, encode_java_hello
 from trioquorum.wire.fields import NULL, encode_buffer, encode_text
-from trioquorum.wire.java import SIGNATURE, FromLearner, FromMaster, SnapshotCutter, Translator
+from trioquorum.wire.java import SIGNATURE, FromLearner, FromMaster, SnapshotSplitter, Translator
 from trioquorum.wire.quorum import (
-    LACKS_ROOM,
+    LOW_DISK_SPACE,
     PacketType as P,
     QuorumPacket,
     decode_jute,
@@ -27,7 +27,7 @@ from trioquorum.wire.quorum import (
     encode_touched,
 )
 from trioquorum.wire.records import OPEN_ACL_LIST, Op
-from trioquorum.wire.sasl import HEAD_BYTES, Status, decode_head, encode_proof
+from trioquorum.wire.sasl import HEAD_BYTES, Status, decode_head, encode_auth_packet
 from trioquorum.wire.txn import CreateContainerTxn, Txn, TxnHeader
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -126,7 +126,7 @@ def test_each_proposal_is_committed_by_itself_and_never_before_uptodate() -> Non
 
 
 def test_what_only_our_peers_know_is_left_out() -> None:
-    touched = encode_touched([(7, 1000), (LACKS_ROOM, 0)])
+    touched = encode_touched([(7, 1000), (LOW_DISK_SPACE, 0)])
     (ping,) = packets_of(FromMaster(BYTES_MAX).outgoing(encode_packets([QuorumPacket(P.PING, 9, touched)])))
     assert ping == QuorumPacket(P.PING, 9, encode_touched([(7, 1000)]))
 
@@ -184,14 +184,14 @@ def test_a_snapshot_passes_from_one_translator_to_the_other() -> None:
 def test_a_large_value_is_not_copied_for_every_piece_of_a_snapshot() -> None:
     node = encode_text("/large") + encode_buffer(bytes(16 << 20)) + bytes(68)
     snapshot = bytes(8) + encode_text("") + NULL + bytes(68) + node + encode_text("/")
-    stream, cutter = snapshot + SIGNATURE, SnapshotCutter()
+    stream, cutter = snapshot + SIGNATURE, SnapshotSplitter()
     began = time.process_time()
     assert b"".join([cutter.feed(stream[at : at + 1024]) for at in range(0, len(stream), 1024)]) == snapshot
     assert time.process_time() - began < 5  # 40 s when each piece copies what is there
 
 
 def test_a_value_may_be_as_long_as_any_request() -> None:
-    assert SnapshotCutter().feed(bytes(8) + encode_text("") + REQUEST_BYTES_MAX.to_bytes(4, "big")) == bytes(8)
+    assert SnapshotSplitter().feed(bytes(8) + encode_text("") + REQUEST_BYTES_MAX.to_bytes(4, "big")) == bytes(8)
 
 
 @pytest.mark.parametrize(
@@ -205,7 +205,7 @@ def test_a_value_may_be_as_long_as_any_request() -> None:
 )
 def test_a_damaged_snapshot_is_refused(damaged: bytes) -> None:
     with pytest.raises(PeerProtocolError):
-        SnapshotCutter().feed(damaged)
+        SnapshotSplitter().feed(damaged)
 
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -244,7 +244,7 @@ def test_every_record_gives_the_same_bytes_again(scenario: str) -> None:
             elif kind == "proof":
                 status, size = decode_head(data[:HEAD_BYTES])
                 assert size == len(data) - HEAD_BYTES
-                assert encode_proof(Status(status), data[HEAD_BYTES:]) == data
+                assert encode_auth_packet(Status(status), data[HEAD_BYTES:]) == data
             elif kind == "hello" and len(data) > BARE_SID_BYTES:
                 sid, addresses, _ = decode_java_hello(data)
                 assert encode_java_hello(sid, addresses) == data

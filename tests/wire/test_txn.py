@@ -12,7 +12,7 @@ from trioquorum.storage.log_format import HEADER, encode_records, parse_records
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest_ahead import digest_behind
-from trioquorum.wire.long_txn import BYTES_AT_ONCE, PARTS_AT_ONCE, encode_slowly, is_long
+from trioquorum.wire.long_txn import BYTES_AT_ONCE, PARTS_AT_ONCE, encode_in_slices, is_long
 from trioquorum.wire.quorum import decode_request, encode_request
 from trioquorum.wire.records import OPEN_ACL_LIST, Acl, Op
 from trioquorum.wire.txn import (
@@ -125,7 +125,7 @@ RECORDS = {
 def test_bit_by_bit_as_in_one_go(kind, record):
     assert is_long(record)
     txn = Txn(TxnHeader(1 << 60, 5, 1 << 32 | 9, 1000, kind), record)
-    slices = encode_slowly(txn)
+    slices = encode_in_slices(txn)
     turns = 0
     try:
         while True:

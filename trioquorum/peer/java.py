@@ -42,7 +42,7 @@ from trioquorum.wire.election import (
     encode_notification,
     with_connectivity,
 )
-from trioquorum.wire.java import LACKS_CONTAINERS, FromLearner, FromMaster, Translator
+from trioquorum.wire.java import CONTAINERS_UNSUPPORTED, FromLearner, FromMaster, Translator
 from trioquorum.wire.quorum import PacketType, decode_request
 from trioquorum.wire.records import Op
 from trioquorum.zab.link_tiebreak import keeps_dialled
@@ -442,7 +442,7 @@ def refuse_who_lacks_containers(link: Link, tree: DataTree) -> None:
         PeerProtocolError: that is who called, and there is one.
     """
     if isinstance(link, JavaLink) and not link.knows_containers and (tree.containers or tree.ttls):
-        raise PeerProtocolError(LACKS_CONTAINERS)
+        raise PeerProtocolError(CONTAINERS_UNSUPPORTED)
 
 
 class _Locals:

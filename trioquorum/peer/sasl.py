@@ -27,7 +27,7 @@ from trioquorum.wire.sasl import (
     SaslFailed,
     Status,
     decode_head,
-    encode_proof,
+    encode_auth_packet,
 )
 
 ROUNDS_MAX: Final = 5
@@ -66,7 +66,7 @@ class Proofs:
         client = DigestClient(
             settings.user, settings.password, self._nonce(), protocol=PEER_PROTOCOL, server_name=PEER_SERVER_NAME
         )
-        await link.write(encode_proof(Status.GOING_ON, client.step(None)))
+        await link.write(encode_auth_packet(Status.IN_PROGRESS, client.step(None)))
         for _ in range(ROUNDS_MAX):
             status, token = await _receive(link)
             if status == Status.ERROR:
@@ -74,7 +74,7 @@ class Proofs:
             answer = client.step(token)
             if status == Status.SUCCESS and client.done:
                 return
-            await link.write(encode_proof(Status.GOING_ON, answer))
+            await link.write(encode_auth_packet(Status.IN_PROGRESS, answer))
         raise PeerProtocolError(f"{link.remote}: too many rounds of SASL")
 
     async def check(self, link: ByteLink, *, election: bool = False) -> None:
@@ -103,11 +103,11 @@ class Proofs:
             except SaslFailed as error:
                 refused = error
             if refused is not None:
-                await link.write(encode_proof(Status.ERROR))
+                await link.write(encode_auth_packet(Status.ERROR))
                 if required:
                     raise refused
                 return
-            await link.write(encode_proof(Status.SUCCESS if server.user else Status.GOING_ON, answer))
+            await link.write(encode_auth_packet(Status.SUCCESS if server.user else Status.IN_PROGRESS, answer))
             if server.user:
                 return
         raise PeerProtocolError("too many rounds of SASL")

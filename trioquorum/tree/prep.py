@@ -44,7 +44,7 @@ from trioquorum.tree.sessions import LOCAL_SESSION, SessionTracker
 from trioquorum.tree.write_options import PrepOptions as PrepOptions
 from trioquorum.wire.client import decode_create, decode_set_data, parts_of_multi
 from trioquorum.wire.jute import Record
-from trioquorum.wire.long_txn import encode_slowly, is_long
+from trioquorum.wire.long_txn import encode_in_slices, is_long
 from trioquorum.wire.records import (
     CONTAINER_OWNER,
     OPEN_ACL_LIST,
@@ -637,7 +637,7 @@ class Prep:
             assert record is not None
             txn = Txn(TxnHeader(request.session, request.cxid, zxid, time_ms, kind), record)
         if is_long(txn.record):
-            txn.encoded = yield from encode_slowly(txn)
+            txn.encoded = yield from encode_in_slices(txn)
         yield txn
 
     def _refusal(self, request: WriteRequest, failure: Exception) -> ErrorTxn:

@@ -14,7 +14,7 @@ from trioquorum.errors import PeerProtocolError
 _OID: Final = 0x06
 _SEQUENCE: Final = 0x30
 _VERSION: Final = 0xA0
-_TEXTS: Final = frozenset((0x0C, 0x13, 0x14, 0x16, 0x1B, 0x1E))
+_STRING_TAGS: Final = frozenset((0x0C, 0x13, 0x14, 0x16, 0x1B, 0x1E))
 """ASN.1 tags of UTF8, Printable, T61, IA5, General and BMP strings."""
 
 _KEYWORDS: Final = {
@@ -77,7 +77,7 @@ def read_certificate(certificate: bytes) -> Certificate:
     names = _names(extensions[_NAMES]) if _NAMES in extensions else ()
     purposes = _elements(_sequence(extensions[_PURPOSES])) if _PURPOSES in extensions else ()
     return Certificate(
-        subject=",".join(reversed([_part(content) for _, content, _ in subject])),
+        subject=",".join(reversed([_format_rdn(content) for _, content, _ in subject])),
         names=names or _common_name(subject),
         begins=_time(validity[0]),
         ends=_time(validity[1]),
@@ -92,7 +92,7 @@ def subject_of(certificate: bytes) -> str:
         PeerProtocolError: the input is not a DER-encoded certificate.
     """
     subject = _elements(_sequence(_fields(certificate)[4][2]))
-    return ",".join(reversed([_part(content) for _, content, _ in subject]))
+    return ",".join(reversed([_format_rdn(content) for _, content, _ in subject]))
 
 
 def _fields(certificate: bytes) -> list[_Element]:
@@ -146,19 +146,19 @@ def _time(element: _Element) -> int:
     return timegm((int(text[:4]), *(int(text[at : at + 2]) for at in range(4, 14, 2))))
 
 
-def _part(content: bytes) -> str:
+def _format_rdn(content: bytes) -> str:
     """Format one relative distinguished name, which may be multi-valued."""
-    return "+".join(_value(pair) for _, pair, _ in _elements(content))
+    return "+".join(_format_attribute(pair) for _, pair, _ in _elements(content))
 
 
-def _value(pair: bytes) -> str:
+def _format_attribute(pair: bytes) -> str:
     found = _elements(pair)
     if len(found) != 2 or found[0][0] != _OID:
         raise PeerProtocolError("malformed name attribute in a certificate")
     (_, oid, _), (tag, content, whole) = found
     number = _dotted(oid)
     keyword = _KEYWORDS.get(number)
-    if keyword is None or tag not in _TEXTS:
+    if keyword is None or tag not in _STRING_TAGS:
         return f"{keyword or number}=#{whole.hex()}"
     return f"{keyword}={_escape(content.decode('utf-8', 'replace'))}"
 

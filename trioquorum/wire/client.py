@@ -100,10 +100,10 @@ def decode_create(body: bytes) -> CreateRequest:
     """
     path, at = decode_text(body, 0)
     data, at = decode_buffer(body, at)
-    behind = at + len(OPEN_ACL_BYTES)
-    if body[at:behind] != OPEN_ACL_BYTES:
+    acl_end = at + len(OPEN_ACL_BYTES)
+    if body[at:acl_end] != OPEN_ACL_BYTES:
         return CreateRequest.decode(body)
-    return CreateRequest(path, data, OPEN_ACL_LIST, length_at(body, behind))
+    return CreateRequest(path, data, OPEN_ACL_LIST, length_at(body, acl_end))
 
 
 def decode_set_data(body: bytes) -> SetDataRequest:

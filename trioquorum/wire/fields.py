@@ -74,7 +74,7 @@ def length_at(data: bytes, at: int) -> int:
         raise PeerProtocolError(f"truncated: {len(data) - at} bytes, expected a 4-byte length") from None
 
 
-def refuse(what: str, size: int, left: int) -> None:
+def reject_length(what: str, size: int, left: int) -> None:
     """Raise PeerProtocolError for an invalid length prefix of a ustring or buffer."""
     if size == -1:
         raise PeerProtocolError(f"null where a {what} is needed")
@@ -93,7 +93,7 @@ def decode_text(data: bytes, at: int) -> tuple[str | None, int]:
         return None, at
     end = at + size
     if size < 0 or end > len(data):
-        refuse("text", size, len(data) - at)
+        reject_length("text", size, len(data) - at)
     return data[at:end].decode("utf-8", "jute"), end
 
 
@@ -103,7 +103,7 @@ def decode_str(data: bytes, at: int) -> tuple[str, int]:
     at += LENGTH_BYTES
     end = at + size
     if size < 0 or end > len(data):
-        refuse("text", size, len(data) - at)
+        reject_length("text", size, len(data) - at)
     return data[at:end].decode("utf-8", "jute"), end
 
 
@@ -119,5 +119,5 @@ def decode_buffer(data: bytes, at: int) -> tuple[bytes | None, int]:
         return None, at
     end = at + size
     if size < 0 or end > len(data):
-        refuse("buffer", size, len(data) - at)
+        reject_length("buffer", size, len(data) - at)
     return data[at:end], end

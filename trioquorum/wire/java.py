@@ -15,9 +15,9 @@ from trioquorum.errors import PeerProtocolError
 from trioquorum.limits import REQUEST_BYTES_MAX
 from trioquorum.wire.fields import encode_text
 from trioquorum.wire.quorum import (
-    LACKS_ROOM,
     LEARNER_INFO_BYTES,
-    OF_LOCAL_SESSION,
+    LOCAL_SESSION_ZXID,
+    LOW_DISK_SPACE,
     JuteSplitter,
     PacketType,
     QuorumPacket,
@@ -27,7 +27,7 @@ from trioquorum.wire.quorum import (
     encode_packets,
     encode_touched,
 )
-from trioquorum.wire.txn import makes_containers
+from trioquorum.wire.txn import creates_container_or_ttl
 
 # ZooKeeper sends a snapshot inline between packets, without a length, so it must be parsed to find its end.
 
@@ -43,7 +43,7 @@ _NODE_TAIL_BYTES: Final = 68  # ACL id and stat
 _END_OF_NODES: Final = encode_text("/")
 
 
-class SnapshotCutter:
+class SnapshotSplitter:
     """Finds the end of the snapshot that follows a SNAP packet, in a stream that arrives in chunks of any size.
 
     Once the signature has arrived, ``rest`` holds the bytes after it. At most one incomplete znode is buffered.
@@ -53,10 +53,10 @@ class SnapshotCutter:
         self.rest: bytes | None = None
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
-        self._wanted = 0  # bytes needed before parsing can continue
+        self._bytes_needed = 0  # bytes needed before parsing can continue
         self._data = b""
         self._at = 0
-        self._left = 0
+        self._remaining = 0
         self._step: Callable[[], bool] = self._sessions
 
     def feed(self, data: bytes) -> bytes:
@@ -67,15 +67,15 @@ class SnapshotCutter:
         """
         self._waiting.append(data)
         self._waiting_bytes += len(data)
-        if len(self._data) + self._waiting_bytes < self._wanted:
+        if len(self._data) + self._waiting_bytes < self._bytes_needed:
             return b""  # Joining on every chunk would copy a large field once per chunk.
         self._data = b"".join((self._data, *self._waiting))
         self._waiting.clear()
-        self._at = self._waiting_bytes = self._wanted = 0
+        self._at = self._waiting_bytes = self._bytes_needed = 0
         while self._step():
             pass
         done, self._data = self._data[: self._at], self._data[self._at :]
-        self._wanted = max(self._wanted - self._at, 0)
+        self._bytes_needed = max(self._bytes_needed - self._at, 0)
         if self.rest is not None:
             self._data = b""
         return done
@@ -85,9 +85,9 @@ class SnapshotCutter:
     def _count(self, step: Callable[[], bool]) -> bool:
         if len(self._data) - self._at < 4:
             return False
-        self._left = read_i32_be(self._data, self._at)
-        if self._left < 0:
-            raise PeerProtocolError(f"invalid list length {self._left} in a snapshot")
+        self._remaining = read_i32_be(self._data, self._at)
+        if self._remaining < 0:
+            raise PeerProtocolError(f"invalid list length {self._remaining} in a snapshot")
         self._at += 4
         self._step = step
         return True
@@ -96,10 +96,10 @@ class SnapshotCutter:
         return self._count(self._session)
 
     def _session(self) -> bool:
-        there = min(self._left, (len(self._data) - self._at) // _SESSION_BYTES)
-        self._at += there * _SESSION_BYTES
-        self._left -= there
-        if self._left:
+        available = min(self._remaining, (len(self._data) - self._at) // _SESSION_BYTES)
+        self._at += available * _SESSION_BYTES
+        self._remaining -= available
+        if self._remaining:
             return False
         self._step = self._acls
         return True
@@ -108,7 +108,7 @@ class SnapshotCutter:
         return self._count(self._acl)
 
     def _acl(self) -> bool:
-        if not self._left:
+        if not self._remaining:
             self._step = self._node
             return True
         at = self._at + _ACL_HEAD_BYTES
@@ -122,7 +122,7 @@ class SnapshotCutter:
             if at > len(self._data):
                 return False
         self._at = at
-        self._left -= 1
+        self._remaining -= 1
         return True
 
     def _field_end(self, at: int) -> int:
@@ -134,7 +134,7 @@ class SnapshotCutter:
             raise PeerProtocolError(f"invalid field length {size} in a snapshot")
         end: int = at + 4 + max(size, 0)
         if end > len(self._data):
-            self._wanted = end
+            self._bytes_needed = end
         return end
 
     def _node(self) -> bool:
@@ -166,7 +166,7 @@ class SnapshotCutter:
 
 
 COUNTER_MASK: Final = 0xFFFFFFFF
-LACKS_CONTAINERS: Final = (
+CONTAINERS_UNSUPPORTED: Final = (
     "it runs ZooKeeper 3.4, which does not start on containers or TTL nodes; delete them or upgrade it"
 )
 _NO_ZXID: Final = -1
@@ -191,7 +191,7 @@ class FromMaster:
 
     def __init__(self, packet_bytes_max: int) -> None:
         self._splitter = JuteSplitter(packet_bytes_max)
-        self._snapshot: SnapshotCutter | None = None  # set while a snapshot is being received
+        self._snapshot: SnapshotSplitter | None = None  # set while a snapshot is being received
         self._to_acknowledge: deque[int] = deque()
         self._has_history = False
         self._last_proposed = _NO_ZXID
@@ -208,7 +208,7 @@ class FromMaster:
                 acks.append(encode_jute(QuorumPacket(kind, waiting.popleft())))
             return b"".join(acks)
         if kind == PacketType.PING:
-            touched = [each for each in decode_touched(packet.data or b"") if each[0] != LACKS_ROOM]
+            touched = [each for each in decode_touched(packet.data or b"") if each[0] != LOW_DISK_SPACE]
             return encode_jute(QuorumPacket(kind, packet.zxid, encode_touched(touched)))
         if kind == PacketType.REQUEST:
             return encode_jute(QuorumPacket(kind, _NO_ZXID, packet.data, packet.auth))
@@ -230,7 +230,7 @@ class FromMaster:
                 frames.append(encode_packets([self._incoming(packet) for packet in packets]))
             if not packets or packets[-1].type != PacketType.SNAP:
                 return frames
-            data, self._snapshot = self._splitter.rest(), SnapshotCutter()
+            data, self._snapshot = self._splitter.rest(), SnapshotSplitter()
 
     def _incoming(self, packet: QuorumPacket) -> QuorumPacket:
         kind = packet.type
@@ -264,7 +264,7 @@ class FromLearner:
         self.knows_containers = True
         """False for ZooKeeper 3.4, which cannot start with a container or TTL node in its log."""
         self._in_snapshot = False
-        self._serves = False
+        self._synchronized = False
         self._proposed: deque[int] = deque()  # sent to this learner and not committed yet
         self._held: list[bytes] | None = None  # commits deferred between NEWLEADER and UPTODATE
 
@@ -293,7 +293,7 @@ class FromLearner:
         elif kind == PacketType.UPTODATE:
             # ZooKeeper fails on an earlier commit of a proposal from before NEWLEADER (ZOOKEEPER-4394).
             held, self._held = self._held or [], None
-            self._serves = True
+            self._synchronized = True
             return b"".join([encode_jute(QuorumPacket(kind, packet.zxid)), *held])
         elif kind == PacketType.PING:
             return encode_jute(QuorumPacket(kind, packet.zxid))
@@ -302,8 +302,8 @@ class FromLearner:
         return encode_jute(packet)
 
     def _refuse_containers(self, packet: QuorumPacket) -> None:
-        if not self.knows_containers and makes_containers(packet.data or b""):
-            raise PeerProtocolError(LACKS_CONTAINERS)
+        if not self.knows_containers and creates_container_or_ttl(packet.data or b""):
+            raise PeerProtocolError(CONTAINERS_UNSUPPORTED)
 
     def _commit(self, packet: QuorumPacket) -> bytes:
         """Encode a COMMIT for each proposal up to ``packet``; ZooKeeper exits if one is missing or out of order."""
@@ -320,7 +320,7 @@ class FromLearner:
     def incoming(self, data: bytes) -> list[bytes]:
         """Translate the learner's bytes to frames: one packet per frame during synchronization, batches after that."""
         packets = [self._incoming(packet) for packet in self._splitter.feed(data)]
-        if self._serves and packets:
+        if self._synchronized and packets:
             return [encode_packets(packets)]
         return [encode_packets([packet]) for packet in packets]
 
@@ -328,5 +328,5 @@ class FromLearner:
         if packet.type in (PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO):
             self.knows_containers = len(packet.data or b"") >= LEARNER_INFO_BYTES
         if packet.type == PacketType.REQUEST and self._is_local(packet.data or b""):
-            return QuorumPacket(packet.type, OF_LOCAL_SESSION, packet.data, packet.auth)
+            return QuorumPacket(packet.type, LOCAL_SESSION_ZXID, packet.data, packet.auth)
         return packet

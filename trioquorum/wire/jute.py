@@ -13,7 +13,7 @@ from typing import Annotated, Any, ClassVar, Self, get_args, get_origin, get_typ
 import msgspec
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.wire.fields import NULL, decode_str, encode_buffer, encode_text, refuse
+from trioquorum.wire.fields import NULL, decode_str, encode_buffer, encode_text, reject_length
 
 Byte = Annotated[int, "b"]
 Int = Annotated[int, "i"]
@@ -116,7 +116,7 @@ def _generate(cls: type[Record]) -> _Codec:
         "encode_vector": _encode_vector,
         "decode_vector": _decode_vector,
         "length_at": _INT.unpack_from,
-        "refuse": refuse,
+        "refuse": reject_length,
         "struct_error": struct_error,
         "PeerProtocolError": PeerProtocolError,
     }

@@ -24,7 +24,7 @@ def is_long(record: Record) -> bool:
     return len(data_of(record)) > BYTES_AT_ONCE
 
 
-def encode_slowly(txn: Txn) -> Generator[None, None, bytes]:
+def encode_in_slices(txn: Txn) -> Generator[None, None, bytes]:
     """Encode a large transaction that has no digest like ``txn.encode()``, yielding between slices."""
     record = txn.record
     out = BytesIO()  # getvalue() returns the content without a copy.
@@ -41,7 +41,7 @@ def encode_slowly(txn: Txn) -> Generator[None, None, bytes]:
         out.write(len(parts).to_bytes(LENGTH_BYTES, "big"))
         for number, part in enumerate(parts, 1):
             out.write(SubTxn(part.type, b"").encode()[:-LENGTH_BYTES])
-            yield from _write_slowly(out, part.data or b"")
+            yield from _write_in_slices(out, part.data or b"")
             if number % PARTS_AT_ONCE == 0:
                 yield
     else:
@@ -49,12 +49,12 @@ def encode_slowly(txn: Txn) -> Generator[None, None, bytes]:
         rest = Txn(txn.header, replace(record, data=b"")).encode()
         at = HEADER_BYTES + len(encode_text(record.path))
         out.write(rest[:at])
-        yield from _write_slowly(out, record.data or b"")
+        yield from _write_in_slices(out, record.data or b"")
         out.write(rest[at + LENGTH_BYTES :])
     return out.getvalue()
 
 
-def _write_slowly(out: BytesIO, data: bytes) -> Generator[None]:
+def _write_in_slices(out: BytesIO, data: bytes) -> Generator[None]:
     out.write(len(data).to_bytes(LENGTH_BYTES, "big"))
     rest = memoryview(data)
     for at in range(0, len(data), BYTES_AT_ONCE):

@@ -66,7 +66,7 @@ WRITES = frozenset(
 )
 """Opcodes that go through the leader and become transactions."""
 
-REFUSED_WITHOUT_ROOM = WRITES - {Op.CLOSE_SESSION, Op.RECONFIG}
+REFUSED_WHEN_DISK_FULL = WRITES - {Op.CLOSE_SESSION, Op.RECONFIG}
 """Opcodes refused while disks are nearly full. Session operations and reconfig are still accepted."""
 
 

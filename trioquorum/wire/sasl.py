@@ -25,7 +25,7 @@ TOKEN_BYTES_MAX: Final = 4096
 _DIRECTIVE: Final = re.compile(
     rb'[ \t,]*([A-Za-z0-9-]+)[ \t]*=[ \t]*(?:"((?:[^"\\]|\\.)*)"|([^\s",]+))[ \t]*(?:,|$)', re.DOTALL
 )
-_ONCE: Final = b"00000001"
+_NONCE_COUNT: Final = b"00000001"
 
 
 class SaslFailed(PeerProtocolError):
@@ -57,27 +57,27 @@ class DigestServer:
             return b'realm="%b",nonce="%b",qop="auth",charset=utf-8,algorithm=md5-sess' % (self._realm, self._nonce)
         if self._steps != 2:
             raise SaslFailed("unexpected token after the end of the exchange")
-        said = _directives(token)
-        user = self._claimed(said)
+        directives = _directives(token)
+        user = self._claimed_user(directives)
         password = self._passwords.get(user)
-        secret = _secret(said, user, password or "")
+        secret = _secret(directives, user, password or "")
         if password is None or not hmac.compare_digest(
-            said.get("response", b""), _proof(secret, said, b"AUTHENTICATE")
+            directives.get("response", b""), _response_digest(secret, directives, b"AUTHENTICATE")
         ):
             raise SaslFailed(f"authentication failed for {user!r}")
         self.user = user
-        return b"rspauth=" + _proof(secret, said, b"")
+        return b"rspauth=" + _response_digest(secret, directives, b"")
 
-    def _claimed(self, said: Mapping[str, bytes]) -> str:
+    def _claimed_user(self, directives: Mapping[str, bytes]) -> str:
         """Validate the directives of a client's response against the challenge, and return the claimed user name."""
-        expected = {"nonce": self._nonce, "nc": _ONCE, "realm": self._realm}
-        if any(said.get(name, value) != value for name, value in expected.items()) or "nonce" not in said:
+        expected = {"nonce": self._nonce, "nc": _NONCE_COUNT, "realm": self._realm}
+        if any(directives.get(name, value) != value for name, value in expected.items()) or "nonce" not in directives:
             raise SaslFailed("the response does not match the challenge")
-        if said.get("qop", b"auth") != b"auth" or not said.get("cnonce"):
+        if directives.get("qop", b"auth") != b"auth" or not directives.get("cnonce"):
             raise SaslFailed("the response has an unsupported qop or no cnonce")
-        if said.get("digest-uri", b"").lower() != self._uri:
+        if directives.get("digest-uri", b"").lower() != self._uri:
             raise SaslFailed("the response has the digest-uri of another server")
-        return _text(said.get("username", b""))
+        return _text(directives.get("username", b""))
 
 
 class DigestClient:
@@ -102,28 +102,28 @@ class DigestClient:
         """
         if challenge is None:
             return b""
-        said = _directives(challenge)
+        directives = _directives(challenge)
         if self._expected:
-            if not hmac.compare_digest(said.get("rspauth", b""), self._expected):
+            if not hmac.compare_digest(directives.get("rspauth", b""), self._expected):
                 raise SaslFailed("the server failed to authenticate: wrong rspauth")
             self.done = True
             return b""
-        if not said.get("nonce"):
+        if not directives.get("nonce"):
             raise SaslFailed("the challenge has no nonce")
-        realm = said.get("realm", b"")
+        realm = directives.get("realm", b"")
         answer = {
             "username": self._user.encode(),
             "realm": realm,
-            "nonce": said["nonce"],
+            "nonce": directives["nonce"],
             "cnonce": self._cnonce,
-            "nc": _ONCE,
+            "nc": _NONCE_COUNT,
             "qop": b"auth",
             "digest-uri": self._uri,
             "charset": b"utf-8",
         }
         secret = _secret(answer, self._user, self._password)
-        self._expected = _proof(secret, answer, b"")
-        answer["response"] = _proof(secret, answer, b"AUTHENTICATE")
+        self._expected = _response_digest(secret, answer, b"")
+        answer["response"] = _response_digest(secret, answer, b"AUTHENTICATE")
         return b",".join(
             name.encode() + (b"=" + value if name in _BARE else b'="' + _QUOTED.sub(rb"\\\g<0>", value) + b'"')
             for name, value in answer.items()
@@ -175,18 +175,25 @@ def _md5(data: bytes) -> bytes:
     return hashlib.md5(data, usedforsecurity=False).digest()
 
 
-def _secret(said: Mapping[str, bytes], user: str, password: str) -> bytes:
+def _secret(directives: Mapping[str, bytes], user: str, password: str) -> bytes:
     """Return H(A1) in hexadecimal, the per-exchange secret derived from the password."""
-    shared = _md5(b":".join((_bytes(user), said.get("realm", b""), _bytes(password))))
-    parts = [shared, said["nonce"], said["cnonce"]]
-    if said.get("authzid"):
-        parts.append(said["authzid"])
+    shared = _md5(b":".join((_bytes(user), directives.get("realm", b""), _bytes(password))))
+    parts = [shared, directives["nonce"], directives["cnonce"]]
+    if directives.get("authzid"):
+        parts.append(directives["authzid"])
     return _md5(b":".join(parts)).hex().encode()
 
 
-def _proof(secret: bytes, said: Mapping[str, bytes], method: bytes) -> bytes:
-    a2 = _md5(method + b":" + said["digest-uri"]).hex().encode()
-    parts = (secret, said["nonce"], said.get("nc", _ONCE), said["cnonce"], said.get("qop", b"auth"), a2)
+def _response_digest(secret: bytes, directives: Mapping[str, bytes], method: bytes) -> bytes:
+    a2 = _md5(method + b":" + directives["digest-uri"]).hex().encode()
+    parts = (
+        secret,
+        directives["nonce"],
+        directives.get("nc", _NONCE_COUNT),
+        directives["cnonce"],
+        directives.get("qop", b"auth"),
+        a2,
+    )
     return _md5(b":".join(parts)).hex().encode()
 
 
@@ -207,11 +214,11 @@ class Status(IntEnum):
     """The state of a quorum authentication exchange."""
 
     ERROR = -1
-    GOING_ON = 0
+    IN_PROGRESS = 0
     SUCCESS = 1
 
 
-def encode_proof(status: Status, token: bytes = b"") -> bytes:
+def encode_auth_packet(status: Status, token: bytes = b"") -> bytes:
     """Encode one quorum authentication packet."""
     return _HEAD.pack(MAGIC, status, len(token)) + token
 

@@ -43,7 +43,7 @@ _SET_DATA: Final = int(Op.SET_DATA)
 _CREATE: Final = int(Op.CREATE)
 _CREATE2: Final = int(Op.CREATE2)
 _RECONFIG: Final = int(Op.RECONFIG)
-_OF_LIMITED_LIFE: Final = frozenset((int(Op.CREATE_CONTAINER), int(Op.CREATE_TTL)))
+_CONTAINER_OR_TTL: Final = frozenset((int(Op.CREATE_CONTAINER), int(Op.CREATE_TTL)))
 _DIGEST_BYTES: Final = 12
 _DIGEST_VERSION: Final = b"\0\0\0\2"
 _OPEN_ACL_BYTES: Final = len(OPEN_ACL_BYTES)
@@ -145,14 +145,14 @@ def is_reconfig(payload: bytes) -> bool:
     return len(payload) >= HEADER_BYTES and read_i32_be(payload, _TYPE_AT) == _RECONFIG
 
 
-def makes_containers(payload: bytes) -> bool:
+def creates_container_or_ttl(payload: bytes) -> bool:
     """Return whether a payload creates a container or TTL node."""
     _, kind = payload_head(payload)
     kinds = {kind}
     if kind == Op.MULTI:
         record = decode_txn(payload).record
         kinds = {each.type for each in record.txns or ()} if isinstance(record, MultiTxn) else set()
-    return not kinds.isdisjoint(_OF_LIMITED_LIFE)
+    return not kinds.isdisjoint(_CONTAINER_OR_TTL)
 
 
 def data_of(record: Record) -> bytes:
@@ -198,11 +198,11 @@ def _decode_create(data: bytes, at: int) -> tuple[Record, int]:
     """Decode a create record: a fast path for the open ACL in the current layout, else ``decode_record``."""
     path, acl_at = decode_str(data, at)
     value, acl_at = decode_buffer(data, acl_at)
-    behind = acl_at + _OPEN_ACL_BYTES
-    left = len(data) - behind - 5
-    if data[acl_at:behind] != OPEN_ACL_BYTES or (left and left != _DIGEST_BYTES) or data[behind] > 1:
+    acl_end = acl_at + _OPEN_ACL_BYTES
+    left = len(data) - acl_end - 5
+    if data[acl_at:acl_end] != OPEN_ACL_BYTES or (left and left != _DIGEST_BYTES) or data[acl_end] > 1:
         return decode_record(_CREATE, data, at)
-    return CreateTxn(path, value, OPEN_ACL_LIST, data[behind] == 1, read_i32_be(data, behind + 1)), behind + 5
+    return CreateTxn(path, value, OPEN_ACL_LIST, data[acl_end] == 1, read_i32_be(data, acl_end + 1)), acl_end + 5
 
 
 def decode_txn(payload: bytes) -> Txn:
