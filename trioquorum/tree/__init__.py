@@ -1,1 +1,1 @@
-"""The replicated data: nodes, ACLs, watches, sessions, and the two halves of a write. Pure; no I/O, no clock."""
+"""The replicated state: znodes, ACLs, watches, sessions, and preparing and applying writes. No I/O, no clock."""

@@ -30,15 +30,15 @@ from trioquorum.tree.write_options import (
 from trioquorum.wire.records import OPEN_ACL_LIST, Acl, Perm
 
 Identity = tuple[str, str]
-"""Scheme and id of a client, as connections and forwarded writes carry them."""
+"""The scheme and id of a client, as carried by connections and forwarded writes."""
 
 _NOT_PROVEN = frozenset({"world", "ip", "super"})
-"""Schemes that ``auth`` in an ACL does not stand for."""
+"""Schemes that the ``auth`` pseudo-scheme in an ACL never expands to."""
 
 AclList = tuple[Acl, ...]
 
 SUPER: Identity = ("super", "")
-"""The client that may do everything."""
+"""The superuser identity, which passes every ACL check."""
 
 OPEN_ACL_ID: Final = -1
 OPEN_ACL: Final[AclList] = tuple(OPEN_ACL_LIST)
@@ -48,13 +48,14 @@ _Key = tuple[tuple[int, str | None, str | None], ...]
 
 
 ACL_ENTRIES_MAX = 5000
-"""Entries of a new ACL: each request for its node looks at all of them."""
+"""Maximum number of entries in a new ACL. Every request for the node scans all of them."""
 
 PROVEN_CHARS_MAX = 1 << 20
-"""What the ids that stand for ``auth`` may come to: a small request would else become a huge transaction."""
+"""Maximum total length of the ids that ``auth`` expands to, so that a small request cannot become a huge transaction.
+"""
 
 _FEW: Final = 16
-"""Up to this many entries, comparing each with each identity is the faster way."""
+"""Up to this ACL length, comparing every entry with every identity is faster than a set lookup."""
 
 
 def _key(acl: Iterable[Acl]) -> _Key:
@@ -65,10 +66,10 @@ _OPEN_KEY = _key(OPEN_ACL)
 
 
 class AclCache:
-    """Every distinct ACL once, by a small id, for as long as a node uses it (disk-format §4).
+    """Interns ACLs under small reference-counted ids (disk-format §4). ZooKeeper: ReferenceCountedACLCache.
 
-    Ids are this peer's own and are never given twice, so a snapshot that is written while the tree changes can name
-    an id that its ACL map lacks, but never a wrong one. Id −1 is the open ACL (world:anyone may do all).
+    Ids are local to this peer and never reused, so a fuzzy snapshot can refer to an id that its ACL map lacks, but
+    never to the wrong ACL. Id −1 is the open ACL (all permissions for world:anyone).
     """
 
     __slots__ = ("_ids", "_next", "_uses", "by_id")
@@ -80,7 +81,7 @@ class AclCache:
         self._next = 1
 
     def acquire(self, acl: Sequence[Acl] | None) -> int:
-        """The id of this ACL, for one more node; none at all means the open ACL."""
+        """Return the id of ``acl`` and increment its reference count. None means the open ACL."""
         if acl is None or acl is OPEN_ACL_LIST:
             return OPEN_ACL_ID
         key = _key(acl)
@@ -98,7 +99,7 @@ class AclCache:
         return known
 
     def release(self, acl_id: int) -> None:
-        """One node less has this ACL; the last one takes it along."""
+        """Decrement the reference count of an ACL, and drop the ACL when it reaches zero."""
         uses = self._uses.get(acl_id)
         if uses is None:
             return
@@ -121,23 +122,23 @@ class AclCache:
             raise CorruptSnapshot(f"no ACL has the id {acl_id}") from None
 
     def restore(self, acl_id: int, acl: Sequence[Acl]) -> None:
-        """Take over one entry of a snapshot's ACL map, id included."""
+        """Load one entry of a snapshot's ACL map, keeping its id."""
         self.by_id[acl_id] = tuple(acl)
         self._ids.setdefault(_key(acl), acl_id)
         self._uses[acl_id] = 0
         self._next = max(self._next, acl_id + 1)
 
     def restore_use(self, acl_id: int) -> None:
-        """One node of the snapshot has this ACL.
+        """Count a reference to this ACL from a node loaded from a snapshot.
 
-        It may be missing: the node was made while the snapshot was written, and replaying its create supplies it.
+        The ACL may be missing if the node was created while the snapshot was written; replaying the create supplies it.
         """
         if acl_id in self._uses:
             self._uses[acl_id] += 1
         self._next = max(self._next, acl_id + 1)
 
     def drop_unused(self) -> None:
-        """End of a snapshot: forget what no node uses."""
+        """Drop the ACLs that no node references, after a snapshot has been loaded."""
         for acl_id in [known for known, uses in self._uses.items() if not uses]:
             self._forget(acl_id)
 
@@ -167,7 +168,7 @@ def allowed(acl: AclList, perm: int, auth: Sequence[Identity]) -> bool:
 
 
 def _is_among(acl: AclList, perm: int, auth: Sequence[Identity]) -> bool:
-    """The same for a long ACL, in one walk. Only addresses and super users need more than a look into a set."""
+    """Evaluate a long ACL in a single pass. Only IP addresses and superusers need more than a set lookup."""
     if any(scheme == "super" for scheme, _ in auth):
         return True
     known = frozenset(auth)
@@ -216,7 +217,7 @@ def _address(text: str) -> IPv4Address | IPv6Address | None:
 
 @lru_cache(maxsize=2 * ACL_ENTRIES_MAX)
 def _network(text: str) -> IPv4Network | IPv6Network | None:
-    """``address`` or ``address/bits``."""
+    """Parse ``address`` or ``address/bits``; return None if it is malformed."""
     _, slash, bits = text.partition("/")
     if slash and not bits.isdecimal():
         return None
@@ -232,11 +233,11 @@ _VALID: dict[str, Callable[[str], bool]] = {
     "sasl": is_principal,
     "x509": is_distinguished_name,
 }
-"""Whether an ACL may name such an id, by scheme."""
+"""Validators for the id of an ACL entry, by scheme."""
 
 
 def _proven(auth: Sequence[Identity], rules: AclRules) -> list[Identity]:
-    """What the client proved to be; what SASL users are granted on top of their own id is left out."""
+    """Return the client's authenticated identities, without the extra id that all SASL users are granted."""
     mine = [identity for identity in auth if identity[0] not in _NOT_PROVEN]
     granted = ("sasl", rules.any_sasl_user)
     if any(identity[0] == "sasl" and identity != granted for identity in mine):
@@ -245,11 +246,12 @@ def _proven(auth: Sequence[Identity], rules: AclRules) -> list[Identity]:
 
 
 def fixup_acl(acl: Sequence[Acl] | None, auth: Sequence[Identity], rules: AclRules = DEFAULT_RULES) -> list[Acl]:
-    """The ACL as it is stored: duplicates dropped, ``auth`` replaced by what the client proved to be (§12).
+    """Validate and normalize an ACL: drop duplicates and expand ``auth`` to the client's authenticated identities
+    (§12).
 
     Raises:
-        RequestFailed: INVALIDACL, for an empty list, an unknown scheme, a malformed id, ``auth`` without one, or for
-            more than ``ACL_ENTRIES_MAX`` entries or ``PROVEN_CHARS_MAX``.
+        RequestFailed: INVALIDACL, for an empty list, an unknown scheme, a malformed id, ``auth`` from an
+            unauthenticated client, or a result that exceeds ``ACL_ENTRIES_MAX`` or ``PROVEN_CHARS_MAX``.
     """
     if acl is OPEN_ACL_LIST:
         return OPEN_ACL_LIST
@@ -257,7 +259,7 @@ def fixup_acl(acl: Sequence[Acl] | None, auth: Sequence[Identity], rules: AclRul
         raise RequestFailed(Code.INVALIDACL)
     fixed: dict[tuple[int, str, str], Acl] = {}
     mine: list[Identity] = []
-    replaced: set[int] = set()  # the permissions that ``mine`` has already
+    replaced: set[int] = set()  # permission masks for which ``auth`` has already been expanded
     for entry in acl:
         scheme, who = entry.scheme, entry.id
         if scheme is None or (who is None and scheme != "auth"):
@@ -282,7 +284,7 @@ def fixup_acl(acl: Sequence[Acl] | None, auth: Sequence[Identity], rules: AclRul
 
 
 def redacted(acl: AclList) -> list[Acl]:
-    """The ACL as clients without ADMIN may see it: passwords' hashes are hidden."""
+    """Return the ACL with password hashes hidden, for clients without the ADMIN permission."""
     return [
         Acl(entry.perms, entry.scheme, f"{entry.id.partition(':')[0]}:x")
         if entry.scheme == "digest" and entry.id is not None
@@ -292,7 +294,7 @@ def redacted(acl: AclList) -> list[Acl]:
 
 
 def digest_id(credentials: bytes, algorithm: str = "sha1") -> str:
-    """The id that ``addauth digest`` gives: ``user:BASE64(SHA1("user:password"))``; any text becomes one."""
+    """Return the identity for ``addauth digest``: ``user:BASE64(SHA1("user:password"))``. Any input is accepted."""
     text = credentials.decode("utf-8", "replace")
     digest = hashlib.new(algorithm, text.encode(), usedforsecurity=False).digest()
     return f"{text.partition(':')[0]}:{b64encode(digest).decode()}"

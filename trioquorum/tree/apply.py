@@ -1,21 +1,20 @@
-"""How a committed transaction changes the tree (disk-format §3, client-protocol §8.3).
+"""Applies committed transactions to the tree (disk-format §3, client-protocol §8.3). ZooKeeper: DataTree.processTxn.
 
-Every replica applies the same transactions in the same order and must come to the same tree. So nothing is decided
-here: ``tree/prep.py`` has checked the write on the leader, and the transaction holds the result. An error code can only
-come from replay, when a fuzzy snapshot holds the change already; the tree is then as it should be, and the code is
-ignored.
+Every replica applies the same transactions in the same order and must end up with the same tree. So nothing is
+validated here: ``tree/prep.py`` has checked the write on the leader, and the transaction holds the result. An error
+code can only occur during replay, when a fuzzy snapshot already contains the change; the tree is then correct, and the
+code is ignored.
 
-``storage/applier.py`` calls ``apply_txn`` for each committed transaction. It changes nodes through the methods of
-``DataTree`` (``tree/data_tree.py``), which fire watches on the way, and returns ``Applied``: what a client's answer is
-made of.
+``storage/applier.py`` calls ``apply_txn`` for each committed transaction. It modifies nodes through the methods of
+``DataTree`` (``tree/data_tree.py``), which trigger watches, and returns an ``Applied`` from which the reply is built.
 
-A transaction with thousands of parts, or much data, would hold up the event loop. ``LongTxn`` does the same in slices,
-in the same order. In between the tree holds a part of the transaction, under the zxid of the one before, and is not
-``whole``. No client may see that: every path that will change is in ``touched`` before the first one changes, and
-``pipeline/slices.py`` lets reads of these paths wait.
+A transaction with thousands of operations, or with large data, would block the event loop. ``LongTxn`` applies it in
+slices, in the same order. Between slices the tree holds part of the transaction under the previous zxid, and ``whole``
+is false. No client may observe that state: every path that will change is added to ``touched`` before the first change,
+and ``pipeline/slices.py`` delays reads of these paths.
 
-``LongTxn`` prepares what takes long, and leaves it for the next change in ``tree.summed`` (the checksum of large data)
-and ``tree.counted`` (what is below the path of a new quota).
+``LongTxn`` precomputes the expensive values and passes them to the next change in ``tree.summed`` (the checksum of
+large data) and ``tree.counted`` (the usage below the path of a new quota).
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -50,15 +49,15 @@ from trioquorum.wire.txn import (
     decode_record,
 )
 
-# A member of an enumeration takes three times as long to find.
+# Plain ints: looking up an enum member takes three times as long.
 _CREATE: Final = int(Op.CREATE)
 _RECONFIG: Final = int(Op.RECONFIG)
 
 
 class Applied(msgspec.Struct, gc=False):
-    """What a transaction did, enough for a reply: code, type, path and the node's record, or the parts of a multi.
+    """The result of applying a transaction: error code, type, path and node record, or the results of a multi.
 
-    ``data`` is the new configuration's text.
+    For a reconfig, ``data`` is the text of the new configuration.
     """
 
     err: int
@@ -70,13 +69,13 @@ class Applied(msgspec.Struct, gc=False):
 
 
 def apply_txn(tree: DataTree, txn: Txn) -> Applied:
-    """Change the tree, firing watches on the way, and advance ``last_zxid`` when all of it is done.
+    """Apply a transaction to the tree, trigger its watches, and then advance ``last_zxid``.
 
-    Applying again what a fuzzy snapshot already holds leads to the same tree; the codes are then NONODE or
+    Reapplying a change that a fuzzy snapshot already contains yields the same tree; the code is then NONODE or
     NODEEXISTS, which replay ignores.
 
     Raises:
-        PeerProtocolError: a transaction that no leader writes.
+        PeerProtocolError: the transaction has an unknown record type.
     """
     header = txn.header
     applied = apply_part(tree, header, header.type, txn.record)
@@ -86,8 +85,8 @@ def apply_txn(tree: DataTree, txn: Txn) -> Applied:
 
 
 def apply_part(tree: DataTree, header: TxnHeader, kind: int, record: Record) -> Applied:
-    """Change the tree as ``record`` says: a transaction, or one part of a multi."""
-    if type(record) is SetDataTxn:  # The two most frequent ones are called without a look into the table.
+    """Apply one record to the tree: a whole transaction, or one operation of a multi."""
+    if type(record) is SetDataTxn:  # Fast path: the two most frequent types skip the table lookup.
         return _set_data(tree, header, kind, record)
     if type(record) is CreateTxn:
         return _create(tree, header, kind, record)
@@ -122,7 +121,7 @@ def _made(
 ) -> Applied:
     path = record.path
     err = tree.create(path, record.data, record.acl, owner, record.parent_cversion, header.zxid, header.time_ms)
-    # The reply to a plain create, the most frequent one by far, has nothing but the path.
+    # The reply to a plain create, by far the most frequent kind, contains only the path.
     return Applied(err, kind, path, None if err or kind == _CREATE else tree.nodes[path].record)
 
 
@@ -153,7 +152,7 @@ def _create_session(tree: DataTree, header: TxnHeader, kind: int, record: Create
 
 
 def _multi(tree: DataTree, header: TxnHeader, kind: int, record: MultiTxn) -> Applied:
-    """Each part separately, or none if one is an error: then the parts before it answer 0, those after it −2."""
+    """Apply every operation, or none if one is an error: those before it then report 0, those after it −2."""
     del kind
     parts = record.txns or []
     if not any(part.type == Op.ERROR for part in parts):
@@ -178,13 +177,13 @@ def _close_session(tree: DataTree, header: TxnHeader, kind: int, record: CloseSe
     session = header.session
     tree.sessions.pop(session, None)
     delete_all(tree, record.paths or (), header.zxid)
-    # Logs before 3.6 list no paths, and replay over a fuzzy snapshot may meet an ephemeral that was made too late.
+    # Logs older than 3.6 list no paths, and a fuzzy snapshot may contain an ephemeral that is not in the list.
     delete_all(tree, sorted(tree.ephemerals.get(session, ())), header.zxid)
     return Applied(0, kind)
 
 
 def delete_all(tree: "DataTree", paths: Sequence[str], zxid: int) -> None:
-    """Siblings stand together: their parent is brought up to date once."""
+    """Delete ``paths``. The parent of consecutive siblings is updated only once."""
     parents = [parent_of(path) for path in paths]
     parents.append("")
     for at, path in enumerate(paths):
@@ -204,14 +203,14 @@ _BY_RECORD: Final[dict[type[Record], Callable[[DataTree, TxnHeader, int, Any], A
 }
 
 
-# Long transactions, in slices
+# Applying long transactions in slices
 
 AT_ONCE: Final = PARTS_AT_ONCE
-"""How many nodes are changed in one go: a few milliseconds."""
+"""Number of nodes changed per slice, which takes a few milliseconds."""
 
 
 def is_long(tree: DataTree, txn: Txn) -> bool:
-    """Whether it would hold up the event loop to apply this transaction in one go."""
+    """Return whether applying this transaction in one step would block the event loop."""
     record = txn.record
     if type(record) is CloseSessionTxn:
         return max(len(record.paths or ()), len(tree.ephemerals.get(txn.header.session, ()))) > AT_ONCE
@@ -221,9 +220,9 @@ def is_long(tree: DataTree, txn: Txn) -> bool:
 
 
 class LongTxn:
-    """One such transaction on its way into the tree. Nothing else is applied meanwhile.
+    """Applies one long transaction in slices. No other transaction may be applied meanwhile.
 
-    ``applied`` is what it did, once ``apply_slice`` says that it is done.
+    ``applied`` holds the result once ``apply_slice`` has returned True.
     """
 
     def __init__(self, tree: DataTree, txn: Txn) -> None:
@@ -234,7 +233,7 @@ class LongTxn:
         self._slices = self._make_slices()
 
     def apply_slice(self) -> bool:
-        """Apply the next slice; whether it was the last."""
+        """Apply the next slice; return True when the transaction is complete."""
         for _ in self._slices:
             return False
         header = self.txn.header
@@ -258,7 +257,7 @@ class LongTxn:
         self.touched.update([parent_of(path) for path in paths])
 
     def _close_session(self, listed: list[str]) -> Iterator[None]:
-        """As ``apply_txn`` does: what is listed, then whatever the session still owns."""
+        """Delete the listed ephemerals, then any others that the session still owns, in the order of ``apply_txn``."""
         tree, header = self._tree, self.txn.header
         known = set(listed)
         others = [path for path in tree.ephemerals.get(header.session, ()) if path not in known]
@@ -277,7 +276,7 @@ class LongTxn:
         self.applied = Applied(0, header.type)
 
     def _multi(self, record: MultiTxn) -> Iterator[None]:
-        """Each part separately."""
+        """Decode and checksum all operations of a multi, then apply them one by one."""
         tree, header = self._tree, self.txn.header
         parts: list[tuple[int, Any, int]] = []
         for number, part in enumerate(record.txns or (), 1):
@@ -299,7 +298,7 @@ class LongTxn:
         self.applied = Applied(0, Op.MULTI, parts=done)
 
     def _sum_first(self, record: Any) -> Iterator[None]:
-        """The digest covers all of the data."""
+        """Checksum the large data in slices for the digest, then apply the transaction."""
         tree = self._tree
         self._touch([record.path])
         if tree.keeps_digest:
@@ -308,7 +307,7 @@ class LongTxn:
         tree.summed = -1
 
     def _count_first(self, path: str) -> Iterator[None]:
-        """The stats of a new quota say the usage below its path."""
+        """Count the usage below a new quota's path in slices, then create its stats node."""
         tree = self._tree
         self._touch([path])
         for counted in count_slowly(tree.nodes, subject_of_stats(path), AT_ONCE):

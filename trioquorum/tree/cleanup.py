@@ -1,4 +1,4 @@
-"""Containers and TTL nodes that the leader may delete (client-protocol §14)."""
+"""Selects the container and TTL nodes that the leader may delete (client-protocol §14)."""
 
 from collections.abc import Iterator
 
@@ -7,21 +7,21 @@ from trioquorum.tree.node import mtime_of, ttl_ms_of
 from trioquorum.wire.records import CONTAINER_OWNER
 
 UNUSED_CONTAINER_MS = 0
-"""How long a container stays that never had a child (``znode.container.maxNeverUsedIntervalMs``); 0 is for ever."""
+"""Lifetime of a container that never had a child (``znode.container.maxNeverUsedIntervalMs``); 0 means forever."""
 
 
 def candidates(tree: DataTree, *, ttl: bool = True) -> Iterator[str]:
-    """Paths of all containers and, with ``ttl``, TTL nodes; the tree may change while they are looked at."""
+    """Yield the paths of all containers and, with ``ttl``, all TTL nodes. The tree may change during iteration."""
     yield from list(tree.containers)
     if ttl:
         yield from list(tree.ttls)
 
 
 def is_sweepable(tree: DataTree, path: str, now_ms: int, unused_container_ms: int = UNUSED_CONTAINER_MS) -> bool:
-    """Whether a container or TTL node may go now; ``now_ms`` is wall-clock time.
+    """Return whether a container or TTL node may be deleted now; ``now_ms`` is wall-clock time.
 
-    A container may whose last child went, or that never had one for ``unused_container_ms`` (0: forever); a TTL node
-    that has no children and was not written for its time.
+    A container qualifies when its last child has been deleted, or when it has been unused for ``unused_container_ms``
+    (0: forever). A TTL node qualifies when it has no children and has not been modified within its TTL.
     """
     node = tree.nodes.get(path)
     if node is None or node.children:
@@ -29,5 +29,5 @@ def is_sweepable(tree: DataTree, path: str, now_ms: int, unused_container_ms: in
     idle_ms = now_ms - mtime_of(node)
     if node.owner == CONTAINER_OWNER:
         return node.cversion > 0 or 0 < unused_container_ms < idle_ms
-    # Java's TTL of 0, which only the format of 3.5.3 has room for, means that there is none.
+    # In ZooKeeper a TTL of 0, which only the 3.5.3 format can represent, means no TTL.
     return tree.owners.is_ttl(node.owner) and 0 < ttl_ms_of(node.owner) < idle_ms

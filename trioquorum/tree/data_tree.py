@@ -1,15 +1,16 @@
-"""The tree: its nodes, the indexes over them, and the changes that a transaction makes (client-protocol §8.3).
+"""The znode tree: its nodes, their indexes, and the changes that transactions make (client-protocol §8.3).
 
-``DataTree`` is the replicated state. ``tree/apply.py`` calls one method for each committed change, and
-``storage/snapshot_format.py`` the ``restore`` methods. Each change also updates the indexes, the quotas and the digest,
-and triggers the watches. ``tree/table.py`` stores the nodes, and ``tree/node.py`` has the layout of one.
+``DataTree`` is the replicated state, like ZooKeeper's class of that name. ``tree/apply.py`` calls one method for each
+committed change, and ``storage/snapshot_format.py`` calls the ``restore`` methods. Each change also updates the
+indexes, the quotas and the digest, and triggers the watches. ``tree/table.py`` stores the nodes, and ``tree/node.py``
+defines their layout.
 
-Nothing is validated here: the leader has checked versions and ACLs (``tree/prep.py``), and every peer must come to the
-same result. For the same reason a change gets its zxid, time and new version from the transaction.
+Nothing is validated here: the leader has checked versions and ACLs (``tree/prep.py``), and every peer must reach the
+same result. For the same reason a change takes its zxid, time and new version from the transaction.
 
-A change must also be right when it is replayed over a fuzzy snapshot, which may contain it, or later ones, already. So
-a node that exists or is missing is a result code and no exception, the parent's counters are updated even then, and
-they never go back. To stop at such a result would leave this peer with another tree than the others.
+A change must also be correct when it is replayed over a fuzzy snapshot, which may already contain it or later changes.
+So an existing or missing node yields a result code instead of an exception, the parent's counters are updated even
+then, and they never decrease. Stopping at such a result would make this peer's tree diverge from the others.
 """
 
 from collections.abc import Callable, Sequence
@@ -49,22 +50,22 @@ _DATA_READS: Final = frozenset(map(int, (Op.GET_DATA, Op.MULTI_READ)))
 _CHILDREN_READS: Final = frozenset(map(int, (Op.GET_CHILDREN, Op.GET_CHILDREN2, Op.MULTI_READ)))
 
 MUCH_BYTES: Final = 64 << 10
-"""A thousand answers with less data are no burden."""
+"""Data of this size or more counts as large: a thousand replies with less data are cheap to build."""
 
 
 class DataTree:
-    """All nodes, with every index over them. The four ``/zookeeper`` nodes always exist.
+    """All znodes and their indexes. The root and the three ``/zookeeper`` nodes always exist.
 
-    - ``last_zxid``: the last transaction that is applied as a whole; ``whole`` is false while one is applied in part.
-    - ``ephemerals`` by session, ``containers`` and ``ttls``: the paths of such nodes. ``owners`` reads from a node's
-      ephemeralOwner which kind it is.
-    - ``quotas``: the paths that have one.
-    - ``data_bytes``: the length of all paths and data.
-    - ``long_reads``: opcodes whose answers may be long, because a node had much data or many children. They are
-      answered in slices.
+    - ``last_zxid``: the last fully applied transaction; ``whole`` is false while a transaction is partially applied.
+    - ``ephemerals`` (by session), ``containers`` and ``ttls``: the paths of those nodes. ``owners`` decodes a node's
+      kind from its ephemeralOwner.
+    - ``quotas``: the paths that have a quota.
+    - ``data_bytes``: the total length of all paths and data.
+    - ``long_reads``: opcodes whose replies may be large, because some node has had large data or many children. They
+      are served in slices.
 
-    Two values are computed in slices before a long change, which then finds them here: ``counted`` is what lies below
-    the node whose quota is created next, and ``summed`` the checksum of the next node's path and data, or −1.
+    Two values are precomputed in slices before a long change: ``counted`` is the usage below the node whose quota is
+    created next, and ``summed`` is the checksum of the next node's path and data, or −1.
     """
 
     __slots__ = (
@@ -95,7 +96,7 @@ class DataTree:
         self.finish_restore()
 
     def clear(self) -> None:
-        """Make room for a snapshot: no node at all, not even the root. Watches stay."""
+        """Remove all nodes, including the root, before a snapshot is loaded. Watches are kept."""
         self.nodes = NodeTable(self.owners, keeps_digest=self.keeps_digest)
         self.acls = AclCache()
         self.ephemerals: dict[int, set[str]] = {}
@@ -112,18 +113,18 @@ class DataTree:
 
     @property
     def digest(self) -> int:
-        """Digest of all nodes as they are (disk-format §7); 0 unless ``keeps_digest`` is set."""
+        """The current digest of all nodes (disk-format §7); 0 unless ``keeps_digest`` is set."""
         return self.nodes.digest
 
-    # Restoring
+    # Loading a snapshot
 
     def restore_node(self, path: str, data: bytes | None, acl: int, persisted: bytes) -> None:
-        """Take over one node of a snapshot, parents first; ``persisted`` is its 60 bytes. ``""`` is the root.
+        """Load one node of a snapshot, parents first. ``persisted`` is its 60-byte stat; the path ``""`` is the root.
 
-        All ACLs of the snapshot come before the first node (``acls.restore``).
+        All ACLs of the snapshot must be loaded before the first node (``acls.restore``).
 
         Raises:
-            CorruptSnapshot: its parent was not there before it, or it was.
+            CorruptSnapshot: the parent has not been loaded, or the node is a duplicate.
         """
         path = path or ROOT
         parent = None
@@ -170,12 +171,12 @@ class DataTree:
         zxid: int,
         time_ms: int,
     ) -> int:
-        """Add a node; its parent takes ``parent_cversion`` (−1: its own + 1) and the zxid if that is larger."""
+        """Add a node. The parent takes ``parent_cversion`` (−1: increment) and the zxid, unless its own are newer."""
         nodes = self.nodes
         parent = nodes.parent(path)
         if parent is None:
             return Code.NONODE
-        # The ACL is in the map before the node is in the tree: a snapshot writes them in this order.
+        # Add the ACL to the map before the node to the tree: a snapshot writes them in this order.
         acl_id = self.acls.acquire(acl)
         length = len(data) if data else 0
         if owner or length > INLINE_MAX:
@@ -187,7 +188,7 @@ class DataTree:
             is_new = nodes.add_new(parent, path, data, acl_id, zxid, time_ms)
         parent_path = parent_of(path)
         if not is_new:
-            # Replay over a fuzzy snapshot: the node has been there, its ACL and its parent's counters may be older.
+            # Replay over a fuzzy snapshot: the node exists, but its ACL and its parent's counters may be older.
             existing = nodes[path]
             self.acls.release(existing.acl)
             existing.acl = acl_id
@@ -204,7 +205,7 @@ class DataTree:
         return 0
 
     def delete(self, path: str, zxid: int, *, more: bool = False) -> int:
-        """Remove a node; its parent takes the zxid if that is larger, with the last one if ``more`` siblings follow."""
+        """Remove a node and advance its parent's pzxid. With ``more``, a later sibling's deletion updates the parent."""
         nodes = self.nodes
         parent = nodes.parent(path)
         if parent is None:
@@ -212,7 +213,7 @@ class DataTree:
         node = nodes.get(path)
         if node is not None:
             if node.children is not None:
-                self._drop_below(node)  # Replay over a fuzzy snapshot: these were made later and will be made again.
+                self._drop_below(node)  # Replay over a fuzzy snapshot: these were created later and will be recreated.
             self._remove_node(parent, path, node)
         parent_path = parent_of(path)
         if not more:
@@ -227,7 +228,7 @@ class DataTree:
         return 0
 
     def set_data(self, path: str, data: bytes | None, version: int, zxid: int, time_ms: int) -> int:
-        """Replace a node's data; ``version`` is the new one."""
+        """Replace a node's data; ``version`` is the new data version."""
         node = self.nodes.get(path)
         if node is None:
             return Code.NONODE
@@ -309,7 +310,7 @@ class DataTree:
                     del self.ephemerals[owner]
 
     def _update_parent(self, path: str, parent: Node, cversion: int, zxid: int) -> None:
-        """A child was made under ``parent``: it takes the zxid and the cversion, unless it knows newer ones."""
+        """Update a parent's cversion and pzxid after a child was created, unless it already has newer ones."""
         if cversion == -1:
             cversion = parent.cversion + 1
         if cversion <= parent.cversion:
@@ -329,7 +330,7 @@ class DataTree:
             quotas.removed(self.nodes, self.quotas, path, length)
 
     def _drop_below(self, node: Node) -> None:
-        """Remove all that is below a node, which need not be there as a whole."""
+        """Remove all descendants of a node; the subtree may be incomplete."""
         found: list[tuple[Node, str, Node]] = []
         parents = [node]
         while parents:
@@ -345,11 +346,11 @@ class DataTree:
 
 
 NewTree = Callable[[], DataTree]
-"""Makes an empty tree, with the options of this server."""
+"""A factory for empty trees with this server's options."""
 
 
 def _restat(node: Node, pzxid: int) -> None:
-    """Bring the parts of a stat up to date that depend on the children."""
+    """Update the stat fields that depend on the children: cversion, numChildren and pzxid."""
     children = 0 if node.children is None else len(node.children)
     tail = tail_of(node)
     out = BytesWriter()

@@ -1,14 +1,14 @@
-"""Digest of a tree, version 2 (disk-format §7): the sum of its nodes' checksums, so it can follow every change.
+"""The tree digest, version 2 (disk-format §7): the sum of all node checksums. ZooKeeper: DigestCalculator.
 
-A node's checksum covers its path, its data and then its stat. What the first two come to is kept with long data, so
-that a change of the stat alone does not read them again.
+A node's checksum covers its path, its data and then its stat. For large data the checksum of path and data is cached,
+so that a change of the stat alone does not read them again.
 
-Peers compare digests to detect trees that have diverged, and a snapshot carries one to detect a wrong replay. A hash
-over the whole tree would cost a walk for every transaction. A sum does not depend on order, so a change subtracts the
-node's old checksum and adds the new one; ``tree/table.py`` keeps that sum, and ``tree/digest_ahead.py`` predicts it for
-proposals.
+Peers compare digests to detect diverged trees, and a snapshot carries one to detect an incorrect replay. A hash over
+the whole tree would need a full walk for every transaction. A sum is independent of order, so a change subtracts the
+node's old checksum and adds the new one; ``tree/table.py`` maintains that sum, and ``tree/digest_ahead.py`` predicts it
+for proposals.
 
-The bytes that are summed must be exactly ZooKeeper's, or a mixed ensemble would report a mismatch for every write.
+The checksummed bytes must be exactly ZooKeeper's, or a mixed ensemble would report a mismatch for every write.
 """
 
 from collections.abc import Generator
@@ -24,22 +24,23 @@ from trioquorum.wire.long_txn import BYTES_AT_ONCE
 VERSION = 2
 
 HIDDEN: Final = "/zookeeper/"
-"""Peers change on their own what lies below, so none of it counts."""
+"""Nodes under this prefix are excluded from the digest, because peers modify them outside transactions."""
 
 SUMMED_FROM: Final = 16 << 10
-"""Data from this length on is summed up when it comes: a digest over many such nodes would take long."""
+"""Data of this length or more is checksummed on arrival: deferring it for many such nodes would make the digest slow.
+"""
 
 _SIGN: Final = 1 << 31
 _NO_VERSIONS_NOR_OWNER: Final = bytes(20)
 
 
 def signed(digest: int) -> int:
-    """The same 32 bits as a signed number."""
+    """Reinterpret a 32-bit checksum as a signed integer."""
     return digest if digest < _SIGN else digest - 2 * _SIGN
 
 
 def new_digest(path: str, data: bytes | None, zxid: int, time_ms: int) -> int:
-    """Checksum of a node that is created now and has no owner."""
+    """Return the checksum of a newly created node that has no owner."""
     if path.startswith(HIDDEN):
         return 0
     out = BytesWriter()
@@ -70,7 +71,7 @@ def node_digest(path: str, node: Node) -> int:
         checksum = checksum_of(path, record)
         start = tail[:16]
     if not node.cversion and not node.owner and node.children is None:
-        # A plain leaf, the most frequent node by far: what clients see is what is stored.
+        # Fast path for a plain leaf, by far the most frequent node: the client stat equals the stored stat.
         return crc32(start + tail[-8:] + tail[-52:-16], checksum)
     out = BytesWriter()
     out.write(start)
@@ -84,7 +85,7 @@ def node_digest(path: str, node: Node) -> int:
 
 
 def kept_apart(path: str, data: bytes, stat: bytes, checksum: int) -> DataAndStat:
-    """A record for long data; ``checksum`` is that of path and data, or −1."""
+    """Build the record for large data; ``checksum`` is the checksum of path and data, or −1 if unknown."""
     record = DataAndStat(data, stat, checksum)
     if len(data) >= SUMMED_FROM:
         checksum_of(path, record)
@@ -92,14 +93,14 @@ def kept_apart(path: str, data: bytes, stat: bytes, checksum: int) -> DataAndSta
 
 
 def checksum_of(path: str, record: DataAndStat) -> int:
-    """What path and long data come to."""
+    """Return the checksum of a path and its large data, caching it in ``record``."""
     if record.checksum < 0:
         record.checksum = crc32(record.data, _path_checksum(path))
     return record.checksum
 
 
 def checksum_slowly(path: str, data: bytes) -> Generator[None, None, int]:
-    """The same, a few milliseconds at a time."""
+    """Compute the checksum of a path and its data, yielding every few milliseconds."""
     checksum = _path_checksum(path)
     rest = memoryview(data)
     for at in range(0, len(data), BYTES_AT_ONCE):

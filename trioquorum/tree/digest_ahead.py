@@ -1,19 +1,19 @@
-"""The digest that the tree will have once everything proposed is applied (disk-format §7).
+"""Predicts the digest that the tree will have once all outstanding proposals are applied (disk-format §7).
 
-All replicas apply the same transactions and must have the same tree. To notice when one does not, the leader adds the
-digest of the tree to some transactions, and each replica compares it with its own after it has applied them
-(``DigestCheck`` in ``storage/applier.py``).
+All replicas apply the same transactions and must have the same tree. To detect divergence, the leader attaches the tree
+digest to some transactions, and each replica compares it with its own after applying them (``DigestCheck`` in
+``storage/applier.py``).
 
-The leader has to know that digest when it proposes, before its own tree has the change. Waiting for the commit would be
-simpler, but by then the transaction is on every disk. So ``digest_behind`` follows the transactions that are proposed
-and not applied, as ``tree/apply.py`` will, on those nodes and fields alone that a digest is made of. The tree's digest
-is a sum over its nodes, so only changed nodes have to be looked at.
+The leader needs that digest when it proposes, before its own tree has the change. Waiting for the commit would be
+simpler, but by then the transaction is on every disk. So ``digest_behind`` simulates the outstanding transactions as
+``tree/apply.py`` will apply them, restricted to the nodes and fields that enter the digest. The digest is a sum over
+nodes, so only changed nodes matter.
 
-``DigestStamps`` in ``pipeline/leader.py`` calls it, for few transactions while many are on their way: each call follows
-all of them. If ``can_be_followed`` says that it would take long, there is no digest this time; none is ever required.
+``DigestStamps`` in ``pipeline/leader.py`` calls it, and does so rarely while many proposals are in flight, because each
+call simulates all of them. If ``can_be_followed`` reports that this would be slow, the digest is omitted; it is always
+optional.
 
-What ``tree/apply.py`` does to a stat, ``_Future`` has to do too. If they differ, every replica reports a difference
-that is none.
+``_Future`` must update a stat exactly as ``tree/apply.py`` does. Otherwise every replica reports a false mismatch.
 """
 
 from collections.abc import Iterable
@@ -46,9 +46,9 @@ from trioquorum.wire.txn import (
 
 
 def can_be_followed(tree: DataTree, txns: Iterable[Txn]) -> bool:
-    """Whether ``digest_behind`` takes less than a few milliseconds.
+    """Return whether ``digest_behind`` would take at most a few milliseconds.
 
-    It takes longer for thousands of parts, for much data, and when a session with thousands of ephemerals ends.
+    It takes longer for thousands of operations, for large data, and for closing a session with thousands of ephemerals.
     """
     data_bytes = 0
     for txn in txns:
@@ -64,7 +64,7 @@ def can_be_followed(tree: DataTree, txns: Iterable[Txn]) -> bool:
 
 
 def digest_behind(tree: DataTree, txns: Iterable[Txn]) -> int:
-    """The tree's digest after ``txns``: all that is proposed and not applied, in order."""
+    """Return the tree's digest after ``txns``, which must be all outstanding proposals, in order."""
     future = _Future(tree)
     for txn in txns:
         future.follow(txn.header, txn.record)
@@ -72,7 +72,7 @@ def digest_behind(tree: DataTree, txns: Iterable[Txn]) -> int:
 
 
 class _Node(msgspec.Struct, gc=False):
-    """A node as it will be: what its digest is made of."""
+    """The predicted values of the node fields that enter the digest."""
 
     data: bytes | DataAndStat | None
     czxid: int
@@ -86,7 +86,7 @@ class _Node(msgspec.Struct, gc=False):
     owner: int
 
     def digest(self, path: str) -> int:
-        """Its part in the tree's."""
+        """Return this node's checksum."""
         out = BytesWriter()
         checksum = 0
         if isinstance(self.data, DataAndStat):
@@ -108,12 +108,12 @@ class _Node(msgspec.Struct, gc=False):
 
 
 def _kept(data: bytes | None) -> bytes | DataAndStat | None:
-    """As the tree will have it."""
+    """Return ``data`` in the representation that the tree will store."""
     return DataAndStat(data, b"") if data and len(data) > INLINE_MAX else data
 
 
 class _Future:
-    """The nodes that change, None where one goes; ``rest`` is the digest of all others."""
+    """An overlay of changed nodes (None if deleted) on the tree; ``rest`` is the digest of all unchanged nodes."""
 
     __slots__ = ("nodes", "rest", "tree")
 
@@ -170,13 +170,13 @@ class _Future:
             self._node(parent_path).pzxid = zxid
 
     def _ephemerals_of(self, session: int) -> list[str]:
-        """What a closeSession removes that lists nothing: it had nothing to remove, or too much for a transaction."""
+        """Return the ephemerals deleted by a closeSession that lists no paths (it had none, or too many to list)."""
         nodes = self.nodes
         old = [path for path in self.tree.ephemerals.get(session, ()) if path not in nodes]
         return old + [path for path, node in nodes.items() if node is not None and node.owner == session]
 
     def _node(self, path: str) -> _Node:
-        """A node that is there; at first as the tree has it."""
+        """Return the overlay entry of an existing node, copying it from the tree on first use."""
         node = self.nodes.get(path)
         if node is not None:
             return node

@@ -1,6 +1,6 @@
-"""Paths: which are valid (client-protocol §13), and sets of them that can grow very large.
+"""Path validation (client-protocol §13), and sets of paths that scale to millions of entries.
 
-A path is text that starts with ``/``; the root is ``/``.
+A path is a string that starts with ``/``; the root is ``/``.
 """
 
 import re
@@ -27,35 +27,35 @@ def validate_path(path: Text) -> bool:
     if path is None or not path.startswith("/"):
         return False
     if path.isascii() and path.isprintable() and not ("//" in path or "/." in path or path.endswith("/")):
-        return True  # Nearly every path, for a fraction of what the search below costs.
+        return True  # Fast path for nearly all paths, much cheaper than the regular expression below.
     return path == ROOT or _ILLEGAL.search(path) is None
 
 
 def roughly_valid(path: Text) -> bool:
-    """What every write checks before it looks at the tree (§8.2): there is a ``/`` and no NUL."""
+    """The check that every write makes before it looks at the tree (§8.2): the path has a ``/`` and no NUL."""
     return path is not None and "/" in path and "\0" not in path
 
 
 def parent_of(path: str) -> str:
-    """The path in front of the last ``/``; ``/`` for the root's children and for the root itself."""
+    """Return the parent path; ``/`` for the root's children and for the root itself."""
     return path[: path.rfind("/")] or ROOT
 
 
 def sequence_suffix(cversion: int) -> str:
-    """What a sequential create appends: the parent's stored cversion, ten digits wide, a sign in front (§14)."""
+    """Format the suffix of a sequential node: the parent's stored cversion, zero-padded to ten characters (§14)."""
     return f"{cversion:010d}" if cversion >= 0 else f"-{-cversion:09d}"
 
 
-# Sets of paths that may become very large: in parts, so that walking or emptying one can pause between them.
+# Large sets of paths are sharded, so that iterating or emptying one can yield between shards.
 
 FEW_MAX: Final = 4096
-"""This many paths are copied, sorted or given up in a millisecond or two: a plain set is enough for them."""
+"""A plain set is used up to this size: copying, sorting or freeing this many paths takes a millisecond or two."""
 
 _PARTS: Final = 512
 
 
 class ManyPaths:
-    """A set of paths, by their hashes in parts."""
+    """A set of paths, sharded by hash."""
 
     __slots__ = ("_count", "_parts")
 
@@ -69,17 +69,17 @@ class ManyPaths:
         return self._count
 
     def add(self, path: str) -> None:
-        """Add a path that is not there."""
+        """Add a path, which must not be in the set."""
         self._parts[hash(path) % _PARTS].add(path)
         self._count += 1
 
     def discard(self, path: str) -> None:
-        """Remove a path that is there."""
+        """Remove a path, which must be in the set."""
         self._parts[hash(path) % _PARTS].remove(path)
         self._count -= 1
 
     def pop(self) -> str:
-        """Remove some path, of which there must be one; nothing may be added or discarded afterwards."""
+        """Remove and return any path of a non-empty set. ``add`` and ``discard`` must not be called afterwards."""
         parts = self._parts
         while not parts[-1]:
             parts.pop()
@@ -87,7 +87,7 @@ class ManyPaths:
         return parts[-1].pop()
 
     def walk(self) -> Iterator[str]:
-        """Every path that stays there meanwhile."""
+        """Yield every path that stays in the set during the iteration."""
         for part in self._parts:
             yield from sorted(part)
 
@@ -96,7 +96,7 @@ PathSet = set[str] | ManyPaths
 
 
 def sorted_slowly(paths: Iterable[str]) -> Iterator[str | None]:
-    """Every path in order, and ``None`` wherever a millisecond or two went by without one."""
+    """Yield the paths in sorted order, with a ``None`` after every millisecond or two of sorting."""
     rest = list(paths)
     parts: list[list[str]] = []
     while len(rest) > FEW_MAX:
@@ -107,11 +107,11 @@ def sorted_slowly(paths: Iterable[str]) -> Iterator[str | None]:
 
 
 def with_path(paths: PathSet, path: str) -> PathSet:
-    """``paths`` with one that is not there; the set to go on with."""
+    """Add a new path to ``paths`` and return the set to use from now on, which is sharded once it is large."""
     paths.add(path)
     return ManyPaths(paths) if isinstance(paths, set) and len(paths) > FEW_MAX else paths
 
 
 def walked(paths: PathSet) -> Iterator[str]:
-    """Every path that stays there, in order as long as there are few, while others come and go."""
+    """Iterate over a set that may change concurrently; the paths are sorted as long as the set is small."""
     return iter(sorted(paths)) if isinstance(paths, set) else paths.walk()

@@ -1,23 +1,23 @@
-"""From a client's write to a transaction: all checks, in the order of the requests (client-protocol §8).
+"""Validates client writes and turns them into transactions (client-protocol §8). ZooKeeper: PrepRequestProcessor.
 
-Only the leader decides whether a write succeeds, and it decides before the write is replicated. What it proposes is the
-result, such as "``/a`` gets this data and version 7", and no longer the request. So every replica applies it without a
-check, and all come to the same tree.
+Only the leader decides whether a write succeeds, and it decides before the write is replicated. It proposes the result,
+such as "``/a`` gets this data and version 7", not the request. So every replica applies it without checks, and all
+reach the same tree.
 
-A check against the tree alone would be wrong. Hundreds of transactions may be proposed and not applied yet: two creates
-of one path would both succeed. So ``PendingChanges`` keeps, for each path that is about to change, how it will look,
-and a lookup sees that before the tree. An entry goes when the tree has it (``applied``).
+Checking against the tree alone would be wrong. Hundreds of transactions may be proposed but not yet applied: two
+creates of one path would both succeed. So ``PendingChanges`` records the future state of each path with an outstanding
+change, and lookups consult it before the tree. An entry is dropped once the tree has the change (``applied``).
 
-A write that fails is a transaction too, of type error: it gets a zxid, changes nothing, and its client is answered in
-its place in the order. ``PendingChanges.roll_back`` takes back what the request had recorded until then.
+A failed write also becomes a transaction, of type error: it gets a zxid, changes nothing, and is answered in request
+order. ``PendingChanges.roll_back`` undoes the changes that the request had recorded.
 
-``pipeline/leader.py`` has one ``Prep`` per term, and calls ``prepare`` for each write; for those that take long
-``prepare_slowly``, which gives way to others every few milliseconds. Nothing else may be prepared in between.
+``pipeline/leader.py`` has one ``Prep`` per term and calls ``prepare`` for each write, or ``prepare_slowly`` for long
+ones, which yields every few milliseconds. No other request may be prepared in between.
 
-The order of the checks is ZooKeeper's, because the first one that fails is the error that the client sees.
+The checks run in ZooKeeper's order, because the first one that fails determines the error that the client sees.
 
-In this file: how nodes will look (``PendingChanges``), the request, one function for each write on nodes, and at the
-end ``Prep``, which chooses among them, with multi and the writes that are not about nodes.
+This file contains ``PendingChanges``, the request type, one function for each node operation, and ``Prep``, which
+dispatches to them and handles multi, session and reconfig requests.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -78,17 +78,17 @@ from trioquorum.wire.txn import (
     TxnHeader,
 )
 
-# How nodes will look when everything proposed so far is applied (client-protocol §8.1)
+# The state of nodes after all outstanding proposals are applied (client-protocol §8.1)
 
 FORGOTTEN_AT_ONCE: Final = 4000
-"""How many changes that were applied are forgotten in a few milliseconds."""
+"""Number of applied changes discarded per call, which takes a few milliseconds."""
 
 
 class Change(msgspec.Struct, gc=False):
-    """A node as a later request must see it. Never modified: a further change is a new one.
+    """The immutable state of a node as later requests must see it. ZooKeeper: ChangeRecord.
 
-    ``version``, ``aversion``, ``cversion`` and ``owner`` are stored values, ``children`` is their number,
-    ``data_bytes`` the length of the data. A node that will be deleted has ``exists`` unset and keeps its owner.
+    ``version``, ``aversion``, ``cversion`` and ``owner`` are stored values, ``children`` is the number of children, and
+    ``data_bytes`` the length of the data. A node that will be deleted has ``exists`` false and keeps its owner.
     """
 
     version: int
@@ -102,7 +102,7 @@ class Change(msgspec.Struct, gc=False):
 
 
 class _Step(msgspec.Struct, gc=False):
-    """One change in order: of the transaction ``zxid``, or yet of none; ``before`` is put back if the request fails."""
+    """An undo-log entry: a change by transaction ``zxid`` (0 until proposed), and the state to restore on failure."""
 
     path: str
     change: Change
@@ -111,7 +111,7 @@ class _Step(msgspec.Struct, gc=False):
 
 
 class PendingChanges:
-    """The newest change of each path on top of the tree: of what is proposed, and of the request at hand."""
+    """An overlay on the tree with the latest change of each path, from outstanding proposals and the current request."""
 
     __slots__ = ("_applied", "_changes", "_ephemerals", "_proposed", "_steps", "_tree")
 
@@ -119,12 +119,12 @@ class PendingChanges:
         self._tree = tree
         self._changes: dict[str, Change] = {}
         self._steps: list[_Step] = []
-        self._proposed = 0  # how many steps are proposed; those after them are of the request at hand
+        self._proposed = 0  # number of proposed steps; later steps belong to the current request
         self._ephemerals: dict[int, set[str]] = {}
-        self._applied = 0  # up to here while a request was at hand
+        self._applied = 0  # zxid that was applied while a request was being prepared
 
     def find(self, path: str) -> Change | None:
-        """The node at ``path``, if there will be one."""
+        """Return the future state of the node at ``path``, or None if it will not exist."""
         change = self._changes.get(path)
         if change is not None:
             return change if change.exists else None
@@ -148,17 +148,17 @@ class PendingChanges:
         return change
 
     def proposed(self, path: str) -> bool:
-        """Whether a change of this node, or of its child list, waits to be applied."""
+        """Whether a change of this node, or of its child list, is outstanding."""
         return path in self._changes
 
     def record(self, path: str, change: Change) -> None:
-        """The request at hand changes this node."""
+        """Record a change that the current request makes to this node."""
         changes = self._changes
         self._steps.append(_Step(path, change, changes.get(path)))
         changes[path] = change
 
     def mark_proposed(self, zxid: int) -> None:
-        """The request at hand is proposed as ``zxid``."""
+        """Assign ``zxid`` to the changes of the current request, which has been proposed."""
         steps = self._steps
         for at in range(self._proposed, len(steps)):
             step = steps[at]
@@ -171,7 +171,7 @@ class PendingChanges:
         self._proposed = len(steps)
 
     def roll_back(self) -> None:
-        """The request at hand failed: it never changed anything."""
+        """Undo all changes of the current request, which has failed."""
         steps = self._steps
         while len(steps) > self._proposed:
             step = steps.pop()
@@ -181,13 +181,13 @@ class PendingChanges:
                 self._changes[step.path] = step.before
 
     def applied(self, zxid: int) -> None:
-        """The tree now holds everything up to ``zxid``.
+        """Discard the changes up to ``zxid``, which the tree now contains.
 
-        Of thousands of changes some stay until the next call: they say what the tree says.
+        If there are thousands, some remain until the next call; that is harmless, because they agree with the tree.
         """
         steps, changes = self._steps, self._changes
         if len(steps) > self._proposed:
-            self._applied = zxid  # The request at hand may fail yet, and bring back what was before it.
+            self._applied = zxid  # Defer: the current request may still fail and restore the earlier changes.
             return
         count, most = 0, max(FORGOTTEN_AT_ONCE, len(steps) // 8)
         for step in steps:
@@ -210,22 +210,22 @@ class PendingChanges:
                 del self._ephemerals[session]
 
     def clear(self) -> None:
-        """Nothing is proposed any more."""
+        """Discard all pending changes."""
         self._changes.clear()
         self._steps.clear()
         self._proposed = self._applied = 0
         self._ephemerals.clear()
 
     def catch_up(self) -> None:
-        """There is no request at hand any more: go on with what was applied meanwhile."""
+        """Run the clean-up that ``applied`` deferred while a request was being prepared."""
         zxid, self._applied = self._applied, 0
         if zxid:
             self.applied(zxid)
 
     def ephemerals_of(self, session: int) -> Iterator[str | None]:
-        """The ephemerals this session will own, sorted; ``None`` now and then where there are thousands.
+        """Yield the ephemerals that this session will own, sorted, with an occasional ``None`` if there are thousands.
 
-        What is proposed may be applied meanwhile, and nothing else may be proposed.
+        During the iteration outstanding proposals may be applied, but nothing else may be proposed.
         """
         paths = self._tree.ephemerals.get(session, set()) | self._ephemerals.get(session, set())
         nodes, changes = self._tree.nodes, self._changes
@@ -244,14 +244,14 @@ class PendingChanges:
 # The request
 
 LOCAL_OWNER: Final[object] = "this peer"
-"""The owner of requests that the leader makes itself: expiry and clean-up."""
+"""The owner of requests that the leader issues itself: session expiry and container clean-up."""
 
 
 class WriteRequest(msgspec.Struct, gc=False):
-    """What a client asks for.
+    """A client's write request.
 
-    ``auth`` is what the client had proven to be when it sent the request; ``owner`` is the peer that holds its
-    session, compared by ``==`` only.
+    ``auth`` holds the client's identities at the time of the request; ``owner`` is the peer that holds its session,
+    compared by ``==`` only.
     """
 
     session: int
@@ -263,18 +263,18 @@ class WriteRequest(msgspec.Struct, gc=False):
 
 
 AT_ONCE: Final = 500
-"""How many parts of a write are checked in one go: a few milliseconds."""
+"""Number of operations of a write that are checked per slice, which takes a few milliseconds."""
 
 
 class ExcessSink(Protocol):
     """Called for a write that exceeds a quota."""
 
     def __call__(self, excess: Excess, *, refused: bool) -> None:
-        """``refused``: because of that it fails."""
+        """Report an exceeded quota; ``refused`` is true if the write fails because of it."""
 
 
 class WriteChecks:
-    """What the checks of any write look at: the tree and the pending changes, sessions, and what is allowed."""
+    """The state that write validation reads: the tree, the pending changes, the sessions and the options."""
 
     __slots__ = ("on_excess", "options", "pending", "sessions", "tree")
 
@@ -307,7 +307,7 @@ _SEQUENTIAL_FLAGS: Final = frozenset(
 _PLAIN_FLAGS: Final = _FLAGS - _TTL_FLAGS - {CreateFlag.CONTAINER}
 _NO_TTL: Final = -1
 
-# A member of an enumeration takes three times as long to find as a constant.
+# Plain ints: looking up an enum member takes three times as long.
 _CREATE: Final = int(Op.CREATE)
 _CREATE2: Final = int(Op.CREATE2)
 _MAY_CREATE: Final = int(Perm.CREATE)
@@ -341,10 +341,10 @@ def next_version(current: int, expected: int) -> int:
 
 
 def check_create_mode(op: int, flags: int, ttl_ms: int, *, extended_types: bool) -> None:
-    """Flags and TTL of a create, checked before anything else.
+    """Validate the flags and TTL of a create; this precedes all other checks.
 
-    Opcode and flags must agree (trap 16): ZooKeeper lets createTTL with plain flags through and then cannot apply it.
-    But create and create2 with the flags of a container make a plain node, as there: aiozk asks so for every parent.
+    Opcode and flags must agree (trap 16): ZooKeeper accepts createTTL with plain flags and then cannot apply it. But
+    create and create2 with container flags make a plain node, as in ZooKeeper: aiozk creates every parent that way.
 
     Raises:
         RequestFailed: BADARGUMENTS or UNIMPLEMENTED.
@@ -361,10 +361,10 @@ def check_create_mode(op: int, flags: int, ttl_ms: int, *, extended_types: bool)
 
 
 def check_quota(checks: WriteChecks, path: str, nodes: int, size: int) -> None:
-    """Whether the additional nodes and bytes exceed a quota at ``path``; the operator is notified in any case.
+    """Check whether the additional nodes and bytes exceed a quota at ``path``, and report every exceeded limit.
 
     Raises:
-        RequestFailed: QUOTAEXCEEDED, if a hard limit is to be kept.
+        RequestFailed: QUOTAEXCEEDED, if a hard limit is exceeded and quotas are enforced.
     """
     for excess in excesses(checks.tree.nodes, checks.tree.quotas, path, nodes, size):
         refused = excess.hard and checks.options.enforces_quotas
@@ -376,7 +376,7 @@ def check_quota(checks: WriteChecks, path: str, nodes: int, size: int) -> None:
 def create(
     checks: WriteChecks, request: WriteRequest, op: int, body: CreateRequest | CreateTtlRequest
 ) -> CreateTxn | CreateContainerTxn | CreateTtlTxn:
-    """create, create2, createContainer and createTTL."""
+    """Prepare a create, create2, createContainer or createTTL."""
     flags, data = body.flags, body.data
     ttl_ms = body.ttl if type(body) is CreateTtlRequest else _NO_TTL
     if (flags and flags not in _PLAIN_FLAGS) or op not in (_CREATE, _CREATE2):
@@ -422,7 +422,7 @@ def create(
 
 
 def delete(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersionRequest) -> DeleteTxn:
-    """delete. The permission is the parent's."""
+    """Prepare a delete, which requires the DELETE permission on the parent."""
     del op
     checks.sessions.check(request.session, request.owner)
     path = known_path(body.path)
@@ -439,7 +439,7 @@ def delete(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersio
 
 
 def delete_container(checks: WriteChecks, asked: str | None) -> DeleteTxn:
-    """deleteContainer, which only the leader's own clean-up may ask for; it does so again if anything is in its way."""
+    """Prepare a deleteContainer. Only the leader's container sweeper may issue it, and retries after a conflict."""
     path = known_path(asked)
     if path in SPECIAL:
         raise RequestFailed(Code.BADARGUMENTS)
@@ -453,7 +453,7 @@ def delete_container(checks: WriteChecks, asked: str | None) -> DeleteTxn:
 
 
 def set_data(checks: WriteChecks, request: WriteRequest, op: int, body: SetDataRequest) -> SetDataTxn:
-    """setData."""
+    """Prepare a setData."""
     del op
     checks.sessions.check(request.session, request.owner)
     path, node = _valid_node(checks.pending, body.path)
@@ -469,7 +469,7 @@ def set_data(checks: WriteChecks, request: WriteRequest, op: int, body: SetDataR
 
 
 def set_acl(checks: WriteChecks, request: WriteRequest, op: int, body: SetAclRequest) -> SetAclTxn:
-    """setACL."""
+    """Prepare a setACL."""
     del op
     checks.sessions.check(request.session, request.owner)
     path = _full_path(body.path)
@@ -483,7 +483,7 @@ def set_acl(checks: WriteChecks, request: WriteRequest, op: int, body: SetAclReq
 
 
 def check(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersionRequest) -> CheckVersionTxn:
-    """check, inside a multi."""
+    """Prepare a version check inside a multi."""
     del op
     checks.sessions.check(request.session, request.owner)
     path, node = _valid_node(checks.pending, body.path)
@@ -492,7 +492,7 @@ def check(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersion
 
 
 def remove(pending: PendingChanges, path: str, node: Change) -> None:
-    """This node goes, and its parent has a child less."""
+    """Record the deletion of a node and decrement its parent's child count."""
     parent_path = parent_of(path)
     parent = pending.get(parent_path)
     pending.record(parent_path, _with_children(parent, -1, parent.cversion))
@@ -500,9 +500,9 @@ def remove(pending: PendingChanges, path: str, node: Change) -> None:
 
 
 def remove_ephemerals(pending: PendingChanges, session: int, zxid: int) -> Iterator[list[str]]:
-    """As ``remove`` for each of a session's ephemerals; yields a few of their paths at a time, in order.
+    """Record the deletion of all ephemerals of a session, yielding their paths in sorted batches.
 
-    This cannot fail, so what is yielded is proposed as ``zxid``.
+    This cannot fail, so every yielded batch is already marked as proposed under ``zxid``.
     """
     gone = Change(0, 0, 0, 0, (), session, 0, exists=False)
     lost: dict[str, int] = {}
@@ -533,7 +533,7 @@ def _with_children(node: Change, more: int, cversion: int) -> Change:
 
 
 def _valid_node(pending: PendingChanges, path: str | None) -> tuple[str, Change]:
-    """Path and node; a path that has a node is valid, so the rules are only looked up to choose the error."""
+    """Return the path and its node. An existing path is valid, so validation is only needed to choose the error."""
     node = None if path is None else pending.find(path)
     if path is None or node is None:
         _full_path(path)
@@ -547,28 +547,28 @@ def _full_path(path: str | None) -> str:
     return path
 
 
-# All writes
+# Dispatch, multi, sessions and reconfig
 
 _SET_DATA: Final = int(Op.SET_DATA)
 
 
 class MembershipView(Protocol):
-    """What the checks need of the ensemble."""
+    """The ensemble membership, as far as preparing a reconfig needs it."""
 
     def next_config(self, request: ReconfigRequest, zxid: int) -> bytes:
-        """The text of the configuration that ``request`` asks for, with this version, or RequestFailed."""
+        """Return the configuration text that results from ``request``, with version ``zxid``, or raise RequestFailed."""
 
 
 def _ignore_excess(excess: Excess, *, refused: bool) -> None:
-    """Report nothing."""
+    """Default callback for an exceeded quota: do nothing."""
 
 
 def _unread(session: int) -> None:
-    """Report nothing."""
+    """Default callback for an oversized transaction: do nothing."""
 
 
 class Prep:
-    """Turns requests into transactions, one at a time, and remembers what they will change."""
+    """Turns requests into transactions, one at a time, and tracks their pending changes."""
 
     __slots__ = ("checks", "members", "on_too_long", "zxid")
 
@@ -581,9 +581,9 @@ class Prep:
         on_excess: ExcessSink = _ignore_excess,
         on_too_long: Callable[[int], None] = _unread,
     ) -> None:
-        """Without ``members`` nothing is reconfigured here; ``on_excess`` is called for quotas that are exceeded.
+        """Without ``members``, reconfig is disabled. ``on_excess`` is called for exceeded quotas.
 
-        ``on_too_long`` gets the session whose request would become more than ``txn_bytes_max``.
+        ``on_too_long`` is called with the session whose transaction would exceed ``txn_bytes_max``.
         """
         self.checks = WriteChecks(tree, sessions, options, on_excess)
         self.on_too_long = on_too_long
@@ -591,12 +591,12 @@ class Prep:
         self.zxid = 0
 
     def prepare(self, request: WriteRequest, zxid: int, time_ms: int) -> Txn:
-        """The transaction of this request; an error transaction if it fails. A client's mistake never raises."""
+        """Return the transaction for a request, or an error transaction if it fails. Client errors never raise."""
         kind = request.op
         checks = self.checks
         record: Record
         try:
-            if kind == _SET_DATA:  # The two most frequent ones are called without a look into the table.
+            if kind == _SET_DATA:  # Fast path: the two most frequent types skip the table lookup.
                 record = set_data(checks, request, kind, decode_set_data(request.body))
             elif kind == _CREATE:
                 record = create(checks, request, kind, decode_create(request.body))
@@ -614,14 +614,14 @@ class Prep:
         return Txn(TxnHeader(request.session, request.cxid, zxid, time_ms, kind), record)
 
     def prepare_slowly(self, request: WriteRequest, zxid: int, time_ms: int) -> Iterator[Txn | None]:
-        """The same for a multi, a closeSession and requests with much data, which is encoded, too.
+        """Prepare a multi, a closeSession or a request with large data in slices, and encode it if it is long.
 
-        ``None`` after a few milliseconds each, the transaction at last. Nothing else may be prepared meanwhile; what
-        was proposed before may be applied.
+        Yields ``None`` every few milliseconds and finally the transaction. No other request may be prepared meanwhile;
+        earlier proposals may be applied.
         """
         kind = request.op
         if kind not in _IN_SLICES:
-            yield None  # To take the request took its time.
+            yield None  # Receiving the large request has already used up a slice.
             txn = self.prepare(request, zxid, time_ms)
             yield None
         else:
@@ -641,25 +641,25 @@ class Prep:
         yield txn
 
     def _refusal(self, request: WriteRequest, failure: Exception) -> ErrorTxn:
-        """What becomes of a request that fails."""
+        """Roll back a failed request and return its error transaction."""
         self.checks.pending.roll_back()
         if isinstance(failure, RequestTooLong):
             self.on_too_long(request.session)
         return ErrorTxn(failure.code if isinstance(failure, RequestFailed) else Code.MARSHALLINGERROR)
 
     def applied(self, zxid: int) -> None:
-        """The tree holds everything up to ``zxid``."""
+        """Discard the pending changes up to ``zxid``, which the tree now contains."""
         self.checks.pending.applied(zxid)
 
     def clear(self) -> None:
-        """Forget everything that is proposed: the role ended."""
+        """Discard all pending changes when the role ends."""
         self.checks.pending.clear()
 
 
 def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | None]:
-    """All parts, or an error for each: 0 before the part that failed, its code, then RUNTIMEINCONSISTENCY (§7).
+    """Prepare a multi. On failure the codes are 0 before the failed operation, then its own, then RUNTIMEINCONSISTENCY.
 
-    A session that moved fails the request as a whole, because its connection is to be closed.
+    See client-protocol §7. SESSIONMOVED fails the request as a whole, because the connection must be closed.
     """
     checks = prep.checks
     parts: list[tuple[int, Record]] = []
@@ -673,7 +673,8 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
         if done and len(done) % AT_ONCE == 0:
             yield None
         if size > checks.options.txn_bytes_max:
-            # ACLs by identity can make a small request a huge transaction, which no log and no link would take.
+            # Expanding ``auth`` ACLs can turn a small request into a transaction too large for the log and the peer
+            # links.
             raise RequestTooLong(Code.BADARGUMENTS)
         try:
             record = _PARTS[kind](checks, request, kind, body)
@@ -710,7 +711,7 @@ def _create_session(prep: Prep, request: WriteRequest) -> CreateSessionTxn:
 
 
 def _close_session(prep: Prep, request: WriteRequest, zxid: int) -> Iterator[Record | None]:
-    """Nothing is checked: this must also succeed for a session that moved or expired."""
+    """Prepare a closeSession without checks: it must also succeed for a session that has moved or expired."""
     checks = prep.checks
     paths: list[str] = []
     checks.sessions.set_closing(request.session)
@@ -718,7 +719,7 @@ def _close_session(prep: Prep, request: WriteRequest, zxid: int) -> Iterator[Rec
         paths += removed
         if len(paths) >= AT_ONCE:
             yield None
-    # It cannot fail, so a list too long for one transaction is left out: applying it finds what the session owns.
+    # closeSession cannot fail, so a list too long for one transaction is omitted; applying it finds the ephemerals.
     fits = sum(map(len, paths)) <= checks.options.txn_bytes_max
     yield CloseSessionTxn(paths if fits else [])
 
@@ -730,7 +731,7 @@ def _delete_container(prep: Prep, request: WriteRequest) -> Record:
 
 
 def _reconfig(prep: Prep, request: WriteRequest) -> Record:
-    """A transaction on the config node; a client that may write there may reconfigure (client-protocol §16)."""
+    """Prepare a reconfig as a setData on the config node, which requires WRITE permission (client-protocol §16)."""
     if prep.members is None:
         raise RequestFailed(Code.RECONFIGDISABLED)
     pending = prep.checks.pending
@@ -739,7 +740,7 @@ def _reconfig(prep: Prep, request: WriteRequest) -> Record:
     try:
         text = prep.members.next_config(ReconfigRequest.decode(request.body), prep.zxid)
     except MemberIdTooLarge:
-        # ZooKeeper has no such bound, so it would ask for the permission next.
+        # ZooKeeper has no limit on ids and would check the permission next, so NOAUTH takes precedence.
         check_acl(node.acl, Perm.WRITE, request.auth)
         raise
     check_acl(node.acl, Perm.WRITE, request.auth)
@@ -748,7 +749,7 @@ def _reconfig(prep: Prep, request: WriteRequest) -> Record:
 
 
 def _refuse_moved(prep: Prep, request: WriteRequest) -> Record:
-    """A follower says that the client of one of its observers has moved to another one."""
+    """Fail a request that a follower flagged because the session has moved between its observers."""
     del prep, request
     raise RequestFailed(Code.SESSIONMOVED)
 

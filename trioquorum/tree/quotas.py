@@ -1,11 +1,12 @@
-"""Quotas (client-protocol §15): how many nodes and bytes a subtree has, and how many it may have.
+"""Quotas (client-protocol §15): usage and limits of nodes and bytes per subtree. ZooKeeper: Quotas, StatsTrack.
 
 A quota on ``/a`` is the node ``/zookeeper/quota/a/zookeeper_limits``. The usage of ``/a``, itself included, is in its
-sibling ``zookeeper_stats``. Of several quotas above a node only the nearest counts it. There is none on the root.
+sibling ``zookeeper_stats``. If several ancestors of a node have quotas, only the nearest counts it. The root cannot
+have a quota.
 
-Usage is not replicated. Each peer keeps it up to date outside any transaction: the tree calls ``created``, ``removed``
-and ``resized``. The numbers in a fuzzy snapshot need not match its nodes, so ``load`` counts again. Counting on demand
-would be simpler, but would walk the subtree for every write.
+Usage is not replicated. Each peer maintains it outside any transaction: the tree calls ``created``, ``removed`` and
+``resized``. The numbers in a fuzzy snapshot need not match its nodes, so ``load`` recounts. Counting on demand would be
+simpler, but would walk the subtree for every write.
 
 The leader calls ``excesses`` before it proposes a write. Applying never checks a quota: a committed write must not
 fail.
@@ -37,7 +38,7 @@ _INT = Struct(">i")
 
 
 class Excess(NamedTuple):
-    """A write goes beyond a quota. ``kind`` is count or bytes, ``found`` what it would come to."""
+    """A quota violation by a write. ``kind`` is count or bytes; ``found`` is the usage that would result."""
 
     path: str
     kind: str
@@ -47,14 +48,14 @@ class Excess(NamedTuple):
 
 
 class Counted(NamedTuple):
-    """Nodes, and the bytes of their data."""
+    """The usage of a subtree: the number of nodes and the bytes of their data."""
 
     nodes: int
     size_bytes: int
 
 
 def parse(data: bytes | None) -> dict[str, int]:
-    """The numbers in the text of limits or stats; whatever is no number is −1, as what is missing."""
+    """Parse the data of a limits or stats node. An invalid number becomes −1, like a missing one."""
     found = {}
     for pair in _PAIRS.split((data or b"").decode("utf-8", "replace")):
         key, *values = pair.split("=")
@@ -65,7 +66,7 @@ def parse(data: bytes | None) -> dict[str, int]:
 
 
 def render(numbers: Mapping[str, int]) -> bytes:
-    """The text of these numbers, as ZooKeeper writes it: after the extra ``=`` stands what its old versions ignore."""
+    """Format limits or stats as ZooKeeper does; its old versions ignore the part after the extra ``=``."""
     text = f"{COUNT}={numbers.get(COUNT, NO_LIMIT)},{BYTES}={numbers.get(BYTES, NO_LIMIT)}"
     more = sorted(numbers.keys() - {COUNT, BYTES})
     if more:
@@ -74,7 +75,7 @@ def render(numbers: Mapping[str, int]) -> bytes:
 
 
 def nearest(quotas: Collection[str], path: str) -> str | None:
-    """The path with a quota that counts ``path``: itself or the closest one above it."""
+    """Return the path whose quota covers ``path``: itself or the nearest ancestor with a quota, else None."""
     while path != ROOT:
         if path in quotas:
             return path
@@ -86,7 +87,7 @@ def nearest(quotas: Collection[str], path: str) -> str | None:
 
 
 def created(nodes: NodeTable, quotas: set[str], path: str, size: int, counted: Counted | None = None) -> None:
-    """A node of ``size`` bytes was created. ``counted``: the usage below a new quota, if it was counted."""
+    """Account for a created node of ``size`` bytes. ``counted`` is the precomputed usage below a new quota, if any."""
     name = path[path.rfind("/") + 1 :]
     if name in QUOTA_NODES and (subject := _subject(path)):
         if name == LIMITS:
@@ -97,19 +98,19 @@ def created(nodes: NodeTable, quotas: set[str], path: str, size: int, counted: C
 
 
 def removed(nodes: NodeTable, quotas: set[str], path: str, size: int) -> None:
-    """A node of ``size`` bytes was deleted."""
+    """Account for a deleted node of ``size`` bytes."""
     if path.endswith(f"/{LIMITS}"):
         quotas.discard(_subject(path))
     _adjust(nodes, quotas, path, -1, -size)
 
 
 def resized(nodes: NodeTable, quotas: set[str], path: str, more: int) -> None:
-    """A node has grown by ``more`` bytes."""
+    """Account for a node whose data has grown by ``more`` bytes."""
     _adjust(nodes, quotas, path, 0, more)
 
 
 def load(nodes: NodeTable, quotas: set[str]) -> None:
-    """Find the quotas of a whole tree, and count."""
+    """Find all quotas of a loaded tree and recount their usage."""
     quotas.clear()
     below = [QUOTA]
     while below:
@@ -124,7 +125,7 @@ def load(nodes: NodeTable, quotas: set[str]) -> None:
 
 
 def _subject(path: str) -> str:
-    """The path whose quota this node is part of; empty if it is none."""
+    """Return the path that a node under ``/zookeeper/quota`` applies to; empty for any other node."""
     parent = path[: path.rfind("/")]
     return parent[len(QUOTA) :] if parent.startswith(_BELOW) else ""
 
@@ -133,7 +134,7 @@ def _adjust(nodes: NodeTable, quotas: set[str], path: str, more: int, size: int)
     subject = nearest(quotas, path)
     stats_at = f"{QUOTA}{subject}/{STATS}"
     stats = None if subject is None else nodes.get(stats_at)
-    # Limits are made first; by the time there are stats all is counted again.
+    # The limits node is created first; creating the stats node triggers a recount.
     if stats is not None:
         numbers = parse(stats.data)
         numbers[COUNT] = numbers.get(COUNT, NO_LIMIT) + more
@@ -152,14 +153,14 @@ def _recount(nodes: NodeTable, subject: str, counted: Counted | None = None) -> 
 
 
 def subject_of_stats(path: str) -> str:
-    """The path whose nodes are counted in the node at ``path``; empty if none are."""
+    """Return the path whose usage the stats node at ``path`` records; empty if ``path`` is not a stats node."""
     return _subject(path) if path.startswith(_BELOW) and path.endswith(f"/{STATS}") else ""
 
 
 def count_slowly(nodes: NodeTable, subject: str, at_once: int = sys.maxsize) -> Iterator[Counted]:
-    """Count ``subject`` and all below it; yields the sums after every ``at_once`` nodes, and at the end.
+    """Count the subtree at ``subject``, yielding the running totals after every ``at_once`` nodes and at the end.
 
-    Nothing there may come or go meanwhile.
+    No node of the subtree may be created or deleted meanwhile.
     """
     count = size = 0
     below: list[Iterator[str]] = [iter((subject,) if subject in nodes else ())]
@@ -179,21 +180,21 @@ def count_slowly(nodes: NodeTable, subject: str, at_once: int = sys.maxsize) -> 
 
 
 def _rewrite(nodes: NodeTable, path: str, stats: Node, numbers: Mapping[str, int]) -> None:
-    """No transaction did this: only the length in the stat follows."""
+    """Rewrite a stats node outside any transaction; only dataLength changes in its stat."""
     text = render(numbers)
     stat = stats.stat
     stats.record = encode_buffer(text) + stat[:52] + _INT.pack(len(text)) + stat[56:]
     nodes.changed(path, stats)
 
 
-# What the leader asks before a write
+# The leader's check before a write
 
 
 def excesses(nodes: NodeTable, quotas: set[str], path: str, count: int, size: int) -> list[Excess]:
-    """Which limits ``count`` more nodes and ``size`` more bytes at ``path`` would exceed.
+    """Return the limits that ``count`` more nodes and ``size`` more bytes at ``path`` would exceed.
 
-    A hard limit takes the place of a soft one. As in ZooKeeper, only what is applied counts: writes that are under way
-    together may go beyond a limit together.
+    A hard limit overrides a soft one. As in ZooKeeper, only applied writes count, so several writes in flight may
+    together exceed a limit.
     """
     subject = nearest(quotas, path)
     limits_at, stats_at = f"{QUOTA}{subject}/{LIMITS}", f"{QUOTA}{subject}/{STATS}"

@@ -1,19 +1,19 @@
-"""Reads: each function answers one kind of request from this peer's tree (client-protocol §8.2, §11).
+"""Serves read requests from this peer's tree, one function per opcode (client-protocol §8.2, §11).
 
-Any peer answers reads by itself, without asking the leader. That is why they are fast, and why they may be a little
-behind; ``pipeline/service.py`` makes sure that a client sees at least its own writes.
+Every peer serves reads locally, without contacting the leader. That makes them fast, and possibly stale;
+``pipeline/service.py`` ensures that a client sees at least its own writes.
 
 ``pipeline/reads.py`` calls these functions with the decoded request. Each returns the body of the reply. Every function
-that gets a path raises ``RequestFailed``: MARSHALLINGERROR for a null path, NONODE, NOAUTH, or what its docstring
-names.
+that takes a path raises ``RequestFailed``: MARSHALLINGERROR for a null path, NONODE, NOAUTH, or a code named in its
+docstring.
 
-If the request asks for a watch, it is registered here, in the same step as the read. Were there a wait between the two,
-a change in it would neither be in the answer nor fire the watch, and the client would wait for ever.
+A requested watch is registered here, atomically with the read. Otherwise a change between the two would neither appear
+in the reply nor trigger the watch, and the client would wait forever.
 
-The second half has the same reads for large answers. They are generators: each step takes a millisecond or two, and
-``pipeline/slices.py`` serves other clients between two steps. Commits wait until the generator has ended, so that the
-answer is one state of the tree. Setting watches again after a reconnect is the exception: each of them is set by
-itself.
+The second half of the file has the same reads for large replies. They are generators: each step takes a millisecond or
+two, and ``pipeline/slices.py`` serves other clients between steps. Commits wait until the generator ends, so that the
+reply reflects one state of the tree. The exception is restoring watches after a reconnect: each watch is set
+independently.
 """
 
 import sys
@@ -48,33 +48,33 @@ from trioquorum.wire.records import (
 Auth = Sequence[Identity]
 
 LARGE_BYTES: Final = 128 << 10
-"""From this size on it is cheaper to send the tree's own object than to copy the data between head and stat."""
+"""From this size on, sending the tree's own bytes object is cheaper than copying the data into the reply."""
 
 PERSISTENT = 0
 PERSISTENT_RECURSIVE = 1
 NO_ZXID = -1
-"""What an event carries that no transaction caused, and the answer to an unknown opcode."""
+"""The zxid of an event that no transaction caused, and of the reply to an unknown opcode."""
 
 _BLANKS = "".join(map(chr, range(0x21)))
-"""What Java's ``trim`` takes for blank."""
+"""The characters that Java's ``String.trim`` strips."""
 
 
 def node_to_read(tree: DataTree, path: str | None, auth: Auth, perm: int = Perm.READ) -> Node:
-    """The node at ``path``, if ``auth`` may read it."""
+    """Return the node at ``path`` after checking that ``auth`` has ``perm`` on it."""
     if path is None:
         raise RequestFailed(Code.MARSHALLINGERROR)
     node = tree.nodes.get(path)
     if node is None:
         if path:
             raise RequestFailed(Code.NONODE)
-        node = tree.nodes[ROOT]  # ZooKeeper knows its root by this name too
+        node = tree.nodes[ROOT]  # ZooKeeper also accepts the empty path for the root
     if node.acl != OPEN_ACL_ID:
         check_acl(tree.acls.get(node.acl), perm, auth)
     return node
 
 
 def exists(tree: DataTree, path: str | None, auth: Auth, watcher: Watcher | None = None) -> bytes:
-    """A node's stat. The watch is registered for an absent node too; NUL in the path is BADARGUMENTS."""
+    """Serve exists. The watch is registered even if the node is absent; a NUL in the path is BADARGUMENTS."""
     if path is not None and "\0" in path:
         raise RequestFailed(Code.BADARGUMENTS)
     if watcher is not None and path and path not in tree.nodes:
@@ -86,13 +86,13 @@ def exists(tree: DataTree, path: str | None, auth: Auth, watcher: Watcher | None
 
 
 def get_data(tree: DataTree, path: str | None, auth: Auth, watcher: Watcher | None = None) -> bytes:
-    """Data and stat."""
+    """Serve getData: return the encoded data and stat."""
     record = get_record(tree, path, auth, watcher)
     return record if isinstance(record, bytes) else encode_buffer(record.data) + record.stat
 
 
 def get_record(tree: DataTree, path: str | None, auth: Auth, watcher: Watcher | None = None) -> NodeRecord:
-    """The same, but very long data stays apart."""
+    """Serve getData like ``get_data``, but return very large data separately from the stat to avoid a copy."""
     node = node_to_read(tree, path, auth)
     if watcher is not None and path is not None:
         tree.watches.add_data(path, watcher)
@@ -128,13 +128,13 @@ def get_children(
 def get_children2(
     tree: DataTree, path: str | None, auth: Auth, watcher: Watcher | None = None, at_once: int = sys.maxsize
 ) -> bytes:
-    """Names of the children, and the node's stat."""
+    """Serve getChildren2: return the encoded names of the children and the node's stat."""
     children = get_children(tree, path, auth, watcher, at_once)
     return children + node_to_read(tree, path, auth).stat
 
 
 def get_acl(tree: DataTree, path: str | None, auth: Auth) -> bytes:
-    """ACL and stat, for clients with READ or ADMIN; password hashes are shown to ADMIN only."""
+    """Serve getACL, which requires READ or ADMIN. Password hashes are shown only with ADMIN."""
     node = node_to_read(tree, path, auth, Perm.READ | Perm.ADMIN)
     acl = tree.acls.get(node.acl)
     shown: list[Acl] = list(acl) if allowed(acl, Perm.ADMIN, auth) else redacted(acl)
@@ -142,12 +142,12 @@ def get_acl(tree: DataTree, path: str | None, auth: Auth) -> bytes:
 
 
 def belongs_to_answer(path: str, prefix: str | None) -> bool:
-    """Whether getEphemerals lists ``path``; null, blank and ``/`` mean all."""
+    """Whether getEphemerals lists ``path``; a null, blank or ``/`` prefix matches every path."""
     return prefix is None or prefix.strip(_BLANKS) in ("", ROOT) or path.startswith(prefix)
 
 
 def add_watch(tree: DataTree, path: str | None, mode: int, watcher: Watcher) -> bytes:
-    """Watch persistently; neither existence nor permission is checked. MARSHALLINGERROR for another mode."""
+    """Serve addWatch, without checking existence or permissions. An unknown mode is MARSHALLINGERROR."""
     if path is None or mode not in (PERSISTENT, PERSISTENT_RECURSIVE):
         raise RequestFailed(Code.MARSHALLINGERROR)
     tree.watches.add_persistent(path, watcher, recursive=mode == PERSISTENT_RECURSIVE)
@@ -155,7 +155,7 @@ def add_watch(tree: DataTree, path: str | None, mode: int, watcher: Watcher) -> 
 
 
 def check_watches(tree: DataTree, path: str | None, kind: int, watcher: Watcher) -> bytes:
-    """Whether the connection has such a watch: NOWATCHER if not, MARSHALLINGERROR for an unknown kind."""
+    """Serve checkWatches: NOWATCHER if the connection has no such watch, MARSHALLINGERROR for an unknown kind."""
     if path is None or kind not in KINDS:
         raise RequestFailed(Code.MARSHALLINGERROR)
     if not tree.watches.holds(path, watcher, kind):
@@ -164,7 +164,7 @@ def check_watches(tree: DataTree, path: str | None, kind: int, watcher: Watcher)
 
 
 def remove_watches(tree: DataTree, path: str | None, kind: int, watcher: Watcher) -> bytes:
-    """Remove such watches: NOWATCHER if there were none, MARSHALLINGERROR for an unknown kind."""
+    """Serve removeWatches: NOWATCHER if the connection has no such watch, MARSHALLINGERROR for an unknown kind."""
     if path is None or kind not in KINDS:
         raise RequestFailed(Code.MARSHALLINGERROR)
     if not tree.watches.remove(path, watcher, kind):
@@ -173,17 +173,17 @@ def remove_watches(tree: DataTree, path: str | None, kind: int, watcher: Watcher
 
 
 def set_watches(tree: DataTree, asked: SetWatches | SetWatches2, watcher: Watcher) -> bytes:
-    """See ``set_watches_slowly``."""
+    """Serve setWatches in one step; see ``set_watches_slowly``."""
     for _ in set_watches_slowly(tree, asked, watcher):
         pass
     return b""
 
 
 def set_watches_slowly(tree: DataTree, asked: SetWatches | SetWatches2, watcher: Watcher) -> Iterator[bytes]:
-    """Register a client's watches again after it reconnected; events that it missed since its last zxid are sent now.
+    """Restore a client's watches after a reconnect, and send the events that it missed since its last zxid.
 
-    Permissions are not checked, and persistent watches miss what happened (§11). A list that is null ends it with
-    MARSHALLINGERROR; what the lists before it asked for is done. The tree may change between two steps, each of which
+    Permissions are not checked, and persistent watches do not get missed events (§11). A null list aborts with
+    MARSHALLINGERROR; the watches of earlier lists stay registered. The tree may change between steps, each of which
     takes a millisecond or two.
     """
     lists: list[tuple[list[str] | None, _SetOne]] = [
@@ -245,16 +245,16 @@ def _set_recursive_watch(tree: DataTree, path: str, since: int, watcher: Watcher
     tree.watches.add_persistent(path, watcher, recursive=True)
 
 
-# Large answers, in slices. Each generator yields the next bytes of the body; none, where it only gives way to others.
+# Large replies, in slices. Each generator yields the next bytes of the body, or b"" to let other tasks run.
 
 SLICE_NODES: Final = 2000
-"""How many nodes are looked at, or listed, in a millisecond or two."""
+"""Number of nodes visited or listed per slice, which takes a millisecond or two."""
 
 
 def read_slowly(
     tree: DataTree, op: int, path: str | None, auth: Auth, session: int, watcher: Watcher | None
 ) -> Iterator[bytes]:
-    """getChildren, getChildren2, getAllChildrenNumber and getEphemerals."""
+    """Serve getChildren, getChildren2, getAllChildrenNumber or getEphemerals in slices."""
     if op == Op.GET_EPHEMERALS:
         return _ephemerals(tree, session, path)
     if op == Op.GET_ALL_CHILDREN_NUMBER:
@@ -263,11 +263,11 @@ def read_slowly(
 
 
 def multi_read(tree: DataTree, body: bytes, at: int, auth: Auth, bytes_max: int) -> Iterator[bytes]:
-    """Answers of the multiRead at ``at``, each with its own code; watch flags are ignored (client-protocol §7).
+    """Serve the multiRead at offset ``at``. Each read has its own code; watch flags are ignored (client-protocol §7).
 
     Raises:
-        RequestFailed: MARSHALLINGERROR, for what is no multiRead.
-        RequestTooLong: the same, if all would be larger than ``bytes_max``: a small request can ask for one large
+        RequestFailed: MARSHALLINGERROR, if the request is malformed.
+        RequestTooLong: MARSHALLINGERROR, if the reply would exceed ``bytes_max``: a small request can read one large
             znode thousands of times.
     """
     pieces: list[bytes] = []
@@ -287,7 +287,7 @@ def multi_read(tree: DataTree, body: bytes, at: int, auth: Auth, bytes_max: int)
                         pieces = []
             except RequestTooLong:
                 raise
-            except RequestFailed as failure:  # before the first piece
+            except RequestFailed as failure:  # raised before the first piece
                 pieces[-1] = MultiHeader(Op.ERROR, False, failure.code).encode() + IntResponse(failure.code).encode()
             if number % PARTS_AT_ONCE == 0:
                 yield b"".join(pieces)
@@ -328,7 +328,7 @@ def _ephemerals(tree: DataTree, session: int, prefix: str | None) -> Iterator[by
 
 
 def _listed(paths: Iterable[str], count: int, start: int) -> Iterator[bytes]:
-    """A list of texts: each path from ``start`` on."""
+    """Encode a list of strings in slices, dropping the first ``start`` characters of each path."""
     out = BytesWriter()
     write_i32_be(out, count)
     for number, path in enumerate(paths, 1):

@@ -1,18 +1,18 @@
-"""Sessions: ids, deadlines and owners (client-protocol §17). Times are milliseconds of the caller's clock.
+"""Session ids, deadlines and owners (client-protocol §17). Times are milliseconds on the caller's clock.
 
-Which sessions exist is replicated, in the tree. When they expire is not: only the leader has a ``SessionTracker``, and
-a new leader gives every session its full timeout. Learners collect activity in a ``TouchTable`` and report it in their
-answers to pings. (A peer tracks its local sessions itself.)
+The set of sessions is replicated in the tree, but their deadlines are not: only the leader has a ``SessionTracker``,
+and a new leader gives every session its full timeout. Learners collect activity in a ``TouchTable`` and report it in
+their ping replies. (A peer tracks its local sessions itself.)
 
-A session is live, then closing, then removed. It is closing from the moment it expires or asks to close, and removed
-when that transaction is committed. In between it must not be touched or write: an ephemeral node created then would
+A session is live, then closing, then removed. It is closing from the moment it expires or requests to close, and is
+removed when that transaction commits. In between it must not be touched or write: an ephemeral node created then would
 outlive its session.
 
-Its owner is the peer that validated it last. Requests through any other are refused, or those of an old connection
-could overtake the new one's.
+A session's owner is the peer that validated it last. Requests through any other peer are refused; otherwise requests
+from an old connection could overtake those from the new one.
 
-A timer for each session would have to be reset by every request. Deadlines are rounded up to ticks instead, so most
-touches change nothing.
+A timer per session would have to be reset by every request. Deadlines are rounded up to ticks instead, so most touches
+change nothing.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import CONTAINER_OWNER
 
 LOCAL_SESSION: Final[object] = "a session that only its peer knows"
-"""The owner of requests in sessions that the leader does not track (§17.9); compared by ``is``."""
+"""The owner of requests from local sessions, which the leader does not track (§17.9); compared by ``is``."""
 
 
 class SessionTracker:
@@ -48,7 +48,7 @@ class SessionTracker:
         return len(self._sessions)
 
     def add(self, session: int, timeout_ms: int, now_ms: int) -> None:
-        """Begin to track a session with its full timeout; one that is known is touched."""
+        """Start tracking a session with its full timeout, or touch it if it is already tracked."""
         if session in self._sessions:
             self.touch(session, now_ms, timeout_ms)
             return
@@ -57,7 +57,7 @@ class SessionTracker:
         self._buckets.setdefault(deadline, set()).add(session)
 
     def touch(self, session: int, now_ms: int, timeout_ms: int | None = None) -> bool:
-        """The session is active: it gets a new deadline. False if it is unknown, expired or closing."""
+        """Extend the deadline of an active session. Return False if it is unknown, expired or closing."""
         known = self._sessions.get(session)
         if known is None or known.closing:
             return False
@@ -73,20 +73,20 @@ class SessionTracker:
         return True
 
     def set_closing(self, session: int) -> None:
-        """Its closeSession is under way: from now on every request and touch of the session is refused."""
+        """Mark a session whose closeSession is in flight; all its further requests and touches are refused."""
         known = self._sessions.get(session)
         if known is not None and not known.closing:
             known.closing = True
             self._leave_bucket(session, known)
 
     def remove(self, session: int) -> None:
-        """Its closeSession is committed."""
+        """Stop tracking a session whose closeSession has been committed."""
         known = self._sessions.pop(session, None)
         if known is not None and not known.closing:
             self._leave_bucket(session, known)
 
     def expired(self, now_ms: int) -> list[int]:
-        """Sessions whose deadline has come, each once and closing from now on; in order of deadline, then id."""
+        """Mark the sessions whose deadline has passed as closing and return them, ordered by deadline, then id."""
         found: list[int] = []
         for deadline in sorted(due for due in self._buckets if due <= now_ms):
             sessions = sorted(self._buckets.pop(deadline))
@@ -96,13 +96,13 @@ class SessionTracker:
         return found
 
     def start_ticks(self, now_ms: int) -> None:
-        """From now on ``expired_while_awake`` is called once a tick."""
+        """Start pause detection; from now on ``expired_while_awake`` must be called once per tick."""
         self._checked_ms = now_ms
 
     def expired_while_awake(self, now_ms: int) -> list[int]:
-        """As ``expired``, but time in which this process stood still is not held against sessions.
+        """Return the expired sessions like ``expired``, without counting time during which this process was paused.
 
-        It read from no client (SIGSTOP, a machine that was asleep): what clients sent meanwhile waits in its sockets.
+        During a pause (SIGSTOP, a suspended machine) the clients' heartbeats wait unread in the socket buffers.
         """
         stood_still_ms = now_ms - self._checked_ms - self._tick_ms
         if stood_still_ms > self._tick_ms:
@@ -111,7 +111,7 @@ class SessionTracker:
         return self.expired(now_ms)
 
     def postpone(self, by_ms: int, now_ms: int) -> None:
-        """This process read from no client for ``by_ms``: move deadlines by that, at most to where a touch would."""
+        """Extend all deadlines by a process pause of ``by_ms``, but no further than a touch would."""
         buckets: dict[int, set[int]] = {}
         for deadline, sessions in self._buckets.items():
             for session in sessions:
@@ -122,19 +122,19 @@ class SessionTracker:
         self._buckets = buckets
 
     def next_deadline(self) -> int | None:
-        """When the next session may expire; None if none is tracked."""
+        """Return the earliest session deadline, or None if no session is tracked."""
         return min(self._buckets, default=None)
 
     def set_owner(self, session: int, owner: object) -> None:
-        """The session now belongs to ``owner``: the peer or connection that validated it last (§17.6)."""
+        """Assign the session to ``owner``, the peer or connection that validated it last (§17.6)."""
         known = self._sessions.get(session)
         if known is not None:
             known.owner = owner
 
     def check(self, session: int, owner: object) -> None:
-        """Whether a request of this session through ``owner`` may go on; the first one to ask owns an unowned session.
+        """Check that the session may send a request through ``owner``. The first caller takes an unowned session.
 
-        Of a session that is local to a peer, only that peer can say anything.
+        A local session is not checked here, because only its own peer tracks it.
 
         Raises:
             RequestFailed: SESSIONEXPIRED if unknown or closing, SESSIONMOVED if it belongs to another peer.
@@ -164,7 +164,7 @@ class SessionTracker:
 
 
 class SessionIds:
-    """Ids no other peer gives, and this one never gave before (§17.1).
+    """Generates session ids that are unique across peers and restarts (§17.1).
 
     ``now_ms`` is wall-clock time: a monotonic clock restarts with the machine and would repeat ids.
     """
@@ -173,7 +173,7 @@ class SessionIds:
         self._next = (server_id & 0xFF) << 56 | (now_ms & 0xFF_FFFF_FFFF) << 16
 
     def next(self) -> int:
-        """A new id, a signed 64-bit number; never 0 and never the mark of containers."""
+        """Return a new session id, a signed 64-bit number that is neither 0 nor the container marker."""
         session = 0
         while session in (0, CONTAINER_OWNER):
             session = self._next if self._next < 2**63 else self._next - 2**64
@@ -195,11 +195,11 @@ class TouchTable:
         self._touched: dict[int, int] = {}
 
     def touch(self, session: int, timeout_ms: int) -> None:
-        """The session is active."""
+        """Record activity of a session."""
         self._touched[session] = timeout_ms
 
     def pop_touched(self) -> list[tuple[int, int]]:
-        """(session, timeout) of everything touched since the last call."""
+        """Return and clear the (session, timeout) pairs touched since the last call."""
         touched = list(self._touched.items())
         self._touched = {}
         return touched

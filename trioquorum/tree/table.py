@@ -1,15 +1,15 @@
-"""Where the nodes of a tree are: a table that looks like a dict from path to node, in a fraction of the memory.
+"""Node storage: a mapping from path to node that needs a fraction of the memory of a dict. ZooKeeper: NodeHashMap.
 
-Each node is kept in the table of its parent's children, and nowhere else. To find ``/a/b``, look up ``/a`` among the
-nodes that have children, and ``/a/b`` among its children. One dict of all paths would be simpler; but a list of
-children is needed anyway, and a second table of a million paths costs a hundred megabytes.
+Each node is stored only in its parent's table of children. To find ``/a/b``, look up ``/a`` among the nodes that have
+children, and ``/a/b`` among its children. One dict of all paths would be simpler, but the child lists are needed
+anyway, and a second table of a million paths costs a hundred megabytes.
 
-Most nodes have no children and little data, and are packed into one ``bytes`` (``tree/node.py``). So ``get`` may return
-a copy, and a caller that changes a node has to call ``changed``. Nodes that are in use are kept open:
+Most nodes have no children and small data, and are packed into one ``bytes`` (``tree/node.py``). So ``get`` may return
+a copy, and a caller that modifies a node must call ``changed``. Two caches keep nodes in use unpacked:
 
-- changed ones until the digest is asked for, or ``OPEN_MAX`` others have changed: a node that changes many times in a
-  row is hashed and packed once;
-- the last ``READ_MAX`` that were read, so that reading one node again and again does not unpack it each time.
+- modified nodes, until the digest is requested or ``OPEN_MAX`` nodes have changed, so that a node that changes many
+  times in a row is hashed and packed once;
+- the last ``READ_MAX`` nodes read, so that repeated reads of a node do not unpack it each time.
 """
 
 from collections.abc import Iterator, KeysView, Mapping
@@ -31,14 +31,14 @@ from trioquorum.tree.node import (
 from trioquorum.tree.paths import ROOT
 
 OPEN_MAX: Final = 1024
-"""When more nodes than this have changed, they are hashed and packed even if the digest is not asked for."""
+"""When more nodes than this are dirty, they are hashed and packed even if the digest has not been requested."""
 
 READ_MAX: Final = 4096
-"""How many packed nodes are kept as they were read, in case they are read again."""
+"""Capacity of the cache of unpacked nodes that were read recently."""
 
 
 class NodeTable:
-    """All nodes by path. To read it is like a dict, in which parents come before their children."""
+    """All nodes by path, with a dict-like read interface. Iteration yields parents before their children."""
 
     __slots__ = ("_count", "_keeps_digest", "_open", "_owners", "_parents", "_read", "_sum")
 
@@ -49,7 +49,7 @@ class NodeTable:
         self._count = 0
         self._open: dict[str, Node] = {}
         self._read: dict[str, Node] = {}
-        # Nodes with children, by what is in front of the last slash in the paths of these: "" is the root.
+        # Nodes with children, keyed by their children's path up to the last slash; "" is the root.
         self._parents: dict[str, Node] = {}
 
     def __len__(self) -> int:
@@ -58,7 +58,7 @@ class NodeTable:
     def __iter__(self) -> Iterator[str]:
         if self._parents:
             yield ROOT
-        for parent in self._parents.values():  # None became a parent before the one above it did.
+        for parent in self._parents.values():  # Insertion order: a node becomes a parent after its own parent.
             yield from parent.children or ()
 
     def __contains__(self, path: object) -> bool:
@@ -89,7 +89,7 @@ class NodeTable:
         yield from self._parents.values()
 
     def get(self, path: str) -> Node | None:
-        """The node at ``path``, if there is one."""
+        """Return the unpacked node at ``path``, or None."""
         node = self._open.get(path) or self._read.get(path)
         if node is not None:
             return node
@@ -102,7 +102,7 @@ class NodeTable:
         return node
 
     def packed(self, path: str) -> Kept | None:
-        """The same, packed if it is: cheaper for a walk over the whole tree."""
+        """Return the node at ``path`` in its stored form, without unpacking it; cheaper for a full tree walk."""
         node = self._open.get(path)
         return self._find(path) if node is None else node
 
@@ -114,7 +114,7 @@ class NodeTable:
         return None if children is None else children.get(path)
 
     def parent(self, path: str) -> Node | None:
-        """The node that ``path`` is or will be a child of, to add or remove that; the root has none."""
+        """Return the parent node of ``path`` for adding or removing that child; None for the root or a missing parent."""
         above = path[: path.rfind("/")]
         if not above:
             return None if path == ROOT else self._parents.get(above)
@@ -127,7 +127,7 @@ class NodeTable:
         return parent
 
     def add_new(self, parent: Node, path: str, data: bytes | None, acl: int, zxid: int, time_ms: int) -> bool:
-        """What ``add`` does, with a node that is made now, has no owner and little data: nearly all do."""
+        """Fast path of ``add`` for the common case: a newly created node with no owner and small data."""
         if acl >= ACL_IDS:
             return self.add(parent, path, Node(new_record(data, zxid, time_ms), acl))
         digest = new_digest(path, data, zxid, time_ms) if self._keeps_digest else 0
@@ -137,7 +137,7 @@ class NodeTable:
         return True
 
     def add(self, parent: Node | None, path: str, node: Node) -> bool:
-        """Put a node below its parent; false, and nothing is done, if there is one already. The root has no parent."""
+        """Add a node below its parent (None for the root); return False and change nothing if the path exists."""
         digest = node_digest(path, node) if self._keeps_digest else 0
         node.signed_digest = signed(digest)
         if parent is not None:
@@ -173,7 +173,7 @@ class NodeTable:
             children[path] = kept
 
     def remove(self, parent: Node, path: str, node: Node) -> None:
-        """Remove a node, which has no children, from its parent."""
+        """Remove a childless node from its parent."""
         children = parent.children
         if isinstance(children, WideChildren):
             children.remove(path)
@@ -188,7 +188,7 @@ class NodeTable:
         self._count -= 1
 
     def changed(self, path: str, node: Node) -> None:
-        """``node``, which is at ``path``, is not what it was."""
+        """Mark ``node``, which is stored at ``path``, as modified."""
         self._open[path] = node
         self._read.pop(path, None)
         if len(self._open) > OPEN_MAX:
@@ -196,7 +196,7 @@ class NodeTable:
 
     @property
     def digest(self) -> int:
-        """The sum of the digests of all nodes. It never wraps: not even 2³¹ of them come to 2⁶³."""
+        """The sum of all node checksums. It never overflows: even 2³¹ of them stay below 2⁶³."""
         if self._open:
             self._close()
         return self._sum

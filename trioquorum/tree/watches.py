@@ -1,22 +1,22 @@
-"""Watches (client-protocol §11): which connections are notified of a change, and of which.
+"""Watches (client-protocol §11): which connections are notified of which changes. ZooKeeper: WatchManager.
 
-A watch belongs to one connection and exists on this peer only; it is no part of the replicated tree. A client that
-connects again, to any peer, sets its watches again (``set_watches_slowly`` in ``tree/reads.py``).
+A watch belongs to one connection and exists on this peer only; it is not replicated. A client that reconnects, to any
+peer, sets its watches again (``set_watches_slowly`` in ``tree/reads.py``).
 
-``WatchTables`` has two tables, because clients watch two things: the data of a znode (getData, exists), and its list of
-children (getChildren). Each maps a path to its watchers. A watcher can hold a path in several modes at once: once,
-until removed, or until removed and for everything below it.
+``WatchTables`` has two tables: one for data watches (getData, exists) and one for child watches (getChildren). Each
+maps a path to its watchers. A watcher can watch a path in several modes at once: one-shot, persistent, and persistent
+recursive.
 
-``tree/reads.py`` registers watches, in the same step as the read that they belong to. ``tree/apply.py`` calls
-``created``, ``deleted`` and ``changed`` while it applies a transaction, and the event goes into the connection's outbox
-in the same call. So it leaves before any answer that shows the change, which is what ZooKeeper promises.
+``tree/reads.py`` registers a watch atomically with its read. ``tree/apply.py`` calls ``created``, ``deleted`` and
+``changed`` while it applies a transaction, and the same call queues the event in the connection's outbox. So the event
+is sent before any reply that reflects the change, as ZooKeeper guarantees.
 
-What must never happen: a change between a read and its watch; a one-time watch that fires twice; an event for a client
-that may not read the znode. In the last case the watch is used up all the same (CVE-2024-23944).
+Invariants: no change falls between a read and its watch; a one-shot watch never fires twice; a client gets no event for
+a znode that it may not read. In the last case the watch is still consumed (CVE-2024-23944).
 
-A dict of sets per path would be the obvious form, and costs hundreds of bytes for each watch. Nearly every watched path
-has one watcher, and nearly every client watches one path, so both are held without a container until there is a second.
-A connection with thousands of watches that ends is cleaned up in slices.
+A dict of sets per path would be the obvious structure, but costs hundreds of bytes per watch. Nearly every watched path
+has one watcher, and nearly every client watches one path, so both are stored without a container until there is a
+second. The watches of a closed connection are removed in slices if there are thousands.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ from trioquorum.tree.paths import PathSet, walked, with_path
 from trioquorum.wire.records import EventType, Perm
 
 AT_ONCE: Final = 1000
-"""How many watches of a closed connection are removed in one go."""
+"""Number of watches of a closed connection that are removed per slice."""
 
 
 class Watcher(Protocol):
-    """A connection."""
+    """A client connection that can receive watch events."""
 
     @property
     def auth(self) -> Sequence[Identity]:
-        """What the connection has proven to be; an event is delivered only if that may read its node."""
+        """The connection's identities; an event is delivered only if they may read its node."""
 
     def notify(self, event_type: int, path: str, zxid: int) -> None:
-        """Send the event now, before every later reply."""
+        """Queue the event now, ahead of every later reply."""
 
 
 class Mode(IntFlag):
-    """How long a watch lasts: once, until removed, or until removed and for everything below too."""
+    """Watch modes: one-shot, persistent, and persistent recursive."""
 
     STANDARD = 1
     PERSISTENT = 2
@@ -60,19 +60,19 @@ class WatchTable:
 
     def __init__(self) -> None:
         self.by_path: dict[str, Watcher | _Watchers] = {}
-        """Empty while nothing is watched, which every change asks.
+        """Watchers by path. Every change first tests whether this is empty.
 
-        Nearly every watched path has one watcher with a one-time watch: that one is held bare, without a dict.
+        Nearly every watched path has one watcher with a one-shot watch, which is stored directly, without a dict.
         """
-        # So is the one path of a watcher: most clients watch one thing.
+        # A watcher's only path is stored directly too: most clients watch one path.
         self._by_watcher: dict[Watcher, str | PathSet] = {}
         self._leaving: list[tuple[Watcher, PathSet]] = []
         self._recursive = 0
         self.count = 0
-        """How many (path, watcher) pairs there are."""
+        """Number of (path, watcher) pairs."""
 
     def watched_by(self, watcher: Watcher) -> int:
-        """How many paths one of them watches."""
+        """Return the number of paths that ``watcher`` watches."""
         paths = self._by_watcher.get(watcher)
         return 0 if paths is None else 1 if isinstance(paths, str) else len(paths)
 
@@ -92,7 +92,7 @@ class WatchTable:
             self.by_path[path] = watchers
 
     def add(self, path: str, watcher: Watcher, mode: int = Mode.STANDARD) -> None:
-        """Watch; modes add up."""
+        """Register a watch, in addition to any other modes that the watcher has on this path."""
         found = self.by_path.get(path)
         if found is watcher and mode == Mode.STANDARD:
             return
@@ -122,7 +122,7 @@ class WatchTable:
         return self._at(path).get(watcher, 0)
 
     def remove(self, path: str, watcher: Watcher, modes: int) -> bool:
-        """Remove these modes; whether the watcher held any of them."""
+        """Remove these modes from a watch; return whether the watcher held any of them."""
         watchers = self._at(path)
         held = watchers.get(watcher, 0)
         if not held & modes:
@@ -140,7 +140,7 @@ class WatchTable:
     def _forget(self, path: str, watcher: Watcher) -> None:
         paths = self._by_watcher.get(watcher)
         if paths is None:
-            return  # It is leaving, and counted no more.
+            return  # The watcher is being removed and is no longer counted.
         self.count -= 1
         if not isinstance(paths, str):
             paths.discard(path)
@@ -149,7 +149,7 @@ class WatchTable:
         del self._by_watcher[watcher]
 
     def remove_watcher(self, watcher: Watcher) -> None:
-        """Remove all watches of a watcher; of more than ``AT_ONCE`` the rest is left to ``give_up_some``."""
+        """Remove all watches of a watcher. If there are more than ``AT_ONCE``, ``give_up_some`` removes them later."""
         paths = self._by_watcher.pop(watcher, None)
         if paths is None:
             return
@@ -164,11 +164,11 @@ class WatchTable:
 
     @property
     def leaving(self) -> bool:
-        """Whether there are watches of watchers that are gone."""
+        """Whether watches of closed connections remain to be removed."""
         return bool(self._leaving)
 
     def give_up_some(self) -> None:
-        """Remove some of the watches of the watcher that left last; there must be one."""
+        """Remove one slice of the watches of the most recently closed connection; there must be one."""
         watcher, paths = self._leaving[-1]
         for _ in range(min(len(paths), AT_ONCE)):
             self._give_up(paths.pop(), watcher)
@@ -186,7 +186,7 @@ class WatchTable:
                 del self.by_path[path]
 
     def triggered(self, path: str) -> Sequence[Watcher]:
-        """The watchers to notify of a change of ``path``; one-time watches on it are used up."""
+        """Return the watchers to notify of a change of ``path``, and consume its one-shot watches."""
         if not self._recursive:
             return self._triggered_here(path)
         found = dict.fromkeys(self._triggered_here(path))
@@ -214,28 +214,28 @@ class WatchTable:
         return notified
 
     def watchers(self) -> int:
-        """How many watch anything."""
+        """Return the number of watchers that have at least one watch."""
         return len(self._by_watcher)
 
     def walk(self) -> Iterator[tuple[Watcher, Iterator[str]]]:
-        """Watchers and their paths, which may come and go meanwhile."""
+        """Yield each watcher with its paths, tolerating concurrent changes."""
         for watcher in list(self._by_watcher):
             paths = self._by_watcher.get(watcher)
             if paths is not None:
                 yield watcher, iter((paths,)) if isinstance(paths, str) else walked(paths)
 
     def first_at(self, path: str) -> Watcher | None:
-        """The first of those that watch this path."""
+        """Return the first watcher of ``path``, or None."""
         found = self.by_path.get(path)
         return next(iter(found), None) if isinstance(found, _Watchers) else found
 
     def all_at(self, path: str) -> list[Watcher]:
-        """All that watch this path."""
+        """Return all watchers of ``path``."""
         return list(self._at(path))
 
 
 class _Watchers(dict[Watcher, int]):
-    """Watchers of ``path`` and their modes. All of them hold this one text of it: each request brings its own."""
+    """The watchers of ``path`` and their modes. They share one ``path`` string instead of each request's copy."""
 
     __slots__ = ("path",)
 
@@ -244,9 +244,9 @@ class _Watchers(dict[Watcher, int]):
 
 
 class WatchTables:
-    """Both tables, and which change fires what.
+    """The data and child watch tables, and the events that each kind of change triggers.
 
-    ``created``, ``deleted`` and ``changed`` get the ACL that decides which clients may be notified.
+    ``created``, ``deleted`` and ``changed`` take the ACL that decides which clients may be notified.
     """
 
     __slots__ = ("child", "data")
@@ -256,15 +256,15 @@ class WatchTables:
         self.child = WatchTable()
 
     def add_data(self, path: str, watcher: Watcher) -> None:
-        """What exists and getData register."""
+        """Register a one-shot data watch (exists, getData)."""
         self.data.add(path, watcher)
 
     def add_child(self, path: str, watcher: Watcher) -> None:
-        """What getChildren registers."""
+        """Register a one-shot child watch (getChildren)."""
         self.child.add(path, watcher)
 
     def add_persistent(self, path: str, watcher: Watcher, *, recursive: bool) -> None:
-        """What addWatch registers."""
+        """Register a persistent watch (addWatch)."""
         if recursive:
             self.data.add(path, watcher, Mode.RECURSIVE)
         else:
@@ -272,17 +272,17 @@ class WatchTables:
             self.child.add(path, watcher, Mode.PERSISTENT)
 
     def remove_watcher(self, watcher: Watcher) -> None:
-        """A connection is gone."""
+        """Remove all watches of a closed connection."""
         self.data.remove_watcher(watcher)
         self.child.remove_watcher(watcher)
 
     @property
     def leaving(self) -> bool:
-        """Whether ``give_up_some`` has something to do, for connections that are gone."""
+        """Whether watches of closed connections remain for ``give_up_some`` to remove."""
         return self.data.leaving or self.child.leaving
 
     def give_up_some(self) -> None:
-        """Remove as many watches as can be removed in a millisecond or two."""
+        """Remove one slice of the watches of closed connections, which takes a millisecond or two."""
         for table in (self.data, self.child):
             if table.leaving:
                 table.give_up_some()
@@ -290,7 +290,7 @@ class WatchTables:
 
     @property
     def count(self) -> int:
-        """How many watches there are."""
+        """The total number of watches."""
         return self.data.count + self.child.count
 
     def holds(self, path: str, watcher: Watcher, kind: int) -> bool:
@@ -308,14 +308,14 @@ class WatchTables:
         return bool(self.data.by_path or self.child.by_path)
 
     def created(self, path: str, parent: str, zxid: int, acl: AclList, parent_acl: AclList) -> None:
-        """A node is there."""
+        """Trigger the watches for a created node."""
         if self.data.by_path:
             _notify(self.data.triggered(path), EventType.NODE_CREATED, path, zxid, acl)
         if self.child.by_path:
             _notify(self.child.triggered(parent), EventType.NODE_CHILDREN_CHANGED, parent, zxid, parent_acl)
 
     def deleted(self, path: str, parent: str, zxid: int, acl: AclList, parent_acl: AclList) -> None:
-        """A node is gone; ``acl`` is the one it had. A watcher of both data and children is notified once."""
+        """Trigger the watches for a deleted node, whose ACL was ``acl``. A data and child watcher is notified once."""
         notified: Sequence[Watcher] = ()
         if self.data.by_path:
             notified = self.data.triggered(path)
@@ -327,7 +327,7 @@ class WatchTables:
             _notify(self.child.triggered(parent), EventType.NODE_CHILDREN_CHANGED, parent, zxid, parent_acl)
 
     def changed(self, path: str, zxid: int, acl: AclList) -> None:
-        """A node has new data."""
+        """Trigger the watches for a node whose data has changed."""
         if self.data.by_path:
             _notify(self.data.triggered(path), EventType.NODE_DATA_CHANGED, path, zxid, acl)
 
@@ -339,7 +339,7 @@ KINDS: dict[int, tuple[int, int]] = {
     4: (Mode.PERSISTENT, Mode.PERSISTENT),
     5: (Mode.RECURSIVE, 0),
 }
-"""Watcher types of checkWatches and removeWatches → modes meant in the data and in the child table."""
+"""Maps the watcher types of checkWatches and removeWatches to their modes in the data and the child table."""
 
 
 def _notify(watchers: Sequence[Watcher], event: int, path: str, zxid: int, acl: AclList) -> None:

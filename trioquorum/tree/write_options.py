@@ -1,4 +1,4 @@
-"""What an ensemble allows its clients to write: the leader's options, and the syntax of ids in ACLs."""
+"""The leader's options for validating writes, and the syntax of ids in ACLs."""
 
 import re
 from typing import Final
@@ -7,9 +7,9 @@ import msgspec
 
 
 class AclRules(msgspec.Struct, frozen=True, kw_only=True):
-    """What ACLs may name: the ``schemes`` that this ensemble knows, apart from ``world`` and ``auth``.
+    """The ``schemes`` that ACLs may use in this ensemble, besides ``world`` and ``auth``.
 
-    Every client with a name by SASL is also ``any_sasl_user``, if that is not empty.
+    If ``any_sasl_user`` is not empty, every SASL-authenticated client also has that identity.
     """
 
     schemes: frozenset[str] = frozenset(("ip", "digest"))
@@ -20,24 +20,24 @@ DEFAULT_RULES = AclRules()
 
 
 class PrepOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What a leader allows."""
+    """The options with which a leader validates writes."""
 
     extended_types: bool = False
     enforces_quotas: bool = False
     acl_rules: AclRules = DEFAULT_RULES
     txn_bytes_max: int = 4 << 20
-    """What one multi or closeSession may come to; single writes are bounded by their request."""
+    """Maximum size of a multi or closeSession transaction; single writes are bounded by the request size."""
 
 
-# Which names may stand in ACLs: distinguished names of certificates and Kerberos principals (client-protocol §12).
+# Valid ids in ACLs: X.500 distinguished names and Kerberos principals (client-protocol §12).
 
 _KEYWORDS: Final = frozenset(
     ("CN", "C", "L", "ST", "S", "OU", "O", "T", "IP", "STREET", "DC", "DNQUALIFIER", "DNQ", "SURNAME", "GIVENNAME")
     + ("INITIALS", "GENERATION", "EMAILADDRESS", "EMAIL", "UID", "SERIALNUMBER")
 )
-"""The types that Java knows by name; others are written as numbers."""
+"""The attribute types that Java accepts by name; others must be written as OIDs."""
 
-# Alternatives begin with different characters everywhere, so that none of these is slow on any text.
+# All alternatives start with different characters, so no input causes catastrophic backtracking.
 _PART: Final = re.compile(r'(?:[^,;+"\\]|\\.|"(?:[^"\\]|\\.)*")*', re.DOTALL)
 _NUMBER: Final = re.compile(r"(?:OID\.)?(?:[01]\.[1-3]?[0-9]|2\.[0-9]+)(?:\.[0-9]+)*", re.IGNORECASE)
 _ESCAPE: Final = r'\\(?:[0-9A-Fa-f]{2}|[,=+<>#;"\\ ])'
@@ -49,7 +49,7 @@ _PRINCIPAL: Final = re.compile(r"[^@]*|[^/@]*(?:/[^/@]*)?@[^/@]*")
 
 
 def is_distinguished_name(text: str) -> bool:
-    """Whether Java would read it as the subject of a certificate, ``CN=bob,O=Acme``."""
+    """Whether Java would parse ``text`` as a certificate subject, such as ``CN=bob,O=Acme``."""
     if not text:
         return True
     at = -1
@@ -76,5 +76,5 @@ def _is_type_and_value(text: str) -> bool:
 
 
 def is_principal(text: str) -> bool:
-    """Whether it is ``name``, ``name@REALM`` or ``name/host@REALM``, which every id of the scheme sasl must be."""
+    """Whether ``text`` is a valid SASL id: ``name``, ``name@REALM`` or ``name/host@REALM``."""
     return _PRINCIPAL.fullmatch(text) is not None
