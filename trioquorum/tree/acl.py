@@ -9,7 +9,7 @@ to the leader with each of its writes.
   leader.
 - ``AclCache`` stores each distinct ACL once. Most nodes share a few, so a node holds only an id.
 
-The checks run on the event loop, and clients choose both sides. So a long ACL is walked once, not once for each
+The checks run on the event loop, and clients control both inputs. So a long ACL is scanned once, not once for each
 identity, and ACLs have a maximum size.
 """
 
@@ -112,7 +112,7 @@ class AclCache:
         """The ACL with this id.
 
         Raises:
-            CorruptSnapshot: a node names an ACL that was never loaded.
+            CorruptSnapshot: a node refers to an ACL that was never loaded.
         """
         if acl_id == OPEN_ACL_ID:
             return OPEN_ACL
@@ -185,7 +185,7 @@ def _is_among(acl: AclList, perm: int, auth: Sequence[Identity]) -> bool:
 
 
 def check_acl(acl: AclList, perm: int, auth: Sequence[Identity]) -> None:
-    """Refuse a client that is not allowed.
+    """Raise unless ``acl`` grants ``perm`` to one of the client's identities.
 
     Raises:
         RequestFailed: NOAUTH.

@@ -92,7 +92,7 @@ def apply_part(tree: DataTree, header: TxnHeader, kind: int, record: Record) -> 
         return _create(tree, header, kind, record)
     apply = _BY_RECORD.get(type(record))
     if apply is None:
-        raise PeerProtocolError(f"no transaction is a {type(record).__name__}")
+        raise PeerProtocolError(f"unknown transaction record type {type(record).__name__}")
     return apply(tree, header, kind, record)
 
 

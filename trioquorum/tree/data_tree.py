@@ -138,11 +138,11 @@ class DataTree:
         if isinstance(record, DataAndStat):
             record = self._with_data(path, record.data, record.stat)
         if not self.nodes.add(parent, path, Node(record, acl, None, owner, read_i32_be(persisted, 36))):
-            raise CorruptSnapshot(f"{path} is there twice")
+            raise CorruptSnapshot(f"duplicate node {path}")
         self._count_added(parent, path, len(data) if data else 0, owner)
 
     def finish_restore(self) -> None:
-        """End of a snapshot: add what old ones lack, finish stats, drop unused ACLs, count quotas, compute the digest.
+        """Finish loading a snapshot: add missing system nodes, update stats, drop unused ACLs and recount quotas.
 
         Raises:
             CorruptSnapshot: there is no root.

@@ -137,7 +137,7 @@ class PendingChanges:
         return Change(version, aversion, node.cversion, children, acl, node.owner, data_length(node))
 
     def get(self, path: str) -> Change:
-        """The node at ``path``.
+        """Return the future state of the node at ``path``.
 
         Raises:
             RequestFailed: NONODE.
@@ -286,7 +286,7 @@ class WriteChecks:
         self.pending = PendingChanges(tree)
 
 
-# Writes on nodes (client-protocol §8.2)
+# Node operations (client-protocol §8.2)
 #
 # Each function gets the request and its decoded body, records what the write will change, and returns the transaction's
 # record.
@@ -315,7 +315,7 @@ _MAY_WRITE: Final = int(Perm.WRITE)
 
 
 def known_path(path: str | None) -> str:
-    """A path that every write may look up: there, with a ``/`` and without NUL.
+    """Return ``path`` if it is safe to look up: not null, with a ``/`` and without NUL.
 
     Raises:
         RequestFailed: MARSHALLINGERROR for null, BADARGUMENTS otherwise.
@@ -328,7 +328,7 @@ def known_path(path: str | None) -> str:
 
 
 def next_version(current: int, expected: int) -> int:
-    """The version after ``current``: a Java int that leaves out −1, because −1 means "any" to clients.
+    """Return the version after ``current``: a Java int that skips −1, because −1 means "any" to clients.
 
     Raises:
         RequestFailed: BADVERSION, if another version was expected.
@@ -693,7 +693,7 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
 
 
 def _kind_of_part(op: int, body: Record) -> int:
-    """The transaction type of a part. Inside a multi the flags alone tell create and createContainer apart.
+    """Return the transaction type of a multi operation. Only the flags distinguish create from createContainer.
 
     Raises:
         RequestFailed: MARSHALLINGERROR, for unknown flags.

@@ -105,7 +105,7 @@ def get_record(tree: DataTree, path: str | None, auth: Auth, watcher: Watcher | 
 def get_children(
     tree: DataTree, path: str | None, auth: Auth, watcher: Watcher | None = None, at_once: int = sys.maxsize
 ) -> bytes:
-    """Names of the children.
+    """Serve getChildren: return the encoded names of the children.
 
     Raises:
         TakesLong: there are more than ``at_once``; nothing was done.

@@ -29,7 +29,7 @@ LOCAL_SESSION: Final[object] = "a session that only its peer knows"
 
 
 class SessionTracker:
-    """Deadlines and owners of all sessions, on the leader or a standalone peer.
+    """Tracks session deadlines and owners on the leader or a standalone peer. ZooKeeper: SessionTrackerImpl.
 
     A deadline is the first multiple of the tick after now + timeout, so a touch within the same tick costs nothing
     and sessions expire together. A session that expired or is being closed stays known, but cannot be touched.
