@@ -1,7 +1,7 @@
-"""A client's own tasks on asyncio, which a cancellation that is not meant for them does not reach.
+"""The client's background tasks on asyncio, protected from cancellations that are not aimed at them.
 
-``asyncio.run`` cancels every task when its main function returns, also those that others need to give back what they
-hold. The client's stay until it is closed; if nobody is left to close it, it detects that.
+``asyncio.run`` cancels every task when its main function returns, including those that other tasks need to release
+their locks. The client's tasks keep running until it is closed, or until it is idle with no task left to close it.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ NAME: Final = "trioquorum.client"
 
 
 class _Task(asyncio.Task[None]):
-    """Cancelled by its own cancel scopes only: anyio gives a message when it cancels, and others give none."""
+    """A task that only its own cancel scopes can cancel: anyio passes a message to ``cancel``, other callers do not."""
 
     def __init__(self, work: Coroutine[Any, Any, None], on_cancelled: Callable[[], object] | None = None) -> None:
         super().__init__(work, loop=asyncio.get_running_loop(), name=NAME)
@@ -31,7 +31,7 @@ class _Task(asyncio.Task[None]):
 
 
 class Group:
-    """``tasks.Background`` on asyncio."""
+    """The asyncio implementation of ``tasks.Background``."""
 
     def __init__(self) -> None:
         self._scopes: dict[_Task, anyio.CancelScope] = {}
@@ -39,7 +39,7 @@ class Group:
         self._cancelled = False
 
     def start_soon(self, work: Callable[..., Coroutine[Any, Any, Any]], /, *args: Any) -> None:
-        """Run ``work`` in a task of its own."""
+        """Run ``work`` in a new task."""
         scope = anyio.CancelScope()
         if self._cancelled:
             scope.cancel()
@@ -58,7 +58,7 @@ class Group:
             self.cancel()
 
     def cancel(self) -> None:
-        """Cancel all of them."""
+        """Cancel all tasks of the group."""
         self._cancelled = True
         for scope in tuple(self._scopes.values()):
             scope.cancel()
@@ -85,9 +85,9 @@ class Group:
 
 
 class Beside:
-    """``tasks.beside`` on asyncio. The block may begin in one task and end in another.
+    """The asyncio implementation of ``tasks.beside``. The block may be entered in one task and exited in another.
 
-    At its end it waits for ``life``, unless it is cancelled once more: then ``life`` goes on without it.
+    On exit it waits for ``life``. If that wait is cancelled, ``life`` continues in the background.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The part of the tree that a client takes for the whole. Pure."""
+"""Translates between a client's paths and the servers' paths under a chroot. Pure."""
 
 from typing import Final
 
@@ -11,15 +11,15 @@ WHOLE: Final = "/"
 
 
 class Chroot(msgspec.Struct, frozen=True):
-    """``path`` has no slash at its end; it is empty for the whole tree."""
+    """A chroot. ``path`` has no trailing slash, and is empty for the root."""
 
     path: str = ""
 
     def full(self, path: str, *, numbered: bool = False) -> str:
-        """What servers call ``path``; with ``numbered`` it is still without the number that they add.
+        """Return the server-side path of ``path``; with ``numbered`` it is the prefix of a sequential znode.
 
         Raises:
-            RequestFailed: BADARGUMENTS: it is no path. Servers would say only that there is no such node.
+            RequestFailed: BADARGUMENTS: the path is invalid. A server would only report NONODE.
         """
         if path[:1] != "/":
             raise RequestFailed(Code.BADARGUMENTS, path, "a path begins with /")
@@ -28,24 +28,24 @@ class Chroot(msgspec.Struct, frozen=True):
         return self.path if path == WHOLE and not numbered else self.path + path
 
     def inside(self, path: str) -> str:
-        """What the client calls a path of the servers; one that is not in the chroot stays as it is."""
+        """Return the client-side path of a server-side path; one outside the chroot is returned unchanged."""
         if path == self.path:
             return WHOLE
         return path[len(self.path) :] if path.startswith(f"{self.path}/") else path
 
     def wrap_watcher(self, watcher: Watcher) -> Watcher:
-        """``watcher``, called with the client's paths. Equal for equal watchers, so that one is called once."""
+        """Wrap ``watcher`` to receive client-side paths. Wrappers of equal watchers are equal, so it is called once."""
         return ChrootWatcher(self, watcher) if self.path else watcher
 
 
 class ChrootWatcher(msgspec.Struct, frozen=True):
-    """Passes events on to a watcher."""
+    """A watcher that strips the chroot from event paths and forwards the events."""
 
     chroot: Chroot
     watcher: Watcher
 
     def __call__(self, event: WatchEvent) -> object:
-        """Pass one event on."""
+        """Forward one event."""
         return self.watcher(WatchEvent(event.type, self.chroot.inside(event.path)))
 
 

@@ -1,6 +1,6 @@
 """``connect`` and ``connect_tcp``: open a session on Trio or asyncio, and close it at the end of the block.
 
-A client can also follow the ensemble's own list of members, so that it outlives the servers that it was given.
+A client also follows the ensemble's member list, so that it survives the replacement of its initial servers.
 """
 
 import secrets
@@ -30,14 +30,14 @@ from trioquorum.errors import ConfigError, RequestFailed
 from trioquorum.wire.sasl import DigestClient
 
 FIRST_CHECK_S: Final = 1.0
-"""Who is connected for less needs no other servers, and asks nothing."""
+"""Delay before the member list is first read, so that short-lived clients never read it."""
 
 
 async def follow_members(session: Session) -> None:
-    """Ask the members that the ensemble lists, and those that the client was given only after them.
+    """Keep the session's server list in sync with the ensemble's members; the initial servers are tried last.
 
-    Some lists are of no use: their addresses are those of a network that the client is not in. So the server that the
-    client is connected to must be among them.
+    The listed addresses may belong to a network that the client cannot reach. So a list is used only if it contains the
+    currently connected server.
     """
     client = Client(session)
     await anyio.sleep(FIRST_CHECK_S)
@@ -46,7 +46,7 @@ async def follow_members(session: Session) -> None:
         try:
             config, _ = await client.retry(client.get_config, partial(_set, changed))
         except RequestFailed:
-            return  # There is no such list, it may not be read, or the session is over.
+            return  # The list is missing or unreadable, or the session has ended.
         ask_members(session, listed(config))
         await changed.wait()
 
@@ -56,10 +56,10 @@ def _set(changed: anyio.Event, _: object) -> None:
 
 
 def ask_members(session: Session, members: list[tuple[str, int]]) -> None:
-    """Let the session ask these members, if that is of use."""
+    """Put ``members`` at the front of the session's server list, if they include the connected server."""
     present = session.server
     if not isinstance(present, Server) or present.tls is not None:
-        return  # The list has no ports for TLS.
+        return  # The list has no TLS ports.
     if (present.host, present.port) in members or session.remote in members:
         found = [Server(host, port) for host, port in members]
         wanted: list[Dial] = [*in_any_order(found), *(each for each in session.given if each not in found)]
@@ -72,10 +72,10 @@ CONNECT_TIMEOUT_MS = 10_000
 
 
 class Connection(AbstractAsyncContextManager[Client]):
-    """A client to be: ``async with`` opens it for a block.
+    """An unopened client: ``async with`` opens it for the duration of a block.
 
-    Where there can be no block, as in fixtures and notebooks, ``client = await connection.start()`` does it, and
-    ``await client.close()`` in the end. On asyncio that may be in another task; on Trio it must be the same one.
+    Where a block does not fit, as in fixtures and notebooks, use ``client = await connection.start()`` and later
+    ``await client.close()``. On asyncio these may run in different tasks; on Trio they must run in the same task.
     """
 
     def __init__(
@@ -96,10 +96,10 @@ class Connection(AbstractAsyncContextManager[Client]):
         return await self._block.__aexit__(kind, error, trace)
 
     async def start(self) -> Client:
-        """Open the client until its ``close`` is called.
+        """Open the client, which stays open until its ``close`` is called.
 
         Raises:
-            ConnectFailed: there is no session in time.
+            ConnectFailed: no session was established within the connect timeout.
         """
         block = self._opened(alone=True)
         session, client = await block.__aenter__()
@@ -128,25 +128,26 @@ def connect(
     chroot: str = "",
     renew: bool | None = False,
 ) -> Connection:
-    """A client with a session, which is closed when the block ends.
+    """Open a client whose session is closed when the block ends.
 
-    Servers are tried in the order given, round and round, whenever there is no connection; the session is kept. Every
-    call waits at most ``request_timeout_ms`` (None: the granted session timeout) for a connection, and as long again
-    for its reply. ``on_state`` is called with each new state, synchronously; what it or a watcher raises ends the
-    block. ``observer`` sees all that goes over the wire, for histories that are checked later (``trioquorum.testing``).
-    With ``read_only`` a server that has lost its ensemble will do as long as no other is found: it shows old data and
-    refuses writes with NOTREADONLY, in a session that ends with the connection; one that there was before waits.
-    ``sasl`` is a name and its password: every server must be given proof of them by SASL DIGEST-MD5, and prove that it
-    knows them; refusal ends the session with AUTHFAILED. ``chroot`` is the node that the client calls ``/``; it need
-    not be there yet.
+    Whenever there is no connection, the servers are tried in round-robin order; the session is kept. Every call waits
+    at most ``request_timeout_ms`` (None: the negotiated session timeout) for a connection, and as long again for its
+    reply. ``on_state`` is called synchronously with each new state. ``observer`` receives all traffic, to record
+    histories for checkers (``trioquorum.testing``).
 
-    When the session expires, every later call raises SESSIONEXPIRED. With ``renew`` the client begins another one
-    instead: ``on_state`` gets EXPIRED and then CONNECTED, calls go on, and so do identities and the watches of
-    ``add_watch``. What the old session held is gone: recipes raise SESSIONEXPIRED, and who has created ephemeral nodes
-    has to do so again. With ``None`` a client that has created such nodes itself is not renewed.
+    With ``read_only``, a server without a quorum is accepted until a writable one is found. It serves stale data and
+    refuses writes with NOTREADONLY, in a session that ends with the connection; an earlier session is kept for later.
+    ``sasl`` is a user name and password for mutual authentication with every server by SASL DIGEST-MD5; rejection ends
+    the session with AUTHFAILED. ``chroot`` is the znode that the client calls ``/``; it need not exist yet.
+
+    When the session expires, every later call raises SESSIONEXPIRED. With ``renew`` the client starts a new session
+    instead: ``on_state`` receives EXPIRED and then CONNECTED, calls continue, and credentials and the watches of
+    ``add_watch`` are restored. Everything that the old session held is gone: recipes raise SESSIONEXPIRED, and
+    ephemeral znodes must be created again. With ``None``, the session is renewed unless the program itself has created
+    ephemeral znodes.
 
     Raises:
-        ConnectFailed: no session within ``connect_timeout_ms``.
+        ConnectFailed: no session was established within ``connect_timeout_ms``.
     """
     if not dials:
         raise ConfigError("no server to connect to; give at least one")
@@ -177,18 +178,18 @@ def connect_tcp(
     tls: ssl.SSLContext | None = None,
     renew: bool | None = None,
 ) -> Connection:
-    """``connect`` to ``host:port,host:port/chroot``, with ``tls`` by TLS.
+    """Open a client like ``connect``, from a connect string ``host:port,host:port/chroot``; ``tls`` enables TLS.
 
-    A session that expires is renewed, unless the program has created ephemeral nodes itself: then it has to know, so
-    its calls raise SESSIONEXPIRED. ``renew=True`` is for those that create them again when ``on_state`` is called; with
-    ``False`` an expired session is always the end.
+    An expired session is renewed, unless the program itself has created ephemeral znodes: it must notice their loss, so
+    its calls raise SESSIONEXPIRED. Pass ``renew=True`` if ``on_state`` creates them again, or ``renew=False`` to never
+    renew.
 
-    The port is 2181 if left out, IPv6 addresses are in brackets, and the chroot is one for all. The client begins with
-    any of the servers. When the members of the ensemble change, it asks those that there are then, if the ensemble
-    lists them at the addresses that the client uses; ``Client.set_hosts`` names others.
+    The default port is 2181, IPv6 addresses are written in brackets, and the chroot applies to all servers. The client
+    starts with a random server. It follows changes of the ensemble's membership if the ensemble lists the addresses
+    that the client uses; ``Client.set_hosts`` replaces the list explicitly.
 
     Raises:
-        ConfigError: not such a list.
+        ConfigError: ``hosts`` is not a valid connect string.
     """
     servers, chroot = split_hosts(hosts)
     return connect(

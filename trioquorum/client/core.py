@@ -1,8 +1,8 @@
-"""A client's side of one session, sans-I/O (client-protocol §1, §3, §4, §11).
+"""The client side of one session, sans-I/O (client-protocol §1, §3, §4, §11).
 
-The driver sends ``hello()`` on each new connection, then whatever ``pop_output()`` gives; it hands what it received
-to ``feed`` and performs the effects in the order they come: that order is what makes a watch event precede the reply
-that shows the change. Requests are answered in the order they were submitted; ``xid`` only proves it.
+The driver sends ``hello()`` on each new connection, then whatever ``pop_output()`` returns. It passes received bytes to
+``feed`` and performs the effects in order, which makes a watch event precede the reply that shows the change. Requests
+are answered in the order of submission; ``xid`` only verifies that.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from trioquorum.wire.sasl import DigestClient, SaslFailed
 T = TypeVar("T")
 Decode = Callable[[bytes, int], tuple[T, int]]
 
-REQUEST_BYTES_MAX = Limits().client_frame_bytes_max  # what a server takes; it cuts the connection on more
-REPLY_BYTES_MAX = 16 << 20  # servers do not limit replies: a node may have millions of children
+REQUEST_BYTES_MAX = Limits().client_frame_bytes_max  # a server drops the connection on a larger request
+REPLY_BYTES_MAX = 16 << 20  # servers do not limit replies: a znode may have millions of children
 
 _XID_MAX = 2**31 - 1
 _REQUEST_HEADER = Struct(">iii")  # frame length, xid, op
@@ -46,15 +46,15 @@ _CODES = {int(code): code for code in Code}
 
 
 class Core:
-    """One session over any number of connections, one at a time.
+    """The protocol state of one session, over any number of successive connections.
 
-    A connection begins with ``hello``. The answer grants or ends the session (``_connect_response``), a SASL exchange
-    may follow (``_sasl_answer``), and then every frame is a reply or an event (``_frame``). The driver calls
-    ``connection_lost`` at the end of the connection.
+    A connection starts with ``hello``. The response grants or expires the session (``_connect_response``), a SASL
+    exchange may follow (``_sasl_answer``), and then every frame is a reply or an event (``_frame``). The driver calls
+    ``connection_lost`` when the connection ends.
 
-    ``timeout_ms`` is the timeout that was asked for, and later the one that was granted. With ``read_only`` a server
-    without a leader is accepted; the session that it grants ends with the connection. ``login`` makes the SASL exchange
-    that each server wants before any request.
+    ``timeout_ms`` is first the requested session timeout, and later the negotiated one. With ``read_only`` a read-only
+    server is accepted; a session that it grants ends with the connection. ``login`` creates the SASL exchange that each
+    connection performs before any request.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Core:
         self._timeout_ms_asked = timeout_ms
         self._xid = 0
         self._pending: deque[Request[Any]] = deque()
-        self._auths: deque[Request[Any] | None] = deque()  # None: sent again for us, no task waits
+        self._auths: deque[Request[Any] | None] = deque()  # None: resent after a reconnect, no task waits
         self._credentials: list[bytes] = []
         self._watches = Watches()
         self._granted = State.CONNECTED
@@ -80,7 +80,7 @@ class Core:
         self._output: list[bytes] = []
 
     def hello(self) -> bytes:
-        """Begin on a new connection: its first frame, which asks for a session or for ours again."""
+        """Start a new connection; return its first frame, which requests a new session or resumes the current one."""
         self._handshaking = True
         self._exchange = None
         self._splitter = FrameSplitter(REPLY_BYTES_MAX)
@@ -88,11 +88,11 @@ class Core:
         return frame(asked.encode() + (b"\1" if self._read_only else b"\0"))
 
     def submit(self, request: Request[Any]) -> None:
-        """Queue a request; its end comes as an effect.
+        """Queue a request; its completion is reported as an effect.
 
         Raises:
-            RequestFailed: there is no connection (CONNECTIONLOSS), or the session ended.
-            LocalProtocolError: it is larger than servers accept.
+            RequestFailed: there is no connection (CONNECTIONLOSS), or the session has ended.
+            LocalProtocolError: the request is larger than servers accept.
         """
         self.require_session()
         if not self.state.connected:
@@ -111,17 +111,17 @@ class Core:
         self._emit(request.xid, request.op, request.body)
 
     def require_session(self) -> None:
-        """Raise ``RequestFailed`` if the session ended, with what every call then raises."""
+        """Raise ``RequestFailed`` with SESSIONEXPIRED or AUTHFAILED if the session has ended."""
         if self.state.ended:
             raise RequestFailed(_ENDED[self.state])
 
     @property
     def asked(self) -> int:
-        """Changes with every request."""
+        """The xid of the most recent request."""
         return self._xid
 
     def oldest(self) -> Request[Any] | None:
-        """The request whose answer comes next."""
+        """Return the oldest request in flight, which is answered next."""
         return self._pending[0] if self._pending else None
 
     def ping(self) -> None:
@@ -132,16 +132,16 @@ class Core:
         self._output.append(_REQUEST_HEADER.pack(len(body) + 8, xid, op) + body)
 
     def pop_output(self) -> bytes:
-        """Everything queued since the last call, to be sent in one piece."""
+        """Return all bytes queued since the last call, to be sent in one write."""
         output = b"".join(self._output)
         self._output.clear()
         return output
 
     def feed(self, received: bytes) -> Iterator[Effect]:
-        """Take bytes of the connection; yields what they cause, in order. Consume it to the end.
+        """Process received bytes and yield their effects in order. The caller must exhaust the iterator.
 
         Raises:
-            PeerProtocolError: drop the connection; effects yielded before stand.
+            PeerProtocolError: the connection must be dropped; the effects yielded so far remain valid.
         """
         for payload in self._splitter.feed(received):
             if self.state.ended:
@@ -174,7 +174,7 @@ class Core:
         self._emit(self._xid, Op.SASL, SaslToken(token).encode())
 
     def _sasl_answer(self, exchange: DigestClient, payload: bytes) -> Iterator[Effect]:
-        """The server's next token, until both ends know each other; a server that asks for none knows no client."""
+        """Process the server's next SASL token. A server without SASL support counts as an authentication failure."""
         if len(payload) < _REPLY_HEADER.size:
             raise PeerProtocolError(f"reply of {len(payload)} bytes")
         _, _, err = _REPLY_HEADER.unpack_from(payload)
@@ -192,9 +192,9 @@ class Core:
             self._emit_token(answer)
 
     def _on_connected(self) -> StateChanged:
-        """The session is granted: send what a new connection lacks, identities and watches."""
+        """Enter the connected state, and resend credentials and watches on the new connection."""
         self.state = self._granted
-        # Identities first: a re-registered watch is delivered only to clients that may read the node.
+        # Credentials first: a re-registered watch is delivered only to clients that may read the znode.
         for credentials in self._credentials:
             self._auths.append(None)
             self._emit(Xid.AUTH, Op.AUTH, credentials)
@@ -217,13 +217,13 @@ class Core:
             if request.op is Op.CLOSE_SESSION and not err:
                 yield from self.end_session(State.CLOSED)
         elif xid == Xid.NOTIFICATION:
-            # Its zxid is not remembered: events of the same transaction may still follow it.
+            # Its zxid is not recorded: more events of the same transaction may follow.
             yield self._notification(WatcherEvent.decode_from(payload, _REPLY_HEADER.size)[0], zxid)
         elif xid == Xid.AUTH:
             yield from self._auth_answer(err)
         elif xid == Xid.SET_WATCHES:
             self._registering -= 1
-            if not self._registering:  # Else events of the other parts may still follow it.
+            if not self._registering:  # Until the last batch is answered, older events may still follow.
                 self.last_zxid = max(self.last_zxid, zxid)
         elif xid == Xid.PING:
             self.pongs += 1
@@ -239,14 +239,14 @@ class Core:
             request.result = request.decode(payload, _REPLY_HEADER.size)[0]
         else:
             request.error = _CODES.get(err, Code.SYSTEMERROR)
-        # Only now: had the body been broken, the request would have to fail with the connection.
+        # Only after decoding: if the body is malformed, the request must fail with the connection.
         self._pending.popleft()
         if request.watch is not None:
             self._keep_watch(request, request.watch, err)
         return request
 
     def _keep_watch(self, request: Request[Any], watch: tuple[Table, str, Watcher], err: int) -> None:
-        """Track the watches that the server has. It removes them even if no task waits for the reply any more."""
+        """Mirror the server's watch table after a reply. A removal applies even if no task waits for the reply."""
         table, path, watcher = watch
         if request.op is Op.REMOVE_WATCHES:
             if err == 0:
@@ -258,14 +258,14 @@ class Core:
                 self._watches.add(Table.EXIST, path, watcher)
 
     def forget_watcher(self, table: Table, path: str, watcher: Watcher | None) -> None:
-        """Do not call it again (None: call no watcher); the server may keep the watch."""
+        """Remove ``watcher`` (None: all watchers) of ``path`` locally; the server may keep the watch."""
         if watcher is None:
             self._watches.forget(table, path)
         else:
             self._watches.remove(table, path, watcher)
 
     def is_watched(self, table: Table, path: str) -> bool:
-        """Whether there is a watcher, or will be when a request in progress is answered."""
+        """Return whether ``path`` has a watcher in ``table``, or a request in flight will add one."""
         asked = (each for each in self._pending if each.op is not Op.REMOVE_WATCHES and not each.abandoned)
         return self._watches.has(table, path) or any(each.watch and each.watch[:2] == (table, path) for each in asked)
 
@@ -290,11 +290,11 @@ class Core:
         return Fired(WatchEvent(kind, path), self._watches.trigger(kind, path), zxid)
 
     def connection_lost(self) -> list[Effect]:
-        """The connection is gone: what was on its way fails with CONNECTIONLOSS; whether it was done is unknown."""
+        """Handle the loss of the connection: requests in flight fail with CONNECTIONLOSS and an unknown outcome."""
         self._output.clear()
         effects = self._fail_all(Code.CONNECTIONLOSS)
         if self._granted is State.CONNECTED_READ_ONLY and (self.state.connected or self._exchange is not None):
-            # No other server knows that session; one of theirs would answer that it has expired.
+            # No other server knows a read-only session; it would report the session as expired.
             self.session, self.password = 0, _NO_PASSWORD
         if self.state.connected:
             self.state = State.CONNECTING
@@ -302,7 +302,7 @@ class Core:
         return effects
 
     def end_session(self, state: State) -> list[Effect]:
-        """The session is over for us, for the reason ``state``; what was on its way fails. Idempotent."""
+        """End the session in the terminal ``state``, and fail the requests in flight. Idempotent."""
         if self.state.ended:
             return []
         self.state = state
@@ -316,7 +316,7 @@ class Core:
         return effects
 
     def successor(self) -> Core:
-        """The next session, once this one has expired: with the same identities, and the watches that last."""
+        """Return the ``Core`` of the next session after expiry, with the same credentials and persistent watches."""
         core = Core(self._timeout_ms_asked, read_only=self._read_only, login=self._login)
         core.last_zxid = self.last_zxid
         core._credentials = self._credentials
@@ -332,7 +332,7 @@ class Core:
         return list(requests)
 
     def expire(self, now: float) -> list[Request[Any]]:
-        """Requests whose deadline passed: they fail with REQUESTTIMEOUT now, their replies are still expected."""
+        """Fail and return the requests whose deadline has passed (REQUESTTIMEOUT); their replies are still expected."""
         late = [request for request in self._waited_for() if request.deadline <= now]
         for request in late:
             request.error = Code.REQUESTTIMEOUT
@@ -340,7 +340,7 @@ class Core:
         return late
 
     def next_deadline(self) -> float | None:
-        """The earliest deadline of a request that is waited for."""
+        """Return the earliest deadline among the requests that a task waits for."""
         return min((request.deadline for request in self._waited_for()), default=None)
 
     def _waited_for(self) -> Iterator[Request[Any]]:
@@ -350,24 +350,24 @@ class Core:
 
 
 class State(Enum):
-    """Of the session, as its client knows it."""
+    """The state of a session as known to its client."""
 
-    CONNECTING = "connecting"  # no server; the session, if there was one, may live
+    CONNECTING = "connecting"  # disconnected; an existing session may still be alive
     CONNECTED = "connected"
-    CONNECTED_READ_ONLY = "connected_read_only"  # to a server without a leader: old data, no writes
-    EXPIRED = "expired"  # its ephemeral nodes are gone; with ``renew`` the client begins another session
-    LOST = EXPIRED  # as kazoo calls it
+    CONNECTED_READ_ONLY = "connected_read_only"  # to a server without a quorum: stale reads, no writes
+    EXPIRED = "expired"  # its ephemeral znodes are gone; with ``renew`` the client starts a new session
+    LOST = EXPIRED  # kazoo's name
     AUTH_FAILED = "auth_failed"
     CLOSED = "closed"
 
     @property
     def connected(self) -> bool:
-        """Requests can be sent."""
+        """True if requests can be sent."""
         return self in (State.CONNECTED, State.CONNECTED_READ_ONLY)
 
     @property
     def ended(self) -> bool:
-        """The session is over."""
+        """True if the session has ended."""
         return self in _ENDED
 
 
@@ -379,20 +379,20 @@ _ENDED = {
 
 
 def nothing(data: bytes, at: int) -> tuple[None, int]:
-    """Decode the body of a reply that has none."""
+    """Decode an empty reply body."""
     return None, at
 
 
 def _never(*_: object) -> None:
-    """Wake no task."""
+    """Do nothing: the default ``wake`` of a request."""
 
 
 class Request(Generic[T]):
-    """One call on its way, and the effect that reports its end: then ``result`` or ``error`` is set.
+    """A request in flight, and also the effect that reports its completion, when ``result`` or ``error`` is set.
 
-    ``zxid`` is that of the server's reply, None while or because there is none. ``watch`` names the table of a
-    success, also of one that removes watches. The driver owns ``deadline`` (its clock), ``wake`` (to be called when the
-    request ended) and ``abandoned`` (no task waits any more; the reply is still expected, its watch is not kept).
+    ``zxid`` is that of the reply, or None without a reply. ``watch`` names the watch that a successful reply adds or
+    removes. The driver owns ``deadline`` (on its clock), ``wake`` (called on completion) and ``abandoned`` (no task
+    waits any more; the reply is still expected, but its watch is not kept).
     """
 
     __slots__ = (
@@ -401,7 +401,7 @@ class Request(Generic[T]):
 
     result: T
     reason: str
-    """Why there is no result, where the code says too little."""
+    """Details of the failure beyond the error code."""
 
     def __init__(self, op: Op, body: bytes, decode: Decode[T], watch: tuple[Table, str, Watcher] | None = None) -> None:
         self.op = op
@@ -416,7 +416,7 @@ class Request(Generic[T]):
         self.wake: Callable[[], object] = _never
 
     def outcome(self) -> T:
-        """The result, or raises ``RequestFailed``; only after its end."""
+        """Return the result of a completed request, or raise ``RequestFailed``."""
         if self.error is not None:
             raise RequestFailed(self.error, path_of(self.op, self.body), getattr(self, "reason", ""))
         return self.result
@@ -426,7 +426,7 @@ _PATHLESS: Final = frozenset((Op.AUTH, Op.CLOSE_SESSION, Op.MULTI, Op.MULTI_READ
 
 
 def path_of(op: int, body: bytes) -> str:
-    """The node that a request is about, as servers call it; empty if it is about none, or several."""
+    """Return the server-side path of a request; empty if it has none or several."""
     if op in _PATHLESS:
         return ""
     end = 4 + int.from_bytes(body[:4], "big", signed=True)
@@ -434,13 +434,13 @@ def path_of(op: int, body: bytes) -> str:
 
 
 class StateChanged(msgspec.Struct, frozen=True):
-    """The session's state is now this."""
+    """Effect: the session has entered ``state``."""
 
     state: State
 
 
 class Fired(msgspec.Struct, frozen=True):
-    """Call these watchers, if there are any. ``zxid`` is that of the change, −1 if unknown."""
+    """Effect: call ``watchers``, which may be empty, with ``event``. ``zxid`` is that of the change, or −1 if unknown."""
 
     event: WatchEvent
     watchers: list[Watcher]

@@ -1,4 +1,4 @@
-"""Four-letter words: what any server of either kind says of itself at its client port."""
+"""Sends four-letter words to the client port of a ZooKeeper or trioquorum server, and parses the responses."""
 
 import re
 import ssl
@@ -26,7 +26,7 @@ async def four_letter_word(
     bytes_max: int = ANSWER_BYTES_MAX,
     tls: ssl.SSLContext | None = None,
 ) -> str | None:
-    """The answer to one word, ``None`` when there was none in time. ``tls`` is for a port that speaks it."""
+    """Send one four-letter word; return the response, or ``None`` on error or timeout. ``tls`` is for a TLS port."""
     answer = b""
     with anyio.move_on_after(timeout_s):
         await anyio.lowlevel.checkpoint()
@@ -50,7 +50,10 @@ async def _connect(host: str, port: int, tls: ssl.SSLContext | None) -> ByteStre
 
 
 def tls_with_any_server() -> ssl.SSLContext:
-    """For questions that are no secret, where nobody has said whom to trust: a plain port proves nothing either."""
+    """Return a TLS context without certificate verification, for public queries when no CA is configured.
+
+    This is no weaker than a plaintext port, which does not authenticate the server either.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -58,10 +61,10 @@ def tls_with_any_server() -> ssl.SSLContext:
 
 
 class Said(msgspec.Struct, frozen=True, kw_only=True):
-    """What a server says of itself by ``srvr``, as far as it does.
+    """The parsed response to ``srvr``; missing fields keep their defaults.
 
-    ``version`` is that of the ZooKeeper it is, or is like; ``build`` that of trioquorum. ``role`` is empty while it
-    does not serve.
+    ``version`` is the ZooKeeper version that the server is or emulates, and ``build`` the trioquorum version. ``role``
+    is empty while the server is not serving.
     """
 
     version: tuple[int, int, int] | None = None
@@ -71,14 +74,14 @@ class Said(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def program(self) -> str:
-        """As ``ZooKeeper 3.9.6`` or ``trioquorum 0.1.0``; empty if it does not say."""
+        """The product and version, such as ``ZooKeeper 3.9.6`` or ``trioquorum 0.1.0``; empty if unknown."""
         if self.version is None:
             return ""
         return f"trioquorum {self.build}" if self.build else f"ZooKeeper {'.'.join(map(str, self.version))}"
 
 
 def read_srvr(answer: str) -> Said:
-    """Whatever answers at that port may write something else."""
+    """Parse a ``srvr`` response, tolerating arbitrary text from whatever listens on the port."""
     found, lines = _VERSION.search(answer), dict(_LINE.findall(answer))
     return Said(
         version=None if found is None else (int(found[1]), int(found[2]), int(found[3])),
@@ -89,5 +92,5 @@ def read_srvr(answer: str) -> Said:
 
 
 def read_mntr(answer: str) -> dict[str, int]:
-    """The numbers by their names without ``zk_``, whole: some versions of ZooKeeper write ``2.0``."""
+    """Parse the numeric metrics of a ``mntr`` response, without ``zk_``; truncates values such as ``2.0``."""
     return {name: int(number) for name, number in _NUMBER.findall(answer)}

@@ -1,4 +1,4 @@
-"""The servers that a client may ask: those of its connect string, and those that the ensemble lists."""
+"""Server addresses from a connect string or from the ensemble's configuration (``ConnectStringParser``)."""
 
 import re
 import secrets
@@ -21,14 +21,14 @@ _EVERYWHERE: Final = frozenset(("", "0.0.0.0", "::", "0:0:0:0:0:0:0:0"))
 
 
 class Server(msgspec.Struct, frozen=True):
-    """Where a server listens for clients; a call opens a connection to it."""
+    """The client address of a server; calling it opens a connection."""
 
     host: str
     port: int
     tls: ssl.SSLContext | None = None
 
     async def __call__(self) -> ByteStream:
-        """Connect."""
+        """Open a connection to the server."""
         if self.tls is None:
             return await anyio.connect_tcp(self.host, self.port)
         return await anyio.connect_tcp(self.host, self.port, ssl_context=self.tls)
@@ -38,17 +38,17 @@ class Server(msgspec.Struct, frozen=True):
 
 
 def in_any_order(servers: Iterable[Server]) -> list[Server]:
-    """So that clients with the same list do not all go to its first server."""
+    """Deduplicate and shuffle servers, so that clients with the same list spread over them."""
     found = list(dict.fromkeys(servers))
     secrets.SystemRandom().shuffle(found)
     return found
 
 
 def split_hosts(text: str) -> tuple[list[tuple[str, int]], Chroot]:
-    """The servers of a connect string, and the chroot that is written after the last one or after each.
+    """Parse a connect string into servers and a chroot, which may follow the last server or each of them.
 
     Raises:
-        ConfigError: it is no such string.
+        ConfigError: the connect string is invalid.
     """
     scheme, is_url, rest = text.partition("://")
     if is_url:
@@ -64,7 +64,7 @@ def split_hosts(text: str) -> tuple[list[tuple[str, int]], Chroot]:
 
 
 def parse_chroot(path: str) -> Chroot:
-    """Raises ``ConfigError`` for what is no path."""
+    """Parse a chroot; raise ``ConfigError`` if it is not a valid path."""
     whole = path.rstrip("/")
     if whole and (not whole.startswith("/") or "//" in whole):
         raise ConfigError(f"{path!r} is not a valid chroot; write it like /app")
@@ -72,10 +72,10 @@ def parse_chroot(path: str) -> Chroot:
 
 
 def parse_hosts(hosts: str) -> list[tuple[str, int]]:
-    """The servers in a ZooKeeper connect string, without a chroot.
+    """Parse the servers of a connect string that has no chroot.
 
     Raises:
-        ConfigError: not such a list.
+        ConfigError: an address is invalid.
     """
     servers = []
     for server in hosts.split(","):
@@ -94,7 +94,7 @@ def _is_port(text: str) -> bool:
 
 
 def listed(config: str) -> list[tuple[str, int]]:
-    """Where clients find the members, as ``/zookeeper/config`` lists them; without those that do not say."""
+    """Return the members' client addresses from ``/zookeeper/config``, skipping members without one."""
     found = []
     for line in config.splitlines():
         member, *clients = line.partition("=")[2].split(";")
@@ -102,7 +102,7 @@ def listed(config: str) -> list[tuple[str, int]]:
         if client is None:
             continue
         host = (client[1] or "").strip("[]")
-        if host in _EVERYWHERE:  # It is where the other servers find it.
+        if host in _EVERYWHERE:  # A wildcard: use the host of the quorum address.
             peers = _ADDRESS.match(member)
             host = ((peers and peers[1]) or "").strip("[]")
         if host:

@@ -1,10 +1,10 @@
-"""The tasks that a client needs for itself: they outlive whatever cancels its user, and end when it is closed.
+"""The client's background tasks: they survive the cancellation of user code, and end when the client is closed.
 
-Trio's shield holds every cancellation back, so there they are children of the block that opened the client. asyncio has
-no such thing: ``asyncio.timeout``, ``wait_for``, ``TaskGroup``, Ctrl-C and ``asyncio.run`` at its end all call
-``Task.cancel``, which no shield of anyio stops. There they are tasks of their own kind, and the block only waits for
-them. So it may also begin in one task and end in another, as fixtures do. ``asyncio_tasks`` is loaded only where
-asyncio runs.
+On Trio a shield blocks every cancellation, so they are children of the block that opened the client. asyncio has no
+such shield: ``asyncio.timeout``, ``wait_for``, ``TaskGroup``, Ctrl-C and the end of ``asyncio.run`` all call
+``Task.cancel``, which anyio cannot block. There they are tasks of a special class, and the block only waits for them.
+So the block may also be entered in one task and exited in another, as fixtures do. ``asyncio_tasks`` is imported only
+under asyncio.
 """
 
 import sys
@@ -18,14 +18,14 @@ from anyio.abc import TaskGroup
 from trioquorum.errors import Code, RequestFailed, leaves
 
 _GRAVEST_FIRST: Final = (Code.SESSIONEXPIRED, Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT)
-"""What a server that is lost means for several tasks at once: all of them have the same reason."""
+"""The errors that one lost server causes in several tasks at once, most severe first."""
 
 
 @asynccontextmanager
 async def task_group() -> AsyncIterator[TaskGroup]:
-    """A task group; what is raised alone, ``SystemExit`` and the like too, leaves it as itself, not in a group.
+    """Open a task group that re-raises a single exception, including ``SystemExit``, without an exception group.
 
-    So does the end of a session, or of a connection, however many tasks it reaches.
+    Session expiry or connection loss is also raised as one exception, however many tasks it affects.
     """
     alone: BaseException | None = None
     try:
@@ -35,7 +35,7 @@ async def task_group() -> AsyncIterator[TaskGroup]:
         alone = group.exceptions[0] if len(group.exceptions) == 1 else _common_reason(group)
         if alone is None:
             raise
-    if alone is not None:  # raised out here, its own context stays as it is
+    if alone is not None:  # Raised outside the handler to preserve its own context.
         raise alone
 
 
@@ -45,17 +45,17 @@ def _common_reason(group: BaseExceptionGroup[BaseException]) -> BaseException | 
 
 
 class Background(Protocol):
-    """Tasks that run together; one that fails cancels the others, and its error leaves the block."""
+    """A group of background tasks. A failing task cancels the others, and its exception propagates from the block."""
 
     def start_soon(self, work: Callable[..., Coroutine[Any, Any, Any]], /, *args: Any) -> object:
-        """Run ``work`` in a task of its own."""
+        """Run ``work`` in a new task."""
 
     def cancel(self) -> None:
-        """Cancel all of them."""
+        """Cancel all tasks of the group."""
 
 
 class _Children:
-    """Tasks of Trio."""
+    """The Trio implementation of ``Background``."""
 
     def __init__(self, tasks: TaskGroup) -> None:
         self._tasks = tasks
@@ -68,14 +68,14 @@ class _Children:
 
 
 def on_trio() -> bool:
-    """Whether this runs under Trio; who does not use it does not import it."""
+    """Return whether the caller runs under Trio, without importing Trio."""
     trio = sys.modules.get("trio")
     return trio is not None and bool(trio.lowlevel.in_trio_run())
 
 
 @asynccontextmanager
 async def background() -> AsyncIterator[Background]:
-    """Run tasks of the client's own, in another one of them. The block itself must only start them, and not wait."""
+    """Open a ``Background`` group inside a client task. The body of the block must only start tasks, not wait."""
     if on_trio():
         async with task_group() as tasks:
             yield _Children(tasks)
@@ -93,11 +93,11 @@ def beside(
     *,
     alone: bool = False,
 ) -> AbstractAsyncContextManager[None]:
-    """Run ``life`` during the user's block, at whose end ``leave`` must let it come to its own end soon.
+    """Run ``life`` in the background during the user's block; on exit, call ``leave``, which must make it return.
 
-    What ``life`` raises cancels the block and leaves it. On asyncio a block that is ``alone`` is not cancelled: it has
-    no task of its own. ``on_cancelled`` is called when all tasks of the program are cancelled: then perhaps nobody ends
-    the block.
+    An exception from ``life`` cancels the block and propagates from it. On asyncio a block that is ``alone`` has no
+    task of its own and is not cancelled. ``on_cancelled`` is called when all tasks of the program are cancelled, in
+    which case the block may never be exited.
     """
     if on_trio():
         return _beside_on_trio(life, leave)

@@ -1,4 +1,4 @@
-"""Several operations in one request (client-protocol §7): atomic writes by multi, consistent reads by multiRead."""
+"""Batches of operations in one request (client-protocol §7): atomic writes by multi, consistent reads by multiRead."""
 
 from __future__ import annotations
 
@@ -32,16 +32,17 @@ from trioquorum.wire.records import (
 OPEN_ACL: tuple[Acl, ...] = (Acl(Perm.ALL, "world", "anyone"),)
 
 Result = str | Stat | None
-"""Of one operation: create gives the path, set the Stat, delete and check nothing."""
+"""The result of one operation: the path for create, the Stat for set, None for delete and check."""
 
 
 END: Final = MultiHeader(-1, True, -1).encode()
-"""After the last part of a request."""
+"""Terminates the operations of a request."""
 
 
 class Transaction:
-    """Collects operations; ``commit`` sends them, or the end of an ``async with`` block. Get one from
-    ``Client.transaction``.
+    """Collects writes that succeed or fail together; created by ``Client.transaction``.
+
+    ``commit`` sends them, as does the end of an ``async with`` block.
     """
 
     def __init__(
@@ -57,11 +58,11 @@ class Transaction:
         self._paths: list[str] = []
 
     async def __aenter__(self) -> Self:
-        """Collect operations in a block."""
+        """Return the transaction, to collect operations in the block."""
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        """Commit them, unless the block has failed."""
+        """Commit the transaction, unless the block raised."""
         if kind is None:
             await self.commit()
 
@@ -88,17 +89,17 @@ class Transaction:
         return self._add(full, Op.DELETE, PathVersionRequest(full, version).encode())
 
     def set(self, path: str, data: bytes | None, version: int = -1) -> Self:
-        """Add a write of data."""
+        """Add a setData."""
         full = self._full(path)
         return self._add(full, Op.SET_DATA, SetDataRequest(full, data, version).encode())
 
     def check(self, path: str, version: int) -> Self:
-        """Add a condition: ``path`` has ``version``, or nothing happens."""
+        """Add a version check: the transaction fails unless ``path`` has ``version``."""
         full = self._full(path)
         return self._add(full, Op.CHECK, PathVersionRequest(full, version).encode())
 
     def _full(self, path: str, *, numbered: bool = False) -> str:
-        """What servers call it; they say which operation has a path that is none."""
+        """Return the server-side path. Without a chroot the server validates it and names the failing operation."""
         return self._chroot.full(path, numbered=numbered) if self._chroot.path else path
 
     def _add(self, path: str, op: Op, request: bytes) -> Self:
@@ -107,11 +108,11 @@ class Transaction:
         return self
 
     async def commit(self) -> list[Result]:
-        """Do all of it; one result per operation.
+        """Execute all operations atomically; return one result per operation.
 
         Raises:
-            TransactionFailed: rolled back; it says which operation failed and why.
-            RequestFailed: as every request.
+            TransactionFailed: the transaction was rolled back; the error says which operation failed and why.
+            RequestFailed: as for every request.
         """
         outcome = await self._send(b"".join((*self._parts, END)))
         codes = [result for result in outcome if isinstance(result, Code)]
@@ -122,7 +123,7 @@ class Transaction:
 
 
 class Kind(msgspec.Struct, frozen=True):
-    """What becomes of a node that is created: see ``Client.create``."""
+    """The create mode of a znode; see ``Client.create``."""
 
     ephemeral: bool = False
     sequence: bool = False
@@ -130,10 +131,10 @@ class Kind(msgspec.Struct, frozen=True):
     ttl_ms: int | None = None
 
     def flags(self) -> int:
-        """As the protocol has it.
+        """Return the protocol's create flags.
 
         Raises:
-            RequestFailed: BADARGUMENTS: no node is all of that.
+            RequestFailed: BADARGUMENTS: the options cannot be combined.
         """
         if self.ephemeral + self.container + (self.ttl_ms is not None) > 1 or (self.container and self.sequence):
             raise RequestFailed(Code.BADARGUMENTS)
@@ -147,7 +148,10 @@ class Kind(msgspec.Struct, frozen=True):
 def create_request(
     path: str, data: bytes | None, acl: Sequence[Acl] | None, kind: Kind, plain: Op = Op.CREATE
 ) -> tuple[Op, bytes]:
-    """The request of a create, which is ``plain`` unless the node is special; no ACL means open to everybody."""
+    """Return the opcode and body of a create; the opcode is ``plain`` except for container and TTL nodes.
+
+    An ``acl`` of None is open to everyone.
+    """
     open_to, flags = list(OPEN_ACL if acl is None else acl), kind.flags()
     if kind.ttl_ms is not None:
         return Op.CREATE_TTL, CreateTtlRequest(path, data, open_to, flags, kind.ttl_ms).encode()
@@ -155,15 +159,15 @@ def create_request(
 
 
 def code_of(error: int) -> Code:
-    """The result code; SYSTEMERROR for one that nobody knows."""
+    """Convert an error number to a ``Code``; an unknown number becomes SYSTEMERROR."""
     return Code(error) if error in _CODES else Code.SYSTEMERROR
 
 
 def decode_results(data: bytes, at: int) -> tuple[list[Result | Code], int]:
-    """The body of a multi's reply: one result per operation, or one code per operation when it was rolled back.
+    """Decode the reply to a multi: one result per operation, or one code per operation if it was rolled back.
 
     Raises:
-        PeerProtocolError: truncated, or a result no write has.
+        PeerProtocolError: the reply is truncated or has an unexpected result type.
     """
     results: list[Result | Code] = []
     while True:
@@ -191,17 +195,17 @@ def decode_results(data: bytes, at: int) -> tuple[list[Result | Code], int]:
 _CODES = frozenset(int(code) for code in Code)
 
 
-# A multiRead: many reads in one request, all of the same moment (client-protocol §7).
+# multiRead: several reads in one request, from one consistent state (client-protocol §7).
 
 Found = tuple[bytes | None, Stat] | list[str] | Code
-"""Of one read: data and Stat, the names of the children, or why there is neither."""
+"""The result of one read: data and Stat, the names of the children, or an error code."""
 
 
 def decode_found(data: bytes, at: int) -> tuple[list[Found], int]:
-    """The body of a multiRead's reply.
+    """Decode the reply to a multiRead.
 
     Raises:
-        PeerProtocolError: truncated, or a result no read has.
+        PeerProtocolError: the reply is truncated or has an unexpected result type.
     """
     found: list[Found] = []
     while True:
@@ -222,7 +226,7 @@ def decode_found(data: bytes, at: int) -> tuple[list[Found], int]:
 
 
 class Reads:
-    """Collects reads; ``fetch`` sends them. Get one from ``Client.reads``."""
+    """Collects reads that ``fetch`` sends as one request; created by ``Client.reads``."""
 
     def __init__(self, send: Callable[[bytes], Awaitable[list[Found]]], chroot: Chroot) -> None:
         self._send = send
@@ -242,9 +246,9 @@ class Reads:
         return self
 
     async def fetch(self) -> list[Found]:
-        """Read all of it; one result for each, which is the code where there is nothing to read.
+        """Execute all reads; return one result each, which is an error code if that read failed.
 
         Raises:
-            RequestFailed: as every request; UNIMPLEMENTED by servers before 3.6.
+            RequestFailed: as for every request; UNIMPLEMENTED from servers before 3.6.
         """
         return await self._send(b"".join((*self._parts, END)))

@@ -1,4 +1,4 @@
-"""The watches a client has set, by table as its server sees them (client-protocol §11). Pure."""
+"""A client's registered watches, in the same tables as on the server (client-protocol §11; ``ZKWatchManager``). Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 
 from trioquorum.wire.records import EventType, SetWatches, SetWatches2
 
-SET_WATCHES_BYTES_MAX = 128 << 10  # path text in one re-registration, as Java's client splits it
+SET_WATCHES_BYTES_MAX = 128 << 10  # path bytes per setWatches request, as in the Java client
 
 
 class Watches:
@@ -19,36 +19,36 @@ class Watches:
         self._tables: dict[Table, dict[str, dict[Watcher, None]]] = {table: {} for table in Table}
 
     def add(self, table: Table, path: str, watcher: Watcher) -> None:
-        """Remember ``watcher``; its server holds the watch."""
+        """Register ``watcher`` for a watch that the server has accepted."""
         self._tables[table].setdefault(path, {})[watcher] = None
 
     def forget(self, table: Table, path: str) -> None:
-        """Nothing watches ``path`` in ``table`` any more; its server holds no watch."""
+        """Remove all watchers of ``path`` in ``table``, because the server has removed the watch."""
         self._tables[table].pop(path, None)
         if table is Table.DATA:  # servers have one table for both
             self._tables[Table.EXIST].pop(path, None)
 
     def remove(self, table: Table, path: str, watcher: Watcher) -> None:
-        """Stop notifying ``watcher``; other watchers stay."""
+        """Remove ``watcher``; other watchers of the path are kept."""
         watchers = self._tables[table].get(path, {})
         watchers.pop(watcher, None)
         if not watchers:
             self._tables[table].pop(path, None)
 
     def one_time(self) -> frozenset[tuple[str, bool]]:
-        """What has watchers for its next change: paths, and whether for their children."""
+        """Return the one-time watches as pairs of path and whether it is a child watch."""
         tables = (Table.DATA, Table.EXIST, Table.CHILD)
         return frozenset((path, table is Table.CHILD) for table in tables for path in self._tables[table])
 
     def has(self, table: Table, path: str) -> bool:
-        """Whether somebody watches."""
+        """Return whether ``path`` has a watcher in ``table``."""
         return path in self._tables[table]
 
     def trigger(self, kind: EventType, path: str) -> list[Watcher]:
         """Return the watchers to call for ``kind`` on ``path``, in the order of registration within a table.
 
-        One-time watchers are removed. Recursive watches see no change of children: that is a child's creation or
-        end.
+        One-time watchers are removed. Recursive watches get no children-changed event, because they see the child's
+        creation or deletion.
         """
         notified: dict[Watcher, None] = {}
         for table in _NOTIFIED[kind]:
@@ -63,7 +63,7 @@ class Watches:
         return list(notified)
 
     def pop_all(self) -> list[tuple[str, list[Watcher]]]:
-        """Remove and return everything, by path: the session is gone."""
+        """Remove and return all watchers by path, after the session has ended."""
         notified: dict[str, dict[Watcher, None]] = {}
         for watchers in self._tables.values():
             for path, of_path in watchers.items():
@@ -72,16 +72,16 @@ class Watches:
         return [(path, list(of_path)) for path, of_path in notified.items()]
 
     def persistent(self) -> Watches:
-        """Those that last, by themselves."""
+        """Return a copy with only the persistent and recursive watches."""
         kept = Watches()
         for table in LASTING:
             kept._tables[table] = {path: dict(watchers) for path, watchers in self._tables[table].items()}
         return kept
 
     def registrations(self, relative_zxid: int) -> Iterator[SetWatches | SetWatches2]:
-        """What to send after a reconnect so that a server holds all of these again; nothing if there are none.
+        """Yield the requests that register all watches again after a reconnect.
 
-        Servers before 3.6 know no watches that last, nor the request for them: it is made only where there are any.
+        Servers before 3.6 do not support setWatches2, so it is used only if there are persistent watches.
         """
         lasting = any(self._tables[table] for table in LASTING)
         paths: dict[Table, list[str]] = {table: [] for table in Table}
@@ -98,10 +98,10 @@ class Watches:
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
-    """What a watcher receives: the change, or ``type`` None when the session was lost.
+    """The event that a watcher receives. ``type`` is None if the session was lost.
 
-    Nobody knows then what happened meanwhile. Watches that last go on in the next session, if there is one; others are
-    gone, and no change will come.
+    Changes may then have been missed. Persistent watches continue in the next session, if there is one; one-time
+    watches are gone and will not fire again.
     """
 
     type: EventType | None
@@ -109,11 +109,11 @@ class WatchEvent(msgspec.Struct, frozen=True):
 
 
 Watcher = Callable[[WatchEvent], object]
-"""Called synchronously, in order with replies; it must be quick. What it raises ends the ``connect`` block."""
+"""A watch callback. It is called synchronously, in order with replies, and must not block."""
 
 
 class Table(Enum):
-    """Where a watch is registered: EXIST is a watch on a node that was not there; the last two last until removed."""
+    """The kind of a watch. EXIST watches a missing znode; PERSISTENT and RECURSIVE stay until they are removed."""
 
     DATA = "data"
     EXIST = "exist"
