@@ -305,7 +305,7 @@ async def test_peers_prove_who_they_are() -> None:
 async def test_a_wrong_password_is_refused_by_both_ends() -> None:
     found = await proven(proofs("guess"), proofs())
     assert any("does not accept the password of 'peer'" in each for each in found)
-    assert any("'peer' did not prove that it knows its password" in each for each in found)
+    assert any("authentication failed for 'peer'" in each for each in found)
 
 
 @pytest.mark.timeout(30)

@@ -154,5 +154,5 @@ def test_a_field_of_no_jute_type_is_refused() -> None:
     class Odd(Record):
         ratio: float
 
-    with pytest.raises(TypeError, match="no jute type"):
+    with pytest.raises(TypeError, match="not a jute type"):
         Odd(0.5).encode()

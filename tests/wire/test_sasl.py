@@ -48,7 +48,7 @@ def test_both_ends_agree(user: str) -> None:
 def test_a_server_that_does_not_know_the_password() -> None:
     client = DigestClient("bob", "secret", "c")
     client.step(DigestServer(USERS, NONCE).step(b""))
-    with pytest.raises(SaslFailed, match="did not prove"):
+    with pytest.raises(SaslFailed, match="authentication failed|failed to authenticate"):
         client.step(b"rspauth=ea40f60335c427b5527b84dbabcdfffd")
     assert not client.done
 
@@ -106,11 +106,11 @@ def test_an_answer_serves_once() -> None:
     """Neither again in the same exchange nor in another one."""
     server = challenged()
     server.step(GOOD)
-    with pytest.raises(SaslFailed, match="out of turn"):
+    with pytest.raises(SaslFailed, match="unexpected token"):
         server.step(GOOD)
     other = DigestServer(USERS, "another")
     other.step(b"")
-    with pytest.raises(SaslFailed, match="another challenge"):
+    with pytest.raises(SaslFailed, match="does not match the challenge"):
         other.step(GOOD)
     first = DigestServer(USERS, NONCE)
     assert first.step(GOOD) == DigestServer(USERS, NONCE).step(b"")  # no challenge was given

@@ -176,7 +176,7 @@ class Core:
     def _sasl_answer(self, exchange: DigestClient, payload: bytes) -> Iterator[Effect]:
         """Process the server's next SASL token. A server without SASL support counts as an authentication failure."""
         if len(payload) < _REPLY_HEADER.size:
-            raise PeerProtocolError(f"reply of {len(payload)} bytes")
+            raise PeerProtocolError(f"truncated reply of {len(payload)} bytes")
         _, _, err = _REPLY_HEADER.unpack_from(payload)
         token = None if err else SaslToken.decode_from(payload, _REPLY_HEADER.size)[0].token
         try:
@@ -207,7 +207,7 @@ class Core:
 
     def _frame(self, payload: bytes) -> Iterator[Effect]:
         if len(payload) < _REPLY_HEADER.size:
-            raise PeerProtocolError(f"reply of {len(payload)} bytes")
+            raise PeerProtocolError(f"truncated reply of {len(payload)} bytes")
         xid, zxid, err = _REPLY_HEADER.unpack_from(payload)
         if xid > 0:
             request = self._answer(xid, err, payload)
@@ -228,7 +228,7 @@ class Core:
         elif xid == Xid.PING:
             self.pongs += 1
         else:
-            raise PeerProtocolError(f"reply with xid {xid}")
+            raise PeerProtocolError(f"reply with unknown xid {xid}")
 
     def _answer(self, xid: int, err: int, payload: bytes) -> Request[Any]:
         if not self._pending or self._pending[0].xid != xid:
@@ -285,7 +285,7 @@ class Core:
         try:
             kind = EventType(event.type)
         except ValueError:
-            raise PeerProtocolError(f"event of type {event.type}") from None
+            raise PeerProtocolError(f"unknown event type {event.type}") from None
         path = event.path or ""
         return Fired(WatchEvent(kind, path), self._watches.trigger(kind, path), zxid)
 

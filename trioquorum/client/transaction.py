@@ -189,7 +189,7 @@ def decode_results(data: bytes, at: int) -> tuple[list[Result | Code], int]:
         elif header.type in (Op.DELETE, Op.CHECK):
             results.append(None)
         else:
-            raise PeerProtocolError(f"multi result of type {header.type}")
+            raise PeerProtocolError(f"unexpected multi result of type {header.type}")
 
 
 _CODES = frozenset(int(code) for code in Code)
@@ -222,7 +222,7 @@ def decode_found(data: bytes, at: int) -> tuple[list[Found], int]:
             error, at = IntResponse.decode_from(data, at)
             found.append(code_of(error.value))
         else:
-            raise PeerProtocolError(f"multiRead result of type {header.type}")
+            raise PeerProtocolError(f"unexpected multiRead result of type {header.type}")
 
 
 class Reads:

@@ -126,7 +126,7 @@ class SnapshotSplitter:
         return True
 
     def _field_end(self, at: int) -> int:
-        """Return the offset after the ustring or buffer at ``at``; it lies beyond the data if the field is incomplete."""
+        """Return the offset after the ustring or buffer at ``at``, beyond the data if the field is incomplete."""
         if at + 4 > len(self._data):
             return len(self._data) + 1
         size: int = read_i32_be(self._data, at)
