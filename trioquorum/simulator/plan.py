@@ -232,7 +232,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     settings: dict[str, Setting]
     limits: dict[str, int]
     workloads: tuple[str, ...]
-    strikes: tuple[Strike, ...]
+    strikes: tuple[Strike, ...] = msgspec.field(name="strikes")
     throttles: dict[str, int | bool] = {}
     log_apart: bool = False
     restores: bool = False

@@ -205,7 +205,7 @@ class DataTree:
         return 0
 
     def delete(self, path: str, zxid: int, *, more: bool = False) -> int:
-        """Remove a node and advance its parent's pzxid. With ``more``, a later sibling's deletion updates the parent."""
+        """Remove a node and advance its parent's pzxid. With ``more``, the next sibling's delete updates it."""
         nodes = self.nodes
         parent = nodes.parent(path)
         if parent is None:

@@ -111,7 +111,7 @@ class _Step(msgspec.Struct, gc=False):
 
 
 class PendingChanges:
-    """An overlay on the tree with the latest change of each path, from outstanding proposals and the current request."""
+    """An overlay with the latest change of each path, from outstanding proposals and the current request."""
 
     __slots__ = ("_applied", "_changes", "_ephemerals", "_proposed", "_steps", "_tree")
 
@@ -556,7 +556,7 @@ class MembershipView(Protocol):
     """The ensemble membership, as far as preparing a reconfig needs it."""
 
     def next_config(self, request: ReconfigRequest, zxid: int) -> bytes:
-        """Return the configuration text that results from ``request``, with version ``zxid``, or raise RequestFailed."""
+        """Return the configuration text for ``request``, with version ``zxid``, or raise RequestFailed."""
 
 
 def _ignore_excess(excess: Excess, *, refused: bool) -> None:

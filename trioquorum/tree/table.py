@@ -114,7 +114,7 @@ class NodeTable:
         return None if children is None else children.get(path)
 
     def parent(self, path: str) -> Node | None:
-        """Return the parent node of ``path`` for adding or removing that child; None for the root or a missing parent."""
+        """Return the parent of ``path``, for adding or removing that child; None if there is no parent."""
         above = path[: path.rfind("/")]
         if not above:
             return None if path == ROOT else self._parents.get(above)
