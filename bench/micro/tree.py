@@ -11,7 +11,7 @@ from bench.micro.timing import Micro
 from trioquorum.tree import reads
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.digest_ahead import digest_behind
+from trioquorum.tree.digest_ahead import predict_digest
 from trioquorum.tree.prep import LOCAL_OWNER, Prep, PrepOptions, WriteRequest
 from trioquorum.tree.sessions import SessionTracker
 from trioquorum.wire.records import Op
@@ -60,7 +60,7 @@ class Stage:
         """The same with the digest that a leader gives some transactions."""
         zxid = next(self.zxids)
         txn = self.prep.prepare(WriteRequest(SESSION, 1, op, body, [], LOCAL_OWNER), zxid, TIME_MS)
-        digest_behind(self.tree, [txn])
+        predict_digest(self.tree, [txn])
         apply_txn(self.tree, txn)
         self.prep.applied(zxid)
 

@@ -16,7 +16,7 @@ from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.checkers import liveness
 from trioquorum.simulator.history import Call, History, StateChange
 from trioquorum.testing import MemoryEnsemble, open_ensemble
-from trioquorum.tree.watches import AT_ONCE
+from trioquorum.tree.watches import WATCHES_PER_SLICE
 from trioquorum.wire.client import frame
 from trioquorum.wire.records import ConnectRequest, EventType, Op
 from trioquorum_transports.memory import MemoryNetwork
@@ -274,4 +274,4 @@ async def test_long_answers_hold_nobody_up(autojump_clock: MockClock) -> None:
             while not answered.is_set():
                 await trio.lowlevel.checkpoint()
                 counts.add(watches.count)
-        assert len(counts) > MANY // AT_ONCE // 2
+        assert len(counts) > MANY // WATCHES_PER_SLICE // 2

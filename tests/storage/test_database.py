@@ -25,10 +25,10 @@ from trioquorum.storage.epochs import ACCEPTED
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_format import body_chunks, snapshot_chunks
-from trioquorum.tree.apply import AT_ONCE, apply_txn
+from trioquorum.tree.apply import NODES_PER_SLICE, apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import VERSION
-from trioquorum.tree.digest_ahead import digest_behind
+from trioquorum.tree.digest_ahead import predict_digest
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import CreateTxn, MultiTxn, SubTxn, Txn, TxnDigest, TxnHeader, decode_txn
 
@@ -311,7 +311,7 @@ def leaders(*zxids: int) -> tuple[DataTree, list[tuple[int, bytes]]]:
     tree, payloads = DataTree(), []
     for number, zxid in enumerate(zxids, 1):
         txn = decode_txn(create(zxid, f"/n{zxid:x}", b"data", number))
-        txn.digest = TxnDigest(VERSION, digest_behind(tree, [txn]))
+        txn.digest = TxnDigest(VERSION, predict_digest(tree, [txn]))
         apply_txn(tree, txn)
         payloads.append((zxid, txn.encode()))
     return tree, payloads
@@ -359,7 +359,7 @@ async def test_a_node_that_is_not_what_was_written_is_noticed() -> None:
         true = DataTree()
         for _, payload in payloads:
             apply_txn(true, decode_txn(payload))
-        under.digest = TxnDigest(VERSION, digest_behind(true, [under]))
+        under.digest = TxnDigest(VERSION, predict_digest(true, [under]))
         follow(db, [(4, under.encode())])
         assert [event.zxid for event in heard.of(DigestMismatch)] == [4]
         await db.log_writer.drained()
@@ -877,7 +877,7 @@ def test_a_peer_without_data_gets_only_the_marker(tmp_path):
 
 
 async def test_a_long_transaction_that_a_role_began_is_finished_before_the_vote():
-    parts = [SubTxn(Op.CREATE, CreateTxn(f"/{n}", b"", None, False, -1).encode()) for n in range(3 * AT_ONCE)]
+    parts = [SubTxn(Op.CREATE, CreateTxn(f"/{n}", b"", None, False, -1).encode()) for n in range(3 * NODES_PER_SLICE)]
     long = Txn(TxnHeader(1, 0, 1, 0, Op.MULTI), MultiTxn(parts))
     db = await load(MemoryDisk())
     async with trio.open_nursery() as nursery:

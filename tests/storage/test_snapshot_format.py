@@ -173,7 +173,7 @@ def test_replay_makes_a_fuzzy_snapshot_exact(before: list, during: list, wide: b
     """``wide``: two children are so many already that their table is divided, into two parts."""
     with pytest.MonkeyPatch.context() as patch:
         if wide:
-            patch.setattr(table, "NARROW_MAX", 1)
+            patch.setattr(table, "UNSHARDED_CHILDREN_MAX", 1)
             patch.setattr(children, "PARTS", 2)
         replay_over_a_fuzzy_snapshot(before, during, lambda: draw.draw(st.integers(0, 3)))
 
@@ -207,7 +207,7 @@ def test_a_snapshot_of_very_many_children_that_come_and_go() -> None:
     """Each chunk is followed by creates and deletes below the one parent that has them all."""
     rng = random.Random(8)
     tree = DataTree()
-    for zxid in range(1, 2 * children.NARROW_MAX):
+    for zxid in range(1, 2 * children.UNSHARDED_CHILDREN_MAX):
         apply_txn(tree, decode_txn(create(zxid, f"/n{zxid}", b"%d" % zxid, zxid)))
     first = tree.last_zxid
     data = b""

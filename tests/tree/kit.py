@@ -12,7 +12,7 @@ from trioquorum.tree.apply import Applied, apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node, persisted_stat
 from trioquorum.tree.prep import Prep, PrepOptions, WriteRequest
-from trioquorum.tree.reads import multi_read, read_slowly
+from trioquorum.tree.reads import multi_read, read_in_slices
 from trioquorum.tree.sessions import SessionTracker
 from trioquorum.tree.watches import Watcher, WatchTable
 from trioquorum.wire.client import REQUEST_HEADER, event_frame, reply
@@ -173,7 +173,7 @@ class Server:
 
 def slow(tree: DataTree, op: int, path: str | None, auth: Sequence[Identity] = (), session: int = 0) -> bytes:
     """The whole answer to a read that is made bit by bit."""
-    return b"".join(read_slowly(tree, op, path, auth, session, None))
+    return b"".join(read_in_slices(tree, op, path, auth, session, None))
 
 
 def authenticate(client: Connection, asked: AuthRequest) -> None:

@@ -4,7 +4,7 @@ from zlib import crc32
 
 import pytest
 
-from trioquorum.tree.apply import AT_ONCE, LongTxn, apply_txn, is_long
+from trioquorum.tree.apply import NODES_PER_SLICE, LongTxn, apply_txn, is_long
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import parent_of
 from trioquorum.wire.long_txn import BYTES_AT_ONCE
@@ -23,7 +23,7 @@ from trioquorum.wire.txn import (
 )
 
 SESSION = 7
-MANY = 3 * AT_ONCE + 20
+MANY = 3 * NODES_PER_SLICE + 20
 
 
 class Listener:
@@ -99,7 +99,7 @@ def test_the_tree_is_the_same(make):
         count += 1
         assert not other.whole
         assert other.last_zxid == zxid - 1
-    assert count > MANY // AT_ONCE
+    assert count > MANY // NODES_PER_SLICE
     assert other.whole
     assert slices.applied == expected
     assert (other.digest, other.last_zxid, other.data_bytes) == (one.digest, one.last_zxid, one.data_bytes)
@@ -117,7 +117,7 @@ def test_what_changes_is_known_before_and_little_changes_at_once(make):
         before, known = len(listener.told), set(long.touched)
         done = long.apply_slice()
         changed = [path for event, path, _ in listener.told[before:] if event != EventType.NODE_CHILDREN_CHANGED]
-        assert len(changed) <= AT_ONCE
+        assert len(changed) <= NODES_PER_SLICE
         assert {*changed, *map(parent_of, changed)} <= known
 
 
@@ -165,19 +165,19 @@ def test_a_new_quota_is_counted_bit_by_bit():
         count += 1
         assert stats not in tree.nodes
     there = 1 + sum(path.startswith("/other/") for path in tree.nodes)
-    assert count > there // AT_ONCE > 0
+    assert count > there // NODES_PER_SLICE > 0
     assert tree.nodes[stats].data == b"count=%d,bytes=0" % there
     apply_txn(tree, txn(tree.last_zxid + 1, *create("/other/more", b"123")))
     assert tree.nodes[stats].data == b"count=%d,bytes=3" % (there + 1)
 
 
 def test_most_transactions_are_not_long():
-    tree, _ = grown(ephemerals=AT_ONCE)
+    tree, _ = grown(ephemerals=NODES_PER_SLICE)
     refused = [SubTxn(Op.ERROR, ErrorTxn(0).encode())] * MANY
     for record in (
         create("/new"),
         (Op.CLOSE_SESSION, CloseSessionTxn(sorted(tree.ephemerals[SESSION]))),
-        multi(*(create(f"/data/{number}") for number in range(AT_ONCE))),
+        multi(*(create(f"/data/{number}") for number in range(NODES_PER_SLICE))),
         (Op.MULTI, MultiTxn(refused)),
     ):
         assert not is_long(tree, txn(tree.last_zxid + 1, *record))

@@ -8,7 +8,7 @@ from tests.tree.kit import TIME_MS, Connection, Server, at, create, create_ttl, 
 from tests.tree.test_properties import Clients, Step, acls, closes, nodes
 from trioquorum.tree.apply import Applied
 from trioquorum.tree.digest import node_digest
-from trioquorum.tree.digest_ahead import digest_behind
+from trioquorum.tree.digest_ahead import predict_digest
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import Acl, CreateFlag, Op
@@ -33,7 +33,7 @@ class Telling(Server):
 
     def propose(self, txn: Txn) -> None:
         self.proposed.append(txn)
-        self.told.append(digest_behind(self.tree, self.proposed))
+        self.told.append(predict_digest(self.tree, self.proposed))
 
     def commit(self, txn: Txn) -> Applied:
         assert txn is self.proposed.pop(0)

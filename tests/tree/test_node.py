@@ -10,8 +10,16 @@ from trioquorum.storage.snapshot_format import SnapshotParser, body_chunks
 from trioquorum.tree import node as module
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.digest_ahead import digest_behind
-from trioquorum.tree.node import INLINE_MAX, NARROW_MAX, PARTS, DataAndStat, WideChildren, data_length, walked
+from trioquorum.tree.digest_ahead import predict_digest
+from trioquorum.tree.node import (
+    INLINE_MAX,
+    PARTS,
+    UNSHARDED_CHILDREN_MAX,
+    DataAndStat,
+    ShardedChildren,
+    data_length,
+    walked,
+)
 from trioquorum.tree.reads import get_data
 from trioquorum.wire.fields import encode_buffer
 from trioquorum.wire.jute import Record
@@ -37,7 +45,7 @@ STEPS = st.lists(
 class Walk:
     """A walk, what it met, and which names were there at some time and all the time."""
 
-    def __init__(self, children: WideChildren[bytes], there: set[str]) -> None:
+    def __init__(self, children: ShardedChildren[bytes], there: set[str]) -> None:
         self.seen = set(there)
         self.stayed = set(there)
         self.met: list[str] = []
@@ -50,7 +58,7 @@ def test_a_walk_meets_all_that_stay_and_nothing_twice(begin: list[str], steps: l
         patch.setattr(module, "PARTS", parts)
         patch.setattr(module, "_ROOM_FREE", 0)
         model: dict[str, bytes] = dict.fromkeys(begin, b"first")
-        children = WideChildren(model)
+        children = ShardedChildren(model)
         walks: list[Walk] = []
         for number, (what, which) in enumerate(steps):
             kept = b"%d" % number
@@ -81,8 +89,8 @@ def test_a_walk_meets_all_that_stay_and_nothing_twice(begin: list[str], steps: l
 
 def test_a_walk_copies_no_more_than_a_part_at_a_time() -> None:
     """What goes while an earlier part is walked is not met any more."""
-    names = [f"n{number}" for number in range(10 * NARROW_MAX)]
-    children = WideChildren(dict.fromkeys(names, b""))
+    names = [f"n{number}" for number in range(10 * UNSHARDED_CHILDREN_MAX)]
+    children = ShardedChildren(dict.fromkeys(names, b""))
     walk = walked(children)
     first = next(walk)
     for name in names:
@@ -91,22 +99,22 @@ def test_a_walk_copies_no_more_than_a_part_at_a_time() -> None:
 
 
 def test_names_that_are_gone_take_no_room() -> None:
-    children = WideChildren[bytes]({})
+    children = ShardedChildren[bytes]({})
     for number in range(100_000):
         children.add(f"n{number}", b"")
     for number in range(99_000):
         children.remove(f"n{number}")
     assert len(children) == 1000
-    assert sum(part.__sizeof__() for part in children._parts) < 1_000_000
+    assert sum(part.__sizeof__() for part in children._shards) < 1_000_000
 
 
 def test_a_parent_of_very_many_is_like_any_other() -> None:
     tree = DataTree()
-    paths = [f"/n{number}" for number in range(NARROW_MAX + 5)]
+    paths = [f"/n{number}" for number in range(UNSHARDED_CHILDREN_MAX + 5)]
     for zxid, path in enumerate(paths, 1):
         assert tree.create(path, b"", None, 0, -1, zxid, 0) == 0
     root = tree.nodes["/"]
-    assert isinstance(root.children, WideChildren)
+    assert isinstance(root.children, ShardedChildren)
     assert set(root.children) == {"/zookeeper", *paths}
     for path in paths:
         assert tree.delete(path, tree.last_zxid) == 0
@@ -153,7 +161,7 @@ def test_data_of_every_length_is_kept_through_every_change(before: bytes | None,
     ]
     for zxid, (kind, record, data) in enumerate(changes, 1):
         txn = Txn(TxnHeader(7, zxid, zxid, 1_700_000_000_000 + zxid, kind), record)
-        ahead = digest_behind(tree, [txn])
+        ahead = predict_digest(tree, [txn])
         apply_txn(tree, txn)
         assert ahead == tree.digest
         check(data)

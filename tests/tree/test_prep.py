@@ -24,7 +24,7 @@ from trioquorum.errors import Code, RequestFailed
 from trioquorum.tree.acl import Identity, allowed, fixup_acl
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.prep import AT_ONCE, LOCAL_OWNER, Prep, PrepOptions, WriteRequest
+from trioquorum.tree.prep import LOCAL_OWNER, OPS_PER_SLICE, Prep, PrepOptions, WriteRequest
 from trioquorum.tree.sessions import SessionTracker
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import (
@@ -484,7 +484,7 @@ def test_an_empty_multi(server: Server, author: Connection) -> None:
 # ----------------------------------------------------------------------------------------------------------------------
 # Requests with very many parts become the same transaction bit by bit as in one go, whatever is applied meanwhile.
 
-MANY = 3 * AT_ONCE + 20
+MANY = 3 * OPS_PER_SLICE + 20
 SENDER, OTHER = 1, 2
 
 
@@ -498,8 +498,8 @@ def grown(ephemerals=MANY):
     owner, other = server.connect(SENDER), server.connect(OTHER)
     for path in ("/locks", "/data"):
         server.write(owner, Op.CREATE, create(path))
-    for first in range(0, ephemerals, AT_ONCE):
-        numbers = range(first, min(first + AT_ONCE, ephemerals))
+    for first in range(0, ephemerals, OPS_PER_SLICE):
+        numbers = range(first, min(first + OPS_PER_SLICE, ephemerals))
         parts = [(Op.CREATE, create(f"/locks/{number:05}", flags=CreateFlag.EPHEMERAL)) for number in numbers]
         server.write(owner, Op.MULTI, multi_of(*parts))
     return server, owner, other
@@ -532,12 +532,12 @@ def test_what_is_applied_meanwhile_changes_nothing(op: int, body: bytes) -> None
             server.zxid += 1
             request = WriteRequest(owner.session, 1, op, body, owner.auth, 1)
             turns = 0
-            for txn_or_none in server.prep.prepare_slowly(request, server.zxid, server.now_ms):
+            for txn_or_none in server.prep.prepare_in_slices(request, server.zxid, server.now_ms):
                 long = txn_or_none
                 turns += 1
                 if before:
                     server.commit(before.pop(0))
-            assert turns > MANY // AT_ONCE
+            assert turns > MANY // OPS_PER_SLICE
             assert not before
             assert not server.prep.checks.pending.proposed("/data/of-other")  # However many such requests follow.
         assert long is not None
@@ -560,7 +560,7 @@ def test_very_many_changes_are_forgotten_bit_by_bit_and_say_what_the_tree_says()
     assert code_of(server.prepare(Connection(OTHER, other.auth), Op.DELETE, at("/locks"))) == Code.OK
 
 
-@pytest.mark.parametrize(("parents", "turns"), [(1, MANY // AT_ONCE), (MANY, 2 * (MANY // AT_ONCE))])
+@pytest.mark.parametrize(("parents", "turns"), [(1, MANY // OPS_PER_SLICE), (MANY, 2 * (MANY // OPS_PER_SLICE))])
 def test_what_is_applied_while_a_session_ends_is_forgotten_at_once(parents: int, turns: int) -> None:
     """The end of a session cannot fail, so nothing is kept back to be undone, and settled in one long step."""
     server, owner, other = grown(ephemerals=0)
@@ -572,7 +572,7 @@ def test_what_is_applied_while_a_session_ends_is_forgotten_at_once(parents: int,
     before = [server.prepare(other, Op.CREATE, create(f"/locks/{number}")) for number in range(turns)]
     server.zxid += 1
     request = WriteRequest(owner.session, 1, Op.CLOSE_SESSION, b"", owner.auth, 1)
-    slices = server.prep.prepare_slowly(request, server.zxid, server.now_ms)
+    slices = server.prep.prepare_in_slices(request, server.zxid, server.now_ms)
     while next(slices) is None:
         if before:
             txn = before.pop(0)

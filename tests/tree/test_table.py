@@ -21,7 +21,7 @@ from trioquorum.tree.node import (
     restored_record,
     unpack,
 )
-from trioquorum.tree.table import OPEN_MAX, READ_MAX, NodeTable
+from trioquorum.tree.table import DIRTY_MAX, READ_MAX, NodeTable
 from trioquorum.wire.records import CONTAINER_OWNER, Acl, Perm
 
 LONGS = st.sampled_from((0, 1, 2, 1 << 40, -1))
@@ -92,7 +92,7 @@ def test_changed_nodes_are_packed_again() -> None:
         tree.create(path, b"old", None, 0, -1, zxid, zxid)
     for number in range(CHILDREN):
         tree.set_data(f"/p0/n{number}", b"new", 1, 20_000 + number, 5)
-    for number in range(OPEN_MAX):
+    for number in range(DIRTY_MAX):
         tree.set_data(f"/p1/n{number % CHILDREN}", b"new", 1, 30_000 + number, 5)
     siblings = tree.nodes["/p0"].children
     assert isinstance(siblings, dict)

@@ -10,7 +10,7 @@ from trioquorum.errors import RequestFailed
 from trioquorum.tree import reads
 from trioquorum.tree.acl import OPEN_ACL, AclList, Identity
 from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.watches import AT_ONCE, KINDS, Mode, WatchTable, WatchTables
+from trioquorum.tree.watches import KINDS, WATCHES_PER_SLICE, Mode, WatchTable, WatchTables
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import Acl, Op, PathRequest, SetWatches2
 from trioquorum.wire.txn import SetDataTxn, Txn, TxnHeader
@@ -247,7 +247,7 @@ def test_a_change_uses_up_one_time_watches_alone() -> None:
 def test_very_many_watches_are_given_up_a_few_at_a_time() -> None:
     """Who had them is gone at once for whoever counts or lists; what is left holds up nobody, and hears nothing."""
     table, gone, stays = WatchTable(), Ear(), Ear()
-    paths = [f"/n{number}" for number in range(20 * AT_ONCE)]
+    paths = [f"/n{number}" for number in range(20 * WATCHES_PER_SLICE)]
     for path in paths:
         table.add(path, gone)
     table.add("/n7", stays)
@@ -259,8 +259,8 @@ def test_very_many_watches_are_given_up_a_few_at_a_time() -> None:
     while table.leaving:
         before = len(table.by_path)
         table.triggered(f"/n{steps}")
-        table.give_up_some()
-        assert before - len(table.by_path) <= AT_ONCE + 1
+        table.remove_stale_slice()
+        assert before - len(table.by_path) <= WATCHES_PER_SLICE + 1
         steps += 1
     assert steps >= 20
     assert (len(table.by_path), table._recursive, table.count) == (0, 0, 0)

@@ -11,7 +11,7 @@ from trioquorum.errors import PeerProtocolError
 from trioquorum.storage.log_format import HEADER, encode_records, parse_records
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.digest_ahead import digest_behind
+from trioquorum.tree.digest_ahead import predict_digest
 from trioquorum.wire.long_txn import BYTES_AT_ONCE, PARTS_AT_ONCE, encode_in_slices, is_long
 from trioquorum.wire.quorum import decode_request, encode_request
 from trioquorum.wire.records import OPEN_ACL_LIST, Acl, Op
@@ -192,8 +192,8 @@ def test_the_log_and_forwarded_requests() -> None:
 def test_digests() -> None:
     tree, change = DataTree(), txn(2, SetDataTxn("/a", DATA, 1))
     apply_txn(tree, txn(1, CreateTxn("/a", b"", OPEN_ACL_LIST, False, 1)))
-    foreseen = digest_behind(tree, [change])
-    assert copies(lambda: digest_behind(tree, [change])) < 0.1
+    foreseen = predict_digest(tree, [change])
+    assert copies(lambda: predict_digest(tree, [change])) < 0.1
     apply_txn(tree, change)
     assert copies(lambda: tree.digest) < 0.1
     assert tree.digest == foreseen

@@ -180,7 +180,7 @@ async def drop_leftover_watches(service: Service) -> None:
             there_are = trio.Event()
             service.on_leftovers = there_are.set
             await there_are.wait()
-        watches.give_up_some()
+        watches.remove_stale_slice()
         await trio.lowlevel.checkpoint()
 
 

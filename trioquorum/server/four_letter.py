@@ -32,7 +32,7 @@ from trioquorum.process.printable import printable
 from trioquorum.server.admission import ClientSide
 from trioquorum.storage.database import Database
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.paths import FEW_MAX
+from trioquorum.tree.paths import UNSHARDED_PATHS_MAX
 from trioquorum.tree.watches import Watcher
 from trioquorum.wire.records import WRITES, Op
 from trioquorum.wire.zxid import hexadecimal
@@ -578,7 +578,7 @@ def dump(shared: ClientSide, service: Service) -> Iterator[str]:
     yield f"ephemeral nodes dump:\nSessions with Ephemerals ({len(tree.ephemerals)}):\n"
     for session, paths in list(tree.ephemerals.items()):
         yield f"{hexadecimal(session)}:\n"
-        for path in sorted(paths) if len(paths) <= FEW_MAX else list(paths):
+        for path in sorted(paths) if len(paths) <= UNSHARDED_PATHS_MAX else list(paths):
             yield f"\t{printable(path)}\n"
     yield "Connections dump:\n"
     yield from _connections(shared)
@@ -596,7 +596,9 @@ def _sessions(shared: ClientSide, service: Service) -> Iterator[str]:
         return
     sessions = service.tree.sessions
     yield f"Global Sessions({len(sessions)}):\n"
-    for session, timeout_ms in sorted(sessions.items()) if len(sessions) <= FEW_MAX else list(sessions.items()):
+    for session, timeout_ms in (
+        sorted(sessions.items()) if len(sessions) <= UNSHARDED_PATHS_MAX else list(sessions.items())
+    ):
         yield f"{hexadecimal(session)}\t{timeout_ms}ms\n"
 
 

@@ -32,7 +32,7 @@ from trioquorum.wire.records import OPEN_ACL_LIST, Acl, Perm
 Identity = tuple[str, str]
 """The scheme and id of a client, as carried by connections and forwarded writes."""
 
-_NOT_PROVEN = frozenset({"world", "ip", "super"})
+_UNAUTHENTICATED_SCHEMES = frozenset({"world", "ip", "super"})
 """Schemes that the ``auth`` pseudo-scheme in an ACL never expands to."""
 
 AclList = tuple[Acl, ...]
@@ -50,11 +50,11 @@ _Key = tuple[tuple[int, str | None, str | None], ...]
 ACL_ENTRIES_MAX = 5000
 """Maximum number of entries in a new ACL. Every request for the node scans all of them."""
 
-PROVEN_CHARS_MAX = 1 << 20
+AUTH_EXPANSION_CHARS_MAX = 1 << 20
 """Maximum total length of the ids that ``auth`` expands to, so that a small request cannot become a huge transaction.
 """
 
-_FEW: Final = 16
+_LINEAR_SCAN_MAX: Final = 16
 """Up to this ACL length, comparing every entry with every identity is faster than a set lookup."""
 
 
@@ -72,12 +72,12 @@ class AclCache:
     never to the wrong ACL. Id −1 is the open ACL (all permissions for world:anyone).
     """
 
-    __slots__ = ("_ids", "_next", "_uses", "by_id")
+    __slots__ = ("_ids", "_next", "_refcounts", "by_id")
 
     def __init__(self) -> None:
         self.by_id: dict[int, AclList] = {}
         self._ids: dict[_Key, int] = {}
-        self._uses: dict[int, int] = {}
+        self._refcounts: dict[int, int] = {}
         self._next = 1
 
     def acquire(self, acl: Sequence[Acl] | None) -> int:
@@ -93,18 +93,18 @@ class AclCache:
             self._next += 1
             self.by_id[known] = tuple(acl)
             self._ids[key] = known
-            self._uses[known] = 1
+            self._refcounts[known] = 1
         else:
-            self._uses[known] += 1
+            self._refcounts[known] += 1
         return known
 
     def release(self, acl_id: int) -> None:
         """Decrement the reference count of an ACL, and drop the ACL when it reaches zero."""
-        uses = self._uses.get(acl_id)
+        uses = self._refcounts.get(acl_id)
         if uses is None:
             return
         if uses > 1:
-            self._uses[acl_id] = uses - 1
+            self._refcounts[acl_id] = uses - 1
         else:
             self._forget(acl_id)
 
@@ -125,7 +125,7 @@ class AclCache:
         """Load one entry of a snapshot's ACL map, keeping its id."""
         self.by_id[acl_id] = tuple(acl)
         self._ids.setdefault(_key(acl), acl_id)
-        self._uses[acl_id] = 0
+        self._refcounts[acl_id] = 0
         self._next = max(self._next, acl_id + 1)
 
     def restore_use(self, acl_id: int) -> None:
@@ -133,17 +133,17 @@ class AclCache:
 
         The ACL may be missing if the node was created while the snapshot was written; replaying the create supplies it.
         """
-        if acl_id in self._uses:
-            self._uses[acl_id] += 1
+        if acl_id in self._refcounts:
+            self._refcounts[acl_id] += 1
         self._next = max(self._next, acl_id + 1)
 
     def drop_unused(self) -> None:
         """Drop the ACLs that no node references, after a snapshot has been loaded."""
-        for acl_id in [known for known, uses in self._uses.items() if not uses]:
+        for acl_id in [known for known, uses in self._refcounts.items() if not uses]:
             self._forget(acl_id)
 
     def _forget(self, acl_id: int) -> None:
-        del self._uses[acl_id]
+        del self._refcounts[acl_id]
         key = _key(self.by_id.pop(acl_id))
         if self._ids.get(key) == acl_id:
             del self._ids[key]
@@ -156,18 +156,18 @@ def allowed(acl: AclList, perm: int, auth: Sequence[Identity]) -> bool:
     for entry in acl:
         if entry.perms & perm and entry.id == "anyone" and entry.scheme == "world":
             return True
-    if len(acl) > _FEW:
-        return _is_among(acl, perm, auth)
-    for scheme, who in auth:
+    if len(acl) > _LINEAR_SCAN_MAX:
+        return _allowed_by_long_acl(acl, perm, auth)
+    for scheme, id_ in auth:
         if scheme == "super":
             return True
         for entry in acl:
-            if entry.perms & perm and entry.scheme == scheme and _matches(scheme, who, entry.id):
+            if entry.perms & perm and entry.scheme == scheme and _matches(scheme, id_, entry.id):
                 return True
     return False
 
 
-def _is_among(acl: AclList, perm: int, auth: Sequence[Identity]) -> bool:
+def _allowed_by_long_acl(acl: AclList, perm: int, auth: Sequence[Identity]) -> bool:
     """Evaluate a long ACL in a single pass. Only IP addresses and superusers need more than a set lookup."""
     if any(scheme == "super" for scheme, _ in auth):
         return True
@@ -178,8 +178,8 @@ def _is_among(acl: AclList, perm: int, auth: Sequence[Identity]) -> bool:
             scheme, granted = entry.scheme, entry.id
             if (scheme, granted) in known:
                 return True
-            for my_scheme, who in special:
-                if my_scheme == scheme and _matches(my_scheme, who, granted):
+            for my_scheme, id_ in special:
+                if my_scheme == scheme and _matches(my_scheme, id_, granted):
                     return True
     return False
 
@@ -194,16 +194,16 @@ def check_acl(acl: AclList, perm: int, auth: Sequence[Identity]) -> None:
         raise RequestFailed(Code.NOAUTH)
 
 
-def _matches(scheme: str, who: str, granted: str | None) -> bool:
+def _matches(scheme: str, id_: str, granted: str | None) -> bool:
     if granted is None:
         return False
     if scheme == "ip":
-        return _ip_matches(who, granted)
-    return who == granted or (who == "super" and scheme == "sasl")
+        return _ip_matches(id_, granted)
+    return id_ == granted or (id_ == "super" and scheme == "sasl")
 
 
-def _ip_matches(who: str, granted: str) -> bool:
-    network, address = _network(granted), _address(who)
+def _ip_matches(id_: str, granted: str) -> bool:
+    network, address = _network(granted), _address(id_)
     return network is not None and address is not None and address in network
 
 
@@ -227,22 +227,22 @@ def _network(text: str) -> IPv4Network | IPv6Network | None:
         return None
 
 
-_VALID: dict[str, Callable[[str], bool]] = {
-    "digest": lambda who: who.count(":") == 1,
-    "ip": lambda who: _network(who) is not None,
+_ID_VALIDATORS: dict[str, Callable[[str], bool]] = {
+    "digest": lambda id_: id_.count(":") == 1,
+    "ip": lambda id_: _network(id_) is not None,
     "sasl": is_principal,
     "x509": is_distinguished_name,
 }
 """Validators for the id of an ACL entry, by scheme."""
 
 
-def _proven(auth: Sequence[Identity], rules: AclRules) -> list[Identity]:
+def _authenticated_ids(auth: Sequence[Identity], rules: AclRules) -> list[Identity]:
     """Return the client's authenticated identities, without the extra id that all SASL users are granted."""
-    mine = [identity for identity in auth if identity[0] not in _NOT_PROVEN]
+    client_ids = [identity for identity in auth if identity[0] not in _UNAUTHENTICATED_SCHEMES]
     granted = ("sasl", rules.any_sasl_user)
-    if any(identity[0] == "sasl" and identity != granted for identity in mine):
-        mine = [identity for identity in mine if identity != granted]
-    return mine
+    if any(identity[0] == "sasl" and identity != granted for identity in client_ids):
+        client_ids = [identity for identity in client_ids if identity != granted]
+    return client_ids
 
 
 def fixup_acl(acl: Sequence[Acl] | None, auth: Sequence[Identity], rules: AclRules = DEFAULT_RULES) -> list[Acl]:
@@ -251,31 +251,34 @@ def fixup_acl(acl: Sequence[Acl] | None, auth: Sequence[Identity], rules: AclRul
 
     Raises:
         RequestFailed: INVALIDACL, for an empty list, an unknown scheme, a malformed id, ``auth`` from an
-            unauthenticated client, or a result that exceeds ``ACL_ENTRIES_MAX`` or ``PROVEN_CHARS_MAX``.
+            unauthenticated client, or a result that exceeds ``ACL_ENTRIES_MAX`` or ``AUTH_EXPANSION_CHARS_MAX``.
     """
     if acl is OPEN_ACL_LIST:
         return OPEN_ACL_LIST
     if not acl:
         raise RequestFailed(Code.INVALIDACL)
     fixed: dict[tuple[int, str, str], Acl] = {}
-    mine: list[Identity] = []
+    client_ids: list[Identity] = []
     replaced: set[int] = set()  # permission masks for which ``auth`` has already been expanded
     for entry in acl:
-        scheme, who = entry.scheme, entry.id
-        if scheme is None or (who is None and scheme != "auth"):
+        scheme, id_ = entry.scheme, entry.id
+        if scheme is None or (id_ is None and scheme != "auth"):
             raise RequestFailed(Code.INVALIDACL)
-        if scheme == "world" and who == "anyone":
-            fixed[entry.perms, scheme, who] = entry
+        if scheme == "world" and id_ == "anyone":
+            fixed[entry.perms, scheme, id_] = entry
         elif scheme == "auth":
             if entry.perms not in replaced:
-                mine = mine or _proven(auth, rules)
+                client_ids = client_ids or _authenticated_ids(auth, rules)
                 replaced.add(entry.perms)
-                if not mine or len(replaced) * sum([len(my_id) for _, my_id in mine]) > PROVEN_CHARS_MAX:
+                if (
+                    not client_ids
+                    or len(replaced) * sum([len(my_id) for _, my_id in client_ids]) > AUTH_EXPANSION_CHARS_MAX
+                ):
                     raise RequestFailed(Code.INVALIDACL)
-                for my_scheme, my_id in mine:
+                for my_scheme, my_id in client_ids:
                     fixed[entry.perms, my_scheme, my_id] = Acl(entry.perms, my_scheme, my_id)
-        elif who is not None and scheme in rules.schemes and _VALID[scheme](who):
-            fixed[entry.perms, scheme, who] = entry
+        elif id_ is not None and scheme in rules.schemes and _ID_VALIDATORS[scheme](id_):
+            fixed[entry.perms, scheme, id_] = entry
         else:
             raise RequestFailed(Code.INVALIDACL)
         if len(fixed) > ACL_ENTRIES_MAX:

@@ -24,10 +24,10 @@ import msgspec
 
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.digest import SUMMED_FROM, checksum_slowly
+from trioquorum.tree.digest import EAGER_CHECKSUM_BYTES, checksum_in_slices
 from trioquorum.tree.node import NodeRecord, ttl_owner
 from trioquorum.tree.paths import parent_of
-from trioquorum.tree.quotas import count_slowly, subject_of_stats
+from trioquorum.tree.quotas import count_in_slices, subject_of_stats
 from trioquorum.wire.jute import Record
 from trioquorum.wire.long_txn import PARTS_AT_ONCE, is_long as is_long_record
 from trioquorum.wire.records import CONTAINER_OWNER, Op
@@ -105,18 +105,18 @@ def _set_data(tree: DataTree, header: TxnHeader, kind: int, record: SetDataTxn) 
 
 
 def _create(tree: DataTree, header: TxnHeader, kind: int, record: CreateTxn) -> Applied:
-    return _made(tree, header, kind, record, header.session if record.ephemeral else 0)
+    return _create_node(tree, header, kind, record, header.session if record.ephemeral else 0)
 
 
 def _create_container(tree: DataTree, header: TxnHeader, kind: int, record: CreateContainerTxn) -> Applied:
-    return _made(tree, header, kind, record, CONTAINER_OWNER)
+    return _create_node(tree, header, kind, record, CONTAINER_OWNER)
 
 
 def _create_ttl(tree: DataTree, header: TxnHeader, kind: int, record: CreateTtlTxn) -> Applied:
-    return _made(tree, header, kind, record, ttl_owner(record.ttl))
+    return _create_node(tree, header, kind, record, ttl_owner(record.ttl))
 
 
-def _made(
+def _create_node(
     tree: DataTree, header: TxnHeader, kind: int, record: CreateTxn | CreateContainerTxn | CreateTtlTxn, owner: int
 ) -> Applied:
     path = record.path
@@ -205,7 +205,7 @@ _BY_RECORD: Final[dict[type[Record], Callable[[DataTree, TxnHeader, int, Any], A
 
 # Applying long transactions in slices
 
-AT_ONCE: Final = PARTS_AT_ONCE
+NODES_PER_SLICE: Final = PARTS_AT_ONCE
 """Number of nodes changed per slice, which takes a few milliseconds."""
 
 
@@ -213,7 +213,7 @@ def is_long(tree: DataTree, txn: Txn) -> bool:
     """Return whether applying this transaction in one step would block the event loop."""
     record = txn.record
     if type(record) is CloseSessionTxn:
-        return max(len(record.paths or ()), len(tree.ephemerals.get(txn.header.session, ()))) > AT_ONCE
+        return max(len(record.paths or ()), len(tree.ephemerals.get(txn.header.session, ()))) > NODES_PER_SLICE
     if type(record) is MultiTxn:
         return is_long_record(record) and not any(part.type == Op.ERROR for part in record.txns or ())
     return is_long_record(record) or (type(record) is CreateTxn and bool(subject_of_stats(record.path)))
@@ -249,8 +249,8 @@ class LongTxn:
         if type(record) is MultiTxn:
             return self._multi(record)
         if type(record) is CreateTxn and subject_of_stats(record.path):
-            return self._count_first(record.path)
-        return self._sum_first(record)
+            return self._count_then_apply(record.path)
+        return self._checksum_then_apply(record)
 
     def _touch(self, paths: Sequence[str]) -> None:
         self.touched.update(paths)
@@ -261,17 +261,17 @@ class LongTxn:
         tree, header = self._tree, self.txn.header
         known = set(listed)
         others = [path for path in tree.ephemerals.get(header.session, ()) if path not in known]
-        if len(others) <= AT_ONCE:
+        if len(others) <= NODES_PER_SLICE:
             others.sort()
         yield
         for paths in (listed, others):
-            for at in range(0, len(paths), AT_ONCE):
-                self._touch(paths[at : at + AT_ONCE])
+            for at in range(0, len(paths), NODES_PER_SLICE):
+                self._touch(paths[at : at + NODES_PER_SLICE])
                 yield
         tree.sessions.pop(header.session, None)
         for paths in (listed, others):
-            for at in range(0, len(paths), AT_ONCE):
-                delete_all(tree, paths[at : at + AT_ONCE], header.zxid)
+            for at in range(0, len(paths), NODES_PER_SLICE):
+                delete_all(tree, paths[at : at + NODES_PER_SLICE], header.zxid)
                 yield
         self.applied = Applied(0, header.type)
 
@@ -283,34 +283,34 @@ class LongTxn:
             decoded: Any = decode_record(part.type, part.data or b"")[0]
             self._touch([decoded.path])
             checksum = -1
-            if len(data_of(decoded)) > SUMMED_FROM:
-                checksum = yield from checksum_slowly(decoded.path, data_of(decoded))
+            if len(data_of(decoded)) > EAGER_CHECKSUM_BYTES:
+                checksum = yield from checksum_in_slices(decoded.path, data_of(decoded))
             parts.append((part.type, decoded, checksum))
-            if number % AT_ONCE == 0:
+            if number % NODES_PER_SLICE == 0:
                 yield
         done: list[Applied] = []
         for number, (kind, decoded, checksum) in enumerate(parts, 1):
             tree.summed = checksum
             done.append(apply_part(tree, header, kind, decoded))
             tree.summed = -1
-            if number % AT_ONCE == 0:
+            if number % NODES_PER_SLICE == 0:
                 yield
         self.applied = Applied(0, Op.MULTI, parts=done)
 
-    def _sum_first(self, record: Any) -> Iterator[None]:
+    def _checksum_then_apply(self, record: Any) -> Iterator[None]:
         """Checksum the large data in slices for the digest, then apply the transaction."""
         tree = self._tree
         self._touch([record.path])
         if tree.keeps_digest:
-            tree.summed = yield from checksum_slowly(record.path, data_of(record))
+            tree.summed = yield from checksum_in_slices(record.path, data_of(record))
         self.applied = apply_txn(tree, self.txn)
         tree.summed = -1
 
-    def _count_first(self, path: str) -> Iterator[None]:
+    def _count_then_apply(self, path: str) -> Iterator[None]:
         """Count the usage below a new quota's path in slices, then create its stats node."""
         tree = self._tree
         self._touch([path])
-        for counted in count_slowly(tree.nodes, subject_of_stats(path), AT_ONCE):
+        for counted in count_in_slices(tree.nodes, subject_of_stats(path), NODES_PER_SLICE):
             tree.counted = counted
             yield
         self.applied = apply_txn(tree, self.txn)

@@ -21,7 +21,7 @@ from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, w
 from trioquorum.errors import Code, CorruptSnapshot
 from trioquorum.tree import quotas
 from trioquorum.tree.acl import OPEN_ACL_ID, READ_ACL, AclCache
-from trioquorum.tree.digest import kept_apart
+from trioquorum.tree.digest import large_data_record
 from trioquorum.tree.node import (
     INLINE_MAX,
     PERSISTED,
@@ -29,7 +29,7 @@ from trioquorum.tree.node import (
     DataAndStat,
     Node,
     Owners,
-    WideChildren,
+    ShardedChildren,
     client_cversion,
     data_length,
     new_record,
@@ -49,7 +49,7 @@ _QUOTAS: Final = f"{QUOTA}/"
 _DATA_READS: Final = frozenset(map(int, (Op.GET_DATA, Op.MULTI_READ)))
 _CHILDREN_READS: Final = frozenset(map(int, (Op.GET_CHILDREN, Op.GET_CHILDREN2, Op.MULTI_READ)))
 
-MUCH_BYTES: Final = 64 << 10
+LARGE_DATA_BYTES: Final = 64 << 10
 """Data of this size or more counts as large: a thousand replies with less data are cheap to build."""
 
 
@@ -155,7 +155,7 @@ class DataTree:
                 if path == CONFIG:
                     self.set_acl(path, READ_ACL, -1)
         for parent in self.nodes.parents():
-            _restat(parent, pzxid_of(parent))
+            _update_child_stat(parent, pzxid_of(parent))
         self.acls.drop_unused()
         quotas.load(self.nodes, self.quotas)
 
@@ -213,11 +213,13 @@ class DataTree:
         node = nodes.get(path)
         if node is not None:
             if node.children is not None:
-                self._drop_below(node)  # Replay over a fuzzy snapshot: these were created later and will be recreated.
+                self._remove_descendants(
+                    node
+                )  # Replay over a fuzzy snapshot: these were created later and will be recreated.
             self._remove_node(parent, path, node)
         parent_path = parent_of(path)
         if not more:
-            _restat(parent, max(zxid, pzxid_of(parent)))
+            _update_child_stat(parent, max(zxid, pzxid_of(parent)))
             nodes.changed(parent_path, parent)
         if node is None:
             return Code.NONODE
@@ -278,18 +280,22 @@ class DataTree:
         self.set_data(CONFIG, text, -1, zxid, time_ms)
 
     def _with_data(self, path: str, data: bytes, stat: bytes) -> DataAndStat:
-        if len(data) >= MUCH_BYTES:
+        if len(data) >= LARGE_DATA_BYTES:
             self.long_reads |= _DATA_READS
-        return kept_apart(path, data, stat, self.summed) if self.keeps_digest else DataAndStat(data, stat)
+        return large_data_record(path, data, stat, self.summed) if self.keeps_digest else DataAndStat(data, stat)
 
     def _count_added(self, parent: Node | None, path: str, length: int, owner: int) -> None:
         self.data_bytes += len(path) + length
         if owner:
-            self._list_owned(path, owner)
-        if parent is not None and isinstance(parent.children, WideChildren) and not self.long_reads >= _CHILDREN_READS:
+            self._index_owned(path, owner)
+        if (
+            parent is not None
+            and isinstance(parent.children, ShardedChildren)
+            and not self.long_reads >= _CHILDREN_READS
+        ):
             self.long_reads |= _CHILDREN_READS
 
-    def _list_owned(self, path: str, owner: int) -> None:
+    def _index_owned(self, path: str, owner: int) -> None:
         if owner == CONTAINER_OWNER:
             self.containers.add(path)
         elif self.owners.is_ttl(owner):
@@ -297,7 +303,7 @@ class DataTree:
         else:
             self.ephemerals.setdefault(owner, set()).add(path)
 
-    def _unlist_owned(self, path: str, owner: int) -> None:
+    def _unindex_owned(self, path: str, owner: int) -> None:
         if owner == CONTAINER_OWNER:
             self.containers.discard(path)
         elif self.owners.is_ttl(owner):
@@ -314,10 +320,10 @@ class DataTree:
         if cversion == -1:
             cversion = parent.cversion + 1
         if cversion <= parent.cversion:
-            _restat(parent, pzxid_of(parent))
+            _update_child_stat(parent, pzxid_of(parent))
             return
         parent.cversion = cversion
-        _restat(parent, zxid)
+        _update_child_stat(parent, zxid)
         self.nodes.changed(path, parent)
 
     def _remove_node(self, parent: Node, path: str, node: Node) -> None:
@@ -325,11 +331,11 @@ class DataTree:
         length = data_length(node)
         self.data_bytes -= len(path) + length
         if node.owner:
-            self._unlist_owned(path, node.owner)
+            self._unindex_owned(path, node.owner)
         if self.quotas:
             quotas.removed(self.nodes, self.quotas, path, length)
 
-    def _drop_below(self, node: Node) -> None:
+    def _remove_descendants(self, node: Node) -> None:
         """Remove all descendants of a node; the subtree may be incomplete."""
         found: list[tuple[Node, str, Node]] = []
         parents = [node]
@@ -349,7 +355,7 @@ NewTree = Callable[[], DataTree]
 """A factory for empty trees with this server's options."""
 
 
-def _restat(node: Node, pzxid: int) -> None:
+def _update_child_stat(node: Node, pzxid: int) -> None:
     """Update the stat fields that depend on the children: cversion, numChildren and pzxid."""
     children = 0 if node.children is None else len(node.children)
     tail = tail_of(node)

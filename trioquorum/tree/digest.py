@@ -26,7 +26,7 @@ VERSION = 2
 HIDDEN: Final = "/zookeeper/"
 """Nodes under this prefix are excluded from the digest, because peers modify them outside transactions."""
 
-SUMMED_FROM: Final = 16 << 10
+EAGER_CHECKSUM_BYTES: Final = 16 << 10
 """Data of this length or more is checksummed on arrival: deferring it for many such nodes would make the digest slow.
 """
 
@@ -84,10 +84,10 @@ def node_digest(path: str, node: Node) -> int:
     return crc32(out.getvalue(), checksum)
 
 
-def kept_apart(path: str, data: bytes, stat: bytes, checksum: int) -> DataAndStat:
+def large_data_record(path: str, data: bytes, stat: bytes, checksum: int) -> DataAndStat:
     """Build the record for large data; ``checksum`` is the checksum of path and data, or −1 if unknown."""
     record = DataAndStat(data, stat, checksum)
-    if len(data) >= SUMMED_FROM:
+    if len(data) >= EAGER_CHECKSUM_BYTES:
         checksum_of(path, record)
     return record
 
@@ -99,7 +99,7 @@ def checksum_of(path: str, record: DataAndStat) -> int:
     return record.checksum
 
 
-def checksum_slowly(path: str, data: bytes) -> Generator[None, None, int]:
+def checksum_in_slices(path: str, data: bytes) -> Generator[None, None, int]:
     """Compute the checksum of a path and its data, yielding every few milliseconds."""
     checksum = _path_checksum(path)
     rest = memoryview(data)

@@ -5,15 +5,15 @@ digest to some transactions, and each replica compares it with its own after app
 ``storage/applier.py``).
 
 The leader needs that digest when it proposes, before its own tree has the change. Waiting for the commit would be
-simpler, but by then the transaction is on every disk. So ``digest_behind`` simulates the outstanding transactions as
+simpler, but by then the transaction is on every disk. So ``predict_digest`` simulates the outstanding transactions as
 ``tree/apply.py`` will apply them, restricted to the nodes and fields that enter the digest. The digest is a sum over
 nodes, so only changed nodes matter.
 
 ``DigestStamps`` in ``pipeline/leader.py`` calls it, and does so rarely while many proposals are in flight, because each
-call simulates all of them. If ``can_be_followed`` reports that this would be slow, the digest is omitted; it is always
+call simulates all of them. If ``is_cheap_to_predict`` reports that this would be slow, the digest is omitted; it is always
 optional.
 
-``_Future`` must update a stat exactly as ``tree/apply.py`` does. Otherwise every replica reports a false mismatch.
+``_Overlay`` must update a stat exactly as ``tree/apply.py`` does. Otherwise every replica reports a false mismatch.
 """
 
 from collections.abc import Iterable
@@ -45,8 +45,8 @@ from trioquorum.wire.txn import (
 )
 
 
-def can_be_followed(tree: DataTree, txns: Iterable[Txn]) -> bool:
-    """Return whether ``digest_behind`` would take at most a few milliseconds.
+def is_cheap_to_predict(tree: DataTree, txns: Iterable[Txn]) -> bool:
+    """Return whether ``predict_digest`` would take at most a few milliseconds.
 
     It takes longer for thousands of operations, for large data, and for closing a session with thousands of ephemerals.
     """
@@ -63,12 +63,12 @@ def can_be_followed(tree: DataTree, txns: Iterable[Txn]) -> bool:
     return data_bytes <= BYTES_AT_ONCE
 
 
-def digest_behind(tree: DataTree, txns: Iterable[Txn]) -> int:
+def predict_digest(tree: DataTree, txns: Iterable[Txn]) -> int:
     """Return the tree's digest after ``txns``, which must be all outstanding proposals, in order."""
-    future = _Future(tree)
+    overlay = _Overlay(tree)
     for txn in txns:
-        future.follow(txn.header, txn.record)
-    return future.digest()
+        overlay.apply(txn.header, txn.record)
+    return overlay.digest()
 
 
 class _Node(msgspec.Struct, gc=False):
@@ -107,12 +107,12 @@ class _Node(msgspec.Struct, gc=False):
         return crc32(out.getvalue(), checksum)
 
 
-def _kept(data: bytes | None) -> bytes | DataAndStat | None:
+def _stored_data(data: bytes | None) -> bytes | DataAndStat | None:
     """Return ``data`` in the representation that the tree will store."""
     return DataAndStat(data, b"") if data and len(data) > INLINE_MAX else data
 
 
-class _Future:
+class _Overlay:
     """An overlay of changed nodes (None if deleted) on the tree; ``rest`` is the digest of all unchanged nodes."""
 
     __slots__ = ("nodes", "rest", "tree")
@@ -125,12 +125,12 @@ class _Future:
     def digest(self) -> int:
         return self.rest + sum([node.digest(path) for path, node in self.nodes.items() if node is not None])
 
-    def follow(self, header: TxnHeader, record: Record) -> None:
+    def apply(self, header: TxnHeader, record: Record) -> None:
         match record:
             case SetDataTxn(path, data, version):
                 if not path.startswith(HIDDEN):
                     node = self._node(path)
-                    node.data, node.version = _kept(data), version
+                    node.data, node.version = _stored_data(data), version
                     node.mzxid, node.mtime = header.zxid, header.time_ms
             case CreateTxn():
                 self._create(header, record, header.session if record.ephemeral else 0)
@@ -149,12 +149,12 @@ class _Future:
             case MultiTxn(parts):
                 if not any(part.type == Op.ERROR for part in parts or ()):
                     for part in parts or ():
-                        self.follow(header, decode_record(part.type, part.data or b"")[0])
+                        self.apply(header, decode_record(part.type, part.data or b"")[0])
 
     def _create(self, header: TxnHeader, record: CreateTxn | CreateContainerTxn | CreateTtlTxn, owner: int) -> None:
         path, zxid, time_ms = record.path, header.zxid, header.time_ms
         if not path.startswith(HIDDEN):
-            self.nodes[path] = _Node(_kept(record.data), zxid, zxid, zxid, time_ms, time_ms, 0, 0, 0, owner)
+            self.nodes[path] = _Node(_stored_data(record.data), zxid, zxid, zxid, time_ms, time_ms, 0, 0, 0, owner)
         parent_path = parent_of(path)
         if not parent_path.startswith(HIDDEN):
             parent = self._node(parent_path)

@@ -48,20 +48,20 @@ def sequence_suffix(cversion: int) -> str:
 
 # Large sets of paths are sharded, so that iterating or emptying one can yield between shards.
 
-FEW_MAX: Final = 4096
+UNSHARDED_PATHS_MAX: Final = 4096
 """A plain set is used up to this size: copying, sorting or freeing this many paths takes a millisecond or two."""
 
-_PARTS: Final = 512
+_SHARDS: Final = 512
 
 
-class ManyPaths:
+class ShardedPathSet:
     """A set of paths, sharded by hash."""
 
-    __slots__ = ("_count", "_parts")
+    __slots__ = ("_count", "_shards")
 
     def __init__(self, paths: Iterable[str]) -> None:
         self._count = 0
-        self._parts: list[set[str]] = [set() for _ in range(_PARTS)]
+        self._shards: list[set[str]] = [set() for _ in range(_SHARDS)]
         for path in paths:
             self.add(path)
 
@@ -70,17 +70,17 @@ class ManyPaths:
 
     def add(self, path: str) -> None:
         """Add a path, which must not be in the set."""
-        self._parts[hash(path) % _PARTS].add(path)
+        self._shards[hash(path) % _SHARDS].add(path)
         self._count += 1
 
     def discard(self, path: str) -> None:
         """Remove a path, which must be in the set."""
-        self._parts[hash(path) % _PARTS].remove(path)
+        self._shards[hash(path) % _SHARDS].remove(path)
         self._count -= 1
 
     def pop(self) -> str:
         """Remove and return any path of a non-empty set. ``add`` and ``discard`` must not be called afterwards."""
-        parts = self._parts
+        parts = self._shards
         while not parts[-1]:
             parts.pop()
         self._count -= 1
@@ -88,20 +88,20 @@ class ManyPaths:
 
     def walk(self) -> Iterator[str]:
         """Yield every path that stays in the set during the iteration."""
-        for part in self._parts:
+        for part in self._shards:
             yield from sorted(part)
 
 
-PathSet = set[str] | ManyPaths
+PathSet = set[str] | ShardedPathSet
 
 
-def sorted_slowly(paths: Iterable[str]) -> Iterator[str | None]:
+def sorted_in_slices(paths: Iterable[str]) -> Iterator[str | None]:
     """Yield the paths in sorted order, with a ``None`` after every millisecond or two of sorting."""
     rest = list(paths)
     parts: list[list[str]] = []
-    while len(rest) > FEW_MAX:
-        parts.append(sorted(rest[-FEW_MAX:]))
-        del rest[-FEW_MAX:]
+    while len(rest) > UNSHARDED_PATHS_MAX:
+        parts.append(sorted(rest[-UNSHARDED_PATHS_MAX:]))
+        del rest[-UNSHARDED_PATHS_MAX:]
         yield None
     yield from merge(*parts, sorted(rest)) if parts else sorted(rest)
 
@@ -109,7 +109,7 @@ def sorted_slowly(paths: Iterable[str]) -> Iterator[str | None]:
 def with_path(paths: PathSet, path: str) -> PathSet:
     """Add a new path to ``paths`` and return the set to use from now on, which is sharded once it is large."""
     paths.add(path)
-    return ManyPaths(paths) if isinstance(paths, set) and len(paths) > FEW_MAX else paths
+    return ShardedPathSet(paths) if isinstance(paths, set) and len(paths) > UNSHARDED_PATHS_MAX else paths
 
 
 def walked(paths: PathSet) -> Iterator[str]:

@@ -11,7 +11,7 @@ change, and lookups consult it before the tree. An entry is dropped once the tre
 A failed write also becomes a transaction, of type error: it gets a zxid, changes nothing, and is answered in request
 order. ``PendingChanges.roll_back`` undoes the changes that the request had recorded.
 
-``pipeline/leader.py`` has one ``Prep`` per term and calls ``prepare`` for each write, or ``prepare_slowly`` for long
+``pipeline/leader.py`` has one ``Prep`` per term and calls ``prepare`` for each write, or ``prepare_in_slices`` for long
 ones, which yields every few milliseconds. No other request may be prepared in between.
 
 The checks run in ZooKeeper's order, because the first one that fails determines the error that the client sees.
@@ -36,7 +36,7 @@ from trioquorum.tree.paths import (
     parent_of,
     roughly_valid,
     sequence_suffix,
-    sorted_slowly,
+    sorted_in_slices,
     validate_path,
 )
 from trioquorum.tree.quotas import Excess, excesses
@@ -80,7 +80,7 @@ from trioquorum.wire.txn import (
 
 # The state of nodes after all outstanding proposals are applied (client-protocol §8.1)
 
-FORGOTTEN_AT_ONCE: Final = 4000
+DISCARDS_PER_SLICE: Final = 4000
 """Number of applied changes discarded per call, which takes a few milliseconds."""
 
 
@@ -189,7 +189,7 @@ class PendingChanges:
         if len(steps) > self._proposed:
             self._applied = zxid  # Defer: the current request may still fail and restore the earlier changes.
             return
-        count, most = 0, max(FORGOTTEN_AT_ONCE, len(steps) // 8)
+        count, most = 0, max(DISCARDS_PER_SLICE, len(steps) // 8)
         for step in steps:
             if step.zxid > zxid or count == most:
                 break
@@ -229,7 +229,7 @@ class PendingChanges:
         """
         paths = self._tree.ephemerals.get(session, set()) | self._ephemerals.get(session, set())
         nodes, changes = self._tree.nodes, self._changes
-        for path in sorted_slowly(paths):
+        for path in sorted_in_slices(paths):
             if path is None:
                 yield None
                 continue
@@ -262,7 +262,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     owner: object
 
 
-AT_ONCE: Final = 500
+OPS_PER_SLICE: Final = 500
 """Number of operations of a write that are checked per slice, which takes a few milliseconds."""
 
 
@@ -438,9 +438,9 @@ def delete(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersio
     return DeleteTxn(path)
 
 
-def delete_container(checks: WriteChecks, asked: str | None) -> DeleteTxn:
+def delete_container(checks: WriteChecks, requested: str | None) -> DeleteTxn:
     """Prepare a deleteContainer. Only the leader's container sweeper may issue it, and retries after a conflict."""
-    path = known_path(asked)
+    path = known_path(requested)
     if path in SPECIAL:
         raise RequestFailed(Code.BADARGUMENTS)
     node = checks.pending.get(path)
@@ -513,14 +513,14 @@ def remove_ephemerals(pending: PendingChanges, session: int, zxid: int) -> Itera
             lost[parent_path] = lost.get(parent_path, 0) + 1
             pending.record(path, gone)
             removed.append(path)
-        if path is None or len(removed) == AT_ONCE:
+        if path is None or len(removed) == OPS_PER_SLICE:
             pending.mark_proposed(zxid)
             yield removed
             removed = []
     for number, (parent_path, children) in enumerate(lost.items(), 1):
         parent = pending.get(parent_path)
         pending.record(parent_path, _with_children(parent, -children, parent.cversion))
-        if number % AT_ONCE == 0:
+        if number % OPS_PER_SLICE == 0:
             pending.mark_proposed(zxid)
             yield []
     pending.mark_proposed(zxid)
@@ -563,7 +563,7 @@ def _ignore_excess(excess: Excess, *, refused: bool) -> None:
     """Default callback for an exceeded quota: do nothing."""
 
 
-def _unread(session: int) -> None:
+def _ignore_too_long(session: int) -> None:
     """Default callback for an oversized transaction: do nothing."""
 
 
@@ -579,7 +579,7 @@ class Prep:
         options: PrepOptions,
         members: MembershipView | None = None,
         on_excess: ExcessSink = _ignore_excess,
-        on_too_long: Callable[[int], None] = _unread,
+        on_too_long: Callable[[int], None] = _ignore_too_long,
     ) -> None:
         """Without ``members``, reconfig is disabled. ``on_excess`` is called for exceeded quotas.
 
@@ -601,7 +601,7 @@ class Prep:
             elif kind == _CREATE:
                 record = create(checks, request, kind, decode_create(request.body))
             elif kind in _IN_SLICES:
-                return next(txn for txn in self.prepare_slowly(request, zxid, time_ms) if txn is not None)
+                return next(txn for txn in self.prepare_in_slices(request, zxid, time_ms) if txn is not None)
             elif (known := _NODE_OPS.get(kind)) is not None:
                 decode, prepare = known
                 record = prepare(checks, request, kind, decode(request.body))
@@ -610,10 +610,10 @@ class Prep:
                 record = _OTHER_OPS.get(kind, _unimplemented)(self, request)
             checks.pending.mark_proposed(zxid)
         except (RequestFailed, PeerProtocolError, struct_error) as failure:
-            kind, record = Op.ERROR, self._refusal(request, failure)
+            kind, record = Op.ERROR, self._fail_request(request, failure)
         return Txn(TxnHeader(request.session, request.cxid, zxid, time_ms, kind), record)
 
-    def prepare_slowly(self, request: WriteRequest, zxid: int, time_ms: int) -> Iterator[Txn | None]:
+    def prepare_in_slices(self, request: WriteRequest, zxid: int, time_ms: int) -> Iterator[Txn | None]:
         """Prepare a multi, a closeSession or a request with large data in slices, and encode it if it is long.
 
         Yields ``None`` every few milliseconds and finally the transaction. No other request may be prepared meanwhile;
@@ -632,7 +632,7 @@ class Prep:
                         yield None
                 self.checks.pending.mark_proposed(zxid)
             except (RequestFailed, PeerProtocolError, struct_error) as failure:
-                kind, record = Op.ERROR, self._refusal(request, failure)
+                kind, record = Op.ERROR, self._fail_request(request, failure)
             self.checks.pending.catch_up()
             assert record is not None
             txn = Txn(TxnHeader(request.session, request.cxid, zxid, time_ms, kind), record)
@@ -640,7 +640,7 @@ class Prep:
             txn.encoded = yield from encode_in_slices(txn)
         yield txn
 
-    def _refusal(self, request: WriteRequest, failure: Exception) -> ErrorTxn:
+    def _fail_request(self, request: WriteRequest, failure: Exception) -> ErrorTxn:
         """Roll back a failed request and return its error transaction."""
         self.checks.pending.roll_back()
         if isinstance(failure, RequestTooLong):
@@ -665,12 +665,12 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
     parts: list[tuple[int, Record]] = []
     for op, body in parts_of_multi(request.body):
         parts.append((_kind_of_part(op, body), body))
-        if len(parts) % AT_ONCE == 0:
+        if len(parts) % OPS_PER_SLICE == 0:
             yield None
     done: list[SubTxn] = []
     size = 0
     for kind, body in parts:
-        if done and len(done) % AT_ONCE == 0:
+        if done and len(done) % OPS_PER_SLICE == 0:
             yield None
         if size > checks.options.txn_bytes_max:
             # Expanding ``auth`` ACLs can turn a small request into a transaction too large for the log and the peer
@@ -717,7 +717,7 @@ def _close_session(prep: Prep, request: WriteRequest, zxid: int) -> Iterator[Rec
     checks.sessions.set_closing(request.session)
     for removed in remove_ephemerals(checks.pending, request.session, zxid):
         paths += removed
-        if len(paths) >= AT_ONCE:
+        if len(paths) >= OPS_PER_SLICE:
             yield None
     # closeSession cannot fail, so a list too long for one transaction is omitted; applying it finds the ephemerals.
     fits = sum(map(len, paths)) <= checks.options.txn_bytes_max

@@ -148,7 +148,7 @@ def _recount(nodes: NodeTable, subject: str, counted: Counted | None = None) -> 
     if stats is None:
         return
     if counted is None:
-        counted = list(count_slowly(nodes, subject))[-1]
+        counted = list(count_in_slices(nodes, subject))[-1]
     _rewrite(nodes, stats_at, stats, {COUNT: counted.nodes, BYTES: counted.size_bytes})
 
 
@@ -157,7 +157,7 @@ def subject_of_stats(path: str) -> str:
     return _subject(path) if path.startswith(_BELOW) and path.endswith(f"/{STATS}") else ""
 
 
-def count_slowly(nodes: NodeTable, subject: str, at_once: int = sys.maxsize) -> Iterator[Counted]:
+def count_in_slices(nodes: NodeTable, subject: str, at_once: int = sys.maxsize) -> Iterator[Counted]:
     """Count the subtree at ``subject``, yielding the running totals after every ``at_once`` nodes and at the end.
 
     No node of the subtree may be created or deleted meanwhile.

@@ -26,9 +26,9 @@ from trioquorum.errors import Code, PeerProtocolError, RequestFailed, RequestToo
 from trioquorum.tree.acl import OPEN_ACL_ID, Identity, allowed, check_acl, redacted
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node, NodeRecord, mzxid_of, pzxid_of
-from trioquorum.tree.paths import ROOT, sorted_slowly
-from trioquorum.tree.quotas import count_slowly
-from trioquorum.tree.watches import AT_ONCE, KINDS, Watcher
+from trioquorum.tree.paths import ROOT, sorted_in_slices
+from trioquorum.tree.quotas import count_in_slices
+from trioquorum.tree.watches import KINDS, WATCHES_PER_SLICE, Watcher
 from trioquorum.wire.client import MULTI_END, parts_of_multi_read
 from trioquorum.wire.fields import encode_buffer, write_text
 from trioquorum.wire.long_txn import PARTS_AT_ONCE
@@ -141,7 +141,7 @@ def get_acl(tree: DataTree, path: str | None, auth: Auth) -> bytes:
     return AclResponse(shown, Stat.decode(node.stat)).encode()
 
 
-def belongs_to_answer(path: str, prefix: str | None) -> bool:
+def matches_ephemeral_prefix(path: str, prefix: str | None) -> bool:
     """Whether getEphemerals lists ``path``; a null, blank or ``/`` prefix matches every path."""
     return prefix is None or prefix.strip(_BLANKS) in ("", ROOT) or path.startswith(prefix)
 
@@ -172,14 +172,14 @@ def remove_watches(tree: DataTree, path: str | None, kind: int, watcher: Watcher
     return b""
 
 
-def set_watches(tree: DataTree, asked: SetWatches | SetWatches2, watcher: Watcher) -> bytes:
-    """Serve setWatches in one step; see ``set_watches_slowly``."""
-    for _ in set_watches_slowly(tree, asked, watcher):
+def set_watches(tree: DataTree, requested: SetWatches | SetWatches2, watcher: Watcher) -> bytes:
+    """Serve setWatches in one step; see ``set_watches_in_slices``."""
+    for _ in set_watches_in_slices(tree, requested, watcher):
         pass
     return b""
 
 
-def set_watches_slowly(tree: DataTree, asked: SetWatches | SetWatches2, watcher: Watcher) -> Iterator[bytes]:
+def set_watches_in_slices(tree: DataTree, requested: SetWatches | SetWatches2, watcher: Watcher) -> Iterator[bytes]:
     """Restore a client's watches after a reconnect, and send the events that it missed since its last zxid.
 
     Permissions are not checked, and persistent watches do not get missed events (§11). A null list aborts with
@@ -187,20 +187,20 @@ def set_watches_slowly(tree: DataTree, asked: SetWatches | SetWatches2, watcher:
     takes a millisecond or two.
     """
     lists: list[tuple[list[str] | None, _SetOne]] = [
-        (asked.data, _set_data_watch),
-        (asked.exist, _set_exist_watch),
-        (asked.child, _set_child_watch),
+        (requested.data, _set_data_watch),
+        (requested.exist, _set_exist_watch),
+        (requested.child, _set_child_watch),
     ]
-    if isinstance(asked, SetWatches2):
-        lists += [(asked.persistent, _set_persistent_watch), (asked.recursive, _set_recursive_watch)]
+    if isinstance(requested, SetWatches2):
+        lists += [(requested.persistent, _set_persistent_watch), (requested.recursive, _set_recursive_watch)]
     count = 0
     for paths, set_one in lists:
         if paths is None:
             raise RequestFailed(Code.MARSHALLINGERROR)
         for path in paths:
-            set_one(tree, path, asked.relative_zxid, watcher)
+            set_one(tree, path, requested.relative_zxid, watcher)
             count += 1
-            if count % AT_ONCE == 0:
+            if count % WATCHES_PER_SLICE == 0:
                 yield b""
 
 
@@ -251,7 +251,7 @@ SLICE_NODES: Final = 2000
 """Number of nodes visited or listed per slice, which takes a millisecond or two."""
 
 
-def read_slowly(
+def read_in_slices(
     tree: DataTree, op: int, path: str | None, auth: Auth, session: int, watcher: Watcher | None
 ) -> Iterator[bytes]:
     """Serve getChildren, getChildren2, getAllChildrenNumber or getEphemerals in slices."""
@@ -312,22 +312,22 @@ def _children(
     if watcher is not None and path is not None:
         tree.watches.add_child(path, watcher)
     children = node.children or ()
-    yield from _listed(children, len(children), len(path) + 1 if path and path != ROOT else 1)
+    yield from _encode_strings(children, len(children), len(path) + 1 if path and path != ROOT else 1)
     if with_stat:
         yield node.stat
 
 
 def _ephemerals(tree: DataTree, session: int, prefix: str | None) -> Iterator[bytes]:
     found: list[str] = []
-    for path in sorted_slowly(tree.ephemerals.get(session, ())):
+    for path in sorted_in_slices(tree.ephemerals.get(session, ())):
         if path is None:
             yield b""
-        elif belongs_to_answer(path, prefix):
+        elif matches_ephemeral_prefix(path, prefix):
             found.append(path)
-    yield from _listed(found, len(found), 0)
+    yield from _encode_strings(found, len(found), 0)
 
 
-def _listed(paths: Iterable[str], count: int, start: int) -> Iterator[bytes]:
+def _encode_strings(paths: Iterable[str], count: int, start: int) -> Iterator[bytes]:
     """Encode a list of strings in slices, dropping the first ``start`` characters of each path."""
     out = BytesWriter()
     write_i32_be(out, count)
@@ -346,7 +346,7 @@ def _count(tree: DataTree, path: str | None, auth: Auth) -> Iterator[bytes]:
         yield IntResponse(len(tree.nodes) - (path == ROOT)).encode()
         return
     found = 0
-    for counted in count_slowly(tree.nodes, path, SLICE_NODES):
+    for counted in count_in_slices(tree.nodes, path, SLICE_NODES):
         if found:
             yield b""
         found = counted.nodes

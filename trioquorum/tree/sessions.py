@@ -96,17 +96,17 @@ class SessionTracker:
         return found
 
     def start_ticks(self, now_ms: int) -> None:
-        """Start pause detection; from now on ``expired_while_awake`` must be called once per tick."""
+        """Start pause detection; from now on ``expired_excluding_pauses`` must be called once per tick."""
         self._checked_ms = now_ms
 
-    def expired_while_awake(self, now_ms: int) -> list[int]:
+    def expired_excluding_pauses(self, now_ms: int) -> list[int]:
         """Return the expired sessions like ``expired``, without counting time during which this process was paused.
 
         During a pause (SIGSTOP, a suspended machine) the clients' heartbeats wait unread in the socket buffers.
         """
-        stood_still_ms = now_ms - self._checked_ms - self._tick_ms
-        if stood_still_ms > self._tick_ms:
-            self.postpone(stood_still_ms, now_ms)
+        paused_ms = now_ms - self._checked_ms - self._tick_ms
+        if paused_ms > self._tick_ms:
+            self.postpone(paused_ms, now_ms)
         self._checked_ms = now_ms
         return self.expired(now_ms)
 

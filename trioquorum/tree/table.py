@@ -7,7 +7,7 @@ anyway, and a second table of a million paths costs a hundred megabytes.
 Most nodes have no children and small data, and are packed into one ``bytes`` (``tree/node.py``). So ``get`` may return
 a copy, and a caller that modifies a node must call ``changed``. Two caches keep nodes in use unpacked:
 
-- modified nodes, until the digest is requested or ``OPEN_MAX`` nodes have changed, so that a node that changes many
+- modified nodes, until the digest is requested or ``DIRTY_MAX`` nodes have changed, so that a node that changes many
   times in a row is hashed and packed once;
 - the last ``READ_MAX`` nodes read, so that repeated reads of a node do not unpack it each time.
 """
@@ -18,11 +18,11 @@ from typing import Final, cast
 from trioquorum.tree.digest import new_digest, node_digest, signed
 from trioquorum.tree.node import (
     ACL_IDS,
-    NARROW_MAX,
-    Kept,
+    UNSHARDED_CHILDREN_MAX,
     Node,
     Owners,
-    WideChildren,
+    ShardedChildren,
+    StoredNode,
     new_leaf,
     new_record,
     pack,
@@ -30,7 +30,7 @@ from trioquorum.tree.node import (
 )
 from trioquorum.tree.paths import ROOT
 
-OPEN_MAX: Final = 1024
+DIRTY_MAX: Final = 1024
 """When more nodes than this are dirty, they are hashed and packed even if the digest has not been requested."""
 
 READ_MAX: Final = 4096
@@ -40,15 +40,15 @@ READ_MAX: Final = 4096
 class NodeTable:
     """All nodes by path, with a dict-like read interface. Iteration yields parents before their children."""
 
-    __slots__ = ("_count", "_keeps_digest", "_open", "_owners", "_parents", "_read", "_sum")
+    __slots__ = ("_count", "_dirty", "_keeps_digest", "_owners", "_parents", "_read_cache", "_sum")
 
     def __init__(self, owners: Owners, *, keeps_digest: bool) -> None:
         self._owners = owners
         self._keeps_digest = keeps_digest
         self._sum = 0
         self._count = 0
-        self._open: dict[str, Node] = {}
-        self._read: dict[str, Node] = {}
+        self._dirty: dict[str, Node] = {}
+        self._read_cache: dict[str, Node] = {}
         # Nodes with children, keyed by their children's path up to the last slash; "" is the root.
         self._parents: dict[str, Node] = {}
 
@@ -90,23 +90,23 @@ class NodeTable:
 
     def get(self, path: str) -> Node | None:
         """Return the unpacked node at ``path``, or None."""
-        node = self._open.get(path) or self._read.get(path)
+        node = self._dirty.get(path) or self._read_cache.get(path)
         if node is not None:
             return node
-        kept = self._find(path)
-        if not isinstance(kept, bytes):
-            return kept
-        if len(self._read) >= READ_MAX:
-            self._read.clear()
-        node = self._read[path] = unpack(kept, self._owners)
+        stored = self._find(path)
+        if not isinstance(stored, bytes):
+            return stored
+        if len(self._read_cache) >= READ_MAX:
+            self._read_cache.clear()
+        node = self._read_cache[path] = unpack(stored, self._owners)
         return node
 
-    def packed(self, path: str) -> Kept | None:
+    def packed(self, path: str) -> StoredNode | None:
         """Return the node at ``path`` in its stored form, without unpacking it; cheaper for a full tree walk."""
-        node = self._open.get(path)
+        node = self._dirty.get(path)
         return self._find(path) if node is None else node
 
-    def _find(self, path: str) -> Kept | None:
+    def _find(self, path: str) -> StoredNode | None:
         parent = self._parents.get(path[: path.rfind("/")])
         if parent is None or path == ROOT:
             return parent
@@ -151,58 +151,58 @@ class NodeTable:
         self._sum += digest
         return True
 
-    def _insert(self, parent: Node, path: str, kept: Kept) -> bool:
+    def _insert(self, parent: Node, path: str, stored: StoredNode) -> bool:
         children = parent.children
         if children is None:
-            parent.children = {path: kept}
-        elif isinstance(children, WideChildren):
-            if not children.add(path, kept):
+            parent.children = {path: stored}
+        elif isinstance(children, ShardedChildren):
+            if not children.add(path, stored):
                 return False
-        elif children.setdefault(path, kept) is not kept:
+        elif children.setdefault(path, stored) is not stored:
             return False
-        elif len(children) > NARROW_MAX:
-            parent.children = WideChildren(children)
+        elif len(children) > UNSHARDED_CHILDREN_MAX:
+            parent.children = ShardedChildren(children)
         self._count += 1
         return True
 
-    def _replace(self, path: str, kept: Kept) -> None:
+    def _replace(self, path: str, stored: StoredNode) -> None:
         children = self._parents[path[: path.rfind("/")]].children
-        if isinstance(children, WideChildren):
-            children.replace(path, kept)
+        if isinstance(children, ShardedChildren):
+            children.replace(path, stored)
         elif children is not None:
-            children[path] = kept
+            children[path] = stored
 
     def remove(self, parent: Node, path: str, node: Node) -> None:
         """Remove a childless node from its parent."""
         children = parent.children
-        if isinstance(children, WideChildren):
+        if isinstance(children, ShardedChildren):
             children.remove(path)
         elif children is not None:
             del children[path]
         if not children:
             parent.children = None
-        self._open.pop(path, None)
-        self._read.pop(path, None)
+        self._dirty.pop(path, None)
+        self._read_cache.pop(path, None)
         self._parents.pop(path, None)
         self._sum -= node.digest
         self._count -= 1
 
     def changed(self, path: str, node: Node) -> None:
         """Mark ``node``, which is stored at ``path``, as modified."""
-        self._open[path] = node
-        self._read.pop(path, None)
-        if len(self._open) > OPEN_MAX:
-            self._close()
+        self._dirty[path] = node
+        self._read_cache.pop(path, None)
+        if len(self._dirty) > DIRTY_MAX:
+            self._flush_dirty()
 
     @property
     def digest(self) -> int:
         """The sum of all node checksums. It never overflows: even 2³¹ of them stay below 2⁶³."""
-        if self._open:
-            self._close()
+        if self._dirty:
+            self._flush_dirty()
         return self._sum
 
-    def _close(self) -> None:
-        for path, node in self._open.items():
+    def _flush_dirty(self) -> None:
+        for path, node in self._dirty.items():
             if self._keeps_digest:
                 digest = node_digest(path, node)
                 self._sum += digest - node.digest
@@ -211,6 +211,6 @@ class NodeTable:
                 self._parents.pop(path, None)
                 packed = pack(node)
                 self._replace(path, packed or node)
-                if packed is not None and len(self._read) < READ_MAX:
-                    self._read[path] = node
-        self._open.clear()
+                if packed is not None and len(self._read_cache) < READ_MAX:
+                    self._read_cache[path] = node
+        self._dirty.clear()

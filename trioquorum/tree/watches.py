@@ -1,7 +1,7 @@
 """Watches (client-protocol §11): which connections are notified of which changes. ZooKeeper: WatchManager.
 
 A watch belongs to one connection and exists on this peer only; it is not replicated. A client that reconnects, to any
-peer, sets its watches again (``set_watches_slowly`` in ``tree/reads.py``).
+peer, sets its watches again (``set_watches_in_slices`` in ``tree/reads.py``).
 
 ``WatchTables`` has two tables: one for data watches (getData, exists) and one for child watches (getChildren). Each
 maps a path to its watchers. A watcher can watch a path in several modes at once: one-shot, persistent, and persistent
@@ -29,7 +29,7 @@ from trioquorum.tree.acl import OPEN_ACL, AclList, Identity, allowed
 from trioquorum.tree.paths import PathSet, walked, with_path
 from trioquorum.wire.records import EventType, Perm
 
-AT_ONCE: Final = 1000
+WATCHES_PER_SLICE: Final = 1000
 """Number of watches of a closed connection that are removed per slice."""
 
 
@@ -56,7 +56,7 @@ class Mode(IntFlag):
 class WatchTable:
     """Path → watcher → modes. Watchers are notified in the order in which they registered."""
 
-    __slots__ = ("_by_watcher", "_leaving", "_recursive", "by_path", "count")
+    __slots__ = ("_by_watcher", "_recursive", "_stale", "by_path", "count")
 
     def __init__(self) -> None:
         self.by_path: dict[str, Watcher | _Watchers] = {}
@@ -66,7 +66,7 @@ class WatchTable:
         """
         # A watcher's only path is stored directly too: most clients watch one path.
         self._by_watcher: dict[Watcher, str | PathSet] = {}
-        self._leaving: list[tuple[Watcher, PathSet]] = []
+        self._stale: list[tuple[Watcher, PathSet]] = []
         self._recursive = 0
         self.count = 0
         """Number of (path, watcher) pairs."""
@@ -149,33 +149,33 @@ class WatchTable:
         del self._by_watcher[watcher]
 
     def remove_watcher(self, watcher: Watcher) -> None:
-        """Remove all watches of a watcher. If there are more than ``AT_ONCE``, ``give_up_some`` removes them later."""
+        """Remove all watches of a watcher. If there are more than ``WATCHES_PER_SLICE``, ``remove_stale_slice`` removes them later."""
         paths = self._by_watcher.pop(watcher, None)
         if paths is None:
             return
         if isinstance(paths, str):
             self.count -= 1
-            self._give_up(paths, watcher)
+            self._remove_stale(paths, watcher)
             return
         self.count -= len(paths)
-        self._leaving.append((watcher, paths))
-        if len(paths) <= AT_ONCE:
-            self.give_up_some()
+        self._stale.append((watcher, paths))
+        if len(paths) <= WATCHES_PER_SLICE:
+            self.remove_stale_slice()
 
     @property
     def leaving(self) -> bool:
         """Whether watches of closed connections remain to be removed."""
-        return bool(self._leaving)
+        return bool(self._stale)
 
-    def give_up_some(self) -> None:
+    def remove_stale_slice(self) -> None:
         """Remove one slice of the watches of the most recently closed connection; there must be one."""
-        watcher, paths = self._leaving[-1]
-        for _ in range(min(len(paths), AT_ONCE)):
-            self._give_up(paths.pop(), watcher)
+        watcher, paths = self._stale[-1]
+        for _ in range(min(len(paths), WATCHES_PER_SLICE)):
+            self._remove_stale(paths.pop(), watcher)
         if not len(paths):
-            self._leaving.pop()
+            self._stale.pop()
 
-    def _give_up(self, path: str, watcher: Watcher) -> None:
+    def _remove_stale(self, path: str, watcher: Watcher) -> None:
         found = self.by_path.get(path)
         if found is watcher:
             del self.by_path[path]
@@ -278,14 +278,14 @@ class WatchTables:
 
     @property
     def leaving(self) -> bool:
-        """Whether watches of closed connections remain for ``give_up_some`` to remove."""
+        """Whether watches of closed connections remain for ``remove_stale_slice`` to remove."""
         return self.data.leaving or self.child.leaving
 
-    def give_up_some(self) -> None:
+    def remove_stale_slice(self) -> None:
         """Remove one slice of the watches of closed connections, which takes a millisecond or two."""
         for table in (self.data, self.child):
             if table.leaving:
-                table.give_up_some()
+                table.remove_stale_slice()
                 return
 
     @property

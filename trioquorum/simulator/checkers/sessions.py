@@ -90,7 +90,7 @@ def _of_tree(tree: DataTree) -> Iterator[tuple[str, object]]:
     yield "watches", [len(table.by_path) + table.watchers() + abs(table.count) for table in tables if table.by_path]
     yield "recursive_watches", [table._recursive for table in tables if table._recursive]
     uses = Counter(node.acl for node in tree.nodes.values() if node.acl != OPEN_ACL_ID)
-    yield "acls", {acl: count for acl, count in tree.acls._uses.items() if uses[acl] != count}
+    yield "acls", {acl: count for acl, count in tree.acls._refcounts.items() if uses[acl] != count}
     size = sum(len(path) + data_length(node) for path, node in tree.nodes.items())
     yield "data_bytes", tree.data_bytes - size if abs(tree.data_bytes - size) > UNCOUNTED_BYTES else 0
 
