@@ -48,7 +48,7 @@ def test_both_ends_agree(user: str) -> None:
 def test_a_server_that_does_not_know_the_password() -> None:
     client = DigestClient("bob", "secret", "c")
     client.step(DigestServer(USERS, NONCE).step(b""))
-    with pytest.raises(SaslFailed, match="authentication failed|failed to authenticate"):
+    with pytest.raises(SaslFailed, match=r"authentication failed|failed to authenticate"):
         client.step(b"rspauth=ea40f60335c427b5527b84dbabcdfffd")
     assert not client.done
 

@@ -440,7 +440,7 @@ class StateChanged(msgspec.Struct, frozen=True):
 
 
 class Fired(msgspec.Struct, frozen=True):
-    """Effect: call ``watchers``, which may be empty, with ``event``. ``zxid`` is that of the change, or −1 if unknown."""
+    """Effect: call ``watchers``, if any, with ``event``. ``zxid`` is that of the change, or −1 if unknown."""
 
     event: WatchEvent
     watchers: list[Watcher]

@@ -1,4 +1,4 @@
-"""A client's registered watches, in the same tables as on the server (client-protocol §11; ``ZKWatchManager``). Pure."""
+"""A client's watches, in the same tables as on the server (client-protocol §11; ``ZKWatchManager``). Pure."""
 
 from __future__ import annotations
 
