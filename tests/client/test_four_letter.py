@@ -2,7 +2,7 @@
 
 import pytest
 
-from trioquorum.client.four_letter import Said, read_mntr, read_srvr
+from trioquorum.client.four_letter import ServerStatus, read_mntr, read_srvr
 
 
 @pytest.mark.parametrize(
@@ -10,18 +10,18 @@ from trioquorum.client.four_letter import Said, read_mntr, read_srvr
     [
         (
             "Zookeeper version: 3.8.0-6401e4ad, built on 2022\nZxid: 0x10\nMode: follower\n",
-            Said(version=(3, 8, 0), role="follower", zxid=16),
+            ServerStatus(version=(3, 8, 0), role="follower", zxid=16),
             "ZooKeeper 3.8.0",
         ),
         (
             "Zookeeper version: 3.9.0-trioquorum-0.1.0, built on 2026\r\nZxid: 0x1\r\nMode: read-only\r\n",
-            Said(version=(3, 9, 0), build="0.1.0", role="read-only", zxid=1),
+            ServerStatus(version=(3, 9, 0), build="0.1.0", role="read-only", zxid=1),
             "trioquorum 0.1.0",
         ),
-        ("HTTP/1.1 400\r\nZxid: -\r\n", Said(), ""),
+        ("HTTP/1.1 400\r\nZxid: -\r\n", ServerStatus(), ""),
     ],
 )
-def test_the_server_and_its_state(answer: str, said: Said, program: str) -> None:
+def test_the_server_and_its_state(answer: str, said: ServerStatus, program: str) -> None:
     assert read_srvr(answer) == said
     assert said.program == program
 

@@ -79,7 +79,7 @@ def looks_at_nobody_after_the_first_wait(patch):
         if order[0] != mine and await session.exists(f"{self.folder}/{order[order.index(mine) - 1]}", gone.seen):
             await real(gone)
 
-    patch.setattr(waiters.Line, "_wait", wait)
+    patch.setattr(waiters.WaitQueue, "_wait", wait)
 
 
 def writers_overlook_readers(patch):
@@ -88,7 +88,7 @@ def writers_overlook_readers(patch):
 
 def takes_what_another_one_claimed(patch):
     async def take(self, path):
-        await retry.insist(partial(self.session.create, path, b"", ephemeral=True), Code.NODEEXISTS)
+        await retry.retry_call(partial(self.session.create, path, b"", ephemeral=True), Code.NODEEXISTS)
         return True
 
     patch.setattr(queues._Claim, "claim", take)
@@ -96,7 +96,7 @@ def takes_what_another_one_claimed(patch):
 
 def adds_again_after_a_lost_answer(patch):
     real = counters.Counter.add
-    patch.setattr(counters.Counter, "add", lambda self, change: retry.insist(partial(real, self, change)))
+    patch.setattr(counters.Counter, "add", lambda self, change: retry.retry_call(partial(real, self, change)))
 
 
 def misses_what_happened_without_a_connection(patch):

@@ -22,7 +22,7 @@ from trioquorum.client import (
     WatchEvent,
     connect_tcp,
 )
-from trioquorum.client.connector import ask_members
+from trioquorum.client.connector import use_members
 from trioquorum.client.servers import Server, listed, split_hosts
 from trioquorum.testing import ZooKeeper
 
@@ -154,14 +154,14 @@ def test_new_members_are_asked_where_their_addresses_are_right():
     given = (Server("a", 1), Server("b", 1))
     members = [("b", 1), ("c", 1)]
     known = Known(given, Server("b", 1))
-    ask_members(known, members)
+    use_members(known, members)
     assert set(known.dials[:2]) == {Server("b", 1), Server("c", 1)}
     assert known.dials[2:] == [Server("a", 1)]
     elsewhere = Known(given, Server("a", 1), ("10.0.0.1", 1))
-    ask_members(elsewhere, members)
+    use_members(elsewhere, members)
     assert elsewhere.dials == given
     by_address = Known(given, Server("a", 1), ("c", 1))
-    ask_members(by_address, members)
+    use_members(by_address, members)
     assert len(by_address.dials) == 3
 
 

@@ -478,7 +478,7 @@ def test_calls_beyond_the_limit_wait_for_room(backend: str) -> None:
                 for _ in range(total):
                     tasks.start_soon(client.sync)
             # Every place was given back, also by those who never got to send.
-            assert client._session._room.value == REQUESTS_INFLIGHT_MAX
+            assert client._session._slots.value == REQUESTS_INFLIGHT_MAX
 
     play(backend, serve, use)
 
@@ -554,7 +554,7 @@ def test_places_are_given_back_however_a_request_ends(backend: str) -> None:
             with anyio.move_on_after(1):
                 await client.get("/cancelled")
             assert await failing(client.get("/lost")) is Code.CONNECTIONLOSS
-            assert client._session._room.value == REQUESTS_INFLIGHT_MAX
+            assert client._session._slots.value == REQUESTS_INFLIGHT_MAX
             while client.state is not State.CONNECTED:
                 await anyio.sleep(0.01)
 

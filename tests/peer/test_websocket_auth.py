@@ -353,13 +353,16 @@ async def test_a_common_name_counts_where_no_other_is_listed(tmp_path: Path) -> 
             pass
 
 
-SERVES, CALLS = x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH
+SERVER_AUTH_OID, CLIENT_AUTH_OID = x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH
 
 
 @pytest.mark.timeout(30)
 async def test_certificates_may_be_for_one_end_each(tmp_path: Path) -> None:
     """Public authorities sign no others. As with ZooKeeper, one alone does not do."""
-    serving, calling = issued(tmp_path / "a", purpose=SERVES).settings, issued(tmp_path / "b", purpose=CALLS).settings
+    serving, calling = (
+        issued(tmp_path / "a", purpose=SERVER_AUTH_OID).settings,
+        issued(tmp_path / "b", purpose=CLIENT_AUTH_OID).settings,
+    )
     with pytest.raises(LinkClosed, match="extendedKeyUsage"):
         async with linked(PeerTls(serving, Events()), PeerTls(serving, Events())):
             pass

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import given, strategies as st
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.wire.certificate import CALLS, SERVES, Certificate, read_certificate, subject_of
+from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certificate, read_certificate, subject_of
 
 SUBJECTS = [
     (
@@ -120,4 +120,4 @@ def test_for_what_a_certificate_is() -> None:
         ([usage.ANY_EXTENDED_KEY_USAGE], (True, True)),
     ):
         found = made(*([x509.ExtendedKeyUsage(purposes)] if purposes else []))
-        assert (found.is_for(SERVES), found.is_for(CALLS)) == expected
+        assert (found.is_for(SERVER_AUTH_OID), found.is_for(CLIENT_AUTH_OID)) == expected

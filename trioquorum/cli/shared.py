@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, NoReturn
 import typer
 from msgspec import structs
 
-from trioquorum.client.four_letter import tls_with_any_server
+from trioquorum.client.four_letter import unverified_tls_context
 from trioquorum.errors import ConfigError, LinkClosed, StorageError
 from trioquorum.monitor.status import Target
 from trioquorum.process.lifecycle import Exit, explain, print_error
@@ -95,7 +95,7 @@ def tls_by(authority: Path | None, certificate: Path | None, *, any_server: bool
     for file in filter(None, (authority, certificate)):
         file.open("rb").close()  # The errors of OpenSSL name no file.
     any_server = any_server and authority is None
-    context = tls_with_any_server() if any_server else ssl.create_default_context(cafile=authority)
+    context = unverified_tls_context() if any_server else ssl.create_default_context(cafile=authority)
     if certificate is not None:
         context.load_cert_chain(certificate)
     return context

@@ -69,37 +69,37 @@ class Group:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        cut = error
+        interruption = error
         while self._scopes:
-            if cut is not None:
+            if interruption is not None:
                 self.cancel()
             try:
-                with anyio.CancelScope(shield=cut is not None):
+                with anyio.CancelScope(shield=interruption is not None):
                     await asyncio.wait(tuple(self._scopes))
             except asyncio.CancelledError as cancelled:
-                cut = cancelled
+                interruption = cancelled
         if self._errors:
             _raise(self._errors)
-        if cut is not None:
-            raise cut
+        if interruption is not None:
+            raise interruption
 
 
 class Beside:
     """The asyncio implementation of ``tasks.beside``. The block may be entered in one task and exited in another.
 
-    On exit it waits for ``life``. If that wait is cancelled, ``life`` continues in the background.
+    On exit it waits for ``main``. If that wait is cancelled, ``main`` continues in the background.
     """
 
     def __init__(
         self,
-        life: Callable[[], Coroutine[Any, Any, None]],
+        main: Callable[[], Coroutine[Any, Any, None]],
         leave: Callable[[], object],
         on_cancelled: Callable[[], object],
         *,
         alone: bool,
     ) -> None:
         self._alone = alone
-        self._life = life
+        self._main = main
         self._leave = leave
         self._on_cancelled = on_cancelled
         self._failure: BaseException | None = None
@@ -107,11 +107,11 @@ class Beside:
 
     async def __aenter__(self) -> None:
         self._user = None if self._alone else asyncio.current_task()
-        self._task = _Task(self._live(), self._on_cancelled)
+        self._task = _Task(self._run_main(), self._on_cancelled)
 
-    async def _live(self) -> None:
+    async def _run_main(self) -> None:
         try:
-            await self._life()
+            await self._main()
         except BaseException as error:
             self._failure = error
             if self._alone:

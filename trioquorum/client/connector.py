@@ -18,10 +18,10 @@ from trioquorum.client.client import CONFIG_NODE as CONFIG_NODE, Client
 from trioquorum.client.core import State
 from trioquorum.client.servers import (
     Server,
-    in_any_order,
     listed,
     parse_chroot,
     parse_hosts as parse_hosts,
+    shuffled,
     split_hosts,
 )
 from trioquorum.client.session import Dial, Observer, Session
@@ -47,7 +47,7 @@ async def follow_members(session: Session) -> None:
             config, _ = await client.retry(client.get_config, partial(_set, changed))
         except RequestFailed:
             return  # The list is missing or unreadable, or the session has ended.
-        ask_members(session, listed(config))
+        use_members(session, listed(config))
         await changed.wait()
 
 
@@ -55,14 +55,14 @@ def _set(changed: anyio.Event, _: object) -> None:
     changed.set()
 
 
-def ask_members(session: Session, members: list[tuple[str, int]]) -> None:
+def use_members(session: Session, members: list[tuple[str, int]]) -> None:
     """Put ``members`` at the front of the session's server list, if they include the connected server."""
     present = session.server
     if not isinstance(present, Server) or present.tls is not None:
         return  # The list has no TLS ports.
     if (present.host, present.port) in members or session.remote in members:
         found = [Server(host, port) for host, port in members]
-        wanted: list[Dial] = [*in_any_order(found), *(each for each in session.given if each not in found)]
+        wanted: list[Dial] = [*shuffled(found), *(each for each in session.given if each not in found)]
         if set(wanted) != set(session.dials):
             session.set_dials(wanted)
 
@@ -193,7 +193,7 @@ def connect_tcp(
     """
     servers, chroot = split_hosts(hosts)
     return connect(
-        *in_any_order(Server(host, port, tls) for host, port in servers),
+        *shuffled(Server(host, port, tls) for host, port in servers),
         session_timeout_ms=session_timeout_ms,
         request_timeout_ms=request_timeout_ms,
         connect_timeout_ms=connect_timeout_ms,

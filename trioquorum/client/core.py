@@ -310,9 +310,9 @@ class Core:
         lost = Code.AUTHFAILED if state is State.AUTH_FAILED else Code.CONNECTIONLOSS
         effects = [*self._fail_all(lost), StateChanged(state)]
         if state is not State.CLOSED:
-            lasting = self._watches.persistent()
+            persistent_watches = self._watches.persistent()
             effects += [Fired(WatchEvent(None, path), watchers) for path, watchers in self._watches.pop_all()]
-            self._watches = lasting  # for the next session
+            self._watches = persistent_watches  # for the next session
         return effects
 
     def successor(self) -> Core:
@@ -383,7 +383,7 @@ def nothing(data: bytes, at: int) -> tuple[None, int]:
     return None, at
 
 
-def _never(*_: object) -> None:
+def _no_wake(*_: object) -> None:
     """Do nothing: the default ``wake`` of a request."""
 
 
@@ -413,7 +413,7 @@ class Request(Generic[T]):
         self.error: Code | None = None
         self.abandoned = False
         self.deadline = 0.0
-        self.wake: Callable[[], object] = _never
+        self.wake: Callable[[], object] = _no_wake
 
     def outcome(self) -> T:
         """Return the result of a completed request, or raise ``RequestFailed``."""

@@ -8,7 +8,7 @@ import anyio
 import msgspec
 from anyio.abc import ByteStream
 
-ASK_TIMEOUT_S: Final = 2.0
+QUERY_TIMEOUT_S: Final = 2.0
 ANSWER_BYTES_MAX: Final = 1 << 20
 
 _VERSION: Final = re.compile(r"Zookeeper version: (\d+)\.(\d+)\.(\d+)(?:-trioquorum-([\w.-]+))?")
@@ -22,7 +22,7 @@ async def four_letter_word(
     port: int,
     word: str,
     *,
-    timeout_s: float = ASK_TIMEOUT_S,
+    timeout_s: float = QUERY_TIMEOUT_S,
     bytes_max: int = ANSWER_BYTES_MAX,
     tls: ssl.SSLContext | None = None,
 ) -> str | None:
@@ -49,7 +49,7 @@ async def _connect(host: str, port: int, tls: ssl.SSLContext | None) -> ByteStre
     return await anyio.connect_tcp(host, port, ssl_context=tls, tls_standard_compatible=False)
 
 
-def tls_with_any_server() -> ssl.SSLContext:
+def unverified_tls_context() -> ssl.SSLContext:
     """Return a TLS context without certificate verification, for public queries when no CA is configured.
 
     This is no weaker than a plaintext port, which does not authenticate the server either.
@@ -60,7 +60,7 @@ def tls_with_any_server() -> ssl.SSLContext:
     return context
 
 
-class Said(msgspec.Struct, frozen=True, kw_only=True):
+class ServerStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The parsed response to ``srvr``; missing fields keep their defaults.
 
     ``version`` is the ZooKeeper version that the server is or emulates, and ``build`` the trioquorum version. ``role``
@@ -80,10 +80,10 @@ class Said(msgspec.Struct, frozen=True, kw_only=True):
         return f"trioquorum {self.build}" if self.build else f"ZooKeeper {'.'.join(map(str, self.version))}"
 
 
-def read_srvr(answer: str) -> Said:
+def read_srvr(answer: str) -> ServerStatus:
     """Parse a ``srvr`` response, tolerating arbitrary text from whatever listens on the port."""
     found, lines = _VERSION.search(answer), dict(_LINE.findall(answer))
-    return Said(
+    return ServerStatus(
         version=None if found is None else (int(found[1]), int(found[2]), int(found[3])),
         build="" if found is None else found[4] or "",
         role=lines.get("Mode", ""),

@@ -17,7 +17,7 @@ CLIENT_PORT: Final = 2181
 PORT_MAX: Final = 0xFFFF
 
 _ADDRESS: Final = re.compile(r"(?:tcp://)?(?:(\[[^]]*\]|[^:|]*):)?(\d+)")
-_EVERYWHERE: Final = frozenset(("", "0.0.0.0", "::", "0:0:0:0:0:0:0:0"))
+_WILDCARD_HOSTS: Final = frozenset(("", "0.0.0.0", "::", "0:0:0:0:0:0:0:0"))
 
 
 class Server(msgspec.Struct, frozen=True):
@@ -37,7 +37,7 @@ class Server(msgspec.Struct, frozen=True):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def in_any_order(servers: Iterable[Server]) -> list[Server]:
+def shuffled(servers: Iterable[Server]) -> list[Server]:
     """Deduplicate and shuffle servers, so that clients with the same list spread over them."""
     found = list(dict.fromkeys(servers))
     secrets.SystemRandom().shuffle(found)
@@ -102,7 +102,7 @@ def listed(config: str) -> list[tuple[str, int]]:
         if client is None:
             continue
         host = (client[1] or "").strip("[]")
-        if host in _EVERYWHERE:  # A wildcard: use the host of the quorum address.
+        if host in _WILDCARD_HOSTS:  # A wildcard: use the host of the quorum address.
             peers = _ADDRESS.match(member)
             host = ((peers and peers[1]) or "").strip("[]")
         if host:

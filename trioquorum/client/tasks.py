@@ -17,7 +17,7 @@ from anyio.abc import TaskGroup
 
 from trioquorum.errors import Code, RequestFailed, leaves
 
-_GRAVEST_FIRST: Final = (Code.SESSIONEXPIRED, Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT)
+_MOST_SEVERE_FIRST: Final = (Code.SESSIONEXPIRED, Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT)
 """The errors that one lost server causes in several tasks at once, most severe first."""
 
 
@@ -41,7 +41,7 @@ async def task_group() -> AsyncIterator[TaskGroup]:
 
 def _common_reason(group: BaseExceptionGroup[BaseException]) -> BaseException | None:
     found = {error.code if isinstance(error, RequestFailed) else None: error for error in leaves(group)}
-    return found[min(found, key=_GRAVEST_FIRST.index)] if found.keys() <= set(_GRAVEST_FIRST) else None
+    return found[min(found, key=_MOST_SEVERE_FIRST.index)] if found.keys() <= set(_MOST_SEVERE_FIRST) else None
 
 
 class Background(Protocol):
@@ -54,7 +54,7 @@ class Background(Protocol):
         """Cancel all tasks of the group."""
 
 
-class _Children:
+class _TrioGroup:
     """The Trio implementation of ``Background``."""
 
     def __init__(self, tasks: TaskGroup) -> None:
@@ -78,7 +78,7 @@ async def background() -> AsyncIterator[Background]:
     """Open a ``Background`` group inside a client task. The body of the block must only start tasks, not wait."""
     if on_trio():
         async with task_group() as tasks:
-            yield _Children(tasks)
+            yield _TrioGroup(tasks)
     else:
         from trioquorum.client.asyncio_tasks import Group
 
@@ -87,32 +87,32 @@ async def background() -> AsyncIterator[Background]:
 
 
 def beside(
-    life: Callable[[], Coroutine[Any, Any, None]],
+    main: Callable[[], Coroutine[Any, Any, None]],
     leave: Callable[[], object],
     on_cancelled: Callable[[], object],
     *,
     alone: bool = False,
 ) -> AbstractAsyncContextManager[None]:
-    """Run ``life`` in the background during the user's block; on exit, call ``leave``, which must make it return.
+    """Run ``main`` in the background during the user's block; on exit, call ``leave``, which must make it return.
 
-    An exception from ``life`` cancels the block and propagates from it. On asyncio a block that is ``alone`` has no
+    An exception from ``main`` cancels the block and propagates from it. On asyncio a block that is ``alone`` has no
     task of its own and is not cancelled. ``on_cancelled`` is called when all tasks of the program are cancelled, in
     which case the block may never be exited.
     """
     if on_trio():
-        return _beside_on_trio(life, leave)
+        return _beside_on_trio(main, leave)
     from trioquorum.client.asyncio_tasks import Beside
 
-    return Beside(life, leave, on_cancelled, alone=alone)
+    return Beside(main, leave, on_cancelled, alone=alone)
 
 
 @asynccontextmanager
 async def _beside_on_trio(
-    life: Callable[[], Coroutine[Any, Any, None]], leave: Callable[[], object]
+    main: Callable[[], Coroutine[Any, Any, None]], leave: Callable[[], object]
 ) -> AsyncIterator[None]:
     async def shielded() -> None:
         with anyio.CancelScope(shield=True):
-            await life()
+            await main()
 
     async with task_group() as tasks:
         tasks.start_soon(shielded)

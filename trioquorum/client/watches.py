@@ -74,7 +74,7 @@ class Watches:
     def persistent(self) -> Watches:
         """Return a copy with only the persistent and recursive watches."""
         kept = Watches()
-        for table in LASTING:
+        for table in PERSISTENT_TABLES:
             kept._tables[table] = {path: dict(watchers) for path, watchers in self._tables[table].items()}
         return kept
 
@@ -83,18 +83,18 @@ class Watches:
 
         Servers before 3.6 do not support setWatches2, so it is used only if there are persistent watches.
         """
-        lasting = any(self._tables[table] for table in LASTING)
+        persistent_watches = any(self._tables[table] for table in PERSISTENT_TABLES)
         paths: dict[Table, list[str]] = {table: [] for table in Table}
         size = 0
         for table, watchers in self._tables.items():
             for path in watchers:
                 if size and size + len(path) > SET_WATCHES_BYTES_MAX:
-                    yield _registration(relative_zxid, paths, lasting=lasting)
+                    yield _registration(relative_zxid, paths, persistent_watches=persistent_watches)
                     paths, size = {table: [] for table in Table}, 0
                 paths[table].append(path)
                 size += len(path)
         if size:
-            yield _registration(relative_zxid, paths, lasting=lasting)
+            yield _registration(relative_zxid, paths, persistent_watches=persistent_watches)
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
@@ -122,7 +122,7 @@ class Table(Enum):
     RECURSIVE = "recursive"
 
 
-LASTING = (Table.PERSISTENT, Table.RECURSIVE)
+PERSISTENT_TABLES = (Table.PERSISTENT, Table.RECURSIVE)
 
 
 _NOTIFIED = {
@@ -133,8 +133,10 @@ _NOTIFIED = {
 }
 
 
-def _registration(relative_zxid: int, paths: dict[Table, list[str]], *, lasting: bool) -> SetWatches | SetWatches2:
+def _registration(
+    relative_zxid: int, paths: dict[Table, list[str]], *, persistent_watches: bool
+) -> SetWatches | SetWatches2:
     once = (paths[Table.DATA], paths[Table.EXIST], paths[Table.CHILD])
-    if not lasting:
+    if not persistent_watches:
         return SetWatches(relative_zxid, *once)
     return SetWatches2(relative_zxid, *once, paths[Table.PERSISTENT], paths[Table.RECURSIVE])

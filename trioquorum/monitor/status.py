@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 import trio
 
-from trioquorum.client.four_letter import four_letter_word, read_mntr, read_srvr, tls_with_any_server
+from trioquorum.client.four_letter import four_letter_word, read_mntr, read_srvr, unverified_tls_context
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
 from trioquorum.transport import WILDCARD_HOSTS, Address
@@ -253,7 +253,7 @@ async def four_letter_answer(
 ) -> str | None:
     """The answer to one four-letter word, ``None`` when there was none in time."""
     if address.scheme == "tls":
-        tls = tls or tls_with_any_server()
+        tls = tls or unverified_tls_context()
     return await four_letter_word(
         address.host, address.port, word, timeout_s=timeout_s, bytes_max=ANSWER_BYTES_MAX, tls=tls
     )

@@ -13,14 +13,14 @@ from trioquorum.errors import ConfigError
 from trioquorum.pipeline.kerberos import acceptor
 from trioquorum.server.tls import can_be_found, client_context, names_host, own_certificate, server_context
 from trioquorum.transport import WILDCARD_HOSTS
-from trioquorum.wire.certificate import CALLS, SERVES, Certificate
+from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certificate
 
 SOON_S: Final = 14 * 86400
 NAMES_CHARS_MAX: Final = 200
 LOOK_UP_S: Final = 3.0
 """For the names in one certificate."""
 
-_PURPOSES: Final = {SERVES: "serverAuth", CALLS: "clientAuth"}
+_PURPOSES: Final = {SERVER_AUTH_OID: "serverAuth", CLIENT_AUTH_OID: "clientAuth"}
 
 
 class Finding(NamedTuple):
@@ -46,7 +46,11 @@ async def inspect_certificates(config: ServerConfig, now: float, links: Path | N
     """
     found = []
     await trio.lowlevel.checkpoint()
-    of_links = [] if links is None else [_Use(TlsSettings(key_file=str(links)), "other peers", (SERVES, CALLS))]
+    of_links = (
+        []
+        if links is None
+        else [_Use(TlsSettings(key_file=str(links)), "other peers", (SERVER_AUTH_OID, CLIENT_AUTH_OID))]
+    )
     for use in (*_uses(config), *of_links):
         try:
             own = own_certificate(use.settings)
@@ -76,14 +80,14 @@ async def inspect_certificates(config: ServerConfig, now: float, links: Path | N
 
 def _uses(config: ServerConfig) -> Iterator[_Use]:
     if config.tls is not None:
-        yield _Use(config.tls, "clients", (SERVES,))
+        yield _Use(config.tls, "clients", (SERVER_AUTH_OID,))
     peers, me = config.peer_tls, config.me
     if peers is not None and me is not None:
         one = not peers.calls_key_file
         hosts = tuple({me.quorum.host, me.election.host} - WILDCARD_HOSTS) if peers.hostname_verification else ()
-        yield _Use(peers, "other peers", (SERVES, CALLS) if one else (SERVES,), hosts)
+        yield _Use(peers, "other peers", (SERVER_AUTH_OID, CLIENT_AUTH_OID) if one else (SERVER_AUTH_OID,), hosts)
         if not one:
-            yield _Use(peers.for_calls(), "other peers", (CALLS,))
+            yield _Use(peers.for_calls(), "other peers", (CLIENT_AUTH_OID,))
 
 
 def unusable_files(config: ServerConfig) -> Iterator[str]:

@@ -19,7 +19,7 @@ import trio
 
 from trioquorum.client import State
 from trioquorum.client.core import Core, Effect, Fired, Request, StateChanged
-from trioquorum.client.watches import LASTING, Table
+from trioquorum.client.watches import PERSISTENT_TABLES, Table
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.invariants import invariant
 from trioquorum.wire.records import EventType, Op
@@ -166,7 +166,9 @@ class SessionRecord:
 
 
 def _lasting(core: Core) -> frozenset[tuple[str, bool]]:
-    return frozenset((path, table is Table.RECURSIVE) for table in LASTING for path in core._watches._tables[table])
+    return frozenset(
+        (path, table is Table.RECURSIVE) for table in PERSISTENT_TABLES for path in core._watches._tables[table]
+    )
 
 
 class History:

@@ -17,7 +17,7 @@ from msgspec import structs
 from trioquorum.backup.archive import Counts, counts_of
 from trioquorum.backup.directory import load_directory
 from trioquorum.client import connect_tcp
-from trioquorum.client.four_letter import read_mntr, read_srvr, tls_with_any_server
+from trioquorum.client.four_letter import read_mntr, read_srvr, unverified_tls_context
 from trioquorum.config import ServerConfig
 from trioquorum.config.text_file import read_my_id
 from trioquorum.config.zookeeper.entries import read_entries
@@ -142,7 +142,7 @@ async def _ask_as_client(server: Server) -> None:
     host = f"[{address.host}]" if ":" in address.host else address.host
     try:
         with trio.fail_after(SESSION_S):
-            tls = server.tls or tls_with_any_server() if address.scheme == "tls" else None
+            tls = server.tls or unverified_tls_context() if address.scheme == "tls" else None
             async with connect_tcp(f"{host}:{address.port}", tls=tls) as client:
                 await client.sync("/")
                 if server.version >= _HAS_CONFIG:

@@ -37,7 +37,7 @@ _NAMES, _PURPOSES = "2.5.29.17", "2.5.29.37"
 _DNS_NAME, _IP_ADDRESS = 0x82, 0x87
 _COMMON_NAME: Final = "2.5.4.3"
 _UTC_TIME: Final = 0x17
-SERVES, CALLS = "1.3.6.1.5.5.7.3.1", "1.3.6.1.5.5.7.3.2"
+SERVER_AUTH_OID, CLIENT_AUTH_OID = "1.3.6.1.5.5.7.3.1", "1.3.6.1.5.5.7.3.2"
 """OIDs of the extended key usages ``serverAuth`` and ``clientAuth``."""
 _ANY_PURPOSE: Final = "2.5.29.37.0"
 
@@ -59,7 +59,7 @@ class Certificate(NamedTuple):
     purposes: frozenset[str]
 
     def is_for(self, purpose: str) -> bool:
-        """Return whether the certificate allows the extended key usage ``purpose`` (``SERVES`` or ``CALLS``)."""
+        """Return whether the certificate allows the extended key usage ``purpose`` (``SERVER_AUTH_OID`` or ``CLIENT_AUTH_OID``)."""
         return not self.purposes or purpose in self.purposes or _ANY_PURPOSE in self.purposes
 
 

@@ -21,7 +21,7 @@ from trioquorum.errors import Code, RequestFailed
 T = TypeVar("T")
 
 
-async def insist(call: Callable[[], Awaitable[T]], *but: Code) -> T | None:
+async def retry_call(call: Callable[[], Awaitable[T]], *but: Code) -> T | None:
     """The result of a call that may happen twice; ``None`` when it ends with one of the codes ``but``.
 
     Every try waits for a connection itself, so this does not spin.
@@ -73,7 +73,7 @@ def change_of(client: Client, *paths: str) -> Iterator[Change]:
                 client.forget(path, change.seen)
 
 
-async def tidy(client: Client, work: Callable[[], Awaitable[object]]) -> None:
+async def clean_up(client: Client, work: Callable[[], Awaitable[object]]) -> None:
     """Take away what a session must not leave behind, whatever cancels this: see ``Client.give_back``."""
     await client.give_back(work)
 
@@ -113,7 +113,7 @@ async def ensure(client: Client, path: str) -> None:
     Raises:
         RequestFailed: that is forbidden, or the session is over.
     """
-    await insist(partial(client.ensure, path))
+    await retry_call(partial(client.ensure, path))
 
 
 async def create_numbered(client: Client, folder: str, name: str, data: bytes) -> str:
@@ -144,7 +144,7 @@ async def create_several(
             elif found := await _find(client, folder, name):
                 return found
     except BaseException:
-        await tidy(client, partial(_take_back, client, folder, name))
+        await clean_up(client, partial(_take_back, client, folder, name))
         raise
 
 
@@ -159,14 +159,14 @@ async def _create(client: Client, path: str, entries: Sequence[bytes], *, epheme
 
 async def remove(client: Client, path: str) -> None:
     """Delete a node that this session made, if it is there and the session as well."""
-    await insist(partial(client.delete, path), Code.NONODE, Code.SESSIONEXPIRED)
+    await retry_call(partial(client.delete, path), Code.NONODE, Code.SESSIONEXPIRED)
 
 
 async def _find(client: Client, folder: str, name: str) -> list[str]:
     # What another server was asked may still be on its way, and a sync does not wait for that. A write does, also one
     # that comes to nothing: what is not there after it never will be.
-    await insist(partial(client.delete, f"{folder}/{name}"), Code.NONODE, Code.NOAUTH)
-    names = await insist(partial(client.get_children, folder), Code.NONODE) or []
+    await retry_call(partial(client.delete, f"{folder}/{name}"), Code.NONODE, Code.NOAUTH)
+    names = await retry_call(partial(client.get_children, folder), Code.NONODE) or []
     return sorted(each for each in names if each.startswith(name))
 
 
