@@ -1,8 +1,8 @@
-"""The command line. Only this package imports typer and rich, and only once signals are minded."""
+"""The command line. Only this package imports typer and rich, and only after signal handlers are installed."""
 
 from trioquorum.cli.entry import main as main
 
-TYPE_CHECKING = False  # typing itself would cost a start more than all that is here
+TYPE_CHECKING = False  # importing typing would slow down startup more than this whole module
 if TYPE_CHECKING:
     import typer
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> object:
-    """``app``, the Typer application, which is loaded when it is asked for."""
+    """Import the Typer application ``app`` lazily, on first access."""
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from trioquorum.cli.commands import app

@@ -1,4 +1,4 @@
-"""``trioquorum backup``, ``restore``, ``import`` and ``recover``: whole trees in and out. ``backup/`` does the work."""
+"""The commands ``backup``, ``restore``, ``import`` and ``recover``. They are implemented in ``backup/``."""
 
 from functools import partial
 from pathlib import Path
@@ -46,11 +46,11 @@ def backup(
     ] = None,
     as_json: AsOneJson = False,
 ) -> None:
-    """Back up the tree of a running ensemble, consistent at one transaction, into a folder.
+    """Back up a running ensemble into a directory, consistent as of one transaction.
 
-    The command joins the leader as a temporary observer. A standalone server cannot be
-    joined: its data directory is read, whether it runs or not. If the peers run with the options --link-... of
-    `serve`, this command needs them too.
+    The command joins the leader as a temporary observer. For a standalone server it reads the data directory instead,
+    whether or not the server is running. If the peers use the --link-... options of `serve`, pass the same options
+    here.
     """
     from trioquorum.admin.settings import read_token
     from trioquorum.backup.archive import name_by_time, remove_old
@@ -90,7 +90,7 @@ def backup(
 
 
 def _server(peers: Path | None, config: Path | None) -> ServerConfig | None:
-    """A server of the ensemble that was named; which one it is changes nothing here."""
+    """Load the configuration of any one server of the given ensemble."""
     if peers is not None:
         return load_peers_toml(peers, read_peers(peers)[0].id)
     return load_zoo_cfg(config)[0] if config is not None else None
@@ -111,8 +111,8 @@ def restore(
 ) -> None:
     """Create the data directories of a new ensemble, of any size, from a backup.
 
-    Fill the directories of all its peers, then start them.
-    Sessions are kept: clients can resume them; the others expire, and their ephemerals are deleted.
+    Stop all servers first. Restore the directories of all peers, then start them. Sessions are kept: clients can resume
+    them; sessions that are not resumed expire, and their ephemerals are deleted.
     """
     from trioquorum.backup.restoring import restore as fill
 
@@ -135,9 +135,10 @@ def import_(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only inspect and report; copy nothing.")] = False,
     as_json: AsOneJson = False,
 ) -> None:
-    """Verify every file of a ZooKeeper data directory, and copy it. Exits with 10 if no server would start from it.
+    """Verify every file of a ZooKeeper data directory, and copy it. Exits with 10 if a server could not start from it.
 
-    Stop the server that writes there. The original stays as it is; `trioquorum serve` takes it as well as the copy.
+    Stop the server that uses the directory first. The original is not modified; `trioquorum serve` can use either the
+    original or the copy.
     """
     from trioquorum.backup.importing import inspect, size_of, take_over
 
@@ -165,7 +166,7 @@ def import_(
 
 
 def _print_report(report: dict[str, object]) -> None:
-    """A value a line, lists below their name."""
+    """Print one value per line, with the items of a list indented below its name."""
     for name, value in report.items():
         if isinstance(value, dict):
             typer.echo(f"{name}: " + ", ".join(f"{number} {what}" for what, number in value.items()))
@@ -198,9 +199,9 @@ def recover(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print what would be done.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
 ) -> None:
-    """Rebuild the ensemble from the surviving peers after a majority is lost for good.
+    """Rebuild the ensemble from the surviving peers after a majority is permanently lost.
 
-    All directories get the newest history among them. The old data is kept next to it.
+    Every directory receives the most recent history found among them. The old data is kept next to it.
     """
     from trioquorum.backup.restoring import plan_recovery, recover as start_over
 

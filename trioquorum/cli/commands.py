@@ -11,7 +11,7 @@ from trioquorum.cli.znodes import command_alone
 from trioquorum.process.build import BUILD, why_plain
 
 _PRIVATE: Final = frozenset(("serve", "ensemble", "backup", "restore", "import", "recover"))
-"""Commands whose files hold every znode: they are for their owner only."""
+"""Commands that write files containing every znode. They run with a umask that denies access to other users."""
 
 app = typer.Typer(
     name="trioquorum",
@@ -75,7 +75,7 @@ def _options(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and stop.")
     ] = False,
 ) -> None:
-    del version  # its callback has done the work
+    del version  # handled by the option's callback
     if ctx.invoked_subcommand in _PRIVATE:
         before = os.umask(0o077)
         os.umask(before | 0o077)

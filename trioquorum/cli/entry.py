@@ -1,6 +1,6 @@
-"""Where the ``trioquorum`` command begins: it minds signals first, as loading the rest takes a moment.
+"""Entry point of the ``trioquorum`` command.
 
-So this module imports next to nothing.
+It installs signal handlers before the slow imports, so this module imports almost nothing.
 """
 
 import os
@@ -9,10 +9,10 @@ import sys
 
 
 def main() -> None:
-    """Entry point of the ``trioquorum`` command.
+    """Run the ``trioquorum`` command.
 
-    Until a server minds signals itself there is nothing to end in order, and it leaves at once. Without a handler the
-    first process of a container would not even get SIGTERM.
+    Until a server installs its own signal handlers there is nothing to shut down, so a signal exits immediately.
+    Without a handler, PID 1 of a container would not receive SIGTERM at all.
     """
     serving = sys.argv[1:2] == ["serve"]
 

@@ -1,4 +1,4 @@
-"""``trioquorum log``, ``snapshot`` and ``purge``: the files of a data directory. ``offline/`` does the work."""
+"""The commands ``log``, ``snapshot`` and ``purge``, which work on data files. They are implemented in ``offline/``."""
 
 from functools import partial
 from pathlib import Path
@@ -34,7 +34,7 @@ def dump_log(
     session: Annotated[int | None, typer.Option(parser=zxid, metavar="ID", help="Only what this session did.")] = None,
     path: Annotated[str | None, typer.Option(help="Only what touches this znode or those below it.")] = None,
 ) -> None:
-    """Print transactions as JSON, one a line, with their file and offset."""
+    """Print transactions as JSON, one per line, with their file and offset."""
     from trioquorum.offline.logs import Wanted, dump
 
     with failing():
@@ -48,7 +48,7 @@ def dump_log(
 
 @log_app.command("verify")
 def verify_log(paths: Paths, as_json: AsJson = False) -> None:
-    """Check every record of a log, its order and that nothing is missing. Exits with 10 if something is wrong."""
+    """Verify the checksums and order of all log records, and check for gaps. Exits with 10 on a problem."""
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.logs import verify
 
@@ -78,7 +78,7 @@ def truncate_log(
     data_dir: Annotated[Path, typer.Argument(help="The data directory; its server must be stopped.")],
     to: Annotated[int, typer.Option(parser=zxid, metavar="ZXID", help="The last transaction that stays.")],
 ) -> None:
-    """Remove all transactions after a zxid, and the snapshots that hold them. A copy of the old data is kept."""
+    """Remove all transactions after a zxid, and the snapshots that contain them. A copy of the old data is kept."""
     from trioquorum.offline.logs import size_of, truncate
 
     with failing(), keeping_owners(data_dir), progress("copying", total_bytes=size_of(data_dir)) as copied:
@@ -103,9 +103,9 @@ def dump_snapshot(
     ] = None,
     path: Annotated[str | None, typer.Option(help="Only this znode and those below it.")] = None,
 ) -> None:
-    """Print sessions and znodes as JSON, one a line. Of a data directory, those of its newest snapshot.
+    """Print sessions and znodes as JSON, one per line. For a data directory, use its newest snapshot.
 
-    For --from and --to, a znode's zxid is that of the last change of its data or its children.
+    --from and --to compare the zxid of the last change to a znode's data or children.
     """
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import Wanted, dump, load
@@ -120,7 +120,7 @@ def dump_snapshot(
 
 @snapshot_app.command("verify")
 def verify_snapshot(paths: Paths, as_json: AsJson = False) -> None:
-    """Check that snapshots are whole: structure, checksums, digest. Exits with 10 if one is not."""
+    """Verify the structure, checksums and digest of snapshots. Exits with 10 if one is corrupt."""
     from trioquorum.errors import CorruptSnapshot
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import load
@@ -152,7 +152,7 @@ def diff_snapshots(
     first: Annotated[Path, typer.Argument(help="A snapshot file, or a data directory: its newest.")],
     second: Annotated[Path, typer.Argument(help="The snapshot to compare it with.")],
 ) -> None:
-    """Print what differs between two snapshots as JSON, one znode or session a line. Exits with 1 if anything does."""
+    """Print the differences between two snapshots as JSON, one znode or session per line. Exits with 1 if they differ."""
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import diff, load
 
@@ -170,7 +170,10 @@ def diff_snapshots(
 
 @snapshot_app.command("stats")
 def stats_of_snapshot(paths: Paths, as_json: AsJson = False) -> None:
-    """Numbers about a snapshot: znodes, sessions, data, the largest and widest znodes. Of a directory, its newest."""
+    """Print statistics of a snapshot: znodes, sessions, data size, and the largest and widest znodes.
+
+    For a data directory, use its newest snapshot.
+    """
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import load, stats
 
@@ -203,7 +206,7 @@ def purge(
     log_dir: LogDir = None,
     keep: Annotated[int, typer.Option(help="How many snapshots to keep, with the logs after them.", min=3)] = 3,
 ) -> None:
-    """Remove old snapshots and logs."""
+    """Remove old snapshots and transaction logs."""
     from trioquorum.offline.logs import purge as remove_old
 
     with failing(), keeping_owners(data_dir, log_dir):

@@ -1,7 +1,7 @@
-"""``trioquorum ensemble`` and ``run``: servers on this machine, for trying things out and for tests.
+"""The commands ``ensemble`` and ``run``: local servers for experiments and tests.
 
-``ensemble`` starts one process per peer (``local/``). ``run`` keeps servers in memory (``testing/zookeeper.py``) for as
-long as a command runs, such as a test suite in any language.
+``ensemble`` starts one process per peer (``local/``). ``run`` keeps in-memory servers (``testing/zookeeper.py``)
+running for the duration of a command, such as a test suite in any language.
 """
 
 import os
@@ -40,7 +40,7 @@ def ensemble(
     base_port: Annotated[int, typer.Option(help="First client port; 0 takes free ports.")] = BASE_PORT,
     log_level: Annotated[LogLevel, typer.Option(help="The lowest level that the peers log.")] = LogLevel.INFO,
 ) -> None:
-    """Run a whole ensemble on loopback, one process per peer, until Ctrl-C."""
+    """Run a local ensemble on loopback, one process per peer, until Ctrl-C."""
     from trioquorum.local.ensemble import lay_out, page_port
 
     try:
@@ -49,13 +49,13 @@ def ensemble(
             code = trio.run(_watch_ensemble, specs, data_dir or Path(scratch), str(log_level), page_port(base_port))
         if code == Exit.PORT:
             notice("--base-port chooses other ports; --base-port 0 takes free ones")
-    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (the process ends here, and says why)
+    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
         fail(error)
     raise typer.Exit(code)
 
 
 async def _watch_ensemble(specs: tuple[PeerSpec, ...], data_dir: Path, log_level: str, page_port: int) -> int:
-    """Run the ensemble until a signal or its end; the exit code."""
+    """Run the ensemble until it exits or a signal arrives, and return the exit code."""
     from trioquorum.local import ensemble as local
 
     code = 0
@@ -88,7 +88,7 @@ def _print_how_to_connect(specs: tuple[PeerSpec, ...], data_dir: Path, page: str
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126
 SIGNALLED: Final = 128
-"""And the signal's number: what a shell makes of a command's end."""
+"""A shell reports a command that a signal killed as this value plus the signal number."""
 
 
 def run(
@@ -106,22 +106,22 @@ def run(
         ),
     ] = None,
 ) -> None:
-    """Run a command with a fresh ZooKeeper in memory, whose address is in ZOOKEEPER_HOSTS, and return its exit code."""
+    """Run a command against a fresh in-memory ZooKeeper, and return its exit code. The address is in ZOOKEEPER_HOSTS."""
     from trioquorum.testing.zookeeper import ZooKeeper
 
     try:
         with ZooKeeper(peers, _settings(settings or ()), port=port) as zookeeper:
             code = _run_command(command, os.environ | _variables(zookeeper, variables or ()))
-    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (the process ends here, and says why)
+    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
         fail(error)
     raise typer.Exit(code)
 
 
 def _settings(lines: Sequence[str]) -> dict[str, Any]:
-    """Values are TOML's; what is none is text.
+    """Parse the ``--set`` options. A value that is not valid TOML is taken as a string.
 
     Raises:
-        ConfigError: one is not NAME=VALUE.
+        ConfigError: an option is not of the form NAME=VALUE.
     """
     found: dict[str, Any] = {}
     for line in lines:
@@ -136,10 +136,10 @@ def _settings(lines: Sequence[str]) -> dict[str, Any]:
 
 
 def _variables(zookeeper: "ZooKeeper", more: Sequence[str]) -> dict[str, str]:
-    """What the command finds in its environment.
+    """Return the environment variables that tell the command where the servers are.
 
     Raises:
-        ConfigError: one of ``more`` is not NAME=TEXT.
+        ConfigError: an item of ``more`` is not of the form NAME=TEXT.
     """
     known = {"hosts": zookeeper.hosts, "host": zookeeper.host, "port": str(zookeeper.port), "url": zookeeper.url}
     found = {f"ZOOKEEPER_{name.upper()}": value for name, value in known.items()}
@@ -154,7 +154,7 @@ def _variables(zookeeper: "ZooKeeper", more: Sequence[str]) -> dict[str, str]:
 
 
 def _run_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
-    """The exit code of ``command``, as a shell gives it."""
+    """Run ``command`` and return its exit code as a shell would report it."""
     try:
         process = subprocess.Popen(command, env=environment)
     except FileNotFoundError:
@@ -170,7 +170,7 @@ def _run_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
 
 @contextmanager
 def _handed_on(process: subprocess.Popen[bytes]) -> Iterator[None]:
-    """Leave it to the command what a signal means. Ctrl-C reaches it directly, as it does everything in a terminal."""
+    """Forward SIGTERM to ``process`` and ignore SIGINT, which the terminal already sends to the whole process group."""
     before = {
         signal.SIGINT: signal.signal(signal.SIGINT, lambda *_: None),
         signal.SIGTERM: signal.signal(signal.SIGTERM, lambda number, _: process.send_signal(number)),

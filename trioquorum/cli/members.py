@@ -1,4 +1,4 @@
-"""``trioquorum members`` and ``handover``: change who is in a running ensemble, and who leads it."""
+"""The commands ``members`` and ``handover``: change the membership or the leader of a running ensemble."""
 
 from typing import Annotated
 
@@ -30,7 +30,7 @@ async def members(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Show the members of the ensemble, or change them at run time."""
+    """Show the members of the ensemble, or reconfigure it at run time."""
     if add or remove:
         text, _ = await here.client.reconfig(add or (), remove or (), from_config=-1 if version is None else version)
     else:

@@ -1,6 +1,7 @@
-"""``trioquorum status``, ``explain``, ``watch``, ``tasks`` and ``top``: running peers in a terminal.
+"""The commands ``status``, ``explain``, ``watch``, ``tasks`` and ``top``, which monitor running peers.
 
-``status`` asks client ports, the others admin ports. ``monitor/`` asks the peers; this file has the options and prints.
+``status`` queries client ports, the others query admin ports. ``monitor/`` sends the requests; this module declares the
+options and formats the output.
 """
 
 import sys
@@ -51,10 +52,10 @@ WATCH_NAMES: Final = (
     "loop lag ms",
 )  # fmt: skip
 WATCH_SPARE: Final = ("watches", "loop lag ms", "queued", "leader", "sessions", "epoch")
-"""What is left out first where the terminal is narrow."""
+"""Columns that are dropped, in this order, on a narrow terminal."""
 
 LAG_SHOWN: Final = 1000
-"""A peer that lags by more transactions is coloured: half a second of a busy ensemble."""
+"""Highlight a peer that lags by more transactions than this: about half a second on a busy ensemble."""
 
 Peers = Annotated[Path | None, typer.Option(help="The ensemble, a peers.toml whose peers have admin ports.")]
 Admin = Annotated[
@@ -83,7 +84,7 @@ def status(
         else:
             targets, ensemble = hosts_of(hosts or f"127.0.0.1:{DEFAULT_CLIENT_PORT}", tls=tls is not None), None
         found = trio.run(partial(ensemble_status, targets, ensemble, tls=tls))
-    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (the process ends here, and says why)
+    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
         fail(error)
     if as_json:
         typer.echo(msgspec.json.format(msgspec.json.encode(found)).decode())
@@ -121,7 +122,7 @@ def explain(
 
 
 def watch(peers: Peers = None, admin: Admin = None, admin_token_file: TokenFile = None) -> None:
-    """Live view of peers and their events: of all with --peers, else of one."""
+    """Show a live view of the peers and their events."""
     with failing():
         urls, token = admin_ports(peers, admin, admin_token_file)
         try:
@@ -146,10 +147,10 @@ def tasks(peers: Peers = None, admin: Admin = None, admin_token_file: TokenFile 
 
 
 def admin_ports(peers: Path | None, admin: list[str] | None, token_file: Path | None) -> tuple[list[str], str]:
-    """The admin ports to ask, and the token.
+    """Return the URLs of the admin ports to query, and the admin token.
 
     Raises:
-        ConfigError: the options do not go together, or no peer of the file has an admin port.
+        ConfigError: the options conflict, or no peer in the file has an admin port.
     """
     from trioquorum.admin.settings import origin_of, read_token
 
@@ -192,7 +193,7 @@ def _print_table(found: EnsembleStatus) -> None:
 
 
 def _colour(peer: PeerStatus) -> str:
-    """Red for what is wrong, yellow for what may be on its way."""
+    """Return the style of a peer's row: red for a failure, yellow for a condition that may be transient."""
     if peer.role in ("unreachable", "unknown") or (peer.problem and peer.role != "not serving"):
         return "red"
     if peer.problem or peer.role == "read-only" or (peer.lag or 0) > LAG_SHOWN:
@@ -227,7 +228,7 @@ def _tree(task: "TaskInfo", indent: str) -> "list[str]":
 
 
 class Row(msgspec.Struct):
-    """What is known of one peer."""
+    """The latest state received from one peer."""
 
     snapshot: "Snapshot | None" = None
     sample: "Sample | None" = None
@@ -235,7 +236,7 @@ class Row(msgspec.Struct):
 
 
 def _describe_event(fact: "dict[str, Any]") -> str:
-    """An event in the words of ``explain``, where it has some."""
+    """Format an event as ``explain`` does, or as ``name=value`` pairs if it is not an election event."""
     from trioquorum.admin.feed import event_of
     from trioquorum.monitor.explaining import sentence
 
@@ -246,19 +247,19 @@ def _describe_event(fact: "dict[str, Any]") -> str:
 
 
 def _shown(name: str, value: object) -> object:
-    """Zxids and sessions as everywhere else."""
+    """Format zxids and session ids in hexadecimal; return other values unchanged."""
     return f"{value:#x}" if name.endswith(("zxid", "session")) and isinstance(value, int) and value >= 0 else value
 
 
 class Board:
-    """The peers and the last events; ``update`` is given every frame."""
+    """The state of the ``watch`` view: one row per peer and the most recent events."""
 
     def __init__(self, urls: list[str]) -> None:
         self.rows = {url: Row() for url in urls}
         self.events: deque[str] = deque(maxlen=EVENTS_SHOWN)
 
     def update(self, url: str, frame: "AnyFrame | str") -> None:
-        """A frame of the peer at ``url``, or why it is silent."""
+        """Record a frame from the peer at ``url``. A string is the reason why the peer is unreachable."""
         from trioquorum.admin.feed import EventFrame, Sample, Snapshot
 
         row = self.rows[url]
@@ -275,7 +276,7 @@ class Board:
                 self.events.append(f"{moment:%H:%M:%S} peer {peer} {_describe_event(frame.fact)}")
 
     def render(self) -> "Group":
-        """The board as it is."""
+        """Render the peer table and the recent events."""
         from rich.console import Group
         from rich.text import Text
 
@@ -310,7 +311,7 @@ def _line(url: str, row: Row) -> Line:
 
 
 async def _watch(urls: list[str], token: str) -> None:
-    """Redraw the board by a task of Trio's; rich's own thread stays out of it."""
+    """Redraw the view from a Trio task instead of rich's refresh thread."""
     from rich.live import Live
 
     from trioquorum.monitor.feed_reader import follow
@@ -335,7 +336,7 @@ SLOW: Final = ("ms", "queued", "quorum", "disk", "request", "path", "client", "p
 
 
 class By(StrEnum):
-    """What makes a client busy."""
+    """The sort key of the client table."""
 
     REQUESTS = "requests"
     BYTES = "bytes"
@@ -350,7 +351,7 @@ def top(
     rows: Annotated[int, typer.Option(help="Rows in each table.", min=1)] = ROWS,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON once, instead of a live view.")] = False,
 ) -> None:
-    """Show who keeps the ensemble busy: clients, znodes, and the slowest requests of the last minute, until Ctrl-C."""
+    """Show the busiest clients and znodes, and the slowest requests of the last minute, until Ctrl-C."""
     with failing():
         urls, token = admin_ports(peers, admin, admin_token_file)
         if as_json or not sys.stdout.isatty():
@@ -378,7 +379,7 @@ async def _live_load(urls: list[str], token: str, by: By, rows: int) -> None:
 
 
 def load_tables(found: EnsembleLoad, rows: int) -> "Group":
-    """Three tables."""
+    """Render the tables of clients, paths and slow requests."""
     from rich.console import Group
     from rich.text import Text
 

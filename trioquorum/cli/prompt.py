@@ -1,10 +1,10 @@
-"""The interactive prompt: ``trioquorum`` without arguments in a terminal.
+"""The interactive prompt, started by ``trioquorum`` without arguments in a terminal.
 
-It has the commands for znodes (``cli/znodes.py``) and a few more, which all share one session. While the main thread
-waits for the user's input, the session has to be kept alive; so the client runs in a thread of its own.
+It offers the znode commands (``cli/znodes.py``) and a few more, all on one session. The client runs in a separate
+thread, so that the session stays alive while the main thread waits for input.
 
-``Root``, the group of all commands, is here because it starts the prompt; with it come the layout of the help and the
-handling of Ctrl-C.
+The root command group ``Root`` is defined here because it starts the prompt. It also formats the help and handles
+Ctrl-C.
 """
 
 import inspect
@@ -34,14 +34,14 @@ from trioquorum.client import Client
 from trioquorum.errors import TrioquorumError, leaves
 from trioquorum.process.trio_thread import ThreadEnded, TrioThread
 
-# Groups of commands: their help, and what Ctrl-C does.
+# Command groups: help formatting and Ctrl-C handling.
 
 INTERRUPTED: Final = 130
-"""The exit code after Ctrl-C, as shells have it."""
+"""The conventional exit code after SIGINT."""
 
 
 class Prompt:
-    """Reads commands from the terminal, and runs them with a client that lives in another thread."""
+    """Reads commands from the terminal and runs them on a client in a background thread."""
 
     def __init__(self, access: Access) -> None:
         self._access = access
@@ -65,7 +65,7 @@ class Prompt:
         self._thread.stop()
 
     def run(self) -> None:
-        """Read and do lines until there are no more."""
+        """Read and run commands until end of input or ``quit``."""
         read = _reader(self.complete)
         typer.echo(f"{self._access.where}: help lists the commands, Tab completes, Ctrl-D ends")
         while True:
@@ -81,7 +81,7 @@ class Prompt:
                 return
 
     def run_line(self, line: str) -> bool:
-        """Run one line; false if it ends the prompt."""
+        """Run one command line. Return False if it ends the prompt."""
         try:
             words = shlex.split(line)
         except ValueError as error:
@@ -96,7 +96,7 @@ class Prompt:
         try:
             self._commands(args=words, prog_name="")
         except SystemExit:
-            pass  # The command has ended, and printed what was wrong if anything.
+            pass  # The command has finished and has already printed any error.
         return True
 
     def _run_command(self, work: Work, **given: Any) -> None:
@@ -117,7 +117,7 @@ class Prompt:
                 self._thread.call(scope.cancel)
 
     def complete(self, text: str, state: int) -> str | None:
-        """Called by readline for each ``state`` from 0: the next completion of ``text``, or None."""
+        """Return completion number ``state`` of ``text``, or None. This is readline's completer callback."""
         if state == 0:
             import readline
 
@@ -125,7 +125,7 @@ class Prompt:
         return self._found[state] if state < len(self._found) else None
 
     def completions(self, before: Sequence[str], text: str) -> list[str]:
-        """Commands, options or znodes that begin with ``text`` and can follow the words ``before`` it."""
+        """Return the commands, options or znode paths that start with ``text`` and may follow the words ``before``."""
         if not before or before == ["help"]:
             return [f"{name} " for name in (*WORKS, *WORDS) if name.startswith(text)]
         if text.startswith("-"):
@@ -139,10 +139,10 @@ class Prompt:
 
 
 class Commands(TyperGroup):
-    """A group of commands. Its help has a whole sentence for each; Ctrl-C ends any of them with one line."""
+    """A command group whose help shows each command's full first sentence, and which reports Ctrl-C in one line."""
 
     def invoke(self, ctx: Any) -> object:
-        """Run the command that was asked for."""
+        """Run the selected command, and turn Ctrl-C into exit code 130."""
         try:
             return super().invoke(ctx)
         except (KeyboardInterrupt, BaseExceptionGroup) as error:
@@ -152,17 +152,17 @@ class Commands(TyperGroup):
         raise typer.Exit(INTERRUPTED)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the table of commands, in the order in which they are most wanted."""
+        """Write the list of commands in registration order."""
         found = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
         with formatter.section("Commands"):
             formatter.write_dl([(name, _first_sentence(each.help or "")) for name, each in found.items() if each])
 
 
 class Root(Commands):
-    """The commands of ``trioquorum`` itself; without any it is a prompt, where somebody can type."""
+    """The top-level command group. Without a command, on a terminal, it starts the interactive prompt."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Read the command line."""
+        """Parse the command line, defaulting to ``prompt`` on a terminal."""
         if not args and sys.stdin.isatty() and sys.stdout.isatty():
             args = ["prompt"]
         return super().parse_args(ctx, args)
@@ -185,13 +185,13 @@ async def login(
 
 
 async def whoami(here: CommandContext) -> None:
-    """Show as whom the servers know you."""
+    """Show the identities of this session."""
     for each in await here.client.who_am_i():
         typer.echo(f"{each.scheme}:{each.user}")
 
 
 async def sync(here: CommandContext) -> None:
-    """Wait until this server knows all that is committed by now."""
+    """Wait until the connected server has caught up with the leader."""
     await here.client.sync()
 
 
@@ -213,7 +213,7 @@ WORKS: Final[dict[str, Work]] = {
 
 
 def _prompt(**given: Any) -> None:
-    """Ask for commands in one session, as trioquorum does without a command in a terminal."""
+    """Start an interactive prompt that runs all commands in one session."""
     access = Access(**given)
     with answering(access.where):
         session = Prompt(access)
@@ -227,10 +227,10 @@ prompt: Final = command_of(_prompt, _prompt, inspect.signature(Access))
 
 
 def _reader(complete: Callable[[str, int], str | None]) -> Callable[[str], str]:
-    """``input``, with what the standard library knows of editing, history and completion."""
+    """Return ``input``, with line editing, history and completion if readline is available."""
     try:
         import readline
-    except ImportError:  # a Python without it reads plain lines
+    except ImportError:  # without readline, read plain lines
         return input
     readline.set_completer(complete)
     readline.set_completer_delims(" \t")

@@ -1,4 +1,4 @@
-"""What several commands share: common options, addresses and TLS, failing with one line, progress bars, JSON."""
+"""Helpers shared by the commands: common options, addresses and TLS, error reporting, progress bars and JSON output."""
 
 import ssl
 import sys
@@ -22,14 +22,14 @@ from trioquorum.transport import Address
 
 DEFAULT_CLIENT_PORT: Final = 2181
 BASE_PORT: Final = 2181
-"""The first client port of a whole ensemble on this machine."""
+"""The first client port of a local ensemble."""
 
 PROGRESS_BYTES_MIN: Final = 4 << 20
-"""Less is read before anybody would look at a bar."""
+"""Smaller inputs are read too quickly to need a progress bar."""
 
 
 class LogLevel(StrEnum):
-    """How loud the log is."""
+    """The values of ``--log-level``."""
 
     TRACE = "trace"
     DEBUG = "debug"
@@ -39,7 +39,7 @@ class LogLevel(StrEnum):
 
 
 def zxid(text: str) -> int:
-    """``0x100000001``, or decimal."""
+    """Parse a zxid or id, in hexadecimal (``0x100000001``) or decimal."""
     try:
         return int(text, 0)
     except ValueError:
@@ -47,15 +47,15 @@ def zxid(text: str) -> int:
 
 
 def counted(number: int, thing: str) -> str:
-    """``1 znode``, ``2 znodes``."""
+    """Format a count with its noun: ``1 znode``, ``2 znodes``."""
     return f"{number} {thing}{'' if number == 1 else 's'}"
 
 
 def client_address(text: str) -> Address:
-    """``host``, ``host:port``, ``[ipv6]:port`` as ZooKeeper's clients write it, or a whole address.
+    """Parse ``host``, ``host:port``, ``[ipv6]:port`` or a URL as a client address.
 
     Raises:
-        ConfigError: it is not that.
+        ConfigError: the address is invalid.
     """
     if "://" in text:
         return Address.parse(text)
@@ -64,10 +64,10 @@ def client_address(text: str) -> Address:
 
 
 def hosts_of(text: str, *, tls: bool = False) -> list[Target]:
-    """Hosts as ``client_address`` reads them, with commas between; with ``tls`` their ports speak it.
+    """Parse comma-separated client addresses. With ``tls``, treat all of them as TLS ports.
 
     Raises:
-        ConfigError: it is not that.
+        ConfigError: an address is invalid.
     """
     found = [client_address(host.strip()) for host in text.split(",")]
     return [Target(client=structs.replace(each, scheme="tls") if tls else each) for each in found]
@@ -83,17 +83,17 @@ ClientCertificate = Annotated[
 
 
 def tls_by(authority: Path | None, certificate: Path | None, *, any_server: bool = False) -> ssl.SSLContext | None:
-    """TLS as the options ``--tls-authority`` and ``--tls-certificate`` want it; None without them.
+    """Build the TLS context for ``--tls-authority`` and ``--tls-certificate``, or return None if neither is given.
 
-    With ``any_server`` servers need no certificate that is trusted, unless an authority is named.
+    With ``any_server``, server certificates are verified only if a CA is given.
 
     Raises:
-        OSError: a file cannot be used.
+        OSError: a file cannot be read or parsed.
     """
     if authority is None and certificate is None:
         return None
     for file in filter(None, (authority, certificate)):
-        file.open("rb").close()  # The errors of OpenSSL name no file.
+        file.open("rb").close()  # OpenSSL's own errors do not name the file.
     any_server = any_server and authority is None
     context = unverified_tls_context() if any_server else ssl.create_default_context(cafile=authority)
     if certificate is not None:
@@ -102,7 +102,7 @@ def tls_by(authority: Path | None, certificate: Path | None, *, any_server: bool
 
 
 def fail(error: BaseException, *, json: bool = False) -> NoReturn:
-    """End the process with one line that says why, in the log if that is ``json``, and the exit code for it."""
+    """Report ``error`` in one line, as a log record if ``json`` is set, and exit with the matching code."""
     if not json:
         raise typer.Exit(print_error(error))
     from trioquorum.process.log import log_line as log
@@ -114,11 +114,11 @@ def fail(error: BaseException, *, json: bool = False) -> NoReturn:
 
 @contextmanager
 def failing() -> Iterator[None]:
-    """One line and an exit code instead of a traceback."""
+    """Turn expected errors into a one-line message and an exit code, instead of a traceback."""
     try:
         yield
     except BrokenPipeError:
-        raise  # ``head`` has seen enough: Typer ends without a word
+        raise  # the reader, such as ``head``, closed the pipe: Typer exits silently
     except LinkClosed as error:
         typer.echo(f"trioquorum: {error}", err=True)
         raise typer.Exit(Exit.UNEXPECTED) from None
@@ -132,9 +132,9 @@ def failing() -> Iterator[None]:
 def progress(
     what: str, files: Iterable[Path] = (), *, total_bytes: int = 0, printing: bool = False
 ) -> Iterator[Callable[[int], object]]:
-    """A bar over the bytes of large files and ``total_bytes`` more, on a terminal's standard error only.
+    """Show a progress bar over the size of ``files`` plus ``total_bytes``, if standard error is a terminal.
 
-    There is none where the work is ``printing`` on the same terminal.
+    There is no bar for small inputs, or if the command is ``printing`` to the same terminal.
     """
     total = total_bytes + sum(file.stat().st_size for file in files)
     if total < PROGRESS_BYTES_MIN or not sys.stderr.isatty() or (printing and sys.stdout.isatty()):
@@ -149,7 +149,7 @@ def progress(
 
 @contextmanager
 def counting(what: str) -> Iterator[Callable[[int], object]]:
-    """The bytes so far, of work whose end nobody knows; on a terminal's standard error only."""
+    """Show a byte counter for work of unknown size, if standard error is a terminal."""
     if not sys.stderr.isatty():
         yield lambda _: None
         return
@@ -162,5 +162,5 @@ def counting(what: str) -> Iterator[Callable[[int], object]]:
 
 
 def print_json(value: Any) -> None:
-    """One JSON object on a line of its own."""
+    """Print ``value`` as one line of JSON."""
     typer.echo(json_line(value))

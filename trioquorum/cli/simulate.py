@@ -1,4 +1,4 @@
-"""``trioquorum simulate``: seeds of the deterministic simulator, from the command line."""
+"""The command ``simulate``: run seeds of the deterministic simulator."""
 
 import secrets
 import subprocess
@@ -27,7 +27,7 @@ NOTHING: Final = "-"
 LIVE_PEERS: Final = 3
 FOR_LIVE: Final = ("load", "base_port")
 FOR_BOTH: Final = ("live", "seed", "peers")
-"""Options of ``--live`` alone, and those that it shares; they are checked because what is ignored would surprise."""
+"""Options that only ``--live`` takes, and options that both modes take. Others are rejected instead of ignored."""
 
 Keep = Annotated[str | None, typer.Option(help="Only these strikes of the plan, by number and commas; - is none.")]
 LimitMinutes = Annotated[float | None, typer.Option(help="Start no new seed after this many minutes of real time.")]
@@ -73,8 +73,8 @@ def simulate(
     load: Annotated[float, typer.Option(help="--live: writes per second of a client.", min=0, max=1000)] = 3.0,
     base_port: Annotated[int, typer.Option(help="--live: first client port; 0 takes free ports.")] = BASE_PORT,
 ) -> None:
-    """Simulate ensembles under faults. A seed repeats a run exactly. Exits with 1 if one breaks a rule."""
-    # The simulator and the servers in it load only now: help does not wait for them.
+    """Simulate ensembles under faults. A seed reproduces a run exactly. Exits with 1 if a run violates an invariant."""
+    # Import the simulator and the server lazily, so that --help starts quickly.
     from trioquorum.errors import ConfigError
     from trioquorum.simulator.campaign import Choice, Summary
     from trioquorum.simulator.plan import kinds_of
@@ -112,10 +112,10 @@ def simulate(
 
 
 def _check_together(ctx: typer.Context, *, live: bool) -> None:
-    """Whether the options that were given go together.
+    """Reject options that do not apply to the selected mode.
 
     Raises:
-        ConfigError: they do not.
+        ConfigError: an option requires or excludes ``--live``.
     """
     from trioquorum.errors import ConfigError
 
@@ -130,10 +130,10 @@ def _check_together(ctx: typer.Context, *, live: bool) -> None:
 
 
 def _live(seed: int, peers: int, load: float, base_port: int) -> NoReturn:
-    """Run until a signal, and leave with an exit code.
+    """Run the live simulation until a signal arrives, then exit.
 
     Raises:
-        ConfigError: there are no such ports.
+        ConfigError: the port range is invalid.
     """
     from trioquorum.local.ensemble import lay_out, page_port
     from trioquorum.process.lifecycle import notice, print_error, until_signalled
@@ -150,17 +150,17 @@ def _live(seed: int, peers: int, load: float, base_port: int) -> NoReturn:
     work = partial(live.run, specs, seed, load, notice, serving, page_port(base_port))
     try:
         run_in_real_time(until_signalled, work)
-    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (the process ends here, and says why)
+    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
         raise typer.Exit(print_error(error)) from None
     raise typer.Exit
 
 
 def _fail(report: "Report", choice: "Choice", *, shrink: bool, traced: bool, save: Path | None, bred: bool) -> NoReturn:
-    """Say what failed, once it is as small as is wanted, and leave."""
+    """Report a failed run, after shrinking it if requested, and exit with 1."""
     shrunk = _shrink(report) if shrink else None
     drawn = report.plan == choice.plan(report.plan.seed)
     if bred and save is None and not drawn:
-        save = Path(f"simulation-{report.plan.seed}.json")  # No seed draws it.
+        save = Path(f"simulation-{report.plan.seed}.json")  # No seed reproduces this plan.
     _explain(report, choice, shrunk, traced=traced, drawn=drawn)
     if save is not None:
         _save(report, shrunk, save)
@@ -170,7 +170,7 @@ def _fail(report: "Report", choice: "Choice", *, shrink: bool, traced: bool, sav
 
 
 def _run(plan: "Plan", *, trace: bool, record: Path | None) -> "Report":
-    """Carry out one plan, with a trace on the terminal and a recording in a file, where asked for."""
+    """Run one plan, optionally printing a trace and writing a recording."""
     from trioquorum.simulator.simulation import simulate as run_plan
 
     if trace:
@@ -244,7 +244,7 @@ def _save(report: "Report", shrunk: "Shrunk | None", file: Path) -> None:
     typer.echo(f"written: {file}")
 
 
-# -- What is printed ---------------------------------------------------------------------------------------------------
+# -- Output ------------------------------------------------------------------------------------------------------------
 
 
 def _describe(plan: "Plan") -> str:
@@ -281,7 +281,7 @@ def _sum_up(summary: "Summary", first: int) -> None:
 
 
 def _explain(report: "Report", choice: "Choice", shrunk: "Shrunk | None", *, traced: bool, drawn: bool) -> None:
-    """A page: what was done, the trace around the failure, the rule and its facts, and how to see it again."""
+    """Print the plan, the trace leading to the failure, the violated invariant, and the command that reproduces it."""
     plan, seed = report.plan, report.plan.seed
     if shrunk is not None:
         from trioquorum.simulator.simulation import simulate as run_plan
@@ -326,20 +326,20 @@ def _listed(items: Collection[object]) -> str:
 
 
 def source() -> str:
-    """What code runs: the commit of its checkout, with a + when something is changed there, else the version."""
+    """Identify the running code: the git commit (with + if the checkout is dirty), or else the package version."""
     here = Path(__file__)
 
     def git(*words: str) -> str:
         return subprocess.run(["git", *words], cwd=here.parent, capture_output=True, text=True, check=True).stdout
 
     try:
-        git("ls-files", "--error-unmatch", here.name)  # an installed package may lie in somebody else's checkout
+        git("ls-files", "--error-unmatch", here.name)  # an installed package may be inside an unrelated checkout
         return f"commit {git('describe', '--always', '--dirty=+', '--exclude=*').strip()}"
     except (OSError, subprocess.CalledProcessError):
         return f"version {__version__}"
 
 
-# -- What is asked for -------------------------------------------------------------------------------------------------
+# -- Option parsing ----------------------------------------------------------------------------------------------------
 
 
 def _read_plan(file: Path) -> "Plan":

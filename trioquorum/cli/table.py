@@ -10,13 +10,13 @@ if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderableType
 
 GAP: Final = 2
-"""Columns of the terminal between two of the table."""
+"""Spaces between two table columns."""
 
 PROBLEM: Final = "problem"
 
 
 class Line(msgspec.Struct, frozen=True, kw_only=True):
-    """A row: its cells, what is wrong with it, if anything, and how it is coloured."""
+    """A table row: its cells, an optional problem, and its style."""
 
     cells: Sequence[object]
     problem: str | None = None
@@ -24,10 +24,10 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FittingTable:
-    """A table that is as wide as the terminal allows, and never cuts a word.
+    """A table that adapts to the terminal width and never truncates a word.
 
-    Where there is too little room, problems stand below the table in lines of their own, and then the columns named in
-    ``spare`` are left out, one after the other. Without ``judged`` no line ever has a problem.
+    If it is too wide, problems move to separate lines below the table, and then the columns in ``spare`` are dropped in
+    order. With ``judged`` false there is no problem column.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class FittingTable:
         self._spare = spare
 
     def __rich_console__(self, console: "Console", options: "ConsoleOptions") -> "Iterator[RenderableType]":
-        """What rich asks for."""
+        """Render the table (rich's console protocol)."""
         from rich.padding import Padding
         from rich.table import Column, Table
         from rich.text import Text
@@ -61,7 +61,7 @@ class FittingTable:
                     )
 
     def _fitting(self, width: int) -> tuple[list[int], bool]:
-        """The columns that are shown, by number, and whether problems stand beside them."""
+        """Return the indexes of the columns that fit, and whether the problem column fits too."""
         widths = [
             max(len(name), *(len(_text(line.cells[at])) for line in self._lines), 0)
             for at, name in enumerate(self._names)
@@ -82,7 +82,7 @@ def _text(cell: object) -> str:
 
 
 def _name(line: Line, names: Sequence[str]) -> str:
-    """Whose problem it is: the first cell that says something, with its column's name before a mere number."""
+    """Return the label of a row's problem line: its first non-empty cell, with "peer" before a bare id."""
     at = next(at for at, cell in enumerate(line.cells) if _text(cell))
     cell = _text(line.cells[at])
     return f"peer {cell}" if cell.isdecimal() and names[at] in ("id", "peer") else cell
@@ -92,7 +92,7 @@ PIPE_COLUMNS: Final = 200
 
 
 def console(*, highlight: bool = True) -> "Console":
-    """The terminal, or a pipe with room for whole tables."""
+    """Return a console for standard output. A pipe gets a fixed width that fits whole tables."""
     from rich.console import Console
 
     return Console(width=None if sys.stdout.isatty() else PIPE_COLUMNS, highlight=highlight)

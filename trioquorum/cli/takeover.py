@@ -1,4 +1,4 @@
-"""``trioquorum takeover``: a live ensemble of ZooKeeper's servers becomes one of ours, or goes back."""
+"""The command ``takeover``: rolling migration of a live ensemble from ZooKeeper to trioquorum, or back."""
 
 import ssl
 from collections.abc import Sequence
@@ -61,7 +61,7 @@ def takeover(
 
 
 def _steps(to: Kind, stop: str | None, start: str | None) -> Steps:
-    """The operator's own commands, or what a usual installation has."""
+    """Return the commands that stop and start a server: the operator's, or systemctl by default."""
     if stop is not None and start is not None:
         return Steps(stop=stop, start=start, runs=True)
     old, new = ("trioquorum", "zookeeper") if to == "ZooKeeper" else ("zookeeper", "trioquorum")

@@ -1,12 +1,11 @@
-"""``trioquorum ls``, ``get``, ``set``, ``create``, ``delete``, ``stat``, ``tree``, ``follow`` and ``acl``.
+"""The znode commands: ``ls``, ``get``, ``set``, ``create``, ``delete``, ``stat``, ``tree``, ``follow`` and ``acl``.
 
-The functions at the end are the commands. Each gets a ``CommandContext`` with a client that is connected, and its own
-arguments, which are the options that users see. There are two ways to run one: ``command_alone`` makes a command of
-``trioquorum`` from it, with the options of ``Access``, which connects, runs it and ends; and ``cli/prompt.py`` runs one
-after the other in the same session.
+Each command is an async function that takes a ``CommandContext`` with a connected client; its other parameters are its
+command-line options. ``command_alone`` wraps one as a top-level command that connects, runs and exits.
+``cli/prompt.py`` runs several on one session.
 
-What a znode contains was written by somebody else, and a terminal would obey control characters in it. So everything
-that is printed there goes through ``printable``. A pipe gets every byte as it is.
+Znode names and values are untrusted, and a terminal would interpret control characters in them. Output to a terminal
+therefore goes through ``printable``. Output to a pipe is unmodified.
 """
 
 import inspect
@@ -48,16 +47,16 @@ from trioquorum.process.printable import UNSAFE, printable
 from trioquorum.wire.records import Acl, Perm, Stat
 from trioquorum.wire.zxid import hexadecimal
 
-# What Tab offers after the name of a command: znodes.
+# Tab completion of znode paths.
 
 DEFAULT_HOSTS: Final = "127.0.0.1:2181"
 
 PATIENCE_S: Final = 1.0
-"""How long Tab waits for a server."""
+"""Timeout for the server to respond during tab completion."""
 
 
 async def paths(client: Client, text: str) -> list[str]:
-    """Znodes whose paths begin with ``text``."""
+    """Return the znode paths that start with ``text``."""
     folder, slash, name = text.rpartition("/")
     if not slash:
         await trio.lowlevel.checkpoint()
@@ -69,7 +68,7 @@ async def paths(client: Client, text: str) -> list[str]:
 
 
 def ask_for_paths(ctx: typer.Context, incomplete: str) -> list[str]:
-    """The same for a shell, which knows no session."""
+    """Complete a znode path for the shell, using a short-lived session."""
     hosts = ctx.params.get("hosts")
     with suppress(TrioquorumError, OSError, ExceptionGroup):
         return trio.run(partial(_ask, hosts or DEFAULT_HOSTS, incomplete))
@@ -84,11 +83,11 @@ async def _ask(hosts: str, text: str) -> list[str]:
 ZnodePath = Annotated[str, typer.Argument(help="A znode, like /app/name.", autocompletion=ask_for_paths)]
 
 
-# Znodes as people and programs read them.
+# Output formatting.
 
 ROW: Final = 16
 BRIEF: Final = 60
-"""Characters of a value next to its path."""
+"""Maximum number of characters of a value shown next to its path."""
 
 _KEPT: Final = re.compile(r"[\n\t]")
 
@@ -99,7 +98,7 @@ def print_text(text: str) -> None:
 
 
 def print_data(data: bytes) -> None:
-    """Print a value: as it is in a pipe, as text or a table of bytes on a terminal."""
+    """Print a value: raw bytes to a pipe, text or a hex dump to a terminal."""
     if sys.stdout.isatty():
         typer.echo(readable(data))
     else:
@@ -107,7 +106,7 @@ def print_data(data: bytes) -> None:
 
 
 def readable(data: bytes) -> str:
-    """Text with its lines, or bytes as a table."""
+    """Format a value as escaped text, or as a hex dump if it is binary."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -123,13 +122,13 @@ def _row(data: bytes, at: int) -> str:
 
 
 def shortened(data: bytes) -> str:
-    """The beginning of a value, on one line, and how long the value is."""
+    """Format a value on one line, truncated and followed by its size if it is long."""
     text = printable(data[: 4 * BRIEF].decode(errors="backslashreplace"))
     return text if len(text) <= BRIEF and len(data) <= 4 * BRIEF else f"{text[:BRIEF]}… ({counted(len(data), 'byte')})"
 
 
 def describe_stat(stat: Stat) -> dict[str, Any]:
-    """The names that ``trioquorum snapshot dump`` uses."""
+    """Return a stat as JSON fields, with the names that ``trioquorum snapshot dump`` uses."""
     said = {
         "czxid": hexadecimal(stat.czxid),
         "mzxid": hexadecimal(stat.mzxid),
@@ -146,7 +145,7 @@ def describe_stat(stat: Stat) -> dict[str, Any]:
 
 
 def stat_lines(stat: Stat) -> list[tuple[str, str]]:
-    """The same for people."""
+    """Return a stat as human-readable (label, text) pairs."""
     lines = [
         ("created", f"{_moment(stat.ctime)}, zxid {hexadecimal(stat.czxid)}"),
         ("changed", f"{_moment(stat.mtime)}, zxid {hexadecimal(stat.mzxid)}"),
@@ -164,7 +163,7 @@ def _moment(ms: int) -> str:
         return f"{ms} ms"
 
 
-# How a command connects to an ensemble, and what it prints when a request fails.
+# Connecting to an ensemble, and reporting failed requests.
 
 HOSTS_VARIABLE: Final = "ZOOKEEPER_HOSTS"
 WAIT_S: Final = 5.0
@@ -172,7 +171,7 @@ SASL: Final = "sasl"
 
 
 class Answer(IntEnum):
-    """Exit codes of commands that ask an ensemble; 1 is any other refusal, 2 a command that makes no sense."""
+    """Exit codes of the client commands. 1 is any other failed request, 2 is a usage error."""
 
     REFUSED = 1
     NO_SERVER = 4
@@ -186,7 +185,7 @@ AuthFile = Annotated[Path | None, typer.Option(help="A file with identities, lik
 
 
 class Access(msgspec.Struct, frozen=True):
-    """The options that every command has: which servers to ask, and with which identities."""
+    """The connection options of every client command: servers, credentials and TLS."""
 
     hosts: Annotated[
         str | None,
@@ -209,18 +208,18 @@ class Access(msgspec.Struct, frozen=True):
         return self.hosts or DEFAULT_HOSTS
 
     def identities(self) -> list[tuple[str, bytes]]:
-        """Scheme and credentials of those that a client adds to its session.
+        """Return the (scheme, credentials) pairs to send with addauth.
 
         Raises:
-            ConfigError: the file cannot be used.
+            ConfigError: the auth file is unreadable or invalid.
         """
         return [(scheme, secret.encode()) for scheme, secret in self._identities() if scheme != SASL]
 
     def _identities(self) -> list[tuple[str, str]]:
-        """What the file says.
+        """Parse the auth file into (scheme, credentials) pairs.
 
         Raises:
-            ConfigError: it cannot be read, or a line is no identity.
+            ConfigError: the file is unreadable, or a line is malformed.
         """
         text = "" if self.auth_file is None else read_text(self.auth_file)
         found = [line.partition(":") for line in filter(None, map(str.strip, text.splitlines()))]
@@ -229,10 +228,10 @@ class Access(msgspec.Struct, frozen=True):
         return [(scheme, secret) for scheme, _, secret in found]
 
     def _sasl(self) -> tuple[str, str] | None:
-        """Name and password for SASL, which come before the session.
+        """Return the SASL user name and password, if the auth file has them.
 
         Raises:
-            ConfigError: the file cannot be used.
+            ConfigError: the auth file is unreadable or invalid.
         """
         found = [secret.partition(":") for scheme, secret in self._identities() if scheme == SASL]
         if len(found) > 1 or not all(password for _, _, password in found):
@@ -240,11 +239,11 @@ class Access(msgspec.Struct, frozen=True):
         return (found[0][0], found[0][2]) if found else None
 
     def client(self) -> AbstractAsyncContextManager[Client]:
-        """A client of these servers, without the ``identities``.
+        """Return a context manager that connects a client. The caller adds the ``identities``.
 
         Raises:
-            ConfigError: the hosts are none, or the file of identities cannot be used.
-            OSError: a file of TLS cannot be used.
+            ConfigError: the connect string or the auth file is invalid.
+            OSError: a TLS file is unusable.
         """
         tls = tls_by(self.tls_authority, self.tls_certificate)
         return connect_tcp(self.where, connect_timeout_ms=int(self.wait_s * 1000), sasl=self._sasl(), tls=tls)
@@ -258,7 +257,7 @@ class ParentMissing(RequestFailed):
 
 
 class CommandContext:
-    """What a command works with. With ``prompt`` the session goes on after the command, else it ends with it."""
+    """The client that a command uses. With ``prompt`` the session outlives the command."""
 
     def __init__(self, client: Client, *, prompt: bool = False) -> None:
         self.client = client
@@ -275,7 +274,7 @@ Work = Callable[..., Awaitable[object]]
 
 
 def signature_of(work: Callable[..., object], *more: inspect.Parameter) -> inspect.Signature:
-    """The parameters of ``work`` that users give, and ``more`` options."""
+    """Return the signature of ``work`` without its first parameter, extended by the options in ``more``."""
     _, *own = inspect.signature(work, eval_str=True).parameters.values()
     return inspect.Signature([each.replace(kind=inspect.Parameter.KEYWORD_ONLY) for each in (*own, *more)])
 
@@ -283,7 +282,7 @@ def signature_of(work: Callable[..., object], *more: inspect.Parameter) -> inspe
 def command_of(
     work: Callable[..., object], run: Callable[..., None], signature: inspect.Signature
 ) -> Callable[..., None]:
-    """``run`` as Typer sees a command: with the name and help of ``work``, and these parameters."""
+    """Wrap ``run`` as a Typer command with the name and help text of ``work`` and the given signature."""
 
     def command(**given: Any) -> None:
         run(**given)
@@ -295,7 +294,7 @@ def command_of(
 
 
 def command_alone(work: Work) -> Callable[..., None]:
-    """The command that connects, does ``work`` and ends."""
+    """Wrap ``work`` as a top-level command that connects, runs it and exits."""
     access = inspect.signature(Access).parameters
 
     def run(**given: Any) -> None:
@@ -328,15 +327,15 @@ def _run_once(access: Access, work: Callable[[CommandContext], Awaitable[object]
 
 @contextmanager
 def answering(where: str, path: str | None = None) -> Iterator[None]:
-    """In this block a failed request prints one line and ends the command with an exit code of ``Answer``.
+    """Turn a failed request into a one-line message and an exit code.
 
-    ``path`` is the znode that the user named.
+    ``path`` is the znode that the user named, for the message.
     """
     with failing():
         try:
             try:
                 yield
-            except BaseExceptionGroup as group:  # What one of the calls raised, or Ctrl-C, as nurseries pass it on.
+            except BaseExceptionGroup as group:  # Nurseries wrap request errors and Ctrl-C in a group.
                 raise first_cause(group) from None
         except ConnectFailed as error:
             _fail(Answer.NO_SERVER, f"no server answers at {where}: {error}")
@@ -362,7 +361,7 @@ def _fail(code: int, line: str) -> NoReturn:
 
 
 def explained(code: Code, path: str) -> tuple[Answer, str]:
-    """The exit code, what happened, and what the user can do."""
+    """Return the exit code for an error code, and a message that says what to do about it."""
     match code:
         case Code.NONODE:
             return Answer.NO_ZNODE, f"there is no znode {path}"
@@ -422,7 +421,7 @@ async def ls(here: CommandContext, path: ZnodePath = "/", as_json: AsJson = Fals
 
 
 async def get(here: CommandContext, path: ZnodePath, as_json: AsJson = False) -> None:
-    """Print the value of a znode: in a pipe every byte, on a terminal so that it can be read."""
+    """Print the value of a znode: raw bytes to a pipe, text or a hex dump to a terminal."""
     data, stat = await here.client.get(path)
     if as_json:
         print_json({"path": path} | describe_data(data) | describe_stat(stat))
@@ -438,7 +437,7 @@ async def set_(
     version: Version = -1,
     as_json: AsJson = False,
 ) -> None:
-    """Write the value of a znode, from standard input if none is given."""
+    """Set the value of a znode. Without a value, read it from standard input."""
     data = _value(STANDARD_INPUT if value is None and file is None else value, file, here)
     stat = await here.client.set(path, data, version)
     if as_json:
@@ -486,14 +485,14 @@ async def delete(
     if recursive and version != -1:
         raise ConfigError("--version is of one znode; drop it, or --recursive")
     if recursive:
-        await here.client.get_children(path)  # refused if it is not there
+        await here.client.get_children(path)  # raises NONODE if it does not exist
         await remove_tree(here.client, path)
     else:
         await here.client.delete(path, version)
 
 
 async def stat(here: CommandContext, path: ZnodePath, as_json: AsJson = False) -> None:
-    """Show when and by which transactions a znode changed, its versions and its size."""
+    """Show the metadata of a znode: times, zxids, versions and size."""
     found = await here.client.exists(path)
     if found is None:
         raise RequestFailed(Code.NONODE)
@@ -511,10 +510,10 @@ async def tree(
     data: Annotated[bool, typer.Option("--data", help="Print the values, too.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, a znode a line, with values.")] = False,
 ) -> None:
-    """Show a znode and all below it."""
+    """Show a znode and its descendants."""
     paths = sorted(await walk(here.client, path, depth=depth), key=lambda each: each.split("/"))
     if not paths:
-        await here.client.get_children(path)  # refused, as it is not there
+        await here.client.get_children(path)  # raises NONODE
     values = await ask_all(here.client.get, paths) if data or as_json else [None] * len(paths)
     for each, value in zip(paths, values, strict=True):
         if as_json:
@@ -525,14 +524,14 @@ async def tree(
 
 
 def print_tree_line(top: str, path: str, data: bytes | None) -> None:
-    """A line of the tree that begins at ``top``."""
+    """Print the indented line for ``path`` in the tree rooted at ``top``."""
     level = 0 if path == top else path.count("/") - top.rstrip("/").count("/")
     name = path.rpartition("/")[2] if level else path
     print_text("  " * level + name + (f"  {shortened(data)}" if data else ""))
 
 
 async def follow(here: CommandContext, path: ZnodePath = "/", as_json: AsJson = False) -> None:
-    """Print every change of a znode and everything below it, until Ctrl-C."""
+    """Print every change to a znode and its descendants, until Ctrl-C."""
     known: set[str] = set()
 
     def changed(path: str, node: Node | None) -> None:
@@ -579,10 +578,10 @@ async def acl(
 
 
 def acl_of(text: str) -> Acl:
-    """An entry of an ACL as ``describe_acl`` writes it.
+    """Parse an ACL entry in the format of ``describe_acl``.
 
     Raises:
-        ConfigError: it is none.
+        ConfigError: the entry is malformed.
     """
     scheme, colon, rest = text.partition(":")
     who, last, letters = rest.rpartition(":")
@@ -592,10 +591,10 @@ def acl_of(text: str) -> Acl:
 
 
 def _value(value: str | None, file: Path | None, here: CommandContext) -> bytes:
-    """What to write.
+    """Return the value to write, from the argument, a file or standard input.
 
     Raises:
-        ConfigError: nobody says what.
+        ConfigError: no value is given, or more than one.
     """
     if file is not None:
         if value is not None:

@@ -1,4 +1,4 @@
-"""Whole parts of the tree, a level at a time."""
+"""Breadth-first traversal and recursive deletion of subtrees, with pipelined requests."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol, TypeVar
@@ -16,22 +16,22 @@ T = TypeVar("T")
 
 
 class Client(Protocol):
-    """As much of ``trioquorum.client.Client`` as is needed here."""
+    """The subset of ``trioquorum.client.Client`` that this module needs."""
 
     async def get_children(self, path: str) -> list[str]:
-        """See there."""
+        """Return the names of the children of ``path``."""
 
     def transaction(self) -> Transaction:
-        """See there."""
+        """Start building a multi."""
 
 
 def join(parent: str, name: str) -> str:
-    """The path of a child."""
+    """Return the path of the child ``name`` of ``parent``."""
     return f"{parent.rstrip('/')}/{name}"
 
 
 async def ask_all(call: Callable[[str], Awaitable[T]], paths: Sequence[str]) -> list[T | None]:
-    """What ``call`` says of each path, ``None`` where there is no node; many questions are under way at once."""
+    """Run ``call`` on every path, with many requests in flight. The result is ``None`` for a missing znode."""
     found: list[T | None] = [None] * len(paths)
 
     await anyio.lowlevel.checkpoint()
@@ -54,7 +54,7 @@ async def ask_all(call: Callable[[str], Awaitable[T]], paths: Sequence[str]) -> 
 async def walk(
     client: Client, top: str, *, depth: int | None = None, without: Callable[[str], bool] = lambda _: False
 ) -> list[str]:
-    """``top`` and every node below it, to that ``depth``, parents first; empty if it is not there."""
+    """Return ``top`` and its descendants down to ``depth``, parents first, or an empty list if ``top`` is missing."""
     await anyio.lowlevel.checkpoint()
     level, found = [top], []
     while level:
@@ -70,9 +70,9 @@ async def walk(
 
 
 async def remove_tree(client: Client, top: str, *, without: Callable[[str], bool] = lambda _: False) -> None:
-    """Delete a node with all below it, also while somebody still writes there. Does nothing without one.
+    """Delete a subtree, even while other clients write to it. Do nothing if ``top`` does not exist.
 
-    What is ``without`` stays, and so does what is above it.
+    Paths for which ``without`` is true are kept, with their descendants and ancestors.
     """
     await anyio.lowlevel.checkpoint()
     above: set[str] = set()
