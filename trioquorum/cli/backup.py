@@ -21,28 +21,31 @@ AsOneJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 def backup(
-    folder: Annotated[Path, typer.Argument(help="The folder to make; it must not be there yet, or be empty.")],
+    folder: Annotated[Path, typer.Argument(help="The directory to create. If it exists, it must be empty.")],
     peers: Annotated[Path | None, typer.Option(help="The ensemble, a peers.toml.")] = None,
     config: Annotated[Path | None, typer.Option(help="The ensemble, or the standalone server, a zoo.cfg.")] = None,
     hosts: Annotated[
-        str | None, typer.Option(help="Client addresses of the ensemble, host:port,host:port, which answer `conf`.")
+        str | None, typer.Option(help="Client addresses, host:port,host:port. The servers must allow `conf`.")
     ] = None,
     data_dir: Annotated[
-        Path | None, typer.Option(help="A standalone server's data directory, or what is left of a peer.")
+        Path | None, typer.Option(help="The data directory of a standalone server or of a stopped peer.")
     ] = None,
-    log_dir: Annotated[Path | None, typer.Option(help="Where the logs of --data-dir are, if elsewhere.")] = None,
-    link_token_file: Annotated[Path | None, typer.Option(help="ws, wss: a file with the secret of all peers.")] = None,
+    log_dir: Annotated[
+        Path | None, typer.Option(help="The transaction log directory, if separate from --data-dir.")
+    ] = None,
+    link_token_file: Annotated[Path | None, typer.Option(help="ws, wss: a file with the peers' shared secret.")] = None,
     link_certificate: Annotated[
         Path | None, typer.Option(help="wss: a certificate that the peers accept, in PEM.")
     ] = None,
-    link_key: Annotated[Path | None, typer.Option(help="wss: its key, if not in the same file.")] = None,
-    link_authority: Annotated[Path | None, typer.Option(help="wss: the authority of the peers' certificates.")] = None,
+    link_key: Annotated[Path | None, typer.Option(help="wss: the private key, if in a separate file.")] = None,
+    link_authority: Annotated[Path | None, typer.Option(help="wss: the CA of the peers' certificates.")] = None,
     patience_s: Annotated[
-        float, typer.Option("--patience", metavar="SECONDS", help="How long to look for a leader, and to wait for it.")
+        float,
+        typer.Option("--patience", metavar="SECONDS", help="Timeout for finding the leader and for its responses."),
     ] = PATIENCE_S,
     keep: Annotated[
         int | None,
-        typer.Option(help="FOLDER holds backups: add one, named by the time, and keep this many.", min=1),
+        typer.Option(help="Add a timestamped backup inside FOLDER, and keep this many.", min=1),
     ] = None,
     as_json: AsOneJson = False,
 ) -> None:
@@ -97,15 +100,15 @@ def _server(peers: Path | None, config: Path | None) -> ServerConfig | None:
 
 
 def restore(
-    folder: Annotated[Path, typer.Argument(help="What `trioquorum backup` made.")],
+    folder: Annotated[Path, typer.Argument(help="A directory created by `trioquorum backup`.")],
     data_dirs: Annotated[
-        list[Path], typer.Argument(metavar="DATA_DIR...", help="The empty data directory of each peer, or of one.")
+        list[Path], typer.Argument(metavar="DATA_DIR...", help="The empty data directory of each peer.")
     ],
     log_dirs: Annotated[
-        list[Path] | None, typer.Option("--log-dir", help="A peer's directory of logs, if elsewhere: it must be empty.")
+        list[Path] | None, typer.Option("--log-dir", help="A peer's separate log directory; it must be empty.")
     ] = None,
     epoch: Annotated[
-        int, typer.Option(help="Begin above this epoch, if the old ensemble went on after the backup [default: its].")
+        int, typer.Option(help="Start above this epoch, if the old ensemble kept running [default: the backup's].")
     ] = 0,
     as_json: AsOneJson = False,
 ) -> None:
@@ -130,8 +133,8 @@ def restore(
 
 def import_(
     source: Annotated[Path, typer.Argument(help="ZooKeeper's dataDir, or the zoo.cfg that names it.")],
-    log_dir: Annotated[Path | None, typer.Option(help="Its dataLogDir, if there is one.")] = None,
-    to: Annotated[Path | None, typer.Option(help="The empty data directory that gets a copy.")] = None,
+    log_dir: Annotated[Path | None, typer.Option(help="ZooKeeper's dataLogDir, if it has one.")] = None,
+    to: Annotated[Path | None, typer.Option(help="The empty data directory to copy to.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only inspect and report; copy nothing.")] = False,
     as_json: AsOneJson = False,
 ) -> None:
@@ -193,11 +196,13 @@ def _row(each: dict[str, object]) -> str:
 def recover(
     data_dirs: Annotated[
         list[Path],
-        typer.Argument(metavar="DATA_DIR...", help="Of surviving peers, and empty ones of new peers; all stopped."),
+        typer.Argument(
+            metavar="DATA_DIR...", help="Directories of the stopped surviving peers, and empty ones for new peers."
+        ),
     ],
     log_dir: LogDir = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print what would be done.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Rebuild the ensemble from the surviving peers after a majority is permanently lost.
 
@@ -221,13 +226,13 @@ def recover(
             typer.echo(f"{path}: empty")
         typer.echo(
             f"All would begin at {plan.chosen.zxid:#x}, from {plan.chosen.data_dir}, in epoch {plan.epoch}.\n"
-            "Lost: whatever only the other peers had, even if it was acknowledged to clients.\n"
-            "Kept: what ends this log, even if it was never committed."
+            "Lost: transactions that only the other peers had, even if they were acknowledged to clients.\n"
+            "Kept: the tail of this log, even if it was never committed."
         )
         if dry_run:
             return
         if not yes:
-            typer.confirm("Are the other peers gone for good, and should these start over?", abort=True)
+            typer.confirm("Are the other peers permanently lost, and should these form a new ensemble?", abort=True)
         with keeping_owners(*data_dirs, log_dir):
             for kept in trio.run(start_over, plan):
                 typer.echo(f"the old data is in {kept}")

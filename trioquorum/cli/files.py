@@ -17,8 +17,8 @@ from trioquorum.storage.snapshot_files import LOG, SNAPSHOT
 log_app = typer.Typer(cls=Commands, help="Inspect, verify and truncate transaction logs.", no_args_is_help=True)
 snapshot_app = typer.Typer(cls=Commands, help="Inspect, verify and compare snapshots.", no_args_is_help=True)
 
-Paths = Annotated[list[Path], typer.Argument(help="Files, or data directories for all their files of this kind.")]
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, one object a line.")]
+Paths = Annotated[list[Path], typer.Argument(help="Files, or data directories that contain them.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, one object per line.")]
 
 
 # -- log ---------------------------------------------------------------------------------------------------------------
@@ -28,11 +28,13 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, one object a l
 def dump_log(
     paths: Paths,
     first: Annotated[
-        int | None, typer.Option("--from", parser=zxid, metavar="ZXID", help="Only from this zxid on.")
+        int | None, typer.Option("--from", parser=zxid, metavar="ZXID", help="Start at this zxid.")
     ] = None,
-    last: Annotated[int | None, typer.Option("--to", parser=zxid, metavar="ZXID", help="Only up to this zxid.")] = None,
-    session: Annotated[int | None, typer.Option(parser=zxid, metavar="ID", help="Only what this session did.")] = None,
-    path: Annotated[str | None, typer.Option(help="Only what touches this znode or those below it.")] = None,
+    last: Annotated[int | None, typer.Option("--to", parser=zxid, metavar="ZXID", help="End at this zxid.")] = None,
+    session: Annotated[
+        int | None, typer.Option(parser=zxid, metavar="ID", help="Only this session's transactions.")
+    ] = None,
+    path: Annotated[str | None, typer.Option(help="Only transactions on this znode or its descendants.")] = None,
 ) -> None:
     """Print transactions as JSON, one per line, with their file and offset."""
     from trioquorum.offline.logs import Wanted, dump
@@ -61,7 +63,7 @@ def verify_log(paths: Paths, as_json: AsJson = False) -> None:
             print_json(report)
             continue
         said = f"{counted(report.records, 'transaction')}, {report.first_zxid:#x} to {report.last_zxid:#x}"
-        torn = ", ends in half a record" if report.torn else ""
+        torn = ", ends in a torn record" if report.torn else ""
         typer.echo(f"{report.file}: {report.problem or 'good'} ({said}{torn})")
     if any(report.problem for report in reports):
         typer.echo(
@@ -76,7 +78,7 @@ def verify_log(paths: Paths, as_json: AsJson = False) -> None:
 @log_app.command("truncate")
 def truncate_log(
     data_dir: Annotated[Path, typer.Argument(help="The data directory; its server must be stopped.")],
-    to: Annotated[int, typer.Option(parser=zxid, metavar="ZXID", help="The last transaction that stays.")],
+    to: Annotated[int, typer.Option(parser=zxid, metavar="ZXID", help="The last transaction to keep.")],
 ) -> None:
     """Remove all transactions after a zxid, and the snapshots that contain them. A copy of the old data is kept."""
     from trioquorum.offline.logs import size_of, truncate
@@ -93,15 +95,16 @@ def truncate_log(
 def dump_snapshot(
     paths: Paths,
     first: Annotated[
-        int | None, typer.Option("--from", parser=zxid, metavar="ZXID", help="Only what changed at this zxid or later.")
+        int | None,
+        typer.Option("--from", parser=zxid, metavar="ZXID", help="Only znodes changed at or after this zxid."),
     ] = None,
     last: Annotated[
-        int | None, typer.Option("--to", parser=zxid, metavar="ZXID", help="Only what changed at this zxid or before.")
+        int | None, typer.Option("--to", parser=zxid, metavar="ZXID", help="Only znodes last changed up to this zxid.")
     ] = None,
     session: Annotated[
         int | None, typer.Option(parser=zxid, metavar="ID", help="Only this session and its ephemerals.")
     ] = None,
-    path: Annotated[str | None, typer.Option(help="Only this znode and those below it.")] = None,
+    path: Annotated[str | None, typer.Option(help="Only this znode and its descendants.")] = None,
 ) -> None:
     """Print sessions and znodes as JSON, one per line. For a data directory, use its newest snapshot.
 
@@ -149,7 +152,7 @@ def verify_snapshot(paths: Paths, as_json: AsJson = False) -> None:
 
 @snapshot_app.command("diff")
 def diff_snapshots(
-    first: Annotated[Path, typer.Argument(help="A snapshot file, or a data directory: its newest.")],
+    first: Annotated[Path, typer.Argument(help="A snapshot file, or a data directory (its newest snapshot).")],
     second: Annotated[Path, typer.Argument(help="The snapshot to compare it with.")],
 ) -> None:
     """Print the differences between two snapshots as JSON, one znode or session per line. Exits with 1 if they differ."""
@@ -202,7 +205,7 @@ def stats_of_snapshot(paths: Paths, as_json: AsJson = False) -> None:
 
 
 def purge(
-    data_dir: Annotated[Path, typer.Argument(help="The data directory of a server, which may run.")],
+    data_dir: Annotated[Path, typer.Argument(help="A data directory. Its server may be running.")],
     log_dir: LogDir = None,
     keep: Annotated[int, typer.Option(help="How many snapshots to keep, with the logs after them.", min=3)] = 3,
 ) -> None:

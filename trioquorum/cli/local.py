@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
 
 def ensemble(
-    peers: Annotated[int, typer.Option(help="How many peers.")] = 3,
+    peers: Annotated[int, typer.Option(help="Number of peers.")] = 3,
     data_dir: Annotated[
-        Path | None, typer.Option(help="Where data and logs are kept [default: a folder that is removed at the end].")
+        Path | None, typer.Option(help="Directory for data and logs [default: a temporary directory].")
     ] = None,
-    base_port: Annotated[int, typer.Option(help="First client port; 0 takes free ports.")] = BASE_PORT,
-    log_level: Annotated[LogLevel, typer.Option(help="The lowest level that the peers log.")] = LogLevel.INFO,
+    base_port: Annotated[int, typer.Option(help="First client port; 0 picks free ports.")] = BASE_PORT,
+    log_level: Annotated[LogLevel, typer.Option(help="The peers' minimum log level.")] = LogLevel.INFO,
 ) -> None:
     """Run a local ensemble on loopback, one process per peer, until Ctrl-C."""
     from trioquorum.local.ensemble import lay_out, page_port
@@ -92,17 +92,17 @@ SIGNALLED: Final = 128
 
 
 def run(
-    command: Annotated[list[str], typer.Argument(help="What to run, with its arguments.", metavar="COMMAND...")],
-    peers: Annotated[int, typer.Option(help="How many servers; more than one are an ensemble.", min=1)] = 1,
-    port: Annotated[int, typer.Option(help="Client port of the first server; 0 takes a free one.")] = 0,
+    command: Annotated[list[str], typer.Argument(help="The command and its arguments.", metavar="COMMAND...")],
+    peers: Annotated[int, typer.Option(help="Number of servers; more than one form an ensemble.", min=1)] = 1,
+    port: Annotated[int, typer.Option(help="Client port of the first server; 0 picks a free port.")] = 0,
     settings: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="NAME=VALUE", help="A setting of the servers, as in [ensemble] of peers.toml."),
+        typer.Option("--set", metavar="NAME=VALUE", help="A server setting, as in [ensemble] of peers.toml."),
     ] = None,
     variables: Annotated[
         list[str] | None,
         typer.Option(
-            "--env", metavar="NAME=TEXT", help="One more variable; {hosts}, {host}, {port} and {url} are filled in."
+            "--env", metavar="NAME=TEXT", help="Extra variable; {hosts}, {host}, {port} and {url} are substituted."
         ),
     ] = None,
 ) -> None:

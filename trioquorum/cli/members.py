@@ -26,7 +26,7 @@ async def members(
     remove: Annotated[list[int] | None, typer.Option(metavar="ID", help="Remove a member.")] = None,
     version: Annotated[
         int | None,
-        typer.Option(parser=zxid, metavar="VERSION", help="Change them only if this is the version [default: any]."),
+        typer.Option(parser=zxid, metavar="VERSION", help="Require this configuration version [default: any]."),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
@@ -62,7 +62,7 @@ def handover(
     peers: Peers = None,
     admin: Admin = None,
     admin_token_file: TokenFile = None,
-    to: Annotated[int | None, typer.Option(help="The peer that is to lead [default: the most up-to-date].")] = None,
+    to: Annotated[int | None, typer.Option(help="The new leader [default: the most up-to-date].")] = None,
 ) -> None:
     """Transfer leadership to an up-to-date follower without an election."""
     from trioquorum.monitor.admin_client import hand_over

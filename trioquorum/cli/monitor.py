@@ -97,7 +97,7 @@ def explain(
     peers: Peers = None,
     admin: Admin = None,
     admin_token_file: TokenFile = None,
-    last: Annotated[int, typer.Option(help="How many elections.", min=1)] = 1,
+    last: Annotated[int, typer.Option(help="Number of elections to show.", min=1)] = 1,
     brief: Annotated[bool, typer.Option("--brief", help="One line for each election.")] = False,
 ) -> None:
     """Explain recent elections: each vote, and why it changed or was ignored."""

@@ -47,7 +47,7 @@ class Prompt:
         self._access = access
         self._thread = TrioThread[Client]("prompt")
         self._client = self._thread.start(self._keep_client)
-        self._app = typer.Typer(cls=Commands, add_completion=False, rich_markup_mode=None, help="Type one of these:")
+        self._app = typer.Typer(cls=Commands, add_completion=False, rich_markup_mode=None, help="Available commands:")
         for name, work in WORKS.items():
             self._app.command(name)(command_of(work, partial(self._run_command, work), signature_of(work)))
         self._commands: Any = get_command(self._app)
@@ -102,7 +102,7 @@ class Prompt:
     def _run_command(self, work: Work, **given: Any) -> None:
         with answering(self._access.where, given.get("path")):
             if self._client.state.ended:
-                typer.echo("trioquorum: the session was over; this is a new one", err=True)
+                typer.echo("trioquorum: the session expired; started a new one", err=True)
                 self._thread.stop()
                 self._client = self._thread.start(self._keep_client)
             scope = trio.CancelScope()
@@ -178,7 +178,7 @@ WORDS: Final = ("quit", "exit", "help")
 async def login(
     here: CommandContext,
     scheme: Annotated[str, typer.Argument(help="The scheme, usually digest.")],
-    secret: Annotated[str, typer.Argument(help="For digest name:password.")],
+    secret: Annotated[str, typer.Argument(help="For digest: name:password.")],
 ) -> None:
     """Add an identity, as zkCli's addauth does."""
     await here.client.add_auth(scheme, secret.encode())

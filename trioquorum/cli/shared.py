@@ -73,12 +73,12 @@ def hosts_of(text: str, *, tls: bool = False) -> list[Target]:
     return [Target(client=structs.replace(each, scheme="tls") if tls else each) for each in found]
 
 
-LogDir = Annotated[Path | None, typer.Option(help="Where the logs are, if elsewhere.")]
+LogDir = Annotated[Path | None, typer.Option(help="The transaction log directory, if separate.")]
 ServersAuthority = Annotated[
-    Path | None, typer.Option("--tls-authority", help="Use TLS, and trust only servers signed by this authority.")
+    Path | None, typer.Option("--tls-authority", help="Use TLS, and trust only servers signed by this CA.")
 ]
 ClientCertificate = Annotated[
-    Path | None, typer.Option("--tls-certificate", help="Use TLS with this certificate; its key is in the same file.")
+    Path | None, typer.Option("--tls-certificate", help="Use TLS with this PEM file of certificate and private key.")
 ]
 
 

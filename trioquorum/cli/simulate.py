@@ -29,49 +29,49 @@ FOR_LIVE: Final = ("load", "base_port")
 FOR_BOTH: Final = ("live", "seed", "peers")
 """Options that only ``--live`` takes, and options that both modes take. Others are rejected instead of ignored."""
 
-Keep = Annotated[str | None, typer.Option(help="Only these strikes of the plan, by number and commas; - is none.")]
-LimitMinutes = Annotated[float | None, typer.Option(help="Start no new seed after this many minutes of real time.")]
-TraceIt = Annotated[bool, typer.Option("--trace", help="Print everything that happens, with its virtual time.")]
-Breed = Annotated[
-    bool, typer.Option("--breed", help="With --seeds: vary the plans whose runs reached what no run before did.")
+Keep = Annotated[
+    str | None, typer.Option(help="Keep only these faults of the plan: comma-separated numbers, or - for none.")
 ]
+LimitMinutes = Annotated[float | None, typer.Option(help="Start no new seed after this many minutes of real time.")]
+TraceIt = Annotated[bool, typer.Option("--trace", help="Print every event with its virtual time.")]
+Breed = Annotated[bool, typer.Option("--breed", help="With --seeds: mutate the plans that reached new coverage.")]
 Live = Annotated[
-    bool, typer.Option("--live", help="Run in real time until Ctrl-C, with a page to watch it and break something.")
+    bool, typer.Option("--live", help="Run in real time until Ctrl-C, with a web page to watch and inject faults.")
 ]
 
 
 def simulate(
     ctx: typer.Context,
     seed: Annotated[int | None, typer.Option(help="The (first) seed [default: a fresh one, which is printed].")] = None,
-    seeds: Annotated[int, typer.Option(help="How many seeds.", min=1)] = 1,
+    seeds: Annotated[int, typer.Option(help="Number of seeds.", min=1)] = 1,
     peers: Annotated[
         int | None, typer.Option(help="Voters [default: drawn from the seed; --live: 3].", min=1, max=9)
     ] = None,
     faults: Annotated[
-        str, typer.Option(help="Allowed faults: all, none, network, disk, process, operators, or kinds, by commas.")
+        str, typer.Option(help="Allowed faults: all, none, network, disk, process, operators, or a list of kinds.")
     ] = "all",
     minutes: Annotated[
         float | None, typer.Option(help="Virtual minutes under faults [default: drawn from the seed].")
     ] = None,
-    workloads: Annotated[str | None, typer.Option(help="Workloads, by commas [default: drawn from the seed].")] = None,
+    workloads: Annotated[str | None, typer.Option(help="Comma-separated workloads [default: from the seed].")] = None,
     keep: Keep = None,
     trace: TraceIt = False,
     shrink: Annotated[
         bool, typer.Option("--shrink", help="Drop faults and workloads from a failing run while it still fails.")
     ] = False,
     plan: Annotated[
-        Path | None, typer.Option(help="Carry out the plan in this file instead of a seed's; --save writes one.")
+        Path | None, typer.Option(help="Run the plan in this file, as written by --save, instead of a seed.")
     ] = None,
     save: Annotated[
-        Path | None, typer.Option(help="Write the plan of a failing run, what --shrink left of it, to this file.")
+        Path | None, typer.Option(help="Write the plan of a failing run, after --shrink, to this file.")
     ] = None,
-    record: Annotated[Path | None, typer.Option(help="Record a single run in this file; the page opens it.")] = None,
+    record: Annotated[Path | None, typer.Option(help="Record a single run in this file, for the web page.")] = None,
     breed: Breed = False,
-    jobs: Annotated[int | None, typer.Option(help="Processes for several seeds [default: one a core].")] = None,
+    jobs: Annotated[int | None, typer.Option(help="Processes for several seeds [default: one per core].")] = None,
     limit_minutes: LimitMinutes = None,
     live: Live = False,
     load: Annotated[float, typer.Option(help="--live: writes per second of a client.", min=0, max=1000)] = 3.0,
-    base_port: Annotated[int, typer.Option(help="--live: first client port; 0 takes free ports.")] = BASE_PORT,
+    base_port: Annotated[int, typer.Option(help="--live: first client port; 0 picks free ports.")] = BASE_PORT,
 ) -> None:
     """Simulate ensembles under faults. A seed reproduces a run exactly. Exits with 1 if a run violates an invariant."""
     # Import the simulator and the server lazily, so that --help starts quickly.
@@ -362,7 +362,7 @@ def _names(text: str, known: Collection[str]) -> tuple[str, ...]:
     names = () if text == NOTHING else tuple(name.strip() for name in text.split(","))
     for name in names:
         if name not in known:
-            raise ConfigError(f"no workload is called {name!r}; choose from {', '.join(known)}")
+            raise ConfigError(f"unknown workload {name!r}; choose from {', '.join(known)}")
     return names
 
 
@@ -372,4 +372,4 @@ def _numbers(text: str) -> tuple[int, ...]:
     try:
         return () if text == NOTHING else tuple(int(number) for number in text.split(","))
     except ValueError:
-        raise ConfigError(f"--keep takes numbers of strikes like 0,3,7, not {text!r}") from None
+        raise ConfigError(f"--keep takes fault numbers like 0,3,7, not {text!r}") from None

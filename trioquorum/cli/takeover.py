@@ -20,20 +20,18 @@ PATIENCE_S: Final = 600
 
 
 def takeover(
-    files: Annotated[
-        list[Path], typer.Argument(help="The zoo.cfg of a server. Those of others, if given, are compared with it.")
-    ],
-    back: Annotated[bool, typer.Option("--back", help="Go back to ZooKeeper.")] = False,
+    files: Annotated[list[Path], typer.Argument(help="A server's zoo.cfg. Further files are compared with the first.")],
+    back: Annotated[bool, typer.Option("--back", help="Migrate back to ZooKeeper.")] = False,
     go: Annotated[
         bool, typer.Option("--go", help="Guide the migration: print each step, and wait until it is done.")
     ] = False,
-    only: Annotated[list[int] | None, typer.Option(help="Replace this server alone; can be repeated.")] = None,
+    only: Annotated[list[int] | None, typer.Option(help="Replace only this server; can be repeated.")] = None,
     stop: Annotated[
-        str | None, typer.Option(help="With --go, run this to stop a server; {id} and {host} are its own.")
+        str | None, typer.Option(help="With --go: the command that stops a server; {id} and {host} are substituted.")
     ] = None,
-    start: Annotated[str | None, typer.Option(help="With --go, run this to start its successor.")] = None,
+    start: Annotated[str | None, typer.Option(help="With --go: the command that starts its replacement.")] = None,
     patience_s: Annotated[
-        float, typer.Option(help="With --go, how long to wait until a server is replaced and in step.", min=1)
+        float, typer.Option(help="With --go: timeout for a server to be replaced and in sync.", min=1)
     ] = PATIENCE_S,
     overrides: Annotated[
         list[str] | None, typer.Option("--set", "-D", metavar="NAME=VALUE", help="Override a key of the zoo.cfg.")

@@ -195,12 +195,10 @@ class Access(msgspec.Struct, frozen=True):
     ] = None
     auth_file: AuthFile = None
     tls_authority: Annotated[
-        Path | None, typer.Option(help="Use TLS; the authority of the servers' certificates, in PEM.")
+        Path | None, typer.Option(help="Use TLS; the CA of the servers' certificates, in PEM.")
     ] = None
     tls_certificate: Annotated[Path | None, typer.Option(help="Use TLS; a certificate with its key, in PEM.")] = None
-    wait_s: Annotated[
-        float, typer.Option("--wait", metavar="SECONDS", help="How long to look for a server.", min=0)
-    ] = WAIT_S
+    wait_s: Annotated[float, typer.Option("--wait", metavar="SECONDS", help="Connection timeout.", min=0)] = WAIT_S
 
     @property
     def where(self) -> str:
@@ -405,9 +403,9 @@ STANDARD_INPUT: Final = "-"
 _PERMS: Final = {"r": Perm.READ, "w": Perm.WRITE, "c": Perm.CREATE, "d": Perm.DELETE, "a": Perm.ADMIN}
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-Version = Annotated[int, typer.Option("--version", help="Only if this is its version [default: any].")]
-Value = Annotated[str | None, typer.Argument(help="The value; - takes it from standard input.")]
-ValueFile = Annotated[Path | None, typer.Option("--file", help="Take the value from a file.")]
+Version = Annotated[int, typer.Option("--version", help="Require this data version [default: any].")]
+Value = Annotated[str | None, typer.Argument(help="The value; - reads it from standard input.")]
+ValueFile = Annotated[Path | None, typer.Option("--file", help="Read the value from a file.")]
 
 
 async def ls(here: CommandContext, path: ZnodePath = "/", as_json: AsJson = False) -> None:
@@ -449,14 +447,14 @@ async def create(
     path: ZnodePath,
     value: Value = None,
     file: ValueFile = None,
-    parents: Annotated[bool, typer.Option("--parents", "-p", help="Make the znodes above it, too.")] = False,
+    parents: Annotated[bool, typer.Option("--parents", "-p", help="Create missing parents.")] = False,
     sequence: Annotated[bool, typer.Option("--sequence", "-s", help="Append a sequence number to the name.")] = False,
     ephemeral: Annotated[bool, typer.Option("--ephemeral", "-e", help="Keep it until Ctrl-C or exit.")] = False,
     container: Annotated[
         bool, typer.Option("--container", "-c", help="Delete it when its last child is gone.")
     ] = False,
     ttl_ms: Annotated[
-        int | None, typer.Option("--ttl", metavar="MS", help="Delete it after this time without a change.")
+        int | None, typer.Option("--ttl", metavar="MS", help="Delete it after this long without a change.")
     ] = None,
 ) -> None:
     """Create a znode and print its path."""
@@ -478,7 +476,7 @@ async def create(
 async def delete(
     here: CommandContext,
     path: ZnodePath,
-    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Delete all znodes below it, too.")] = False,
+    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Also delete all descendants.")] = False,
     version: Version = -1,
 ) -> None:
     """Delete a znode."""
@@ -506,9 +504,9 @@ async def stat(here: CommandContext, path: ZnodePath, as_json: AsJson = False) -
 async def tree(
     here: CommandContext,
     path: ZnodePath = "/",
-    depth: Annotated[int | None, typer.Option(help="How many levels below it [default: all].", min=0)] = None,
-    data: Annotated[bool, typer.Option("--data", help="Print the values, too.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, a znode a line, with values.")] = False,
+    depth: Annotated[int | None, typer.Option(help="Maximum depth [default: unlimited].", min=0)] = None,
+    data: Annotated[bool, typer.Option("--data", help="Also print the values.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one znode per line, with values.")] = False,
 ) -> None:
     """Show a znode and its descendants."""
     paths = sorted(await walk(here.client, path, depth=depth), key=lambda each: each.split("/"))
@@ -561,9 +559,9 @@ async def acl(
     path: ZnodePath,
     entries: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[SCHEME:ID:PERMS]...", help="What replaces it, like world:anyone:r or auth::cdrwa."),
+        typer.Argument(metavar="[SCHEME:ID:PERMS]...", help="The new ACL, like world:anyone:r or auth::cdrwa."),
     ] = None,
-    version: Annotated[int, typer.Option("--version", help="Only if this is the ACL's version [default: any].")] = -1,
+    version: Annotated[int, typer.Option("--version", help="Require this ACL version [default: any].")] = -1,
     as_json: AsJson = False,
 ) -> None:
     """Show or change the ACL of a znode."""
