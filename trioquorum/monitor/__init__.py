@@ -1,1 +1,1 @@
-"""What the command line asks of running peers."""
+"""Clients for the four-letter words and admin ports of running peers, used by the command line."""

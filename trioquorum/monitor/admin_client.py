@@ -1,7 +1,7 @@
-"""HTTP requests to the admin ports of running peers: their load, a handover, and the past of znodes.
+"""HTTP client for the admin ports of running peers: load statistics, leadership transfer and znode history.
 
-Each request goes to several peers. The load is merged from all answers, a handover is tried until the leader is found,
-and a history comes from the first peer that answers.
+Each request involves several peers. Load statistics are merged from all responses, a transfer is tried until the leader
+is found, and history comes from the first peer that can provide it.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -21,7 +21,7 @@ from trioquorum.process.clocks import wall_clock_ms
 def _answer(
     url: str, path: str, proofs: str, patience_s: float, order: dict[str, object] | None = None
 ) -> Iterator[HTTPResponse]:
-    """What a port answers, while the block lasts. An ``order`` is sent by POST."""
+    """Send a request and yield the response. With a body it is a POST, otherwise a GET."""
     parts = urlsplit(url)
     connection = HTTPConnection(parts.hostname or "", parts.port, timeout=patience_s)
     headers = {"Authorization": proofs} if proofs else {}
@@ -38,7 +38,7 @@ def _answer(
 def _ask(
     url: str, path: str, proofs: str, patience_s: float, order: dict[str, object] | None = None
 ) -> tuple[int, dict[str, Any]]:
-    """The status and the object of a short answer; status 0 and why in ``error`` when there is none."""
+    """Return the status and JSON body of a short response, or status 0 and an ``error`` if the request failed."""
     try:
         with _answer(url, path, proofs, patience_s, order) as answer:
             return answer.status, _decode_answer(answer.read())
@@ -47,7 +47,7 @@ def _ask(
 
 
 def _decode_answer(body: bytes) -> dict[str, Any]:
-    """An answer's object; what is none, such as a refusal in plain text, is its ``error``."""
+    """Decode a JSON response. Any other body, such as a plain-text rejection, becomes the ``error`` field."""
     try:
         return msgspec.json.decode(body, type=dict[str, Any])
     except msgspec.DecodeError:
@@ -58,16 +58,17 @@ def _bearer(token: str) -> str:
     return f"Bearer {token}" if token else ""
 
 
-# The load of an ensemble, merged from the answers of its peers.
+# Load statistics, merged across peers.
 
 TOP_PATIENCE_S: Final = 10.0
 SHOWN: Final = 50
 
 
 class EnsembleLoad(msgspec.Struct, kw_only=True):
-    """The busiest ``clients``, each with its peer, ``paths`` by what all peers see of them, the ``slowest`` requests.
+    """The busiest ``clients`` (each with its peer), the busiest ``paths`` across all peers, and the ``slowest``
+    requests.
 
-    ``problems`` say which peers gave no answer, and why.
+    ``problems`` lists the peers that did not respond, with the reason.
     """
 
     requests_per_s: float
@@ -78,7 +79,7 @@ class EnsembleLoad(msgspec.Struct, kw_only=True):
 
 
 async def ask_who_is_busy(urls: Sequence[str], token: str, by: str = "requests") -> EnsembleLoad:
-    """Ask all admin ports at once. Clients are in the order of ``by``: requests, bytes or watches."""
+    """Fetch the load of all peers concurrently. Clients are sorted ``by`` requests, bytes or watches."""
     answers: dict[str, dict[str, Any]] = {}
 
     async def ask(url: str) -> None:
@@ -92,7 +93,7 @@ async def ask_who_is_busy(urls: Sequence[str], token: str, by: str = "requests")
 
 
 def merged(answers: Sequence[dict[str, Any]], by: str = "requests") -> EnsembleLoad:
-    """What these peers say, as of one."""
+    """Merge the ``/commands/top`` responses of several peers."""
     well = [answer for answer in answers if not answer.get("error")]
     key = "watches" if by == "watches" else f"{by}_per_s"
     clients = [{"peer": answer["peer"]} | client for answer in well for client in answer["clients"]]
@@ -112,16 +113,16 @@ def merged(answers: Sequence[dict[str, Any]], by: str = "requests") -> EnsembleL
     )
 
 
-# A handover.
+# Leadership transfer.
 
 ORDER_PATIENCE_S: Final = 30.0
 
 
 def hand_over(urls: Sequence[str], token: str, to: int | None) -> int:
-    """Ask the leader to transfer its leadership; returns the new leader.
+    """Ask the leader to transfer its leadership, and return the id of the new leader.
 
     Raises:
-        ConnectFailed: nobody could, and why.
+        ConnectFailed: no peer performed the transfer. The message has their reasons.
     """
     refusals = {}
     for url in urls:
@@ -133,22 +134,22 @@ def hand_over(urls: Sequence[str], token: str, to: int | None) -> int:
     raise ConnectFailed("; ".join(said) or "none of these peers leads")
 
 
-# Questions about the past of znodes, asked at admin ports.
+# History queries.
 #
-# Any peer knows all changes, but who a session was only the peers that its client was connected to. So one of them is
-# asked for the changes, and the others for the sessions that it does not know.
+# Every peer logs all changes, but only the peer that a client was connected to knows its address and identities. So one
+# peer is queried for the changes, and the others for the sessions that it does not know.
 
 PAST_PATIENCE_S: Final = 60.0
-"""Between two pieces of an answer: while it reads, a server sends an empty line now and then."""
+"""Read timeout. While it scans its logs, a server sends an empty line periodically as a keepalive."""
 
 ALL_S: Final = 2.0
-"""How long all peers together have for a short answer: one that hangs must not hold up the others."""
+"""Overall timeout for a short request to all peers, so that a hung peer does not delay the others."""
 
 REST_MS: Final = 30_000
-"""A peer that did not answer is skipped for this time."""
+"""How long a peer that did not respond is skipped."""
 
 SESSIONS_MAX: Final = 400
-"""Of one request: a URL has an end."""
+"""Maximum number of sessions per request, to bound the URL length."""
 
 WAITING_MAX: Final = 1000
 KNOWN_MAX: Final = 100_000
@@ -157,7 +158,7 @@ REFUSED: Final = range(400, 500)
 
 
 class _Clients:
-    """Who sessions were, as several peers know it. Changes wait in it until that is asked."""
+    """Adds client addresses and identities to changes. It buffers changes to look their sessions up in batches."""
 
     def __init__(self, urls: Sequence[str], proofs: str, on_object: Callable[[dict[str, Any]], object]) -> None:
         self._urls = urls
@@ -171,23 +172,23 @@ class _Clients:
         self.has_begun = False
 
     def urls_by_life(self) -> list[str]:
-        """The peers, first those that answer at once."""
+        """Return the peers' URLs, responsive peers first."""
         found = self._ask_all("/live")
         return sorted(self._urls, key=lambda url: url not in found)
 
     def add(self, said: dict[str, Any]) -> None:
-        """Hand over an object of an answer, or keep it for a moment."""
+        """Buffer one object of a response, and flush if the batch is full or the response is live."""
         self.has_begun = True
         session = said.get("session")
         if session and "client" not in said and session not in self._known:
             self._unknown.add(session)
         self._waiting.append(said)
-        self._live = self._live or "path" not in said  # What comes after the end is followed.
+        self._live = self._live or "path" not in said  # Objects after the trailer are live changes.
         if self._live or len(self._unknown) == SESSIONS_MAX or len(self._waiting) == WAITING_MAX:
             self.flush()
 
     def flush(self) -> None:
-        """Hand over what is kept."""
+        """Look up the unknown sessions, and deliver the buffered objects."""
         if self._unknown:
             query = urlencode({"sessions": ",".join(self._unknown)}, safe=",")
             if len(self._known) > KNOWN_MAX:
@@ -201,7 +202,7 @@ class _Clients:
             self._on_object(said | self._known.get(said.get("session") or "", {}))
 
     def _ask_all(self, path: str) -> dict[str, dict[str, Any]]:
-        """What those peers answer that do so in time."""
+        """Send a GET to all peers, and return the successful responses that arrive in time."""
         urls = [url for url in self._urls if self._resting.get(url, 0) <= wall_clock_ms()]
         found: dict[str, dict[str, Any]] = {}
 
@@ -229,13 +230,13 @@ def ask_peers(
     identity: str,
     on_object: Callable[[dict[str, Any]], object],
 ) -> None:
-    """Hand each object of the first peer's answer to ``on_object``; a peer that does not answer is skipped.
+    """Stream the response of the first responsive peer to ``on_object``.
 
     ``identity`` is like ``digest:name:password``, or empty.
 
     Raises:
-        ConfigError: the question is refused.
-        ConnectFailed: nobody answered, or not to the end.
+        ConfigError: the query was rejected.
+        ConnectFailed: no peer responded, or the response was truncated.
     """
     proofs = ", ".join(filter(None, (_bearer(token), identity.replace(":", " ", 1))))
     path = f"/commands/{command}?{urlencode(said)}"
@@ -249,7 +250,7 @@ def ask_peers(
             _ask_one(url, path, proofs, clients.add)
         except ConnectFailed as error:
             failures.append(str(error))
-            if clients.has_begun:  # Another one would begin from the start.
+            if clients.has_begun:  # Another peer would repeat what was already delivered.
                 clients.flush()
                 break
         else:

@@ -1,6 +1,6 @@
-"""Elections in words, from the events of one or all peers: who voted for whom, why a vote changed or did not count.
+"""Turns the election events of one or all peers into text: each vote, and why it changed or was ignored.
 
-Pure: events go in, lines of text come out.
+This module is pure: events go in, lines of text come out.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -12,14 +12,14 @@ from trioquorum import events as kinds
 from trioquorum.events import Event
 
 TOGETHER_MS: Final = 2000
-"""A peer that is LOOKING this soon after the others served holds the same election, unless it did; clocks differ."""
+"""A peer that enters LOOKING this soon after the others resumed serving is in the same election; clocks differ."""
 
 LATE_MS: Final = 3000
-"""A quorum that took longer waited for somebody."""
+"""An election that took longer than this was waiting for a peer."""
 
 UNTRUSTED_ZXID: Final = -1
 REPEATS_MIN: Final = 3
-"""This many equal lines of a peer, or more, are one line that says how often."""
+"""From this many identical consecutive lines on, the repetitions are collapsed."""
 
 _EXPLAINED: Final = (
     kinds.PeerStarted,
@@ -40,7 +40,7 @@ _EXPLAINED: Final = (
 
 
 class PeerEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """An event of ``peer``, by its own clock."""
+    """An event of ``peer``, timestamped by that peer's clock."""
 
     wall_ms: int
     peer: int
@@ -48,7 +48,7 @@ class PeerEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Election(msgspec.Struct, frozen=True, kw_only=True):
-    """What happened from when the first peer began to look until the last one of them served again, or now."""
+    """The events from the first peer entering LOOKING until the last of them serves again, or until now."""
 
     began_ms: int
     events: list[PeerEvent]
@@ -56,12 +56,12 @@ class Election(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def peers(self) -> list[int]:
-        """The peers that looked for a leader."""
+        """The ids of the peers that took part."""
         return sorted({it.peer for it in self.events if isinstance(it.event, kinds.RoundStarted)})
 
 
 def elections_of(events: Iterable[PeerEvent]) -> list[Election]:
-    """Every election in these events, the oldest first."""
+    """Group events into elections, oldest first."""
     relevant = sorted((it for it in events if isinstance(it.event, _EXPLAINED)), key=lambda it: it.wall_ms)
     found: list[Election] = []
     current: list[PeerEvent] = []
@@ -89,7 +89,7 @@ def elections_of(events: Iterable[PeerEvent]) -> list[Election]:
 
 
 def _close(found: list[Election], current: list[PeerEvent], *, over: bool) -> None:
-    """An election ends with the last peer that served; what came later belongs to none."""
+    """Append ``current`` to ``found`` as an election, without the events after the last peer resumed serving."""
     ends = [at for at, it in enumerate(current) if isinstance(it.event, kinds.Established | kinds.LearnerSynced)]
     if current:
         kept = current[: ends[-1] + 1] if over and ends else current
@@ -97,7 +97,7 @@ def _close(found: list[Election], current: list[PeerEvent], *, over: bool) -> No
 
 
 def explain(election: Election, names: Sequence[int] = ()) -> Iterator[str]:
-    """Lines about an election; ``names`` are peers that could not be asked."""
+    """Yield the lines that describe an election. ``names`` are the ids of unreachable peers."""
     yield summary(election)
     if names:
         yield f"  (unreachable: {_peers(names)})"
@@ -119,7 +119,7 @@ def explain(election: Election, names: Sequence[int] = ()) -> Iterator[str]:
 
 
 def summary(election: Election) -> str:
-    """One line: which peers looked, which one leads and why, by whose votes, how long it took."""
+    """Summarize an election in one line: participants, winner, reason, voters and duration."""
     elected = [it for it in election.events if isinstance(it.event, kinds.Elected)]
     serving = [it for it in election.events if isinstance(it.event, kinds.Established)]
     end = "" if election.over else "; not all of them serve yet"
@@ -150,7 +150,7 @@ def summary(election: Election) -> str:
 
 
 def _reason(election: Election, won: kinds.Elected) -> str:
-    """What the vote for the winner has over the best other one of its round; empty if that is not known."""
+    """Explain why the winning vote beat the runner-up of its round, or return an empty string if unknown."""
     candidates: dict[int, _Vote] = {}
     for it in election.events:
         event = it.event
@@ -165,7 +165,7 @@ def _reason(election: Election, won: kinds.Elected) -> str:
 
 
 def _awaited(election: Election, elected_ms: int, voters: Iterable[int]) -> int | None:
-    """Who of a quorum that took long began to look last, shortly before there was one."""
+    """Return the voter whose late arrival completed the quorum of a slow election, if there is one."""
     begins: dict[int, int] = {}
     for it in election.events:
         if isinstance(it.event, kinds.RoundStarted):
@@ -184,7 +184,7 @@ def _lasted(ms: int) -> str:
 
 
 def sentence(event: Event, mine: "kinds.RoundStarted | kinds.VoteChanged | None" = None) -> str:
-    """What an event says, empty for kinds of no election; ``mine`` is what its peer votes for at the time."""
+    """Describe an election event, or return an empty string for other events. ``mine`` is the peer's current vote."""
     match event:
         case kinds.PeerStarted():
             return f"starts, with {_zxid(event.last_zxid)} as its last transaction"
@@ -257,7 +257,7 @@ def _why_changed(event: kinds.VoteChanged, before: "kinds.RoundStarted | kinds.V
 
 
 def _advantage(one: "_Vote", other: "_Vote") -> str:
-    """Why one vote is better than the other: by epoch, then history, then id; empty if it is not."""
+    """Explain why ``one`` beats ``other`` (by epoch, then zxid, then id), or return an empty string if it does not."""
     if one.peer_epoch != other.peer_epoch:
         return f"epoch {one.peer_epoch} is after {other.peer_epoch}" if one.peer_epoch > other.peer_epoch else ""
     if one.zxid != other.zxid:

@@ -1,4 +1,4 @@
-"""Reads the feed of one peer or of several, for ``trioquorum explain``, ``watch`` and ``tasks``."""
+"""Client for the event stream (``/feed``) of an admin port, used by ``explain``, ``watch`` and ``tasks``."""
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -35,17 +35,17 @@ HTTP_PORT: Final = 80
 
 
 class FeedReader:
-    """An open feed of one peer."""
+    """An open connection to one peer's event stream."""
 
     def __init__(self, connection: WebSocketConnection, url: str) -> None:
         self.url = url
         self._connection = connection
 
     async def ask(self, question: AnyAsk) -> None:
-        """Send a question.
+        """Send a request.
 
         Raises:
-            LinkClosed: the feed is gone.
+            LinkClosed: the connection is closed.
         """
         try:
             await self._connection.send_message(encode(question))
@@ -53,11 +53,11 @@ class FeedReader:
             raise LinkClosed(f"{self.url}: {_why(ended)}") from None
 
     async def receive(self) -> list[AnyFrame]:
-        """The next frames, perhaps none: kinds that this version does not know are left out.
+        """Receive the next batch of frames. Unknown frame types are dropped, so the batch may be empty.
 
         Raises:
-            LinkClosed: the feed is gone.
-            PeerProtocolError: the answer is not a feed.
+            LinkClosed: the connection is closed.
+            PeerProtocolError: the message cannot be decoded.
         """
         try:
             message = await self._connection.get_message()
@@ -69,12 +69,12 @@ class FeedReader:
             raise PeerProtocolError(f"{self.url}: the answer is not a feed") from None
 
     async def history(self, since_seq: int = 0) -> tuple[list[EventFrame], list[Sample]]:
-        """Events and samples that are kept; other frames that come meanwhile are left out.
+        """Fetch the events and samples that the peer retains. Live frames received meanwhile are dropped.
 
         Raises:
-            LinkClosed: the feed is gone.
-            PeerProtocolError: the answer is not a feed.
-            trio.TooSlowError: it did not come within ``HISTORY_S``.
+            LinkClosed: the connection is closed.
+            PeerProtocolError: a message cannot be decoded.
+            trio.TooSlowError: the response took longer than ``HISTORY_S``.
         """
         await self.ask(AskHistory(since_seq=since_seq))
         kept: list[AnyFrame | None] = []
@@ -92,10 +92,10 @@ class FeedReader:
 
 @asynccontextmanager
 async def open_feed(url: str, token: str = "") -> AsyncIterator[FeedReader]:
-    """The feed of the peer whose admin port is at ``url``, ``http://host:port``.
+    """Connect to the event stream of the admin port at ``url`` (``http://host:port``).
 
     Raises:
-        ConnectFailed: nothing answers there, or it rejects us.
+        ConnectFailed: the port is unreachable or rejects the connection.
     """
     stream = await _dial(url)
     failure: Exception | None = None
@@ -108,10 +108,10 @@ async def open_feed(url: str, token: str = "") -> AsyncIterator[FeedReader]:
                 finally:
                     with trio.move_on_after(GOODBYE_S, shield=True):
                         await connection.aclose()
-            except Exception as error:  # noqa: BLE001  # Raised again below, as itself and not in a group.
+            except Exception as error:  # noqa: BLE001  # Re-raised below, outside of an exception group.
                 failure = error
             nursery.cancel_scope.cancel(reason="the feed is not wanted any more")
-    except* ConnectionRejected as refusals:  # Raised by the task that reads.
+    except* ConnectionRejected as refusals:  # Raised by the WebSocket's reader task.
         failure = ConnectFailed(f"{url}: refused with status {_status(refusals)}")
     finally:
         await trio.aclose_forcefully(stream)
@@ -155,17 +155,17 @@ def _why(ended: ConnectionClosed) -> str:
     return "the feed ended" if reason is None else f"the feed ended ({reason.name.lower()} {reason.reason or ''})"
 
 
-# What several peers' feeds say, together: for commands that look at a whole ensemble.
+# Reading the event streams of a whole ensemble.
 
 REDIAL_S: Final = 0.5
-"""Pause before a feed that ended is opened again."""
+"""Delay before reconnecting."""
 
 ASK_S: Final = 10.0
-"""For one peer's history."""
+"""Timeout for fetching one peer's events or task tree."""
 
 
 class PeerHistory(msgspec.Struct, kw_only=True):
-    """The history of one peer, or why there is none. ``peer`` is -1 without an answer."""
+    """The retained events of one peer, or the ``problem`` that prevented fetching them (``peer`` is then -1)."""
 
     url: str
     peer: int = -1
@@ -174,7 +174,7 @@ class PeerHistory(msgspec.Struct, kw_only=True):
 
 
 async def histories(urls: Sequence[str], token: str) -> list[PeerHistory]:
-    """Ask all of them at once for the events they keep."""
+    """Fetch the retained events of all peers concurrently."""
     found = [PeerHistory(url=url) for url in urls]
     async with trio.open_nursery() as nursery:
         for history in found:
@@ -207,7 +207,7 @@ async def _snapshot(feed: FeedReader) -> Snapshot:
 
 
 async def follow(url: str, token: str, on_frame: Callable[[str, AnyFrame | str], object]) -> None:
-    """Hand every frame of a peer to ``on_frame``, or why there are none now, until cancelled."""
+    """Pass every frame of a peer, or the connection error, to ``on_frame``. Reconnect until cancelled."""
     while True:
         try:
             async with open_feed(url, token) as feed:
@@ -220,7 +220,7 @@ async def follow(url: str, token: str, on_frame: Callable[[str, AnyFrame | str],
 
 
 async def tasks_of(url: str, token: str) -> TaskInfo | str:
-    """The nursery tree of a peer, or why it is not known."""
+    """Return the task tree of a peer, or an error message."""
     try:
         with trio.fail_after(ASK_S):
             async with open_feed(url, token) as feed:

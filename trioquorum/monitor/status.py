@@ -1,4 +1,4 @@
-"""The state of an ensemble, as its peers tell it by four-letter words (config §5)."""
+"""Determines the state of an ensemble from its peers' four-letter words (config §5)."""
 
 import ssl
 from collections import Counter
@@ -21,7 +21,7 @@ ANSWER_BYTES_MAX = 1 << 20
 _WORDS = ("srvr", "mntr", "conf")
 
 HANGING_FLUSH_MS: Final = 2000
-"""A flush that lasts longer is a problem of its peer."""
+"""A log flush that takes longer than this is reported as a problem."""
 
 _LOOKING: Final = "looks for a leader"
 
@@ -29,24 +29,25 @@ _LED: Final = ("follower", "observer")
 """Roles of peers that have a leader."""
 
 _MAY_LEAD: Final = ("not serving", "unknown")
-"""What a leader seems to be that serves no clients, or cannot be asked."""
+"""Roles reported for a leader that serves no clients or cannot be queried."""
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
-    """A peer to ask. Without ``client`` the peer cannot be asked; ``id`` is unknown for a bare host."""
+    """A peer to query. ``client`` is None if it has no client port; ``id`` is None for a bare host name."""
 
     client: Address | None
     id: int | None = None
 
 
 class PeerStatus(msgspec.Struct, kw_only=True):
-    """What one peer said. ``role`` is what it calls itself, ``not serving``, ``unreachable`` or ``unknown``;
-    ``unlisted`` is a learner that only its leader tells of.
+    """The status of one peer.
 
-    ``lag`` counts the transactions the peer is behind the leader, at least, when it is still in an older epoch.
-    ``member`` is what the configuration in force makes it: ``participant``, ``observer``, ``no``, or unknown.
-    ``runs`` is its program with its version, ``ZooKeeper 3.9.6`` for one of Apache's servers.
-    ``synced_followers`` are the voters that follow a leader and hold the whole history, by its own count.
+    ``role`` is the mode that the peer reports, or ``not serving``, ``unreachable`` or ``unknown``. ``unlisted`` is a
+    learner that only its leader reports.
+    ``lag`` is the number of transactions behind the leader; a lower bound if the peer is in an older epoch.
+    ``member`` is its role in the current configuration: ``participant``, ``observer``, ``no``, or None if unknown.
+    ``runs`` is the server software and version, such as ``ZooKeeper 3.9.6``.
+    ``synced_followers`` is the number of voters that a leader counts as in sync.
     """
 
     id: int | None
@@ -63,14 +64,14 @@ class PeerStatus(msgspec.Struct, kw_only=True):
 
 
 class EnsembleStatus(msgspec.Struct, kw_only=True):
-    """All peers, in the order they were named, and whether enough of them serve."""
+    """The status of all peers, in the order given, and whether a quorum is serving."""
 
     quorum: bool
     peers: list[PeerStatus]
 
 
 class _Links(msgspec.Struct, frozen=True, kw_only=True):
-    """What a peer found when it last tried its links. One that ``stands_still`` cannot time them."""
+    """The result of a peer's last link probes. A peer that is stalling cannot measure round-trip times."""
 
     unreached: set[int]
     slow: set[int]
@@ -79,20 +80,20 @@ class _Links(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def targets_of(peers: Iterable[PeerSpec]) -> list[Target]:
-    """What to ask about the ensemble of a ``peers.toml``."""
+    """Return the targets to query for the peers of a ``peers.toml``."""
     found = [Target(client=reachable(spec.client, spec.secure_client, spec.quorum), id=spec.id) for spec in peers]
     shared = _shared(found)
     return [each for each in found if each.client not in shared] + [Target(client=client, id=None) for client in shared]
 
 
 def _shared(targets: Iterable[Target]) -> list[Address]:
-    """Addresses of several members: on loopback, each with a proxy in front. Who answers there is on this machine."""
+    """Return client addresses that several members share: loopback behind a proxy, which reaches only the local one."""
     counts = Counter(each.client for each in targets if each.client is not None)
     return [client for client, count in counts.items() if count > 1]
 
 
 def reachable(client: Address | None, secure: Address | None, quorum: Address) -> Address | None:
-    """Where a peer can be asked: at its plain client port, else by TLS; a wildcard is the host of its quorum port."""
+    """Return a peer's plain client address, or else its TLS address. A wildcard host becomes the quorum host."""
     found = next((each for each in (client, secure) if each is not None and each.scheme in ("tcp", "tls")), None)
     if found is not None and found.host in WILDCARD_HOSTS:
         return msgspec.structs.replace(found, host=quorum.host)
@@ -104,12 +105,12 @@ async def ensemble_status(
     ensemble: QuorumConfig | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> EnsembleStatus:
-    """Ask all at once, then those that only the ensemble's own configuration names; each within ``ASK_TIMEOUT_S``.
+    """Query all targets concurrently, then any further members in the live configuration. Each has a timeout.
 
-    ``tls`` is for those without a plain client port; without it any certificate of theirs will do.
+    ``tls`` is used for peers without a plain client port; without it their certificates are not verified.
 
-    That configuration says what a quorum is, if all its members could be asked; else ``ensemble`` does, and without
-    it a majority of those asked that are not observers.
+    The live configuration defines the quorum if all its members could be queried. Otherwise ``ensemble`` does, and
+    without that a quorum is a majority of the queried peers that are not observers.
     """
     peers, configs, unlisted, links = await _ask_all(targets, tls)
     live = max(configs, key=lambda config: config.version, default=None)
@@ -126,7 +127,7 @@ async def ensemble_status(
         if live.members.keys() <= {peer.id for peer in peers}:
             ensemble = live
     if ensemble is not None and not ensemble.members.keys() <= {peer.id for peer in peers}:
-        ensemble = None  # Some can be asked on their own machines alone.
+        ensemble = None  # Some members are reachable only from their own machines.
     _judge(peers)
     _name_links(peers, links)
     quorum = _has_quorum(peers, ensemble)
@@ -137,7 +138,7 @@ async def ensemble_status(
 
 
 async def membership_of(targets: Sequence[Target]) -> QuorumConfig | None:
-    """The newest configuration that any of them serves in; ``None`` when none tells."""
+    """Return the newest configuration that any target reports, or ``None``."""
     _, configs, _, _ = await _ask_all(targets)
     return max(configs, key=lambda config: config.version, default=None)
 
@@ -145,8 +146,7 @@ async def membership_of(targets: Sequence[Target]) -> QuorumConfig | None:
 async def _ask_all(
     targets: Sequence[Target], tls: ssl.SSLContext | None = None
 ) -> tuple[list[PeerStatus], list[QuorumConfig], set[int], dict[int, _Links]]:
-    """What each says of itself, the configurations of those that serve in an ensemble, learners that none has, and
-    how the links of each are."""
+    """Query the targets. Return their statuses, their configurations, the unlisted learners and the link probes."""
     answers: dict[tuple[int, str], str | None] = {}
 
     async def ask_one(index: int, address: Address, word: str) -> None:
@@ -173,7 +173,7 @@ async def _ask_all(
 
 
 def _configuration(conf: str) -> tuple[int | None, QuorumConfig | None]:
-    """What ``conf`` says a peer's number is, and its ensemble, unless it is a standalone server or does not tell."""
+    """Parse the server id and membership from ``conf`` output. Both are None if it has no membership."""
     settings, membership, text = conf.partition("membership: ")
     if not membership:
         return None, None
@@ -185,7 +185,7 @@ def _configuration(conf: str) -> tuple[int | None, QuorumConfig | None]:
 
 
 def _ids(conf: str, name: str) -> set[int]:
-    """Peers that ``conf`` lists: ``unlistedLearners`` of a leader, which its configuration does not have, or others."""
+    """Parse a list of server ids, such as ``unlistedLearners``, from ``conf`` output."""
     lists = [line.partition("=")[2] for line in conf.splitlines() if line.startswith(f"{name}=")]
     return {int(sid) for each in lists for sid in each.split(",") if sid.isdecimal()}
 
@@ -200,7 +200,7 @@ def _links(conf: str, numbers: Mapping[str, int]) -> _Links:
 
 
 def _name_links(peers: Sequence[PeerStatus], links: Mapping[int, _Links]) -> None:
-    """Add the links that are cut or slow. A peer that is down, or stands still, has a row that says so."""
+    """Add broken and slow links to the peers' problems, except links to peers that are down or stalling."""
     steady = {sid: each for sid, each in links.items() if not each.stands_still}
     serving = {peer.id for peer in peers if peer.role in ("leader", "follower")} & steady.keys()
     for peer in peers:
@@ -221,7 +221,7 @@ def _listed(ids: Iterable[int]) -> str:
 
 
 def _members(config: QuorumConfig) -> list[Target]:
-    """Members whose client address the configuration tells, and no other member has."""
+    """Return the members that have their own client address in ``config``."""
     found = []
     for sid, member in sorted(config.members.items()):
         client, secure = (
@@ -234,7 +234,7 @@ def _members(config: QuorumConfig) -> list[Target]:
 
 
 def _identify(peers: Iterable[PeerStatus], members: Iterable[Target]) -> None:
-    """A peer that does not serve does not tell its id; the configuration has it at the same address."""
+    """Fill in missing ids by client address, because a peer that is not serving does not report its id."""
     ids = {str(member.client): member.id for member in members}
     for peer in peers:
         if peer.id is None:
@@ -251,7 +251,7 @@ def _membership_of(peer: PeerStatus, config: QuorumConfig) -> str | None:
 async def four_letter_answer(
     address: Address, word: str, timeout_s: float = ASK_TIMEOUT_S, tls: ssl.SSLContext | None = None
 ) -> str | None:
-    """The answer to one four-letter word, ``None`` when there was none in time."""
+    """Send a four-letter word and return the response, or ``None`` on failure or timeout."""
     if address.scheme == "tls":
         tls = tls or unverified_tls_context()
     return await four_letter_word(
@@ -260,7 +260,7 @@ async def four_letter_answer(
 
 
 def _status(target: Target, srvr: str | None, mntr: str | None) -> PeerStatus:
-    """One peer's row from its two answers."""
+    """Build a peer's status from its ``srvr`` and ``mntr`` output."""
     status = PeerStatus(id=target.id, address="-" if target.client is None else str(target.client), role="unknown")
     if target.client is None:
         status.problem = "no client port to ask at"
@@ -284,7 +284,7 @@ def _status(target: Target, srvr: str | None, mntr: str | None) -> PeerStatus:
 
 
 def _sick_parts(numbers: Mapping[str, int]) -> str | None:
-    """What ``mntr`` shows to be wrong with a peer's own machine."""
+    """Describe the local problems (disk, stalls) that a peer's ``mntr`` output shows."""
     found = []
     if numbers.get("disk_nearly_full"):
         found.append("its disk is nearly full")
@@ -303,13 +303,13 @@ def _zxid(status: PeerStatus) -> int | None:
 
 
 def _newest_leader(peers: Iterable[PeerStatus]) -> PeerStatus | None:
-    """An older one has not noticed yet that the others left it."""
+    """Return the leader with the highest zxid. An older leader may not have noticed yet that it was deposed."""
     leaders = [peer for peer in peers if peer.role == "leader"]
     return max(leaders, key=lambda peer: _zxid(peer) or 0, default=None)
 
 
 def _judge(peers: Sequence[PeerStatus]) -> None:
-    """Fill in the lag, and what only shows when peers are compared."""
+    """Fill in each peer's lag, and the problems that only a comparison of peers reveals."""
     leader = _newest_leader(peers)
     if leader is None:
         if any(peer.role in _LED for peer in peers):
@@ -329,11 +329,11 @@ def _judge(peers: Sequence[PeerStatus]) -> None:
 
 
 def _has_quorum(peers: Sequence[PeerStatus], ensemble: QuorumConfig | None) -> bool:
-    """Whether a leader and a quorum with it serve, or one server alone.
+    """Return whether a leader and a quorum are serving, or a standalone server is.
 
-    No single word is enough where all can be asked: a leader may not have noticed yet that the others left, nor a
-    follower that its leader hangs. Who follows or observes shows that somebody leads; if nobody says so, that is one
-    that was not asked, or that takes no clients (``leaderServes=no``) and looks like a peer without a leader.
+    One peer's view is not enough: a leader may not have noticed that its followers left, nor a follower that its leader
+    hangs. A follower or observer implies a leader. If no peer reports that role, the leader either was not queried, or
+    takes no clients (``leaderServes=no``) and looks like a peer that is not serving.
     """
     if [peer.role for peer in peers] == ["standalone"]:
         return True
@@ -347,6 +347,6 @@ def _has_quorum(peers: Sequence[PeerStatus], ensemble: QuorumConfig | None) -> b
         return not voters or len(followers) + bool(leading) > voters // 2
     synced = None if leader is None else leader.synced_followers
     if synced is not None and not ensemble.hierarchical and synced < len(ensemble.voters) // 2:
-        return False  # Some of the followers are those of an older leader.
+        return False  # Some of the followers still follow an older leader.
     ids = {peer.id for peer in followers if peer.id is not None}
     return any(peer.id is not None and ensemble.contains_quorum(ids | {peer.id}) for peer in leading)

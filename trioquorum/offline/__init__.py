@@ -1,1 +1,1 @@
-"""Looking at the files of a server that need not run: logs and snapshots as text, checked, compared and cut."""
+"""Tools that read a data directory without a server: dump, verify, compare, truncate and replay its files."""

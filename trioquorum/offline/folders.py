@@ -1,7 +1,7 @@
-"""Read-only access to a data directory, without its lock: a server may be running there.
+"""Read-only access to a data directory. It takes no lock, so a server may be running there.
 
-``Folder`` is the reading part of a ``Disk``. ``Overlay`` is a whole ``Disk`` that keeps its changes in memory, so that
-the server's own code can load a directory without touching it.
+``Folder`` implements the read methods of ``Disk``. ``Overlay`` is a complete ``Disk`` that keeps its writes in memory,
+so that the server's own recovery code can load a directory without modifying it.
 """
 
 from collections.abc import AsyncGenerator
@@ -17,12 +17,12 @@ from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, zxid_of
 
 
 def files_in(data_dir: Path) -> Path:
-    """Where the files are: a data directory may be named with or without ``version-2``."""
+    """Return the directory that holds the data files. ``data_dir`` may be given with or without ``version-2``."""
     return data_dir / DATA_FOLDER if (data_dir / DATA_FOLDER).is_dir() else data_dir
 
 
 def existing(data_dir: Path) -> Path:
-    """The same.
+    """Return the directory that holds the data files, which must exist.
 
     Raises:
         StorageError: there is no such directory.
@@ -34,23 +34,23 @@ def existing(data_dir: Path) -> Path:
 
 
 class Folder:
-    """The reading part of ``storage.disk.Disk``. Reads are plain calls: no other task waits in this process."""
+    """The read methods of ``storage.disk.Disk``. They block, which is harmless in a command-line process."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     async def list(self) -> list[str]:
-        """Every file, sorted by name."""
+        """Return the names of all files, sorted."""
         await trio.lowlevel.checkpoint()
         return sorted(file.name for file in self.path.iterdir())
 
     async def size(self, name: str) -> int:
-        """Length in bytes."""
+        """Return the size of a file in bytes."""
         await trio.lowlevel.checkpoint()
         return (self.path / name).stat().st_size
 
     async def read_at(self, name: str, at: int, size: int) -> bytes:
-        """``size`` bytes from offset ``at``, fewer only at the end of the file."""
+        """Read ``size`` bytes at offset ``at``, or fewer at the end of the file."""
         await trio.lowlevel.checkpoint()
         with (self.path / name).open("rb", buffering=0) as file:
             file.seek(at)
@@ -58,10 +58,10 @@ class Folder:
 
 
 class Overlay(Folder):
-    """A ``storage.disk.Disk`` over a folder that may be another server's, running or not. Nothing is appended to it.
+    """A copy-on-write ``storage.disk.Disk`` over a directory that a server may be using. Appends are not supported.
 
-    ``cut`` and ``removed`` are the files that a server would have cut to a size, or removed. Every file read counts
-    with its size from when it was first asked for, so one that grows meanwhile is not seen growing.
+    ``cut`` and ``removed`` record the files that a server would have truncated or removed. Each file's size is fixed at
+    its first access, so a file that grows concurrently appears unchanged.
     """
 
     def __init__(self, path: Path) -> None:
@@ -72,17 +72,17 @@ class Overlay(Folder):
         self._sizes: dict[str, int] = {}
 
     async def make_durable(self, appended: str, doubtful_bytes: int) -> None:
-        """Nothing builds on it."""
+        """Do nothing: an overlay is never persisted."""
         del appended, doubtful_bytes
         await trio.lowlevel.checkpoint()
 
     async def list(self) -> list[str]:
-        """Every file, sorted by name."""
+        """Return the names of all files, sorted."""
         below = set(await super().list()) - {LOCK_FILE}
         return sorted((below - self.removed) | self._written.keys())
 
     async def size(self, name: str) -> int:
-        """Length in bytes."""
+        """Return the size of a file in bytes."""
         await trio.lowlevel.checkpoint()
         if name in self._written:
             return len(self._written[name])
@@ -94,11 +94,11 @@ class Overlay(Folder):
         return min(self._sizes[name], self.cut.get(name, self._sizes[name]))
 
     async def read(self, name: str) -> bytes:
-        """All of a small file."""
+        """Read a small file completely."""
         return await self.read_at(name, 0, await self.size(name))
 
     async def read_at(self, name: str, at: int, size: int) -> bytes:
-        """``size`` bytes from offset ``at``, fewer only at the end of the file."""
+        """Read ``size`` bytes at offset ``at``, or fewer at the end of the file."""
         size = max(0, min(size, await self.size(name) - at))
         if name in self._written:
             return self._written[name][at : at + size]
@@ -111,55 +111,55 @@ class Overlay(Folder):
         return StorageError(f"{self.path / name} cannot be read: {error.strerror}")
 
     async def write_atomic(self, name: str, data: bytes) -> None:
-        """Put a file in place, in memory."""
+        """Create or replace a file, in memory."""
         await trio.lowlevel.checkpoint()
         self._written[name] = data
 
     @asynccontextmanager
     async def stream_atomic(self, name: str) -> AsyncGenerator[AtomicFile, None]:
-        """The same in chunks."""
+        """Create or replace a file from chunks, in memory."""
         chunks = _Chunks()
         yield chunks
         await self.write_atomic(name, b"".join(chunks.parts))
 
     async def create(self, name: str) -> AppendFile:
-        """Refuse: loading appends nothing."""
+        """Raise ``DiskFailed``: loading a database never creates a log."""
         await trio.lowlevel.checkpoint()
         raise DiskFailed(f"{self.path / name} is opened read-only")
 
     async def open_append(self, name: str, at: int) -> AppendFile:
-        """Refuse, as ``create``."""
+        """Raise ``DiskFailed``: loading a database never appends to a log."""
         del at
         return await self.create(name)
 
     async def truncate(self, name: str, size: int) -> None:
-        """Note that a file would be cut, and show it so."""
+        """Record the truncation, and report the shorter size from now on."""
         if size < await self.size(name):
             self.cut[name] = size
 
     async def remove(self, name: str) -> None:
-        """Note that a file would go, and hide it."""
+        """Record the removal, and hide the file from now on."""
         await trio.lowlevel.checkpoint()
         self.removed.add(name)
         self._written.pop(name, None)
 
     async def free_bytes(self) -> int:
-        """Nothing is written, so there is always room for it."""
+        """Report unlimited free space, since nothing is written."""
         await trio.lowlevel.checkpoint()
         return 1 << 62
 
     def used_bytes(self) -> int:
-        """What all files take."""
+        """Return the total size of all files."""
         return sum(file.stat().st_size for file in self.path.iterdir() if file.is_file())
 
 
 def files_of(paths: list[Path], prefix: str) -> list[Path]:
-    """The files that ``paths`` name, oldest first: files themselves, or all of one kind in a data directory.
+    """Expand ``paths`` to files: a file stands for itself, a data directory for its files of one kind, oldest first.
 
-    ``prefix`` is ``storage.snapshots.LOG`` or ``SNAPSHOT``. A data directory may be given without ``version-2``.
+    ``prefix`` is ``LOG`` or ``SNAPSHOT``. A data directory may be given without ``version-2``.
 
     Raises:
-        StorageError: there is no such file, or a directory without one.
+        StorageError: a path does not exist, or a directory has no file of that kind.
     """
     found: list[Path] = []
     for path in paths:

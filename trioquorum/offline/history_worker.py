@@ -1,10 +1,10 @@
 """The worker process that reads logs on behalf of a server: ``python -m trioquorum.offline.history_worker``.
 
-Standard input has an ``Errand`` as JSON on the first line. The answer comes on standard output, a line for each object:
-the path that it is about, a tab, then the object as JSON. So the server can leave out lines without a look into them.
-An object without a path ends the answer, or has the ``error`` that did.
+The first line of standard input is the job, as JSON. Each line of standard output is a znode path, a tab and a JSON
+object, so that the server can filter lines without parsing them. An object without a path ends the response or carries
+an ``error``.
 
-For a caller that follows the changes, each further line of input is the last transaction that is committed by then.
+When following changes, each further input line is the latest committed zxid.
 """
 
 import os
@@ -24,14 +24,14 @@ from trioquorum.offline.replay import Files
 from trioquorum.process.printable import json_line
 
 NICENESS: Final = 10
-"""The server goes first where there are too few cores."""
+"""Gives the server priority when cores are scarce."""
 
 WRITTEN_S: Final = 0.1
-"""After this time the address of a client is in the file, on whichever peer, if it changed something at once."""
+"""Time for a peer to record a new client's address, in case the client wrote right after connecting."""
 
 
 class Errand(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """A question, where the files are, and what time it is."""
+    """The worker's input: the query, the locations of the files, and the current time."""
 
     question: Question
     data_dir: str
@@ -43,7 +43,7 @@ class Errand(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 def main() -> None:
-    """Answer one question."""
+    """Run one query."""
     with suppress(OSError):
         os.nice(NICENESS)
     errand = msgspec.json.decode(sys.stdin.buffer.readline(), type=Errand)
@@ -61,7 +61,7 @@ def main() -> None:
         more = partial(_next_committed, clients) if errand.follow else None
         trio.run(partial(answer, files, errand.question, errand.now_ms, write_with_client, more))
     except BrokenPipeError:
-        os._exit(0)  # Nobody reads any more.
+        os._exit(0)  # The server closed the pipe.
     except (ConfigError, StorageError, OSError) as error:
         _write({"error": str(error), "asked_wrongly": isinstance(error, ConfigError)})
     sys.stdout.flush()
@@ -75,7 +75,7 @@ async def _next_committed(clients: KnownClients) -> int:
     sys.stdout.flush()
     line = await trio.to_thread.run_sync(sys.stdin.buffer.readline, abandon_on_cancel=True)
     if not line:
-        os._exit(0)  # The server has gone, or its caller.
+        os._exit(0)  # The server exited, or its client disconnected.
     await trio.sleep(WRITTEN_S)
     clients.read_on()
     return int(line)

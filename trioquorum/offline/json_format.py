@@ -1,4 +1,4 @@
-"""Transactions and znodes as JSON objects, for people and programs."""
+"""JSON representations of transactions and znodes."""
 
 from typing import Any
 
@@ -12,12 +12,12 @@ Json = dict[str, Any]
 
 
 def is_same_session(one: int, other: int) -> bool:
-    """Whether two ids are equal in 64 bits: people write them without a sign."""
+    """Compare two session ids modulo 2**64, because users write them unsigned."""
     return (one - other) % (1 << 64) == 0
 
 
 def describe_txn(txn: Txn) -> Json:
-    """Header and content of a transaction. Data is ``data`` when it is text, else ``data_hex``."""
+    """Return the header and body of a transaction as JSON. Text is in ``data``, binary data in ``data_hex``."""
     header = txn.header
     said: Json = {
         "zxid": hexadecimal(header.zxid),
@@ -33,7 +33,7 @@ def describe_txn(txn: Txn) -> Json:
 
 
 def paths_of(txn: Txn) -> list[str]:
-    """Every path that a transaction names."""
+    """Return every path that a transaction touches."""
     return list(_paths(txn.record))
 
 
@@ -51,7 +51,7 @@ def _paths(record: Record) -> list[str]:
 
 
 def name_of(kind: int) -> str:
-    """The type of a transaction, in a word."""
+    """Return the name of a transaction type."""
     return Op(kind).name.lower() if kind in set(Op) else str(kind)
 
 
@@ -77,7 +77,7 @@ def _describe(record: Record) -> Json:
 
 
 def describe_data(data: bytes | None) -> Json:
-    """``{"data": text}``, or ``data_hex`` for what is no printable text; null stays null."""
+    """Return ``{"data": text}`` for printable text or null, and ``{"data_hex": ...}`` for other data."""
     if data is None:
         return {"data": None}
     try:
@@ -89,7 +89,7 @@ def describe_data(data: bytes | None) -> Json:
 
 
 def describe_acl(acl: "list[Acl] | tuple[Acl, ...] | None") -> list[str] | None:
-    """``scheme:id:perms`` an entry, perms in the letters of zkCli."""
+    """Format each ACL entry as ``scheme:id:perms``, with zkCli's permission letters."""
     if acl is None:
         return None
     letters = [(1, "r"), (2, "w"), (4, "c"), (8, "d"), (16, "a")]
@@ -99,7 +99,7 @@ def describe_acl(acl: "list[Acl] | tuple[Acl, ...] | None") -> list[str] | None:
 
 
 def describe_node(path: str, node: Node, acl: tuple[Acl, ...] | None) -> Json:
-    """One znode with its stat as clients see it. ``acl`` is null where it is not known."""
+    """Return a znode and its stat as JSON. ``acl`` is null if it is unknown."""
     names = ("czxid", "mzxid", "ctime_ms", "mtime_ms", "version", "cversion", "aversion", "owner")
     stat = STAT.unpack(node.stat)
     said: Json = {"path": path} | describe_data(node.data) | dict(zip(names, stat[:8], strict=True))

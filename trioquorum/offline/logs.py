@@ -1,4 +1,4 @@
-"""Log files without a server: verify, purge, truncate and dump them."""
+"""Verify, purge, truncate and dump transaction logs without a server (ZooKeeper's TxnLogToolkit and PurgeTxnLog)."""
 
 import shutil
 from collections.abc import Callable, Sequence
@@ -23,7 +23,7 @@ from trioquorum.wire.txn import Txn, decode_txn
 
 
 class Place(msgspec.Struct, frozen=True):
-    """A record: its file, its offset there, its zxid and its payload."""
+    """A log record with its file and offset."""
 
     file: Path
     at: int
@@ -32,7 +32,7 @@ class Place(msgspec.Struct, frozen=True):
 
 
 class FileReport(msgspec.Struct, kw_only=True):
-    """What one log file holds. ``problem`` is empty when it is all right; a torn end is no problem of the last file."""
+    """The result of verifying one log file. ``problem`` is empty if it is valid; the last file may end torn."""
 
     file: str
     records: int = 0
@@ -45,7 +45,7 @@ class FileReport(msgspec.Struct, kw_only=True):
 
 
 class Records:
-    """The records of one file, some at a time, in order."""
+    """Reads the records of one log file in batches."""
 
     def __init__(self, file: Path) -> None:
         self.reader = FileReader(Folder(file.parent), file.name)  # type: ignore[arg-type]  # it reads only
@@ -53,10 +53,10 @@ class Records:
         self._at = len(HEADER)
 
     async def next_places(self) -> list[Place]:
-        """The next ones; none at the end.
+        """Return the next records, or an empty list at the end of the file.
 
         Raises:
-            CorruptLog: damage; names file, offset and zxid.
+            CorruptLog: the file is corrupt. The message has the file, offset and zxid.
         """
         places = []
         for zxid, payload in await self.reader.next_batch():
@@ -66,9 +66,9 @@ class Records:
 
 
 async def verify(files: Sequence[Path], read: Callable[[int], object] = lambda _: None) -> list[FileReport]:
-    """Check every record of ``files``, oldest file first: checksums, content, the order and holes between zxids.
+    """Verify every record of ``files``, oldest file first: checksums, encoding, zxid order and gaps.
 
-    ``read`` is called with the number of bytes done.
+    ``read`` is called with the number of bytes processed.
     """
     reports = []
     last = 0
@@ -86,7 +86,7 @@ async def _verify(file: Path, last: int, earlier: Sequence[Path], *, is_last: bo
     report = FileReport(file=file.name, bytes_total=file.stat().st_size)
     folder = Folder(file.parent)
     if is_last and await TxnLog(folder, Events())._never_begun(file.name):  # type: ignore[arg-type]  # it reads only
-        return report  # A server that starts removes it.
+        return report  # A server removes such a file at startup.
     reader = FileReader(folder, file.name)  # type: ignore[arg-type]  # it reads only
     try:
         while batch := await reader.next_batch():
@@ -111,9 +111,10 @@ async def _verify(file: Path, last: int, earlier: Sequence[Path], *, is_last: bo
 
 
 def _missing(file: Path, last: int, before: int, first: int, earlier: Sequence[Path]) -> str:
-    """What is wrong in front of ``first``, the first record of a file that follows ``before``, as its header says.
+    """Describe the gap before a log file, or return an empty string if there is none.
 
-    ``last`` is the last record of the ``earlier`` files, 0 without any.
+    ``first`` is the file's first zxid and ``before`` its predecessor according to the header. ``last`` is the last zxid
+    of the ``earlier`` files, or 0 if there are none.
     """
     if last:
         if last >= before or _bridged(file, max(last, before), first):
@@ -121,7 +122,7 @@ def _missing(file: Path, last: int, before: int, first: int, earlier: Sequence[P
         return f"it follows {before:#x}, but the file before it ends at {last:#x}"
     beside = {other.name for other in file.parent.iterdir()} - {other.name for other in earlier}
     begins = zxid_of(file.name, LOG) or 0
-    # Without snapshots next to it, as where logs have a folder of their own, nothing shows what it should follow.
+    # Without snapshots in the same directory, as with a separate log directory, a gap cannot be detected.
     older = any(zxid < begins for zxid, _ in sorted_by_zxid(beside, LOG))
     if older or not sorted_by_zxid(beside, SNAPSHOT) or _bridged(file, before, first):
         return ""
@@ -129,23 +130,23 @@ def _missing(file: Path, last: int, before: int, first: int, earlier: Sequence[P
 
 
 def _bridged(file: Path, last: int, zxid: int) -> bool:
-    """Whether a snapshot next to ``file`` leads from ``last`` to ``zxid``: it came from a leader, the log did not."""
+    """Return whether a snapshot next to ``file``, received from a leader, covers the gap from ``last`` to ``zxid``."""
     taken = sorted_by_zxid([other.name for other in file.parent.iterdir()], SNAPSHOT)
     return any(found >= last and (found >= zxid or follows(zxid, found)) for found, _ in taken)
 
 
-# Removal of old snapshots and logs on demand, also of a server that runs: it needs none of them.
+# Purging old snapshots and logs. This is safe while a server runs, because it needs none of them.
 
 
 class _Folder(Folder):
     async def remove(self, name: str) -> None:
         """Remove a file."""
         await trio.lowlevel.checkpoint()
-        (self.path / name).unlink(missing_ok=True)  # The server may have been quicker.
+        (self.path / name).unlink(missing_ok=True)  # The server may have purged it first.
 
 
 async def purge(data_dir: Path, log_dir: Path | None, keep: int) -> list[str]:
-    """Keep the newest ``keep`` whole snapshots and the logs that lead on from them; what was removed.
+    """Remove all but the newest ``keep`` valid snapshots and the logs they need. Return the removed file names.
 
     Raises:
         StorageError: there is no such directory.
@@ -161,25 +162,25 @@ async def purge(data_dir: Path, log_dir: Path | None, keep: int) -> list[str]:
     return removed
 
 
-# Cutting the log of a server that is stopped.
+# Truncating the log of a stopped server.
 
 KEPT: Final = "before-truncate"
 
 
 def size_of(data_dir: Path) -> int:
-    """Bytes that ``truncate`` copies."""
+    """Return the number of bytes that ``truncate`` copies."""
     folder = files_in(data_dir)
     return sum(file.stat().st_size for file in folder.iterdir()) if folder.is_dir() else 0
 
 
 async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = lambda _: None) -> Path:
-    """Remove what comes after ``zxid``; a copy of the whole directory as it was is made first, whose path is returned.
+    """Copy the data directory, then remove all transactions after ``zxid``. Return the path of the copy.
 
-    ``copied`` is called with the number of bytes done.
+    ``copied`` is called with the number of bytes processed.
 
     Raises:
-        StorageError: a server runs there, the history would not reach ``zxid`` then, or a copy is there already.
-        CorruptLog, DiskFailed: it could not be done; the copy is whole.
+        StorageError: a server is running there, no snapshot is old enough, or the copy already exists.
+        CorruptLog, DiskFailed: the truncation failed; the copy is intact.
     """
     folder = files_in(data_dir)
     kept = folder.with_name(f"{folder.name}.{KEPT}-{zxid:x}")
@@ -216,10 +217,10 @@ async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = 
 
 
 def _reached(folder: Path, names: Sequence[str], zxid: int) -> dict[str, int]:
-    """Up to which transaction something is in each snapshot; of one after ``zxid`` its name says enough.
+    """Return the highest zxid whose effects each snapshot may contain. For one named after ``zxid``, use its name.
 
-    A fuzzy one has its zxid from before it was written: it may hold some of what came meanwhile, and nothing that is
-    replayed would remove that. A damaged one is not among them: a server skips it.
+    A fuzzy snapshot is named after the zxid at which it started. It may contain later changes, which no replay would
+    remove. Corrupt snapshots are omitted, because a server skips them.
     """
     reached = {}
     for found, name in sorted_by_zxid(names, SNAPSHOT):
@@ -230,11 +231,11 @@ def _reached(folder: Path, names: Sequence[str], zxid: int) -> dict[str, int]:
     return reached
 
 
-# Transactions of log files as JSON objects, those that were asked for.
+# Dumping transactions as JSON.
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """Which transactions: all conditions that are set must hold. ``path`` stands for its subtree too."""
+    """A transaction filter. All conditions that are set must hold. ``path`` matches its whole subtree."""
 
     first: int | None = None
     last: int | None = None
@@ -242,7 +243,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     path: str | None = None
 
     def wants(self, txn: Txn) -> bool:
-        """Whether ``txn`` is one of them."""
+        """Return whether ``txn`` matches the filter."""
         header = txn.header
         if self.first is not None and header.zxid < self.first:
             return False
@@ -256,10 +257,10 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 async def dump(
     files: Sequence[Path], wanted: Wanted, report: Callable[[Json], object], read: Callable[[int], object]
 ) -> None:
-    """Report every transaction of ``files`` that is ``wanted``; ``read`` is called with the number of bytes done.
+    """Report every transaction in ``files`` that matches ``wanted``. ``read`` is called with the bytes processed.
 
     Raises:
-        CorruptLog: damage; what came before it was reported.
+        CorruptLog: a file is corrupt. All earlier transactions have been reported.
     """
     await trio.lowlevel.checkpoint()
     for file in files:

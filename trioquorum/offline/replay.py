@@ -1,18 +1,16 @@
-"""The tree as it was after any transaction, and every change on the way there, from the files of one server.
+"""Reconstructs the tree at any zxid, and the changes leading to it, from one server's snapshots and logs.
 
-A snapshot leads to the tree after its zxid, and the log from there to any later transaction. Two things make that more
-than a replay:
+A snapshot gives the tree at its zxid, and replaying the log gives any later state. There are two complications:
 
-- A tree may be larger than the memory that a question about one znode is worth. So only a ``Part`` of it is loaded, and
-  of the log only those records are decoded that name a path in it, which a search for its bytes finds.
-- A snapshot is fuzzy: it may hold changes that were made while it was written. They are made again by the log, so the
-  tree is exact once ``exact_from`` is reached. Before that, what a znode held is reported only where its own versions
-  prove it; and the snapshot that the oldest log leads up to serves as well as one that stands before it.
+- The whole tree may need far more memory than a query about one znode justifies. So only one subtree is loaded, and
+  only log records that contain the bytes of its path are decoded.
+- A snapshot is fuzzy: it may contain changes made while it was written. The log reapplies them, so the tree is exact
+  from ``exact_from`` on. Before that, a znode's previous value is reported only if its version numbers confirm it. This
+  also makes a snapshot usable that is newer than the start of the oldest log.
 
-Where the log has a hole, as on a peer that got a snapshot from its leader, the next snapshot shows what changed
-meanwhile. Without one, or where a file is damaged, ``notes`` say what is missing, and the rest is read all the same.
-
-A server may run there: files that go away and records that are half written are no errors.
+If the log has a gap, as on a peer that received a snapshot from its leader, the next snapshot shows the net changes. If
+there is none, or a file is corrupt, ``notes`` say what is missing and the rest is still read. A server may be running:
+files that disappear and partly written records are not errors.
 """
 
 from __future__ import annotations
@@ -59,16 +57,16 @@ from trioquorum.wire.txn import (
 from trioquorum.wire.zxid import hexadecimal
 
 OLDER_CVERSION: Final = -2
-"""What leaves a parent's own number of children that were made as it is."""
+"""A parent cversion that is lower than any real one, so that a create leaves the parent's counter unchanged."""
 
 SKIPPED_BYTES: Final = 256 << 10
 ZXID_MAX: Final = (1 << 63) - 1
 
 CLOCK_MS: Final = 2000
-"""By this much the clock that wrote a snapshot may differ from that of the leader."""
+"""Allowed clock skew between the server that wrote a snapshot and the leader."""
 
 FIRST_ZXIDS: Final = (1, 0x1_0000_0001)
-"""With which the log of a server begins that had no data, standalone or in an ensemble."""
+"""The first zxid in the log of a server that started empty: standalone, and in an ensemble."""
 
 _TIME_AT: Final = slice(20, 28)
 _TYPE_AT: Final = slice(28, 32)
@@ -77,11 +75,11 @@ _CREATES: Final = (CreateTxn, CreateContainerTxn, CreateTtlTxn)
 
 
 class Replay:
-    """A ``part`` of the tree on its way through time: it is as it was after ``zxid``, which happened at ``time_ms``.
+    """Replays the log over one subtree. The tree is the state after ``zxid``, which was proposed at ``time_ms``.
 
-    ``load_snapshot`` first, then ``apply_until`` as often as wanted. ``report`` is called for every change; with a
-    ``reader`` only for those of znodes that such a client could have found and read then. ``next_time_ms`` is the time
-    of the transaction after the last one that ``apply_until`` was asked for, if there is one.
+    Call ``load_snapshot`` first, then ``apply_until`` any number of times. ``report`` is called for every change; with
+    a ``reader``, only for znodes that this client could have listed and read at the time. ``next_time_ms`` is the time
+    of the first transaction after the limit of the last ``apply_until``, if there is one.
     """
 
     def __init__(
@@ -103,20 +101,20 @@ class Replay:
         self._files = files
         self._report = report
         self._reader = reader
-        # What a quota counts stands in its own znode, and all of the tree has to be there to count it.
+        # Quota usage is stored under /zookeeper/quota, and computing it requires the whole tree.
         self._loaded = Part(ROOT) if is_below(part.top, QUOTA) else part
-        # In the log the length of a path comes before it. Of a single znode, that leaves out others that begin alike.
+        # A path in the log follows its length. For a single znode, including it excludes paths with the same prefix.
         length = len(self._loaded.top.encode()).to_bytes(4, "big") if self._loaded.depth == 0 else b""
         self._needle = length + self._loaded.top.encode()
         self._guessed: set[str] = set()
         self._cursor: LogCursor | None = None
 
-    # Beginning
+    # Loading a snapshot
 
     async def load_snapshot(self, zxid: int, *, exact: bool = False) -> None:
-        """Load the newest snapshot that is not after ``zxid``, or the oldest one if all are.
+        """Load the newest snapshot at or before ``zxid``, or the oldest one if all are later.
 
-        If it must be ``exact``, one that holds nothing of what came after ``zxid`` is preferred.
+        With ``exact``, prefer a snapshot that contains no change made after ``zxid``.
         """
         found = self._files.snapshots()
         self.next_time_ms = None
@@ -130,12 +128,12 @@ class Replay:
         await trio.lowlevel.checkpoint()
 
     def _begin_before(self, found: list[tuple[int, Path]]) -> None:
-        """Begin with the first log. A later snapshot shows what was there and was not changed since."""
+        """Start at the oldest log. A later snapshot supplies the znodes that have not changed since."""
         self.zxid, self._joined = 0, False
         self.tree = _new_tree()
         begins = next((zxid for zxid, _ in self._files.logs()), 0)
         if begins in FIRST_ZXIDS:
-            return  # There was nothing before it.
+            return  # The log starts from an empty tree.
         for taken, file in found:
             if self._load(taken, file):
                 if taken < begins:
@@ -143,13 +141,12 @@ class Replay:
                 return
 
     async def begin_at(self, zxid: int) -> None:
-        """Make the tree that was there after ``zxid``.
+        """Reconstruct the tree as of ``zxid``.
 
-        A fuzzy snapshot can hold what was changed after ``zxid``; then an older one is better. Where there is none, a
-        note says so.
+        If a fuzzy snapshot contains changes made after ``zxid``, use an older one. If there is none, add a note.
 
         Raises:
-            ConfigError: it is too long ago.
+            ConfigError: the files for that zxid have been purged.
         """
         await trio.lowlevel.checkpoint()
         found = self._files.snapshots()
@@ -177,7 +174,7 @@ class Replay:
         )
 
     def _load(self, zxid: int, file: Path) -> bool:
-        """Make the part in a snapshot the tree; false when it cannot be used."""
+        """Load the subtree from a snapshot. Return False if the snapshot is unusable."""
         tree = _new_tree()
         parser = SnapshotParser(tree, wanted=self._loaded.needs)
         try:
@@ -197,15 +194,15 @@ class Replay:
         if text not in self.notes:
             self.notes.append(text)
 
-    # Going on
+    # Replaying the log
 
     async def apply_until(self, until: int | None = None) -> None:
-        """Apply what the log has up to ``until``, or as far as it goes."""
+        """Apply the log up to the zxid ``until``, or to its end."""
         if self._cursor is None:
             raise AssertionError("begin comes first")
         while True:
             await trio.lowlevel.checkpoint()
-            if self._joined and not self.tree.ephemerals:  # whose sessions may end without a word of them
+            if self._joined and not self.tree.ephemerals:  # a closeSession deletes ephemerals without naming them
                 zxid, time_ms = await self._cursor.skip(self._needle, self.zxid, ZXID_MAX if until is None else until)
                 if time_ms:
                     self.zxid, self.time_ms = zxid, time_ms
@@ -243,7 +240,7 @@ class Replay:
         self.time_ms = time_of(batch[-1][1])
 
     def _in_order(self, batch: list[Record], before: int) -> list[Record]:
-        """``batch`` without what came before; if transactions are missing, those in front of the hole are applied."""
+        """Drop duplicate records from ``batch``. At a gap, apply the records before it, bridge it, and return the rest."""
         kept: list[Record] = []
         last = self.zxid
         for record in batch:
@@ -262,7 +259,7 @@ class Replay:
         return kept
 
     def _bridge(self, until: int | None, found_next: int = 0) -> None:
-        """The log says nothing more, or goes on with ``found_next``: take over the newest snapshot between."""
+        """At the end of the log, or at a gap that ends with ``found_next``, load the newest snapshot in between."""
         last = self.zxid
         for taken, file in reversed(self._files.snapshots()):
             if taken <= last or (until is not None and taken > until):
@@ -277,7 +274,7 @@ class Replay:
             self._add_note(f"the log has nothing between {hexadecimal(last)} and {hexadecimal(found_next)}")
 
     def _compare(self, old: DataTree, zxid: int) -> None:
-        """Report what changed where only a snapshot shows it."""
+        """Report the differences between ``old`` and the snapshot just loaded, for changes that the log lacks."""
         new, found = self.tree, list[Change]()
         for path in sorted({*old.nodes, *new.nodes}):
             if not self.part.covers(path):
@@ -309,7 +306,7 @@ class Replay:
             for change in sorted(found, key=lambda each: each.zxid):
                 self._report(change)
 
-    # One transaction
+    # Applying one transaction
 
     def _apply(self, txn: Txn) -> None:
         record = txn.record
@@ -340,7 +337,7 @@ class Replay:
         known = True
         may_read = self._reader is None or isinstance(record, _CREATES) or (node is not None and self.may_read(path))
         if isinstance(record, _CREATES):
-            if node is not None:  # The snapshot knew it before it was made.
+            if node is not None:  # The fuzzy snapshot already contained it.
                 tree.delete(path, header.zxid)
             self._require(parent_of(path))
             what, before = "created", None
@@ -373,11 +370,11 @@ class Replay:
             self._report(change)
 
     def _is_known(self, path: str, node: Node, zxid: int) -> bool:
-        """Whether the tree has what ``node`` held just before ``zxid``, and nothing later."""
+        """Return whether ``node`` holds its value from just before ``zxid``, and no later one."""
         return mzxid_of(node) <= zxid and not (path in self._guessed and mzxid_of(node) == 0)
 
     def _require(self, path: str) -> None:
-        """Some znode must be there, since something was done to it or below it; nobody knows what it holds."""
+        """Create placeholders for ``path`` and its missing ancestors, which a transaction shows to have existed."""
         missing = []
         while path not in self.tree.nodes:
             missing.append(path)
@@ -395,7 +392,7 @@ class Replay:
         )
 
     def _acl(self, tree: DataTree, path: str, node: Node, zxid: int) -> AclList | None:
-        """Who may do what with a znode, if that is certain: a snapshot does not say when an ACL changed."""
+        """Return a znode's ACL at ``zxid``, or None if uncertain: a snapshot does not record when an ACL changed."""
         if path in self._guessed or (both_versions(node)[1] and zxid < self.exact_from):
             return None
         with suppress(CorruptSnapshot):
@@ -403,11 +400,11 @@ class Replay:
         return None
 
     def acl_of(self, path: str) -> AclList | None:
-        """Who may do what with a znode that is there, if that is certain."""
+        """Return the ACL of an existing znode, or None if it is uncertain."""
         return self._acl(self.tree, path, self.tree.nodes[path], self.zxid)
 
     def may_read(self, path: str, tree: DataTree | None = None) -> bool:
-        """Whether the reader could have listed all that is above ``path``, up to the top, and read it."""
+        """Return whether the reader had READ permission on ``path`` and on its ancestors within the subtree."""
         if self._reader is None:
             return True
         tree = tree or self.tree
@@ -422,13 +419,13 @@ class Replay:
 
 
 class Part(msgspec.Struct, frozen=True):
-    """``top`` and what is up to ``depth`` levels below it, without a depth all of it."""
+    """The subtree at ``top``, limited to ``depth`` levels if a depth is given."""
 
     top: str
     depth: int | None = None
 
     def covers(self, path: str) -> bool:
-        """Whether ``path`` belongs to it."""
+        """Return whether ``path`` is in the subtree."""
         if path == self.top:
             return True
         if self.depth == 0 or not is_below(path, self.top):
@@ -436,12 +433,12 @@ class Part(msgspec.Struct, frozen=True):
         return self.depth is None or path.count("/") - self.top.rstrip("/").count("/") <= self.depth
 
     def needs(self, path: str) -> bool:
-        """Whether ``path`` belongs to it or stands above it."""
+        """Return whether ``path`` is in the subtree or is an ancestor of it."""
         return self.covers(path) or is_below(self.top, path)
 
 
 class Version(msgspec.Struct, frozen=True):
-    """What a znode was between two changes. ``acl`` is None where it is not known."""
+    """The state of a znode between two changes. ``acl`` is None if it is unknown."""
 
     data: bytes | None
     version: int
@@ -451,11 +448,11 @@ class Version(msgspec.Struct, frozen=True):
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """What one transaction did to one znode: ``created``, ``changed``, ``acl`` or ``deleted``.
+    """The effect of one transaction on one znode: ``created``, ``changed``, ``acl`` or ``deleted``.
 
-    ``before`` is None where there was nothing, and where it is not known, which ``known`` tells apart. ``request`` is
-    the type of the transaction. It is empty for what only a snapshot shows: then ``zxid`` is the last one that can have
-    done it, and the session is not known.
+    ``before`` is None if the znode did not exist, or if its state is unknown (``known`` is false). ``request`` is the
+    transaction type. It is empty for a change that only a snapshot shows: then ``zxid`` is an upper bound, and the
+    session is unknown.
     """
 
     zxid: int
@@ -470,24 +467,24 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Files:
-    """The snapshots and logs of one server, as they are at any moment."""
+    """The snapshot and log files of one server. Every call lists the directories again."""
 
     def __init__(self, data_dir: Path, log_dir: Path | None = None) -> None:
-        """Directories may be named with or without ``version-2``.
+        """Locate the files. Directories may be given with or without ``version-2``.
 
         Raises:
-            StorageError: one of them is not there, or both are empty.
+            StorageError: a directory does not exist, or both are empty.
         """
         self.snapshot_dir, self.log_dir = (existing(each) for each in (data_dir, log_dir or data_dir))
         if not self.snapshots() and not self.logs():
             raise StorageError(f"{self.snapshot_dir}: there is neither snapshot nor log in it; name the data directory")
 
     def snapshots(self) -> list[tuple[int, Path]]:
-        """Their zxids and places, oldest first."""
+        """Return the zxid and path of every snapshot, oldest first."""
         return _found(self.snapshot_dir, SNAPSHOT)
 
     def logs(self) -> list[tuple[int, Path]]:
-        """The same of logs."""
+        """Return the first zxid and path of every log, oldest first."""
         return _found(self.log_dir, LOG)
 
 
@@ -496,9 +493,9 @@ def _found(folder: Path, prefix: str) -> list[tuple[int, Path]]:
 
 
 class LogCursor:
-    """Reads the log from after a given transaction, file after file. At the end it can be asked again later.
+    """Reads log records after a given zxid, across files. At the end of the log it can be polled for more.
 
-    ``before`` is the zxid that the present file follows, 0 where it does not say.
+    ``before`` is the zxid that precedes the current file according to its header, or 0 if the header has none.
     """
 
     def __init__(self, files: Files, zxid: int, note: Callable[[str], object]) -> None:
@@ -511,7 +508,7 @@ class LogCursor:
         self._reader: FileReader | None = None
 
     async def next_batch(self) -> list[Record]:
-        """The next records; none at the present end."""
+        """Return the next records, or an empty list at the current end of the log."""
         while True:
             await trio.lowlevel.checkpoint()
             if self._file is not None and (batch := await self._read(self._file[1])):
@@ -519,15 +516,15 @@ class LogCursor:
             later = [each for each in self._files.logs() if self._file is None or each[0] > self._file[0]]
             if not later:
                 return []
-            # Something may have been logged after what was the end, before the next file began.
+            # Records may have been appended to this file before the server rolled the log.
             if self._file is not None and (batch := await self._read(self._file[1])):
                 return batch
             self._file, self._at, self._reader = later[0], len(HEADER), None
 
     async def skip(self, needle: bytes, zxid: int, last: int) -> tuple[int, int]:
-        """Pass over records without ``needle`` that follow ``zxid``, up to ``last``; the last one and its time.
+        """Skip the records after ``zxid``, up to ``last``, that lack ``needle``. Return the last zxid and its time.
 
-        Most of a log is not about what is looked for, and this is three times as fast as to read it.
+        Most of a log is irrelevant to a query, and skipping is three times as fast as reading.
         """
         await trio.lowlevel.checkpoint()
         reader, time_ms = self._reader, 0
@@ -535,7 +532,7 @@ class LogCursor:
             try:
                 data = await Folder(self._file[1].parent).read_at(reader.name, reader.at, SKIPPED_BYTES)
             except OSError:
-                break  # ``next_batch`` finds out why.
+                break  # ``next_batch`` reports the error.
             found = data.find(needle)
             size, last_at, zxid = skip_records(data if found < 0 else data[:found], zxid, last)
             if not size:
@@ -548,7 +545,7 @@ class LogCursor:
         return zxid, time_ms
 
     def put_back(self, records: Sequence[Record]) -> None:
-        """Have the last of those that were read come again, as they are then: what is not committed may be replaced."""
+        """Rewind so that ``records`` are read from the file again: uncommitted records may be replaced meanwhile."""
         self._at -= sum(len(payload) + RECORD_OVERHEAD_BYTES for _, payload in records)
         self._reader = None
 
@@ -577,7 +574,7 @@ def _new_tree() -> DataTree:
 
 
 def time_of(payload: bytes) -> int:
-    """When a transaction was made, by the clock of its leader, without decoding the rest."""
+    """Return a transaction's timestamp, by its leader's clock, without decoding the record."""
     return int.from_bytes(payload[_TIME_AT], "big", signed=True)
 
 
@@ -589,14 +586,14 @@ def _written_ms(file: Path) -> int:
 
 
 class Span(msgspec.Struct, frozen=True):
-    """From which transaction on something is known, and when it was made."""
+    """The zxid and time at which the available history starts."""
 
     zxid: int
     time_ms: int
 
     @classmethod
     async def first(cls, files: Files) -> Self | None:
-        """The beginning of the oldest log that can be read."""
+        """Return the first transaction of the oldest readable log."""
         await trio.lowlevel.checkpoint()
         for _, file in files.logs():
             if records := await _first_records(file):
@@ -612,7 +609,7 @@ async def _first_records(file: Path) -> list[Record]:
 
 
 async def zxid_at(files: Files, time_ms: int) -> int:
-    """The last transaction up to a moment, by the clocks of the leaders; 0 if all are later."""
+    """Return the zxid of the last transaction at or before ``time_ms`` (leader's clock), or 0 if all are later."""
     await trio.lowlevel.checkpoint()
     inside: Path | None = None
     begun = 0

@@ -1,4 +1,4 @@
-"""Snapshot files without a server: load, dump, summarize and compare them."""
+"""Load, dump, summarize and compare snapshots without a server (ZooKeeper's SnapshotFormatter and SnapshotComparer)."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -21,7 +21,7 @@ LARGEST: Final = 10
 
 
 class Stats(msgspec.Struct, kw_only=True):
-    """Sums over a snapshot; sizes are bytes. ``top`` is znodes and data by the first part of the path."""
+    """Statistics of a snapshot. Sizes are in bytes. ``top`` has the znode count and data size per top-level path."""
 
     file: str
     zxid: str
@@ -40,24 +40,24 @@ class Stats(msgspec.Struct, kw_only=True):
 
 
 def load(file: Path, read: Callable[[int], object] = lambda _: None) -> DataTree:
-    """The tree in ``file``, compressed or not; ``read`` is called with the number of bytes done.
+    """Load the tree from a snapshot, compressed or not. ``read`` is called with the number of bytes processed.
 
-    Its digest is compared when it was taken at the snapshot's own zxid: later changes may be in the file in part.
+    The digest is verified only if it was taken at the snapshot's own zxid; a fuzzy snapshot may contain later changes.
 
     Raises:
-        CorruptSnapshot: it is damaged; names the file.
-        StorageError: what it needs to be unpacked is not installed.
+        CorruptSnapshot: the file is corrupt. The message names it.
+        StorageError: the decompression library is not installed.
     """
     return _load(file, read)[0]
 
 
 def last_zxid_in(file: Path) -> int:
-    """The last transaction that may have left something in ``file``; later than its zxid where it is fuzzy.
+    """Return the last zxid whose effects ``file`` may contain. For a fuzzy snapshot this is later than its own zxid.
 
-    The digest block names it. Without one it is taken from the znodes, which do not show changes of ACLs.
+    The digest block records it. Without one it is derived from the znodes' stats, which do not show ACL changes.
 
     Raises:
-        CorruptSnapshot: it is damaged; names the file.
+        CorruptSnapshot: the file is corrupt. The message names it.
     """
     tree, digest = _load(file, lambda _: None)
     seen = digest.zxid if digest is not None else max(max(mzxid_of(it), pzxid_of(it)) for it in tree.nodes.values())
@@ -81,11 +81,11 @@ def _load(file: Path, read: Callable[[int], object]) -> tuple[DataTree, Snapshot
 
 
 def unpacked(file: Path, read: Callable[[int], object] = lambda _: None) -> Iterator[bytes]:
-    """What is in a snapshot, compressed or not, piece by piece; ``read`` is called with the number of bytes done.
+    """Yield the decompressed contents of a snapshot in chunks. ``read`` is called with the bytes processed.
 
     Raises:
-        CorruptSnapshot: it cannot be unpacked.
-        StorageError: what it needs to be unpacked is not installed.
+        CorruptSnapshot: the file cannot be decompressed.
+        StorageError: the decompression library is not installed.
     """
     unpacking = unpacker(file.name)
     with file.open("rb") as opened:
@@ -96,10 +96,10 @@ def unpacked(file: Path, read: Callable[[int], object] = lambda _: None) -> Iter
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """Which part of a tree: all conditions that are set must hold. ``path`` stands for its subtree too.
+    """A filter for znodes and sessions. All conditions that are set must hold. ``path`` matches its whole subtree.
 
-    ``first`` and ``last`` bound the zxid at which a znode changed last, its list of children included. Sessions have
-    no path and no zxid.
+    ``first`` and ``last`` bound the zxid of the last change to a znode or its child list. A filter with a path or a
+    zxid matches no session.
     """
 
     first: int | None = None
@@ -108,13 +108,13 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     path: str | None = None
 
     def wants_session(self, session: int) -> bool:
-        """Whether ``session`` is one of them."""
+        """Return whether ``session`` matches the filter."""
         if self.session is not None and not is_same_session(session, self.session):
             return False
         return (self.first, self.last, self.path) == (None, None, None)
 
     def wants(self, path: str, node: Node) -> bool:
-        """Whether ``node`` is one of them."""
+        """Return whether ``node`` matches the filter."""
         if self.path is not None and not is_below(path, self.path):
             return False
         if self.session is not None and (not node.owner or not is_same_session(node.owner, self.session)):
@@ -124,7 +124,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def dump(tree: DataTree, wanted: Wanted) -> Iterator[Json]:
-    """Sessions, then znodes, parents first, that are ``wanted``."""
+    """Yield the matching sessions, then the matching znodes, parents first."""
     for session, timeout_ms in sorted(tree.sessions.items()):
         if wanted.wants_session(session):
             yield {"session": hexadecimal(session), "timeout_ms": timeout_ms}
@@ -135,10 +135,10 @@ def dump(tree: DataTree, wanted: Wanted) -> Iterator[Json]:
 
 
 def stats(file: Path, tree: DataTree) -> Stats:
-    """What is in ``tree``, in numbers."""
+    """Compute the statistics of ``tree``."""
     sizes: dict[str, int] = {}
     widths: dict[str, int] = {}
-    for path, node in tree.nodes.items():  # once: most of them are unpacked for it
+    for path, node in tree.nodes.items():  # a single pass, because most nodes are decoded on access
         sizes[path], widths[path] = data_length(node), len(node.children or ())
     tops: Counter[str] = Counter()
     top_bytes: Counter[str] = Counter()
@@ -165,7 +165,7 @@ def stats(file: Path, tree: DataTree) -> Stats:
 
 
 def diff(old: DataTree, new: DataTree) -> Iterator[Json]:
-    """What differs, in the order of the paths: nodes that came, went, or have other data, stat, ACL or owner."""
+    """Yield the znodes that were added, removed or changed, in path order, then the sessions that differ."""
     for path in sorted({*old.nodes, *new.nodes}):
         before, after = (_described(tree, path) for tree in (old, new))
         if before is None:
