@@ -110,7 +110,7 @@ async def open_feed(url: str, token: str = "") -> AsyncIterator[FeedReader]:
                         await connection.aclose()
             except Exception as error:  # noqa: BLE001  # Re-raised below, outside of an exception group.
                 failure = error
-            nursery.cancel_scope.cancel(reason="the feed is not wanted any more")
+            nursery.cancel_scope.cancel(reason="the feed was closed by its reader")
     except* ConnectionRejected as refusals:  # Raised by the WebSocket's reader task.
         failure = ConnectFailed(f"{url}: refused with status {_status(refusals)}")
     finally:

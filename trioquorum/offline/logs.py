@@ -106,7 +106,7 @@ async def _verify(file: Path, last: int, earlier: Sequence[Path], *, is_last: bo
     report.bytes_used = reader.at
     report.torn = reader.stop is Stop.TORN
     if report.torn and not is_last and not report.problem:
-        report.problem = f"it ends in half a record at {reader.at}, and another file follows"
+        report.problem = f"it ends in a torn record at offset {reader.at}, and another file follows"
     return report
 
 

@@ -199,7 +199,7 @@ class Replay:
     async def apply_until(self, until: int | None = None) -> None:
         """Apply the log up to the zxid ``until``, or to its end."""
         if self._cursor is None:
-            raise AssertionError("begin comes first")
+            raise AssertionError("load_snapshot must be called first")
         while True:
             await trio.lowlevel.checkpoint()
             if self._joined and not self.tree.ephemerals:  # a closeSession deletes ephemerals without naming them
@@ -234,7 +234,7 @@ class Replay:
                 try:
                     self._apply(decode_txn(payload))
                 except PeerProtocolError as error:
-                    self._add_note(f"transaction {hexadecimal(zxid)} makes no sense: {error}")
+                    self._add_note(f"transaction {hexadecimal(zxid)} cannot be decoded: {error}")
                 closing = bool(self.tree.ephemerals)
         self.zxid, self._joined = batch[-1][0], True
         self.time_ms = time_of(batch[-1][1])
