@@ -33,7 +33,8 @@ _REPORTS: Final = re.compile(
 """Calls that tell people something, check something or let others run: without them nothing is wrong."""
 
 _PIECE: Final = re.compile(
-    r"\b(\w*AT_ONCE|\w*FEW(_MAX)?|NODES_PER_CHUNK|LARGE_(DATA_)?BYTES|\w*_PER_SLICE|UNSHARDED_PATHS_MAX|_LINEAR_SCAN_MAX|\w*_SHARE)\b"
+    r"\b(\w*AT_ONCE|\w*FEW(_MAX)?|NODES_PER_CHUNK|LARGE_(DATA_)?BYTES|"
+    r"\w*_PER_SLICE|UNSHARDED_PATHS_MAX|_LINEAR_SCAN_MAX|\w*_SHARE)\b"
 )
 """How much is done in one go, how often, or by the plainer of two ways: one more or less does not matter."""
 
