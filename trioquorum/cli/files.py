@@ -155,7 +155,7 @@ def diff_snapshots(
     first: Annotated[Path, typer.Argument(help="A snapshot file, or a data directory (its newest snapshot).")],
     second: Annotated[Path, typer.Argument(help="The snapshot to compare it with.")],
 ) -> None:
-    """Print the differences between two snapshots as JSON, one znode or session per line. Exits with 1 if they differ."""
+    """Print the differences between two snapshots as JSON, one per line. Exits with 1 if they differ."""
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import diff, load
 

@@ -106,7 +106,7 @@ def run(
         ),
     ] = None,
 ) -> None:
-    """Run a command against a fresh in-memory ZooKeeper, and return its exit code. The address is in ZOOKEEPER_HOSTS."""
+    """Run a command against a fresh in-memory ZooKeeper, named in ZOOKEEPER_HOSTS, and return its exit code."""
     from trioquorum.testing.zookeeper import ZooKeeper
 
     try:

@@ -240,7 +240,7 @@ class Replay:
         self.time_ms = time_of(batch[-1][1])
 
     def _in_order(self, batch: list[Record], before: int) -> list[Record]:
-        """Drop duplicate records from ``batch``. At a gap, apply the records before it, bridge it, and return the rest."""
+        """Drop duplicate records from ``batch``. Apply those before a gap, bridge it, and return the rest."""
         kept: list[Record] = []
         last = self.zxid
         for record in batch:
