@@ -1,1 +1,1 @@
-"""What survives a crash: log, snapshots and epochs in ZooKeeper's formats, and the database made of them."""
+"""Durable state: the transaction log, snapshots and epochs in ZooKeeper's formats, and the database built from them."""

@@ -1,15 +1,15 @@
-"""Applying committed transactions to the tree, in the order of the log; and keeping the newest of them for learners.
+"""Applies committed transactions to the tree in log order, and caches the newest ones for learners.
 
-``Applier`` is the only way into the tree, for every role and for replay after a restart. It makes sure of two things:
-each transaction is applied once, and it is the next one that was logged. A tree that skips one would differ from the
-others, and nobody would notice until much later.
+``Applier`` is the only writer of the tree, for every role and for replay after a restart. It enforces two invariants:
+each transaction is applied once, and in log order. A tree that skipped one would diverge from the other replicas
+without any immediate symptom.
 
-``CommittedLog`` holds the transactions that are logged and not applied yet, and the last few hundred that are. A
-learner that was away for a moment gets these from memory, without a read of the log on disk (``zab/sync_plan.py``).
+``CommittedLog`` holds the transactions that are logged but not yet applied, and the last few hundred applied ones. A
+learner that was briefly disconnected gets these from memory, without reading the log on disk (``zab/sync_plan.py``).
 
-``DigestCheck`` compares the tree with the digests that the leader adds to some transactions, and that snapshots have
-(disk-format §4, §7). A difference is counted and reported; the peer goes on, as ZooKeeper does. A tree that comes from
-a fuzzy snapshot is not exact at first, so there is nothing to compare until it has caught up.
+``DigestCheck`` compares the tree with the digests in transactions and snapshots (disk-format §4, §7). A mismatch is
+counted and reported, and the peer continues, as in ZooKeeper. A tree loaded from a fuzzy snapshot is compared only
+after it has caught up.
 """
 
 import sys
@@ -32,10 +32,10 @@ HISTORY_MAX: Final = 1024
 
 
 class DigestCheck:
-    """Compares after each transaction. A difference is counted and reported.
+    """Compares the tree digest after each transaction, and counts and reports mismatches.
 
-    ``exact`` says whether the tree is as it was after its last transaction: one that comes from a fuzzy snapshot is
-    not at first. ``history`` are digests at every 128th zxid, the newest of them, as (zxid, digest).
+    ``exact`` is true if the tree reflects exactly its last transaction; a tree loaded from a fuzzy snapshot initially
+    does not. ``history`` holds the most recent (zxid, digest) pairs, sampled at every 128th zxid.
     """
 
     def __init__(self, events: Events) -> None:
@@ -48,25 +48,25 @@ class DigestCheck:
         self._differs = False
 
     def start_from_snapshot(self, tree: DataTree, expected: SnapshotDigest | None) -> None:
-        """``tree`` comes from a snapshot; ``expected`` is the digest at the end of that, if any."""
+        """Reset for a ``tree`` loaded from a snapshot file; ``expected`` is the digest in its trailer, if any."""
         self.start_from_leader()
         self._awaited = expected if expected and expected.zxid >= tree.last_zxid else None
         self.exact = tree.last_zxid == 0
         self._check_awaited(tree)
 
     def start_from_leader(self) -> None:
-        """The tree is a leader's, fuzzy, and came without a digest."""
+        """Reset for a fuzzy tree received from a leader, which carries no digest."""
         self._awaited = None
         self._exact_from = sys.maxsize
         self.exact = self._differs = False
         self.history.clear()
 
     def set_exact_from(self, zxid: int) -> None:
-        """A tree that has applied everything up to ``zxid`` is exact, whatever it was taken over from."""
+        """Treat the tree as exact once it has applied everything up to ``zxid``."""
         self._exact_from = zxid
 
     def applied(self, tree: DataTree, expected: TxnDigest | None) -> None:
-        """The tree has applied one more transaction; ``expected`` is the digest in that, if any."""
+        """Check the tree after a transaction; ``expected`` is the digest in that transaction, if any."""
         if not tree.keeps_digest:
             return
         zxid = tree.last_zxid
@@ -78,7 +78,7 @@ class DigestCheck:
             self._compare(tree, expected.tree_digest)
 
     def _check_awaited(self, tree: DataTree) -> None:
-        """Compare once with the snapshot's digest; until replay comes by there the tree is not exact."""
+        """Compare with the snapshot's digest once replay reaches its zxid; before that the tree is fuzzy."""
         awaited = self._awaited
         if awaited is not None and tree.last_zxid >= awaited.zxid:
             self._awaited = None
@@ -87,7 +87,7 @@ class DigestCheck:
                 self._compare(tree, awaited.digest)
 
     def _compare(self, tree: DataTree, expected: int) -> None:
-        """While the tree is not exact nothing is meant to agree; once something does, all of it does."""
+        """Compare the tree's digest with ``expected``. A fuzzy tree may differ; the first match proves it exact."""
         if tree.digest == expected:
             self.exact = True
             self._differs = False
@@ -96,7 +96,7 @@ class DigestCheck:
             self.exact = True
         if self.exact:
             self.mismatches += 1
-            # One difference stays in every later digest, so it is reported once.
+            # A mismatch carries over into every later digest, so report it only once.
             if not self._differs:
                 self._differs = True
                 self._events.emit(DigestMismatch(zxid=tree.last_zxid, expected=expected, found=tree.digest))
@@ -109,9 +109,9 @@ BYTES_MAX: Final = Limits().committed_log_bytes_max
 
 
 class CommittedLog:
-    """The newest of the log in memory: what is not applied yet, and the last ``txns_max`` transactions that are.
+    """In-memory tail of the log: all unapplied transactions, and the last ``txns_max`` applied ones.
 
-    The latter serve learners that are only a little behind; they are fewer where all would take over ``bytes_max``.
+    The applied ones serve learners that are only slightly behind. Fewer are kept if they would exceed ``bytes_max``.
     """
 
     def __init__(self, txns_max: int, bytes_max: int = BYTES_MAX) -> None:
@@ -123,7 +123,7 @@ class CommittedLog:
         self._last = 0
 
     def logged(self, records: Sequence[Record], size: int) -> None:
-        """These come next, ``size`` bytes of payload together."""
+        """Append newly logged ``records``, whose payloads total ``size`` bytes."""
         spare = self._applied - self._txns_max
         if spare > 0:
             self._forget(spare)
@@ -137,7 +137,7 @@ class CommittedLog:
         self._applied -= count
 
     def _make_room(self) -> None:
-        """``_bytes`` counts what was forgotten since the last look, too: to subtract that each time takes longer."""
+        """Evict applied records until the byte limit is met. ``_bytes`` overestimates between calls, which is cheaper."""
         size = sum([len(payload) for _, payload in self._records])
         count = 0
         while size > self._bytes_max and count < self._applied:
@@ -147,7 +147,7 @@ class CommittedLog:
         self._bytes = size
 
     def advance(self, zxid: int) -> None:
-        """``zxid`` is applied next; a hole would be served to others (ZOOKEEPER-4925)."""
+        """Mark ``zxid`` as applied, checking for gaps, which would propagate to learners (ZOOKEEPER-4925)."""
         at, last = self._applied, self._last
         logged = self._records[at][0] if at < len(self._records) else -1
         if logged != zxid:
@@ -157,24 +157,24 @@ class CommittedLog:
         self._applied, self._last = at + 1, zxid
 
     def records(self) -> Sequence[Record]:
-        """(zxid, payload) of what is applied, oldest first."""
+        """Return the applied (zxid, payload) records, oldest first."""
         return self._records[max(self._applied - self._txns_max, 0) : self._applied]
 
     def unapplied(self) -> Sequence[Record]:
-        """(zxid, payload) of what is logged and not applied."""
+        """Return the (zxid, payload) records that are logged but not yet applied."""
         return self._records[self._applied :]
 
     def clear(self) -> None:
-        """Forget all of them."""
+        """Drop all records."""
         self._records.clear()
         self._applied = self._last = self._bytes = 0
 
 
 class Applier:
-    """``tree`` is what is applied, ``committed_log`` the newest transactions.
+    """Applies transactions to ``tree`` and tracks the newest ones in ``committed_log``.
 
-    ``digests`` compares the tree with other replicas. ``unfinished`` is a transaction with thousands of parts that was
-    begun: ``apply_slice`` comes next.
+    ``digests`` compares the tree with other replicas. ``unfinished`` is a large transaction that is partly applied;
+    continue it with ``apply_slice``.
     """
 
     def __init__(self, tree: DataTree, committed_log: CommittedLog, events: Events) -> None:
@@ -184,7 +184,7 @@ class Applier:
         self.unfinished: LongTxn | None = None
 
     def replace_tree(self, tree: DataTree) -> None:
-        """Go on from another tree, which takes over the watches."""
+        """Switch to another tree, transferring the watches to it."""
         tree.watches = self.tree.watches
         self.tree = tree
         self.committed_log.clear()
@@ -199,7 +199,7 @@ class Applier:
         return applied
 
     def start_long(self, txn: Txn) -> bool:
-        """Begin to apply the next transaction in slices; false, and nothing is done, if it is not that long."""
+        """Start applying a large transaction in slices. Return False, without doing anything, for a small one."""
         if not is_long(self.tree, txn):
             return False
         self._advance(txn.header.zxid)
@@ -207,7 +207,7 @@ class Applier:
         return True
 
     def apply_slice(self) -> Applied | None:
-        """A few milliseconds of what is ``unfinished``; what it did, when that was the last of it."""
+        """Apply a few milliseconds' worth of the ``unfinished`` transaction; return its result after the last slice."""
         long = self.unfinished
         if long is None or not long.apply_slice():
             return None
@@ -221,7 +221,7 @@ class Applier:
             raise broken("transactions are applied once", zxid=zxid, last=self.tree.last_zxid)
 
     def apply_logged(self) -> None:
-        """Apply everything that is logged."""
+        """Apply all logged transactions that are not yet applied."""
         while self.unfinished is not None:
             self.apply_slice()
         for _, payload in self.committed_log.unapplied():

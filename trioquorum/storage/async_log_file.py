@@ -31,11 +31,11 @@ _NO_PREALLOCATION: Final = NO_SPACE | {errno.EOPNOTSUPP, errno.EINVAL, errno.ENO
 
 
 class NowaitFile:
-    """A file that can be appended to without a task that waits for the flush.
+    """An append-only file whose flushes complete without a task waiting for them.
 
-    ``done`` is a descriptor that is readable when the flush that ``start_write`` began is over, until ``finish_write``.
-    ``size`` is how many bytes are durable. ``jobs`` leads to the thread that runs ``flush_all``. For the rest see
-    ``RealDisk``.
+    The descriptor ``done`` becomes readable when the flush begun by ``start_write`` completes, until ``finish_write``.
+    ``size`` is the number of durable bytes. ``jobs`` is the queue of the thread that runs ``flush_all``. See
+    ``RealDisk`` for the other arguments.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class NowaitFile:
         keep_free_bytes: int,
         system: System = SYSTEM,
     ) -> None:
-        """``flushing_write`` is a flag for writes that flush as well; 0 where there is none, or no flush is wanted."""
+        """``flushing_write`` is the ``pwritev`` flag for a synchronous write; 0 if unsupported or not wanted."""
         self.size = at
         self.done, self._done_writer = flag()
         self._path = path
@@ -70,31 +70,31 @@ class NowaitFile:
 
     @property
     def under_way(self) -> bytes:
-        """What was begun and is not finished; made now if it is not yet."""
+        """The data of the write in flight, encoded on demand."""
         if self._make is not None:
             self._data, self._make = self._make(), None
         return self._data
 
     def start_write(self, data: bytes, make: Callable[[], bytes] | None = None) -> None:
-        """Begin to write and flush; ``finish_write`` comes before the next call.
+        """Start a write and flush. Call ``finish_write`` before starting the next one.
 
-        ``make`` makes the data on the log's thread, where the loop would have to wait for it.
+        If given, ``make`` produces the data on the log thread, so that large batches do not block the event loop.
 
         Raises:
             DiskFailed: an earlier write or flush failed.
         """
         if not self._flushed:
-            # After a failed flush the kernel may have dropped the pages and forgotten the error: never again.
+            # After a failed flush the kernel may have dropped the pages and cleared the error, so never retry.
             raise DiskFailed(f"{self._path} failed before and accepts no more writes")
         self._flushed = False
         self._data, self._make = data, make
         self._jobs.put(self)
 
     def finish_write(self) -> None:
-        """What was begun is durable.
+        """Complete the write in flight, once ``done`` is readable.
 
         Raises:
-            DiskFailed: write or flush failed; the file takes no more.
+            DiskFailed: the write or flush failed; the file accepts no more writes.
         """
         os.read(self.done, len(RAISED))
         if not self._flushed:
@@ -103,14 +103,14 @@ class NowaitFile:
         self._data = b""
 
     def flush(self) -> None:
-        """On the thread: append the pending data, and make it durable."""
+        """Append the pending data and make it durable. Runs on the log thread."""
         flush_asked = False
         try:
             data = self.under_way
             end = self.size + len(data)
             self._reserve(end)
-            # One call in place of two, and the GIL is given away once. Its error may be that of the flush. Only what is
-            # reserved is written so: that fits, so "no space" cannot mean that nothing was asked of the disk.
+            # A synchronous write saves one system call and one GIL release, but its error may come from the flush. It
+            # is used only within preallocated space, so ENOSPC from it never means that the disk was left untouched.
             flush_asked = self._flushing_write != 0 and end <= self._reserved
             write(self._fd, data, self.size, self._flushing_write if flush_asked else 0, self._system)
             if self._force_sync and not flush_asked:
@@ -137,14 +137,14 @@ class NowaitFile:
         except OSError as error:
             if error.errno not in _NO_PREALLOCATION:
                 raise
-            # Full, or a file system that cannot: each flush then writes the file's length as well.
+            # The disk is full or cannot preallocate: from now on each flush also updates the file's length.
             self._preallocate = 0
             if error.errno in NO_SPACE:
-                # Some of it may have been granted, and others need it more.
+                # Release any partial allocation; other files need the space more.
                 self._system.truncate(self._fd, max(self._reserved, self.size))
 
     def close(self) -> None:
-        """Let go of the file, and of what is reserved. Idempotent."""
+        """Release unused preallocated space and close the file. Idempotent."""
         fd, self._fd = self._fd, -1
         if fd < 0:
             return
@@ -158,7 +158,7 @@ class NowaitFile:
 
 
 def flush_all(jobs: "SimpleQueue[NowaitFile | None]") -> None:
-    """The log's thread: flush one file after the other, until there is None."""
+    """Main loop of the log thread: flush each queued file until None arrives."""
     while (file := jobs.get()) is not None:
         file.flush()
 
@@ -174,7 +174,7 @@ def write(fd: int, data: bytes, at: int, flags: int = 0, system: System = SYSTEM
 
 
 def failure(path: Path, error: OSError, *, did_not_fit: bool) -> DiskFailed:
-    """What to raise when writing ``path`` failed; ``did_not_fit``: for want of space, before a flush was asked for."""
+    """Build the exception for a failed write to ``path``. ``did_not_fit``: space ran out before any flush."""
     if did_not_fit:
         return DiskFull(f"{path} cannot be written: {error.strerror}")
     return DiskFailed(f"{path} cannot be written: {error.strerror}; this peer stops, repair the disk")

@@ -37,22 +37,22 @@ CURRENT_UNFINISHED: Final = "currentEpoch.tmp"
 
 
 class Epochs:
-    """The last epoch that was accepted and the last one whose history was taken over; both survive a crash."""
+    """The acceptedEpoch and currentEpoch of a peer, kept in ZooKeeper's files."""
 
     def __init__(self, disk: Disk, accepted: int, current: int) -> None:
         self.accepted = accepted
         self.current = current
         self._disk = disk
-        self._noted = accepted  # in the file of ``accepted``, which may be ahead of it
+        self._noted = accepted  # the value on disk, which may be ahead of ``accepted``
         self._noting = trio.Lock()
         self._preparing = trio.Lock()
 
     @classmethod
     async def load(cls, disk: Disk, last_zxid: int) -> Self:
-        """Read both files, and make those that are missing, for a database whose last zxid is ``last_zxid``.
+        """Read both epoch files, creating missing ones from the database's ``last_zxid``.
 
         Raises:
-            StorageError: they contradict each other or the database.
+            StorageError: the epochs contradict each other or the database.
         """
         names = await disk.list()
         epoch = epoch_of(last_zxid)
@@ -73,9 +73,9 @@ class Epochs:
         return cls(disk, accepted, current)
 
     async def expect_next(self) -> None:
-        """A new leader's epoch is nearly always one higher: have the disk prepared for it.
+        """Pre-write the files for the next epoch, which is nearly always the accepted one plus one.
 
-        Writes pause while a new leader and its followers write these files one after the other.
+        This shortens failover: client writes pause while a new leader and its followers write these files in turn.
         """
         if isinstance(self._disk, PreparedDisk):
             async with self._preparing:
@@ -84,10 +84,10 @@ class Epochs:
         await trio.lowlevel.checkpoint()
 
     async def prove_disk(self) -> None:
-        """Return once the disk has written and flushed something; what it holds stays the same.
+        """Probe the disk with a write and a flush that leave its contents unchanged.
 
         Raises:
-            DiskFailed: it did not.
+            DiskFailed: the probe failed.
         """
         if isinstance(self._disk, PreparedDisk):
             await self.expect_next()
@@ -95,13 +95,14 @@ class Epochs:
             await self._disk.write_atomic(CURRENT, b"%d" % self.current)
 
     async def accept_next(self) -> None:
-        """Write the next epoch as accepted before its leader asks: the one of ``accepted`` is over for good.
+        """Write the next epoch as accepted before its leader proposes it. The ``accepted`` epoch must have ended.
 
-        Were its leader still there, a restart would keep this peer from following it. Until the new leader has asked,
-        it is sent to no peer; after a crash this peer has promised the epoch, and no leader counts that promise.
+        If its leader were still active, a restart would keep this peer from following it. The value is sent to no peer
+        until the new leader proposes it; after a crash this peer has promised the epoch, but no leader counts that
+        promise.
 
         Raises:
-            DiskFailed: it is unknown whether that was noted.
+            DiskFailed: the write failed, and the value on disk is unknown.
         """
         await self._write_accepted(self.accepted + 1)
 
@@ -112,20 +113,20 @@ class Epochs:
                 self._noted = epoch
 
     async def set_accepted(self, epoch: int) -> None:
-        """Promise to follow no leader of an older epoch; durable when it returns.
+        """Durably promise to follow no leader of an epoch older than ``epoch``.
 
         Raises:
-            DiskFailed: the promise cannot be kept.
+            DiskFailed: the write failed.
         """
         invariant(epoch >= self.accepted, "acceptedEpoch never decreases", new=epoch, old=self.accepted)
         await self._write_accepted(epoch)
         self.accepted = epoch
 
     async def set_current(self, epoch: int) -> None:
-        """The history of this epoch's leader is on disk; durable when it returns.
+        """Durably record that the history of the leader of ``epoch`` is on disk.
 
         Raises:
-            DiskFailed: it is unknown whether that was noted.
+            DiskFailed: the write failed, and the value on disk is unknown.
         """
         invariant(epoch >= self.current, "currentEpoch never decreases", new=epoch, old=self.current)
         invariant(epoch <= self.accepted, "currentEpoch is an accepted one", new=epoch, accepted=self.accepted)
@@ -148,10 +149,10 @@ async def _read_number(disk: Disk, name: str) -> int:
 
 
 def _current_epoch(unfinished: bytes, epoch: int, current: int, accepted: int) -> int:
-    """The current epoch of a database that is newer than currentEpoch says.
+    """Recover currentEpoch for a database that is newer than the file says.
 
-    A crash came between a write of the history and the end of the write of currentEpoch. Its unfinished file has
-    the value; without one the accepted epoch counts, because what came with it was durable before.
+    A crash occurred after the history was written but before currentEpoch was. Use the value in the temporary file;
+    without one, rely on the accepted epoch, which was durable before the history arrived.
     """
     text = unfinished.strip()
     if text.isascii() and text.isdigit() and epoch <= int(text) <= accepted:
@@ -168,11 +169,11 @@ def _current_epoch(unfinished: bytes, epoch: int, current: int, accepted: int) -
 
 COMMITTED: Final = "membership"
 NEXT: Final = "membership.next"
-"""One that was proposed, and perhaps committed elsewhere."""
+"""File with a proposed configuration, which other peers may already have committed."""
 
 
 class Membership:
-    """``committed`` decides, and ``last_seen`` with it while that is newer; else they are the same."""
+    """The stored configurations. ``committed`` is in force; a newer ``last_seen`` counts too, otherwise they are equal."""
 
     def __init__(self, disk: Disk, committed: QuorumConfig) -> None:
         self.committed = committed
@@ -182,12 +183,12 @@ class Membership:
 
     @classmethod
     async def load(cls, disk: Disk, written: QuorumConfig) -> Self:
-        """Read both files; ``written`` is what the operator's file says.
+        """Read both membership files; ``written`` is the configuration from the operator's file.
 
-        A proposal that is not newer than what is committed was left by a crash, as were unfinished files: they go.
+        Crash leftovers are removed: temporary files, and a proposal that is not newer than the committed configuration.
 
         Raises:
-            StorageError: a file is there and cannot be read; nothing is guessed about which peers may decide.
+            StorageError: a file exists but cannot be read. The set of voters is never guessed.
         """
         names = await disk.list()
         membership = cls(disk, written)
@@ -208,10 +209,10 @@ class Membership:
         return membership
 
     async def propose(self, config: QuorumConfig) -> None:
-        """A newer configuration was proposed; older ones, which histories hold, change nothing. Durable on return.
+        """Durably record a proposed configuration. Older versions, as found in replayed history, are ignored.
 
         Raises:
-            DiskFailed: it is unknown whether that was noted.
+            DiskFailed: the write failed, and the state on disk is unknown.
         """
         if config.version >= self.last_seen.version:
             await self._set_last_seen(config)
@@ -219,28 +220,28 @@ class Membership:
             await trio.lowlevel.checkpoint()
 
     async def adopt(self, config: QuorumConfig) -> None:
-        """An established leader sees ``config`` last: what else was proposed is void. Durable on return.
+        """Durably adopt an established leader's last seen configuration, discarding any other proposal.
 
         Raises:
-            DiskFailed: it is unknown whether that was noted.
+            DiskFailed: the write failed, and the state on disk is unknown.
         """
         await self._set_last_seen(config if config.version > self.committed.version else self.committed)
 
     def correct(self, written: QuorumConfig) -> None:
-        """``written`` is what the operator's file should have said; without effect once there is a decided one."""
+        """Replace the static configuration with ``written``. Has no effect after a reconfiguration."""
         if self.committed.version == written.version == 0:
             self.committed = written
             if self.last_seen.version == 0:
                 self.last_seen = written
 
     async def forget_unlogged(self, last_logged: int) -> None:
-        """What was proposed in a transaction that a crash kept out of the log here was never acknowledged here.
+        """Drop a proposed configuration whose transaction never reached the local log, and so was never acknowledged.
 
-        A leader elected without it owes that to a quorum of the committed configuration of which none has it, so it
-        is not committed and never will be. One that stayed would ask for the votes of peers that know more.
+        A leader elected without it has a quorum of the committed configuration in which no member has it, so it is not
+        committed and never will be. Keeping it would require the votes of peers that know more.
 
         Raises:
-            DiskFailed: it is unknown whether it is gone.
+            DiskFailed: the removal failed, and the state on disk is unknown.
         """
         if self.last_seen.version > max(last_logged, self.committed.version):
             self.last_seen = self.committed
@@ -249,7 +250,7 @@ class Membership:
             await trio.lowlevel.checkpoint()
 
     async def _set_last_seen(self, config: QuorumConfig) -> None:
-        # Memory first: a peer that is interrupted here behaves as one that has seen it.
+        # Update memory first: if interrupted here, the peer behaves as if it had seen the proposal.
         self.last_seen = config
         if config.version <= self.committed.version:
             self.last_seen = self.committed
@@ -261,10 +262,10 @@ class Membership:
             await trio.lowlevel.checkpoint()
 
     async def activate(self, config: QuorumConfig) -> bool:
-        """``config`` is committed. Whether it is newer than what was; then it is durable on return.
+        """Durably record ``config`` as committed. Return False if it is not newer than the current one.
 
         Raises:
-            DiskFailed: it is unknown whether that was noted.
+            DiskFailed: the write failed, and the state on disk is unknown.
         """
         if config.version <= self.committed.version:
             await trio.lowlevel.checkpoint()
@@ -272,7 +273,7 @@ class Membership:
         await self._disk.write_atomic(COMMITTED, config.text().encode())
         if self.last_seen.version <= config.version:
             await self._remove_next()
-        # Memory last, in one step with the caller's own: no other task sees it before.
+        # Update memory last, atomically with the caller's own update, so that no other task sees it early.
         self.committed = config
         if self.last_seen.version <= config.version:
             self.last_seen = config

@@ -40,7 +40,7 @@ _NOWHERE: Final = "memory://nowhere"
 
 
 class Origin:
-    """What a server remembers of the ensemble that wrote its history. ``lists`` is empty if that is not known."""
+    """The contents of the ``origin`` file. ``lists`` is empty if the server lists that wrote the history are unknown."""
 
     def __init__(
         self, disk: Disk, epoch: int = 0, committed: int = 0, lists: Sequence[QuorumConfig] = (), born: int = 0
@@ -54,10 +54,10 @@ class Origin:
 
     @classmethod
     async def load(cls, disk: Disk, my_id: int, last_zxid: int) -> Self:
-        """Read the file, for a database whose last zxid is ``last_zxid``.
+        """Read the ``origin`` file of a database that ends at ``last_zxid``.
 
         Raises:
-            StorageError: it is there and cannot be read.
+            StorageError: the file exists but cannot be parsed.
         """
         names = await disk.list()
         if f"{ORIGIN}.tmp" in names:
@@ -66,7 +66,7 @@ class Origin:
             try:
                 file = msgspec.json.decode(await disk.read(ORIGIN), type=_File)
                 lists = [alone(my_id)] * file.alone + [parse_config(text) for text in file.lists]
-                # A server alone is its own quorum: whatever it logged is committed.
+                # A standalone server is its own quorum, so everything it logged is committed.
                 committed = last_zxid if file.alone and not file.lists else int(file.committed, 16)
                 return cls(disk, file.epoch, committed, lists, file.born)
             except (msgspec.DecodeError, ConfigError, ValueError) as error:
@@ -80,13 +80,12 @@ class Origin:
         return cls(disk)
 
     async def join(self, config: QuorumConfig, written_under: tuple[QuorumConfig, ...]) -> None:
-        """A leader that counts by ``config`` is about to be followed, or to lead here: its list counts from now on.
+        """Durably add ``config``, the server list of a leader that is about to be established, to ``written_under``.
 
-        ``written_under`` are the lists that count so far. Durable on return. Costs nothing where a list is the same
-        as ever.
+        Nothing is written if the list is unchanged.
 
         Raises:
-            DiskFailed: it is unknown whether that was noted.
+            DiskFailed: the write failed, and the state on disk is unknown.
         """
         await trio.lowlevel.checkpoint()
         known = any(config.decides_like(each) for each in written_under)
@@ -94,21 +93,21 @@ class Origin:
             await self._write(self.epoch, self.committed, written_under if known else (*written_under, config))
 
     async def serve(self, epoch: int, committed: int, config: QuorumConfig, born: int = 0) -> None:
-        """A leader that counts by ``config`` is established: older lists are over. Durable on return.
+        """Durably record that a leader is established under ``config``, and drop the older server lists.
 
-        After a reconfiguration the ensemble decides on its members, and no list of a file counts.
+        After a reconfiguration the ensemble manages its membership, and no static list counts.
 
         Raises:
-            DiskFailed: it is unknown whether that was noted.
+            DiskFailed: the write failed, and the state on disk is unknown.
         """
         self.born = born or self.born
-        # The start of an epoch is not a transaction: a leader may go by the last one before it.
+        # The start of an epoch is not a transaction: a leader may report the last zxid before it.
         known = max(committed if counter_of(committed) else 0, self.committed)
         await self._write(epoch, known, () if config.version else (config,))
 
     async def _write(self, epoch: int, committed: int, lists: tuple[QuorumConfig, ...]) -> None:
         async with self._writing:
-            # Memory first: a peer that is interrupted here is only stricter, or has what a quorum has on its disks.
+            # Update memory first: an interrupted peer is then only stricter, or agrees with a quorum's disks.
             self.epoch, self.committed, self.lists = epoch, committed, lists
             listed = [each.text() for each in lists if not _is_alone(each)]
             file = _File(epoch, f"{committed:x}", self.born, len(listed) < len(lists), listed)
@@ -116,7 +115,7 @@ class Origin:
 
 
 class _File(msgspec.Struct, frozen=True):
-    """The file. ``committed`` is a zxid in hexadecimal digits; ``alone``: a standalone server wrote the history."""
+    """JSON schema of the ``origin`` file. ``committed`` is a hexadecimal zxid; ``alone`` marks standalone data."""
 
     epoch: int
     committed: str
@@ -126,7 +125,7 @@ class _File(msgspec.Struct, frozen=True):
 
 
 def alone(my_id: int) -> QuorumConfig:
-    """The list of a standalone server, whose id may be another one in an ensemble."""
+    """Return the one-member configuration of a standalone server, whose id may differ from its id in an ensemble."""
     return QuorumConfig([Member(my_id, _NOWHERE, _NOWHERE)])
 
 
@@ -134,25 +133,26 @@ def _is_alone(config: QuorumConfig) -> bool:
     return [member.quorum for member in config.members.values()] == [_NOWHERE]
 
 
-# Whether data that is not there was never there (quorum-protocol §21; ZOOKEEPER-2325, -3056, -3644).
+# Trusting missing data (quorum-protocol §21; ZOOKEEPER-2325, -3056, -3644).
 #
-# A voter that lost its data must not vote as if it knew of nothing: what it helped to commit could then be outvoted.
+# A voter that lost its data must not vote as if nothing had been written: transactions that it helped to commit could
+# be outvoted.
 
 MARKER: Final = "initialize"
 
 
 class Trust(msgspec.Struct, frozen=True, kw_only=True):
-    """What an operator vouches for: that an empty directory is a new one, that a log needs no snapshot before it."""
+    """Operator settings: whether to treat an empty directory as new, and whether to accept a log without a snapshot."""
 
     empty: bool = True
     no_snapshot: bool = False
 
 
 def hand_in_marker(data_log_dir: Path, folder: Path) -> None:
-    """Move the operator's marker from next to the folder of logs into it, where ``Database.load`` takes it.
+    """Move the operator's ``initialize`` marker into the log directory, where ``Database.load`` consumes it.
 
     Raises:
-        OSError: it is there and cannot be moved.
+        OSError: the marker exists but cannot be moved.
     """
     marker = data_log_dir / MARKER
     if marker.exists():
