@@ -3,7 +3,7 @@
 A flush blocks, so it needs a thread. ``trio.to_thread`` would cost a task switch and a wake-up of Trio for each batch.
 Here the thread signals a descriptor instead, which the loop polls together with the sockets.
 
-``storage/log_queue.py`` drives it. A file is idle, or has one write under way:
+``storage/log_queue.py`` drives it. A file is either idle or has one write in flight:
 
 - ``start_write``, on the loop, queues the file for the thread;
 - ``flush``, on the thread, reserves space, writes, flushes, and makes ``done`` readable;

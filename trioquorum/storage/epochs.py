@@ -1,4 +1,4 @@
-"""What a peer has promised, on disk: two epochs, and who the members are (quorum-protocol §19, §21).
+"""A peer's durable protocol state: its two epochs and the membership (quorum-protocol §19, §21).
 
 ``Epochs`` are two numbers. **acceptedEpoch** is the newest epoch that this peer has promised to follow: it never joins
 a leader of an older one. **currentEpoch** is the newest epoch whose leader's history it has on disk; votes are compared
@@ -64,7 +64,7 @@ class Epochs:
         if current > accepted:
             raise StorageError(
                 f"{ACCEPTED} is {accepted} but {CURRENT} is {current}: one of them was lost; move this peer's data "
-                "away and let it take everything from the others"
+                "away so that it fetches all data from the leader"
             )
         if ACCEPTED not in names:
             await disk.write_atomic(ACCEPTED, b"%d" % accepted)
@@ -142,8 +142,8 @@ async def _read_number(disk: Disk, name: str) -> int:
     # int() would also take signs, underscores and other digits.
     if not (text.isascii() and text.isdigit()):
         raise StorageError(
-            f"{name} holds {text[:20]!r} and no number; restore it, or move this peer's data away and let it take "
-            "everything from the others"
+            f"{name} contains {text[:20]!r}, which is not a number; restore the file, or move this peer's data "
+            "away so that it fetches all data from the leader"
         )
     return int(text)
 
@@ -161,7 +161,7 @@ def _current_epoch(unfinished: bytes, epoch: int, current: int, accepted: int) -
         return epoch
     raise StorageError(
         f"the database is of epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED} {accepted}: they were lost or "
-        "come from another peer; move this peer's data away and let it take everything from the others"
+        "come from another peer; move this peer's data away so that it fetches all data from the leader"
     )
 
 

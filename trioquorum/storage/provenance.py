@@ -1,4 +1,4 @@
-"""Where the history in a data directory comes from (quorum-protocol §21).
+"""The ``origin`` file: which ensemble wrote the history in a data directory (quorum-protocol §21).
 
 An acknowledged write is on a quorum *of the list by which its leader counted*. Two things can take that
 away while every single server follows the rules: another list, whose quorums need not meet those of the old one, and an
