@@ -1,7 +1,7 @@
-"""How a snapshot file is compressed, which its suffix says (disk-format §4): plain, gzip, or snappy. Pure.
+"""Snapshot compression, selected by file suffix: none, gzip or snappy (disk-format §4; ZooKeeper: SnapStream).
 
-Of snappy only the blocks are a library's, which ``trioquorum[snappy]`` installs; the framing around them is the one
-that ZooKeeper writes (xerial's): a header, then blocks, each after its length.
+Snappy blocks are handled by the library that ``trioquorum[snappy]`` installs. The framing is xerial's, as ZooKeeper
+writes it: a header, then length-prefixed blocks.
 """
 
 import zlib
@@ -15,15 +15,15 @@ from trioquorum.errors import CorruptSnapshot, StorageError
 Method = Literal["", "gz", "snappy"]
 
 PIECE_BYTES: Final = 32 << 10
-"""What is packed or comes out in one go: small enough that it never holds the loop for long."""
+"""Bytes compressed or decompressed per step, small enough not to block the event loop for long."""
 
 GZIP_MAGIC: Final = b"\x1f\x8b"
 SNAPPY_MAGIC: Final = b"\x82SNAPPY\0"
 SNAPPY_BLOCK_BYTES: Final = 32 << 10
-"""What ZooKeeper packs into one block."""
+"""ZooKeeper's uncompressed block size."""
 
 SNAPPY_BLOCK_BYTES_MAX: Final = 1 << 20
-"""No block is larger, packed or unpacked; a larger one is damage."""
+"""Maximum block size, compressed or not; a larger value is corruption."""
 
 _GZIP_WINDOW: Final = 31
 _SNAPPY_HEADER: Final = SNAPPY_MAGIC + b"\0\0\0\1" * 2  # version, and the oldest version that can read it
@@ -31,56 +31,56 @@ _INT: Final = Struct(">i")
 
 
 class Packer(Protocol):
-    """Makes the bytes of a file from those of a snapshot."""
+    """A streaming compressor for snapshot files."""
 
     def pack(self, data: bytes) -> Iterator[bytes]:
-        """Take ``data`` piece by piece; after each, what can be written, which may be nothing."""
+        """Compress ``data`` in steps, yielding the output of each, which may be empty."""
 
     def finish(self) -> bytes:
-        """The end of the file."""
+        """Return the remaining compressed output."""
 
 
 class Unpacker(Protocol):
-    """Makes the bytes of a snapshot from those of a file. Both methods raise CorruptSnapshot."""
+    """A streaming decompressor for snapshot files. Both methods raise CorruptSnapshot."""
 
     def unpack(self, data: bytes) -> Iterator[bytes]:
-        """What comes out of ``data``, in pieces that are never large."""
+        """Decompress ``data``, yielding pieces of bounded size."""
 
     def finish(self) -> None:
         """Check that the file ended where its compressed data does."""
 
 
 def suffix_of(method: Method) -> str:
-    """What the name of a file ends with."""
+    """Return the file name suffix for a compression method."""
     return f".{method}" if method else ""
 
 
 def method_of(name: str) -> Method:
-    """By what a file is compressed."""
+    """Return the compression method indicated by a file name."""
     if name.endswith(".gz"):
         return "gz"
     return "snappy" if name.endswith(".snappy") else ""
 
 
 def method_in(start: bytes) -> Method:
-    """By what a file is compressed that begins so."""
+    """Detect the compression method from a file's first bytes."""
     return "gz" if start.startswith(GZIP_MAGIC) else "snappy" if start.startswith(SNAPPY_MAGIC) else ""
 
 
 def packer(method: Method) -> Packer:
-    """For one file.
+    """Create a compressor for one file.
 
     Raises:
-        StorageError: the library for it is not installed.
+        StorageError: the compression library is not installed.
     """
     return _GzipPacker() if method == "gz" else _SnappyPacker() if method == "snappy" else _PlainPacker()
 
 
 def unpacker(name: str) -> Unpacker:
-    """For the file of this name.
+    """Create a decompressor for the file ``name``.
 
     Raises:
-        StorageError: the library for it is not installed.
+        StorageError: the compression library is not installed.
     """
     method = method_of(name)
     return _GzipUnpacker() if method == "gz" else _SnappyUnpacker(name) if method == "snappy" else _PlainUnpacker()
@@ -99,7 +99,7 @@ class _PlainUnpacker:
         yield data
 
     def finish(self) -> None:
-        """Any end is as good as another."""
+        """Uncompressed data has no trailer to check."""
 
 
 class _GzipPacker:
@@ -121,7 +121,7 @@ class _GzipUnpacker:
     def unpack(self, data: bytes) -> Iterator[bytes]:
         while data:
             try:
-                # A small piece may unpack into a very large one.
+                # Bound the output: a small input can expand enormously.
                 piece = self._unzip.decompress(data, PIECE_BYTES)
             except zlib.error as error:
                 raise CorruptSnapshot(f"it cannot be unpacked: {error}") from None
@@ -176,7 +176,7 @@ class _SnappyUnpacker:
             raise CorruptSnapshot("it does not end where its compressed data ends")
 
     def _header(self) -> int:
-        """Check the header, once it is there; returns the offset after it."""
+        """Validate the header once it is complete, and return the offset after it."""
         if self._begun or len(self._data) < len(_SNAPPY_HEADER):
             return 0
         if not self._data.startswith(_SNAPPY_HEADER):
@@ -185,7 +185,7 @@ class _SnappyUnpacker:
         return len(_SNAPPY_HEADER)
 
     def _block_end(self, at: int) -> int:
-        """Offset after the block at ``at``; after the data if not even its length is there."""
+        """Return the offset after the block at ``at``; beyond the data if its length field is incomplete."""
         if at + _INT.size > len(self._data):
             return len(self._data) + 1
         size: int = _INT.unpack_from(self._data, at)[0]
@@ -195,7 +195,7 @@ class _SnappyUnpacker:
 
     def _unpacked(self, block: bytes) -> bytes:
         try:
-            # Checked first, so that damage does not ask for gigabytes.
+            # Check the size first, so that corruption cannot cause a huge allocation.
             size = self._library.snappy.decompress_raw_len(block)
             if size <= SNAPPY_BLOCK_BYTES_MAX:
                 return bytes(self._library.snappy.decompress_raw(block))

@@ -33,10 +33,10 @@ HEADER: Final = b"ZKLG\x00\x00\x00\x02\x00\x00\x00\x00\x00\x00\x00\x00"
 
 MAGIC: Final = HEADER[:4]
 FRONT: Final = HEADER[:8]
-"""What every log begins with, ours too; see ``header``."""
+"""The prefix shared by ZooKeeper's log header and ours; see ``header``."""
 
 RECORD_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX
-"""No transaction is longer, whatever a request that may be asked for grows to; a longer length is damage."""
+"""Upper bound on a transaction's size, for any permitted request size. A larger length field is corruption."""
 
 END_OF_RECORD: Final = 0x42
 SECTOR_BYTES: Final = 512
@@ -48,35 +48,35 @@ _ENTRY_MIN: Final = 32  # TxnHeader
 _FRONT_TO_ZXID: Final = Struct(">qiqiq")
 
 DOUBT_BYTES: Final = 128 << 20
-"""How far to look before a record without its end passes for an interrupted write."""
+"""How far to read ahead before treating an unterminated record as a torn write."""
 
 
 _BEFORE: Final = Struct(">Q")
 
 
 def header(before: int) -> bytes:
-    """A header of ours: in place of the database id, which is never read, the zxid that the file follows.
+    """Build a log header that stores ``before``, the preceding zxid, in the unused database id field.
 
-    A lost file or snapshot before this one leaves a hole that zxids do not show when an epoch begins here.
+    This reveals a lost log file or snapshot even at an epoch boundary, where the zxids alone show no gap.
     """
     return FRONT + _BEFORE.pack(before)
 
 
 def previous_zxid(start: bytes) -> int:
-    """The zxid that a log with this header follows; 0 where it does not say."""
+    """Return the preceding zxid stored in a log header, or 0 if it has none."""
     return int(_BEFORE.unpack_from(start, len(FRONT))[0]) if len(start) >= len(HEADER) else 0
 
 
 class Stop(Enum):
-    """Why no further record was read."""
+    """The reason why parsing stopped."""
 
-    MORE = "more"  # the data ends, the file goes on: read again from ``at``, ``need`` bytes at least
+    MORE = "more"  # end of the buffer, not of the file: read at least ``need`` bytes from ``at``
     END = "end"  # padding, or the end of the file right after a record
-    TORN = "torn"  # a record that was being written when everything stopped
+    TORN = "torn"  # a record whose write was interrupted by a crash
 
 
 class Parsed(msgspec.Struct, gc=False):
-    """Whole records of a piece of a file, the offset after the last of them, and why they end there."""
+    """The complete records in a buffer, the offset after the last one, and the reason why parsing stopped."""
 
     records: list[tuple[int, bytes]]
     at: int
@@ -85,9 +85,9 @@ class Parsed(msgspec.Struct, gc=False):
 
 
 def encode_records(payloads: Sequence[bytes]) -> bytes:
-    """The bytes to append for these transactions."""
+    """Encode transactions as log records."""
     if sum(map(len, payloads)) >= LONG_BYTES:
-        # Long ones are copied once, and other threads may run meanwhile.
+        # Large payloads are copied only once, and ``join`` releases the GIL.
         return b"".join([part for payload in payloads for part in _record_parts(payload)])
     out = BytesWriter()
     for payload in payloads:
@@ -105,16 +105,16 @@ def _record_parts(payload: bytes) -> tuple[bytes, bytes, bytes]:
 def parse_records(
     data: bytes, at: int = 0, *, whole: bool, base: int = 0, into: list[tuple[int, bytes]] | None = None
 ) -> Parsed:
-    """The records in ``data`` from ``at`` on; ``whole``: the file ends where ``data`` ends.
+    """Parse the records in ``data`` from offset ``at``. ``whole`` means that ``data`` reaches the end of the file.
 
-    ``base`` is the offset of ``data`` in its file, a multiple of a sector. ``into`` is an empty list that gets the
-    records, also those before damage.
+    ``base`` is the sector-aligned file offset of ``data``. ``into`` is an empty list that receives the records,
+    including those before any corruption.
 
-    A file that was preallocated goes on with zeros after its last record, and a write that a crash interrupted left
-    zeros, or nothing, where its bytes are missing. Anything else that is no record is damage.
+    A preallocated file has zeros after its last record, and a torn write leaves zeros or nothing in place of its
+    missing bytes. Anything else that is not a record is corruption.
 
     Raises:
-        CorruptLog: damage; the message names the offset in the file.
+        CorruptLog: the data is corrupt; the message gives the file offset.
     """
     records = [] if into is None else into
     size = len(data)
@@ -145,10 +145,10 @@ def parse_records(
 
 
 def skip_records(data: bytes, zxid: int, last: int) -> tuple[int, int, int]:
-    """Pass over whole records that follow ``zxid`` without a hole, no further than ``last``.
+    """Skip valid, consecutive records after ``zxid``, up to ``last``.
 
-    The offset after them, that of the last one, and its zxid; nothing is passed over that is not all right. It takes a
-    part of the time of ``parse_records``: for a caller that looks for something that ``data`` does not have.
+    Return the offset after them, the offset of the last one, and its zxid. Faster than ``parse_records`` for callers
+    that do not need the records in ``data``.
     """
     at = last_at = 0
     size = len(data)
@@ -167,9 +167,9 @@ def skip_records(data: bytes, zxid: int, last: int) -> tuple[int, int, int]:
 
 
 def last_record(data: bytes | bytearray, zxid: int = 0, at: int = 0) -> tuple[int, int]:
-    """zxid of the last whole record of a file that is all right, and the offset after it; 0 without one.
+    """Return the zxid of the last complete record in an intact file (0 if none) and the offset after it.
 
-    Pass what it returned to look at no more than what was appended since. Checksums are not looked at.
+    Pass the previous result to scan only the data appended since. Checksums are not verified.
     """
     at = at or len(HEADER)
     size = len(data)
@@ -188,12 +188,12 @@ def _describe_zxid(payload: bytes) -> str:
 
 
 def _check_torn(data: bytes, at: int, length: int, base: int) -> None:
-    """Refuse a record without its end that no interrupted write explains.
+    """Verify that an unterminated record can be explained by a torn write.
 
-    Damage to a length must not pass for a crash, for everything after it would be dropped without a word.
+    A corrupt length must not be mistaken for a crash, because everything after it would be dropped silently.
 
     Raises:
-        CorruptLog: bytes follow where zeros should, whole records lie inside, or another length makes it whole.
+        CorruptLog: non-zero bytes follow, the record contains complete records, or one flipped length bit explains it.
     """
     end = at + _FRONT.size + length
     if end < len(data):
@@ -205,7 +205,7 @@ def _check_torn(data: bytes, at: int, length: int, base: int) -> None:
         raise CorruptLog(f"the record at {base + at} has a wrong length, {length}")
     inside = data[at:end].rstrip(b"\0")
     start = -1
-    # The end of a record and the four zeros that every checksum begins with: few places have to be looked at closely.
+    # Search for an end-of-record byte followed by the four leading zeros of a checksum; few offsets match.
     while (start := inside.find(b"B\0\0\0\0", start + 1)) >= 0:
         front_at = at + start + 1
         if front_at + _FRONT.size <= end and _is_entry(data, front_at, *_FRONT.unpack_from(data, front_at)):
@@ -213,7 +213,7 @@ def _check_torn(data: bytes, at: int, length: int, base: int) -> None:
 
 
 def _is_entry(data: bytes, at: int, checksum: int, length: int) -> bool:
-    """Whether the record at ``at`` is whole if its length is ``length``."""
+    """Return True if the record at ``at`` is valid, assuming the given ``checksum`` and ``length``."""
     start = at + _FRONT.size
     end = start + length
     if not _ENTRY_MIN <= length <= RECORD_BYTES_MAX or end >= len(data) or data[end] != END_OF_RECORD:

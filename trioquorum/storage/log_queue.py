@@ -40,15 +40,14 @@ from trioquorum.wire.txn import payload_zxid
 
 
 class LogQueue:
-    """Payloads in the order of their zxids, bounded by callers that ask ``has_room``. Outlives roles.
+    """Queue of transaction payloads in zxid order; producers bound it by checking ``has_room``. Outlives roles.
 
-    ``last_appended`` is the zxid of the last transaction that was queued; ``appended`` and ``appended_bytes`` count
-    what was queued since the start. ``last_flushed`` is the zxid of the last durable transaction: ``on_flushed`` is
-    called with it after every flush, and the present role sets that. ``flushes`` are the milliseconds that batches took
-    to become durable, ``batches`` the numbers of transactions in them.
+    ``last_appended`` is the zxid of the last queued transaction; ``appended`` and ``appended_bytes`` are running
+    totals. ``last_flushed`` is the zxid of the last durable transaction, and is passed to the current role's
+    ``on_flushed`` after every flush. ``flushes`` summarises flush latencies in milliseconds, and ``batches`` the batch
+    sizes.
 
-    The writer takes batch by batch: ``next_batch``, whose last zxid is ``batch_zxid`` and whose transactions come to
-    ``batch_bytes``, then ``written``.
+    The writer calls ``next_batch``, which sets ``batch_zxid`` and ``batch_bytes``, and then ``written``.
     """
 
     def __init__(
@@ -61,7 +60,7 @@ class LogQueue:
         queued: Callable[[], object],
         flushed: Callable[[], object],
     ) -> None:
-        """``queued`` is called when there is something for ``LogWriter``, ``flushed`` after a flush if ``awaited``."""
+        """``queued`` wakes the ``LogWriter`` when there is work; ``flushed`` is called after a flush if ``awaited``."""
         self.last_appended = last_zxid
         self.last_flushed = last_zxid
         self.appended = 0
@@ -70,7 +69,7 @@ class LogQueue:
         self.awaited = False
         self.batch_zxid = 0
         self.nowait: NowaitWriter | None = None
-        """Writes what is queued, while there is one."""
+        """The non-blocking writer, while it is active."""
         self.begin_counting()
         self._events = events
         self._slow_flush_ms = self._report_ms = slow_flush_ms
@@ -90,25 +89,25 @@ class LogQueue:
 
     @property
     def pending_ms(self) -> int:
-        """How long the flush under way has lasted; 0 without one."""
+        """The age of the flush in flight, or 0 if there is none."""
         return int((self._clock() - self._batch_began) * 1000) if self._batch_count else 0
 
     @property
     def waiting_bytes(self) -> int:
-        """What is queued, or on its way to the disk."""
+        """Bytes queued or in flight."""
         return self._bytes
 
     @property
     def half_full(self) -> bool:
-        """Whether more than half of the bound is queued."""
+        """True if more than half of the byte limit is queued."""
         return 2 * self._bytes > self._bytes_max
 
     def writer_ended(self) -> None:
-        """Nothing is written any more, so nothing hangs."""
+        """Record that the writer has stopped, so that no flush is reported as hung."""
         self._batch_count = 0
 
     def report_slow_flush(self) -> None:
-        """Report the flush under way if it is slow, and again whenever it has lasted twice as long."""
+        """Report the flush in flight if it is slow, and again each time its duration doubles."""
         pending_ms = self.pending_ms
         if pending_ms > self._report_ms > 0:
             self._report_ms = 2 * pending_ms
@@ -116,7 +115,7 @@ class LogQueue:
 
     @property
     def has_room(self) -> bool:
-        """Whether no more than the bound is queued, or on its way to the disk."""
+        """True if the bytes queued or in flight are within the limit."""
         return self._bytes <= self._bytes_max
 
     def begin_counting(self) -> None:
@@ -125,9 +124,9 @@ class LogQueue:
         self.batches = Summary()
 
     def append(self, records: Sequence[tuple[int, bytes]]) -> int:
-        """Queue transactions, (zxid, payload) each, and return how many bytes of payload they have.
+        """Queue (zxid, payload) records and return their total payload size.
 
-        Never waits; see ``LogWriter.wait_room``.
+        Never blocks; see ``LogWriter.wait_room`` for backpressure.
         """
         last, size = self.last_appended, 0
         waiting = self._waiting
@@ -148,7 +147,7 @@ class LogQueue:
         return size
 
     def next_batch(self) -> list[bytes]:
-        """Take what one flush is to make durable; ``written`` is called when it is. There must be something."""
+        """Dequeue the next batch, to be followed by ``written`` once it is durable. The queue must not be empty."""
         waiting = self._waiting
         count = size = 0
         for payload in waiting:
@@ -165,7 +164,7 @@ class LogQueue:
         return batch
 
     def written(self) -> None:
-        """The batch under way is durable: free its room, and notify the role."""
+        """Mark the batch in flight as durable: release its capacity and notify the role."""
         self._bytes -= self.batch_bytes
         self.last_flushed = self.batch_zxid
         duration_ms = (self._clock() - self._batch_began) * 1000
@@ -186,10 +185,10 @@ def _ignore(zxid: int) -> None:
 
 
 class NowaitWriter:
-    """Writes what is queued to one file without a task, as long as ``polled`` runs.
+    """Drains the queue into one file from poll callbacks, without a task, while ``polled`` runs.
 
-    A batch begins when the round ends in which it was queued, or when the one before it is durable. ``under_way`` says
-    whether there is one that ``finish`` has to end.
+    A batch starts at the end of the poll iteration in which it was queued, or when the previous batch is durable.
+    ``under_way`` is true until ``finish`` has completed the batch.
     """
 
     def __init__(self, queue: LogQueue, log: TxnLog, file: NowaitFile, polled: PolledSockets) -> None:
@@ -202,33 +201,33 @@ class NowaitWriter:
         self._polled = polled
 
     def start(self) -> None:
-        """Begin with what is queued now."""
+        """Register with the poller and start writing the queued transactions."""
         self._queue.nowait = self
         self._polled.add(self._file.done, select.POLLIN, self.finish)
         self._write_next()
 
     def stop(self) -> None:
-        """Begin no batch any more."""
+        """Unregister from the poller and start no more batches."""
         self._gives_way = True
         self._queue.nowait = None
         self._polled.remove(self._file.done)
 
     def give_way(self) -> None:
-        """Let ``run`` end as soon as nothing is under way, for another task is to change the log."""
+        """Stop the poll loop once no batch is in flight, so that another task can roll or truncate the log."""
         self._gives_way = True
         if not self.under_way:
             self._polled.stop()
 
     def wait_no_longer_than(self, seconds: float, call: Callable[[], None]) -> None:
-        """Call ``call`` after that time if the batch under way is not durable by then.
+        """Invoke ``call`` after ``seconds`` unless the batch in flight is durable by then.
 
-        A leader holds small batches back while its log is busy; this keeps a hanging disk from holding them for ever.
+        A leader holds back small batches while its log is busy; this keeps a hung disk from delaying them forever.
         """
         self._overtakes = call
         self._polled.call_within(seconds, call)
 
     def queued(self) -> None:
-        """There is something to write."""
+        """Schedule a write for newly queued transactions."""
         if not self.under_way:
             self._polled.at_end(self._write_next)
 
@@ -242,10 +241,10 @@ class NowaitWriter:
             self.under_way = True
 
     def finish(self, mask: int = 0) -> None:
-        """The batch under way is durable, or never will be: the file's ``done`` is readable.
+        """Complete the batch in flight and start the next. Called when the file's ``done`` descriptor is readable.
 
         Raises:
-            DiskFailed: it is unknown what is on disk; the peer stops.
+            DiskFailed: the state on disk is unknown; the peer stops.
         """
         del mask
         self.under_way = False

@@ -1,4 +1,4 @@
-"""A ``Disk`` without a disk, for tests and simulations: no thread, time is Trio's clock."""
+"""An in-memory ``Disk`` for tests and simulations. It uses Trio's clock and no threads."""
 
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -19,10 +19,11 @@ Effect = Callable[[Files], None]
 
 
 class MemoryDisk:
-    """Files as bytes. What a call has not finished when ``crash`` comes is lost; ``flush_latency_s`` is its duration.
+    """A ``Disk`` that keeps files in memory. Each change takes ``flush_latency_s``, and ``crash`` loses those in
+    flight.
 
-    A subclass adds faults by overriding ``flush``, which every change awaits before it takes effect, or ``change`` and
-    ``append``, which all changes go through.
+    A subclass injects faults by overriding ``flush``, which every change awaits before it takes effect, or ``change``
+    and ``append``, which all changes go through.
     """
 
     def __init__(self, files: Mapping[str, bytes] | None = None, *, flush_latency_s: float = 0.0) -> None:
@@ -35,9 +36,9 @@ class MemoryDisk:
         self._snapshot = 0
 
     def logged_zxid(self) -> int:
-        """The last transaction that is durable here, in a log or a snapshot; 0 without one.
+        """Return the last durable zxid in a log or snapshot, or 0.
 
-        Reads no further than what was added since the last call: checkers ask at every frame.
+        Scans only the data added since the last call, because checkers call this for every frame.
         """
         if self._logs is None:
             self._logs = [name for _, name in reversed(sorted_by_zxid(self.files, LOG))]
@@ -49,29 +50,29 @@ class MemoryDisk:
         return self._snapshot
 
     def _durable(self, name: str) -> bytearray:
-        """The file up to where something is in no danger any more."""
+        """Return the durable prefix of a file."""
         return self.files[name]
 
     def epoch(self, name: str) -> int | None:
-        """What the epoch file ``name`` durably says; ``None`` without one."""
+        """Return the durable value of the epoch file ``name``, or ``None`` if it does not exist."""
         data = self.files.get(name)
         return None if data is None else int(data)
 
     def membership(self) -> int:
-        """The newest version that a membership file durably holds; 0 without one."""
+        """Return the newest configuration version in a membership file, or 0."""
         files = (self.files.get(name) for name in (COMMITTED, NEXT))
         return max((int(data.rpartition(b"version=")[2], 16) for data in files if data), default=0)
 
     def _changed(self, name: str) -> None:
-        """The file was replaced or cut, has begun or is gone: what was known of it is void."""
+        """Invalidate cached scan results after a file was created, replaced, truncated or removed."""
         self._logs = None
         self._ends.pop(name, None)
 
     async def flush(self, name: str, size: int) -> None:
-        """Wait as long as making ``size`` bytes of ``name`` durable takes.
+        """Simulate the latency of flushing ``size`` bytes of ``name``.
 
         Raises:
-            DiskFailed: it could not be done, or the machine crashed meanwhile.
+            DiskFailed: the flush failed, or the machine crashed meanwhile.
         """
         del size
         self._check(name)
@@ -82,9 +83,9 @@ class MemoryDisk:
         self._check(name)
 
     def crash(self, torn_bytes: int = 0) -> "MemoryDisk":
-        """Power loss: the disk as a restarted machine finds it; this one fails from now on.
+        """Simulate a power failure and return the disk as found after the restart. This object fails from now on.
 
-        Of each append in flight the first ``torn_bytes`` bytes arrived.
+        The first ``torn_bytes`` bytes of each append in flight survive.
         """
         self.crashed = True
         files = {name: bytes(data) for name, data in self.files.items()}
@@ -113,7 +114,7 @@ class MemoryDisk:
         return bytes(self._file(name)[at : at + size])
 
     async def change(self, name: str, size: int, effect: Effect) -> None:
-        """Do to the files what ``effect`` does; durable when it returns."""
+        """Durably apply ``effect`` to the files."""
         await self.flush(name, size)
         effect(self.files)
         self._changed(name)
@@ -152,7 +153,7 @@ class MemoryDisk:
         return FREE_BYTES - sum(map(len, self.files.values()))
 
     async def append(self, name: str, data: bytes) -> None:
-        """Durable when it returns; only ``AppendFile`` calls this."""
+        """Durably append to a file. Only ``AppendFile`` calls this."""
         self._in_flight[name] = data
         try:
             with trio.CancelScope(shield=True):

@@ -48,12 +48,12 @@ SNAPSHOT: Final = "snapshot"
 
 
 def file_name(prefix: str, zxid: int) -> str:
-    """``log.100000001``."""
+    """Build a log or snapshot file name, such as ``log.100000001``."""
     return f"{prefix}.{zxid:x}"
 
 
 def zxid_of(name: str, prefix: str) -> int | None:
-    """The zxid in a name; ``None`` for any other file."""
+    """Return the zxid in a file name with this ``prefix``, or ``None`` for any other name."""
     parts = name.split(".")
     if len(parts) < 2 or parts[0] != prefix:
         return None
@@ -71,14 +71,14 @@ def sorted_by_zxid(names: Iterable[str], prefix: str) -> list[tuple[int, str]]:
 
 CANDIDATES_MAX: Final = 100
 READ_BYTES: Final = 32 << 10
-"""Small enough that parsing a piece full of small nodes holds the loop for about a millisecond."""
+"""Small enough that parsing a chunk of small nodes blocks the event loop for about a millisecond."""
 
 _TAIL: Final = b"\0\0\0\1/"
 _SIZE_MIN: Final = 10
 
 
 class Loaded(msgspec.Struct):
-    """A snapshot in memory. ``skipped`` are the zxids of newer ones that could not be used."""
+    """A loaded snapshot. ``skipped`` holds the zxids of newer snapshots that were unusable."""
 
     tree: DataTree
     zxid: int
@@ -89,13 +89,13 @@ class Loaded(msgspec.Struct):
 async def write_snapshot(
     disk: Disk, tree: DataTree, events: Events, chunk_bytes: int, compression: Method = "", *, exact: bool = True
 ) -> int:
-    """Write the tree as of now, durably, while it goes on changing; returns the zxid it is named by.
+    """Durably write a fuzzy snapshot of ``tree``, and return the zxid in its name.
 
-    ``exact``: see ``snapshot_chunks``.
+    For ``exact`` see ``snapshot_chunks``.
 
     Raises:
-        DiskFailed: it could not be written; nothing of it is left.
-        StorageError: what ``compression`` needs is not installed.
+        DiskFailed: the write failed; no partial file is left.
+        StorageError: the library for ``compression`` is not installed.
     """
     began = trio.current_time()
     zxid = tree.last_zxid
@@ -113,7 +113,7 @@ async def write_snapshot(
         if end := packing.finish():
             size += len(end)
             await file.write(end)
-    # The same transactions under another suffix: an older file, which must not be taken for this one.
+    # Remove an older snapshot of the same zxid with another suffix, which must not be loaded instead.
     for found, other in sorted_by_zxid(await disk.list(), SNAPSHOT):
         if found == zxid and other != name:
             await disk.remove(other)
@@ -125,10 +125,10 @@ async def write_snapshot(
 async def load_newest(
     disk: Disk, events: Events, new_tree: NewTree = DataTree, zxid_max: int | None = None
 ) -> Loaded | None:
-    """The newest snapshot that is whole, not newer than ``zxid_max``; ``None`` if there is no such file.
+    """Load the newest valid snapshot at or before ``zxid_max``. Return ``None`` if there is no candidate.
 
     Raises:
-        StorageError: there are some, but none can be used, or what one needs to be unpacked is not installed.
+        StorageError: all candidates are corrupt, or a decompression library is not installed.
     """
     found = sorted_by_zxid(await disk.list(), SNAPSHOT)
     candidates = [(zxid, name) for zxid, name in reversed(found) if zxid_max is None or zxid <= zxid_max]
@@ -151,13 +151,13 @@ async def load_newest(
 
 
 async def receive(pieces: AsyncIterable[bytes], tree: DataTree, zxid_max: int) -> None:
-    """Fill ``tree`` from a whole file that comes in ``pieces``; its first bytes show how it is compressed.
+    """Parse a streamed snapshot file into ``tree``, detecting the compression from its first bytes.
 
-    No node is then of a transaction above ``zxid_max``.
+    Node zxids are clamped to ``zxid_max``.
 
     Raises:
-        CorruptSnapshot: it is none, or damaged.
-        StorageError: what it needs to be unpacked is not installed.
+        CorruptSnapshot: the data is not a valid snapshot.
+        StorageError: the decompression library is not installed.
     """
     parser = SnapshotParser(tree, zxid_max=zxid_max)
     unpacking: Unpacker | None = None
@@ -190,7 +190,7 @@ async def _load(disk: Disk, name: str, tree: DataTree) -> tuple[DataTree, Snapsh
 
 
 async def looks_whole(disk: Shelf, name: str) -> bool:
-    """ZooKeeper's quick check of a snapshot: its first and last bytes."""
+    """Check a snapshot's first and last bytes, like ZooKeeper's ``isValidSnapshot``."""
     size = await disk.size(name)
     if size < _SIZE_MIN:
         return False
@@ -201,21 +201,21 @@ async def looks_whole(disk: Shelf, name: str) -> bool:
 
 
 async def remove_after(disk: Disk, zxid: int) -> None:
-    """Remove snapshots newer than ``zxid``: they hold what was truncated."""
+    """Remove snapshots newer than ``zxid``, which contain truncated transactions."""
     for found, name in sorted_by_zxid(await disk.list(), SNAPSHOT):
         if found > zxid:
             await disk.remove(name)
 
 
 async def remove_unfinished(disk: Disk) -> None:
-    """Remove what a crash left of a snapshot that was being written."""
+    """Remove temporary snapshot files left by a crash."""
     for name in await disk.list():
         if name.startswith(f"{TEMPORARY}{SNAPSHOT}."):
             await disk.remove(name)
 
 
 async def size_of_newest(disk: Disk) -> int:
-    """Bytes of the newest snapshot file, 0 without one."""
+    """Return the size of the newest snapshot file, or 0 if there is none."""
     found = sorted_by_zxid(await disk.list(), SNAPSHOT)
     return await disk.size(found[-1][1]) if found else 0
 
@@ -224,16 +224,16 @@ async def size_of_newest(disk: Disk) -> int:
 
 
 class History(msgspec.Struct, frozen=True):
-    """How much of the past is kept beyond that: back to ``since_ms``, in no more than ``bytes_max`` (0: no bound)."""
+    """Retention of older files for the history commands: back to ``since_ms``, within ``bytes_max`` (0: unlimited)."""
 
     since_ms: int
     bytes_max: int
 
 
 async def purge(snapshots: Shelf, logs: Shelf, keep: int, events: Events, history: History | None = None) -> None:
-    """Keep the newest ``keep`` whole snapshots and every log that leads on from the oldest of them.
+    """Delete all but the newest ``keep`` valid snapshots and the logs needed to replay from the oldest of them.
 
-    With ``history`` older ones stay, too, as long as they lead to something that it wants.
+    Older files are also kept if ``history`` retains them.
 
     Raises:
         DiskFailed: a file could not be removed.
@@ -251,7 +251,7 @@ async def purge(snapshots: Shelf, logs: Shelf, keep: int, events: Events, histor
     if history is not None:
         oldest = await _oldest_wanted(snapshots, logs, found, begun, oldest, history)
     first_kept = _leading_on(begun, oldest)
-    # Oldest first: whatever a crash leaves is a history without a hole.
+    # Oldest first, so that a crash leaves no gap.
     old_logs = [name for zxid, name in begun if zxid < first_kept]
     old_snapshots = [name for zxid, name in found if zxid < oldest]
     for name in old_snapshots:
@@ -263,24 +263,24 @@ async def purge(snapshots: Shelf, logs: Shelf, keep: int, events: Events, histor
 
 
 _TIME_AT: Final = len(HEADER) + 12 + 20
-"""Of the first record in a log: when it was made."""
+"""File offset of the timestamp of a log's first record."""
 
 _Named = Sequence[tuple[int, str]]
 
 
 def _leading_on(begun: _Named, snapshot: int) -> int:
-    """The newest log that begins at or before a snapshot: it may hold records after it."""
+    """Return the first zxid of the log in which replay from ``snapshot`` starts."""
     return max((zxid for zxid, _ in begun if zxid <= snapshot), default=0)
 
 
 async def _oldest_wanted(
     snapshots: Shelf, logs: Shelf, found: _Named, begun: _Named, oldest: int, history: History
 ) -> int:
-    """The oldest snapshot that ``history`` wants; ``oldest`` stays in any case."""
+    """Return the zxid of the oldest snapshot that ``history`` retains, at most ``oldest``."""
     await trio.lowlevel.checkpoint()
     size = 0
     for zxid, name in reversed([each for each in found if each[0] < oldest]):
-        # What came after the oldest one so far began so long ago: nothing before it is wanted.
+        # The logs kept so far already reach back to ``since_ms``.
         if await _made_ms(logs, [each for each in begun if each[0] > oldest]) <= history.since_ms:
             break
         first, last = _leading_on(begun, zxid), _leading_on(begun, oldest)
@@ -294,7 +294,7 @@ async def _oldest_wanted(
 
 
 async def _made_ms(logs: Shelf, begun: _Named) -> int:
-    """When the first transaction in these was made; after everything if there is none yet."""
+    """Return the timestamp of the first transaction in these logs, or a far-future value if there is none."""
     await trio.lowlevel.checkpoint()
     for _, name in begun:
         try:

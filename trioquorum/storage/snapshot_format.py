@@ -36,10 +36,10 @@ from trioquorum.wire.records import Acl
 HEADER: Final = b"ZKSN\x00\x00\x00\x02" + b"\xff" * 8
 MAGIC: Final = HEADER[:4]
 NODES_PER_CHUNK: Final = 512
-"""A chunk ends here at the latest, so that making one never holds the loop for long."""
+"""Maximum nodes per chunk, so that serialising one never blocks the event loop for long."""
 
 FIELD_BYTES_MAX: Final = RECORD_BYTES_MAX
-"""No text or data in a snapshot is longer than the transaction that brought it; a longer length is damage."""
+"""No field in a snapshot is larger than the transaction that wrote it; a larger length is corruption."""
 
 TAIL_BYTES_MAX: Final = 256
 
@@ -57,13 +57,13 @@ _ZXIDS: Final = (0, 1, 8)  # czxid, mzxid and pzxid in ``PERSISTED``
 
 
 class SnapshotParser:
-    """Fills ``tree``, emptied first, from the chunks of a file, or of a SNAP (``body``).
+    """Incrementally parses a snapshot file, or the body of a SNAP (``body``), into ``tree``, which is cleared first.
 
-    With ``zxid_max`` nodes of later transactions, which another ensemble had, become such of that one. With ``wanted``
-    only the nodes whose paths it accepts are kept: the parents of a node must be among them.
+    ``zxid_max`` clamps the zxids in node stats, for data from another ensemble. ``wanted`` filters nodes by path, and
+    must accept the parents of every node that it accepts.
 
-    ``digest`` is known after ``finish``; the caller sets the tree's ``last_zxid``, which is in the file's name.
-    ``newest_zxid`` is the last transaction that any node shows, kept or not; it is only found with ``wanted``.
+    ``digest`` is available after ``finish``. The caller sets the tree's ``last_zxid`` from the file name.
+    ``newest_zxid`` is the highest zxid in any node, kept or not; it is computed only with ``wanted``.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class SnapshotParser:
         self._body = body
         self._data = b""
         self._at = 0
-        self._wanted = 0  # bytes needed before parsing can go on
+        self._wanted = 0  # bytes needed before parsing can continue
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
         self._checksum = 1
@@ -91,15 +91,15 @@ class SnapshotParser:
         self._left = 0
 
     def feed(self, chunk: bytes) -> None:
-        """Take the next bytes.
+        """Parse the next chunk.
 
         Raises:
-            CorruptSnapshot: this is no snapshot.
+            CorruptSnapshot: the data is not a valid snapshot.
         """
         self._waiting.append(chunk)
         self._waiting_bytes += len(chunk)
         if len(self._data) + self._waiting_bytes < self._wanted:
-            return  # Joined for each piece, a field would be copied as often as it has pieces.
+            return  # Joining on every chunk would copy a large field once per chunk.
         self._join_waiting()
         try:
             while self._step():
@@ -114,10 +114,10 @@ class SnapshotParser:
         self._waiting_bytes = self._wanted = 0
 
     def finish(self) -> None:
-        """End of the chunks: check the rest and complete the tree.
+        """Validate the trailer and finalise the tree, after the last chunk.
 
         Raises:
-            CorruptSnapshot: something is missing, or a checksum is wrong.
+            CorruptSnapshot: the snapshot is truncated, or a checksum does not match.
         """
         self._join_waiting()
         if self._step != self._tail:
@@ -133,7 +133,7 @@ class SnapshotParser:
         self._wanted = max(self._wanted - self._at, 0)
         self._at = 0
 
-    # One step each: parse one thing if all of it is there, and say so
+    # Parser steps: each consumes one item and returns True, or returns False if it needs more data
 
     def _header(self) -> bool:
         if len(self._data) < len(HEADER):
@@ -197,7 +197,7 @@ class SnapshotParser:
         return True
 
     def _field_end(self, at: int) -> int:
-        """Offset after the text or buffer at ``at``; after the data if it is not all there."""
+        """Return the offset after the string or buffer at ``at``; beyond the data if the field is incomplete."""
         if at + _INT.size > len(self._data):
             return len(self._data) + 1
         length: int = read_i32_be(self._data, at)
@@ -209,7 +209,7 @@ class SnapshotParser:
         return end
 
     def _node(self) -> bool:
-        """As many nodes as there are: this is where nearly all of the time goes."""
+        """Parse all complete nodes in the buffer. This is the parser's hot loop."""
         data, at, tree = self._data, self._at, self._tree
         size = len(data)
         while True:
@@ -250,7 +250,7 @@ class SnapshotParser:
         return False
 
     def _seals(self) -> None:
-        """What follows the nodes: a seal, then perhaps a digest and perhaps the zxid, each sealed (disk-format §4)."""
+        """Parse the trailer: a seal, then an optional digest and an optional zxid, each sealed (disk-format §4)."""
         at = self._sealed(0, 0)
         rest = len(self._data) - at
         if rest > _LONG.size + _SEAL.size:
@@ -271,7 +271,7 @@ class SnapshotParser:
             if version == VERSION and zxid:
                 self.digest = SnapshotDigest(zxid, digest)
         else:
-            # Digests of the first version are hex text and comparable with nothing.
+            # Version 1 digests are hex strings and cannot be compared.
             size = self._field_end(at + _SESSION.size) - at
         return self._sealed(at, size)
 
@@ -289,18 +289,18 @@ class SnapshotParser:
 
 
 class SnapshotDigest(NamedTuple):
-    """The tree's digest when it had applied everything up to ``zxid``."""
+    """The digest of the tree as of ``zxid``."""
 
     zxid: int
     digest: int
 
 
 def body_chunks(tree: DataTree, chunk_bytes: int) -> Iterator[bytes]:
-    """Sessions, ACLs and nodes, as a SNAP carries them: about ``chunk_bytes`` at a time.
+    """Serialise sessions, ACLs and nodes for a SNAP, in chunks of about ``chunk_bytes``.
 
     The tree may change between two chunks.
     """
-    # Sessions and ACLs come first: what is added later is added again by replay.
+    # Sessions and ACLs come first; replay restores any that are added later.
     sessions = list(tree.sessions.items())
     acls = list(tree.acls.by_id.items())
     yield from _gathered(_front(sessions, acls), chunk_bytes)
@@ -309,17 +309,17 @@ def body_chunks(tree: DataTree, chunk_bytes: int) -> Iterator[bytes]:
 
 
 def snapshot_chunks(tree: DataTree, zxid: int, chunk_bytes: int, *, exact: bool = True) -> Iterator[bytes]:
-    """A whole file of the tree as of ``zxid``, the last transaction applied when the first chunk is asked for.
+    """Serialise a snapshot file. ``zxid`` is the last transaction applied when the first chunk is requested.
 
-    A tree that is not ``exact``, because it may hold some of what is after ``zxid``, has no digest to compare. Nor has
-    one that is not ``whole`` at the end.
+    No digest is recorded if the tree is not ``exact`` (it may contain changes after ``zxid``), or if a transaction is
+    partly applied at the end.
     """
     yield HEADER
     checksum = adler32(HEADER)
     for chunk in body_chunks(tree, chunk_bytes):
         checksum = adler32(chunk, checksum)
         yield chunk
-    # The digest belongs to the end of the walk: replay comes by there after it has made the fuzzy part exact.
+    # The digest describes the end of the traversal, where replay has made the fuzzy state exact.
     digest_zxid = tree.last_zxid if exact and tree.whole else 0
     digest = tree.digest if digest_zxid else 0
     blocks = [_DIGEST.pack(digest_zxid, VERSION, digest)] if tree.keeps_digest else []
@@ -342,7 +342,7 @@ def _front(sessions: list[tuple[int, int]], acls: list[tuple[int, tuple[Acl, ...
 
 
 def _nodes(tree: DataTree, chunk_bytes: int) -> Iterator[bytes]:
-    """Every node after its parent, siblings together, each as it is when its turn comes."""
+    """Serialise all nodes, parents first and siblings together, each in its state at that moment."""
     waiting: list[Iterator[str]] = [iter((ROOT,))]
     while waiting:
         if chunk := _next_nodes(tree.nodes, waiting, chunk_bytes):
@@ -350,7 +350,7 @@ def _nodes(tree: DataTree, chunk_bytes: int) -> Iterator[bytes]:
 
 
 def _next_nodes(nodes: NodeTable, waiting: list[Iterator[str]], chunk_bytes: int) -> bytes:
-    """The next chunk; ``waiting`` has the paths that are still to be written, the last first."""
+    """Serialise the next chunk of nodes. ``waiting`` is the stack of paths still to be written."""
     out = BytesWriter()
     count = 0
     while waiting:
@@ -391,7 +391,7 @@ def _gathered(parts: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
 
 
 def _not_after(stat: bytes, zxid_max: int) -> bytes:
-    """A persisted stat without a zxid above ``zxid_max``."""
+    """Clamp the zxids in a persisted stat to ``zxid_max``."""
     fields = list(PERSISTED.unpack(stat))
     for at in _ZXIDS:
         fields[at] = min(fields[at], zxid_max)

@@ -48,10 +48,10 @@ from trioquorum.storage.snapshot_files import LOG, file_name, sorted_by_zxid
 from trioquorum.wire.txn import payload_zxid
 from trioquorum.wire.zxid import counter_of, epoch_of
 
-# Reading, a bounded piece at a time
+# Reading, in bounded chunks
 
 CHUNK_BYTES: Final = 64 << 10
-"""Small enough that parsing a piece full of small records holds the loop for about a millisecond."""
+"""Small enough that parsing a chunk of small records blocks the event loop for about a millisecond."""
 
 
 Record = tuple[int, bytes]
@@ -59,15 +59,15 @@ Record = tuple[int, bytes]
 
 
 def follows(zxid: int, last: int) -> bool:
-    """Whether ``zxid`` comes right after ``last``: the next one, or the first of a higher epoch."""
+    """Return True if ``zxid`` directly follows ``last``: the next counter, or the first zxid of a higher epoch."""
     return zxid == last + 1 or (epoch_of(zxid) > epoch_of(last) and counter_of(zxid) == 1)
 
 
 class FileReader:
-    """The records of one log file. ``at`` is the offset after the last record that was read, ``before`` the zxid that
-    the file follows (0: it does not say), known once something was read.
+    """Reads the records of one log file, up to ``size`` bytes if given.
 
-    ``size`` bounds what is read; without it the file is read to its end.
+    ``at`` is the offset after the last record read. ``before`` is the preceding zxid from the header (0 if absent),
+    available after the first read.
     """
 
     def __init__(self, disk: Disk, name: str, size: int | None = None) -> None:
@@ -80,10 +80,10 @@ class FileReader:
         self._need = 0
 
     async def next_batch(self) -> list[Record]:
-        """The next records in order; empty only at the end of the file, and then ``stop`` is END or TORN.
+        """Return the next records. The list is empty only at the end of the file, where ``stop`` is END or TORN.
 
         Raises:
-            CorruptLog: damage, and all records before it were returned; names file, offset and zxid.
+            CorruptLog: the file is corrupt; all earlier records were returned. The message gives file, offset and zxid.
         """
         if self._size is None:
             self._size = await self._disk.size(self.name)
@@ -97,11 +97,11 @@ class FileReader:
                     raise CorruptLog("it does not begin like a log")
                 if base == 0:
                     self.before = previous_zxid(data)
-                # A file that is closed meanwhile loses its padding.
+                # The file may have been closed meanwhile, which removes its padding.
                 whole = len(data) < wanted or base + len(data) >= self._size
                 parsed = parse_records(data, self.at - base, whole=whole, base=base, into=found)
             except (CorruptLog, PeerProtocolError) as error:
-                if found:  # The next call comes to the damage.
+                if found:  # The next call raises the error.
                     self.at += sum(len(payload) + RECORD_OVERHEAD_BYTES for _, payload in found)
                     self._need = 0
                     return found
@@ -120,20 +120,20 @@ class FileReader:
 
 
 class LogReader:
-    """``async for batch in reader``: lists of (zxid, payload), in order and without a gap.
+    """Async iterator over batches of (zxid, payload) records, in order and without gaps.
 
-    Java logs a transaction again that it had logged, but not applied, when its leader went away. What stands there once
-    more is passed over: a zxid belongs to one transaction.
+    ZooKeeper logs a transaction twice if it was logged but not applied when the leader failed. Such duplicates are
+    skipped: a zxid identifies one transaction.
 
     Raises:
-        CorruptLog: damage, or transactions are missing between two records.
-        StorageError: a file went away meanwhile.
+        CorruptLog: the log is corrupt, or transactions are missing between two records.
+        StorageError: a file was removed meanwhile.
     """
 
     def __init__(
         self, disk: Disk, files: Sequence[str], sizes: Mapping[str, int], zxid: int, *, with_predecessor: bool
     ) -> None:
-        """Reads what ``files`` have after ``zxid``, and with ``with_predecessor`` the newest record up to it too."""
+        """Read the records after ``zxid``; ``with_predecessor`` adds the newest record at or before it."""
         self._disk = disk
         self._files = list(reversed(files))
         self._sizes = sizes
@@ -182,7 +182,7 @@ class LogReader:
         return batch[behind:]
 
     def _in_order(self, records: list[Record]) -> list[Record]:
-        """``records`` without those that were read before."""
+        """Return ``records`` without duplicates, checking for gaps."""
         last = self._last
         again = set()
         for at, (zxid, _) in enumerate(records):
@@ -206,18 +206,18 @@ def _hole(last: int, zxid: int) -> CorruptLog:
 # Writing
 
 APPEND_BYTES: Final = 64 << 20
-"""Hardly anything appended with one flush is longer."""
+"""Practical upper bound on the data appended with one flush."""
 
 
 class TxnLog:
-    """One log directory. ``recover`` comes first; ``append``, ``roll`` and ``truncate`` never run at once.
+    """The log files in one directory. Call ``recover`` first; ``append``, ``roll`` and ``truncate`` must not overlap.
 
-    ``last_zxid`` is that of the last durable record, 0 without one. ``base`` is that of a snapshot whose history was
-    never logged here; a file that begins says what it follows, so that a hole before it is seen.
+    ``last_zxid`` is the zxid of the last durable record, or 0. ``base`` is the zxid of a snapshot whose history was
+    never logged here. Each new file records its preceding zxid, so that a gap before it can be detected.
     """
 
     def __init__(self, disk: Disk, events: Events, append_bytes_max: int = APPEND_BYTES) -> None:
-        """``append_bytes_max``: how much may have been on its way to the disk when an earlier process ended."""
+        """``append_bytes_max`` is the most data that an earlier process may have had in flight when it ended."""
         self.last_zxid = 0
         self.base = 0
         self.disk = disk
@@ -230,15 +230,15 @@ class TxnLog:
     # Reading
 
     async def recover(self) -> int:
-        """Find the end of the log, cutting off what a crash left half-written; returns ``last_zxid``.
+        """Find the end of the log, truncate a torn tail, and return ``last_zxid``.
 
         Raises:
-            CorruptLog: the last file is damaged elsewhere than at its very end.
+            CorruptLog: the last file is corrupt before its tail.
         """
         await self._forget_file()
         self.last_zxid = 0
         files = await self._files()
-        # This peer is about to vote with what it reads and to append after it: all of that must be on the disk first.
+        # The peer will vote with this data and append after it, so it must be durable first.
         await self.disk.make_durable(files[-1][1] if files else "", self._append_bytes_max)
         if files and await self._never_begun(files[-1][1]):
             await self.disk.remove(files.pop()[1])
@@ -264,7 +264,7 @@ class TxnLog:
         return reader
 
     async def _never_begun(self, name: str) -> bool:
-        """Whether a crash came before the first flush of the last file: part of a header, then zeros at most."""
+        """Return True if a crash preceded the file's first flush: it holds at most a partial header and zeros."""
         size = await self.disk.size(name)
         start = await self.disk.read_at(name, 0, len(HEADER))
         if start.startswith(FRONT):
@@ -280,17 +280,17 @@ class TxnLog:
         return sorted_by_zxid(await self.disk.list(), LOG)
 
     async def _files_from(self, zxid: int) -> list[str]:
-        """Every file that may hold records after ``zxid``, oldest first, and the one that may hold ``zxid``."""
+        """Return the file that may contain ``zxid`` and all later ones, oldest first."""
         files = await self._files()
         first = sum(1 for start, _ in files[1:] if start <= zxid)
         return [name for _, name in files[first:]]
 
     async def read_after(self, zxid: int) -> LogReader:
-        """Every durable record after ``zxid``; the first one is the next after it, or begins a higher epoch."""
+        """Return a reader for all durable records after ``zxid``, which must continue from it without a gap."""
         return await self._reader(zxid, with_predecessor=False)
 
     async def read_from(self, zxid: int) -> LogReader:
-        """The newest record at or before ``zxid``, if there is one, and every durable record after it."""
+        """Return a reader for the newest record at or before ``zxid``, if any, and all later durable records."""
         return await self._reader(zxid, with_predecessor=True)
 
     async def _reader(self, zxid: int, *, with_predecessor: bool) -> LogReader:
@@ -301,15 +301,15 @@ class TxnLog:
 
     @property
     def _size(self) -> int:
-        """Of the last file, what is durable."""
+        """The durable size of the last file."""
         return self._end if self._file is None else self._file.size
 
     def _sizes(self) -> dict[str, int]:
-        """What may be read of the file that is being appended to: not what is still on its way to the disk."""
+        """Return the read limit for the open file, which excludes data in flight."""
         return {self._name: self._size} if self._name else {}
 
     async def size_from(self, zxid: int) -> int:
-        """Bytes of the file that may hold ``zxid`` and of all later ones."""
+        """Return the total size of the file that may contain ``zxid`` and all later ones."""
         sizes = self._sizes()
         total = 0
         for name in await self._files_from(zxid):
@@ -322,7 +322,7 @@ class TxnLog:
         """Make these transactions durable with one write and one flush.
 
         Raises:
-            DiskFailed: it is unknown what is on disk; the peer stops.
+            DiskFailed: the state on disk is unknown; the peer stops.
         """
         data = encode_records(payloads)
         if self._file is None:
@@ -335,7 +335,7 @@ class TxnLog:
         self.last_zxid = payload_zxid(payloads[-1])
 
     async def _begin_file(self, zxid: int) -> AppendFile:
-        """An empty file; one that has a header only is taken, which may say that it follows something else."""
+        """Open an empty log file. A header-only file is reused and emptied, as its preceding zxid may be stale."""
         self._end = 0
         if self._name:
             return await self.disk.open_append(self._name, 0)
@@ -344,11 +344,11 @@ class TxnLog:
 
     @property
     def nowait(self) -> NowaitFile | None:
-        """The open file, if it can be appended to without a wait; the caller then sets ``last_zxid``."""
+        """The open file, if it supports non-blocking appends. A caller that appends must update ``last_zxid``."""
         return None if self._file is None else self._file.nowait
 
     async def roll(self) -> None:
-        """Let the next append begin a new file, unless the present one has no record yet."""
+        """Start a new file at the next append, unless the current one has no records yet."""
         if self._size > len(HEADER):
             await self._forget_file()
         else:
@@ -363,14 +363,14 @@ class TxnLog:
             await trio.lowlevel.checkpoint()
 
     async def truncate(self, zxid: int) -> None:
-        """Remove every record after ``zxid``, durably. A failure is fatal: half a history must not be served.
+        """Durably remove every record after ``zxid``. A failure is fatal: a partial history must not be served.
 
         Raises:
-            CorruptLog, DiskFailed: it could not be done.
+            CorruptLog, DiskFailed: the truncation failed.
         """
         await self._forget_file()
         files = await self._files()
-        # Newest first: whatever a crash leaves is a history without a hole.
+        # Newest first, so that a crash leaves no gap.
         while files and files[-1][0] > zxid:
             await self.disk.remove(files.pop()[1])
         while len(files) > 1 and await self._repeats(files[-1][1], files[-2][1], zxid):
@@ -386,9 +386,9 @@ class TxnLog:
         self._events.emit(LogTruncated(zxid=zxid))
 
     async def _repeats(self, name: str, earlier: str, zxid: int) -> bool:
-        """Whether the file before ``name`` goes beyond ``zxid`` too: Java logs some transactions twice."""
+        """Return True if the ``earlier`` file also extends past ``zxid``: ZooKeeper logs some transactions twice."""
         if previous_zxid(await self.disk.read_at(name, 0, len(HEADER))):
-            return False  # It says what it follows, so it is ours.
+            return False  # Only our files record a preceding zxid.
         reader = FileReader(self.disk, earlier)
         while batch := await reader.next_batch():
             if batch[-1][0] > zxid:
@@ -396,7 +396,7 @@ class TxnLog:
         return False
 
     async def _cut(self, name: str, zxid: int) -> int:
-        """Cut one file before its first record after ``zxid``; returns its new size."""
+        """Truncate one file before its first record after ``zxid``, and return its new size."""
         reader = FileReader(self.disk, name)
         end = len(HEADER)
         while batch := await reader.next_batch():
@@ -405,10 +405,10 @@ class TxnLog:
                 self.last_zxid = kept[-1][0]
                 end += sum(len(payload) + RECORD_OVERHEAD_BYTES for _, payload in kept)
             if len(kept) < len(batch) or self.last_zxid == zxid:
-                break  # What is after may be damaged: that is why an operator cuts.
+                break  # The rest may be corrupt, which is why an operator truncates.
         await self.disk.truncate(name, end)
         return end
 
     async def aclose(self) -> None:
-        """Let go of the open file."""
+        """Close the open file."""
         await self._forget_file()
