@@ -124,13 +124,13 @@ class _GzipUnpacker:
                 # Bound the output: a small input can expand enormously.
                 piece = self._unzip.decompress(data, PIECE_BYTES)
             except zlib.error as error:
-                raise CorruptSnapshot(f"it cannot be unpacked: {error}") from None
+                raise CorruptSnapshot(f"decompression failed: {error}") from None
             yield piece
             data = self._unzip.unconsumed_tail
 
     def finish(self) -> None:
         if self._unzip.unused_data or not self._unzip.eof:
-            raise CorruptSnapshot("it does not end where its compressed data ends")
+            raise CorruptSnapshot("the compressed stream is truncated or has trailing data")
 
 
 class _SnappyPacker:
@@ -173,14 +173,14 @@ class _SnappyUnpacker:
 
     def finish(self) -> None:
         if self._data or not self._begun:
-            raise CorruptSnapshot("it does not end where its compressed data ends")
+            raise CorruptSnapshot("the compressed stream is truncated or has trailing data")
 
     def _header(self) -> int:
         """Validate the header once it is complete, and return the offset after it."""
         if self._begun or len(self._data) < len(_SNAPPY_HEADER):
             return 0
         if not self._data.startswith(_SNAPPY_HEADER):
-            raise CorruptSnapshot("it does not begin like a file compressed by snappy")
+            raise CorruptSnapshot("invalid snappy header")
         self._begun = True
         return len(_SNAPPY_HEADER)
 
@@ -190,7 +190,7 @@ class _SnappyUnpacker:
             return len(self._data) + 1
         size: int = _INT.unpack_from(self._data, at)[0]
         if not 0 < size <= SNAPPY_BLOCK_BYTES_MAX:
-            raise CorruptSnapshot(f"a compressed block of {size} bytes")
+            raise CorruptSnapshot(f"invalid compressed block size {size}")
         return at + _INT.size + size
 
     def _unpacked(self, block: bytes) -> bytes:
@@ -200,8 +200,8 @@ class _SnappyUnpacker:
             if size <= SNAPPY_BLOCK_BYTES_MAX:
                 return bytes(self._library.snappy.decompress_raw(block))
         except self._library.DecompressionError as error:
-            raise CorruptSnapshot(f"it cannot be unpacked: {error}") from None
-        raise CorruptSnapshot(f"a block that unpacks into {size} bytes")
+            raise CorruptSnapshot(f"decompression failed: {error}") from None
+        raise CorruptSnapshot(f"invalid uncompressed block size {size}")
 
 
 def _library(what: str) -> ModuleType:
@@ -209,7 +209,7 @@ def _library(what: str) -> ModuleType:
         import cramjam
     except ImportError:
         raise StorageError(
-            f"{what}: for snappy a library is needed that is not installed; run pip install 'trioquorum[snappy]', or "
-            "let snapshots be written without compression"
+            f"{what}: the snappy library is not installed; run pip install 'trioquorum[snappy]', or "
+            "turn snapshot compression off"
         ) from None
     return cramjam

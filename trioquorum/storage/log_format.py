@@ -1,4 +1,4 @@
-"""ZooKeeper's transaction log file as bytes (disk-format §2): records in, records out, and where a file really ends.
+"""Encodes and parses transaction log files (disk-format §2; ZooKeeper: FileTxnLog).
 
 After a header, each record is a checksum, a length, a transaction and an end byte. Writing that is easy. The hard part
 is to read it back after a crash, and to tell three cases apart (``Stop``):
@@ -128,7 +128,7 @@ def parse_records(
         if checksum == length == 0:
             return Parsed(records, at, Stop.END)
         if not 0 <= length <= RECORD_BYTES_MAX:
-            raise CorruptLog(f"a record of {length} bytes at {base + at}")
+            raise CorruptLog(f"invalid record length {length} at offset {base + at}")
         end = behind + length
         if not whole and end >= size:
             return Parsed(records, at, Stop.MORE, RECORD_OVERHEAD_BYTES + length)
@@ -199,7 +199,7 @@ def _check_torn(data: bytes, at: int, length: int, base: int) -> None:
     if end < len(data):
         sector_end = (end // SECTOR_BYTES + 1) * SECTOR_BYTES
         if any(data[end:sector_end]):
-            raise CorruptLog(f"the record at {base + at} has no end, and more follows")
+            raise CorruptLog(f"the record at {base + at} is unterminated, and more data follows")
     checksum = _FRONT.unpack_from(data, at)[0]
     if any(_is_entry(data, at, checksum, length ^ 1 << bit) for bit in range(RECORD_BYTES_MAX.bit_length())):
         raise CorruptLog(f"the record at {base + at} has a wrong length, {length}")
@@ -209,7 +209,7 @@ def _check_torn(data: bytes, at: int, length: int, base: int) -> None:
     while (start := inside.find(b"B\0\0\0\0", start + 1)) >= 0:
         front_at = at + start + 1
         if front_at + _FRONT.size <= end and _is_entry(data, front_at, *_FRONT.unpack_from(data, front_at)):
-            raise CorruptLog(f"the record at {base + at} has no end, and records follow")
+            raise CorruptLog(f"the record at {base + at} is unterminated, and records follow")
 
 
 def _is_entry(data: bytes, at: int, checksum: int, length: int) -> bool:

@@ -2,7 +2,7 @@
 
 No transaction may be acknowledged before it is on disk, and a flush takes a hundred microseconds to some milliseconds,
 however much it writes. One flush per transaction would limit an ensemble to some thousand writes per second. So there
-is at most one flush under way, and everything that arrives meanwhile becomes the next batch: the slower the disk, the
+is at most one flush in flight, and everything that arrives meanwhile becomes the next batch: the slower the disk, the
 larger the batches.
 
 A transaction passes through ``append`` (queued; never waits), ``next_batch`` (on its way to the disk) and ``written``
@@ -15,7 +15,7 @@ writes has finished; it costs no turn, and only appends to a file that is open. 
 stops it when the log is to be rolled or truncated.
 
 What must never happen: a zxid is queued that is not higher than the one before; ``on_flushed`` is called for something
-that a crash could lose; ``truncate`` runs while a batch is under way.
+that a crash could lose; ``truncate`` runs while a batch is in flight.
 
 ``append`` does not wait when the queue is full, because a caller has no good place to wait in the middle of a batch.
 Whatever reads from the network asks ``has_room`` afterwards, and stops reading.

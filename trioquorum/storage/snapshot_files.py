@@ -1,10 +1,10 @@
-"""Snapshot files: written atomically, the newest good one loaded, old ones purged with their logs (disk-format §4–§6).
+"""Writes, loads and purges snapshot files (disk-format §4–§6; ZooKeeper: FileSnap, PurgeTxnLog).
 
 A snapshot is the tree in a file, named by the zxid of the last transaction when writing began. It makes a restart fast,
-and lets older logs go.
+and allows older logs to be purged.
 
 It is **fuzzy**. To stop all writes until a large tree is on disk would take seconds, so it is written while
-transactions go on. Parts that are written later contain changes that earlier ones lack. That does no harm: every
+transactions continue. Parts that are written later contain changes that earlier ones lack. That does no harm: every
 transaction after the snapshot's zxid is replayed over it, and sets the same values again.
 
 ``storage/database.py`` calls these functions; the format is in ``storage/snapshot_format.py``.
@@ -13,8 +13,8 @@ transaction after the snapshot's zxid is replayed over it, and sets the same val
 - ``load_newest`` skips damaged ones and reports them. The log has to reach back to the one that it uses; the caller
   checks that.
 - ``remove_after`` removes what is newer than a truncation, which would bring back transactions that were cut.
-- ``purge`` keeps the newest few and every log that leads on from the oldest of them. Oldest files go first: what a
-  crash leaves then is a history without a hole. An operator may keep more, to look at the past.
+- ``purge`` keeps the newest few and every log needed to replay from the oldest of them. It deletes the oldest files
+  first, so a crash leaves no gap. An operator may retain more for the history commands.
 """
 
 from collections.abc import AsyncIterable, Iterable, Sequence
@@ -145,7 +145,7 @@ async def load_newest(
     if candidates:
         raise StorageError(
             f"none of the {len(candidates)} snapshots can be used; restore one, or start this peer with --resync, "
-            "which takes everything from the others"
+            "which fetches all data from the leader"
         )
     return None
 

@@ -1,4 +1,4 @@
-"""Snapshots as bytes (disk-format §4): written in pieces while the tree changes, read in pieces of any size. Pure.
+"""Incremental snapshot serialiser and parser, without I/O (disk-format §4; ZooKeeper: FileSnap).
 
 A snapshot is fuzzy: each node is whole, but what is applied while it is written may be in it or not. Replaying the
 transactions after its zxid makes it exact.
@@ -121,7 +121,7 @@ class SnapshotParser:
         """
         self._join_waiting()
         if self._step != self._tail:
-            raise CorruptSnapshot("it ends too early")
+            raise CorruptSnapshot("the snapshot is truncated")
         if not self._body:
             self._seals()
         self._tree.finish_restore()
@@ -139,7 +139,7 @@ class SnapshotParser:
         if len(self._data) < len(HEADER):
             return False
         if not self._data.startswith(MAGIC):
-            raise CorruptSnapshot("it does not begin like a snapshot")
+            raise CorruptSnapshot("invalid snapshot header")
         self._at = len(HEADER)
         self._step = self._sessions_count
         return True
@@ -153,7 +153,7 @@ class SnapshotParser:
         (self._left,) = _INT.unpack_from(self._data, self._at)
         self._at += _INT.size
         if self._left < 0:
-            raise CorruptSnapshot(f"a list of {self._left}")
+            raise CorruptSnapshot(f"invalid list length {self._left}")
         self._step = step
         return True
 
@@ -182,7 +182,7 @@ class SnapshotParser:
         (acl_id,) = _LONG.unpack_from(self._data, self._at)
         (count,) = _INT.unpack_from(self._data, self._at + _LONG.size)
         if not 0 <= count <= FIELD_BYTES_MAX:
-            raise CorruptSnapshot(f"an ACL of {count} entries")
+            raise CorruptSnapshot(f"invalid ACL entry count {count}")
         at = self._at + _LONG.size + _INT.size
         acl = []
         for _ in range(count):
@@ -202,7 +202,7 @@ class SnapshotParser:
             return len(self._data) + 1
         length: int = read_i32_be(self._data, at)
         if length > FIELD_BYTES_MAX:
-            raise CorruptSnapshot(f"a field of {length} bytes")
+            raise CorruptSnapshot(f"invalid field length {length}")
         end: int = at + _INT.size + max(length, 0)
         if end > len(self._data):
             self._wanted = end
@@ -226,7 +226,7 @@ class SnapshotParser:
                 break
             path = decode_text(data, at)[0]
             if path is None or (path and not path.startswith("/")):
-                raise CorruptSnapshot(f"a node {path!r}")
+                raise CorruptSnapshot(f"invalid node path {path!r}")
             if self._wanted_path is not None:
                 stat_at = fixed_at + _ACL_ID_BYTES
                 self.newest_zxid = max(
@@ -246,7 +246,7 @@ class SnapshotParser:
 
     def _tail(self) -> bool:
         if len(self._data) - self._at > (0 if self._body else TAIL_BYTES_MAX):
-            raise CorruptSnapshot("something follows its end")
+            raise CorruptSnapshot("unexpected data after the end of the snapshot")
         return False
 
     def _seals(self) -> None:
@@ -258,14 +258,14 @@ class SnapshotParser:
             rest = len(self._data) - at
         if rest:
             if rest != _LONG.size + _SEAL.size:
-                raise CorruptSnapshot(f"{rest} bytes follow its end")
+                raise CorruptSnapshot(f"{rest} unexpected bytes after the end of the snapshot")
             self._sealed(at, _LONG.size)
 
     def _digest_block(self, at: int) -> int:
         zxid, version = _SESSION.unpack_from(self._data, at)
         if version >= VERSION:
             if len(self._data) < at + _DIGEST.size:
-                raise CorruptSnapshot("it ends too early")
+                raise CorruptSnapshot("the snapshot is truncated")
             digest: int = _DIGEST.unpack_from(self._data, at)[2]
             size = _DIGEST.size
             if version == VERSION and zxid:
@@ -279,11 +279,11 @@ class SnapshotParser:
         """Check the seal after a block of ``size`` bytes at ``at``; returns the offset after the seal."""
         end = at + size + _SEAL.size
         if end > len(self._data):
-            raise CorruptSnapshot("it ends too early")
+            raise CorruptSnapshot("the snapshot is truncated")
         checksum, length, text = _SEAL.unpack_from(self._data, at + size)
         found = adler32(memoryview(self._data)[at : at + size], self._checksum)
         if (checksum, length, text) != (found, 1, b"/"):
-            raise CorruptSnapshot(f"checksum {checksum} where {found} is right")
+            raise CorruptSnapshot(f"checksum mismatch: stored {checksum}, computed {found}")
         self._checksum = adler32(memoryview(self._data)[at + size : end], found)
         return end
 

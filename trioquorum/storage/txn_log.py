@@ -1,6 +1,6 @@
-"""The transaction log on disk: appended to by one writer, and read back after a crash (disk-format §2, §3).
+"""The transaction log files: appending, truncation and crash recovery (disk-format §2, §3; ZooKeeper: FileTxnLog).
 
-The log is a row of files, ``log.<first zxid>``, of which only the last one is appended to. Each snapshot begins a new
+The log is a series of files, ``log.<first zxid>``, of which only the last one is appended to. Each snapshot begins a new
 one, so that old files can be removed as a whole. A file has a header, records with a checksum each, and then zeros,
 which were reserved in advance so that a flush does not have to write a new length.
 
@@ -18,8 +18,8 @@ What a reader finds at the end of the last file decides what happened:
 A missing file is as bad as a damaged one, and harder to see. So a reader compares the zxids of neighbours, and each
 file begins with the zxid that it follows.
 
-``truncate`` removes the newest file first, and ``storage/snapshot_files.py`` purges the oldest first. Whatever a crash
-leaves in between is a history without a hole.
+``truncate`` removes the newest file first, and ``storage/snapshot_files.py`` purges the oldest first. A crash in
+between therefore leaves no gap.
 """
 
 from collections.abc import Mapping, Sequence
@@ -94,7 +94,7 @@ class FileReader:
             found: list[Record] = []
             try:
                 if base == 0 and data[: len(MAGIC)] != MAGIC:
-                    raise CorruptLog("it does not begin like a log")
+                    raise CorruptLog("invalid log header")
                 if base == 0:
                     self.before = previous_zxid(data)
                 # The file may have been closed meanwhile, which removes its padding.
@@ -107,7 +107,7 @@ class FileReader:
                     return found
                 raise CorruptLog(
                     f"{self.name} is damaged: {error}; restore it, or start this peer with --resync, which "
-                    "takes everything from the others"
+                    "fetches all data from the leader"
                 ) from None
             self.at = base + parsed.at
             self._need = parsed.need
@@ -199,7 +199,7 @@ class LogReader:
 def _hole(last: int, zxid: int) -> CorruptLog:
     return CorruptLog(
         f"the log has nothing between 0x{last:x} and 0x{zxid:x}; restore the missing file, or start this peer with "
-        "--resync, which takes everything from the others"
+        "--resync, which fetches all data from the leader"
     )
 
 
