@@ -1,1 +1,1 @@
-"""Whole trees in and out: backups of ensembles that run, restoring them, taking over ZooKeeper's directories."""
+"""Backup, restore and disaster recovery of whole trees, and import of ZooKeeper data directories."""

@@ -1,8 +1,8 @@
-"""Where a backup comes from: the leader of an ensemble that runs, or the data directory of one server.
+"""Creates a backup from the leader of a running ensemble, or from one server's data directory.
 
-A directory is for standalone servers, which cannot be joined, and for what is left of a peer. Its newest snapshot and
-the log after it are loaded as a server would load them; a server may run there. Of a peer of an ensemble the log may
-end in transactions that are not committed yet and perhaps never will be, so ensembles are asked instead.
+A directory is the source for standalone servers, which have no quorum port, and for the remains of a peer. Its newest
+snapshot and log are loaded as at startup; a server may be running on it. An ensemble member's log may end in
+transactions that are never committed, so ensembles are backed up through their leader.
 """
 
 import random
@@ -35,18 +35,17 @@ from trioquorum.zab import learner_effects as effects
 from trioquorum.zab.learner import Learner
 from trioquorum.zab.quorum import QuorumConfig
 
-# A guest of an ensemble: joins its leader as an observer that is not counted, takes the whole tree, leaves.
+# The backup client joins the leader as an unlisted observer, receives the whole tree, and disconnects.
 #
-# The leader sends its tree while it goes on changing, and every transaction that it commits meanwhile after it; once
-# it has said NEWLEADER, all of those have arrived whose changes the tree may hold in part. Applied in order they make
-# it exactly the tree after the last of them. A guest waits for UPTODATE too: only a leader that a quorum follows
-# sends that, so nothing of what was taken can be undone later. It writes nothing into the ensemble and keeps nothing.
+# The leader sends a fuzzy snapshot, followed by every transaction committed meanwhile. By NEWLEADER, all transactions
+# that the snapshot may partly contain have arrived, and applying them in order makes the tree exact. The client also
+# waits for UPTODATE: only a leader with a quorum sends that, so nothing in the copy can be rolled back later. It writes
+# nothing to the ensemble.
 #
-# A peer that was the leader a moment ago and does not know yet that it is not any more may still be asked; the copy is
-# then one of that moment, as exact as any.
+# A deposed leader that has not noticed yet may still serve the copy, which is then slightly stale but consistent.
 
 GUEST_IDS: Final = range(1 << 32, (1 << 32) + (1 << 16))
-"""Above every id that a member may have. Two guests of the same id would turn each other out, so it is drawn."""
+"""Above every valid member id. Chosen at random, because two clients with the same id would disconnect each other."""
 
 CONNECT_LIMIT_S: Final = 5.0
 RETRY_S: Final = 0.25
@@ -55,9 +54,9 @@ TXNS_PER_CHECKPOINT: Final = 128
 
 
 class Copy(msgspec.Struct, kw_only=True):
-    """The tree of an ensemble as it was after ``tree.last_zxid``, committed by the leader of ``epoch`` at ``source``.
+    """An ensemble's tree as of ``tree.last_zxid``, committed by the leader of ``epoch`` at ``source``.
 
-    ``txns`` were committed while it was sent.
+    ``txns`` is the number of transactions committed during the transfer.
     """
 
     tree: DataTree
@@ -78,14 +77,14 @@ async def copy_tree(
     new_tree: NewTree = DataTree,
     proofs: Proofs | None = None,
 ) -> Copy:
-    """Copy the tree from the peer at the quorum ``addresses`` that leads; only leaders listen there.
+    """Copy the tree from whichever of the quorum ``addresses`` leads; only a leader listens on that port.
 
-    Goes round until ``patience_s`` are over: there may be an election, or no room for one more learner. A leader that
-    says nothing for ``silence_s`` is left. ``received`` is called with the number of bytes done. ``proofs`` are what
-    peers want.
+    Retries for ``patience_s``, in case an election is in progress or the leader is at its learner limit. ``silence_s``
+    is the read timeout. ``received`` reports progress in bytes. ``proofs`` holds the SASL credentials that the peers
+    require.
 
     Raises:
-        ConnectFailed: no peer led, or none could be copied from; says why.
+        ConnectFailed: no leader provided a copy; the message gives the reason for each address.
     """
     give_up_at = trio.current_time() + patience_s
     reasons: dict[Address, str] = {}
@@ -124,7 +123,7 @@ async def _visit(
 
 
 class Guest:
-    """One visit over one ``link``; the caller closes it."""
+    """Copies the tree over one ``link`` as an unlisted observer. The caller closes the link."""
 
     def __init__(
         self,
@@ -134,7 +133,7 @@ class Guest:
         received: Callable[[int], object] = lambda _: None,
         new_tree: NewTree = DataTree,
     ) -> None:
-        # −1 as the current epoch says "do not count me", −1 as the last zxid that only a snapshot helps.
+        # A current epoch of −1 means "do not count me"; a last zxid of −1 requests a snapshot.
         self._machine = Learner(
             guest_id, observer=True, accepted_epoch=0, current_epoch=-1, last_zxid=-1, config_version=0
         )
@@ -145,11 +144,11 @@ class Guest:
         self._txns = 0
 
     async def copy(self, source: str) -> Copy:
-        """Stay until the tree is exact and known to be committed.
+        """Receive until the tree is exact and known to be committed.
 
         Raises:
-            LinkClosed: the leader is gone, silent, or has no room.
-            PeerProtocolError: what it sent makes no sense.
+            LinkClosed: the leader disconnected, timed out, or is at its learner limit.
+            PeerProtocolError: the leader sent invalid data.
         """
         machine = self._machine
         await self._link.send(encode_packets([machine.first_packet()]))
@@ -166,7 +165,7 @@ class Guest:
         raise LinkClosed(f"said nothing for {self._silence_s:.0f} s")
 
     async def _carry_out(self, effect: effects.Effect) -> None:
-        """Of what a learner does for its disk, its membership and its clients, a guest does nothing."""
+        """Execute a learner effect, ignoring those that concern the disk, the membership and clients."""
         match effect:
             case effects.SendPacket(packet):
                 await self._link.send(encode_packets([packet]))
@@ -183,7 +182,7 @@ class Guest:
                 await trio.lowlevel.checkpoint()
 
     async def _load(self, zxid: int) -> None:
-        """The snapshot that is announced as of ``zxid``."""
+        """Receive the snapshot announced as of ``zxid``."""
         parser = SnapshotParser(self._tree, body=True)
         try:
             while chunk := await self._receive():
@@ -206,10 +205,10 @@ class Guest:
 
 
 FRAME_BYTES_MAX: Final = 1 << 30
-"""The ensemble has decided how large its values are."""
+"""Generous, because the ensemble's own limit on znode size is unknown here."""
 
 SILENT_ROLES: Final = ("unreachable", "unknown", "standalone")
-"""As ``status`` says: a server in this state never reports an ensemble's configuration, however often it is asked."""
+"""Roles, as reported by ``status``, in which a server never returns an ensemble's configuration."""
 
 
 async def back_up_ensemble(
@@ -221,15 +220,15 @@ async def back_up_ensemble(
     patience_s: float,
     received: Callable[[int], object] = lambda _: None,
 ) -> Manifest:
-    """Make ``folder`` a backup of the ensemble that ``server`` belongs to, or that ``targets`` serve.
+    """Back up to ``folder`` the ensemble that ``server`` belongs to, or that ``targets`` serve.
 
-    ``transports`` know what its peers ask of each other at ``ws`` and ``wss`` addresses, and ``server`` at ``tcp``.
+    ``transports`` holds the credentials for ``ws`` and ``wss`` addresses, and ``server`` those for ``tcp``.
 
     Raises:
-        ConfigError: no peer reports where a leader could be, or a file for TLS cannot be used.
-        ConnectFailed: there is no leader, or it gave nothing.
+        ConfigError: no peer reports the quorum addresses, or a TLS file cannot be used.
+        ConnectFailed: no leader provided a copy.
         StorageError: ``folder`` is not empty.
-        OSError: it cannot be written.
+        OSError: the backup cannot be written.
     """
     archive.require_empty(folder)
     addresses = await _addresses(server, targets, patience_s)
@@ -251,9 +250,9 @@ async def back_up_ensemble(
 
 
 async def _addresses(server: ServerConfig | None, targets: Sequence[Target], patience_s: float) -> list[Address]:
-    """Where leaders listen, by the configuration that is in force if a peer reports it, then by the file.
+    """Return the voters' quorum addresses: first from the live configuration, then from the file.
 
-    Without a file, peers that look for a leader are asked again until one reports it, or ``patience_s`` are over.
+    Without a file, peers in an election are polled for up to ``patience_s`` until one reports the configuration.
     """
     configs: list[QuorumConfig] = []
     asked = targets or targets_of(server.peers if server is not None else ())
@@ -276,16 +275,16 @@ async def _addresses(server: ServerConfig | None, targets: Sequence[Target], pat
 
 
 async def _some_peer(targets: Sequence[Target]) -> bool:
-    """Whether a peer answers that may report the configuration once there is a leader."""
+    """Return True if a peer responds that could report the configuration after an election."""
     return any(peer.role not in SILENT_ROLES for peer in (await ensemble_status(targets)).peers)
 
 
 async def back_up_directory(folder: Path, data_dir: Path, log_dir: Path | None = None) -> Manifest:
-    """Make ``folder`` a backup of what a server would load from a data directory.
+    """Back up to ``folder`` the tree that a server would load from a data directory.
 
     Raises:
-        StorageError: a server would not start there, or ``folder`` is not empty.
-        OSError: it cannot be written.
+        StorageError: a server would not start from the directory, or ``folder`` is not empty.
+        OSError: the backup cannot be written.
     """
     archive.require_empty(folder)
     loaded = await load_directory(data_dir, log_dir)

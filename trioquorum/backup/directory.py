@@ -1,4 +1,4 @@
-"""What a server would make of a data directory, found out without changing it."""
+"""Loads a data directory as a server would, without modifying it."""
 
 from pathlib import Path
 from typing import Final
@@ -16,15 +16,15 @@ from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.data_tree import DataTree
 
 TRIES: Final = 3
-"""A server that runs there may remove a file while we read."""
+"""Load attempts: a running server may remove a file while it is being read."""
 
 _SLOW_FLUSH_MS: Final = 1000  # nothing is flushed
 
 
 class Loaded(msgspec.Struct, kw_only=True):
-    """A data directory in memory. ``events`` are what a server would log about it.
+    """A loaded data directory. ``events`` are those that a server would log while loading it.
 
-    Where epoch files are missing, ``accepted`` and ``current`` are what a server would take instead.
+    If the epoch files are missing, ``accepted`` and ``current`` are the values that a server would derive.
     """
 
     tree: DataTree
@@ -34,17 +34,17 @@ class Loaded(msgspec.Struct, kw_only=True):
 
     @property
     def zxid(self) -> int:
-        """The last transaction."""
+        """The zxid of the last transaction."""
         return self.tree.last_zxid
 
 
 async def load_directory(data_dir: Path, log_dir: Path | None = None) -> Loaded:
-    """Load as ``trioquorum serve`` would, newest snapshot and what the log has after it; nothing is written.
+    """Load the newest snapshot and replay the log as ``trioquorum serve`` would, without writing anything.
 
-    A server may run there. What it logs meanwhile is taken or not; everything up to some transaction is.
+    A server may be running on the directory. The result is then a consistent prefix of its history.
 
     Raises:
-        StorageError, CorruptLog, CorruptSnapshot: a server would not start there, or there is nothing to start from.
+        StorageError, CorruptLog, CorruptSnapshot: a server would not start from the directory, or it has no data.
     """
     for left in reversed(range(TRIES)):
         try:

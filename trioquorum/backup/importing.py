@@ -1,7 +1,7 @@
-"""Taking over a data directory of ZooKeeper: what is in it, whether a server starts from it, and a copy of it.
+"""Inspects and imports a ZooKeeper data directory.
 
-The formats are the same, so nothing is converted: a server may also be pointed at the directory itself. What an import
-adds is to look at every file first, and to leave the original as it is.
+The formats are identical, so nothing is converted, and a server can also use the directory in place. An import
+additionally verifies every file first, and leaves the original untouched.
 """
 
 import os
@@ -36,7 +36,7 @@ Done = Callable[[int], object]
 
 
 class SnapshotReport(msgspec.Struct, kw_only=True):
-    """What one snapshot file holds. ``problem`` is empty when it is whole."""
+    """The result of inspecting one snapshot file. ``problem`` is empty if the file is valid."""
 
     file: str
     bytes: int
@@ -46,11 +46,11 @@ class SnapshotReport(msgspec.Struct, kw_only=True):
 
 
 class Report(msgspec.Struct, kw_only=True):
-    """What is in a data directory. A server starts from it when ``refused`` is empty; ``notes`` are to be known then.
+    """The result of inspecting a data directory. A server can start from it if ``refused`` is empty.
 
-    ``first_zxid`` and ``last_zxid`` are those of the logs, ``zxid`` the last one of the tree that ``counts`` is about.
-    ``from_snapshot`` and ``replayed`` say how that was loaded. ``lost_ephemerals`` belong to no session, so nobody will
-    remove them. Epochs are ``None`` where their file is missing.
+    ``first_zxid`` and ``last_zxid`` span the logs; ``zxid`` and ``counts`` describe the loaded tree, and
+    ``from_snapshot`` and ``replayed`` how it was loaded. ``lost_ephemerals`` have no session and will never expire.
+    Epochs are ``None`` if their file is missing. ``notes`` are warnings for the operator.
     """
 
     data_dir: str
@@ -76,7 +76,7 @@ class Report(msgspec.Struct, kw_only=True):
 
 
 def size_of(data_dir: Path, log_dir: Path | None = None) -> int:
-    """Bytes that ``inspect`` reads: every snapshot, and every log up to its end."""
+    """Return the total size of the snapshots and logs that ``inspect`` reads."""
     return sum(file.stat().st_size for file in _files(data_dir, log_dir))
 
 
@@ -90,12 +90,12 @@ def _files(data_dir: Path, log_dir: Path | None) -> list[Path]:
 
 
 async def inspect(data_dir: Path, log_dir: Path | None = None, done: Done = lambda _: None) -> Report:
-    """Look at every file of a directory and load it as a server would; nothing is changed.
+    """Verify every file in a data directory and load it as a server would, without modifying it.
 
-    ``done`` is called with the number of bytes done.
+    ``done`` reports progress in bytes.
 
     Raises:
-        StorageError: there is nothing to look at.
+        StorageError: the directory has no snapshots or logs.
     """
     files = _files(data_dir, log_dir)
     if not files:
@@ -173,14 +173,14 @@ def _describe_event(event: Event) -> str:
 
 
 async def take_over(report: Report, data_dir: Path, target: Path, done: Done = lambda _: None) -> None:
-    """Copy what ``report`` is about to the empty ``target``, and load the copy.
+    """Copy the inspected ``data_dir`` to the empty ``target``, and verify the copy against ``report``.
 
-    ``data_dir`` is what was inspected. Snapshots, logs and epochs come together in one folder; ``myid`` comes along.
+    Snapshots, logs and epoch files go into one directory; ``myid`` is copied too.
 
     Raises:
-        StorageError: a server would not start from it, or ``target`` is not empty. Nothing was written.
-        CorruptSnapshot: the copy is not what was inspected: a server may have gone on writing there.
-        OSError: it cannot be written.
+        StorageError: a server would not start from the data, or ``target`` is not empty. Nothing was written.
+        CorruptSnapshot: the copy differs from the report; a server may still be writing to the source.
+        OSError: the copy cannot be written.
     """
     if report.refused:
         raise StorageError(report.refused)
@@ -203,7 +203,7 @@ async def take_over(report: Report, data_dir: Path, target: Path, done: Done = l
 
 
 def _copy(source: Path, target: Path, done: Done) -> None:
-    """Copy a file durably; the zeros that were preallocated take no room."""
+    """Copy a file durably, leaving holes in place of preallocated zeros."""
     with source.open("rb") as opened, target.open("xb") as made:
         while chunk := opened.read(COPY_BYTES):
             done(len(chunk))

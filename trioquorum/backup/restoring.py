@@ -40,7 +40,7 @@ from trioquorum.zab.reconfig import parse_config
 
 MY_ID: Final = "myid"
 ALLOWED_IN_TARGET: Final = frozenset((MY_ID, PAST_FILE, CLIENTS_FILE))
-"""What may lie in a data directory that is to be filled."""
+"""Files that may already exist in a target data directory."""
 
 
 def restore(
@@ -68,7 +68,7 @@ def restore(
     current = max(manifest.epoch, epoch_of(tree.last_zxid))
     if epoch and not current <= epoch <= EPOCH_MAX:
         raise ConfigError(f"--epoch {epoch}: choose {current} to {EPOCH_MAX}")
-    # The members of the old ensemble are none of the new one's, which writes its own there.
+    # The old membership does not apply; the new ensemble writes its own.
     tree.set_config(b"", 0, 0)
     for data_dir in data_dirs:
         fill(data_dir, tree, accepted=max(epoch, current), current=current)
@@ -77,7 +77,7 @@ def restore(
 
 
 def fill(data_dir: Path, tree: DataTree, *, accepted: int, current: int) -> None:
-    """Let a peer begin with ``tree`` and these epochs."""
+    """Create a data directory with a snapshot of ``tree`` and the given epochs."""
     data_dir.mkdir(parents=True, exist_ok=True)
     with archive.put_in_place(data_dir / DATA_FOLDER) as partial:
         archive.write_snapshot(partial / file_name(SNAPSHOT, tree.last_zxid), tree)
@@ -86,28 +86,28 @@ def fill(data_dir: Path, tree: DataTree, *, accepted: int, current: int) -> None
 
 
 def compare(file: Path, tree: DataTree, done: Callable[[int], object]) -> None:
-    """Read back what was written.
+    """Read a snapshot back and verify that it matches ``tree``.
 
     Raises:
-        CorruptSnapshot: it is something else.
+        CorruptSnapshot: the digest or the sessions differ.
     """
     written = load(file, done)
     if (written.digest, written.sessions) != (tree.digest, tree.sessions):
         raise CorruptSnapshot(f"{file}: its digest is {written.digest:#x}, but {tree.digest:#x} was written")
 
 
-# Recovery, after a majority is lost for good: the surviving peers start over with the newest history among them.
+# Recovery after the permanent loss of a majority: the survivors restart from the newest history among them.
 #
-# What only the lost peers had is gone. What ends the newest log here may never have been committed; from now on it is.
-# The new ensemble begins ``EPOCHS_AHEAD`` epochs later than anybody here has seen: what a lost peer may have led or
-# followed meanwhile is older, should it come back.
+# Transactions that only the lost peers had are gone. The tail of the newest log may never have been committed; it now
+# is. The new ensemble starts ``EPOCHS_AHEAD`` epochs after the highest one seen here, so that a lost peer that returns
+# has an older epoch.
 
 KEPT: Final = ".before-recovery"
 EPOCHS_AHEAD: Final = 100
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """One peer's data. ``voters`` are those of the configuration that the ensemble gave itself, if it did."""
+    """Summary of one surviving peer's data. ``voters`` come from its dynamic configuration, if it has one."""
 
     data_dir: Path
     log_dir: Path | None
@@ -119,7 +119,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What ``recover`` would do: everybody gets the history of ``chosen``, as of ``epoch``."""
+    """A recovery plan: every peer gets the history of ``chosen`` and starts at ``epoch``."""
 
     found: tuple[Found, ...]
     empty: tuple[Path, ...]
@@ -128,13 +128,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def plan_recovery(data_dirs: Sequence[Path], log_dir: Path | None = None) -> Plan:
-    """Look at what is left; nothing is changed. Directories without data are those of new peers.
+    """Inspect the surviving data directories without modifying them. Empty ones belong to new peers.
 
-    ``log_dir`` is where the logs of the only one are, if elsewhere.
+    ``log_dir`` is the separate log directory, if there is a single survivor that has one.
 
     Raises:
-        ConfigError: a directory is named twice.
-        StorageError, CorruptLog, CorruptSnapshot: a server runs there, or would not start; or there is no data at all.
+        ConfigError: a directory is given twice.
+        StorageError, CorruptLog, CorruptSnapshot: a directory is in use or unloadable, or there is no data at all.
     """
     await trio.lowlevel.checkpoint()
     require_different(data_dirs)
@@ -174,13 +174,13 @@ def _find_data(data_dir: Path, log_dir: Path | None, loaded: Loaded) -> Found:
 
 
 async def recover(plan: Plan) -> list[Path]:
-    """Carry out the plan. The old data is kept, under the names that are returned.
+    """Execute a recovery plan, and return the paths under which the old data is kept.
 
     Raises:
-        StorageError, CorruptSnapshot, OSError: it could not be done; the old data is whole, under one of both names.
+        StorageError, CorruptSnapshot, OSError: recovery failed; the old data is intact under its old or new name.
     """
     tree = (await load_directory(plan.chosen.data_dir, plan.chosen.log_dir)).tree
-    # The members of the old ensemble are none of the new one's, which writes its own there.
+    # The old membership does not apply; the new ensemble writes its own.
     tree.set_config(b"", 0, 0)
     kept = []
     for place in [place for each in plan.found for place in (each.data_dir, each.log_dir) if place is not None]:

@@ -41,7 +41,7 @@ from trioquorum.zab.reconfig import outcome, parse_config
 
 
 class Members:
-    """The membership of one peer, for its whole life. With reconfiguration disabled what is committed never changes."""
+    """One peer's view of the membership, across roles. Without reconfiguration ``committed`` never changes."""
 
     def __init__(self, config: ServerConfig, stored: Membership, events: Events) -> None:
         self._my_id = config.my_id
@@ -54,9 +54,9 @@ class Members:
         self._name: str | None = None
         self._next_leader: int | None = None
         self.origin: Origin | None = None
-        """What is remembered of the lists under which the history was written, once the data is loaded."""
+        """The ``origin`` file, with the server lists that wrote the history; set once the data is loaded."""
         self.epoch_is_over = False
-        """Whether it is known that nobody leads any more in the epoch that this peer accepted."""
+        """True if the epoch that this peer accepted is known to have no leader any more."""
         if stored.committed != config.quorum_config():
             events.emit(MembershipKept(version=stored.committed.version))
 
@@ -67,31 +67,33 @@ class Members:
 
     @property
     def last_seen(self) -> QuorumConfig:
-        """A proposed one that is newer, or the committed one."""
+        """The pending proposed configuration if there is one, otherwise the committed one."""
         return self._stored.last_seen
 
     @property
     def pending(self) -> bool:
-        """Whether a proposed configuration is neither committed nor void yet."""
+        """True while a proposed configuration is neither committed nor discarded."""
         return self.last_seen.version > self.committed.version
 
     @property
     def written_under(self) -> tuple[QuorumConfig, ...]:
-        """The configurations under which the history here was written."""
+        """The configurations under which the local history was written."""
         if self.committed.version or self.origin is None or not self.origin.lists:
             return (self.committed,)
         return self.origin.lists
 
     @property
     def former(self) -> tuple[QuorumConfig, ...]:
-        """Those of them that have other quorums than the operator's list: both count until a leader is established."""
+        """The earlier configurations whose quorums differ from the current one's. They count until a leader is
+        established.
+        """
         return tuple(each for each in self.written_under if not each.decides_like(self.committed))
 
     async def joins(self, config: QuorumConfig | None) -> None:
-        """A leader that counts by ``config`` is about to have this peer's history; durable on return.
+        """Durably record the server list ``config`` of a leader that this peer is about to synchronise with.
 
         Raises:
-            DiskFailed: that could not be noted.
+            DiskFailed: the write failed.
         """
         await trio.lowlevel.checkpoint()
         if self.origin is not None:
@@ -102,21 +104,21 @@ class Members:
 
     @property
     def born(self) -> int:
-        """The number of the history here; 0 if it is unknown."""
+        """The cluster id of the local history, or 0 if unknown."""
         return 0 if self.origin is None else self.origin.born
 
     def begin_history(self, born: int) -> None:
-        """This peer leads, and no peer has data: the history that begins gets the number ``born``."""
+        """Assign the cluster id of a new ensemble. Called on a leader when no peer has data."""
         if self.origin is not None:
             self.origin.born = born
 
     async def serves(self, epoch: int, committed: int, config: QuorumConfig | None, born: int = 0) -> None:
-        """That leader is established, and everything up to ``committed`` is; durable on return.
+        """Durably record that the leader of ``epoch`` is established and has committed everything up to ``committed``.
 
-        ``born`` is the number of its history.
+        ``born`` is the leader's cluster id.
 
         Raises:
-            DiskFailed: that could not be noted.
+            DiskFailed: the write failed.
         """
         await trio.lowlevel.checkpoint()
         if self.origin is not None:
@@ -131,13 +133,13 @@ class Members:
             self._spread()
 
     def may_lead(self, sid: int) -> bool:
-        """Whether ``sid`` votes by the committed configuration or a former one."""
+        """Return True if ``sid`` is a voter in the committed configuration or a former one."""
         return any(sid in config.voters for config in (self.committed, *self.former))
 
     def _known(self) -> dict[int, Member]:
-        """Every member of any configuration; where they differ, the committed one counts, then the proposed one.
+        """Return the members of all configurations; the committed entry takes precedence, then the proposed one.
 
-        Servers that the operator's list leaves out may lead until those that stay are a quorum without them.
+        Servers removed from the operator's list may still lead until the remaining ones form a quorum without them.
         """
         known: dict[int, Member] = {}
         for config in (*self.former, self.last_seen, self.committed):
@@ -147,30 +149,30 @@ class Members:
     # Addresses
 
     def election_addresses(self) -> dict[int, Address]:
-        """Where every other peer listens for votes."""
+        """Return the election addresses of all other peers."""
         members = self._known()
         return {sid: self._named(sid, member.election) for sid, member in members.items() if sid != self._my_id}
 
     def my_election_address(self) -> Address:
-        """Where this peer listens for votes; one that is not a member goes by what its operator wrote."""
+        """Return this peer's election listen address. A non-member uses the one in its configuration file."""
         written = next(spec.election for spec in self._written.peers if spec.id == self._my_id)
         member = self.committed.members.get(self._my_id) or self.last_seen.members.get(self._my_id)
         return written if member is None else _everywhere_if(written, Address.parse(member.election))
 
     def my_quorum_address(self) -> Address | None:
-        """Where this peer listens for learners when it leads, if it is a member."""
+        """Return the address on which this peer accepts learners when leading, or None if it is not a member."""
         written = next(spec.quorum for spec in self._written.peers if spec.id == self._my_id)
         member = self.committed.members.get(self._my_id) or self.last_seen.members.get(self._my_id)
         return None if member is None else _everywhere_if(written, Address.parse(member.quorum))
 
     def _named(self, sid: int, address: str) -> Address:
-        """Where ``sid`` is reached: by the name that our operator wrote, if it is listed at no address of its own."""
+        """Parse the ``address`` of ``sid``, replacing a wildcard host with the one from the local configuration file."""
         listed = Address.parse(address)
         written = next((spec.quorum.host for spec in self._written.peers if spec.id == sid), listed.host)
         return msgspec.structs.replace(listed, host=written) if listed.host in WILDCARD_HOSTS else listed
 
     def my_client_addresses(self) -> tuple[Address, ...]:
-        """Where this peer serves clients: as the ensemble decided, or as its operator wrote."""
+        """Return this peer's client addresses, from the dynamic configuration or else the configuration file."""
         member = self.committed.members.get(self._my_id)
         written = self._written.quorum_config().members.get(self._my_id)
         decided = (None, None) if member is None else (member.client, member.secure_client)
@@ -184,14 +186,14 @@ class Members:
         return tuple(found)
 
     def quorum_address(self, sid: int) -> Address | None:
-        """Where ``sid`` is reached by learners when it leads, if it is a member."""
+        """Return the address at which learners reach ``sid`` when it leads, or None if it is not a member."""
         member = self._known().get(sid)
         return None if member is None else self._named(sid, member.quorum)
 
-    # Who is notified
+    # Propagating changes
 
     def attach(self, elections: Elections, ports: ClientPorts) -> None:
-        """Notify these of every change from now on."""
+        """Keep ``elections`` and ``ports`` updated with every membership change from now on."""
         self._audience = elections, ports
         self._spread()
 
@@ -204,10 +206,10 @@ class Members:
         ports.set_addresses(self.my_client_addresses())
 
     def show(self, tree: DataTree) -> None:
-        """Write the committed configuration into the config node, unless a transaction or a peer before us has.
+        """Write the committed configuration to ``/zookeeper/config``, unless the znode already has it.
 
-        After the end of a role the node may hold what was only proposed; that stays, it is decided before anybody
-        is served.
+        After a role ends, the znode may hold a configuration that was only proposed. That is kept, because it is
+        decided before any client is served.
         """
         texts = [self.committed.text().encode()]
         if self.pending:
@@ -218,21 +220,21 @@ class Members:
     # Changes
 
     async def propose(self, config: QuorumConfig) -> None:
-        """A configuration was proposed; durable on return.
+        """Durably record a proposed configuration.
 
         Raises:
-            DiskFailed: that could not be noted.
+            DiskFailed: the write failed.
         """
         known = self.last_seen.version
-        with trio.CancelScope(shield=True):  # What is on disk must also reach the election and the ports.
+        with trio.CancelScope(shield=True):  # The election and the ports must match the disk.
             await self._stored.propose(config)
         self._proposed(known)
 
     async def adopt(self, config: QuorumConfig) -> None:
-        """An established leader sees ``config`` last; durable on return.
+        """Durably adopt an established leader's last seen configuration.
 
         Raises:
-            DiskFailed: that could not be noted.
+            DiskFailed: the write failed.
         """
         known = self.last_seen.version
         with trio.CancelScope(shield=True):
@@ -246,12 +248,12 @@ class Members:
             self._spread()
 
     async def activate(self, config: QuorumConfig, leader: int, designated: int | None) -> bool:
-        """``config`` is committed; whether that ends the role of this peer, which follows ``leader`` (§19.6).
+        """Durably commit ``config``, and return True if that ends this peer's role under ``leader`` (§19.6).
 
-        Durable on return. Without effect where reconfiguration is disabled.
+        Has no effect if reconfiguration is disabled.
 
         Raises:
-            DiskFailed: that could not be noted.
+            DiskFailed: the write failed.
         """
         old = self.committed
         await trio.lowlevel.checkpoint()
@@ -268,33 +270,35 @@ class Members:
         return means.ends_role
 
     def designate(self, leader: int) -> None:
-        """The leader has ended its epoch and named its successor: the next role is to be taken without an election."""
+        """Record the successor named by a leader that ended its epoch, so that the next role starts without an
+        election.
+        """
         self._next_leader = leader
         self.epoch_is_over = True
 
     @property
     def knows_next_leader(self) -> bool:
-        """Whether the next role is to be taken without an election."""
+        """True if a designated leader makes the next election unnecessary."""
         return self._next_leader is not None
 
     def pop_next_leader(self) -> int | None:
-        """Whom a reconfiguration or the last leader designated: then there is no election; once."""
+        """Return and clear the leader designated by a reconfiguration or a handover, if any."""
         leader, self._next_leader = self._next_leader, None
         return leader
 
-    # What others call this peer
+    # This peer's advertised host name
 
     @property
     def lacks_name(self) -> bool:
-        """Whether the list that the others would get from this peer says that it is everywhere.
+        """True if this peer's own entry in the server list has a wildcard host, which other peers cannot dial.
 
-        Files of containers often write the own line so.
+        This is common in container configurations.
         """
         mine = self.committed.members.get(self._my_id)
         return self.committed.version == 0 and mine is not None and Address.parse(mine.quorum).host in WILDCARD_HOSTS
 
     def on_vote_address(self, text: str) -> None:
-        """A peer's vote came with its configuration, which says where this peer is reached."""
+        """Learn this peer's host name from the configuration attached to another peer's vote."""
         try:
             config = parse_config(text)
         except ConfigError:
@@ -304,7 +308,7 @@ class Members:
             self._name = Address.parse(received.quorum).host
 
     def adopt_name(self) -> None:
-        """From now on the configuration has the name that was received; this peer listens where its operator wrote."""
+        """Put the learned host name into this peer's entry. The listen address stays as configured."""
         if self._name is None or not self.lacks_name:
             return
         members = dict(self.committed.members)
@@ -320,7 +324,7 @@ class Members:
     # Between roles
 
     def on_vote_config(self, text: str) -> bool:
-        """A peer's vote came with a newer configuration; whether to look again, by that one (§5.1.2)."""
+        """Handle a configuration attached to a vote. Return True if it is newer and the election must restart (§5.1.2)."""
         if not self._enabled:
             return False
         try:
@@ -333,10 +337,10 @@ class Members:
         return True
 
     def on_vote_list(self, text: str) -> bool:
-        """This peer has no history, and a voter serves by this list of servers; whether to look again, by both.
+        """Handle a serving voter's server list while this peer has no history. Return True to restart the election.
 
-        A new server would else not find a leader that its file does not name, or that too few follow by its own list;
-        and several of them could begin an ensemble of their own.
+        Both lists then count. Otherwise a new server could not find a leader that its own file omits, or whose
+        followers are no quorum by that file, and several new servers could form a separate ensemble.
         """
         if self.origin is None or self.origin.lists or self.committed.version:
             return False
@@ -351,10 +355,10 @@ class Members:
         return True
 
     async def adopt_received(self) -> None:
-        """Adopt what was received in the last round.
+        """Activate the newer configuration received during the last election, if any.
 
         Raises:
-            DiskFailed: that could not be noted.
+            DiskFailed: the write failed.
         """
         await trio.lowlevel.checkpoint()
         received, self._received = self._received, None
@@ -363,7 +367,7 @@ class Members:
 
 
 def _everywhere_if(written: Address, address: Address) -> Address:
-    """``address`` to listen at, on every address of this host if the operator wrote so."""
+    """Return ``address`` as a listen address, with the wildcard host of ``written`` if it has one."""
     if written.host not in WILDCARD_HOSTS:
         return address
     return msgspec.structs.replace(address, host=written.host, others=())
@@ -382,7 +386,7 @@ def _event_of(
 
 
 async def loopback_alone(config: ServerConfig) -> OwnNameIsLoopback | None:
-    """A warning if this peer's name leads to this machine only, while another server's leads elsewhere."""
+    """Return a warning if this peer's host name resolves only to loopback while another server's does not."""
     me = config.me
     await trio.lowlevel.checkpoint()
     if me is None or config.quorum_listen_on_all_ips:
@@ -405,7 +409,7 @@ async def loopback_alone(config: ServerConfig) -> OwnNameIsLoopback | None:
 
 
 async def warn_of_loopback(config: ServerConfig, events: Events) -> None:
-    """Look once, when the names can be looked up."""
+    """Emit the loopback warning, if it applies."""
     found = await loopback_alone(config)
     if found is not None:
         events.emit(found)

@@ -1,4 +1,4 @@
-"""Which files of a peer a start needs: what rot does to them, and what may be removed."""
+"""A reference model of which files recovery needs: the effect of corrupting one, and which may be purged."""
 
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Sequence
@@ -18,9 +18,9 @@ _PASSING: Final = (NEXT, database.RESYNC_MARKER, provenance.MARKER)
 
 
 class Damage(msgspec.Struct, frozen=True):
-    """What rot hit: a bit of the byte at ``offset``, or all of ``file`` without an offset.
+    """An injected corruption: one bit of the byte at ``offset``, or the loss of ``file`` if ``offset`` is None.
 
-    ``needed`` is false where recovery does without: then everything is as before, or the peer refuses to start.
+    ``needed`` is false if recovery can do without the data; the peer must then recover fully or refuse to start.
     """
 
     file: str
@@ -29,12 +29,12 @@ class Damage(msgspec.Struct, frozen=True):
 
 
 def data_files(files: Files) -> list[str]:
-    """Every snapshot and log."""
+    """Return the names of all snapshots and logs."""
     return [name for prefix in (SNAPSHOT, LOG) for _, name in sorted_by_zxid(files, prefix)]
 
 
 def is_needed(files: Files, name: str, rotten: Collection[str]) -> bool:
-    """Whether recovery reads the file: it begins with the newest snapshot, or an older one if that is rotten."""
+    """Return True if recovery reads the file, starting from the newest snapshot that is not corrupt."""
     snapshots = [found for found in sorted_by_zxid(files, SNAPSHOT) if found[1] not in rotten]
     if not snapshots:
         return True
@@ -47,13 +47,13 @@ def is_needed(files: Files, name: str, rotten: Collection[str]) -> bool:
 
 
 def damage_of(files: Files, name: str, offset: int | None, rotten: Collection[str]) -> Damage:
-    """What rot does that hits a file here, where these are ``rotten`` already."""
+    """Describe the corruption of ``name`` at ``offset``, given the files that are already corrupt."""
     unread = offset is not None and zxid_of(name, LOG) is not None and is_unread(bytes(files[name]), offset)
     return Damage(name, offset, is_needed(files, name, rotten) and not unread)
 
 
 def superfluous(files: Files, keep: int) -> list[str]:
-    """What ``keep`` snapshots and the logs behind them do without, and what only stands there for a moment."""
+    """Return the temporary files, and those not needed for recovery from the newest ``keep`` snapshots."""
     passing = [name for name in files if name in _PASSING or name.endswith(".tmp")]
     snapshots, logs = sorted_by_zxid(files, SNAPSHOT), sorted_by_zxid(files, LOG)
     old, kept = snapshots[:-keep], snapshots[-keep:]
@@ -62,13 +62,13 @@ def superfluous(files: Files, keep: int) -> list[str]:
 
 
 def replayed(files: Files, committed: Sequence[int], since: int) -> int:
-    """How many ``committed`` transactions that came after ``since`` a start would take from the log."""
+    """Count the ``committed`` transactions after ``since`` that a restart would replay from the log."""
     newest = max((zxid for zxid, _ in sorted_by_zxid(files, SNAPSHOT)), default=0)
     return len(committed) - bisect_right(committed, max(newest, since))
 
 
 def can_start(files: Files, hit: Collection[str]) -> bool:
-    """Whether a sound snapshot is there, and every log behind it, where rot ``hit`` these files or took them away."""
+    """Return True if an intact snapshot and all logs after it remain, given the corrupt or lost files in ``hit``."""
     logs = sorted_by_zxid({*files, *hit}, LOG)
     snapshots = sorted_by_zxid({*files, *hit}, SNAPSHOT)
     for zxid, name in snapshots:
@@ -82,9 +82,9 @@ def can_start(files: Files, hit: Collection[str]) -> bool:
 
 
 def _leads_on(files: Files, zxid: int, logs: Iterable[str], newer: set[int]) -> bool:
-    """Whether ``logs`` go on from ``zxid`` without a hole, and come by all ``newer`` snapshots.
+    """Return True if ``logs`` continue from ``zxid`` without a gap and include the zxids of all ``newer`` snapshots.
 
-    They do not where the peer took over a leader's snapshot: it never had what led there.
+    They do not if the peer received a leader's snapshot, because it never logged the transactions before that.
     """
     last = zxid
     held: set[int] = set()
@@ -101,7 +101,7 @@ def _leads_on(files: Files, zxid: int, logs: Iterable[str], newer: set[int]) -> 
 
 
 def is_unread(data: bytes, offset: int) -> bool:
-    """Whether no reader of a log looks at this byte: the header behind its magic, preallocated space."""
+    """Return True if log readers ignore the byte at ``offset``: the version field, or preallocated space."""
     if offset < len(FRONT):
         return offset >= len(MAGIC)
     try:
@@ -111,10 +111,10 @@ def is_unread(data: bytes, offset: int) -> bool:
 
 
 def check_removal(files: Files, name: str) -> None:
-    """A log in front of others goes only once every snapshot holds all of it.
+    """Check that a log other than the newest is removed only when every snapshot includes all its transactions.
 
     Raises:
-        InvariantViolation: there would be a hole behind a snapshot, and no start from it.
+        InvariantViolation: the removal would leave a gap after a snapshot.
     """
     logs = [log for _, log in sorted_by_zxid(files, LOG)]
     if name in logs[:-1]:
@@ -124,10 +124,10 @@ def check_removal(files: Files, name: str) -> None:
 
 
 def check_purged(files: Files, purged: Sequence[str], keep: int, peer: int) -> None:
-    """A snapshot is removed for its age only while ``keep`` newer ones stay: the newest may turn out to be damaged.
+    """Check that a purge left ``keep`` snapshots, in case the newest one turns out to be corrupt.
 
     Raises:
-        InvariantViolation: ``peer``, which has these ``files`` now, has fewer.
+        InvariantViolation: ``peer`` has fewer snapshots among its remaining ``files``.
     """
     if any(zxid_of(name, SNAPSHOT) is not None for name in purged):
         left = [name for _, name in sorted_by_zxid(files, SNAPSHOT)]
