@@ -96,7 +96,7 @@ async def copy_tree(
                 reasons[address] = str(error)
         if trio.current_time() >= give_up_at:
             failures = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
-            raise ConnectFailed(f"no leader gave its tree ({failures or 'nobody to ask'})")
+            raise ConnectFailed(f"no leader provided its tree ({failures or 'no addresses to try'})")
         await trio.sleep(RETRY_S)
 
 
@@ -162,7 +162,7 @@ class Guest:
     async def _receive(self) -> bytes:
         with trio.move_on_after(self._silence_s):
             return await self._link.receive()
-        raise LinkClosed(f"said nothing for {self._silence_s:.0f} s")
+        raise LinkClosed(f"no data received for {self._silence_s:.0f} s")
 
     async def _carry_out(self, effect: effects.Effect) -> None:
         """Execute a learner effect, ignoring those that concern the disk, the membership and clients."""
@@ -267,7 +267,7 @@ async def _addresses(server: ServerConfig | None, targets: Sequence[Target], pat
         configs.append(server.quorum_config())
     if not configs:
         raise ConfigError(
-            "nobody answers `conf` as a peer of an ensemble; name the ensemble with --peers, or a standalone server's "
+            "no ensemble member responds to `conf`; specify the ensemble with --peers, or a standalone server's "
             "directory with --data-dir"
         )
     found = [Address.parse(config.members[sid].quorum) for config in configs for sid in sorted(config.voters)]

@@ -66,7 +66,7 @@ async def _load(folder: Path, log_folder: Path) -> Loaded:
     disk = Overlay(folder)
     log_disk = disk if log_folder == folder else Overlay(log_folder)
     if not sorted_by_zxid(await disk.list(), SNAPSHOT) and not sorted_by_zxid(await log_disk.list(), LOG):
-        raise StorageError(f"{folder}: there is neither snapshot nor log in it; name the data directory")
+        raise StorageError(f"{folder}: there is neither snapshot nor log in it; specify the data directory")
     db = await Database.load(disk, log_disk, Limits(), events, slow_flush_ms=_SLOW_FLUSH_MS)
     epochs = await Epochs.load(disk, db.last_zxid)
     await trio.lowlevel.checkpoint()

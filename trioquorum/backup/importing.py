@@ -99,7 +99,7 @@ async def inspect(data_dir: Path, log_dir: Path | None = None, done: Done = lamb
     """
     files = _files(data_dir, log_dir)
     if not files:
-        raise StorageError(f"{files_in(data_dir)}: there is neither snapshot nor log in it; name the data directory")
+        raise StorageError(f"{files_in(data_dir)}: there is neither snapshot nor log in it; specify the data directory")
     logs = await verify([file for file in files if file.name.startswith(LOG)], done)
     report = Report(
         data_dir=str(files_in(data_dir)),

@@ -1,4 +1,4 @@
-"""What a peer knows of its ensemble, and who is notified when that changes (quorum-protocol §5.1, §19).
+"""A peer's view of the ensemble's membership, and the propagation of changes to it (quorum-protocol §5.1, §19).
 
 ``Members`` answers two questions for the rest of ``peer/``: who votes, and at which address is each peer. The answers
 come from several places, and it knows which one overrides which:
@@ -8,7 +8,7 @@ come from several places, and it knows which one overrides which:
 - ``written_under``: the lists under which the history here was written, if the operator's files have changed since.
   They count until a leader is established, or a new list could elect a leader without the data.
 
-There is one for the whole life of a peer. The leader's role calls ``propose`` and ``activate``, the learner's role
+One instance outlives all roles of a peer. The leader's role calls ``propose`` and ``activate``, the learner's role
 these and ``adopt``; ``peer/electing.py`` passes on the configurations that come with votes (``on_vote_config``,
 ``on_vote_list``).
 
