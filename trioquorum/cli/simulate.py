@@ -254,7 +254,7 @@ def _describe(plan: "Plan") -> str:
         f"workloads {', '.join(plan.workloads)}",
         f"settings {plan.settings} limits {plan.limits}",
         f"groups {plan.groups or 'none'} observer masters {plan.masters or 'none'}",
-        f"joiners {plan.joiners if plan.stormy else 'none'}",
+        "joiners " + (str(plan.joiners) if plan.stormy else "none"),
     ]
     for number, strike in enumerate(plan.strikes):
         draws = f"a={strike.a} b={strike.b} size={strike.size}"

@@ -63,7 +63,7 @@ class Resuming(Workload):
 
         await trio.lowlevel.checkpoint()
         if client.state is State.CONNECTED:
-            self.scene.history.latest(name).goes_on_elsewhere = not cast("ResumingScene", self.scene).has_java
+            self.scene.history.latest(name).goes_on_elsewhere = not cast(ResumingScene, self.scene).has_java
             with client.listen(changed), trio.move_on_after(BACK_S_MAX):
                 self.scene.disconnect(name)
                 await back.wait()
