@@ -27,7 +27,7 @@ from trioquorum.admin.feed import (
     frame_of,
 )
 from trioquorum.events import Elected, Established, Event, PeerStarted, StateChanged
-from trioquorum.simulator.nemesis import Struck
+from trioquorum.simulator.nemesis import FaultInjected
 
 pytestmark = [pytest.mark.slow, pytest.mark.interop]
 
@@ -141,11 +141,11 @@ def test_a_page_that_is_opened_later_knows_what_was_done(opened: Watched, runnin
 def test_crashes_and_partitions_of_a_simulation_are_seen(opened: Watched, tmp_path: Path) -> None:
     page = opened.page
     told: list[tuple[float, int, Event]] = [
-        (2.0, 0, Struck(fault="partition", what="2 | 1 3")),
-        (3.0, 0, Struck(fault="partition", what="is over")),
-        (4.0, 0, Struck(fault="crash", what="peer 3")),
+        (2.0, 0, FaultInjected(fault="partition", what="2 | 1 3")),
+        (3.0, 0, FaultInjected(fault="partition", what="is over")),
+        (4.0, 0, FaultInjected(fault="crash", what="peer 3")),
         (5.0, 3, PeerStarted(peer=3, last_zxid=0, accepted_epoch=1, current_epoch=1)),
-        (6.0, 0, Struck(fault="crash_all", what="every peer")),
+        (6.0, 0, FaultInjected(fault="crash_all", what="every peer")),
     ]
     page.set_input_files("#recording", simulated(tmp_path / "story.rec", told))
     expect(page.locator("#summary")).to_contain_text("Recording: a story. no peer is reachable")

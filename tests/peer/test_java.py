@@ -19,7 +19,7 @@ from trioquorum.events import Events, LearnerLeft
 from trioquorum.limits import Limits
 from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.peer.java import CLAIMED_MAX, PeerDialects
-from trioquorum.simulator.java_peers import pass_for_java
+from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.testing import open_ensemble, server_line
 from trioquorum.transport import Address, Transports
 from trioquorum.wire.election import (
@@ -281,7 +281,7 @@ async def test_zookeepers_learner_gets_no_membership_that_is_only_proposed(autoj
     """It would take it for committed. Peer 3 passes for ZooKeeper's, and calls while slow disks hold up the change."""
     reasons = []
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=1, settings=SETTINGS, start=False) as ensemble:
-        pass_for_java(ensemble, [3], seed=1)
+        emulate_java(ensemble, [3], seed=1)
         await ensemble.start(1, 2)
         leader = await ensemble.wait_serving()
         ensemble.subscribe(lambda _, event: isinstance(event, LearnerLeft) and reasons.append(event.reason))

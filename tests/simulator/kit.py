@@ -7,7 +7,7 @@ import trio
 from trioquorum.client import Client
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.events import Event
-from trioquorum.simulator.convergence import settled_tree
+from trioquorum.simulator.convergence import converged_tree
 from trioquorum.testing import MemoryEnsemble
 from trioquorum.tree.data_tree import DataTree
 
@@ -17,7 +17,7 @@ LOST = (Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT)
 
 async def assert_all_equal(ensemble: MemoryEnsemble) -> DataTree:
     """Every running peer has applied the same, and holds it on disk as well; returns one of the trees."""
-    return await settled_tree(ensemble)
+    return await converged_tree(ensemble)
 
 
 def events_of(ensemble: MemoryEnsemble, kind: type[Event], peer: int | None = None) -> list[Any]:

@@ -8,8 +8,8 @@ import trio
 
 from trioquorum.client import Client
 from trioquorum.simulator.checkers import check_history
-from trioquorum.simulator.committed_history import Truth
-from trioquorum.simulator.convergence import settled_truth
+from trioquorum.simulator.committed_history import CommittedHistory
+from trioquorum.simulator.convergence import converged_history
 from trioquorum.simulator.history import History
 from trioquorum.simulator.workloads import Workload
 from trioquorum.testing import MemoryEnsemble, open_ensemble
@@ -23,7 +23,7 @@ class EnsembleScene:
     """Clients come from nodes of their own names."""
 
     quotas_enforced = False
-    clients_are_heard = True
+    leader_sees_clients = True
     has_java = False
 
     def __init__(self, ensemble: MemoryEnsemble, network: MemoryNetwork, seed: int, pause_s: float = 0.1) -> None:
@@ -61,7 +61,7 @@ class EnsembleScene:
 
 async def perform(
     kind: type[Workload], seed: int, trouble: Trouble | None = None, *, seconds: float = 30.0
-) -> tuple[History, Truth]:
+) -> tuple[History, CommittedHistory]:
     """One workload for so long, with trouble in the middle, everything checked."""
     network = MemoryNetwork()
     async with open_ensemble(network, seed=seed, flush_latency_s=FLUSH_S) as ensemble:
@@ -75,7 +75,7 @@ async def perform(
                 await trouble(ensemble)
             await trio.sleep(seconds * 2 / 3)
             scene.over = True
-        truth = await settled_truth(ensemble)
+        truth = await converged_history(ensemble)
     check_history(scene.history, truth)
     workload.check(truth)
     return scene.history, truth

@@ -13,7 +13,7 @@ from trioquorum.client import OPEN_ACL, State
 from trioquorum.errors import Code
 from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.checkers import check_history, order, replies, sessions, trees
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, EventReceived, History, SessionRecord, StateChange
 from trioquorum.simulator.workloads import Bank, Ephemerals, Readers, Register, Watching, Workload
 from trioquorum.simulator.workloads.register import ACCOUNTS
@@ -134,8 +134,8 @@ class Story:
             apply_txn(tree, txn)
         return tree
 
-    def truth(self) -> Truth:
-        return Truth(self.txns, self.tree())
+    def truth(self) -> CommittedHistory:
+        return CommittedHistory(self.txns, self.tree())
 
     def check(self) -> None:
         truth = self.truth()
@@ -701,7 +701,7 @@ def test_a_tree_that_its_history_did_not_make() -> None:
     story = two_sessions()
     story.creates(A, "/a", b"1")
     tree = story.tree()
-    truth = Truth(story.txns, tree)
+    truth = CommittedHistory(story.txns, tree)
     trees.check_made(truth)
     tree.set_data("/a", b"2", 0, 3, 3)
     with pytest.raises(InvariantViolation, match=r"a node is what its history made: path='/a', tree=.*b'2'.*b'1'"):

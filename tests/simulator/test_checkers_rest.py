@@ -13,7 +13,7 @@ from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.events import LearnerSyncing, LinkDown, LinkUp, StateChanged
 from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.checkers import liveness, sessions
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.storage.log_format import HEADER
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.safety.checker import ProtocolRules
@@ -96,7 +96,7 @@ def test_who_could_not_be_heard_has_nobody_to_blame() -> None:
     sessions.check_lives(story.history, quiet=ALWAYS)
 
 
-def passes(record: Any, *, at_ms: int, child: bool = False) -> Truth:
+def passes(record: Any, *, at_ms: int, child: bool = False) -> CommittedHistory:
     """A node that is made in the first second, and that the leader removes ``at_ms``."""
     story = Story()
     story.txn(A, 0, Op.CREATE_SESSION, CreateSessionTxn(TIMEOUT_MS))
@@ -105,7 +105,7 @@ def passes(record: Any, *, at_ms: int, child: bool = False) -> Truth:
         story.txn(A, 2, Op.CREATE, CreateTxn(f"{record.path}/child", b"", [], False, 1), time_ms=1000)
         story.txn(A, 3, Op.DELETE, DeleteTxn(f"{record.path}/child"), time_ms=1000)
     story.txn(0, 0, Op.DELETE_CONTAINER, DeleteTxn(record.path), time_ms=at_ms)
-    return Truth(story.txns)
+    return CommittedHistory(story.txns)
 
 
 CONTAINER = CreateContainerTxn("/c", b"", [], 1)
@@ -139,41 +139,41 @@ def test_a_digest_is_the_sum_of_all_nodes() -> None:
 
 
 async def test_who_is_not_understood_has_broken_the_protocol() -> None:
-    manners = ProtocolRules()
-    with manners.listening():
+    protocol_rules = ProtocolRules()
+    with protocol_rules.listening():
         error = PeerProtocolError("proposal 0x3 after 0x1")
-    manners.event(1, StateChanged(old="following", new="looking", reason="the link broke"))
-    manners.check()
-    manners.event(1, StateChanged(old="following", new="looking", reason=str(error)))
+    protocol_rules.event(1, StateChanged(old="following", new="looking", reason="the link broke"))
+    protocol_rules.check()
+    protocol_rules.event(1, StateChanged(old="following", new="looking", reason=str(error)))
     with pytest.raises(InvariantViolation, match=r"peers understand each other: .*proposal 0x3 after 0x1"):
-        manners.check()
+        protocol_rules.check()
 
 
 def test_who_lacks_nothing_gets_no_snapshot() -> None:
-    manners = ProtocolRules()
+    protocol_rules = ProtocolRules()
     for mode, zxid in (("DIFF", 5), ("SNAP", 4)):
-        manners.event(1, LearnerSyncing(learner=2, mode=mode, learner_zxid=zxid, target_zxid=5, proposals=0))
-    manners.check()
-    manners.event(1, LearnerSyncing(learner=3, mode="SNAP", learner_zxid=5, target_zxid=5, proposals=0))
+        protocol_rules.event(1, LearnerSyncing(learner=2, mode=mode, learner_zxid=zxid, target_zxid=5, proposals=0))
+    protocol_rules.check()
+    protocol_rules.event(1, LearnerSyncing(learner=3, mode="SNAP", learner_zxid=5, target_zxid=5, proposals=0))
     with pytest.raises(InvariantViolation, match=r"who lacks nothing gets no snapshot: .*\[\(1, 3\)\]"):
-        manners.check()
-    manners.check(forced=True)
+        protocol_rules.check()
+    protocol_rules.check(forced=True)
 
 
 async def test_links_of_peers_are_kept_and_one_is_enough(autojump_clock: MockClock) -> None:
-    manners = ProtocolRules()
+    protocol_rules = ProtocolRules()
     up = LinkUp(kind="election", peer=2, address="")
-    manners.event(1, up)
-    manners.event(1, up)
+    protocol_rules.event(1, up)
+    protocol_rules.event(1, up)
     with pytest.raises(InvariantViolation, match="two peers need one link"):
-        manners.check()
+        protocol_rules.check()
     await trio.sleep(5.0)
-    manners.event(1, LinkDown(kind="election", peer=2, reason="a newer link took its place"))
-    manners.check()
+    protocol_rules.event(1, LinkDown(kind="election", peer=2, reason="a newer link took its place"))
+    protocol_rules.check()
     began = trio.current_time() - 5.0
-    manners.check_calm(began, began + 4.0)
+    protocol_rules.check_calm(began, began + 4.0)
     with pytest.raises(InvariantViolation, match="a sound ensemble keeps its links"):
-        manners.check_calm(began + 4.0, math.inf)
+        protocol_rules.check_calm(began + 4.0, math.inf)
 
 
 def test_room_that_was_reserved_in_a_log_goes_when_its_peer_stops() -> None:

@@ -37,20 +37,20 @@ def said(*packets: tuple[int, int]) -> bytes:
 
 
 def test_a_leader_of_java_commits_before_it_lets_the_learner_serve() -> None:
-    manners = JavaDialect(_Always(), learns=False)  # type: ignore[arg-type]
+    protocol_rules = JavaDialect(_Always(), learns=False)  # type: ignore[arg-type]
     history = said((P.DIFF, 1), (P.PROPOSAL, 2), (P.NEWLEADER, EPOCH))
-    assert manners.outgoing(history) == history
-    sent = manners.outgoing(said((P.UPTODATE, -1), (P.COMMIT, 2)))
+    assert protocol_rules.outgoing(history) == history
+    sent = protocol_rules.outgoing(said((P.UPTODATE, -1), (P.COMMIT, 2)))
     assert sent == said((P.PING, EPOCH), (P.COMMIT, 2), (P.UPTODATE, -1))
 
 
 def test_a_learner_of_java_acknowledges_its_history_twice() -> None:
-    manners = JavaDialect(_Always(), learns=True)  # type: ignore[arg-type]
-    manners.heard(said((P.DIFF, 2), (P.PROPOSAL, 1), (P.COMMIT, 1), (P.PROPOSAL, 2), (P.NEWLEADER, EPOCH)))
+    protocol_rules = JavaDialect(_Always(), learns=True)  # type: ignore[arg-type]
+    protocol_rules.heard(said((P.DIFF, 2), (P.PROPOSAL, 1), (P.COMMIT, 1), (P.PROPOSAL, 2), (P.NEWLEADER, EPOCH)))
     first = said((P.ACK, EPOCH))
-    assert manners.outgoing(first) == first
-    assert manners.outgoing(first) == said((P.ACK, EPOCH), (P.ACK, 1))
-    assert manners.outgoing(said((P.ACK, 2))) == said((P.ACK, 2))
+    assert protocol_rules.outgoing(first) == first
+    assert protocol_rules.outgoing(first) == said((P.ACK, EPOCH), (P.ACK, 1))
+    assert protocol_rules.outgoing(said((P.ACK, 2))) == said((P.ACK, 2))
 
 
 def test_the_open_acl_is_the_same_whatever_its_number() -> None:

@@ -20,7 +20,7 @@ PLANS = {
 }
 
 
-@pytest.mark.parametrize("name", a_few(PLANS, [name for name, plan in PLANS.items() if not plan.stormy]))
+@pytest.mark.parametrize("name", a_few(PLANS, [name for name, plan in PLANS.items() if not plan.reconfigures]))
 def test_what_once_failed_does_not_fail_again(name: str) -> None:
     report = simulate(PLANS[name])
     assert report.failure is None, report.failure

@@ -48,13 +48,13 @@ def test_a_call_without_an_answer_in_time_is_found(answered_at: float | None) ->
 def test_a_call_is_answered_or_its_connection_breaks_soon() -> None:
     liveness.check(Told(answered_at=10.1).history, calm_since=5.0)
     liveness.check(Told(answered_at=None, lost_at=10.2).history, calm_since=5.0)
-    liveness.check(Told(answered_at=10.5).history, calm_since=5.0, way_s=0.03)
+    liveness.check(Told(answered_at=10.5).history, calm_since=5.0, one_way_s=0.03)
 
 
 def test_a_call_may_wait_behind_others_where_servers_take_few_at_once() -> None:
-    liveness.check(Told(answered_at=12.0).history, calm_since=5.0, way_s=0.03, request_max=2)
+    liveness.check(Told(answered_at=12.0).history, calm_since=5.0, one_way_s=0.03, request_max=2)
     with pytest.raises(InvariantViolation):
-        liveness.check(Told(answered_at=12.0).history, calm_since=5.0, way_s=0.03, request_max=10)
+        liveness.check(Told(answered_at=12.0).history, calm_since=5.0, one_way_s=0.03, request_max=10)
 
 
 def test_what_was_asked_under_faults_or_by_a_parted_client_is_not_judged() -> None:

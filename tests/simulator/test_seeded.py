@@ -58,18 +58,18 @@ def test_cheap_waits_change_no_step_of_a_run(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_instruments_still_hear_of_steps() -> None:
-    class Steps(trio.abc.Instrument):
+    class Coverage(trio.abc.Instrument):
         count = 0
 
         def before_task_step(self, task: trio.lowlevel.Task) -> None:
             self.count += 1
 
-    async def main(steps: Steps) -> int:
+    async def main(steps: Coverage) -> int:
         trio.lowlevel.add_instrument(steps)
         await trio.sleep(1)
         return steps.count
 
-    assert seeded.run(1, main, Steps()) > 0
+    assert seeded.run(1, main, Coverage()) > 0
 
 
 def test_outside_there_is_no_schedule() -> None:

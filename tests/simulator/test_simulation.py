@@ -18,9 +18,9 @@ from trioquorum.limits import Limits
 from trioquorum.simulator import simulation
 from trioquorum.simulator.campaign import Choice, campaign
 from trioquorum.simulator.committed_history import committed
-from trioquorum.simulator.failure import accused, moment
-from trioquorum.simulator.plan import KINDS, Strike
-from trioquorum.simulator.quiescent_checks import UNDER_WAY_MAX, says_little, snapshots_come
+from trioquorum.simulator.failure import first_zxid_in, moment
+from trioquorum.simulator.plan import KINDS, Fault
+from trioquorum.simulator.quiescent_checks import IN_FLIGHT_MAX, check_idle_traffic, check_snapshots_are_taken
 from trioquorum.simulator.simulation import Report, simulate
 from trioquorum.simulator.trace import PAGE_LINES, Trace
 from trioquorum.testing import MemoryEnsemble, open_ensemble
@@ -81,7 +81,7 @@ def test_another_seed_is_another_run() -> None:
 def test_a_run_survives_each_kind_of_fault(kind: str) -> None:
     choice = Choice(kinds=(kind,), peers=3, safety_s=6.0, workloads=("register",))
     plans = (choice.plan(seed) for seed in range(10_000))
-    report = simulate(next(plan for plan in plans if any(strike.kind == kind for strike in plan.strikes)))
+    report = simulate(next(plan for plan in plans if any(fault.kind == kind for fault in plan.faults)))
     assert report.failure is None, report.failure
     assert report.transactions > 0
 
@@ -131,7 +131,7 @@ def test_the_trace_around_the_transaction_that_the_facts_name() -> None:
     for number in range(1, 200):
         trace.add(number, 1, Proposed(first_zxid=1 << 32 | number, last_zxid=1 << 32 | number))
         trace.add(number + 0.5, 1, Committed(zxid=1 << 32 | number))
-    zxid = accused(f"InvariantViolation: a node is made once: path='/a', zxid={1 << 32 | 70}, there_since=None")
+    zxid = first_zxid_in(f"InvariantViolation: a node is made once: path='/a', zxid={1 << 32 | 70}, there_since=None")
     assert zxid == 1 << 32 | 70
     page = trace.page(zxid)
     assert len(page) == PAGE_LINES
@@ -161,14 +161,14 @@ async def write_much(ensemble: MemoryEnsemble) -> None:
     """So much that every peer should have a snapshot."""
     await ensemble.wait_serving()
     async with ensemble.client() as client:
-        for _ in range(UNDER_WAY_MAX + 1):
+        for _ in range(IN_FLIGHT_MAX + 1):
             await client.create("/a-", sequence=True)
 
 
 async def test_snapshots_come_where_much_is_logged(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), limits=Limits(snap_count=SNAP_COUNT)) as ensemble:
         await write_much(ensemble)
-        await snapshots_come(ensemble, dict.fromkeys(ensemble.peers, 0), SNAP_COUNT)
+        await check_snapshots_are_taken(ensemble, dict.fromkeys(ensemble.peers, 0), SNAP_COUNT)
 
 
 async def test_a_snapshot_that_does_not_come_is_found(autojump_clock: MockClock) -> None:
@@ -176,9 +176,9 @@ async def test_a_snapshot_that_does_not_come_is_found(autojump_clock: MockClock)
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await write_much(ensemble)
         last = ensemble.peers[1].database.last_zxid
-        await snapshots_come(ensemble, dict.fromkeys(ensemble.peers, last), SNAP_COUNT)
+        await check_snapshots_are_taken(ensemble, dict.fromkeys(ensemble.peers, last), SNAP_COUNT)
         with pytest.raises(InvariantViolation, match=r"a snapshot comes in time: replayed_by=\{2: \d+\}"):
-            await snapshots_come(ensemble, {1: last, 2: 0, 3: last}, SNAP_COUNT)
+            await check_snapshots_are_taken(ensemble, {1: last, 2: 0, 3: last}, SNAP_COUNT)
 
 
 async def test_a_few_transactions_after_a_snapshot_are_in_order(autojump_clock):
@@ -189,14 +189,14 @@ async def test_a_few_transactions_after_a_snapshot_are_in_order(autojump_clock):
             for _ in range(5):
                 await client.create("/a-", sequence=True)
         began = trio.current_time()
-        await snapshots_come(ensemble, dict.fromkeys(ensemble.peers, 0), 2)
+        await check_snapshots_are_taken(ensemble, dict.fromkeys(ensemble.peers, 0), 2)
         assert trio.current_time() == began
 
 
 async def test_peers_at_rest_say_little(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
-        await says_little(ensemble)
+        await check_idle_traffic(ensemble)
 
 
 async def test_a_leader_that_asks_too_often_is_found(autojump_clock: MockClock) -> None:
@@ -206,19 +206,19 @@ async def test_a_leader_that_asks_too_often_is_found(autojump_clock: MockClock) 
         await ensemble.start()
         assert await ensemble.wait_serving() == hasty.id
         with pytest.raises(InvariantViolation, match="peers at rest say little"):
-            await says_little(ensemble)
+            await check_idle_traffic(ensemble)
 
 
 def test_a_run_that_fails_while_a_disk_hangs_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def fails(nemesis, strike):
+    async def fails(nemesis, fault):
         await trio.lowlevel.checkpoint()
         raise InvariantViolation("planted")
 
-    monkeypatch.setattr(simulation, "STRIKES", {**simulation.STRIKES, "crash": fails})
+    monkeypatch.setattr(simulation, "INJECTORS", {**simulation.INJECTORS, "crash": fails})
     hang, failure = (
-        Strike(at_s=at_s, kind=kind, lasts_s=9.0, a=0.0, b=0.0, size=0.0)
+        Fault(at_s=at_s, kind=kind, lasts_s=9.0, a=0.0, b=0.0, size=0.0)
         for at_s, kind in ((1.0, "hung_disk"), (4.0, "crash"))
     )
     plan = Choice(peers=3, safety_s=8.0, kinds=(), workloads=("register",), plain=True).plan(0)
-    report = simulate(msgspec.structs.replace(plan, strikes=(hang, failure), pause_s=0.1))
+    report = simulate(msgspec.structs.replace(plan, faults=(hang, failure), pause_s=0.1))
     assert "planted" in report.failure.what

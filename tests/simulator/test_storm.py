@@ -8,10 +8,10 @@ from trioquorum.errors import Code
 from trioquorum.events import MembershipChanged
 from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.campaign import Choice
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import History
 from trioquorum.simulator.simulation import Run, Trace, simulate
-from trioquorum.simulator.workloads import Storm
+from trioquorum.simulator.workloads import Reconfig
 from trioquorum.testing import seeded
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import SetDataTxn, Txn, TxnHeader
@@ -52,9 +52,9 @@ class NoScene:
 
 
 def test_an_answer_that_the_history_lacks_is_noticed() -> None:
-    storm = Storm(NoScene())  # type: ignore[arg-type]
+    storm = Reconfig(NoScene())  # type: ignore[arg-type]
     header = TxnHeader(1, 1, 0x100000001, 1, Op.RECONFIG)
-    truth = Truth([])
+    truth = CommittedHistory([])
     truth.txns.append((header.zxid, Txn(header, SetDataTxn("/zookeeper/config", b"one", 1))))
     storm.made[header.zxid] = "one"
     storm.check(truth)

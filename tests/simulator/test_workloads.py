@@ -6,13 +6,13 @@ from tests.kit.samples import a_few
 from tests.simulator.scene import leader_crash, perform
 from trioquorum.client import State
 from trioquorum.simulator.history import StateChange
-from trioquorum.simulator.workloads import ALL_WORKLOADS, Resuming, Storm
-from trioquorum.simulator.workloads.register import Crowd
+from trioquorum.simulator.workloads import ALL_WORKLOADS, Reconfig, Resuming
+from trioquorum.simulator.workloads.register import LargeMulti
 from trioquorum.testing import seeded
 from trioquorum.wire.records import Op
 
-NAMES = [name for name in ALL_WORKLOADS if name != Storm.name]
-QUICK = [name for name in NAMES if name != Crowd.name]
+NAMES = [name for name in ALL_WORKLOADS if name != Reconfig.name]
+QUICK = [name for name in NAMES if name != LargeMulti.name]
 
 
 @pytest.mark.parametrize("name", a_few(NAMES, QUICK[::4]))

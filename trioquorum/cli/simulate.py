@@ -239,7 +239,7 @@ def _shrink(report: "Report") -> "Shrunk":
 def _save(report: "Report", shrunk: "Shrunk | None", file: Path) -> None:
     import msgspec
 
-    plan = report.plan if shrunk is None else report.plan.keeping(shrunk.strikes, shrunk.workloads)
+    plan = report.plan if shrunk is None else report.plan.keeping(shrunk.faults, shrunk.workloads)
     file.write_bytes(msgspec.json.format(msgspec.json.encode(plan)) + b"\n")
     typer.echo(f"written: {file}")
 
@@ -254,11 +254,11 @@ def _describe(plan: "Plan") -> str:
         f"workloads {', '.join(plan.workloads)}",
         f"settings {plan.settings} limits {plan.limits}",
         f"groups {plan.groups or 'none'} observer masters {plan.masters or 'none'}",
-        "joiners " + (str(plan.joiners) if plan.stormy else "none"),
+        "joiners " + (str(plan.joiners) if plan.reconfigures else "none"),
     ]
-    for number, strike in enumerate(plan.strikes):
-        draws = f"a={strike.a} b={strike.b} size={strike.size}"
-        lines.append(f"strike {number}: {strike.kind} at {strike.at_s:g} s for {strike.lasts_s:g} s ({draws})")
+    for number, fault in enumerate(plan.faults):
+        draws = f"a={fault.a} b={fault.b} size={fault.size}"
+        lines.append(f"strike {number}: {fault.kind} at {fault.at_s:g} s for {fault.lasts_s:g} s ({draws})")
     return "\n".join(lines)
 
 
@@ -286,7 +286,7 @@ def _explain(report: "Report", choice: "Choice", shrunk: "Shrunk | None", *, tra
     if shrunk is not None:
         from trioquorum.simulator.simulation import simulate as run_plan
 
-        smaller = run_plan(plan.keeping(shrunk.strikes, shrunk.workloads))
+        smaller = run_plan(plan.keeping(shrunk.faults, shrunk.workloads))
         report = smaller if smaller.failure is not None else report
     assert report.failure is not None
     if not traced or shrunk is not None:
@@ -297,7 +297,7 @@ def _explain(report: "Report", choice: "Choice", shrunk: "Shrunk | None", *, tra
         typer.echo("again:  " + _command(seed, choice))
     if drawn and shrunk is not None:
         typer.echo(
-            f"smaller, after {counted(shrunk.runs, 'run')}: {counted(len(shrunk.strikes), 'strike')} left\n"
+            f"smaller, after {counted(shrunk.runs, 'run')}: {counted(len(shrunk.faults), 'strike')} left\n"
             "again:  " + _command(seed, choice, shrunk)
         )
 
@@ -315,7 +315,7 @@ def _command(seed: int, choice: "Choice", shrunk: "Shrunk | None" = None) -> str
     workloads = choice.workloads if shrunk is None else shrunk.workloads
     if workloads is not None:
         words.append(f"--workloads {_listed(workloads)}")
-    keep = choice.keep if shrunk is None else shrunk.strikes
+    keep = choice.keep if shrunk is None else shrunk.faults
     if keep is not None:
         words.append(f"--keep {_listed(keep)}")
     return " ".join([*words, "--trace"])

@@ -39,8 +39,8 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
         drawn = draw(
             seed, tuple(WORKLOADS), peers=self.peers, safety_s=self.safety_s, kinds=self.kinds, plain=self.plain
         )
-        strikes = range(len(drawn.strikes)) if self.keep is None else self.keep
-        return drawn.keeping(strikes, drawn.workloads if self.workloads is None else self.workloads)
+        faults = range(len(drawn.faults)) if self.keep is None else self.keep
+        return drawn.keeping(faults, drawn.workloads if self.workloads is None else self.workloads)
 
 
 class Summary(msgspec.Struct, kw_only=True):
@@ -132,7 +132,7 @@ def _from_pool(
             following = next(seeds, None)
             more = following is not None
             if following is not None:
-                with _unheard(signal.SIGINT):
+                with _signal_blocked(signal.SIGINT):
                     running.add(pool.submit(_one, following, choice))
         ended, running = wait(running, return_when=FIRST_COMPLETED)
         for future in ended:
@@ -140,7 +140,7 @@ def _from_pool(
 
 
 @contextmanager
-def _unheard(number: signal.Signals) -> Iterator[None]:
+def _signal_blocked(number: signal.Signals) -> Iterator[None]:
     """What is started here never hears a signal, which goes to all processes of a terminal; this one hears it later."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, (number,))
     try:
@@ -168,7 +168,7 @@ RUNS_MAX: Final = 200
 class Shrunk(msgspec.Struct, frozen=True):
     """Which strikes (by number in the whole plan) and workloads are left, and how many runs it took."""
 
-    strikes: tuple[int, ...]
+    faults: tuple[int, ...]
     workloads: tuple[str, ...]
     runs: int
 
@@ -180,17 +180,17 @@ def shrink(plan: Plan, fails: Callable[[Plan], bool], *, runs_max: int = RUNS_MA
     """
     runs = 0
 
-    def still(strikes: Sequence[int], workloads: Sequence[str]) -> bool:
+    def still(faults: Sequence[int], workloads: Sequence[str]) -> bool:
         nonlocal runs
         if runs >= runs_max:
             return False
         runs += 1
-        return fails(plan.keeping(strikes, workloads))
+        return fails(plan.keeping(faults, workloads))
 
     workloads = list(plan.workloads)
-    strikes = _smallest(range(len(plan.strikes)), lambda kept: still(kept, workloads))
-    workloads = _smallest(workloads, lambda kept: still(strikes, kept))
-    return Shrunk(tuple(strikes), tuple(workloads), runs)
+    faults = _smallest(range(len(plan.faults)), lambda kept: still(kept, workloads))
+    workloads = _smallest(workloads, lambda kept: still(faults, kept))
+    return Shrunk(tuple(faults), tuple(workloads), runs)
 
 
 def _smallest(items: Sequence[T], fails: Callable[[list[T]], bool]) -> list[T]:

@@ -23,10 +23,10 @@ NEVER: Final = 1 << 63
 """Behind every zxid."""
 
 
-class Truth:
+class CommittedHistory:
     """Every committed transaction from the first one on, and the ``tree`` that all peers came to.
 
-    ``by_request`` finds the transactions of a session's request, one unless its numbers begin anew; ``fates`` are the
+    ``by_request`` finds the transactions of a session's request, one unless its numbers begin anew; ``lifetimes`` are the
     sessions. ``changes`` are what watches tell, each with its zxid in ``change_zxids``, and in ``change_acls`` what
     decides who may hear of it: of one transaction in order, but for those of ``ends``, in which a session leaves.
     ``local``: some sessions were known to one peer alone.
@@ -41,7 +41,7 @@ class Truth:
         self._zxids = frozenset(zxid for zxid, _ in self.txns)
         self.tree = tree
         self.by_request: dict[tuple[int, int], list[Txn]] = {}
-        self.fates: dict[int, SessionLife] = {}
+        self.lifetimes: dict[int, SessionLifetime] = {}
         self.model = Model(local=local)
         self.changes: list[Change] = []
         self.change_zxids: list[int] = []
@@ -100,22 +100,22 @@ class Truth:
 
     def _note(self, txn: Txn) -> None:
         header = txn.header
-        fate = self.fates.get(header.session)
+        lifetime = self.lifetimes.get(header.session)
         if header.type == Op.CREATE_SESSION:
             timeout_ms = self.model.sessions[header.session]
-            self.fates[header.session] = SessionLife(
+            self.lifetimes[header.session] = SessionLifetime(
                 header.session, timeout_ms, header.zxid, header.time_ms, header.time_ms
             )
-        elif header.type == Op.CLOSE_SESSION and fate is not None and fate.closed is None:
+        elif header.type == Op.CLOSE_SESSION and lifetime is not None and lifetime.closed is None:
             self.ends.add(header.zxid)
-            fate.closed, fate.closed_ms, fate.expired = header.zxid, header.time_ms, header.cxid == 0
-        elif fate is not None and fate.closed is None and header.type != Op.ERROR:
-            fate.last_ms = header.time_ms
+            lifetime.closed, lifetime.closed_ms, lifetime.expired = header.zxid, header.time_ms, header.cxid == 0
+        elif lifetime is not None and lifetime.closed is None and header.type != Op.ERROR:
+            lifetime.last_ms = header.time_ms
         if header.cxid > 0:
             self.by_request.setdefault((header.session, header.cxid), []).append(txn)
 
 
-class SessionLife(msgspec.Struct):
+class SessionLifetime(msgspec.Struct):
     """A session from its creation on. ``closed`` is a zxid, None while it lives; ``expired``: a leader closed it.
 
     Times are the leaders' wall clocks; ``last_ms`` is that of its last write, which a leader heard of itself.

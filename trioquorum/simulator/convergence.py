@@ -12,7 +12,7 @@ from trioquorum.events import Events
 from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
 from trioquorum.simulator.checkers import trees
-from trioquorum.simulator.committed_history import Truth, read_logs
+from trioquorum.simulator.committed_history import CommittedHistory, read_logs
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
@@ -61,7 +61,7 @@ async def _check_snapshots(peer: MemoryPeer) -> None:
         files[name] = b""
 
 
-async def settled_tree(ensemble: MemoryEnsemble) -> DataTree:
+async def converged_tree(ensemble: MemoryEnsemble) -> DataTree:
     """The tree that every running peer holds, in memory and on disk, once all have caught up.
 
     Raises:
@@ -114,15 +114,15 @@ def _config_node(tree: DataTree) -> tuple[bytes | None, bytes]:
     return node.data, node.stat
 
 
-async def settled_truth(ensemble: MemoryEnsemble) -> Truth:
+async def converged_history(ensemble: MemoryEnsemble) -> CommittedHistory:
     """What was committed, from the logs of all peers, and the tree they hold now.
 
     Raises:
         InvariantViolation: peers differ, or the history does not make the tree.
         trio.TooSlowError, ConnectFailed, RequestFailed: it does not come to rest.
     """
-    tree = await settled_tree(ensemble)
+    tree = await converged_tree(ensemble)
     disks = [ensemble.peers[peer].disk for peer in ensemble.running()]
-    truth = Truth(await read_logs(*disks, committed=set(ensemble.safety.history)), tree)
+    truth = CommittedHistory(await read_logs(*disks, committed=set(ensemble.safety.history)), tree)
     trees.check_made(truth)
     return truth

@@ -21,7 +21,7 @@ FRESH_SHARE: Final = 0.4
 PARENTS_MAX: Final = 200
 
 
-class Steps:
+class Coverage:
     """What one run reaches; ``heard`` is told every event."""
 
     def __init__(self) -> None:
@@ -85,13 +85,13 @@ class PlanPool:
 
 def child(parent: Plan, other: Plan, rng: random.Random) -> Plan:
     """The ensemble and the faults of ``parent``, somewhat changed, on the schedule of ``other``, with some of its."""
-    strikes = [
-        msgspec.structs.replace(strike, at_s=round(max(strike.at_s + rng.gauss(0.0, 0.3), 0.0), 3))
-        for strike in parent.strikes
+    faults = [
+        msgspec.structs.replace(fault, at_s=round(max(fault.at_s + rng.gauss(0.0, 0.3), 0.0), 3))
+        for fault in parent.faults
         if rng.random() < 0.85
     ]
-    strikes += [strike for strike in other.strikes if rng.random() < 0.25 and strike.at_s < parent.safety_s]
+    faults += [fault for fault in other.faults if rng.random() < 0.25 and fault.at_s < parent.safety_s]
     limits = other.limits if rng.random() < 0.2 else parent.limits
-    alike = parent.stormy or other.stormy or rng.random() < 0.8
+    alike = parent.reconfigures or other.reconfigures or rng.random() < 0.8
     workloads = parent.workloads if alike else other.workloads
-    return msgspec.structs.replace(parent, seed=other.seed, strikes=tuple(strikes), limits=limits, workloads=workloads)
+    return msgspec.structs.replace(parent, seed=other.seed, faults=tuple(faults), limits=limits, workloads=workloads)

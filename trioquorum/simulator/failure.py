@@ -10,7 +10,7 @@ import msgspec
 from trioquorum.errors import first_cause, name_cause
 
 PACKAGE: Final = Path(__file__).parents[1]
-_JUDGES: Final = (PACKAGE / "testing", PACKAGE / "simulator", PACKAGE / "invariants.py")
+_CHECKER_PATHS: Final = (PACKAGE / "testing", PACKAGE / "simulator", PACKAGE / "invariants.py")
 _MOMENT: Final = re.compile(r"\b(?:asked|lost|told)_at=(\d+\.\d+)")
 _ZXID: Final = re.compile(r"\b(?:zxid|changed|seen|told|committed)=(\d{9,})")
 
@@ -42,13 +42,13 @@ def explain(phase: str, error: BaseException, peer: int, at_s: float) -> Failure
     served = [
         (file, line)
         for file, line in files
-        if file.is_relative_to(PACKAGE) and not any(file.is_relative_to(judge) for judge in _JUDGES)
+        if file.is_relative_to(PACKAGE) and not any(file.is_relative_to(judge) for judge in _CHECKER_PATHS)
     ]
     line = f"{served[-1][0].relative_to(PACKAGE.parent)}:{served[-1][1]}" if served and peer else ""
     return Failure(phase, name_cause(error), peer, line, at_s)
 
 
-def accused(what: str) -> int | None:
+def first_zxid_in(what: str) -> int | None:
     """The first transaction that the facts of a failure name."""
     found = _ZXID.search(what)
     return None if found is None else int(found[1])

@@ -3,13 +3,13 @@
 Rules that wait for the end of all faults cannot see an ensemble that stops under a partial failure: it recovers with
 the network. So this rule is asked in two ways while the faults last.
 
-``Progress`` watches every run. It only reads the state of the network and the peers, and changes nothing. Faults come
+``ProgressMonitor`` watches every run. It only reads the state of the network and the peers, and changes nothing. Faults come
 and go there, and peers may be in any pause when the last one ends, so it is patient.
 
 ``check`` makes an ensemble at rest half sick, in a shape that the seed draws, and has real clients write. Only one
 timeout has to pass then, so it asks for more: an answer within syncLimit and a little.
 
-A leader that is only slow trips no timeout, and ``slow_leader_gives_way`` asks that it hands over all the same.
+A leader that is only slow trips no timeout, and ``check_slow_leader_hands_over`` asks that it hands over all the same.
 """
 
 import math
@@ -25,7 +25,7 @@ import trio
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event
 from trioquorum.invariants import InvariantViolation, invariant
-from trioquorum.simulator.nemesis import Nemesis, Struck
+from trioquorum.simulator.nemesis import FaultInjected, Nemesis
 from trioquorum.simulator.plan import CLIENTS
 from trioquorum.zab.leader_placement import MUCH, delay_limit
 from trioquorum.zab.quorum import QuorumConfig
@@ -35,7 +35,7 @@ RULE: Final = "a server reaches a quorum, so writes go on"
 LEADER_SHARE: Final = 0.6
 
 
-class Sickness(msgspec.Struct, frozen=True):
+class GrayFailure(msgspec.Struct, frozen=True):
     """Nothing gets from the first to the second peer of each of ``cuts``; disks of ``hung`` peers hang, ``frozen`` ones
     stand still. ``hub`` is spared, with a quorum and its links to that.
     """
@@ -46,7 +46,7 @@ class Sickness(msgspec.Struct, frozen=True):
     frozen: tuple[int, ...]
 
 
-def draw_sickness(rng: random.Random, config: QuorumConfig, leader: int | None) -> Sickness:
+def draw_gray_failure(rng: random.Random, config: QuorumConfig, leader: int | None) -> GrayFailure:
     """Any shape in which one voter reaches a quorum. Mostly the ``leader`` is not spared."""
     voters = sorted(config.voters)
     rng.shuffle(voters)
@@ -62,17 +62,17 @@ def draw_sickness(rng: random.Random, config: QuorumConfig, leader: int | None) 
             cuts += [rng.choice(((a, b), (b, a)))] if rng.random() < one_way_share else [(a, b), (b, a)]
     fates = {peer: rng.choice(("hung", "frozen", "", "")) for peer in voters if peer not in spared}
     hung, frozen = (tuple(sorted(it for it in fates if fates[it] == fate)) for fate in ("hung", "frozen"))
-    return Sickness(hub, tuple(sorted(cuts)), hung, frozen)
+    return GrayFailure(hub, tuple(sorted(cuts)), hung, frozen)
 
 
 @contextmanager
-def sick(nemesis: Nemesis, sickness: Sickness) -> Iterator[None]:
+def gray_failure(nemesis: Nemesis, failure: GrayFailure) -> Iterator[None]:
     """In this block the ensemble has this sickness."""
-    pairs = [(nemesis.node(a), nemesis.node(b)) for a, b in sickness.cuts]
-    frozen = [it for it in sickness.frozen if nemesis.ensemble.peers[it].running and it not in nemesis.frozen]
+    pairs = [(nemesis.node(a), nemesis.node(b)) for a, b in failure.cuts]
+    frozen = [it for it in failure.frozen if nemesis.ensemble.peers[it].running and it not in nemesis.frozen]
     for pair in pairs:
         nemesis.network.cut_one_way(*pair)
-    for peer in sickness.hung:
+    for peer in failure.hung:
         nemesis.disk_faults[peer].hangs = True
     for peer in frozen:
         nemesis.freeze(peer)
@@ -81,7 +81,7 @@ def sick(nemesis: Nemesis, sickness: Sickness) -> Iterator[None]:
     finally:
         for pair in pairs:
             nemesis.network.heal(*pair)
-        for peer in sickness.hung:
+        for peer in failure.hung:
             nemesis.disk_faults[peer].hangs = False
         for peer in frozen:
             nemesis.thaw(peer)
@@ -100,7 +100,7 @@ LINGERING: Final = ("slow_disk", "narrow_link", "full_disk", "flipped_bit", "los
 
 LINGER_S: Final = 30.0
 
-LOOK_S: Final = 0.1
+CHECK_INTERVAL_S: Final = 0.1
 
 RESENDS: Final = 3
 """A vote is sent again twice before its link counts as dead."""
@@ -108,16 +108,16 @@ RESENDS: Final = 3
 SPARE_S: Final = 2.0
 
 
-class Progress:
+class ProgressMonitor:
     """Is told every event of a run, and looks at the ensemble at some of them."""
 
     def __init__(self, nemesis: Nemesis) -> None:
         plan = nemesis.plan
         self._nemesis = nemesis
-        simple = not (plan.java or plan.stormy or plan.relists or "oracle_path" in plan.settings)
+        simple = not (plan.java or plan.reconfigures or plan.relists or "oracle_path" in plan.settings)
         self._applies = simple and plan.peers > 1
-        self._next_look = 0.0
-        self._owed_since: float | None = None
+        self._next_check = 0.0
+        self._stalled_since: float | None = None
         self._applied = -1
 
     def on_event(self, peer: int, event: Event) -> None:
@@ -128,28 +128,28 @@ class Progress:
         """
         del peer
         now = trio.current_time()
-        struck = isinstance(event, Struck) and event.fault not in CLIENTS
-        if self._applies and self._nemesis.struck_since <= now and (struck or now >= self._next_look):
-            self._next_look = now + LOOK_S
-            self._look(now)
-        if struck:
-            self._owed_since = None
+        injected = isinstance(event, FaultInjected) and event.fault not in CLIENTS
+        if self._applies and self._nemesis.first_fault_at <= now and (injected or now >= self._next_check):
+            self._next_check = now + CHECK_INTERVAL_S
+            self._check_progress(now)
+        if injected:
+            self._stalled_since = None
 
-    def _look(self, now: float) -> None:
+    def _check_progress(self, now: float) -> None:
         hub = None if self._writes() else self._hub(now)
         if hub is None:
-            self._owed_since = None
-        elif self._owed_since is None:
-            self._owed_since = now
+            self._stalled_since = None
+        elif self._stalled_since is None:
+            self._stalled_since = now
         else:
             peers = self._nemesis.ensemble.peers
-            config, since = peers[hub].config, round(self._owed_since, 3)
+            config, since = peers[hub].config, round(self._stalled_since, 3)
             waits_ms = (config.sync_limit_ticks + config.init_limit_ticks) * config.tick_time_ms
             within_s = (waits_ms + RESENDS * config.election_resend_ms_max) / 1000 + SPARE_S
             states = {it.id: it.state for it in peers.values()}
             invariant(now - since <= within_s, RULE, peer=hub, asked_at=since, within_s=within_s, states=states)
 
-    def _well(self) -> list[int]:
+    def _healthy_peers(self) -> list[int]:
         nemesis = self._nemesis
         running = [it.id for it in nemesis.ensemble.peers.values() if it.running and it.loaded]
         return [it for it in running if it not in nemesis.frozen and not nemesis.disk_faults[it].hangs]
@@ -164,9 +164,9 @@ class Progress:
         """A voter that is well, and reaches a quorum of such; ``None`` also while other faults blur that."""
         nemesis = self._nemesis
         lingers = any(now < nemesis.ended_at.get(kind, -LINGER_S) + LINGER_S for kind in LINGERING)
-        if lingers or nemesis.damaged or any(strike.kind not in PLAIN for strike in nemesis.lasting):
+        if lingers or nemesis.damaged or any(fault.kind not in PLAIN for fault in nemesis.lasting):
             return None
-        well = self._well()
+        well = self._healthy_peers()
         return next((it for it in well if it <= nemesis.plan.peers and self._has_quorum(it, well)), None)
 
     def _writes(self) -> bool:
@@ -177,7 +177,7 @@ class Progress:
             return False
         db, term = ensemble.peers[leader].database, ensemble.peers[leader].established
         before, self._applied = self._applied, db.last_zxid
-        terms = {it: ensemble.peers[it].established for it in self._well()}
+        terms = {it: ensemble.peers[it].established for it in self._healthy_peers()}
         serving = [it for it, its in terms.items() if its is not None and term is not None and its.epoch == term.epoch]
         commits = db.last_zxid != before or db.last_zxid >= db.log.last_appended
         return commits and self._has_quorum(leader, serving)
@@ -191,7 +191,7 @@ SHARE: Final = 0.4
 BEHIND_SHARE: Final = 0.4
 """How often the one that reaches a quorum has missed writes."""
 
-WAYS: Final = 60
+HOPS: Final = 60
 """Packets and flushes, one after the other: for an election, a history that is lent, a new term, a session, a write."""
 
 ELECTION_S: Final = 1.5
@@ -210,28 +210,28 @@ async def check(nemesis: Nemesis) -> None:
     config, members = ensemble.peers[leader].config, ensemble.peers[leader].configs[0]
     if rng.random() >= SHARE or len(members.voters) < 3 or not members.voters.issubset(ensemble.running()):
         return
-    sickness, tick_s = draw_sickness(rng, members, leader), config.tick_time_ms / 1000
-    ways_s = WAYS * (plan.delay_s + plan.flush_s)
+    failure, tick_s = draw_gray_failure(rng, members, leader), config.tick_time_ms / 1000
+    hops_s = HOPS * (plan.delay_s + plan.flush_s)
     # A tick until the next write shows the fault, and one until it is noticed that syncLimit is over.
-    within_s = (config.sync_limit_ticks + 2) * tick_s + ELECTION_S + ways_s
+    within_s = (config.sync_limit_ticks + 2) * tick_s + ELECTION_S + hops_s
     await trio.sleep(1 + rng.random() * tick_s)  # What a new term begins with is over, and pings are at any point.
     if (
         rng.random() < BEHIND_SHARE
-        and sickness.hub != leader
-        and members.contains_quorum(members.voters - {sickness.hub})
+        and failure.hub != leader
+        and members.contains_quorum(members.voters - {failure.hub})
     ):
-        await _leave_behind(nemesis, sickness.hub, leader, within_s)
+        await _leave_behind(nemesis, failure.hub, leader, within_s)
     answered = [trio.current_time()]
-    nemesis.tell("half_sick", str(sickness))
+    nemesis.tell("half_sick", str(failure))
     async with trio.open_nursery() as nursery:
-        with sick(nemesis, sickness):
+        with gray_failure(nemesis, failure):
             for peer in sorted(members.voters):
                 nursery.start_soon(_write, nemesis, peer, answered, tick_s)
             await trio.sleep(2 * within_s)
         pause_s, since = max((b - a, a) for a, b in pairwise([*answered, trio.current_time()]))
         nursery.cancel_scope.cancel(reason="the sickness is over")
-    facts = {"peer": sickness.hub, "asked_at": round(since, 3), "pause_s": round(pause_s, 3), "leader": leader}
-    invariant(pause_s <= within_s, RULE, **facts, within_s=round(within_s, 3), sickness=sickness)
+    facts = {"peer": failure.hub, "asked_at": round(since, 3), "pause_s": round(pause_s, 3), "leader": leader}
+    invariant(pause_s <= within_s, RULE, **facts, within_s=round(within_s, 3), failure=failure)
     await trio.sleep(config.sync_limit_ticks * tick_s)  # Terms that only seem to go on are over then.
     try:
         await ensemble.wait_serving()
@@ -243,20 +243,20 @@ async def _leave_behind(nemesis: Nemesis, peer: int, leader: int, lasts_s: float
     """Cut ``peer`` off while a client of another one writes; the way is open again on return."""
     others = [it for it in nemesis.ensemble.running() if it != peer]
     cuts = tuple(pair for other in others for pair in ((peer, other), (other, peer)))
-    with sick(nemesis, Sickness(leader, cuts, (), ())), trio.move_on_after(lasts_s):
+    with gray_failure(nemesis, GrayFailure(leader, cuts, (), ())), trio.move_on_after(lasts_s):
         await _write(nemesis, min(set(others) - {leader}), [], lasts_s / 4)
 
 
 HARMLESS: Final = frozenset(("crash", "crash_all", "crash_at", "stop", "clock_jump", "slow_reader", *CLIENTS))
 """After other faults a leader may have asked its followers in vain, or handed over: then it has more patience."""
 
-STILL_S: Final = 1.0
-GIVES_WAY_TICKS: Final = 10
-GIVES_WAY_S: Final = 12.0
+PAUSE_S: Final = 1.0
+HANDOVER_TICKS: Final = 10
+HANDOVER_S: Final = 12.0
 """Beside these ticks: three standstills, and one more in the middle of the handover."""
 
 
-async def slow_leader_gives_way(nemesis: Nemesis) -> None:
+async def check_slow_leader_hands_over(nemesis: Nemesis) -> None:
     """Make the links of the leader slow, or its disk, or let it stand still again and again.
 
     Raises:
@@ -266,29 +266,29 @@ async def slow_leader_gives_way(nemesis: Nemesis) -> None:
     leader = await ensemble.wait_serving()
     config, members = ensemble.peers[leader].config, ensemble.peers[leader].configs[0]
     tick_s, others = config.tick_time_ms / 1000, members.voters - {leader}
-    ailment = random.Random(f"slow leader/{plan.seed}").choice((_far, _slow_disk, _still))
-    slow_s = STILL_S if ailment is _still else 2 * delay_limit(tick_s)
+    slowdown = random.Random(f"slow leader/{plan.seed}").choice((_slow_links, _slow_disk, _pause_repeatedly))
+    slow_s = PAUSE_S if slowdown is _pause_repeatedly else 2 * delay_limit(tick_s)
     clear = 4 * MUCH * (plan.delay_s + plan.flush_s) <= slow_s <= (config.sync_limit_ticks - 1) * tick_s
-    harmless = not plan.stormy and all(strike.kind in HARMLESS for strike in plan.strikes)
+    harmless = not plan.reconfigures and all(fault.kind in HARMLESS for fault in plan.faults)
     if not (clear and harmless and members.contains_quorum(others)):
         return
-    nemesis.tell("slow leader", f"{ailment.__name__.strip('_')}: peer {leader}, {slow_s:g} s")
-    within_s, began = GIVES_WAY_S + GIVES_WAY_TICKS * tick_s, trio.current_time()
+    nemesis.tell("slow leader", f"{slowdown.__name__.strip('_')}: peer {leader}, {slow_s:g} s")
+    within_s, began = HANDOVER_S + HANDOVER_TICKS * tick_s, trio.current_time()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ailment, nemesis, leader, slow_s)
+        nursery.start_soon(slowdown, nemesis, leader, slow_s)
         nursery.start_soon(_write, nemesis, min(others), [], tick_s / 2)
         with suppress(trio.TooSlowError):
             await ensemble.wait_until(lambda: ensemble.leader() in others, within_s)
         successor = ensemble.leader()
-        await trio.sleep(GIVES_WAY_TICKS * tick_s)
+        await trio.sleep(HANDOVER_TICKS * tick_s)
         nursery.cancel_scope.cancel(reason="the leader is well again")
-    facts = {"peer": leader, "asked_at": round(began, 3), "ailment": ailment.__name__.strip("_")}
+    facts = {"peer": leader, "asked_at": round(began, 3), "ailment": slowdown.__name__.strip("_")}
     invariant(successor in others, "a leader that alone is slow gives way", **facts, within_s=within_s)
     invariant(ensemble.leader() == successor, "leadership does not swing", **facts, successor=successor)
     await trio.sleep(config.sync_limit_ticks * tick_s)
 
 
-async def _far(nemesis: Nemesis, peer: int, slow_s: float) -> None:
+async def _slow_links(nemesis: Nemesis, peer: int, slow_s: float) -> None:
     pairs = [(nemesis.node(peer), nemesis.node(other)) for other in nemesis.begun() if other != peer]
     try:
         for pair in pairs:
@@ -307,7 +307,7 @@ async def _slow_disk(nemesis: Nemesis, peer: int, slow_s: float) -> None:
         nemesis.disk(peer).flush_latency_s = nemesis.plan.flush_s
 
 
-async def _still(nemesis: Nemesis, peer: int, slow_s: float) -> None:
+async def _pause_repeatedly(nemesis: Nemesis, peer: int, slow_s: float) -> None:
     while True:
         await nemesis.hold(peer, slow_s)
         await trio.sleep(2 * slow_s)

@@ -27,7 +27,7 @@ from trioquorum.wire.records import EventType, Op
 CALLS_MAX: Final = 250_000
 """Calls a history takes; it is ``full`` a little earlier, for those on their way and for goodbyes."""
 
-_ROOM: Final = 10_000
+_HEADROOM: Final = 10_000
 
 LOST_S: Final = 5.0
 """What was asked so shortly before a client was parted may not have had its answer."""
@@ -103,7 +103,7 @@ class SessionRecord:
     """All of one session, and the ``Observer`` that writes it down.
 
     ``calls`` are in the order of asking, ``seen`` in the order of arrival: each call at its end, events, states.
-    ``distrust`` says how servers broke the protocol. ``goes_on_elsewhere``: when its connection breaks, another process
+    ``distrust`` says how servers broke the protocol. ``resumes_elsewhere``: when its connection breaks, another process
     takes the session over, as clients can by its id and password, and numbers requests from 1 again.
     ``proved``: it said who it is. ``forgets``: it may give up a lasting watch while it has no server to tell.
     """
@@ -115,7 +115,7 @@ class SessionRecord:
         self.calls: list[Call] = []
         self.seen: list[Call | EventReceived | StateChange] = []
         self.distrust: list[str] = []
-        self.goes_on_elsewhere = False
+        self.resumes_elsewhere = False
         self.proved = False
         self.forgets = False
         self._history = history
@@ -158,8 +158,8 @@ class SessionRecord:
         elif isinstance(effect, StateChanged):
             if effect.state is State.CONNECTED:
                 self.session, self.timeout_ms = core.session, core.timeout_ms
-            elif effect.state is State.CONNECTING and self.goes_on_elsewhere:
-                self.goes_on_elsewhere = False
+            elif effect.state is State.CONNECTING and self.resumes_elsewhere:
+                self.resumes_elsewhere = False
                 core._xid = 0
             lasting = _lasting(core) if self.forgets else None
             self.seen.append(StateChange(effect.state, position, now, core._watches.one_time(), lasting))
@@ -227,7 +227,7 @@ class History:
     @property
     def full(self) -> bool:
         """No new calls should be made: there is room only for the ends of those under way."""
-        return self.calls >= CALLS_MAX - _ROOM
+        return self.calls >= CALLS_MAX - _HEADROOM
 
     def all_calls(self) -> Iterator[Call]:
         """Every call, by session."""

@@ -66,9 +66,9 @@ class JavaDialect:
         if self._over:
             return data
         packets = JuteSplitter(PACKET_BYTES_MAX).feed(data)
-        return self._learner_says(data, packets) if self._learns else self._leader_says(data, packets)
+        return self._from_learner(data, packets) if self._learns else self._from_leader(data, packets)
 
-    def _leader_says(self, data: bytes, packets: list[QuorumPacket]) -> bytes:
+    def _from_leader(self, data: bytes, packets: list[QuorumPacket]) -> bytes:
         for at, packet in enumerate(packets):
             if packet.type == PacketType.SNAP:
                 self._over = True  # What follows are no packets.
@@ -80,7 +80,7 @@ class JavaDialect:
                 return b"".join(map(encode_jute, [ping, *packets[:at], *packets[at + 1 :], packet]))
         return data
 
-    def _learner_says(self, data: bytes, packets: list[QuorumPacket]) -> bytes:
+    def _from_learner(self, data: bytes, packets: list[QuorumPacket]) -> bytes:
         if any(packet.type == PacketType.OBSERVERINFO for packet in packets):
             self._over = True  # Observers acknowledge no transactions.
         self._acks += sum(packet.type == PacketType.ACK and not packet.zxid & COUNTER_MASK for packet in packets)
@@ -107,7 +107,7 @@ class Stream:
     """A ``ByteLink`` over a link of frames, cut anywhere.
 
     ``java`` says that this end passes for one of ZooKeeper's, ``greets`` that whoever dialled introduces itself as Java
-    does between voters, ``manners`` how this end speaks between leader and learner.
+    does between voters, ``dialect`` how this end speaks between leader and learner.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class Stream:
         java: bool,
         dialled: bool,
         greets: bool,
-        manners: JavaDialect | None,
+        dialect: JavaDialect | None,
     ) -> None:
         self._link = link
         self._frame_bytes_max = frame_bytes_max
@@ -127,7 +127,7 @@ class Stream:
         self._java = java
         self._dialled = dialled
         self._greets = greets
-        self._manners = manners
+        self._dialect = dialect
         self._unread = b""
         self._greeted = False
 
@@ -138,8 +138,8 @@ class Stream:
 
     async def _more(self) -> None:
         data = await self._link.receive()
-        if self._manners is not None:
-            self._manners.heard(data)
+        if self._dialect is not None:
+            self._dialect.heard(data)
         self._unread += data
 
     async def peek(self, count: int) -> bytes:
@@ -162,8 +162,8 @@ class Stream:
     async def write(self, data: bytes) -> None:
         """Hand over bytes; who passes for Java cuts them as it likes, but for the greeting."""
         await trio.lowlevel.checkpoint()
-        if self._manners is not None:
-            data = self._manners.outgoing(data)
+        if self._dialect is not None:
+            data = self._dialect.outgoing(data)
         at = 0
         while at < len(data):
             size = self._rng.choice((4, 100, PIECE_BYTES_MAX)) if self._java and self._greeted else PIECE_BYTES_MAX
@@ -198,7 +198,7 @@ class Stream:
         await self._link.aclose()
 
 
-class BothKinds:
+class MixedTransport:
     """The transport of one ``node``, where the nodes of ``java`` pass for ZooKeeper's servers."""
 
     def __init__(self, inner: Transport, node: str, java: Collection[str], rng: Random) -> None:
@@ -225,8 +225,8 @@ class BothKinds:
         if not java and Address.parse(link.remote).host not in self._java:
             return link
         greets = port in ELECTION_PORTS
-        manners = JavaDialect(self._rng, learns=dialled) if java and not greets else None
-        return Stream(link, frame_bytes_max, self._rng, java=java, dialled=dialled, greets=greets, manners=manners)
+        dialect = JavaDialect(self._rng, learns=dialled) if java and not greets else None
+        return Stream(link, frame_bytes_max, self._rng, java=java, dialled=dialled, greets=greets, dialect=dialect)
 
 
 class _Accepting:
@@ -249,7 +249,7 @@ def _in_memory(address: Address) -> Address:
     return msgspec.structs.replace(address, scheme="memory")
 
 
-class _Heard:
+class _LinkDecoder:
     """Both directions of one link between leader and learner, as frames of ours."""
 
     def __init__(self) -> None:
@@ -275,7 +275,7 @@ class Interpreter:
 
     def __init__(self, java: Collection[str]) -> None:
         self._java = frozenset(java)
-        self._links: dict[int, _Heard] = {}
+        self._links: dict[int, _LinkDecoder] = {}
 
     def frames(self, nodes: tuple[str, str], port: int, dialler_sends: bool, data: bytes, link: int) -> Iterable[bytes]:
         """See ``MemoryEnsemble.translate_frame``."""
@@ -283,10 +283,10 @@ class Interpreter:
             return (data,)
         if port in ELECTION_PORTS:
             return ()
-        return self._links.setdefault(link, _Heard()).frames(data, learner_sends=dialler_sends)
+        return self._links.setdefault(link, _LinkDecoder()).frames(data, learner_sends=dialler_sends)
 
 
-def pass_for_java(ensemble: MemoryEnsemble, ids: Iterable[int], seed: int) -> None:
+def emulate_java(ensemble: MemoryEnsemble, ids: Iterable[int], seed: int) -> None:
     """Let these peers pass for ZooKeeper's from their next start on; nobody may have been started yet."""
     java = frozenset(ensemble.peers[peer].node for peer in ids)
     ensemble.translate_frame = Interpreter(java).frames
@@ -294,7 +294,7 @@ def pass_for_java(ensemble: MemoryEnsemble, ids: Iterable[int], seed: int) -> No
         rng = Random(f"java/{seed}/{peer.id}")
 
         def reaches(network: Transport, node: str = peer.node, rng: Random = rng) -> Transports:
-            both = BothKinds(network, node, java, rng)
+            both = MixedTransport(network, node, java, rng)
             return Transports(memory=both, tcp=both)
 
         peer.reaches = reaches

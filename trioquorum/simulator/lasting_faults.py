@@ -21,10 +21,10 @@ from trioquorum.testing.sim_disk import SimDisk
 WRITES: Final = 3
 """The first one is proposed before the flush that hangs has begun."""
 
-WAYS: Final = 10
+HOPS: Final = 10
 """A packet's way, there or back, between client, peer and leader, for all of these writes; and as many flushes."""
 
-PROOF_S_SHARE: Final = 0.4
+DISK_PROBE_TICK_SHARE: Final = 0.4
 """Of a tick: a peer that is to lead has half a tick to prove that its disk works, by two flushes."""
 
 INIT_LIMIT_S_MIN: Final = 4.0
@@ -38,27 +38,27 @@ SLOW_TICK_SHARE: Final = 0.1
 
 
 async def check(
-    ensemble: MemoryEnsemble, network: SimulatedNetwork, *, way_s: float, flush_s: float, throttled: bool
+    ensemble: MemoryEnsemble, network: SimulatedNetwork, *, one_way_s: float, flush_s: float, throttled: bool
 ) -> None:
-    """All of them, where a quorum is well without any one voter. Packets take ``way_s``, and flushes ``flush_s``.
+    """All of them, where a quorum is well without any one voter. Packets take ``one_way_s``, and flushes ``flush_s``.
 
     Raises:
         InvariantViolation: one is broken.
     """
     leader = await ensemble.wait_serving()
     voters = ensemble.peers[leader].configs[0].voters
-    if not voters.issubset(ensemble.running()) or not all(_suffice(ensemble, voters - {sid}) for sid in voters):
+    if not voters.issubset(ensemble.running()) or not all(_is_quorum(ensemble, voters - {sid}) for sid in voters):
         return
-    await restarts_are_quick(ensemble)
+    await check_restarts_are_quick(ensemble)
     if len(voters) == 3 and ensemble.peers[leader].config.leader_serves and not throttled:
-        await syncs_see_every_answer(ensemble, network, way_s, flush_s)
-    await new_link_replaces_old_one(ensemble, network)
-    await writes_go_on(ensemble, WRITES * WAYS * (way_s + flush_s))
-    if PROOF_S_SHARE * ensemble.peers[leader].config.tick_time_ms / 1000 > 2 * (way_s + flush_s):
-        await leaders_are_well(ensemble)
+        await check_sync_sees_acknowledged_writes(ensemble, network, one_way_s, flush_s)
+    await check_new_link_replaces_old(ensemble, network)
+    await check_writes_survive_hung_disk(ensemble, WRITES * HOPS * (one_way_s + flush_s))
+    if DISK_PROBE_TICK_SHARE * ensemble.peers[leader].config.tick_time_ms / 1000 > 2 * (one_way_s + flush_s):
+        await check_successor_has_working_disk(ensemble)
 
 
-def _suffice(ensemble: MemoryEnsemble, sids: Collection[int]) -> bool:
+def _is_quorum(ensemble: MemoryEnsemble, sids: Collection[int]) -> bool:
     return ensemble.peers[ensemble.running()[0]].configs[0].contains_quorum(sids)
 
 
@@ -74,7 +74,7 @@ def _hanging(ensemble: MemoryEnsemble, peer: int) -> Iterator[None]:
         disk.faults.hangs = False
 
 
-async def writes_go_on(ensemble: MemoryEnsemble, usual_s: float) -> None:
+async def check_writes_survive_hung_disk(ensemble: MemoryEnsemble, usual_s: float) -> None:
     """A disk that hangs stops nobody, be it the leader's. A write usually takes ``usual_s`` at most.
 
     Raises:
@@ -90,15 +90,15 @@ async def writes_go_on(ensemble: MemoryEnsemble, usual_s: float) -> None:
     for hung in (leader, min(voters - {leader})):
         async with ensemble.client(*sorted(voters - {hung})) as client:
             with _hanging(ensemble, hung):
-                with trio.move_on_after(soon_s) as patience:
+                with trio.move_on_after(soon_s) as timeout:
                     for number in range(WRITES):
                         await client.create(f"/while-{hung}-hangs-{number}")
                 rule = "writes go on while a quorum of disks is well"
-                invariant(not patience.cancelled_caught, rule, hangs=hung, leader=leader, within_s=soon_s)
+                invariant(not timeout.cancelled_caught, rule, hangs=hung, leader=leader, within_s=soon_s)
         await ensemble.wait_serving()
 
 
-async def leaders_are_well(ensemble: MemoryEnsemble) -> None:
+async def check_successor_has_working_disk(ensemble: MemoryEnsemble) -> None:
     """Nobody is handed the leadership whose disk hangs, though no write has told so.
 
     Raises:
@@ -115,7 +115,7 @@ async def leaders_are_well(ensemble: MemoryEnsemble) -> None:
     await ensemble.wait_serving()
 
 
-async def restarts_are_quick(ensemble: MemoryEnsemble) -> None:
+async def check_restarts_are_quick(ensemble: MemoryEnsemble) -> None:
     """Each voter is stopped and started again, first the leader, which hands its leadership over.
 
     By then the others' last votes may still be for it.
@@ -139,8 +139,8 @@ async def restarts_are_quick(ensemble: MemoryEnsemble) -> None:
         invariant(took_s < init_limit_s / 2, "a restart is quick", peer=peer, took_s=took_s, init_limit_s=init_limit_s)
 
 
-async def syncs_see_every_answer(
-    ensemble: MemoryEnsemble, network: SimulatedNetwork, way_s: float, flush_s: float
+async def check_sync_sees_acknowledged_writes(
+    ensemble: MemoryEnsemble, network: SimulatedNetwork, one_way_s: float, flush_s: float
 ) -> None:
     """Of three voters, followers answer writes before the leader has their ACK. After a sync it has to show them.
 
@@ -164,15 +164,15 @@ async def syncs_see_every_answer(
 
     async with AsyncExitStack() as stack:
         witness, *writers = [await stack.enter_async_context(ensemble.client(peer)) for peer in (leader, *followers)]
-        delay_acknowledgements(way_s + SLOW_TICK_SHARE * master.config.tick_time_ms / 1000)
+        delay_acknowledgements(one_way_s + SLOW_TICK_SHARE * master.config.tick_time_ms / 1000)
         async with trio.open_nursery() as nursery:
             for peer, client in zip(followers, writers, strict=True):
                 for number in range(OVERLAPPING_WRITES):
                     nursery.start_soon(write, client, f"/answered-by-{peer}-{number}", number * flush_s / 2)
-        delay_acknowledgements(way_s)
+        delay_acknowledgements(one_way_s)
 
 
-async def new_link_replaces_old_one(ensemble: MemoryEnsemble, network: SimulatedNetwork) -> None:
+async def check_new_link_replaces_old(ensemble: MemoryEnsemble, network: SimulatedNetwork) -> None:
     """A follower loses power without a word, and is back while the leader still has its old link.
 
     Raises:

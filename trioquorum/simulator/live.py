@@ -29,7 +29,7 @@ from trioquorum.peer.run import Surroundings
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.process.lifecycle import explain
 from trioquorum.simulator.plan import Plan
-from trioquorum.simulator.simulation import Report, Tell, Trace, simulate
+from trioquorum.simulator.simulation import LineSink, Report, Trace, simulate
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT, SimulatedNetwork, new_network, node_name
 from trioquorum.testing.peer import Life, MemoryPeer
@@ -259,7 +259,7 @@ async def _create(client: Client) -> None:
 class RecordedTrace(Trace):
     """A trace whose events are written down as well."""
 
-    def __init__(self, recorder: Recorder, tell: Tell | None) -> None:
+    def __init__(self, recorder: Recorder, tell: LineSink | None) -> None:
         super().__init__(tell)
         self._recorder = recorder
 
@@ -269,7 +269,7 @@ class RecordedTrace(Trace):
         self._recorder.add(time_s, peer, event)
 
 
-def simulate_recorded(plan: Plan, file: BinaryIO, tell: Tell | None = None) -> tuple[Report, int]:
+def simulate_recorded(plan: Plan, file: BinaryIO, tell: LineSink | None = None) -> tuple[Report, int]:
     """Carry ``plan`` out as ``testing.simulation.simulate`` does, and write a recording of it to ``file``.
 
     Returns the report, and how many events at the end found no room.

@@ -93,16 +93,16 @@ class Model:
                 if path.startswith(OWN_PATHS):
                     return [(EventType.NODE_DATA_CHANGED, path)]
                 node = self._node(path, header.zxid)
-                _one_more(path, node.version, version, header.zxid)
+                _check_version_increment(path, node.version, version, header.zxid)
                 node.data, node.version, node.mzxid, node.mtime = data, version, header.zxid, header.time_ms
                 self.acls.append((node.acl, None))
                 return [(EventType.NODE_DATA_CHANGED, path)]
             case SetAclTxn(path=path, acl=acl, version=version):
                 node = self._node(path, header.zxid)
-                _one_more(path, node.aversion, version, header.zxid)
+                _check_version_increment(path, node.aversion, version, header.zxid)
                 node.aversion, node.acl = version, acl
             case CheckVersionTxn(path=path, version=version):
-                _one_more(path, self._node(path, header.zxid).version, version, header.zxid)
+                _check_version_increment(path, self._node(path, header.zxid).version, version, header.zxid)
             case CreateSessionTxn(timeout_ms=timeout_ms):
                 self.sessions[header.session] = timeout_ms
             case CloseSessionTxn(paths=paths):
@@ -234,7 +234,7 @@ def parts_of(txn: Txn) -> Iterator[tuple[int, Record]]:
             yield part.type, decode_record(part.type, part.data or b"")[0]
 
 
-def _one_more(path: str, had: int, new: int, zxid: int) -> None:
+def _check_version_increment(path: str, had: int, new: int, zxid: int) -> None:
     # -1 means "any" to clients, so no node has it.
     follows = 0 if had == -2 else had + 1
     invariant(new == follows, "versions count changes", path=path, zxid=zxid, had=had, new=new)

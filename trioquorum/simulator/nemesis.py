@@ -10,7 +10,7 @@ import trio
 
 from trioquorum.errors import DiskFailed, StorageError, leaves
 from trioquorum.events import Event
-from trioquorum.simulator.plan import CLIENTS, Plan, Strike
+from trioquorum.simulator.plan import CLIENTS, Fault, Plan
 from trioquorum.storage.memory_disk import FREE_BYTES
 from trioquorum.storage.provenance import MARKER
 from trioquorum.testing.ensemble import MemoryEnsemble
@@ -23,13 +23,13 @@ from trioquorum.zab.leader_placement import STALLS
 
 T = TypeVar("T")
 
-HEARING: Final = ("stand_still", "clock_jump")
+NON_DISCONNECTING: Final = ("stand_still", "clock_jump")
 """Faults by which no peer that is at work loses a client, or another peer."""
 
-FELT_S: Final = 15.0
+AFTEREFFECT_S: Final = 15.0
 """So long after a fault between peers a leader may still take a client for silent whose server it did not hear."""
 
-ASKING_S: Final = 2.0
+HANDOVER_POLL_S: Final = 2.0
 """For a leader that steps aside to ask its followers."""
 
 FAULTS_PEER: Final = 0
@@ -47,9 +47,9 @@ class Nemesis:
     ``disk_faults`` are those of each peer's disks, which ``new_disk`` makes; ``counts`` is what was done. ``failed`` is
     for ``open_ensemble``: peers stop by themselves when a disk fails them, and are started again.
 
-    ``struck_since`` is when the first strike began, ``parted_since`` the first that may keep a client from being heard;
-    ``still`` is when the leader did nothing, from when to when. By ``noticed_at`` peers have found every link dead that
-    is. Until ``peers_struck_until`` a leader may not have heard of clients what their servers did. ``lasting`` are the
+    ``first_fault_at`` is when the first strike began, ``first_disconnecting_fault_at`` the first that may keep a client from being heard;
+    ``still`` is when the leader did nothing, from when to when. By ``detected_by`` peers have found every link dead that
+    is. Until ``peer_faults_felt_until`` a leader may not have heard of clients what their servers did. ``lasting`` are the
     strikes that have begun and not ended, ``ended_at`` is when the last one of each kind ended.
     """
 
@@ -60,14 +60,14 @@ class Nemesis:
         counts: Counter[str],
         new_disk: Callable[[int], SimDisk],
         network: SimulatedNetwork,
-        strikes: "Mapping[str, Callable[[Nemesis, Strike], Awaitable[None]]]",
+        faults: "Mapping[str, Callable[[Nemesis, Fault], Awaitable[None]]]",
     ) -> None:
         self.client_nodes: list[str] = []
         self.plan = plan
         self.disk_faults = disk_faults
         self.counts = counts
         self.new_disk = new_disk
-        self._strikes = strikes
+        self._injectors = faults
         self.network = network
         self.rng = random.Random(f"nemesis/{plan.seed}")
         self._powers = random.Random(f"powers/{plan.seed}")
@@ -79,10 +79,10 @@ class Nemesis:
         self.changing = False  # the servers in the operators' files
         self.frozen: set[int] = set()
         self.clocks_differ_ms = 0  # at most, by what they were set to
-        self.struck_since = self.parted_since = math.inf
-        self.noticed_at = self.peers_struck_until = 0.0
+        self.first_fault_at = self.first_disconnecting_fault_at = math.inf
+        self.detected_by = self.peer_faults_felt_until = 0.0
         self.still: list[tuple[float, float]] = []
-        self.lasting: set[Strike] = set()
+        self.lasting: set[Fault] = set()
         self.ended_at: dict[str, float] = {}
         self._freezes: dict[int, list[float]] = {}  # when each began, by peer
 
@@ -92,8 +92,8 @@ class Nemesis:
         began = trio.current_time()
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            for strike in self.plan.strikes:
-                nursery.start_soon(self._carry_out, strike, began, name=f"strike {strike.kind}")
+            for fault in self.plan.faults:
+                nursery.start_soon(self._carry_out, fault, began, name=f"strike {fault.kind}")
             await trio.sleep_forever()
 
     async def calm(self, late: trio.Nursery) -> None:
@@ -167,11 +167,11 @@ class Nemesis:
             return leader
         return ids[int((draw - LEADER_SHARE) / (1 - LEADER_SHARE) * len(ids)) % len(ids)]
 
-    def pair(self, strike: Strike) -> tuple[int, int] | None:
+    def pair(self, fault: Fault) -> tuple[int, int] | None:
         """Two peers, the first like ``peer``; None if there is only one."""
-        one = self.peer(strike.a)
+        one = self.peer(fault.a)
         others = [peer for peer in self.begun() if peer != one]
-        return (one, chosen(others, strike.b)) if others else None
+        return (one, chosen(others, fault.b)) if others else None
 
     def begun(self) -> list[int]:
         """Every peer that was ever started: what is not yet part of anything is left alone."""
@@ -192,35 +192,35 @@ class Nemesis:
 
     def tell(self, fault: str, what: str) -> None:
         """Put a line into the trace."""
-        self.ensemble.tell(FAULTS_PEER, Struck(fault=fault, what=what))
+        self.ensemble.tell(FAULTS_PEER, FaultInjected(fault=fault, what=what))
 
     # Carrying out
 
-    async def _carry_out(self, strike: Strike, began: float) -> None:
-        await trio.sleep_until(began + strike.at_s)
+    async def _carry_out(self, fault: Fault, began: float) -> None:
+        await trio.sleep_until(began + fault.at_s)
         try:
-            await self._strikes[strike.kind](self, strike)
+            await self._injectors[fault.kind](self, fault)
         finally:
-            if strike in self.lasting:
-                self.lasting.remove(strike)
-                self.ended_at[strike.kind] = trio.current_time()
+            if fault in self.lasting:
+                self.lasting.remove(fault)
+                self.ended_at[fault.kind] = trio.current_time()
 
-    def begin(self, strike: Strike, what: str) -> None:
+    def begin(self, fault: Fault, what: str) -> None:
         """Count a strike and tell of it."""
         now = trio.current_time()
-        self.struck_since = min(self.struck_since, now)
-        if strike.kind not in HEARING:
-            self.parted_since = min(self.parted_since, now)
-        if strike.kind not in CLIENTS:
-            self.peers_struck_until = max(self.peers_struck_until, now + strike.lasts_s + FELT_S)
-        self.lasting.add(strike)
-        self.counts[strike.kind] += 1
-        self.tell(strike.kind, what)
+        self.first_fault_at = min(self.first_fault_at, now)
+        if fault.kind not in NON_DISCONNECTING:
+            self.first_disconnecting_fault_at = min(self.first_disconnecting_fault_at, now)
+        if fault.kind not in CLIENTS:
+            self.peer_faults_felt_until = max(self.peer_faults_felt_until, now + fault.lasts_s + AFTEREFFECT_S)
+        self.lasting.add(fault)
+        self.counts[fault.kind] += 1
+        self.tell(fault.kind, what)
 
-    async def last(self, strike: Strike) -> None:
+    async def last(self, fault: Fault) -> None:
         """Wait while a strike lasts."""
-        await trio.sleep(strike.lasts_s)
-        self.tell(strike.kind, "is over")
+        await trio.sleep(fault.lasts_s)
+        self.tell(fault.kind, "is over")
 
     def freeze(self, peer: int) -> None:
         """Let a peer take no step, as SIGSTOP does."""
@@ -236,7 +236,7 @@ class Nemesis:
             began, now = self._freezes[peer], trio.current_time()
             if len(began) >= STALLS:
                 # It expects the next standstill for as long again, and may give its leadership away meanwhile.
-                self.noticed_at = max(self.noticed_at, 2 * now - began[0] + ASKING_S)
+                self.detected_by = max(self.detected_by, 2 * now - began[0] + HANDOVER_POLL_S)
 
     async def hold(self, peer: int, lasts_s: float) -> None:
         """Let a peer stand still for this long, unless it is down or does so already."""
@@ -266,7 +266,7 @@ class Nemesis:
             await self.ensemble.start(peer)
 
 
-class Struck(Event, frozen=True, tag="struck"):
+class FaultInjected(Event, frozen=True, tag="struck"):
     """A fault begins, or ends."""
 
     level = "warning"

@@ -113,15 +113,15 @@ NETWORK: Final = (
 DISK: Final = ("slow_disk", "failed_flush", "full_disk", "flipped_bit", "lost_file")
 PROCESS: Final = ("crash", "crash_all", "crash_at", "stop", "pause", "clock_jump")
 NEW_LIST: Final = "new_list"
-RARELY: Final = ("dead_links", "overtaken", "void_promise", "hand_over", "vanish", NEW_LIST, "empty_disk")
+RARE_KINDS: Final = ("dead_links", "overtaken", "void_promise", "hand_over", "vanish", NEW_LIST, "empty_disk")
 """Drawn beside the others, and in few plans."""
 CLIENTS: Final = ("far_clients", "cut_client", "torn_events")
 """Between clients and servers, for long: drawn beside the others."""
 CLIENTS_SHARE: Final = 0.3
 """How many plans have such clients."""
-HALF_SICK: Final = ("half_sick", "hung_disk", "far_peer", "in_turns")
+GRAY_FAILURES: Final = ("half_sick", "hung_disk", "far_peer", "in_turns")
 """They last long, and leave some server that reaches a quorum: in few plans, in place of other faults between peers."""
-HALF_SICK_SHARE: Final = 0.12
+GRAY_FAILURE_SHARE: Final = 0.12
 CORNER_SHARE: Final = 0.15
 """How many plans have a great deal of one thing, and nothing else."""
 CORNERS: Final[Mapping[str, Sequence[str]]] = {
@@ -141,7 +141,7 @@ AT_MOMENT: Final = "at_moment"
 AT_MOMENT_SHARE: Final = 0.4
 """How many plans strike at moments that matter, beside or in place of what strikes by the clock."""
 
-KINDS: Final = (*NETWORK, *RARELY, *DISK, *PROCESS, AT_MOMENT, STAND_STILL, *CLIENTS, *HALF_SICK)
+KINDS: Final = (*NETWORK, *RARE_KINDS, *DISK, *PROCESS, AT_MOMENT, STAND_STILL, *CLIENTS, *GRAY_FAILURES)
 GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
     "all": KINDS,
     "none": (),
@@ -184,8 +184,8 @@ RARE_WORKLOADS: Final[Mapping[str, float]] = {
 }
 """Others beside them, and how many plans have each."""
 
-STORM: Final = "storm"
-STORM_SHARE: Final = 0.09
+RECONFIG_WORKLOAD: Final = "storm"
+RECONFIG_SHARE: Final = 0.09
 """How many plans change the membership beside what else their clients do."""
 
 JAVA_SHARE: Final = 0.1
@@ -195,7 +195,7 @@ SAFETY_S: Final = (5.0, 25.0)
 """How long a run is under faults, unless it is said: drawn between these."""
 
 
-class Strike(msgspec.Struct, frozen=True, kw_only=True):
+class Fault(msgspec.Struct, frozen=True, kw_only=True):
     """One fault. ``a`` and ``b`` are draws from 0 to 1 that choose the peers; ``size`` from 0 to 1 how hard."""
 
     at_s: float
@@ -232,7 +232,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     settings: dict[str, Setting]
     limits: dict[str, int]
     workloads: tuple[str, ...]
-    strikes: tuple[Strike, ...] = msgspec.field(name="strikes")
+    faults: tuple[Fault, ...] = msgspec.field(name="strikes")
     throttles: dict[str, int | bool] = {}
     log_apart: bool = False
     restores: bool = False
@@ -240,20 +240,20 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     sockets: bool = False
 
     @property
-    def stormy(self) -> bool:
+    def reconfigures(self) -> bool:
         """Whether the membership changes."""
-        return STORM in self.workloads
+        return RECONFIG_WORKLOAD in self.workloads
 
     @property
     def relists(self) -> bool:
         """Whether the lists of servers in the files change; quorums are majorities then, and no oracle decides."""
-        simple = not (self.stormy or self.groups or self.alone or "oracle_path" in self.settings)
-        return simple and any(strike.kind == NEW_LIST for strike in self.strikes)
+        simple = not (self.reconfigures or self.groups or self.alone or "oracle_path" in self.settings)
+        return simple and any(fault.kind == NEW_LIST for fault in self.faults)
 
-    def keeping(self, strikes: Collection[int], workloads: Sequence[str]) -> "Plan":
+    def keeping(self, faults: Collection[int], workloads: Sequence[str]) -> "Plan":
         """The same run with only these strikes (by number) and workloads."""
-        kept = tuple(strike for number, strike in enumerate(self.strikes) if number in strikes)
-        return msgspec.structs.replace(self, strikes=kept, workloads=tuple(workloads))
+        kept = tuple(fault for number, fault in enumerate(self.faults) if number in faults)
+        return msgspec.structs.replace(self, faults=kept, workloads=tuple(workloads))
 
 
 def kinds_of(faults: str) -> tuple[str, ...]:
@@ -314,8 +314,8 @@ def draw(
     if "quotas" in chosen:
         # Of a session that the leader does not know a write may come when its client has long gone on.
         settings |= {"quotas_enforced": others.random() < 0.7, "local_sessions": False}
-    if storm.random() < STORM_SHARE:
-        chosen.append(STORM)
+    if storm.random() < RECONFIG_SHARE:
+        chosen.append(RECONFIG_WORKLOAD)
     plan = Plan(
         seed=seed,
         peers=voters,
@@ -332,25 +332,25 @@ def draw(
         settings=more.settings | settings,
         limits=more.limits | _limits(rng) | _rare_limits(rare),
         workloads=tuple(chosen),
-        strikes=_stand_still(seed, length_s, () if settings.get(READ_ONLY) else kinds)
-        or _strikes(rng, length_s, kinds)
-        + (_apart(rare, length_s, kinds) if settings.get(READ_ONLY) else ())
-        + tuple(strike for kind in RARELY for strike in _rarely(kind, seed, length_s, kinds))
+        faults=_stand_still(seed, length_s, () if settings.get(READ_ONLY) else kinds)
+        or _random_faults(rng, length_s, kinds)
+        + (_full_partition(rare, length_s, kinds) if settings.get(READ_ONLY) else ())
+        + tuple(fault for kind in RARE_KINDS for fault in _rare_faults(kind, seed, length_s, kinds))
         + _at_moments(seed, length_s, kinds)
-        + _to_clients(seed, length_s, kinds),
+        + _client_faults(seed, length_s, kinds),
     )
-    return _half_sick(_crowded(_with_options(plan, more), kinds), kinds)
+    return _with_gray_failures(_with_corner_case(_with_options(plan, more), kinds), kinds)
 
 
-def _half_sick(plan: Plan, kinds: Sequence[str]) -> Plan:
-    """Mostly as it was; else with a few faults of ``HALF_SICK``, and its own crashes and faults of clients."""
+def _with_gray_failures(plan: Plan, kinds: Sequence[str]) -> Plan:
+    """Mostly as it was; else with a few faults of ``GRAY_FAILURES``, and its own crashes and faults of clients."""
     rng = random.Random(f"half sick plan/{plan.seed}")
-    if rng.random() >= HALF_SICK_SHARE or plan.peers < 3 or plan.settings.get(READ_ONLY):
+    if rng.random() >= GRAY_FAILURE_SHARE or plan.peers < 3 or plan.settings.get(READ_ONLY):
         return plan
-    strikes = [
-        Strike(
+    faults = [
+        Fault(
             at_s=round(rng.uniform(0.05, 0.5) * plan.safety_s, 3),
-            kind=rng.choices(HALF_SICK, (4, 2, 1, 2))[0],
+            kind=rng.choices(GRAY_FAILURES, (4, 2, 1, 2))[0],
             lasts_s=round(rng.uniform(0.3, 1.0) * plan.safety_s, 3),
             a=round(rng.random(), 4),
             b=round(rng.random(), 4),
@@ -358,19 +358,19 @@ def _half_sick(plan: Plan, kinds: Sequence[str]) -> Plan:
         )
         for _ in range(rng.choice((1, 1, 2, 3)))
     ]
-    wanted = [strike for strike in strikes if strike.kind in kinds]
-    kept = [strike for strike in plan.strikes if strike.kind in ("crash", "crash_at", AT_MOMENT, *CLIENTS)]
-    return msgspec.structs.replace(plan, strikes=(*wanted, *kept))
+    wanted = [fault for fault in faults if fault.kind in kinds]
+    kept = [fault for fault in plan.faults if fault.kind in ("crash", "crash_at", AT_MOMENT, *CLIENTS)]
+    return msgspec.structs.replace(plan, faults=(*wanted, *kept))
 
 
-def _crowded(plan: Plan, kinds: Sequence[str]) -> Plan:
+def _with_corner_case(plan: Plan, kinds: Sequence[str]) -> Plan:
     """Mostly as it was; else one of ``CORNERS``, where three voters or more can have it."""
     rng = random.Random(f"corner/{plan.seed}")
     corner = rng.choice(list(CORNERS))
-    if rng.random() >= CORNER_SHARE or plan.peers < 3 or plan.stormy or plan.settings.get(READ_ONLY):
+    if rng.random() >= CORNER_SHARE or plan.peers < 3 or plan.reconfigures or plan.settings.get(READ_ONLY):
         return plan
-    strikes = [
-        Strike(
+    faults = [
+        Fault(
             at_s=round(rng.uniform(1.0, plan.safety_s), 3),
             kind=kind,
             lasts_s=round(rng.uniform(0.5, 9.0 if kind == STAND_STILL else 3.0), 3),
@@ -380,14 +380,14 @@ def _crowded(plan: Plan, kinds: Sequence[str]) -> Plan:
         )
         for kind in CORNERS[corner]
     ]
-    wanted = tuple(strike for strike in strikes if strike.kind in kinds)
+    wanted = tuple(fault for fault in faults if fault.kind in kinds)
     limits = plan.limits | (dict(ROLLS) if corner == "truncations" else {})
-    return msgspec.structs.replace(plan, strikes=wanted or plan.strikes, limits=limits)
+    return msgspec.structs.replace(plan, faults=wanted or plan.faults, limits=limits)
 
 
 def _with_options(plan: Plan, more: Options) -> Plan:
     """Settings and limits are in ``plan`` already: they are drawn with others."""
-    storm = STORM in plan.workloads
+    storm = RECONFIG_WORKLOAD in plan.workloads
     return msgspec.structs.replace(
         plan,
         throttles=more.throttles,
@@ -451,33 +451,33 @@ def _read_only(rng: random.Random, workloads: Sequence[str]) -> dict[str, Settin
     return {READ_ONLY: True} if enabled else {}
 
 
-def _apart(rng: random.Random, length_s: float, kinds: Sequence[str]) -> tuple[Strike, ...]:
+def _full_partition(rng: random.Random, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
     """Every peer alone, long enough for all of them to notice: else hardly anybody would do without a leader."""
     at_s, lasts_s = rng.uniform(0.1, 0.6) * length_s, rng.uniform(6.0, 15.0)
-    apart = Strike(at_s=round(at_s, 3), kind="partition", lasts_s=round(lasts_s, 3), a=1.0, b=0.0, size=1.0)
+    apart = Fault(at_s=round(at_s, 3), kind="partition", lasts_s=round(lasts_s, 3), a=1.0, b=0.0, size=1.0)
     return (apart,) if apart.kind in kinds else ()
 
 
-def _rarely(kind: str, seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Strike, ...]:
+def _rare_faults(kind: str, seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
     """Strikes of a kind that most plans do without."""
     rng = random.Random(f"{kind.replace('_', ' ')}/{seed}")
     share = VOID_PROMISE_SHARE if kind == "void_promise" else RARE
     count = rng.choice((1, 2, 4)) if rng.random() < share else 0
     times = sorted(rng.uniform(0.0, length_s) for _ in range(count))
     sizes = (0.0, 0.5) if kind == "void_promise" else (0.0,)
-    strikes = [
-        Strike(at_s=round(at_s, 3), kind=kind, lasts_s=0.0, a=rng.random(), b=rng.random(), size=size)
+    faults = [
+        Fault(at_s=round(at_s, 3), kind=kind, lasts_s=0.0, a=rng.random(), b=rng.random(), size=size)
         for at_s, size in zip(times, cycle(sizes), strict=False)
     ]
-    return tuple(strikes) if kind in kinds else ()
+    return tuple(faults) if kind in kinds else ()
 
 
-def _at_moments(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Strike, ...]:
+def _at_moments(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
     """Strikes that each wait for their moment."""
     rng = random.Random(f"moments/{seed}")
     count = rng.choice((1, 3, 8)) if rng.random() < AT_MOMENT_SHARE else 0
-    strikes = [
-        Strike(
+    faults = [
+        Fault(
             at_s=round(rng.uniform(0.0, length_s), 3),
             kind=AT_MOMENT,
             lasts_s=round(length_s, 3),
@@ -487,10 +487,10 @@ def _at_moments(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Strik
         )
         for _ in range(count)
     ]
-    return tuple(strikes) if AT_MOMENT in kinds else ()
+    return tuple(faults) if AT_MOMENT in kinds else ()
 
 
-def _to_clients(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Strike, ...]:
+def _client_faults(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
     """Mostly none; else the way to all clients is long, one of them is cut off, and links break between two events.
 
     All of it lasts: what a client believes of its session is put to the test when that is about to end.
@@ -499,8 +499,8 @@ def _to_clients(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Strik
     if rng.random() >= CLIENTS_SHARE:
         return ()
     times = {"far_clients": 0.5, "cut_client": rng.uniform(0.5, 0.4 * length_s), "torn_events": 0.5}
-    strikes = [
-        Strike(
+    faults = [
+        Fault(
             at_s=round(at_s, 3),
             kind=kind,
             lasts_s=round(rng.uniform(5.0, 20.0) if kind == "cut_client" else length_s, 3),
@@ -511,15 +511,15 @@ def _to_clients(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Strik
         for kind, at_s in times.items()
         if rng.random() < 0.6
     ]
-    return tuple(strike for strike in strikes if strike.kind in kinds)
+    return tuple(fault for fault in faults if fault.kind in kinds)
 
 
-def _stand_still(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Strike, ...]:
+def _stand_still(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
     """The leader alone, some times; mostly none."""
     rng = random.Random(f"stand still/{seed}")
     count = rng.choice((1, 2, 4)) if rng.random() < STAND_STILL_SHARE else 0
-    strikes = [
-        Strike(
+    faults = [
+        Fault(
             at_s=round(rng.uniform(1.0, length_s), 3),
             kind=STAND_STILL,
             lasts_s=round(rng.uniform(1.0, 9.0), 3),
@@ -529,7 +529,7 @@ def _stand_still(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Stri
         )
         for _ in range(count)
     ]
-    return tuple(strikes) if STAND_STILL in kinds else ()
+    return tuple(faults) if STAND_STILL in kinds else ()
 
 
 def _rare_limits(rng: random.Random) -> dict[str, int]:
@@ -557,18 +557,18 @@ def _limits(rng: random.Random) -> dict[str, int]:
     }
 
 
-def _strikes(rng: random.Random, length_s: float, kinds: Sequence[str]) -> tuple[Strike, ...]:
-    usual = [kind for kind in KINDS if kind not in (*RARELY, *CLIENTS, *HALF_SICK, AT_MOMENT, STAND_STILL)]
+def _random_faults(rng: random.Random, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
+    usual = [kind for kind in KINDS if kind not in (*RARE_KINDS, *CLIENTS, *GRAY_FAILURES, AT_MOMENT, STAND_STILL)]
     # Drawn for every kind, wanted or not: leaving some out leaves the others as they were.
     present = {kind: rng.random() < 0.35 for kind in usual}
     quiet = rng.random() < 0.05
     pace_s = rng.choice((2.0, 5.0, 15.0))
     weights = {kind: rng.random() for kind in usual}
-    strikes = []
+    faults = []
     at_s = rng.uniform(0.0, pace_s)
     while at_s < length_s:
         kind = rng.choices(usual, [weights[kind] if present[kind] else 1e-9 for kind in usual])[0]
-        strike = Strike(
+        fault = Fault(
             at_s=round(at_s, 3),
             kind=kind,
             lasts_s=round(rng.choice((0.1, 1.0, 5.0, 20.0)) * rng.uniform(0.5, 1.5), 3),
@@ -577,6 +577,6 @@ def _strikes(rng: random.Random, length_s: float, kinds: Sequence[str]) -> tuple
             size=round(rng.random(), 4),
         )
         if present[kind] and kind in kinds and not quiet:
-            strikes.append(strike)
+            faults.append(fault)
         at_s += rng.expovariate(1 / pace_s)
-    return tuple(strikes)
+    return tuple(faults)

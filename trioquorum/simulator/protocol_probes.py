@@ -41,12 +41,12 @@ from trioquorum.wire.records import (
 )
 from trioquorum.wire.zxid import hexadecimal
 
-QUESTIONER: Final = "questioner"
-ANSWERED_WITHIN_S: Final = 10.0
-CALLERS_APART_S: Final = 0.2
+PROBE_NODE: Final = "questioner"
+REPLY_TIMEOUT_S: Final = 10.0
+CONNECT_INTERVAL_S: Final = 0.2
 """Servers may take few callers at once."""
 
-NEWCOMER: Final = ConnectResponse(0, 0, 0, bytes(16))
+NO_SESSION: Final = ConnectResponse(0, 0, 0, bytes(16))
 """Who has no session yet."""
 
 _SESSION_TIMEOUT_MS: Final = 5_000
@@ -73,11 +73,11 @@ def _create(path: str, data: bytes, acl: list[Acl]) -> bytes:
 
 
 _END: Final = MultiHeader(-1, True, -1).encode()
-_PROOF: Final = AuthRequest(0, "digest", _ME).encode()
+_AUTH_REQUEST: Final = AuthRequest(0, "digest", _ME).encode()
 _READ: Final = PathWatchRequest(CONVERSATION_PATH, False).encode()
 
 CONVERSATION: Final[Sequence[tuple[int, int, bytes, Code]]] = (
-    (Xid.AUTH, Op.AUTH, _PROOF, Code.OK),
+    (Xid.AUTH, Op.AUTH, _AUTH_REQUEST, Code.OK),
     (1, Op.CREATE, _create(CONVERSATION_PATH, DATA, _MANY), Code.OK),
     *((number, Op.GET_DATA, _READ, Code.OK) for number in range(2, 2 + _READS)),
     (20, Op.MULTI_READ, _part(Op.GET_DATA, CONVERSATION_PATH) + _part(Op.GET_CHILDREN, GONE) + _END, Code.OK),
@@ -110,9 +110,9 @@ async def answer(ensemble: MemoryEnsemble, peer: int, asked: bytes) -> bytes:
     """
     address = Address("memory", node_name(peer), CLIENT_PORT)
     told = b""
-    await trio.sleep(CALLERS_APART_S)
-    with trio.move_on_after(ANSWERED_WITHIN_S):
-        link = await ensemble.network.transport(QUESTIONER).connect(address, frame_bytes_max=_FRAME_BYTES_MAX)
+    await trio.sleep(CONNECT_INTERVAL_S)
+    with trio.move_on_after(REPLY_TIMEOUT_S):
+        link = await ensemble.network.transport(PROBE_NODE).connect(address, frame_bytes_max=_FRAME_BYTES_MAX)
         async with LinkStream(link) as stream:
             await stream.send(asked)
             try:
@@ -135,7 +135,7 @@ async def replies(
         size = 4 + int.from_bytes(told[:4])
         frames.append(told[4:size])
         told = told[size:]
-    return (ConnectResponse.decode_from(frames[0], 0)[0] if frames else NEWCOMER), frames[1:]
+    return (ConnectResponse.decode_from(frames[0], 0)[0] if frames else NO_SESSION), frames[1:]
 
 
 async def check_conversation(ensemble: MemoryEnsemble, peer: int) -> None:
@@ -144,7 +144,7 @@ async def check_conversation(ensemble: MemoryEnsemble, peer: int) -> None:
     Raises:
         InvariantViolation: it answers something else, or in another order.
     """
-    _, frames = await replies(ensemble, peer, NEWCOMER, [asked[:3] for asked in CONVERSATION])
+    _, frames = await replies(ensemble, peer, NO_SESSION, [asked[:3] for asked in CONVERSATION])
     heads = [ReplyHeader.decode_from(told, 0) for told in frames]
     events = [told[at:] for told, (head, at) in zip(frames, heads, strict=True) if head.xid == Xid.NOTIFICATION]
     answers = {head.xid: told[at:] for told, (head, at) in zip(frames, heads, strict=True)}
@@ -167,7 +167,7 @@ def _same_reply(peer: int, about: str, told: bytes, expected: Record) -> None:
 
 STRANGER: Final = "stranger"
 LASTS_S: Final = 60.0
-ASKS: Final = 1000
+SLOW_READER_REQUESTS: Final = 1000
 """How often the slow reader asks before it reads."""
 
 SESSION_TIMEOUT_MS: Final = 10_000
@@ -210,7 +210,7 @@ async def read_slowly(
     lasts_s: float = LASTS_S,
     node: str = STRANGER,
 ) -> int:
-    """Open a session at a client port, ask ``ASKS`` times for the data of ``path``, and read a few bytes a second.
+    """Open a session at a client port, ask ``SLOW_READER_REQUESTS`` times for the data of ``path``, and read a few bytes a second.
 
     Ends after ``lasts_s``, or when the server hangs up; how many bytes were read.
     """
@@ -237,7 +237,7 @@ async def _ask(stream: LinkStream, path: str) -> None:
     asked = PathWatchRequest(path, False).encode()
     try:
         await stream.send(frame(ConnectRequest(0, 0, SESSION_TIMEOUT_MS, 0, bytes(16)).encode() + b"\0"))
-        for xid in range(1, ASKS + 1):
+        for xid in range(1, SLOW_READER_REQUESTS + 1):
             await stream.send(frame(RequestHeader(xid, Op.GET_DATA).encode() + asked))
     except anyio.BrokenResourceError:
         await trio.lowlevel.checkpoint()
@@ -260,7 +260,7 @@ ALL_WORDS_TICK_MS: Final = 2000
 
 AHEAD: Final = 1000
 """Transactions, or versions: more than there will be."""
-_GOODBYE: Final = (Op.CLOSE_SESSION, Op.CLOSE_SESSION)
+_CLOSE_TWICE: Final = (Op.CLOSE_SESSION, Op.CLOSE_SESSION)
 
 
 async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = False) -> None:
@@ -281,7 +281,7 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
         said = read_srvr(await _word(ensemble, peer, "srvr"))
         told = read_mntr(await _word(ensemble, peer, "mntr"))  # Last: a container may go at any time.
         tree = ensemble.peers[peer].database.tree
-        expected: dict[str, object] = dict.fromkeys(_NOTHING, 0)
+        expected: dict[str, object] = dict.fromkeys(_IDLE_METRICS, 0)
         expected |= {"znode_count": len(tree.nodes) + 1, "last_zxid": tree.last_zxid}
         _same(peer, {"role": said.role}, {"role": "standalone" if alone else term.role})
         if not alone:
@@ -293,25 +293,25 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
     invariant(leader not in terms or fed == roles["observer"], "every observer is fed once", fed=fed, roles=roles)
     for peer, other in zip(terms, [*terms][1:] + [*terms][:1], strict=True):
         local = ensemble.peers[peer].config.local_sessions and not alone
-        await _refuses_what_nobody_knows(ensemble, peer, peer if local else other, local=local)
-        await _sends_away_who_is_ahead(ensemble, peer)
+        await _check_refused_requests(ensemble, peer, peer if local else other, local=local)
+        await _check_client_ahead_is_refused(ensemble, peer)
         if not throttled:
             await check_conversation(ensemble, peer)
     if terms and ensemble.peers[leader].config.tick_time_ms == ALL_WORDS_TICK_MS:
-        await _tells_of_its_clients(ensemble, max(terms))
-    _same_members(ensemble, terms)
-    await _lets_users_log_in(ensemble)
+        await _check_four_letter_words(ensemble, max(terms))
+    _check_same_config(ensemble, terms)
+    await _check_sasl_login(ensemble)
     if not alone:
-        await _keeps_its_members(ensemble)
+        await _check_reconfig_needs_auth(ensemble)
 
 
-def _same_members(ensemble: MemoryEnsemble, peers: Iterable[int]) -> None:
+def _check_same_config(ensemble: MemoryEnsemble, peers: Iterable[int]) -> None:
     """However each came by them: by a commit, in a history that it was sent, or when it joined."""
     known = {f"peer_{peer}": [config.text() for config in ensemble.peers[peer].configs] for peer in peers}
     invariant(len({tuple(texts) for texts in known.values()}) == 1, "all peers go by one configuration", **known)
 
 
-_NOTHING: Final = (
+_IDLE_METRICS: Final = (
     "outstanding_requests",
     "watch_count",
     "ephemerals_count",
@@ -330,7 +330,7 @@ async def _word(ensemble: MemoryEnsemble, peer: int, word: str) -> str:
     return (await answer(ensemble, peer, word.encode())).decode()
 
 
-async def _tells_of_its_clients(ensemble: MemoryEnsemble, peer: int) -> None:
+async def _check_four_letter_words(ensemble: MemoryEnsemble, peer: int) -> None:
     """Each word shows the one client of ``peer`` with its watch, also after counters were reset."""
     async with ensemble.client(peer) as client:
         await client.create(PATH)
@@ -357,14 +357,14 @@ async def _tells_of_its_clients(ensemble: MemoryEnsemble, peer: int) -> None:
         await client.delete(PATH)
 
 
-async def _refuses_what_nobody_knows(ensemble: MemoryEnsemble, peer: int, other: int, *, local: bool) -> None:
+async def _check_refused_requests(ensemble: MemoryEnsemble, peer: int, other: int, *, local: bool) -> None:
     """What is ``REFUSED`` is answered once, and the connection is over; its session goes on at the ``other`` peer.
 
     So it is behind a goodbye, and at once where no other peer has to hear of that. Nobody else gets it meanwhile.
     """
     await trio.lowlevel.checkpoint()
     for xid, op, body, code in REFUSED:
-        given, frames = await replies(ensemble, peer, NEWCOMER, [(xid, op, body)])
+        given, frames = await replies(ensemble, peer, NO_SESSION, [(xid, op, body)])
         codes = [ReplyHeader.decode_from(told, 0)[0].err for told in frames]
         refused = given.session != 0 and codes == [code]
         invariant(refused, "what no server takes is refused once", peer=peer, op=op, session=given.session, codes=codes)
@@ -372,7 +372,7 @@ async def _refuses_what_nobody_knows(ensemble: MemoryEnsemble, peer: int, other:
         stolen, _ = await replies(ensemble, other, thief, ())
         rule = "a session is given to nobody without its password"
         invariant(stolen.session == 0, rule, peer=other, session=given.session, told=stolen.session)
-        again, codes = await _codes(ensemble, other, given, _GOODBYE)
+        again, codes = await _codes(ensemble, other, given, _CLOSE_TWICE)
         # A socket may hand over the second goodbye only after the first has ended the connection.
         both = not local and codes == [Code.OK, Code.SESSIONEXPIRED]
         back = again.session == given.session and (both or codes == [Code.OK])
@@ -388,36 +388,36 @@ async def _codes(
     return given, [ReplyHeader.decode_from(told, 0)[0].err for told in frames]
 
 
-async def _sends_away_who_is_ahead(ensemble: MemoryEnsemble, peer: int) -> None:
+async def _check_client_ahead_is_refused(ensemble: MemoryEnsemble, peer: int) -> None:
     """Who has seen what a peer does not have yet must not be told of the past: it asks another one."""
     ahead = ensemble.peers[peer].database.last_zxid + AHEAD
     told = await answer(ensemble, peer, frame(ConnectRequest(0, ahead, 5_000, 0, bytes(16)).encode() + b"\0"))
     invariant(not told, "who has seen more than a server has is sent away", peer=peer, seen=ahead, told=told)
 
 
-async def _lets_users_log_in(ensemble: MemoryEnsemble) -> None:
+async def _check_sasl_login(ensemble: MemoryEnsemble) -> None:
     """By SASL, and nobody else as them."""
     name, password = next(iter(USERS.items()))
-    transport = ensemble.network.transport(QUESTIONER)
+    transport = ensemble.network.transport(PROBE_NODE)
     dials = [dial_over(transport, Address("memory", node_name(peer), CLIENT_PORT)) for peer in ensemble.running()]
     async with connect(*dials, sasl=(name, password)) as user, ensemble.client() as stranger:
         await user.create(PATH, b"mine", acl=(Acl(Perm.ALL, "sasl", name),))
         await stranger.sync(PATH)
         seen = [await _code_of(client.get(PATH)) for client in (user, stranger)]
-        wrong = [[await _code_of(call) for call in _of_no_version(client)] for client in (user, stranger)]
+        wrong = [[await _code_of(call) for call in _bad_version_writes(client)] for client in (user, stranger)]
     invariant(seen == [Code.OK, Code.NOAUTH], "who logs in is known by the name", name=name, seen=seen)
     rule = "who may not write is told nothing else"
     invariant(wrong == [[Code.BADVERSION] * 2, [Code.NOAUTH] * 2], rule, user=wrong[0], stranger=wrong[1])
-    refused = await _code_of(_say_hello(dials, (name, f"not {password}")))
+    refused = await _code_of(_log_in(dials, (name, f"not {password}")))
     invariant(refused is Code.AUTHFAILED, "nobody logs in with a wrong password", name=name, code=refused)
 
 
-def _of_no_version(client: Client) -> Sequence[Awaitable[object]]:
+def _bad_version_writes(client: Client) -> Sequence[Awaitable[object]]:
     """Writes for another version of the node than there is."""
     return client.set(PATH, b"", AHEAD), client.set_acl(PATH, (Acl(Perm.ALL, "world", "anyone"),), AHEAD)
 
 
-async def _say_hello(dials: Sequence[Dial], user: tuple[str, str]) -> None:
+async def _log_in(dials: Sequence[Dial], user: tuple[str, str]) -> None:
     async with connect(*dials, sasl=user) as client:
         await client.sync(PATH)
 
@@ -431,7 +431,7 @@ async def _code_of(call: Awaitable[object]) -> Code:
     return Code.OK
 
 
-async def _keeps_its_members(ensemble: MemoryEnsemble) -> None:
+async def _check_reconfig_needs_auth(ensemble: MemoryEnsemble) -> None:
     """Nobody changes the membership who was not allowed to."""
     async with ensemble.client() as client:
         try:

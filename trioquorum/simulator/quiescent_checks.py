@@ -18,7 +18,7 @@ from trioquorum.events import (
 )
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.simulator.checkers import sessions
-from trioquorum.simulator.convergence import settled_tree
+from trioquorum.simulator.convergence import converged_tree
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing import seeded
 from trioquorum.testing.ensemble import MemoryEnsemble
@@ -28,16 +28,16 @@ from trioquorum.testing.zookeeper import read_tree
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import COUNTER_MAX
 
-SILENT_S_MAX: Final = 60.0
+EXPIRY_S_MAX: Final = 60.0
 """Virtual time in which a session ends whose client is gone: its timeout, and a tick or two."""
 
-PASSING_S_MAX: Final = 30.0
+SWEEP_S_MAX: Final = 30.0
 """Virtual time in which the leader removes what may go by itself, where it looks for that often."""
 
 SNAPSHOTS_LATE: Final = 2
 """So many times ``snap_count`` may be logged behind a snapshot: what is written meanwhile comes on top."""
 
-UNDER_WAY_MAX: Final = 40
+IN_FLIGHT_MAX: Final = 40
 """And so many in any case: a peer counts from the end of its log, a snapshot holds only what was committed."""
 
 SNAPSHOTS_WITHIN_S: Final = 10.0
@@ -49,10 +49,10 @@ FRAMES_PER_TICK_MAX: Final = 6
 
 RESTORED_S_MAX: Final = 60.0
 _CHUNK_BYTES: Final = 4096
-_PASSING: Final = "/passing"
+_CONTAINER: Final = "/passing"
 
 
-async def sessions_end(ensemble: MemoryEnsemble, epoch_txns_max: int = COUNTER_MAX) -> None:
+async def check_sessions_expire(ensemble: MemoryEnsemble, epoch_txns_max: int = COUNTER_MAX) -> None:
     """Every client has said goodbye or is gone: in time none of their sessions is left.
 
     Where an epoch has room for few transactions it may end before all sessions have, and each new leader gives those
@@ -68,36 +68,36 @@ async def sessions_end(ensemble: MemoryEnsemble, epoch_txns_max: int = COUNTER_M
         return [*sorted(known), *(f"{count} local ones" for db in found if (count := sessions.local_sessions(db)))]
 
     try:
-        await ensemble.wait_until(lambda: not left(), within_s=SILENT_S_MAX * (1 + len(left()) // epoch_txns_max))
+        await ensemble.wait_until(lambda: not left(), within_s=EXPIRY_S_MAX * (1 + len(left()) // epoch_txns_max))
     except trio.TooSlowError as error:
         raise InvariantViolation(f"a session that fell silent ends: sessions={left()} {error}") from None
 
 
-async def passing_ends(ensemble: MemoryEnsemble, *, clocks_agree: bool) -> None:
+async def check_containers_are_swept(ensemble: MemoryEnsemble, *, clocks_agree: bool) -> None:
     """Containers go behind their last child, one at least, and nodes with a time to live when that is over.
 
     Raises:
         InvariantViolation: one stays.
     """
     async with ensemble.client() as client:
-        await client.create(_PASSING, container=True)
-        await client.create(f"{_PASSING}/last")
-        await client.delete(f"{_PASSING}/last")
+        await client.create(_CONTAINER, container=True)
+        await client.create(f"{_CONTAINER}/last")
+        await client.delete(f"{_CONTAINER}/last")
     leader = await ensemble.wait_serving()
     tree = ensemble.peers[leader].database.tree
     with suppress(trio.TooSlowError):
-        await ensemble.wait_until(lambda: not _may_go(tree, ttls=clocks_agree), within_s=PASSING_S_MAX)
-    left = _may_go(tree, ttls=clocks_agree)
-    invariant(not left, "what may pass by itself does", within_s=PASSING_S_MAX, paths=left[:3])
+        await ensemble.wait_until(lambda: not _sweepable(tree, ttls=clocks_agree), within_s=SWEEP_S_MAX)
+    left = _sweepable(tree, ttls=clocks_agree)
+    invariant(not left, "what may pass by itself does", within_s=SWEEP_S_MAX, paths=left[:3])
 
 
-def _may_go(tree: DataTree, *, ttls: bool) -> list[str]:
+def _sweepable(tree: DataTree, *, ttls: bool) -> list[str]:
     """Containers that had children and have none, and nodes with a time to live, which here is short."""
     containers = [path for path in tree.containers if tree.nodes[path].cversion]
     return sorted(path for path in (*containers, *(tree.ttls if ttls else ())) if not tree.nodes[path].children)
 
 
-async def snapshots_come(ensemble: MemoryEnsemble, since: Mapping[int, int], snap_count: float) -> None:
+async def check_snapshots_are_taken(ensemble: MemoryEnsemble, since: Mapping[int, int], snap_count: float) -> None:
     """Who serves for long has snapshots, so that a start is quick and old logs can go.
 
     ``since`` is what each peer had when it began to serve, by its id.
@@ -109,7 +109,7 @@ async def snapshots_come(ensemble: MemoryEnsemble, since: Mapping[int, int], sna
     def late() -> dict[int, int]:
         files = {peer: ensemble.peers[peer].disk.files for peer in ensemble.running() if peer in since}
         logged = {peer: replayed(files[peer], ensemble.safety.history, since[peer]) for peer in files}
-        return {peer: log for peer, log in logged.items() if log > max(SNAPSHOTS_LATE * snap_count, UNDER_WAY_MAX)}
+        return {peer: log for peer, log in logged.items() if log > max(SNAPSHOTS_LATE * snap_count, IN_FLIGHT_MAX)}
 
     try:
         await ensemble.wait_until(lambda: not late(), within_s=SNAPSHOTS_WITHIN_S)
@@ -117,7 +117,7 @@ async def snapshots_come(ensemble: MemoryEnsemble, since: Mapping[int, int], sna
         raise InvariantViolation(f"a snapshot comes in time: replayed_by={late()}, snap_count={snap_count}") from None
 
 
-def snapshots_stay(ensemble: MemoryEnsemble, damaged: Container[int], peer: int, event: Event) -> None:
+def check_snapshots_are_retained(ensemble: MemoryEnsemble, damaged: Container[int], peer: int, event: Event) -> None:
     """At each event: what ``peer`` removed for its age leaves as many snapshots as its operator wants.
 
     Peers whose files were ``damaged`` may also remove a snapshot that is of no use.
@@ -131,7 +131,7 @@ def snapshots_stay(ensemble: MemoryEnsemble, damaged: Container[int], peer: int,
 
 
 @contextmanager
-def does_what_is_asked(ensemble: MemoryEnsemble) -> Iterator[None]:
+def no_request_may_fail(ensemble: MemoryEnsemble) -> Iterator[None]:
     """In this block nothing is wrong with any peer or link, so no client may be refused what it may ask for.
 
     Raises:
@@ -145,7 +145,7 @@ def does_what_is_asked(ensemble: MemoryEnsemble) -> Iterator[None]:
         raise InvariantViolation(f"an ensemble at rest does what it is asked for: {facts}") from error
 
 
-async def says_little(ensemble: MemoryEnsemble) -> None:
+async def check_idle_traffic(ensemble: MemoryEnsemble) -> None:
     """Peers that have nothing to do ask twice a tick whether the other is there, and are silent otherwise.
 
     Raises:
@@ -157,7 +157,7 @@ async def says_little(ensemble: MemoryEnsemble) -> None:
     invariant(said <= most, "peers at rest say little", frames=said, most=most, ticks=QUIET_TICKS, learners=learners)
 
 
-async def hands_over(ensemble: MemoryEnsemble, *, answer_s: float) -> None:
+async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float) -> None:
     """The leader gives its leadership away, and no voter has to look for another one.
 
     Followers answer after ``answer_s``, when their disks have written something: half a tick is enough to see it.
@@ -204,7 +204,7 @@ async def restores(ensemble: MemoryEnsemble) -> None:
         invariant(same, "all have the tree that was restored", peer=other, leader=leader)
     async with ensemble.client() as client:
         await client.create("/restored")
-    await settled_tree(ensemble)
+    await converged_tree(ensemble)
 
 
 @trio.as_safe_channel
@@ -215,7 +215,7 @@ async def _pieces(tree: DataTree) -> AsyncGenerator[bytes, None]:
     await trio.lowlevel.checkpoint()
 
 
-def nothing_is_left(network: SimulatedNetwork) -> None:
+def check_no_leaks(network: SimulatedNetwork) -> None:
     """Every peer has stopped, and every client.
 
     Raises:

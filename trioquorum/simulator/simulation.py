@@ -42,19 +42,19 @@ from trioquorum.limits import Limits, Throttles
 from trioquorum.simulator import gray_failures, lasting_faults, protocol_probes, quiescent_checks
 from trioquorum.simulator.checkers import check_history, liveness, sessions, trees
 from trioquorum.simulator.checkers.recovery import Starts, check_truncation
-from trioquorum.simulator.committed_history import Truth, committed
-from trioquorum.simulator.convergence import settled_tree
-from trioquorum.simulator.coverage_guided import Reached, Steps
-from trioquorum.simulator.failure import Failure, accused, explain, moment
-from trioquorum.simulator.faults import STRIKES
-from trioquorum.simulator.faults.lists import list_all, replaced_machine_counts
-from trioquorum.simulator.faults.network import patience_s
+from trioquorum.simulator.committed_history import CommittedHistory, committed
+from trioquorum.simulator.convergence import converged_tree
+from trioquorum.simulator.coverage_guided import Coverage, Reached
+from trioquorum.simulator.failure import Failure, explain, first_zxid_in, moment
+from trioquorum.simulator.faults import INJECTORS
+from trioquorum.simulator.faults.lists import check_replaced_machine_votes, list_all
+from trioquorum.simulator.faults.network import heartbeat_timeout_s
 from trioquorum.simulator.history import History
-from trioquorum.simulator.java_peers import pass_for_java
+from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.simulator.nemesis import REVIVE_S, Nemesis
 from trioquorum.simulator.plan import READ_ONLY, Plan
-from trioquorum.simulator.trace import Tell as Tell, Trace as Trace
-from trioquorum.simulator.workload_context import SimScene
+from trioquorum.simulator.trace import LineSink as LineSink, Trace as Trace
+from trioquorum.simulator.workload_context import SimulatedWorkloadContext
 from trioquorum.simulator.workloads import ALL_WORKLOADS, Workload, reconfig
 from trioquorum.storage.provenance import MARKER
 from trioquorum.testing import seeded
@@ -94,12 +94,12 @@ class Run:
         self.trace = trace
         self.report = Report(plan=plan)
         self.phase = "start"
-        self.steps = Steps()
+        self.steps = Coverage()
         self._broken: tuple[int, float] | None = None
         self.calm = False
-        self.calm_since = math.inf if plan.strikes else 0.0
+        self.calm_since = math.inf if plan.faults else 0.0
         self.served_since = math.inf
-        self.manners = ProtocolRules()
+        self.protocol_rules = ProtocolRules()
         self._starts = Starts()
         self.lost_roles: list[tuple[float, float, int, str]] = []
         self.serves_since: dict[int, int] = {}
@@ -108,14 +108,14 @@ class Run:
         self.clients: dict[int, Client] = {}
         self.history: History
         self._members = range(1, plan.peers + plan.observers + 1)
-        self._joiners = plan.joiners if plan.stormy or plan.relists else 0
+        self._joiners = plan.joiners if plan.reconfigures or plan.relists else 0
         peers = range(1, len(self._members) + self._joiners + 1)
         self._faults = {peer: msgspec.convert(plan.disk_rates, DiskFaults) for peer in peers}
         for faults in self._faults.values():
             faults.piece_s = plan.flush_s
         self.network = new_network()
         self.network.sleep_with(seeded.Sleeper)
-        self.nemesis = Nemesis(plan, self._faults, self.report.counts, self._disk, self.network, STRIKES)
+        self.nemesis = Nemesis(plan, self._faults, self.report.counts, self._disk, self.network, INJECTORS)
         self._archive: dict[int, bytes] = {}
 
     async def main(self) -> None:
@@ -126,7 +126,7 @@ class Run:
         """
         self.history = History()
         try:
-            with self.manners.listening():
+            with self.protocol_rules.listening():
                 async with self._ensemble() as ensemble:
                     await self._live(ensemble)
                     members = ensemble.running()
@@ -141,13 +141,13 @@ class Run:
             self.report.steps = seeded.schedule().steps
             self.report.calls = self.history.calls
         self.phase = "shutdown"
-        quiescent_checks.nothing_is_left(self.network)
+        quiescent_checks.check_no_leaks(self.network)
 
     @asynccontextmanager
     async def _ensemble(self) -> AsyncIterator[MemoryEnsemble]:
         plan = self.plan
         told = dict(plan.settings)
-        if plan.stormy:
+        if plan.reconfigures:
             # Of two voters that are others tomorrow an oracle knows nothing.
             told = {name: value for name, value in told.items() if name != "oracle_path"} | dict(reconfig.SETTINGS)
         settings = msgspec.convert(told, Settings)
@@ -168,12 +168,14 @@ class Run:
             failed=self._failed,
             start=False,
         ) as ensemble:
-            ensemble.subscribe(self._heard)
-            ensemble.subscribe(partial(quiescent_checks.snapshots_stay, ensemble, self.nemesis.ever_damaged))
-            ensemble.subscribe(gray_failures.Progress(self.nemesis).on_event)
+            ensemble.subscribe(self._on_event)
+            ensemble.subscribe(
+                partial(quiescent_checks.check_snapshots_are_retained, ensemble, self.nemesis.ever_damaged)
+            )
+            ensemble.subscribe(gray_failures.ProgressMonitor(self.nemesis).on_event)
             ensemble.subscribe(partial(self._starts.event, ensemble.peers))
             if plan.java:
-                pass_for_java(ensemble, plan.java, plan.seed)
+                emulate_java(ensemble, plan.java, plan.seed)
             if settings.oracle_path:
                 RightOracle(ensemble.peers[1], ensemble.peers[2], self.nemesis.frozen)
             for peer in ensemble.peers.values():
@@ -205,7 +207,7 @@ class Run:
         """Report what ended the run."""
         peer, at_s = self._broken or (0, self.report.virtual_s)
         failure = explain(self.phase, error, peer, at_s)
-        zxid = None if peer else accused(failure.what)
+        zxid = None if peer else first_zxid_in(failure.what)
         named_s = moment(failure.what) if zxid is None and not peer else None
         if zxid is not None:
             named_s = self.trace.time_of(zxid)
@@ -232,16 +234,16 @@ class Run:
         if node not in self.nemesis.client_nodes:
             self.nemesis.client_nodes.append(node)
 
-    def _heard(self, peer: int, event: Event) -> None:
+    def _on_event(self, peer: int, event: Event) -> None:
         self.trace.add(trio.current_time(), peer, event)
         if peer:
             self.steps.heard(peer, event)
-            self.manners.event(peer, event)
+            self.protocol_rules.event(peer, event)
         if isinstance(event, DatabaseLoaded) and self.plan.alone:
             # What its disk lost nobody else has, and no epoch begins: the same zxids come again.
             for zxid in [it for it in self._archive if it > event.last_zxid]:
                 del self._archive[zxid]
-        if isinstance(event, SessionExpired) and event.session in self.clients and self.hears_of_clients():
+        if isinstance(event, SessionExpired) and event.session in self.clients and self.leader_sees_client_activity():
             sessions.check_doubts(self.clients[event.session], peer)
         if isinstance(event, Established):
             self.serves_since[peer] = event.zxid
@@ -252,12 +254,14 @@ class Run:
             now = trio.current_time()
             self.lost_roles.append((now - waited_s, now, peer, event.reason))
 
-    def hears_of_clients(self) -> bool:
+    def leader_sees_client_activity(self) -> bool:
         """Whether a leader knows of clients what their servers know; else it may end what was just proven there."""
-        return trio.current_time() > self.nemesis.peers_struck_until and not self.plan.stormy
+        return trio.current_time() > self.nemesis.peer_faults_felt_until and not self.plan.reconfigures
 
     async def _live(self, ensemble: MemoryEnsemble) -> None:
-        workloads = [ALL_WORKLOADS[name](SimScene(name, self, ensemble)) for name in self.plan.workloads]
+        workloads = [
+            ALL_WORKLOADS[name](SimulatedWorkloadContext(name, self, ensemble)) for name in self.plan.workloads
+        ]
         ended = [trio.Event() for _ in workloads]
         self.phase = "safety"
         async with trio.open_nursery() as nursery:
@@ -276,19 +280,21 @@ class Run:
                     await end.wait()
             late = [workload.name for workload, end in zip(workloads, ended, strict=True) if not end.is_set()]
             invariant(not late, f"every call of a client ends within {ENDING_WITHIN_S:g} s", late=late)
-        if self.plan.stormy:
+        if self.plan.reconfigures:
             await trio.sleep(CALM_S)  # The last change may have had an election behind it.
             await self._serving(ensemble)
-        await quiescent_checks.sessions_end(ensemble, self.plan.limits.get("epoch_txns_max", COUNTER_MAX))
+        await quiescent_checks.check_sessions_expire(ensemble, self.plan.limits.get("epoch_txns_max", COUNTER_MAX))
         if "container_check_interval_ms" in self.plan.settings and "epoch_txns_max" not in self.plan.limits:
-            await quiescent_checks.passing_ends(ensemble, clocks_agree=not self.nemesis.clocks_differ_ms)
-        await quiescent_checks.snapshots_come(ensemble, self.serves_since, self.plan.limits.get("snap_count", math.inf))
+            await quiescent_checks.check_containers_are_swept(ensemble, clocks_agree=not self.nemesis.clocks_differ_ms)
+        await quiescent_checks.check_snapshots_are_taken(
+            ensemble, self.serves_since, self.plan.limits.get("snap_count", math.inf)
+        )
         self.phase = "checks"
         await self._check(ensemble, workloads)
-        with quiescent_checks.does_what_is_asked(ensemble):
-            await self._ask(ensemble)
+        with quiescent_checks.no_request_may_fail(ensemble):
+            await self._check_quiescent(ensemble)
 
-    async def _ask(self, ensemble: MemoryEnsemble) -> None:
+    async def _check_quiescent(self, ensemble: MemoryEnsemble) -> None:
         """What an ensemble at rest owes to those who ask."""
         await trio.lowlevel.checkpoint()
         if "epoch_txns_max" not in self.plan.limits:  # Else a leader may leave at any question.
@@ -296,17 +302,19 @@ class Run:
             throttled = bool(self.plan.throttles)
             await protocol_probes.check(ensemble, alone=self.plan.alone, throttled=throttled)
             if not self.plan.java and self.plan.peers > 1:
-                await quiescent_checks.says_little(ensemble)
+                await quiescent_checks.check_idle_traffic(ensemble)
                 self.phase = "lasting faults"
-                await gray_failures.slow_leader_gives_way(self.nemesis)
-                way_s, flush_s = self.plan.delay_s, self.plan.flush_s
-                await lasting_faults.check(ensemble, self.network, way_s=way_s, flush_s=flush_s, throttled=throttled)
+                await gray_failures.check_slow_leader_hands_over(self.nemesis)
+                one_way_s, flush_s = self.plan.delay_s, self.plan.flush_s
+                await lasting_faults.check(
+                    ensemble, self.network, one_way_s=one_way_s, flush_s=flush_s, throttled=throttled
+                )
                 self.phase = "handing over"
-                await quiescent_checks.hands_over(ensemble, answer_s=2 * way_s + flush_s)
+                await quiescent_checks.check_handover(ensemble, answer_s=2 * one_way_s + flush_s)
                 self.phase = "half sick"
                 await gray_failures.check(self.nemesis)
                 self.phase = "replacing"
-                await replaced_machine_counts(self.nemesis)
+                await check_replaced_machine_votes(self.nemesis)
         if self.plan.restores and not self.plan.java:
             self.phase = "restoring"
             await quiescent_checks.restores(ensemble)
@@ -323,11 +331,11 @@ class Run:
         busy_until = max(self.nemesis.disk(peer).busy_until for peer in self.nemesis.begun())
         if busy_until > trio.current_time() + self.plan.flush_s:
             # A learner that waits for its disk in a synchronisation finds its link dead only afterwards.
-            self.nemesis.noticed_at = max(self.nemesis.noticed_at, busy_until + patience_s(self.plan))
+            self.nemesis.detected_by = max(self.nemesis.detected_by, busy_until + heartbeat_timeout_s(self.plan))
         if self.plan.relists:
             # This may restart peers, also in a run whose strikes all found nothing to do.
-            self.nemesis.struck_since = min(self.nemesis.struck_since, began)
-            self.nemesis.parted_since = min(self.nemesis.parted_since, began)
+            self.nemesis.first_fault_at = min(self.nemesis.first_fault_at, began)
+            self.nemesis.first_disconnecting_fault_at = min(self.nemesis.first_disconnecting_fault_at, began)
             await list_all(self.nemesis)
         self.calm = True
         await self._serving(ensemble)
@@ -349,7 +357,7 @@ class Run:
             except DiskFailed:  # A slow flush was doomed before the calm: its peer stops, and is started again.
                 await life.ended.wait()
                 await trio.sleep(REVIVE_S + AFTERMATH_S)
-        await trio.sleep_until(max(self.nemesis.noticed_at, trio.current_time() + AFTERMATH_S))
+        await trio.sleep_until(max(self.nemesis.detected_by, trio.current_time() + AFTERMATH_S))
         await self._serving(ensemble)
         self.calm_since = min(self.calm_since, trio.current_time())
 
@@ -364,26 +372,26 @@ class Run:
     async def _check(self, ensemble: MemoryEnsemble, workloads: list[Workload]) -> None:
         self.report.transactions = len(ensemble.safety.history)
         settings = self.plan.settings
-        self.manners.check(oracle="oracle_path" in settings, forced="force_snapshot_sync" in settings)
+        self.protocol_rules.check(oracle="oracle_path" in settings, forced="force_snapshot_sync" in settings)
         self._check_counters(ensemble.safety.history)
         if "epoch_txns_max" in self.plan.limits:
             await trio.sleep(CALM_S)  # The clients' last writes may have filled the epoch: the next one begins.
         await self._serving(ensemble)
         for peer in ensemble.running():
             await self._purge(ensemble.peers[peer])
-        tree = await settled_tree(ensemble)
+        tree = await converged_tree(ensemble)
         told = [*ensemble.safety.history, *ensemble.safety.committed_ends]
         for peer in ensemble.running():
             sessions.check_leftovers(peer, ensemble.peers[peer].database)
         txns = ((zxid, decode_txn(self._archive[zxid])) for zxid in committed(told))
-        truth = Truth(txns, tree, local=bool(settings.get("local_sessions")))
+        truth = CommittedHistory(txns, tree, local=bool(settings.get("local_sessions")))
         trees.check_made(truth)
         self.report.counts["read-only replies"] = sum(
             it.read_only and not it.unknown for it in self.history.all_calls()
         )
         unused_ms = float(settings.get("container_unused_ms_max", math.inf))
         check_history(self.history, truth, clocks_differ_ms=self.nemesis.clocks_differ_ms, unused_ms=unused_ms)
-        if not self.plan.stormy:
+        if not self.plan.reconfigures:
             config = ensemble.peers[1].config
             self._check_calm(config.sync_limit_ticks * config.tick_time_ms / 1000)
         for workload in workloads:
@@ -401,16 +409,16 @@ class Run:
     def _check_calm(self, silence_s: float) -> None:
         """Before the first fault and behind the last one all is well."""
         nemesis, healed_at = self.nemesis, self.calm_since or self.served_since
-        calm = ((self.served_since, min(nemesis.struck_since, healed_at)), (healed_at, math.inf))
-        way_s = self.plan.delay_s + self.plan.flush_s
+        calm = ((self.served_since, min(nemesis.first_fault_at, healed_at)), (healed_at, math.inf))
+        one_way_s = self.plan.delay_s + self.plan.flush_s
         bounds = (self.plan.throttles.get("request_max"), self.plan.limits.get("client_requests_inflight_max"))
         request_max = min(filter(None, bounds), default=None)
-        check = partial(liveness.check, way_s=way_s, request_max=request_max)
+        check = partial(liveness.check, one_way_s=one_way_s, request_max=request_max)
         short_epochs = "epoch_txns_max" in self.plan.limits
         if not (self.plan.alone and short_epochs):  # A lone server ends an epoch with a tick.
             for since, until in calm:
                 check(self.history, calm_since=since, calm_until=until, short_epochs=short_epochs)
-        quiet = ((0.0, min(nemesis.parted_since, healed_at)), (healed_at, math.inf))
+        quiet = ((0.0, min(nemesis.first_disconnecting_fault_at, healed_at)), (healed_at, math.inf))
         if not self.plan.settings.get("local_sessions"):  # Those end with their peer.
             sessions.check_lives(self.history, quiet=quiet, still=nemesis.still)
         if "epoch_txns_max" in self.plan.limits or self.plan.settings.keys() & {"snapshot_syncs_max", "diff_syncs_max"}:
@@ -420,7 +428,7 @@ class Run:
             liveness.check_steady(self.history, calm=calm)
         lost = [it for it in self.lost_roles if any(since <= it[0] and it[1] < until for since, until in calm)]
         invariant(not lost, "a sound ensemble keeps its leader", lost=lost[:3])
-        self.manners.check_calm(*calm[0])
+        self.protocol_rules.check_calm(*calm[0])
 
     def _check_counters(self, history: Sequence[int]) -> None:
         """No epoch was used longer than it may be (ZOOKEEPER-1277)."""
@@ -446,7 +454,7 @@ class Report(msgspec.Struct, kw_only=True):
     tail: list[str] = msgspec.field(default_factory=list)
 
 
-def simulate(plan: Plan, *, tell: Tell | None = None, hashed: bool = False, trace: Trace | None = None) -> Report:
+def simulate(plan: Plan, *, tell: LineSink | None = None, hashed: bool = False, trace: Trace | None = None) -> Report:
     """Carry ``plan`` out. ``tell`` is handed every line of the trace; ``hashed`` asks for its digest.
 
     Or all of that is up to a ``trace`` of the caller's own.

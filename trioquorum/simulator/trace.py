@@ -20,7 +20,7 @@ PAGE_LINES: Final = 40
 
 KEPT_EVENTS: Final = 20_000
 
-Tell = Callable[[str], object]
+LineSink = Callable[[str], object]
 
 
 class Trace:
@@ -29,7 +29,7 @@ class Trace:
     Lines are made only where they are read: ``tell`` is handed each, ``hashed`` says that the digest is wanted.
     """
 
-    def __init__(self, tell: Tell | None = None, *, hashed: bool = False) -> None:
+    def __init__(self, tell: LineSink | None = None, *, hashed: bool = False) -> None:
         self._tail: deque[tuple[float, int, Event]] = deque(maxlen=KEPT_EVENTS)
         self._ended = False
         self._tell = tell
@@ -56,14 +56,16 @@ class Trace:
         events = list(self._tail)
         end = len(events)
         if zxid is not None:
-            end = next((at + PAGE_LINES // 2 for at, (_, _, event) in enumerate(events) if tells_of(event, zxid)), end)
+            end = next(
+                (at + PAGE_LINES // 2 for at, (_, _, event) in enumerate(events) if concerns_zxid(event, zxid)), end
+            )
         elif at_s is not None:
             end = bisect_left(events, at_s, key=itemgetter(0)) + PAGE_LINES // 2
         return [render(*entry) for entry in events[max(min(end, len(events)) - PAGE_LINES, 0) : end]]
 
     def time_of(self, zxid: int) -> float | None:
         """When transaction ``zxid`` was first told of."""
-        return next((time_s for time_s, _, event in self._tail if tells_of(event, zxid)), None)
+        return next((time_s for time_s, _, event in self._tail if concerns_zxid(event, zxid)), None)
 
     @property
     def digest(self) -> str:
@@ -87,7 +89,7 @@ def _show(name: str, value: Any) -> str:
     return repr(value) if isinstance(value, str) and (not value or " " in value) else str(value)
 
 
-def tells_of(event: Event, zxid: int) -> bool:
+def concerns_zxid(event: Event, zxid: int) -> bool:
     """Whether the event is the proposal or the commit of this transaction."""
     if isinstance(event, Proposed):
         return event.first_zxid <= zxid <= event.last_zxid

@@ -20,14 +20,14 @@ from trioquorum.testing.network import SimulatedNetwork
 from trioquorum.transport import Address
 
 
-class SimScene:
+class SimulatedWorkloadContext:
     """What a workload is given of the run; see ``workloads.scene.Scene``, and those of ``storm`` and ``quotas``."""
 
     def __init__(self, name: str, run: Running, ensemble: MemoryEnsemble) -> None:
         self.rng = random.Random(f"workload/{run.plan.seed}/{name}")
         self.history = run.history
         self.pause_s = run.plan.pause_s
-        self.everybody = tuple(ensemble.peers)
+        self.all_peers = tuple(ensemble.peers)
         self._run = run
         self._ensemble = ensemble
 
@@ -79,9 +79,9 @@ class SimScene:
         return self._run.plan.settings.get("quotas_enforced") is True
 
     @property
-    def clients_are_heard(self) -> bool:
+    def leader_sees_clients(self) -> bool:
         """Whether the leader has known for a while what every server knows of its clients."""
-        return self._run.hears_of_clients()
+        return self._run.leader_sees_client_activity()
 
     @property
     def has_java(self) -> bool:
@@ -150,7 +150,7 @@ class Running(Protocol):
     calm: bool
     over: bool
 
-    def hears_of_clients(self) -> bool:
+    def leader_sees_client_activity(self) -> bool:
         """Whether a leader knows of clients what their servers know."""
 
     def join(self, node: str) -> None:

@@ -8,7 +8,7 @@ import trio
 
 from trioquorum.client import Client
 from trioquorum.errors import Code
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.workloads import Workload
 from trioquorum.simulator.workloads.base import unless
 
@@ -103,5 +103,5 @@ class Mixed(Workload):
         finally:
             self.scene.rejoin(name)
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """Nothing of its own."""

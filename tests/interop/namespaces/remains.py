@@ -9,7 +9,7 @@ from trioquorum.events import Events
 from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
 from trioquorum.simulator.checkers import trees
-from trioquorum.simulator.committed_history import Truth, read_logs
+from trioquorum.simulator.committed_history import CommittedHistory, read_logs
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk
 from trioquorum.wire.records import Op
@@ -73,7 +73,7 @@ def as_proposed(payload: bytes) -> bytes:
     return txn.encode()
 
 
-async def examine(peers: Peers, terms: Terms) -> Truth:
+async def examine(peers: Peers, terms: Terms) -> CommittedHistory:
     """The history, which made the one tree that all peers hold on disk. They are down, and were idle before.
 
     Raises:
@@ -87,7 +87,7 @@ async def examine(peers: Peers, terms: Terms) -> Truth:
             held[f"peer_{i}"] = database.tree
         trees.check_equal(held)
         complete = [disk for i, disk in disks.items() if i != peers.small]
-        truth = Truth(await read_logs(*complete, committed=terms, proposed=as_proposed), held["peer_1"])
+        truth = CommittedHistory(await read_logs(*complete, committed=terms, proposed=as_proposed), held["peer_1"])
     trees.check_made(truth)
     return truth
 

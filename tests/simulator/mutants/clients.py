@@ -18,7 +18,7 @@ from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.learner import LearnerService
 from trioquorum.pipeline.service import Service
 from trioquorum.server.sockets import SocketClient, Sockets
-from trioquorum.simulator.plan import Strike
+from trioquorum.simulator.plan import Fault
 from trioquorum.tree import reads
 from trioquorum.tree.prep import PendingChanges
 from trioquorum.tree.watches import Mode, Watcher, WatchTable
@@ -152,9 +152,9 @@ def what_was_seen_is_made_up_for(patch: pytest.MonkeyPatch) -> None:
     workloads=("register", "ephemerals"),
     seeds=6,
     safety_s=25.0,
-    strikes=(
-        Strike(at_s=0.5, kind="far_clients", lasts_s=25.0, a=0.5, b=0.7, size=0.5),
-        Strike(at_s=5.0, kind="cut_client", lasts_s=18.0, a=0.3, b=0.5, size=0.5),
+    faults=(
+        Fault(at_s=0.5, kind="far_clients", lasts_s=25.0, a=0.5, b=0.7, size=0.5),
+        Fault(at_s=5.0, kind="cut_client", lasts_s=18.0, a=0.3, b=0.5, size=0.5),
     ),
 )
 def session_is_proven_by_when_the_answer_came(patch: pytest.MonkeyPatch) -> None:
@@ -189,7 +189,7 @@ def cache_keeps_what_went_while_it_was_away(patch: pytest.MonkeyPatch) -> None:
     BEFORE,
     workloads=("watching",),
     seeds=6,
-    strikes=(Strike(at_s=0.5, kind="torn_events", lasts_s=10.0, a=0.5, b=0.5, size=0.5),),
+    faults=(Fault(at_s=0.5, kind="torn_events", lasts_s=10.0, a=0.5, b=0.5, size=0.5),),
 )
 def event_counts_as_a_transaction_that_was_seen(patch: pytest.MonkeyPatch) -> None:
     """The next one of the same transaction is lost with the connection, and no server makes up for it."""

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from trioquorum.simulator.campaign import Choice
-from trioquorum.simulator.plan import Plan, Strike
+from trioquorum.simulator.plan import Fault, Plan
 from trioquorum.tree import apply
 from trioquorum.wire.jute import Record
 
@@ -55,7 +55,7 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     def plan(self, seed: int) -> Plan:
         """What ``seed`` stands for; of limits and settings only those in ``world`` are others."""
         drawn = self.choice.plan(seed)
-        drawn = msgspec.structs.replace(drawn, strikes=_strikes(seed, self.choice.kinds, drawn.safety_s))
+        drawn = msgspec.structs.replace(drawn, faults=_random_faults(seed, self.choice.kinds, drawn.safety_s))
         changes = {
             field: {**getattr(drawn, field), **value} if isinstance(value, dict) else value
             for field, value in self.world.items()
@@ -63,18 +63,18 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(drawn, **changes)
 
 
-def _strikes(seed: int, kinds: tuple[str, ...], length_s: float) -> tuple[Strike, ...]:
+def _random_faults(seed: int, kinds: tuple[str, ...], length_s: float) -> tuple[Fault, ...]:
     """Strikes of these kinds alone, one after the other."""
     rng = random.Random(f"mutant/{seed}")
-    strikes = []
+    faults = []
     at_s = 1.0 + rng.expovariate(1 / PACE_S)
     while kinds and at_s < length_s:
         kind = rng.choice(kinds)
         a, b, size = (round(rng.random(), 4) for _ in range(3))
         lasts_s = round(rng.choice((0.1, 1.0, 3.0)) * rng.uniform(0.5, 1.5), 3)
-        strikes.append(Strike(at_s=round(at_s, 3), kind=kind, lasts_s=lasts_s, a=a, b=b, size=size))
+        faults.append(Fault(at_s=round(at_s, 3), kind=kind, lasts_s=lasts_s, a=a, b=b, size=size))
         at_s += rng.expovariate(1 / PACE_S)
-    return tuple(strikes)
+    return tuple(faults)
 
 
 MUTANTS: list[Mutant] = []

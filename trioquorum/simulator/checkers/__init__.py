@@ -1,4 +1,4 @@
-"""Proofs that what clients saw was right: a ``History`` held against the ``Truth`` its servers committed.
+"""Proofs that what clients saw was right: a ``History`` held against the ``CommittedHistory`` its servers committed.
 
 Nothing here knows what the servers ran on. Every checker raises ``InvariantViolation`` with the rule and the facts
 that contradict each other, and takes time that grows like n log n.
@@ -7,13 +7,13 @@ that contradict each other, and takes time that grows like n log n.
 import math
 
 from trioquorum.simulator.checkers import order, replies, requests, sessions, trees, watches
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import History
 
 
 def check_history(
     history: History,
-    truth: Truth,
+    truth: CommittedHistory,
     *,
     clocks_differ_ms: int = 0,
     events_have_zxids: bool = True,

@@ -13,7 +13,7 @@ from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.requests import WRITE_CODES
 from trioquorum.simulator.checkers.sessions import Span
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, History, SessionRecord, StateChange
 from trioquorum.wire.records import WRITES, Op
 from trioquorum.wire.zxid import counter_of
@@ -35,21 +35,21 @@ def check(
     *,
     calm_since: float,
     calm_until: float = math.inf,
-    way_s: float = 0.0,
+    one_way_s: float = 0.0,
     request_max: int | None = None,
     short_epochs: bool = False,
 ) -> None:
     """All calls that began at ``calm_since`` or later, while their connection stood, and could end by ``calm_until``.
 
-    ``way_s``: how long a message takes, and the flush of a disk. ``request_max``: how many requests servers take at
+    ``one_way_s``: how long a message takes, and the flush of a disk. ``request_max``: how many requests servers take at
     once, if that is limited. With ``short_epochs`` the clients that return may use up the next epoch at once, again and
     again, so nobody is promised a connection.
 
     Raises:
         InvariantViolation: one was not answered in time, or never, or a client was long without a connection.
     """
-    within_s = ANSWERED_WITHIN_S + (WAYS + (QUEUED_WAYS / request_max if request_max else 0)) * way_s
-    back_within_s = math.inf if short_epochs else BACK_WITHIN_S + WAYS * way_s
+    within_s = ANSWERED_WITHIN_S + (WAYS + (QUEUED_WAYS / request_max if request_max else 0)) * one_way_s
+    back_within_s = math.inf if short_epochs else BACK_WITHIN_S + WAYS * one_way_s
     for record in history.sessions:
         turns = [it for it in record.seen if isinstance(it, StateChange)]
         for gone, back in pairwise(turns):
@@ -95,7 +95,7 @@ def _end(call: Call, lost: StateChange | None) -> float:
 REFUSED: Final = WRITE_CODES - {Op.CLOSE_SESSION} | {Op.SYNC}
 
 
-def shows_history(call: Call, truth: Truth) -> bool:
+def shows_history(call: Call, truth: CommittedHistory) -> bool:
     """Whether ``call`` is a read that must show the committed history up to its zxid.
 
     A peer that was started again shows all of its log, of which the end may never be committed; that cannot be known

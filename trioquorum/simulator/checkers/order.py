@@ -5,7 +5,7 @@ from typing import Final
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, parts_of_call
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, History, SessionRecord, StateChange
 from trioquorum.simulator.model import parent, parts_of
 from trioquorum.wire.records import Op
@@ -13,7 +13,7 @@ from trioquorum.wire.records import Op
 DIGITS = 10
 
 
-def check_locks(truth: Truth, lock: str, fence: str) -> None:
+def check_locks(truth: CommittedHistory, lock: str, fence: str) -> None:
     """Each change of ``fence`` was made by the session whose node below ``lock`` has the lowest number.
 
     Raises:
@@ -144,7 +144,7 @@ def _check_syncs(history: History) -> None:
 # Sequential nodes: below each parent every number is given once, and numbers rise.
 
 
-def check_sequences(history: History, truth: Truth) -> None:
+def check_sequences(history: History, truth: CommittedHistory) -> None:
     """Of all sequential creates that happened, acknowledged or not.
 
     Raises:

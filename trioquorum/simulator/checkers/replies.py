@@ -10,7 +10,7 @@ from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers import liveness, trees
 from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, Part, parts_of_call
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, History
 from trioquorum.simulator.model import OWN_PATHS, Model, Znode, parent, parts_of
 from trioquorum.wire.client import decode_multi_read, decode_path_watch
@@ -260,7 +260,7 @@ READS: Final = frozenset({*_SHOWS, Op.GET_ALL_CHILDREN_NUMBER, Op.GET_EPHEMERALS
 _LATE: Final = (Code.SESSIONMOVED, Code.SESSIONEXPIRED, Code.UNIMPLEMENTED, Code.SYSTEMERROR)
 
 
-def check(history: History, truth: Truth) -> None:
+def check(history: History, truth: CommittedHistory) -> None:
     """One pass over the transactions, each call looked at where its zxid is.
 
     Raises:
@@ -307,7 +307,7 @@ def check(history: History, truth: Truth) -> None:
     _check_reads(waiting, at, 1 << 63, truth.model)
 
 
-def _check_once(history: History, truth: Truth) -> None:
+def _check_once(history: History, truth: CommittedHistory) -> None:
     """Nothing is done more often than it was asked for."""
     asked = Counter((call.session, call.xid) for call in history.all_calls())
     for (session, xid), txns in truth.by_request.items():

@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from trioquorum.errors import Code
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, History
 from trioquorum.wire.client import decode_multi
 from trioquorum.wire.jute import Record
@@ -76,17 +76,17 @@ def _part(op: Op, record: Record) -> Part:
     raise TypeError(f"no write is a {type(record).__name__}")
 
 
-def note_apart(history: History, truth: Truth) -> None:
+def note_apart(history: History, truth: CommittedHistory) -> None:
     """Mark what a peer answered without asking the leader: what it forbade or put off, goodbyes of its own sessions."""
     for call in history.all_calls():
-        own = call.op == Op.CLOSE_SESSION and truth.local and call.session not in truth.fates
+        own = call.op == Op.CLOSE_SESSION and truth.local and call.session not in truth.lifetimes
         call.apart = own or call.error is Code.THROTTLEDOP or (call.zxid == 0 and call.failed)
 
 
 class Committed:
     """Which transaction each write became. Where a client went on in another process, several calls bear one number."""
 
-    def __init__(self, history: History, truth: Truth) -> None:
+    def __init__(self, history: History, truth: CommittedHistory) -> None:
         self._txns = truth.by_request
         self._calls: dict[tuple[int, int], list[Call]] = {}
         for call in history.all_calls():

@@ -13,7 +13,7 @@ import trio
 from trioquorum.client import Client, State
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
-from trioquorum.simulator.committed_history import SessionLife, Truth
+from trioquorum.simulator.committed_history import CommittedHistory, SessionLifetime
 from trioquorum.simulator.history import Call, EventReceived, History, SessionRecord, StateChange
 from trioquorum.storage.database import Database
 from trioquorum.storage.log_format import HEADER, parse_records
@@ -178,7 +178,7 @@ def _check_end(
 # Containers and nodes with a time to live: the leader removes what may go, and nothing else (client-protocol §14).
 
 
-def check_passing(truth: Truth, *, clock_slack_ms: int, unused_ms: float = math.inf) -> None:
+def check_passing(truth: CommittedHistory, *, clock_slack_ms: int, unused_ms: float = math.inf) -> None:
     """Everything that went by itself. Containers that never had a child go after ``unused_ms``.
 
     Raises:
@@ -213,18 +213,18 @@ CLOCK_SLACK_MS: Final = 20
 """How far wall clocks of leaders may differ in an ensemble whose clocks are set."""
 
 
-def check(history: History, truth: Truth, *, clock_slack_ms: int = CLOCK_SLACK_MS) -> None:
+def check(history: History, truth: CommittedHistory, *, clock_slack_ms: int = CLOCK_SLACK_MS) -> None:
     """Of all sessions, and what their clients were told. Ephemerals: the model's rules in ``truth``, and its end.
 
     Raises:
         InvariantViolation: a session expired too early or was told so while it lived, a goodbye was ignored, or an
             ephemeral has no session.
     """
-    for fate in truth.fates.values():
+    for fate in truth.lifetimes.values():
         _check_expiry(fate, clock_slack_ms)
     for record in history.sessions:
         if record.session and not truth.local:  # Else it may be over for every peer but one.
-            told = truth.fates.get(record.session)
+            told = truth.lifetimes.get(record.session)
             invariant(told is not None, "a session that was granted exists", session=record.session)
             assert told is not None
             _check_told(record.seen, told)
@@ -233,7 +233,7 @@ def check(history: History, truth: Truth, *, clock_slack_ms: int = CLOCK_SLACK_M
         invariant(lives, "ephemerals go with their session", session=session, paths=[*paths][:3])
 
 
-def _check_expiry(fate: SessionLife, slack_ms: int) -> None:
+def _check_expiry(fate: SessionLifetime, slack_ms: int) -> None:
     if fate.closed is not None and fate.expired:
         silent_ms = fate.closed_ms - fate.last_ms
         invariant(
@@ -246,7 +246,7 @@ def _check_expiry(fate: SessionLife, slack_ms: int) -> None:
         )
 
 
-def _check_told(seen: list[Call | EventReceived | StateChange], fate: SessionLife) -> None:
+def _check_told(seen: list[Call | EventReceived | StateChange], fate: SessionLifetime) -> None:
     for it in seen:
         if isinstance(it, StateChange):
             if it.state is State.EXPIRED:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from trioquorum.invariants import invariant
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.model import OWN_PATHS
 from trioquorum.storage.snapshot_format import SnapshotParser, snapshot_chunks
 from trioquorum.testing.safety.digests import check_digest
@@ -110,7 +110,7 @@ def _difference(one: dict[str, Any], two: dict[str, Any]) -> tuple[Any, Any]:
     return {key: one[key]}, {key: two[key]}
 
 
-def check_made(truth: Truth) -> None:
+def check_made(truth: CommittedHistory) -> None:
     """The tree is what a replay of the history makes.
 
     Raises:

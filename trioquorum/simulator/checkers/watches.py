@@ -16,7 +16,7 @@ from trioquorum.client import State
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.replies import allows
-from trioquorum.simulator.committed_history import NEVER, Truth
+from trioquorum.simulator.committed_history import NEVER, CommittedHistory
 from trioquorum.simulator.history import Call, EventReceived, History, SessionRecord, StateChange
 from trioquorum.simulator.model import Change, parent
 from trioquorum.wire.client import decode_path_watch
@@ -29,7 +29,7 @@ Key = tuple[str, bool]
 class Lasting:
     """The lasting watches of one session. ``held`` by key: whether the client does not know of it, only the server."""
 
-    def __init__(self, client: str, truth: Truth, *, proved: bool = True) -> None:
+    def __init__(self, client: str, truth: CommittedHistory, *, proved: bool = True) -> None:
         self.held: dict[Key, bool] = {}
         self._client = client
         self._proved = proved
@@ -137,7 +137,7 @@ _TABLES = {
 }
 
 
-def check(history: History, truth: Truth) -> None:
+def check(history: History, truth: CommittedHistory) -> None:
     """All watches of all sessions.
 
     Raises:
@@ -151,7 +151,7 @@ def check(history: History, truth: Truth) -> None:
 class _Session:
     """The watches of one session, as its server must know them."""
 
-    def __init__(self, record: SessionRecord, truth: Truth) -> None:
+    def __init__(self, record: SessionRecord, truth: CommittedHistory) -> None:
         self._record = record
         self._truth = truth
         self._watches: dict[Key, _Watch] = {}

@@ -6,9 +6,9 @@ from typing import Final
 
 from trioquorum.simulator.faults import disks, lists, network, processes
 from trioquorum.simulator.nemesis import Nemesis
-from trioquorum.simulator.plan import Strike
+from trioquorum.simulator.plan import Fault
 
-STRIKES: Final[Mapping[str, Callable[[Nemesis, Strike], Awaitable[None]]]] = MappingProxyType(
+INJECTORS: Final[Mapping[str, Callable[[Nemesis, Fault], Awaitable[None]]]] = MappingProxyType(
     {
         "cut": network.cut,
         "one_way": network.one_way,

@@ -7,7 +7,7 @@ import trio
 
 from trioquorum.events import Event, LearnerSynced
 from trioquorum.simulator.nemesis import Nemesis
-from trioquorum.simulator.plan import Strike
+from trioquorum.simulator.plan import Fault
 from trioquorum.storage.epochs import ACCEPTED, CURRENT
 from trioquorum.storage.memory_disk import FREE_BYTES
 from trioquorum.testing.sim_disk import SimDisk
@@ -18,66 +18,66 @@ LOST_S: Final = 0.1
 """What a follower has sent in this time is lost with its link."""
 
 
-async def slow_disk(nemesis: Nemesis, strike: Strike) -> None:
+async def slow_disk(nemesis: Nemesis, fault: Fault) -> None:
     """A disk takes its time, and stalls."""
-    peer = nemesis.peer(strike.a)
-    latency_s = 0.01 * 300 ** (strike.size)
-    nemesis.begin(strike, f"peer {peer}: flushes take up to {latency_s:.3f} s")
+    peer = nemesis.peer(fault.a)
+    latency_s = 0.01 * 300 ** (fault.size)
+    nemesis.begin(fault, f"peer {peer}: flushes take up to {latency_s:.3f} s")
     faults = nemesis.disk_faults[peer]
-    faults.flush_extra_s, faults.stall_rate, faults.stall_s = latency_s, strike.b / 20, 10 * latency_s
-    await nemesis.last(strike)
+    faults.flush_extra_s, faults.stall_rate, faults.stall_s = latency_s, fault.b / 20, 10 * latency_s
+    await nemesis.last(fault)
     faults.flush_extra_s = faults.stall_rate = 0.0
 
 
-async def hung_disk(nemesis: Nemesis, strike: Strike) -> None:
+async def hung_disk(nemesis: Nemesis, fault: Fault) -> None:
     """No flush of a disk ends."""
-    peer = nemesis.peer(strike.a)
-    nemesis.begin(strike, f"peer {peer}")
+    peer = nemesis.peer(fault.a)
+    nemesis.begin(fault, f"peer {peer}")
     nemesis.disk_faults[peer].hangs = True
     try:
-        await nemesis.last(strike)
+        await nemesis.last(fault)
     finally:  # Also when the run has failed: no peer can stop before its flush has ended.
         nemesis.disk_faults[peer].hangs = False
 
 
-async def failed_flush(nemesis: Nemesis, strike: Strike) -> None:
+async def failed_flush(nemesis: Nemesis, fault: Fault) -> None:
     """A flush fails: the peer must stop."""
-    peer = nemesis.peer(strike.a)
-    nemesis.begin(strike, f"peer {peer}: the next flush fails")
+    peer = nemesis.peer(fault.a)
+    nemesis.begin(fault, f"peer {peer}: the next flush fails")
     nemesis.failing.add(peer)
     nemesis.disk_faults[peer].fail_rate = 1.0
-    await nemesis.last(strike)
+    await nemesis.last(fault)
     nemesis.disk_faults[peer].fail_rate = 0.0
 
 
-async def full_disk(nemesis: Nemesis, strike: Strike) -> None:
+async def full_disk(nemesis: Nemesis, fault: Fault) -> None:
     """A disk has hardly any room left: the peer refuses writes, or waits, and comes back by itself."""
-    peer = nemesis.peer(strike.a)
-    room = int(4096 * strike.size)
-    nemesis.begin(strike, f"peer {peer}: {room} bytes are left")
+    peer = nemesis.peer(fault.a)
+    room = int(4096 * fault.size)
+    nemesis.begin(fault, f"peer {peer}: {room} bytes are left")
     used = sum(map(len, nemesis.disk(peer).files.values()))
     nemesis.disk_faults[peer].capacity_bytes = used + room
-    await nemesis.last(strike)
+    await nemesis.last(fault)
     nemesis.disk_faults[peer].capacity_bytes = FREE_BYTES
 
 
-async def flipped_bit(nemesis: Nemesis, strike: Strike) -> None:
+async def flipped_bit(nemesis: Nemesis, fault: Fault) -> None:
     """A bit of a log or snapshot turns around while the peer is down."""
-    await _damage(nemesis, strike, lambda disk: disk.flip_bit(nemesis.rng))
+    await _damage(nemesis, fault, lambda disk: disk.flip_bit(nemesis.rng))
 
 
-async def lost_file(nemesis: Nemesis, strike: Strike) -> None:
+async def lost_file(nemesis: Nemesis, fault: Fault) -> None:
     """A log or snapshot is lost while the peer is down."""
-    await _damage(nemesis, strike, lambda disk: disk.lose_file(nemesis.rng))
+    await _damage(nemesis, fault, lambda disk: disk.lose_file(nemesis.rng))
 
 
-async def _damage(nemesis: Nemesis, strike: Strike, hit: Callable[[SimDisk], object]) -> None:
+async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], object]) -> None:
     """Power off, damage, power on; only where every other voter holds all that this peer ever acknowledged.
 
     Then no quorum can lack anything, whatever this peer forgets; until it serves again no other is damaged. Nor may it
     alone have begun an epoch: that counts more in elections than any transaction, and it would win without its log.
     """
-    peer = nemesis.peer(strike.a)
+    peer = nemesis.peer(fault.a)
     if nemesis.damaged or not _is_spare(nemesis, peer):
         return
     ensemble = nemesis.ensemble
@@ -92,7 +92,7 @@ async def _damage(nemesis: Nemesis, strike: Strike, hit: Callable[[SimDisk], obj
     if damage is None:
         nemesis.damaged.discard(peer)
     else:
-        nemesis.begin(strike, f"peer {peer}: {damage}")
+        nemesis.begin(fault, f"peer {peer}: {damage}")
         nemesis.ever_damaged.add(peer)
         ensemble.safety.wiped(peer)
         nemesis.vouch_for_empty(peer)
@@ -121,7 +121,7 @@ def _is_spare(nemesis: Nemesis, peer: int) -> bool:
     )
 
 
-async def void_promise(nemesis: Nemesis, strike: Strike) -> None:
+async def void_promise(nemesis: Nemesis, fault: Fault) -> None:
     """A follower alone has logged what is proposed, loses its link and comes back with its log cut: its old
     acknowledgements count no more, though no other disk is done.
 
@@ -132,9 +132,9 @@ async def void_promise(nemesis: Nemesis, strike: Strike) -> None:
     followers = [peer for peer, it in ensemble.peers.items() if it.established and it.established.role == "follower"]
     if leader is None or not followers:
         return
-    quick = followers[int(strike.a * len(followers))]
-    answers = strike.size >= 0.5
-    nemesis.begin(strike, f"follower {quick} of leader {leader}{', which answers' if answers else ''}")
+    quick = followers[int(fault.a * len(followers))]
+    answers = fault.size >= 0.5
+    nemesis.begin(fault, f"follower {quick} of leader {leader}{', which answers' if answers else ''}")
     others = [peer for peer in nemesis.begun() if peer != quick and not (answers and peer == leader)]
     if answers:
         nemesis.network.delay_one_way(nemesis.node(quick), nemesis.node(leader), LOST_S)
@@ -147,7 +147,7 @@ async def void_promise(nemesis: Nemesis, strike: Strike) -> None:
     try:
         for peer in others:
             nemesis.disk_faults[peer].flush_extra_s = STALL_S
-        await trio.sleep(STALL_S * (0.1 + 0.3 * strike.b))
+        await trio.sleep(STALL_S * (0.1 + 0.3 * fault.b))
         nemesis.network.break_links(nemesis.node(leader), nemesis.node(quick))
         if answers:
             nemesis.network.delay_one_way(nemesis.node(quick), nemesis.node(leader), nemesis.plan.delay_s)

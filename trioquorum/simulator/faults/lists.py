@@ -13,11 +13,11 @@ import trio
 
 from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.nemesis import Nemesis
-from trioquorum.simulator.plan import Strike
+from trioquorum.simulator.plan import Fault
 from trioquorum.storage.epochs import CURRENT
 from trioquorum.storage.provenance import MARKER
 
-PATIENCE_S: Final = 5.0
+RESTART_WAIT_S: Final = 5.0
 """So long, at most, an operator waits for a server before the next one gets its new file."""
 
 CRASH_SHARE: Final = 0.3
@@ -27,28 +27,28 @@ REPLACED_SHARE: Final = 0.2
 """In how many runs a machine is replaced at rest."""
 
 
-async def new_list(nemesis: Nemesis, strike: Strike) -> None:
+async def new_list(nemesis: Nemesis, fault: Fault) -> None:
     """The files get another list: servers that are new start first, then the others with it, one after the other.
 
     Servers that it leaves out go on with the list that they have.
     """
-    ensemble, rng = nemesis.ensemble, random.Random(f"{strike.a}/{strike.b}/{strike.at_s}")
-    everybody = _voters(nemesis)
-    if nemesis.changing or not nemesis.plan.relists or len(everybody) < 3:
+    ensemble, rng = nemesis.ensemble, random.Random(f"{fault.a}/{fault.b}/{fault.at_s}")
+    all_peers = _voters(nemesis)
+    if nemesis.changing or not nemesis.plan.relists or len(all_peers) < 3:
         return
     nemesis.changing = True
-    chosen = sorted(rng.sample(everybody, rng.randint(2, len(everybody))))
+    chosen = sorted(rng.sample(all_peers, rng.randint(2, len(all_peers))))
 
     fresh = [peer for peer in chosen if not ensemble.peers[peer].begun]
     if 2 * sum((nemesis.disk(peer).epoch(CURRENT) or 0) == 0 for peer in chosen) >= len(chosen):
         nemesis.changing = False  # Servers that have nothing could begin an ensemble of their own.
         return
-    nemesis.begin(strike, f"the servers are to be {chosen}")
+    nemesis.begin(fault, f"the servers are to be {chosen}")
     known = [peer for peer in chosen if peer not in fresh]
     rng.shuffle(known)
     for peer in (*fresh, *known):
         await _restart(nemesis, peer, chosen, crashes=rng.random() < CRASH_SHARE)
-        with trio.move_on_after(PATIENCE_S * rng.choice((0.0, 0.2, 1.0))):
+        with trio.move_on_after(RESTART_WAIT_S * rng.choice((0.0, 0.2, 1.0))):
             await trio.lowlevel.checkpoint()
             while ensemble.peers[peer].established is None:
                 await trio.sleep(0.1)
@@ -84,12 +84,12 @@ def _voters(nemesis: Nemesis) -> list[int]:
     return [peer.id for peer in peers if peer.config.me is not None and peer.config.me.role == "participant"]
 
 
-async def empty_disk(nemesis: Nemesis, strike: Strike) -> None:
+async def empty_disk(nemesis: Nemesis, fault: Fault) -> None:
     """A machine is replaced, or its volume is missing: the peer comes back with nothing, whoever is away meanwhile.
 
     No other is without data, or as many as are a quorum might have forgotten the same.
     """
-    ensemble, peer = nemesis.ensemble, nemesis.peer(strike.a)
+    ensemble, peer = nemesis.ensemble, nemesis.peer(fault.a)
     others = [it for it in _voters(nemesis) if it != peer and ensemble.peers[it].begun]
     if nemesis.changing or nemesis.damaged or len(others) < 2 or "oracle_path" in nemesis.plan.settings:
         return
@@ -97,20 +97,20 @@ async def empty_disk(nemesis: Nemesis, strike: Strike) -> None:
         return
     known = [config for it in nemesis.begun() for config in ensemble.peers[it].configs]
     needed = not all(config.contains_quorum(config.voters - {peer}) for config in known)
-    if needed and (nemesis.plan.stormy or nemesis.plan.groups):
+    if needed and (nemesis.plan.reconfigures or nemesis.plan.groups):
         return  # Every quorum has it: the members have become few, or its group is small.
     nemesis.damaged.add(peer)
     await _empty(nemesis, peer)
     if needed and not nemesis.plan.settings.get("trust_empty_data", True):
         nemesis.disk(peer).files[MARKER] = bytearray()  # No quorum lacks it: its operator has to let it vote.
-    nemesis.begin(strike, f"peer {peer}")
-    await nemesis.revive(peer, strike.lasts_s)
+    nemesis.begin(fault, f"peer {peer}")
+    await nemesis.revive(peer, fault.lasts_s)
     while ensemble.peers[peer].established is None:
         await trio.sleep(1)
     nemesis.damaged.discard(peer)
 
 
-async def replaced_machine_counts(nemesis: Nemesis) -> None:
+async def check_replaced_machine_votes(nemesis: Nemesis) -> None:
     """At rest: a follower comes back with an empty disk, and then the leader dies. The others must elect one.
 
     Most runs end before a replaced machine is needed. Where empty disks may not vote, this is always asked.
@@ -124,7 +124,7 @@ async def replaced_machine_counts(nemesis: Nemesis) -> None:
     members = ensemble.peers[leader].configs[0]
     wanted = rng.random() < REPLACED_SHARE or not plan.settings.get("trust_empty_data", True)
     spare = all(members.contains_quorum(members.voters - {peer}) for peer in members.voters)
-    if not (wanted and spare and members.voters.issubset(ensemble.running())) or plan.stormy:
+    if not (wanted and spare and members.voters.issubset(ensemble.running())) or plan.reconfigures:
         return
     peer = rng.choice(sorted(members.voters - {leader}))
     nemesis.tell("empty_disk", f"peer {peer}, and then leader {leader} dies")

@@ -31,9 +31,9 @@ from trioquorum.events import (
     SyncReceived,
     VoteChanged,
 )
-from trioquorum.simulator.faults.network import patience_s
+from trioquorum.simulator.faults.network import heartbeat_timeout_s
 from trioquorum.simulator.nemesis import REVIVE_S, Nemesis, chosen
-from trioquorum.simulator.plan import Strike
+from trioquorum.simulator.plan import Fault
 
 MOMENTS: Final[tuple[type[Event], ...]] = (
     VoteChanged,
@@ -58,28 +58,28 @@ SOON_S: Final = 0.05
 LASTS_S: Final = (0.05, 0.5, 5.0)
 
 
-async def at_moment(nemesis: Nemesis, strike: Strike) -> None:
+async def at_moment(nemesis: Nemesis, fault: Fault) -> None:
     """Wait for an event, and hit the peer that told of it."""
-    moment = chosen(MOMENTS, strike.size)
-    told = trio.Event()
+    moment = chosen(MOMENTS, fault.size)
+    fired = trio.Event()
     hit: list[int] = []
 
     def watch(peer: int, event: Event) -> None:
         if not hit and isinstance(event, moment) and nemesis.ensemble.peers[peer].running:
             hit.append(peer)
-            told.set()
+            fired.set()
 
     stop = nemesis.ensemble.subscribe(watch)
     try:
-        with trio.move_on_after(strike.lasts_s):
-            await told.wait()
+        with trio.move_on_after(fault.lasts_s):
+            await fired.wait()
     finally:
         stop()
     if hit:
-        await trio.sleep(SOON_S * max(strike.b - 0.5, 0.0))
-        action = chosen(ACTIONS, strike.a)
-        nemesis.begin(strike, f"{action.__name__.strip('_')} peer {hit[0]} at {moment.__name__}")
-        await action(nemesis, hit[0], chosen(LASTS_S, strike.b * 7 % 1))
+        await trio.sleep(SOON_S * max(fault.b - 0.5, 0.0))
+        action = chosen(ACTIONS, fault.a)
+        nemesis.begin(fault, f"{action.__name__.strip('_')} peer {hit[0]} at {moment.__name__}")
+        await action(nemesis, hit[0], chosen(LASTS_S, fault.b * 7 % 1))
 
 
 async def _cut_off(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
@@ -134,10 +134,10 @@ ACTIONS: Final[tuple[Callable[[Nemesis, int, float], Awaitable[None]], ...]] = (
 
 # Faults of whole processes and machines.
 
-ALONE_S: Final = 1.0
+LEADER_DELAY_S: Final = 1.0
 """What a leader about to be overtaken says takes so long to arrive."""
 
-UNSURE_S: Final = 1.0
+EPOCH_FLUSH_S: Final = 1.0
 """The promises to its successor take so long to be written."""
 
 SUCCESSOR_S: Final = 5.0
@@ -165,74 +165,74 @@ CRASH_POINTS: Final[tuple[type[Event], ...]] = (
 when a new membership is on disk and not told yet."""
 
 
-async def crash(nemesis: Nemesis, strike: Strike) -> None:
+async def crash(nemesis: Nemesis, fault: Fault) -> None:
     """Power off, and on again later."""
-    peer = nemesis.peer(strike.a)
-    nemesis.begin(strike, f"peer {peer}")
+    peer = nemesis.peer(fault.a)
+    nemesis.begin(fault, f"peer {peer}")
     nemesis.power_off(peer)
-    await nemesis.revive(peer, strike.lasts_s)
+    await nemesis.revive(peer, fault.lasts_s)
 
 
-async def vanish(nemesis: Nemesis, strike: Strike) -> None:
+async def vanish(nemesis: Nemesis, fault: Fault) -> None:
     """Power off without a word: others take the peer for alive, and it may be back before they miss it."""
-    peer = nemesis.peer(strike.a)
+    peer = nemesis.peer(fault.a)
     if not nemesis.ensemble.peers[peer].running or peer in nemesis.frozen:
         return
-    nemesis.begin(strike, f"peer {peer}")
+    nemesis.begin(fault, f"peer {peer}")
     for other in nemesis.begun():
         if other != peer:
             nemesis.network.stall_links(nemesis.node(peer), nemesis.node(other))
-    nemesis.noticed_at = max(nemesis.noticed_at, trio.current_time() + patience_s(nemesis.plan))
+    nemesis.detected_by = max(nemesis.detected_by, trio.current_time() + heartbeat_timeout_s(nemesis.plan))
     nemesis.power_off(peer)
-    await nemesis.revive(peer, REVIVE_S * strike.b)
+    await nemesis.revive(peer, REVIVE_S * fault.b)
 
 
-async def crash_all(nemesis: Nemesis, strike: Strike) -> None:
+async def crash_all(nemesis: Nemesis, fault: Fault) -> None:
     """Power off for every peer at once."""
-    nemesis.begin(strike, "every peer")
+    nemesis.begin(fault, "every peer")
     peers = nemesis.begun()
     for peer in peers:
         nemesis.power_off(peer)
-    await trio.sleep(strike.lasts_s / 10)
+    await trio.sleep(fault.lasts_s / 10)
     for peer in peers:
-        await nemesis.revive(peer, strike.size / 2)
+        await nemesis.revive(peer, fault.size / 2)
 
 
-async def crash_at(nemesis: Nemesis, strike: Strike) -> None:
+async def crash_at(nemesis: Nemesis, fault: Fault) -> None:
     """Power off in the very moment of an event."""
-    point = chosen(CRASH_POINTS, strike.size)
-    victim = nemesis.peer(strike.a) if strike.b < 0.5 else None
+    point = chosen(CRASH_POINTS, fault.size)
+    victim = nemesis.peer(fault.a) if fault.b < 0.5 else None
     hit: list[int] = []
 
     def watch(peer: int, event: Event) -> None:
         if not hit and isinstance(event, point) and victim in (None, peer) and nemesis.ensemble.peers[peer].running:
             hit.append(peer)
-            nemesis.begin(strike, f"peer {peer} at {point.__name__}")
+            nemesis.begin(fault, f"peer {peer} at {point.__name__}")
             nemesis.power_off(peer)
 
     stop = nemesis.ensemble.subscribe(watch)
     try:
-        await trio.sleep(strike.lasts_s)
+        await trio.sleep(fault.lasts_s)
     finally:
         stop()
     if hit:
         await nemesis.revive(hit[0], REVIVE_S)
 
 
-async def overtaken(nemesis: Nemesis, strike: Strike) -> None:
+async def overtaken(nemesis: Nemesis, fault: Fault) -> None:
     """A leader dies with transactions that it alone has, and is back before its successor is sure of a quorum."""
     ahead, ensemble = nemesis.ensemble.leader(), nemesis.ensemble
     if ahead is None or ahead in nemesis.frozen:
         return
-    nemesis.begin(strike, f"leader {ahead}")
+    nemesis.begin(fault, f"leader {ahead}")
     others = [peer for peer in nemesis.begun() if peer != ahead]
     for peer in others:
-        nemesis.network.delay_one_way(nemesis.node(ahead), nemesis.node(peer), ALONE_S)
-    await trio.sleep(ALONE_S * (0.2 + 0.6 * strike.a))
+        nemesis.network.delay_one_way(nemesis.node(ahead), nemesis.node(peer), LEADER_DELAY_S)
+    await trio.sleep(LEADER_DELAY_S * (0.2 + 0.6 * fault.a))
     nemesis.power_off(ahead)
     for peer in others:
         nemesis.network.delay_one_way(nemesis.node(ahead), nemesis.node(peer), nemesis.plan.delay_s)
-        nemesis.disk_faults[peer].flush_extra_s = UNSURE_S
+        nemesis.disk_faults[peer].flush_extra_s = EPOCH_FLUSH_S
     elected = trio.Event()
 
     def watch(_: int, event: Event) -> None:
@@ -243,79 +243,79 @@ async def overtaken(nemesis: Nemesis, strike: Strike) -> None:
     try:
         with trio.move_on_after(SUCCESSOR_S):
             await elected.wait()
-        await nemesis.revive(ahead, UNSURE_S * strike.b)
-        await trio.sleep(2 * UNSURE_S)
+        await nemesis.revive(ahead, EPOCH_FLUSH_S * fault.b)
+        await trio.sleep(2 * EPOCH_FLUSH_S)
     finally:
         stop()
         for peer in others:
             nemesis.disk_faults[peer].flush_extra_s = 0.0
 
 
-async def stop(nemesis: Nemesis, strike: Strike) -> None:
+async def stop(nemesis: Nemesis, fault: Fault) -> None:
     """An ordered stop, and a start later."""
-    peer = nemesis.peer(strike.a)
+    peer = nemesis.peer(fault.a)
     if nemesis.ensemble.peers[peer].running and peer not in nemesis.frozen:
-        nemesis.begin(strike, f"peer {peer}, in order")
+        nemesis.begin(fault, f"peer {peer}, in order")
         await nemesis.ensemble.stop(peer)
-        await nemesis.revive(peer, strike.lasts_s)
+        await nemesis.revive(peer, fault.lasts_s)
 
 
-async def pause(nemesis: Nemesis, strike: Strike) -> None:
+async def pause(nemesis: Nemesis, fault: Fault) -> None:
     """SIGSTOP, then SIGCONT."""
-    peer = nemesis.peer(strike.a)
+    peer = nemesis.peer(fault.a)
     if not nemesis.ensemble.peers[peer].running or peer in nemesis.frozen:
         return
-    nemesis.begin(strike, f"peer {peer}")
+    nemesis.begin(fault, f"peer {peer}")
     nemesis.freeze(peer)
-    await nemesis.last(strike)
+    await nemesis.last(fault)
     nemesis.thaw(peer)
 
 
-async def stand_still(nemesis: Nemesis, strike: Strike) -> None:
+async def stand_still(nemesis: Nemesis, fault: Fault) -> None:
     """The leader alone does nothing for a while: what clients said meanwhile, to it or to others, must count."""
     leader = nemesis.ensemble.leader()
     if leader is None or leader in nemesis.frozen:
         return
-    nemesis.begin(strike, f"leader {leader}")
+    nemesis.begin(fault, f"leader {leader}")
     nemesis.freeze(leader)
     began = trio.current_time()
     try:
-        await nemesis.last(strike)
+        await nemesis.last(fault)
         nemesis.thaw(leader)
     finally:
         nemesis.still.append((began, trio.current_time()))
 
 
-async def in_turns(nemesis: Nemesis, strike: Strike) -> None:
+async def in_turns(nemesis: Nemesis, fault: Fault) -> None:
     """One peer stands still for a third of the time, again and again; or all do, one after the other."""
-    peers = [nemesis.peer(strike.a)] if strike.b < 0.6 else nemesis.begun()
-    still_s = 0.2 + strike.size
-    nemesis.begin(strike, f"peers {peers}: {still_s:.3f} s each")
-    with trio.move_on_after(strike.lasts_s):
+    peers = [nemesis.peer(fault.a)] if fault.b < 0.6 else nemesis.begun()
+    pause_s = 0.2 + fault.size
+    nemesis.begin(fault, f"peers {peers}: {pause_s:.3f} s each")
+    with trio.move_on_after(fault.lasts_s):
         await trio.lowlevel.checkpoint()
         for peer in cycle(peers):
-            await nemesis.hold(peer, still_s)
-            await trio.sleep(2 * still_s / len(peers))
-    nemesis.tell(strike.kind, "is over")
+            await nemesis.hold(peer, pause_s)
+            await trio.sleep(2 * pause_s / len(peers))
+    nemesis.tell(fault.kind, "is over")
 
 
-async def hand_over(nemesis: Nemesis, strike: Strike) -> None:
+async def hand_over(nemesis: Nemesis, fault: Fault) -> None:
     """A leader gives its leadership away, as before it is restarted."""
     leader = nemesis.ensemble.leader()
     if leader is None or leader in nemesis.frozen:
         return
-    nemesis.begin(strike, f"leader {leader}")
+    nemesis.begin(fault, f"leader {leader}")
     with suppress(NotHandedOver):
-        successor = await nemesis.ensemble.peers[leader].leadership.hand_over(leaves=strike.b < LEAVES_SHARE)
-        nemesis.tell(strike.kind, f"peer {successor} is to lead")
+        successor = await nemesis.ensemble.peers[leader].leadership.hand_over(leaves=fault.b < LEAVES_SHARE)
+        nemesis.tell(fault.kind, f"peer {successor} is to lead")
     await trio.lowlevel.checkpoint()
 
 
-async def clock_jump(nemesis: Nemesis, strike: Strike) -> None:
+async def clock_jump(nemesis: Nemesis, fault: Fault) -> None:
     """The wall clock of a peer is set."""
-    peer = nemesis.peer(strike.a)
-    jump_ms = int((strike.size - 0.5) * 7_200_000)
-    nemesis.begin(strike, f"peer {peer}: {jump_ms} ms")
+    peer = nemesis.peer(fault.a)
+    jump_ms = int((fault.size - 0.5) * 7_200_000)
+    nemesis.begin(fault, f"peer {peer}: {jump_ms} ms")
     nemesis.ensemble.peers[peer].wall_offset_ms += jump_ms
     nemesis.clocks_differ_ms += abs(jump_ms)
     await trio.lowlevel.checkpoint()

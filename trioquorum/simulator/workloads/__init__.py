@@ -4,13 +4,13 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from trioquorum.simulator.workloads.base import Scene, Workload
-from trioquorum.simulator.workloads.contention import Rush
+from trioquorum.simulator.workloads.base import Workload, WorkloadContext
+from trioquorum.simulator.workloads.contention import Contention
 from trioquorum.simulator.workloads.mixed import Mixed, Narrow, Secrets
 from trioquorum.simulator.workloads.quotas import Quotas
 from trioquorum.simulator.workloads.recipes import Ephemerals, Lock, Recipes, Watching
-from trioquorum.simulator.workloads.reconfig import Storm
-from trioquorum.simulator.workloads.register import Bank, Crowd, Readers, Register
+from trioquorum.simulator.workloads.reconfig import Reconfig
+from trioquorum.simulator.workloads.register import Bank, LargeMulti, Readers, Register
 from trioquorum.simulator.workloads.resuming import Resuming
 from trioquorum.simulator.workloads.sharing import Sharing
 
@@ -19,12 +19,12 @@ WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
 )
 """By name, those that any ensemble bears."""
 
-_ON_TOP: Final = (Mixed, Narrow, Recipes, Quotas, Secrets, Crowd, Storm, Resuming, Sharing, Rush)
+_ON_TOP: Final = (Mixed, Narrow, Recipes, Quotas, Secrets, LargeMulti, Reconfig, Resuming, Sharing, Contention)
 
 ALL_WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
     {**WORKLOADS, **{workload.name: workload for workload in _ON_TOP}}
 )
-"""By name, those that a plan draws on top of the others, too. The storm needs a ``StormScene``."""
+"""By name, those that a plan draws on top of the others, too. The storm needs a ``ReconfigContext``."""
 
 __all__ = [
     "ALL_WORKLOADS",

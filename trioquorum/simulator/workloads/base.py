@@ -12,7 +12,7 @@ import trio
 
 from trioquorum.client import Client
 from trioquorum.errors import Code, ConnectFailed, RequestFailed
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import History
 
 # What a workload is given: clients, chance and a history, whatever the servers run on.
@@ -30,9 +30,9 @@ class Workload(ABC):
     paths: ClassVar[tuple[str, ...]]
     """Nodes that must be there before work begins, parents first."""
 
-    def __init__(self, scene: Scene) -> None:
-        self.scene = scene
-        self.rng = scene.rng
+    def __init__(self, context: WorkloadContext) -> None:
+        self.context = context
+        self.rng = context.rng
         self._number = 0
 
     async def run(self) -> None:
@@ -49,7 +49,7 @@ class Workload(ABC):
         await trio.lowlevel.checkpoint()
 
     @abstractmethod
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """Hold what this workload knows against what was committed.
 
         Raises:
@@ -59,7 +59,7 @@ class Workload(ABC):
     @property
     def over(self) -> bool:
         """Whether no new calls should be made."""
-        return self.scene.over or self.scene.history.full
+        return self.context.over or self.context.history.full
 
     def unique(self) -> bytes:
         """A value that was never written before."""
@@ -68,7 +68,7 @@ class Workload(ABC):
 
     async def pause(self, times: float = 1.0) -> None:
         """Wait as clients do between calls; ``times`` as long in the mean, ``PAUSE_S_MAX`` at most."""
-        await trio.sleep(min(self.rng.expovariate(1 / (self.scene.pause_s * times)), PAUSE_S_MAX))
+        await trio.sleep(min(self.rng.expovariate(1 / (self.context.pause_s * times)), PAUSE_S_MAX))
 
     async def prepare(self, client: Client) -> None:
         """Make ``paths``; what is there already stays.
@@ -87,8 +87,8 @@ class Workload(ABC):
         await trio.lowlevel.checkpoint()
         while not self.over:
             try:
-                scene = self.scene
-                async with scene.client(name, session_timeout_ms=session_timeout_ms, read_only=read_only) as client:
+                context = self.context
+                async with context.client(name, session_timeout_ms=session_timeout_ms, read_only=read_only) as client:
                     await self._steps(client, step)
             except ConnectFailed:
                 await trio.sleep(RETRY_S)
@@ -109,7 +109,7 @@ class Workload(ABC):
             await self.pause()
 
 
-class Scene(Protocol):
+class WorkloadContext(Protocol):
     """One workload's place in a run.
 
     ``rng`` is its own, ``history`` that of all workloads, ``pause_s`` the mean time its clients wait between calls.

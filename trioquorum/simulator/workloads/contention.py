@@ -15,8 +15,8 @@ import trio
 
 from trioquorum.client import Client
 from trioquorum.errors import RequestFailed
-from trioquorum.simulator.committed_history import Truth
-from trioquorum.simulator.workloads.base import Scene, Workload
+from trioquorum.simulator.committed_history import CommittedHistory
+from trioquorum.simulator.workloads.base import Workload, WorkloadContext
 
 BASE: Final = "/rush"
 NAMES: Final = (f"{BASE}/a", f"{BASE}/b")
@@ -35,14 +35,14 @@ WITNESS_S: Final = 0.5
 """How long a witness follows the answers to others."""
 
 
-class Rush(Workload):
+class Contention(Workload):
     """What holds for every history is enough: a model predicts each answer and each event."""
 
     name = "rush"
     paths: ClassVar[tuple[str, ...]] = (BASE,)
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
         self._start = self._next_start()
         self._owners: dict[str, int] = {}  # The session that last got each name.
 
@@ -114,7 +114,7 @@ class Rush(Workload):
         calls = (client.exists(name, watch=_ignore) for name in (BASE, *NAMES))
         await _together(*calls, client.get_children2(BASE, watch=_ignore))
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """What holds for every history is enough."""
 
 

@@ -15,7 +15,7 @@ from trioquorum.client.transaction import Transaction
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.replies import decode_several
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.workloads.base import Workload, unless
 from trioquorum.simulator.workloads.quotas import check_counted
 from trioquorum.tree import quotas
@@ -51,8 +51,8 @@ OPEN: Final = Acl(Perm.ALL, "world", "anyone")
 _USER: Final = b"mixed:secret"
 """Whom all clients prove to be; others have no business here."""
 
-WHO: Final = (("world", "anyone"), ("auth", ""))
-_SHUT: Final = tuple(Perm.ALL & ~perm for perm in (Perm.READ, Perm.WRITE, Perm.CREATE, Perm.DELETE))
+ACL_IDS: Final = (("world", "anyone"), ("auth", ""))
+_RESTRICTED_PERMS: Final = tuple(Perm.ALL & ~perm for perm in (Perm.READ, Perm.WRITE, Perm.CREATE, Perm.DELETE))
 
 
 class Mixed(Workload):
@@ -76,7 +76,7 @@ class Mixed(Workload):
         async def step(client: Client) -> None:
             await trio.lowlevel.checkpoint()
             if not self.rng.randrange(12):
-                self._go_on_elsewhere(name)
+                self._resume_elsewhere(name)
                 return
             async with trio.open_nursery() as nursery:
                 for _ in range(self.rng.randint(1, BURST_MAX)):
@@ -85,10 +85,10 @@ class Mixed(Workload):
 
         await self.work(name, step)
 
-    def _go_on_elsewhere(self, name: str) -> None:
+    def _resume_elsewhere(self, name: str) -> None:
         """Another process takes the session over."""
-        self.scene.history.latest(name).goes_on_elsewhere = True
-        self.scene.disconnect(name)
+        self.context.history.latest(name).resumes_elsewhere = True
+        self.context.disconnect(name)
 
     async def _ask(self, client: Client) -> None:
         await trio.lowlevel.checkpoint()
@@ -118,7 +118,7 @@ class Mixed(Workload):
         """Mostly open; never so that nobody could open it again."""
         if self.rng.random() < 0.8:
             return [OPEN]
-        return [Acl(self.rng.choice(_SHUT), *self.rng.choice(WHO))]
+        return [Acl(self.rng.choice(_RESTRICTED_PERMS), *self.rng.choice(ACL_IDS))]
 
     # Calls
 
@@ -126,7 +126,7 @@ class Mixed(Workload):
         record = CreateRequest(self.path(), self.data(), self.acl(), self.rng.choice(_MODES))
         await client.call(Op.CREATE2, record.encode(), PathStatResponse.decode_from)
 
-    async def _create_passing(self, client: Client) -> None:
+    async def _create_container_or_ttl(self, client: Client) -> None:
         """What goes by itself: a container, or a node with a time to live, where that is allowed."""
         record: Record
         if self.rng.randrange(2):
@@ -173,7 +173,7 @@ class Mixed(Workload):
         read = self.rng.choice((client.get, client.exists, client.get_children, client.get_children2, client.get_acl))
         await read(self.path())
 
-    async def _read_much(self, client: Client) -> None:
+    async def _multi_read(self, client: Client) -> None:
         """Several nodes in one request."""
         parts = b"".join(
             MultiHeader(op, False, -1).encode() + PathWatchRequest(self.path(), False).encode()
@@ -191,10 +191,10 @@ class Mixed(Workload):
     async def _sync(self, client: Client) -> None:
         await client.sync(self.path())
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """The quota counts what there is, and has room for all of it."""
         check_counted(truth, self.base)
-        calls = [call for call in self.scene.history.all_calls() if call.client.startswith(f"{self.name}-")]
+        calls = [call for call in self.context.history.all_calls() if call.client.startswith(f"{self.name}-")]
         refused = [call.xid for call in calls if call.error is Code.QUOTAEXCEEDED]
         invariant(not refused, "what a quota has room for is taken", workload=self.name, refused=refused[:3])
 
@@ -202,7 +202,7 @@ class Mixed(Workload):
 _CALLS: Final[tuple[Callable[[Mixed, Client], Any], ...]] = (
     Mixed._create,
     Mixed._create,
-    Mixed._create_passing,
+    Mixed._create_container_or_ttl,
     Mixed._delete,
     Mixed._set,
     Mixed._set,
@@ -213,7 +213,7 @@ _CALLS: Final[tuple[Callable[[Mixed, Client], Any], ...]] = (
     Mixed._multi,
     Mixed._read,
     Mixed._read,
-    Mixed._read_much,
+    Mixed._multi_read,
     Mixed._count,
     Mixed._sync,
 )
@@ -267,7 +267,7 @@ class Secrets(Workload):
         await client.add_watch(f"{SECRETS}/{SECRET_NAMES[0]}", _ignore)
         await client.sync(SECRETS)
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """What holds for every history is enough."""
 
 
@@ -295,4 +295,4 @@ class Narrow(Mixed):
         if self.rng.randrange(2):
             return [OPEN]
         missing = self.rng.choices(PERMS, k=self.rng.choice((1, 1, 3)))
-        return [Acl(Perm.ALL & ~sum({*missing}), *self.rng.choice(WHO))]
+        return [Acl(Perm.ALL & ~sum({*missing}), *self.rng.choice(ACL_IDS))]

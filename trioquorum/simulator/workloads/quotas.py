@@ -10,8 +10,8 @@ import trio
 from trioquorum.client import Client
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.invariants import invariant
-from trioquorum.simulator.committed_history import Truth
-from trioquorum.simulator.workloads.base import Scene, Workload, unless
+from trioquorum.simulator.committed_history import CommittedHistory
+from trioquorum.simulator.workloads.base import Workload, WorkloadContext, unless
 from trioquorum.tree import quotas
 
 CLIENTS: Final = 2
@@ -30,7 +30,7 @@ _NOTHING: Final = quotas.render({quotas.COUNT: 0, quotas.BYTES: 0})
 class Quotas(Workload):
     """What fits is taken. What does not is refused, where limits are not only told of."""
 
-    scene: QuotasScene
+    context: QuotasContext
 
     name = "quotas"
     paths: ClassVar[tuple[str, ...]] = (BASE, *(f"{BASE}/{number}" for number in range(CLIENTS)))
@@ -77,18 +77,18 @@ class Quotas(Workload):
             await _renew(client, _quota(top))
         elif name not in sizes:
             fits = nodes < NODES_MAX and (used + size <= BYTES_MAX or not size)
-            if await self._is_taken(client.create(f"{top}/{name}", bytes(size)), top, fits=fits):
+            if await self._is_accepted(client.create(f"{top}/{name}", bytes(size)), top, fits=fits):
                 sizes[name] = size
         elif self.rng.randrange(2):
             grows = size - sizes[name]
             fits = not grows or used + grows <= BYTES_MAX
-            if await self._is_taken(client.set(f"{top}/{name}", bytes(size)), top, fits=fits):
+            if await self._is_accepted(client.set(f"{top}/{name}", bytes(size)), top, fits=fits):
                 sizes[name] = size
         else:
             await client.delete(f"{top}/{name}")
             del sizes[name]
 
-    async def _is_taken(self, write: Awaitable[object], top: str, *, fits: bool) -> bool:
+    async def _is_accepted(self, write: Awaitable[object], top: str, *, fits: bool) -> bool:
         refused = False
         await trio.lowlevel.checkpoint()
         try:
@@ -97,18 +97,18 @@ class Quotas(Workload):
             if failure.code is not Code.QUOTAEXCEEDED:
                 raise
             refused = True
-        enforced = self.scene.quotas_enforced
+        enforced = self.context.quotas_enforced
         rule = "what a quota has no room for is refused, where quotas are enforced, and nothing else"
         invariant(refused == (enforced and not fits), rule, path=top, fits=fits, refused=refused, enforced=enforced)
         return not refused
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """Each quota counts what there is."""
         for path in self.paths[1:]:
             check_counted(truth, path)
 
 
-class QuotasScene(Scene, Protocol):
+class QuotasContext(WorkloadContext, Protocol):
     """What this workload is given besides."""
 
     @property
@@ -126,7 +126,7 @@ async def _renew(client: Client, quota: str) -> None:
     await client.transaction().delete(limits).delete(stats).create(limits, _LIMITS).create(stats, _NOTHING).commit()
 
 
-def check_counted(truth: Truth, path: str) -> None:
+def check_counted(truth: CommittedHistory, path: str) -> None:
     """The quota of ``path``, if it has one, counts what there is below it and itself.
 
     Raises:

@@ -12,14 +12,14 @@ from trioquorum.client.recipes import Counter as SharedCounter, Lock as SharedLo
 from trioquorum.errors import Code, ConnectFailed, RequestFailed
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers import order
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import EventReceived
-from trioquorum.simulator.workloads.base import RETRY_S, Scene, Workload, unless
+from trioquorum.simulator.workloads.base import RETRY_S, Workload, WorkloadContext, unless
 from trioquorum.wire.records import EventType, Op, PathTypeRequest
 
 TIMEOUT_MS: Final = 6_000
 SILENCE_S: Final = 3 * TIMEOUT_MS / 1000
-GOODBYE_RATE: Final = 0.3
+CLOSE_RATE: Final = 0.3
 BASE: Final = "/ephemerals"
 
 
@@ -37,15 +37,15 @@ class Ephemerals(Workload):
         path = f"{BASE}/{client.session:x}-{self.rng.randrange(3)}"
         match self.rng.randrange(40):
             case 0:
-                self.scene.isolate(name)
+                self.context.isolate(name)
                 await trio.sleep(self.rng.uniform(0, SILENCE_S))
-                if self.rng.random() < GOODBYE_RATE:
+                if self.rng.random() < CLOSE_RATE:
                     await client.close()  # no server hears it: the session must come to its end without
-                self.scene.rejoin(name)
+                self.context.rejoin(name)
             case 1:
                 await client.close()
             case 2 | 3 | 4 | 5:
-                self.scene.disconnect(name)
+                self.context.disconnect(name)
             case n if n < 20:
                 await unless(client.create(path, ephemeral=True), Code.NODEEXISTS)
             case n if n < 25:
@@ -55,7 +55,7 @@ class Ephemerals(Workload):
             case _:
                 await client.get_children(BASE)
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """No other session removed a node of a session."""
         owners: dict[str, int] = {}
         for txn, model in truth.replay():
@@ -122,7 +122,7 @@ class Lock(Workload):
                     await gone.wait()
         return False
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """One held it at a time."""
         order.check_locks(truth, LOCK, FENCE)
 
@@ -134,7 +134,7 @@ def _set(gone: trio.Event, _: WatchEvent) -> None:
 # The recipes of our own client: a lock, a counter and a queue that several share.
 
 RECIPES: Final = "/recipes"
-PATIENCE_S: Final = 10.0
+STEP_TIMEOUT_S: Final = 10.0
 """A client that waits for its turn gives up after so long, and does something else."""
 
 
@@ -144,8 +144,8 @@ class Recipes(Workload):
     name = "recipes"
     paths: ClassVar[tuple[str, ...]] = (RECIPES,)
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
         self.holders: list[str] = []
         self.counted = self.tried = self.token = 0
         self.put: set[bytes] = set()
@@ -154,7 +154,7 @@ class Recipes(Workload):
     async def _step(self, client: Client) -> None:
         await trio.lowlevel.checkpoint()
         work = self.rng.choice((self._hold, self._count, self._replace, self._put, self._take, self._consume))
-        with trio.move_on_after(PATIENCE_S):
+        with trio.move_on_after(STEP_TIMEOUT_S):
             try:
                 await work(client)
             except* RequestFailed:
@@ -197,7 +197,7 @@ class Recipes(Workload):
             await self.pause()
             self.taken.add(entry)
 
-        with trio.move_on_after(self.rng.uniform(0.0, PATIENCE_S / 4)):
+        with trio.move_on_after(self.rng.uniform(0.0, STEP_TIMEOUT_S / 4)):
             await Queue(client, f"{RECIPES}/queue").run(work)
         await trio.lowlevel.checkpoint()
 
@@ -206,7 +206,7 @@ class Recipes(Workload):
             self.taken.add(entry)
             await self.pause()
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """What was counted is in the counter, and what was put and not taken is in the queue."""
         nodes = truth.model.nodes
         counter = nodes.get(f"{RECIPES}/counter")
@@ -225,7 +225,7 @@ class Recipes(Workload):
 WATCHERS: Final = 2
 KEYS: Final = ("/watching/a", "/watching/b", "/watching/c")
 CHILDREN: Final = 3
-ASKS_EVERY: Final = 8
+CHECK_WATCHES_EVERY: Final = 8
 """After so many steps a client asks whether its server knows a watch."""
 
 COPIER: Final = "copier"
@@ -246,8 +246,8 @@ class Watching(Workload):
     name = "watching"
     paths: ClassVar[tuple[str, ...]] = ("/watching", *KEYS)
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
         self.told: list[int] = []
         self.lasting: Counter[EventType | None] = Counter()
         self.copied: frozenset[str] | None = None
@@ -268,19 +268,19 @@ class Watching(Workload):
         await trio.lowlevel.checkpoint()
         while not self.over:
             await self.pause(20)
-            self.scene.disconnect(f"watcher-{self.rng.randrange(WATCHERS)}")
+            self.context.disconnect(f"watcher-{self.rng.randrange(WATCHERS)}")
             # Who keeps a copy misses something now and then.
-            self.scene.isolate(COPIER)
-            self.scene.disconnect(COPIER)
+            self.context.isolate(COPIER)
+            self.context.disconnect(COPIER)
             await trio.sleep(self.rng.uniform(0.0, AWAY_S_MAX))
-            self.scene.rejoin(COPIER)
+            self.context.rejoin(COPIER)
 
     async def _keep_copy(self) -> None:
         """One client keeps a copy of all of it, by the client's own cache."""
         await trio.lowlevel.checkpoint()
         while not self.over:
             try:
-                async with self.scene.client(COPIER) as client:
+                async with self.context.client(COPIER) as client:
                     await self.prepare(client)
                     async with TreeCache(client, self.paths[0]).kept() as copy:
                         while not self.over:
@@ -303,8 +303,8 @@ class Watching(Workload):
             self.told[number] += 1
 
         key = self.rng.choice(KEYS)
-        if number % ASKS_EVERY == ASKS_EVERY - 1:
-            asked = PathTypeRequest(key, WATCH_KINDS[number // ASKS_EVERY % len(WATCH_KINDS)])
+        if number % CHECK_WATCHES_EVERY == CHECK_WATCHES_EVERY - 1:
+            asked = PathTypeRequest(key, WATCH_KINDS[number // CHECK_WATCHES_EVERY % len(WATCH_KINDS)])
             await unless(client.call(Op.CHECK_WATCHES, asked.encode(), nothing), Code.NOWATCHER)
         match self.rng.randrange(16):
             case 0 | 1 | 2:
@@ -314,9 +314,9 @@ class Watching(Workload):
             case 6 | 7 | 8:
                 await client.get_children2(key, watch=tell)
             case 9:
-                await client.add_watch(key, self._told_much)
+                await client.add_watch(key, self._on_persistent_event)
             case 10:
-                await client.add_watch(self.rng.choice((key, "/watching")), self._told_much, recursive=True)
+                await client.add_watch(self.rng.choice((key, "/watching")), self._on_persistent_event, recursive=True)
             case 11:
                 await unless(client.remove_watch(key), Code.NOWATCHER)
             case 12:
@@ -325,7 +325,7 @@ class Watching(Workload):
             case _:
                 await client.exists(f"{key}/{self.rng.randrange(CHILDREN)}", watch=tell)
 
-    def _told_much(self, event: WatchEvent) -> None:
+    def _on_persistent_event(self, event: WatchEvent) -> None:
         self.lasting[event.type] += 1
 
     async def _change(self, client: Client) -> None:
@@ -346,7 +346,7 @@ class Watching(Workload):
             case 5:
                 await client.transaction().set(key, self.unique()).create(child).delete(child).commit()
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """No watcher was told twice, no event told a lasting one more than once, and the copy is what there is."""
         if self.copied is not None:
             top = self.paths[0]
@@ -355,7 +355,7 @@ class Watching(Workload):
             invariant(not (gone or lacks), "a copy is what there is", client=COPIER, gone=gone, lacks=lacks)
         for number, times in enumerate(self.told):
             invariant(times <= 1, "a watcher is told once", watcher=number, times=times, last=truth.last_zxid)
-        watchers = [record for record in self.scene.history.sessions if record.client.startswith("watcher-")]
+        watchers = [record for record in self.context.history.sessions if record.client.startswith("watcher-")]
         events = Counter(it.type for record in watchers for it in record.seen if isinstance(it, EventReceived))
         for kind, times in self.lasting.items():
             if kind is not None:

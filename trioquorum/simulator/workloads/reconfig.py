@@ -12,8 +12,8 @@ import trio
 from trioquorum.client import Client
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
-from trioquorum.simulator.committed_history import Truth
-from trioquorum.simulator.workloads.base import Scene, Workload, unless
+from trioquorum.simulator.committed_history import CommittedHistory
+from trioquorum.simulator.workloads.base import Workload, WorkloadContext, unless
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import SetDataTxn, Txn
@@ -43,7 +43,7 @@ WEIGHTS: Final = (5, 2, 2, 3, 2, 3, 2, 3, 2)
 Role = Literal["participant", "observer"]
 
 
-class Storm(Workload):
+class Reconfig(Workload):
     """It knows what was answered: each change that succeeded is in the history, none that had to fail.
 
     When all is calm it brings back a membership of all that were ever started, and of others where these are too few
@@ -53,18 +53,18 @@ class Storm(Workload):
     name = "storm"
     paths: ClassVar[tuple[str, ...]] = ()
 
-    def __init__(self, scene: StormScene) -> None:
-        super().__init__(scene)
-        self.members = scene
+    def __init__(self, context: ReconfigContext) -> None:
+        super().__init__(context)
+        self.members = context
         self.made: dict[int, str] = {}
         self.wrong: list[str] = []
         self._restored = False
-        self._pace_s = scene.rng.choice(PACES_S)
+        self._pace_s = context.rng.choice(PACES_S)
 
     @property
     def over(self) -> bool:
         """Whether all are members again; the end of the run alone leaves work to do."""
-        return self._restored or self.scene.history.full
+        return self._restored or self.context.history.full
 
     async def run(self) -> None:
         """Two operators that do not know of each other."""
@@ -106,7 +106,7 @@ class Storm(Workload):
         )[0]
         inside, outside = (
             sorted(config.members),
-            [peer for peer in self.members.everybody if peer not in config.members],
+            [peer for peer in self.members.all_peers if peer not in config.members],
         )
         if kind == "stop":
             await self._stop(outside)
@@ -143,7 +143,7 @@ class Storm(Workload):
     async def _any_members(self) -> list[str]:
         """Lines of a few voters, and of some observers beside them."""
         await trio.lowlevel.checkpoint()
-        peers = list(self.members.everybody)
+        peers = list(self.members.all_peers)
         self.rng.shuffle(peers)
         voters = self.rng.randint(min(VOTERS_MIN, len(peers)), len(peers))
         listed = peers[: self.rng.randint(voters, len(peers))]
@@ -180,7 +180,7 @@ class Storm(Workload):
             await self.members.start(peer)
         await client.sync()
         text, _ = await client.get_config()
-        wanted = self._as_made(begun).members
+        wanted = self._default_membership(begun).members
         there = parse_config(text).members
         differ = [peer for peer in sorted(wanted | there) if wanted.get(peer) != there.get(peer)]
         if not differ:
@@ -202,16 +202,16 @@ class Storm(Workload):
     def _enough(self) -> list[int]:
         """All that were ever started, and as many others as it takes for ``VOTERS_MIN``."""
         chosen = list(self.members.begun)
-        others = [peer for peer in self.members.everybody if peer not in chosen]
-        while others and len(self._as_made(chosen).voters) < VOTERS_MIN:
+        others = [peer for peer in self.members.all_peers if peer not in chosen]
+        while others and len(self._default_membership(chosen).voters) < VOTERS_MIN:
             chosen.append(others.pop(0))
         return chosen
 
-    def _as_made(self, peers: Sequence[int]) -> QuorumConfig:
+    def _default_membership(self, peers: Sequence[int]) -> QuorumConfig:
         """A membership of ``peers``, each in the role it was made for."""
         return parse_config("\n".join(map(self.members.line, peers)))
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """Whatever was answered is in the history."""
         invariant(not self.wrong, "what is wrong is refused", made=self.wrong)
         done = {txn.header.zxid: txn.record for txn in _reconfigurations(truth)}
@@ -230,14 +230,14 @@ class Change(msgspec.Struct, frozen=True):
     version: int = ANY_VERSION
 
 
-class StormScene(Scene, Protocol):
+class ReconfigContext(WorkloadContext, Protocol):
     """A scene whose ensemble can be changed.
 
-    ``everybody`` are the ids of all peers that exist, members or not, and ``begun`` those that were ever started.
+    ``all_peers`` are the ids of all peers that exist, members or not, and ``begun`` those that were ever started.
     Once it is ``calm`` nothing is struck any more, and every peer that was ever started runs or is being started.
     """
 
-    everybody: tuple[int, ...]
+    all_peers: tuple[int, ...]
 
     @property
     def begun(self) -> tuple[int, ...]:
@@ -260,5 +260,5 @@ class StormScene(Scene, Protocol):
         """Stop a peer in order; no effect if it does not run."""
 
 
-def _reconfigurations(truth: Truth) -> Iterator[Txn]:
+def _reconfigurations(truth: CommittedHistory) -> Iterator[Txn]:
     return (txn for _, txn in truth.txns if txn.header.type == Op.RECONFIG)

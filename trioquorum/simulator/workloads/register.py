@@ -7,9 +7,9 @@ import trio
 from trioquorum.client import Client, State
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.invariants import invariant
-from trioquorum.simulator.committed_history import Truth
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import StateChange
-from trioquorum.simulator.workloads.base import Scene, Workload, unless
+from trioquorum.simulator.workloads.base import Workload, WorkloadContext, unless
 
 ACCOUNTS: Final = ("/bank/a", "/bank/b", "/bank/c", "/bank/d")
 
@@ -33,7 +33,7 @@ class Bank(Workload):
         if not await unless(transaction.commit(), Code.NODEEXISTS):
             await client.delete("/bank/receipt")
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """Nothing was made or lost, at any zxid."""
         balances = dict.fromkeys(ACCOUNTS, 0)
         for txn, model in truth.replay():
@@ -58,7 +58,7 @@ REST: Final = 10
 """Pauses between two such transactions, in the mean."""
 
 
-class Crowd(Workload):
+class LargeMulti(Workload):
     """Nobody may see half of one: that is foreseen for every history."""
 
     name = "crowd"
@@ -110,7 +110,7 @@ class Crowd(Workload):
             case _:
                 await client.get(BASE)
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """What holds for every history is enough."""
 
 
@@ -183,13 +183,13 @@ class Readers(Workload):
             case _:
                 await client.set(key, self.unique())
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """No client was left with a peer that has no leader, when all of them had one: then the run ends.
 
         Only a reader's last session lasts until then. It closes earlier ones itself when a connection is lost, and
         while all peers are apart it may reach another one without a leader first.
         """
-        last = {it.client: it for it in self.scene.history.sessions if it.client.startswith(READER)}
+        last = {it.client: it for it in self.context.history.sessions if it.client.startswith(READER)}
         for record in last.values():
             states = [State.CONNECTING, *(it.state for it in record.seen if isinstance(it, StateChange))]
             left_behind = states[-2:] == [State.CONNECTED_READ_ONLY, State.CLOSED]
@@ -208,8 +208,8 @@ class Register(Workload):
     name = "register"
     paths: ClassVar[tuple[str, ...]] = ("/register", *REGISTERS)
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
         self.won: dict[tuple[int, str, int], bytes] = {}
 
     async def _step(self, client: Client) -> None:
@@ -256,7 +256,7 @@ class Register(Workload):
                 nursery.start_soon(call, number, self.rng.choice(REGISTERS))
             nursery.start_soon(call, PIPELINED, REGISTERS[0])
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """Every version that a compare-and-set made has the value of the client that won it."""
         for txn, model in truth.replay():
             changed = [path for _, path in model.apply(txn) if path in REGISTERS]

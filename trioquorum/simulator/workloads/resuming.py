@@ -13,8 +13,8 @@ import trio
 from trioquorum.client import Client, State
 from trioquorum.errors import RequestFailed
 from trioquorum.invariants import invariant
-from trioquorum.simulator.committed_history import Truth
-from trioquorum.simulator.workloads.base import Scene, Workload
+from trioquorum.simulator.committed_history import CommittedHistory
+from trioquorum.simulator.workloads.base import Workload, WorkloadContext
 
 BASE: Final = "/resuming"
 BREAK_S_MAX: Final = 0.002
@@ -25,7 +25,7 @@ REST: Final = 4
 """Pauses between two steps, besides the usual one."""
 
 
-class ResumingScene(Scene, Protocol):
+class ResumingContext(WorkloadContext, Protocol):
     """What this workload needs besides."""
 
     @property
@@ -63,9 +63,9 @@ class Resuming(Workload):
 
         await trio.lowlevel.checkpoint()
         if client.state is State.CONNECTED:
-            self.scene.history.latest(name).goes_on_elsewhere = not cast(ResumingScene, self.scene).has_java
+            self.context.history.latest(name).resumes_elsewhere = not cast(ResumingContext, self.context).has_java
             with client.listen(changed), trio.move_on_after(BACK_S_MAX):
-                self.scene.disconnect(name)
+                self.context.disconnect(name)
                 await back.wait()
 
     async def _write(self, client: Client) -> None:
@@ -77,5 +77,5 @@ class Resuming(Workload):
         else:
             invariant(made == path, "an answer belongs to its request", session=client.session, asked=path, made=made)
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """What holds for every history is enough."""

@@ -23,12 +23,12 @@ import trio
 from trioquorum.client import Client, recipes
 from trioquorum.errors import RequestFailed, TimedOut
 from trioquorum.invariants import invariant
-from trioquorum.simulator.committed_history import Truth
-from trioquorum.simulator.workloads.base import Scene, Workload
+from trioquorum.simulator.committed_history import CommittedHistory
+from trioquorum.simulator.workloads.base import Workload, WorkloadContext
 
 BASE: Final = "/sharing"
 TIMEOUT_MS: Final = 4_000
-PATIENCE_S: Final = 10.0
+STEP_TIMEOUT_S: Final = 10.0
 """A step ends after this time. It is enough for a session to expire, and for the next holder to begin."""
 
 TURN_S: Final = 4.0
@@ -49,8 +49,8 @@ class Sharing(Workload):
     name = "sharing"
     paths: ClassVar[tuple[str, ...]] = (BASE,)
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
         self.overlaps: list[Overlap] = []
         self._users: defaultdict[str, list[tuple[int, float]]] = defaultdict(list)
         self._arrived: Counter[int] = Counter()
@@ -67,8 +67,8 @@ class Sharing(Workload):
 
     async def _take_turn(self, name: str, client: Client) -> None:
         await trio.lowlevel.checkpoint()
-        self.scene.history.latest(name).forgets = True  # Caches end with or without a connection.
-        with trio.move_on_after(PATIENCE_S):
+        self.context.history.latest(name).forgets = True  # Caches end with or without a connection.
+        with trio.move_on_after(STEP_TIMEOUT_S):
             try:
                 await self._recipes[_turn() % len(self._recipes)](name, client)
             except* (RequestFailed, TimedOut):
@@ -82,7 +82,7 @@ class Sharing(Workload):
         users, mine = self._users[resource], (client.session, share)
         users.append(mine)
         if sum(share for _, share in users) > 1.0:
-            heard = cast(SharingScene, self.scene).clients_are_heard
+            heard = cast(SharingContext, self.context).leader_sees_clients
             self.overlaps.append(Overlap(resource, [session for session, _ in users], trio.current_time(), heard))
         try:
             yield
@@ -95,11 +95,11 @@ class Sharing(Workload):
             if self.rng.random() >= CUT_OFF_SHARE:
                 await self.pause()
                 return
-            self.scene.isolate(name)
+            self.context.isolate(name)
             try:
                 await trio.sleep_forever()
             finally:
-                self.scene.rejoin(name)
+                self.context.rejoin(name)
 
     # Recipes
 
@@ -190,9 +190,9 @@ class Sharing(Workload):
                 await kept.changed()
             invariant(kept.value <= self._added, "a counter counts", client=name, tried=self._added, value=kept.value)
 
-    def check(self, truth: Truth) -> None:
+    def check(self, truth: CommittedHistory) -> None:
         """No resource had more users than it has room for."""
-        expired = {session for session, fate in truth.fates.items() if fate.expired}
+        expired = {session for session, lifetime in truth.lifetimes.items() if lifetime.expired}
         for overlap in self.overlaps:
             invariant(
                 not overlap.heard and not expired.isdisjoint(overlap.sessions),
@@ -203,11 +203,11 @@ class Sharing(Workload):
             )
 
 
-class SharingScene(Scene, Protocol):
+class SharingContext(WorkloadContext, Protocol):
     """What this workload needs besides."""
 
     @property
-    def clients_are_heard(self) -> bool:
+    def leader_sees_clients(self) -> bool:
         """Whether the leader has known for a while what every server knows of its clients."""
 
 
