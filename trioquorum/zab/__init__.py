@@ -1,1 +1,1 @@
-"""ZooKeeper's atomic broadcast as pure machines: inputs in, effects out; no I/O, no clock, no chance."""
+"""ZooKeeper's atomic broadcast as pure state machines: inputs in, effects out, with no I/O, clock or randomness."""

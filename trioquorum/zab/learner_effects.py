@@ -1,8 +1,8 @@
-"""The inputs and outputs of a learner's state machine, ``zab/learner.py`` (quorum-protocol §11–§13).
+"""The phases and effects of the learner state machine in ``zab/learner.py`` (quorum-protocol §11–§13).
 
-``STEPS`` says which packet may arrive in which phase, and the phase after it. The effects below it are what the machine
-asks ``peer/following.py`` to do. They are apart from the machine because that is compiled, and frozen structs cannot
-be.
+``STEPS`` defines which packet is legal in which phase, and the next phase. The effects are the actions that the machine
+requests from ``peer/following.py``. They are in a separate module because the machine is compiled, and frozen structs
+cannot be.
 """
 
 from collections.abc import Mapping
@@ -16,13 +16,13 @@ from trioquorum.zab.quorum import QuorumConfig
 
 
 class Phase(Enum):
-    """How far a learner is with its leader."""
+    """A learner's progress in joining its leader."""
 
-    JOINING = "joining"  # introduced itself
-    CHOOSING = "choosing"  # accepted the epoch; the leader decides how to bring us up to date
-    LOADING = "loading"  # a snapshot is on its way outside the packets
-    SYNCING = "syncing"  # takes over committed history
-    ACKING = "acking"  # has acknowledged the history; the leader gathers a quorum
+    JOINING = "joining"  # has sent FOLLOWERINFO or OBSERVERINFO
+    CHOOSING = "choosing"  # accepted the epoch; waits for DIFF, TRUNC or SNAP
+    LOADING = "loading"  # is receiving a snapshot, outside the packet stream
+    SYNCING = "syncing"  # is receiving committed history
+    ACKING = "acking"  # has acknowledged NEWLEADER; the leader waits for a quorum
     SERVING = "serving"
 
 
@@ -56,12 +56,12 @@ STEPS: Final[Mapping[tuple[Phase, int], Phase]] = {
     (Phase.SERVING, PacketType.HANDOVER): Phase.SERVING,
     (Phase.SERVING, PacketType.LOGGED): Phase.SERVING,
 }
-"""(phase, packet) → next phase. From LOADING ``snapshot_loaded`` leads on to SYNCING. Only observers are informed."""
+"""(phase, packet) → next phase. ``snapshot_loaded`` moves from LOADING to SYNCING. INFORM is for observers only."""
 
 KNOWN_TYPES: Final = frozenset(int(kind) for kind in PacketType)
 
 
-# What a learner's machine asks its driver to do (quorum-protocol §11–§13): each finished before the next begins.
+# Effects for the driver (quorum-protocol §11–§13); each must finish before the next begins.
 
 
 class SetAcceptedEpoch(msgspec.Struct, frozen=True, gc=False):
@@ -77,31 +77,31 @@ class SetCurrentEpoch(msgspec.Struct, frozen=True, gc=False):
 
 
 class SendPacket(msgspec.Struct, frozen=True, gc=False):
-    """Send to the leader."""
+    """Send a packet to the leader."""
 
     packet: QuorumPacket
 
 
 class Truncate(msgspec.Struct, frozen=True, gc=False):
-    """Cut log and database back so that ``zxid`` is the last transaction; a failure stops the peer."""
+    """Truncate the log and database so that ``zxid`` is the last transaction; a failure stops the peer."""
 
     zxid: int
 
 
 class LoadSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """Replace the database by the snapshot that now arrives, durably, as of ``zxid``; then call ``snapshot_loaded``."""
+    """Durably replace the database with the incoming snapshot at ``zxid``, then call ``snapshot_loaded``."""
 
     zxid: int
 
 
 class Log(msgspec.Struct, frozen=True, gc=False):
-    """Append these (zxid, payload) to the log. When they are flushed, ``acknowledge`` has the ACK for the leader."""
+    """Append these (zxid, payload) records to the log. After the flush, ``acknowledge`` returns the ACK to send."""
 
     records: list[tuple[int, bytes]]
 
 
 class FlushLog(msgspec.Struct, frozen=True, gc=False):
-    """Wait until all that was logged is on disk."""
+    """Wait until every logged record is on disk."""
 
 
 class Commit(msgspec.Struct, frozen=True, gc=False):
@@ -111,28 +111,28 @@ class Commit(msgspec.Struct, frozen=True, gc=False):
 
 
 class Established(msgspec.Struct, frozen=True, gc=False):
-    """The leader leads a quorum in ``epoch``: serve clients."""
+    """Start serving clients: the leader is established in ``epoch``."""
 
     epoch: int
 
 
 class SetLastSeen(msgspec.Struct, frozen=True):
-    """Note a proposed configuration durably; it was proposed before anything that later effects log."""
+    """Persist a proposed configuration, before any record that later effects log."""
 
     config: QuorumConfig
 
 
 class TakeConfig(msgspec.Struct, frozen=True):
-    """Note durably what the leader sees last, in place of whatever was proposed here before."""
+    """Persist the leader's last seen configuration, replacing any locally pending proposal."""
 
     config: QuorumConfig
 
 
 class Activate(msgspec.Struct, frozen=True):
-    """This configuration is committed: note that durably, then apply ``payload`` if there is one.
+    """Persist this configuration as committed, then apply ``payload`` if there is one.
 
-    After that the role ends if the configuration gives this peer another role or leader. ``designated`` is the peer to
-    lead it, ``None`` where an election would have to decide.
+    The role then ends if the configuration changes this peer's role or leader. ``designated`` is the next leader, or
+    ``None`` if an election has to decide.
     """
 
     config: QuorumConfig
@@ -141,14 +141,14 @@ class Activate(msgspec.Struct, frozen=True):
 
 
 class AnswerPing(msgspec.Struct, frozen=True, gc=False):
-    """Send PING with this zxid back, with the sessions touched since the last one; the leader may refuse writes now."""
+    """Reply to a PING with this zxid and the sessions touched since the last one; the leader may be refusing writes."""
 
     zxid: int
     refuses_writes: bool = False
 
 
 class Revalidated(msgspec.Struct, frozen=True, gc=False):
-    """The leader's answer whether a session lives; ``zxid`` is the last it had proposed then (−1: it did not say)."""
+    """The leader's reply on whether a session is valid; ``zxid`` is its last proposal at that time, or −1 if unknown."""
 
     session: int
     valid: bool
@@ -156,17 +156,17 @@ class Revalidated(msgspec.Struct, frozen=True, gc=False):
 
 
 class AskedToLead(msgspec.Struct, frozen=True):
-    """The leader asks whether this peer could lead: ``Learner.could_lead`` is the answer, once its disks work."""
+    """The leader is looking for a successor: reply with ``Learner.handover_reply`` after probing the disks."""
 
 
 class Succeeded(msgspec.Struct, frozen=True):
-    """The leader has given its leadership to ``leader``: the role ends, and the next one begins without an election."""
+    """The leader has handed over to ``leader``: the role ends, and the next one begins without an election."""
 
     leader: int
 
 
 class SyncDone(msgspec.Struct, frozen=True, gc=False):
-    """The oldest pending sync is complete once all ``Commit`` before this are applied."""
+    """The oldest pending sync is complete once all preceding ``Commit`` effects are applied."""
 
 
 Effect = (

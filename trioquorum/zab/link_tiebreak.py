@@ -1,14 +1,14 @@
-"""Which of the election links between two peers survives (quorum-protocol §3.3), and when one is dead.
+"""Tie-breaking between duplicate election links, and dead link detection (quorum-protocol §3.3).
 
-Of each pair of peers the link that the one with the higher id dialled is kept. A peer with the lower id dials too, but
-only to be called back: that is how the other one learns that it is there.
+Between two peers, the link dialled by the higher id is kept, as in ZooKeeper's QuorumCnxManager. The lower id dials
+too, but only to request a call-back, which tells the other peer that it is up.
 
-A link can be dead although it is up at both ends: after a partition TCP waits about as long again before it tries what
-was lost, and takes whatever we send meanwhile. Only the silence of the other end shows it.
+A link can be dead although both ends consider it open: after a partition, TCP's retransmission backoff lasts about as
+long again, and the socket accepts writes meanwhile. Only the silence of the other end reveals that.
 
-``peer/election_links.py`` asks ``judge_incoming`` about every call, and ``is_dead`` whenever it resends a vote. Both
-ends must keep the same link. If each kept the one that it dialled, or the newest, two calls that cross would make each
-close the other's, again and again.
+``peer/election_links.py`` calls ``judge_incoming`` for every inbound connection, and ``is_dead`` whenever it resends a
+vote. Both ends must keep the same link. If each kept the one it dialled, or the newest, simultaneous dials would make
+them close each other's links repeatedly.
 """
 
 from collections.abc import Container
@@ -16,15 +16,16 @@ from enum import Enum
 from typing import Final
 
 SILENT_RESENDS_MAX: Final = 2
-"""A vote is resent this many times over a link from which nothing comes; then another link is tried.
+"""Number of unanswered resends of a vote after which a link is replaced.
 
-A settled peer answers each one, a looking peer sends its own again. One whose pauses have grown longer than ours may be
-silent in good health: a new link costs little, makes both ends say their last word again, and as our own pauses
-double there are few of them."""
+A settled peer replies to each resend, and a LOOKING peer resends its own vote. A healthy peer with a longer backoff
+than ours may be silent too, but a new link is cheap, makes both ends resend their vote, and becomes rare as our own
+backoff doubles.
+"""
 
 
 class Verdict(Enum):
-    """What to do with an incoming link whose dialler said who it is."""
+    """The action to take on an inbound link after its initial message."""
 
     KEEP = "it replaces the link there was"
     CALL_BACK = "end the link there was, close this one, dial"
@@ -34,20 +35,20 @@ class Verdict(Enum):
 
 
 def keeps_dialled(my_id: int, sid: int) -> bool:
-    """Whether a link that we dialled to ``sid`` stays; otherwise ``sid`` calls back."""
+    """Return whether a link dialled to ``sid`` is kept; otherwise ``sid`` calls back."""
     return my_id > sid
 
 
 def is_dead(silent_resends: int, *, link_is_young: bool) -> bool:
-    """Whether a link gives way to a new one: ``silent_resends`` over it since anything came, or since it came up."""
+    """Return whether to replace a link after ``silent_resends`` resends without receiving anything on it."""
     return silent_resends >= SILENT_RESENDS_MAX and not link_is_young
 
 
 def judge_incoming(my_id: int, sid: int, known: Container[int], *, link_is_young: bool) -> Verdict:
-    """What to do with a link that ``sid`` dialled; ``link_is_young``: our link to it has only just come up.
+    """Decide what to do with a link dialled by ``sid``; ``link_is_young``: the existing link has just come up.
 
-    A caller believes it has no link, so an older one is dead and ends. A young one is fine: the call left before it
-    was there.
+    A peer dials only when it has no link, so an old link must be dead and is closed. A young link is kept, because the
+    dial started before it existed.
     """
     if sid == my_id:
         return Verdict.OURSELVES

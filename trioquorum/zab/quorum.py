@@ -1,14 +1,14 @@
-"""The members of the ensemble, and which sets of peers are a quorum (quorum-protocol §20).
+"""Ensemble membership and quorums (quorum-protocol §20; ZooKeeper: QuorumVerifier, QuorumMaj, QuorumHierarchical).
 
-All safety of elections and commits rests on one property: any two quorums of a configuration share a voter. Majorities
-have it. So do hierarchical quorums: two majorities of groups share a group, and in it two majorities of weight share a
-voter. Observers never count.
+The safety of elections and commits rests on one property: any two quorums of a configuration share a voter. That holds
+for majorities and for hierarchical quorums: two majorities of groups share a group, and within it two weighted
+majorities share a voter. Observers never count.
 
-``QuorumConfig.contains_quorum`` is the one test; elections, the handshake and the leader all call it. To compare a
-count with half of the voters would be wrong for groups and weights. A configuration never changes: reconfiguration
-makes a new one, and until that is committed callers need a quorum of both (``zab/reconfig.py``).
+``QuorumConfig.contains_quorum`` is the only quorum test; elections, the handshake and the leader all call it, because
+comparing a count with half of the voters is wrong for groups and weights. A configuration is immutable: reconfiguration
+creates a new one, and until that is committed callers need a quorum of both (``zab/reconfig.py``).
 
-``text`` is the form in which configurations travel and are stored, also by ZooKeeper's servers.
+``text`` is the wire and storage format of a configuration, shared with ZooKeeper.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class QuorumConfig:
         self._group_weights = self._weights_by_group(self._groups)
 
     def _weights_by_group(self, voters: Iterable[int]) -> dict[int, int]:
-        """Weight of each group that has any among ``voters``, which all have a group."""
+        """Sum the weights of ``voters`` by group, omitting groups of weight 0. Every voter must have a group."""
         weights: dict[int, int] = {}
         for sid in voters:
             group, weight = self._groups[sid], self.members[sid].weight
@@ -59,10 +59,10 @@ class QuorumConfig:
         return weights
 
     def contains_quorum(self, sids: Iterable[int]) -> bool:
-        """Whether ``sids`` can decide. Others than voters are ignored, so callers need not filter.
+        """Return whether ``sids`` contain a quorum. Non-voters are ignored, so callers need not filter.
 
-        Majority: more than half of the voters. Hierarchical: in more than half of the groups that weigh anything,
-        more than half of the group's weight.
+        Majority: more than half of the voters. Hierarchical: more than half of the weight in more than half of the
+        groups with non-zero weight.
         """
         present = self.voters.intersection(sids)
         if not self.hierarchical:
@@ -72,28 +72,28 @@ class QuorumConfig:
 
     @property
     def oracle_may_decide(self) -> bool:
-        """Whether one voter may be a quorum when an oracle says so (§20.3): there are two, under majority."""
+        """Whether an oracle may let one voter act as a quorum (§20.3): two voters under majority rule."""
         return not self.hierarchical and len(self.voters) == 2
 
     def weight(self, sid: int) -> int:
-        """What ``sid`` counts: 1 for every voter under majority. One that weighs 0 is never elected."""
+        """Return the voting weight of ``sid``: always 1 under majority rule. A peer of weight 0 is never elected."""
         if not self.hierarchical:
             return 1
         return self.members[sid].weight if sid in self.voters else 0
 
     def decides_like(self, other: QuorumConfig) -> bool:
-        """Whether the same sets of peers are quorums, wherever these peers are."""
+        """Return whether ``other`` has the same quorums, regardless of addresses."""
         same_groups = self._groups == other._groups and self._group_weights == other._group_weights
         return (
             self.voters == other.voters and same_groups and all(self.weight(a) == other.weight(a) for a in self.voters)
         )
 
     def text(self) -> str:
-        """The configuration as ZooKeeper writes it into NEWLEADER, notifications and the config node.
+        """Serialize the configuration as ZooKeeper does in NEWLEADER, notifications and the config znode.
 
-        ``server.N=host:quorum:election:role[;[host:client][;host:secure client]]`` per member, group and weight
-        lines, at last ``version=hex`` without a newline. One that is found at several places has ``|`` between them.
-        Members that this form cannot express show their URLs, separated by ``|``.
+        There is one ``server.N=host:quorum:election:role[;[host:client][;host:secure client]]`` line per member, then
+        group and weight lines, and finally ``version=hex`` without a newline. Multiple addresses of a member are
+        separated by ``|``. Members that this form cannot express are written as URLs separated by ``|``.
         """
         lines = [_server_line(member) for member in self.members.values()]
         if self.hierarchical:
@@ -105,12 +105,12 @@ class QuorumConfig:
         return "\n".join([*lines, f"version={self.version:x}"])
 
     def __eq__(self, other: object) -> bool:
-        """Equal versions are equal configurations; different ones may still list the same (§20.4)."""
+        """Configurations are equal if their versions or their members are equal (§20.4)."""
         if not isinstance(other, QuorumConfig):
             return NotImplemented
         return self.version == other.version or self.members == other.members
 
-    # Equality looks at either of two things, so no hash can agree with it.
+    # Equality compares either of two fields, so no hash is consistent with it.
     __hash__ = None  # type: ignore[assignment]
 
     def __repr__(self) -> str:

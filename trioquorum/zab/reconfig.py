@@ -1,23 +1,21 @@
-"""Changing the members of an ensemble while it serves (quorum-protocol §19, client-protocol §16).
+"""Dynamic reconfiguration of a running ensemble (quorum-protocol §19, client-protocol §16).
 
-A configuration says who votes, and so what a quorum is. It is changed by a transaction like any other, whose data is
-the text of the next configuration and whose zxid is its version. This file has the decisions on the way there, as
-functions without state, in the order in which they are needed:
+A configuration defines the voters and therefore the quorums. It is changed by an ordinary transaction whose data is the
+text of the next configuration and whose zxid is its version. This module has the decisions involved, as stateless
+functions, in the order in which they are needed:
 
 =====================  ============================================================  ========================
-``parse_config``       reads the text, of a file, a client or a packet               all below, and the config
+``parse_config``       parses the text from a file, a client or a packet             all below, and the config
 ``next_config``        turns a client's request into the next configuration          ``pipeline/leader.py``
-``designated_leader``  who leads it once it is committed                             ``zab/leader.py``
-``outcome``            whether that ends a peer's role, and whom it follows then     ``peer/members.py``
+``designated_leader``  chooses the leader of the committed configuration             ``zab/leader.py``
+``outcome``            decides whether a peer's role ends, and its next leader       ``peer/members.py``
 =====================  ============================================================  ========================
 
-The count of quorums during the change is in ``zab/leader.py``; what a peer remembers of it on disk is in
-``storage/epochs.py``.
+``zab/leader.py`` counts quorums during the change, and ``storage/epochs.py`` persists its state.
 
-Reading is strict and guesses nothing: two peers that read one text differently would count different quorums, and could
-elect two leaders. Only one change may be under way, and a quorum of the new configuration must already follow the
-leader, or not even this change could be committed. Addresses are compared as they are written and never resolved, so
-that all peers come to the same result.
+Parsing is strict: two peers that read one text differently would count different quorums and could elect two leaders.
+Only one change may be in progress, and a quorum of the new configuration must already follow the leader, or the change
+itself could not commit. Addresses are compared literally and never resolved, so that all peers reach the same result.
 """
 
 import re
@@ -32,10 +30,10 @@ from trioquorum.wire.records import ReconfigRequest
 from trioquorum.zab.quorum import Member, QuorumConfig
 
 SID_MAX: Final = 0x7FFFFFFF
-"""A caller with a higher id is a guest, such as a backup."""
+"""The highest member id. Higher ids belong to unlisted peers, such as a backup."""
 
 SMALL_SID_MAX: Final = 254
-"""Earlier versions know no higher ids, and would refuse a configuration with one while they follow."""
+"""The highest id that earlier versions accept; as followers they would refuse a configuration with a higher one."""
 
 PORT_MAX: Final = 0xFFFF
 ANY_VERSION: Final = -1
@@ -57,10 +55,10 @@ _VERSION: Final = re.compile(r"[0-9a-f]{1,16}")
 
 
 def parse_config(text: str) -> QuorumConfig:
-    """The configuration that ``QuorumConfig.text`` wrote, or a list of members in that form without a version.
+    """Parse the output of ``QuorumConfig.text``, or a member list in that format without a version.
 
     Raises:
-        ConfigError: it is not that; nothing is guessed.
+        ConfigError: the text is malformed.
     """
     members: dict[int, Member] = {}
     groups: dict[int, int] = {}
@@ -106,14 +104,13 @@ def _number(text: str, line: str) -> int:
 
 
 def parse_member(sid: int, value: str) -> Member:
-    """What stands after ``server.N=``: ``host:quorum:election[:role][;[host:]client][;[host:]secure client]``.
+    """Parse the value of ``server.N=``: ``host:quorum:election[:role][;[host:]client][;[host:]secure client]``.
 
-    ``host:quorum:election`` may come several times, with ``|`` between: the places where one server is found. The role
-    may stand at each of them.
-    With one client alone after two semicolons, that is one for TLS. URLs may stand for hosts and ports.
+    ``host:quorum:election`` may be repeated, separated by ``|``, for a server with several addresses; each may carry
+    the role. A single client address after two semicolons is the TLS address. URLs may replace hosts and ports.
 
     Raises:
-        ConfigError: it is not that.
+        ConfigError: the value is malformed.
     """
     if sid > SID_MAX:
         raise ConfigError(f"server id {sid} is out of range; use 0 to {SID_MAX}")
@@ -134,13 +131,13 @@ def parse_member(sid: int, value: str) -> Member:
 
 
 def _places(found: Sequence[re.Match[str]], kind: str) -> str:
-    """The URL of one port at all places of a server."""
+    """Return the URL that lists the ``kind`` port at every address of a server."""
     first, *others = (_tcp(place["host"], place[kind]) for place in found)
     return "|".join([first, *(other.removeprefix(f"{_TCP}://") for other in others)])
 
 
 def _client(text: str, scheme: str) -> str | None:
-    """One client address, ``[host:]port`` or a URL; of TLS only by that scheme."""
+    """Parse a client address, ``[host:]port`` or a URL; a TLS URL is valid only if ``scheme`` is TLS."""
     if not text:
         return None
     found = _TCP_CLIENT.fullmatch(text)
@@ -169,7 +166,7 @@ def _role(text: str) -> Literal["participant", "observer"]:
 
 
 def like_session_ids(sids: Iterable[int]) -> tuple[int, int] | None:
-    """Two servers whose session ids begin with the same byte, which is the lowest of their own ids."""
+    """Return two server ids with the same low byte, whose session ids would collide, or ``None``."""
     seen: dict[int, int] = {}
     for sid in sids:
         other = seen.setdefault(sid & 0xFF, sid)
@@ -187,14 +184,14 @@ def next_config(
     *,
     voters_min: int,
 ) -> QuorumConfig:
-    """The configuration that ``request`` asks for, with ``zxid`` as its version.
+    """Return the configuration that ``request`` asks for, with ``zxid`` as its version.
 
-    ``synced`` are the leader and the followers that keep up with it: a quorum of the new configuration must be among
-    them, or it could not commit even this change. At least ``voters_min`` participants must remain.
+    ``synced`` are the leader and its in-sync followers. They must contain a quorum of the new configuration, or the
+    change could not commit. At least ``voters_min`` participants must remain.
 
     Raises:
-        RequestFailed: in ZooKeeper's order, RECONFIGINPROGRESS, BADVERSION, BADARGUMENTS (MARSHALLINGERROR for what
-            should be a number), NEWCONFIGNOQUORUM.
+        RequestFailed: in ZooKeeper's order, RECONFIGINPROGRESS, BADVERSION, BADARGUMENTS (MARSHALLINGERROR for a
+            malformed number), NEWCONFIGNOQUORUM.
     """
     if last_seen.version != committed.version:
         raise RequestFailed(Code.RECONFIGINPROGRESS)
@@ -221,11 +218,11 @@ def next_config(
 
 
 def _changed(request: ReconfigRequest, old: QuorumConfig) -> list[Member]:
-    """``old`` without those that leave, then with those that join; one that is listed already is replaced.
+    """Apply an incremental request to ``old``: remove the leaving servers, then add or replace the joining ones.
 
     Raises:
-        ConfigError: groups cannot be changed one by one, a joiner lacks an address or shares one.
-        RequestFailed: MARSHALLINGERROR, an id is no number.
+        ConfigError: ``old`` is hierarchical, or a joining server lacks an address or shares one.
+        RequestFailed: MARSHALLINGERROR, an id is not a number.
     """
     if old.hierarchical:
         raise ConfigError("members with groups are changed all at once, by a list of new members")
@@ -255,7 +252,7 @@ def _sid(text: str) -> int:
 
 
 def _refuse_shared(members: Iterable[Member]) -> None:
-    """No two listeners of an ensemble have one address; a wildcard or loopback stands for one of each machine."""
+    """Reject duplicate listen addresses; wildcard and loopback addresses are distinct on each machine."""
     used: set[tuple[str, str, str]] = set()
     for member in members:
         machine = _hosts_of(member.quorum)[0]
@@ -271,7 +268,7 @@ def _refuse_shared(members: Iterable[Member]) -> None:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether every machine takes ``host`` for itself; names are not looked up."""
+    """Return whether ``host`` is a loopback address or ``localhost``, without resolving names."""
     return host in ("localhost", "::1") or (host.startswith("127.") and host.replace(".", "").isdecimal())
 
 
@@ -279,14 +276,14 @@ def _hosts_of(address: str) -> list[str]:
     return [place.rpartition(":")[0].strip("[]") for place in address.partition("://")[2].split("|")]
 
 
-# From an activated configuration to what a peer does
+# The effect of an activated configuration on a peer
 
 
 def designated_leader(my_id: int, old: QuorumConfig, new: QuorumConfig, acked: Mapping[int, int], zxid: int) -> int:
-    """The leader of ``new``, proposed at ``zxid`` (§19.4): this one if it can stay, else the peer that has logged most.
+    """Choose the leader of ``new``, proposed at ``zxid`` (§19.4): this peer if possible, else the longest log.
 
-    Addresses are compared as they are written, never resolved: a name that does not resolve yet is no other host
-    (trap 35). ``acked`` is up to where each log is known to reach. Without a better one this leader is designated.
+    Addresses are compared literally, so a name that does not resolve yet is not mistaken for another host (trap 35).
+    ``acked`` maps each peer to its last acknowledged zxid. Without an eligible peer this leader is designated.
     """
     if keeps_address(my_id, old, new):
         return my_id
@@ -295,22 +292,22 @@ def designated_leader(my_id: int, old: QuorumConfig, new: QuorumConfig, acked: M
 
 
 def keeps_address(sid: int, old: QuorumConfig, new: QuorumConfig) -> bool:
-    """Whether ``sid`` may vote and be found where it was, before and after."""
+    """Return whether ``sid`` is a voter with the same quorum address in both configurations."""
     return sid in old.voters and sid in new.voters and old.members[sid].quorum == new.members[sid].quorum
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What an activation means for a peer's role: whether it ends, and whom to follow, or be, without an election."""
+    """The effect of an activation on a peer: whether its role ends, and the next leader if there is no election."""
 
     ends_role: bool
     next_leader: int | None = None
 
 
 def outcome(my_id: int, leader: int, old: QuorumConfig, new: QuorumConfig, designated: int | None) -> Outcome:
-    """What it means for ``my_id``, which follows ``leader``, that ``new`` takes the place of ``old`` (§19.6).
+    """Decide how replacing ``old`` with ``new`` affects peer ``my_id``, which follows ``leader`` (§19.6).
 
-    A peer that is not listed any more stays what it was unless it was an observer: it follows without a vote. Without a
-    ``designated`` leader (the activation came with the end of a synchronisation) an election decides.
+    A removed peer keeps its role unless it was an observer, which becomes a non-voting follower. Without a
+    ``designated`` leader (an activation at the end of a synchronization) an election decides.
     """
     if new.version <= old.version or old == new:
         return Outcome(ends_role=False)

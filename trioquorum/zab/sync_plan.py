@@ -1,22 +1,22 @@
-"""How a leader brings one learner up to date: DIFF, TRUNC or SNAP (quorum-protocol §9).
+"""Plans the synchronization of a learner: DIFF, TRUNC or SNAP (quorum-protocol §9; LearnerHandler.syncFollower).
 
-A learner that joins says which transaction is the last in its log. Where that stands in the leader's history decides:
+A joining learner reports its last logged zxid. The position of that zxid in the leader's history selects the mode:
 
 =====  ==============================================================================================
-DIFF   the learner has a beginning of this history: send the transactions after it
-TRUNC  it has some that were never committed: have it cut them, then send what it lacks
-SNAP   its place is unknown, or the log no longer reaches back so far: send the whole tree
+DIFF   the learner has a prefix of this history: send the transactions after it
+TRUNC  it has transactions that were never committed: truncate them, then send what it lacks
+SNAP   the position is unknown, or older than the retained log: send the whole tree
 =====  ==============================================================================================
 
-The newest transactions are in memory, the committed log; older ones are read from the log on disk if that is less work
+The newest transactions are in memory, in the committed log; older ones are read from the log on disk if that is cheaper
 than a snapshot.
 
-``peer/learner_master.py`` calls this for the leader, and for followers that feed observers. ``plan_sync`` is one
-synchronous step, because writes go on meanwhile. The driver first reads the log on disk if ``wants_disk`` says so,
-which may take long. Then, without waiting in between, it takes a fresh view, plans, and registers the learner for
-everything that comes later. Were there a wait, a transaction committed in it would be neither in the plan nor
-forwarded, and the learner would have a hole that nobody sees. What was committed since the disk was read is in the
-committed log of the fresh view; if there is a gap between both, the plan is SNAP.
+``peer/learner_master.py`` calls this for the leader and for observer masters. ``plan_sync`` is one synchronous step,
+because writes continue meanwhile. The driver first reads the log on disk if ``wants_disk`` says so, which may be slow.
+Then, without yielding, it takes a fresh view, plans, and registers the learner for all later transactions. If it
+yielded, a transaction committed in between would be neither planned nor forwarded, leaving an undetected gap.
+Transactions committed since the disk read are in the fresh view's committed log; if the two do not overlap, the plan is
+SNAP.
 """
 
 from bisect import bisect_left
@@ -40,7 +40,7 @@ class SyncView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def bounds(self) -> tuple[int, int]:
-        """First and last zxid of the committed log; the last processed one twice if it is empty."""
+        """First and last zxid of the committed log; both are the last processed zxid if it is empty."""
         if not self.committed:
             return self.last_processed, self.last_processed
         return self.committed[0][0], self.committed[-1][0]
@@ -53,10 +53,10 @@ class DiskRecords(msgspec.Struct, frozen=True):
 
 
 class SyncPlan(msgspec.Struct, kw_only=True):
-    """``mode`` with ``zxid`` leaves first, then each of ``proposals`` as PROPOSAL and COMMIT.
+    """A synchronization: the ``mode`` packet with ``zxid``, then each of ``proposals`` as PROPOSAL and COMMIT.
 
-    ``current`` is what the learner then has: forwarding starts after it. For SNAP ``zxid`` and ``current`` are the
-    last processed zxid of the view, and there are no proposals.
+    ``current`` is the learner's last zxid afterwards; forwarding starts after it. For SNAP, ``zxid`` and ``current``
+    are the view's last processed zxid, and there are no proposals.
     """
 
     mode: Literal["DIFF", "TRUNC", "SNAP"]
@@ -66,11 +66,11 @@ class SyncPlan(msgspec.Struct, kw_only=True):
 
 
 def log_size_usable(log_bytes: int, snapshot_bytes: int, size_factor: float) -> bool:
-    """Whether reading the log beats sending a snapshot.
+    """Return whether reading the log is cheaper than sending a snapshot.
 
-    ``log_bytes`` is the size of the file that may hold the learner's last zxid and of all later ones,
-    ``snapshot_bytes`` that of the newest snapshot, ``size_factor`` is snapshotSizeFactor: negative switches the log
-    off, and a limit that comes out as 0 is none.
+    ``log_bytes`` is the size of the log file that may hold the learner's last zxid plus all later files, and
+    ``snapshot_bytes`` that of the newest snapshot. ``size_factor`` is snapshotSizeFactor: a negative value disables the
+    log, and a resulting limit of 0 means unlimited.
     """
     if size_factor < 0:
         return False
@@ -79,15 +79,15 @@ def log_size_usable(log_bytes: int, snapshot_bytes: int, size_factor: float) -> 
 
 
 def wants_disk(peer_zxid: int, view: SyncView) -> bool:
-    """Whether the log on disk could spare a learner at ``peer_zxid`` the snapshot."""
-    # −1 is a learner whose data is not to be trusted: it stands nowhere in any log.
+    """Return whether reading the log on disk could avoid a snapshot for a learner at ``peer_zxid``."""
+    # −1 marks a learner with untrusted data, which has no position in any log.
     return not view.force_snapshot and peer_zxid not in (-1, view.last_processed) and peer_zxid < view.bounds[0]
 
 
 def plan_sync(peer_zxid: int, view: SyncView, disk: DiskRecords | None = None) -> SyncPlan:
-    """The plan for a learner whose last logged zxid is ``peer_zxid``; the rows of §9 in their order.
+    """Plan the sync of a learner whose last logged zxid is ``peer_zxid``, following the table in §9.
 
-    ``disk`` is what was read for ``wants_disk``, ``None`` if there is nothing or its size forbids it.
+    ``disk`` holds the records read for ``wants_disk``, or is ``None`` if there are none or they are too large.
     """
     snapshot = SyncPlan(mode="SNAP", zxid=view.last_processed, current=view.last_processed)
     first, last = view.bounds
@@ -103,24 +103,24 @@ def plan_sync(peer_zxid: int, view: SyncView, disk: DiskRecords | None = None) -
     elif peer_zxid < first and disk is not None and disk.records and disk.records[0][0] <= peer_zxid:
         queue.add(disk.records, first)
         if queue.reached < first:
-            # Between the disk and the committed log transactions are missing; a learner must not get that hole.
+            # There is a gap between the records from disk and the committed log.
             return snapshot
         queue.add(view.committed)
     return queue.plan or snapshot
 
 
 def _starts_epoch(zxid: int) -> bool:
-    """Whether ``zxid`` is what a peer has that saw an epoch begin and no transaction: it is in no log."""
+    """Return whether ``zxid`` marks the start of an epoch; such a zxid is in no log."""
     return counter_of(zxid) == 0
 
 
 def _behind(records: Sequence[Record], zxid: int) -> int:
-    """The index of the first record after ``zxid``."""
+    """Return the index of the first record after ``zxid``."""
     return bisect_left(records, (zxid + 1, b""))
 
 
 class _Queue:
-    """queueCommitted of §9: finds the learner's place in the history, then queues everything after it."""
+    """Finds the learner's position in the history and queues all later records (queueCommitted in §9)."""
 
     def __init__(self, peer_zxid: int, *, target: int) -> None:
         self.plan: SyncPlan | None = None
@@ -129,9 +129,9 @@ class _Queue:
         self._target = target
 
     def add(self, records: Sequence[Record], zxid_max: int | None = None) -> None:
-        """Queue ``records`` up to ``zxid_max``; ``plan`` stays ``None`` if the place cannot be found in them.
+        """Queue ``records`` up to ``zxid_max``; ``plan`` stays ``None`` if the learner's position is not among them.
 
-        There may be hundreds of thousands, and the event loop waits meanwhile: hence bisection and slices, no loop.
+        There may be hundreds of thousands, and this blocks the event loop, so it uses bisection and slices.
         """
         place = _behind(records, self._peer_zxid - 1)
         end = len(records) if zxid_max is None else _behind(records, zxid_max)
@@ -144,12 +144,12 @@ class _Queue:
             plan.current = self.reached = records[end - 1][0]
 
     def _placed(self, zxid: int, before: int) -> SyncPlan | None:
-        """The plan's start at ``zxid``, the first record that is not below the learner's last; None if none fits."""
+        """Start the plan at ``zxid``, the first record not below the learner's last; ``None`` if no mode applies."""
         if zxid == self._peer_zxid or _starts_epoch(self._peer_zxid):
             return self._begun("DIFF", self._target)
         if epoch_of(zxid) == epoch_of(self._peer_zxid) and before != -1:
             return self._begun("TRUNC", before)
-        # What the learner has instead may be of an epoch that this history never saw.
+        # The learner's last transaction may be from an epoch that is not in this history.
         return None
 
     def _begun(self, mode: Literal["DIFF", "TRUNC"], zxid: int) -> SyncPlan:
@@ -157,9 +157,9 @@ class _Queue:
 
 
 class SyncThrottle:
-    """How many learners are brought up to date at the same time: at most ``limit`` (quorum-protocol §8.6).
+    """Limits concurrent learner synchronizations to ``limit`` (quorum-protocol §8.6; LearnerSyncThrottler).
 
-    An essential one, which a quorum may need, is never refused, but counts.
+    An essential sync, which a quorum may need, counts towards the limit but is never refused.
     """
 
     def __init__(self, limit: int) -> None:
@@ -167,12 +167,12 @@ class SyncThrottle:
         self.under_way = 0
 
     def begin(self, *, essential: bool) -> bool:
-        """Whether one more may begin; each that does must ``end``."""
+        """Try to start a sync; if this returns true, the caller must call ``end``."""
         if self.under_way >= self.limit and not essential:
             return False
         self.under_way += 1
         return True
 
     def end(self) -> None:
-        """One that began is over."""
+        """Release the slot of a finished sync."""
         self.under_way -= 1
