@@ -27,10 +27,10 @@ backoff doubles.
 class Verdict(Enum):
     """The action to take on an inbound link after its initial message."""
 
-    KEEP = "it replaces the link there was"
-    CALL_BACK = "end the link there was, close this one, dial"
+    KEEP = "it replaces the existing link"
+    CALL_BACK = "close both links and dial"
     CROSSED = "close it: our own dial crossed it"
-    OURSELVES = "it says it is us"
+    OURSELVES = "it claims this peer's own id"
     STRANGER = "not in the configuration"
 
 

@@ -99,7 +99,7 @@ def _once(members: dict[int, Member], member: Member) -> None:
 
 def _number(text: str, line: str) -> int:
     if not _NUMBER.fullmatch(text.strip()):
-        raise ConfigError(f"{text!r} in {line!r} is no number")
+        raise ConfigError(f"{text!r} in {line!r} is not a number")
     return int(text)
 
 
