@@ -1,1 +1,1 @@
-"""The quorum side on Trio: the nursery tree of a peer and what each role does in it."""
+"""The Trio drivers of the quorum protocol: a peer's task tree and its roles."""

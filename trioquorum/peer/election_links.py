@@ -1,28 +1,27 @@
-"""Links between peers: the mesh for elections, and what all links have in common (quorum-protocol §3).
+"""The election mesh, and helpers for all peer links (quorum-protocol §3; ZooKeeper: QuorumCnxManager).
 
-``ElectionMesh`` carries votes, in every state and for the whole life of a peer: a peer that is LOOKING must get an
-answer from those that have a leader. ``peer/quorum_peer.py`` opens it, ``peer/electing.py`` sends and receives.
+``ElectionMesh`` carries votes in every state and for the whole lifetime of a peer, because a LOOKING peer needs replies
+from peers that have a leader. ``peer/quorum_peer.py`` opens it, and ``peer/electing.py`` sends and receives.
 
-Each peer has a task that dials when there is something to send and no link, so a dead peer does not delay the others.
-What is to be sent waits in a queue of one: only the newest vote matters. ``on_link_up`` is called before anything is
-sent on a link, so that it begins with the present vote: it is unknown what the link before it delivered, and whether
-that is still true.
+There is one dialling task per peer, so a dead peer does not delay the others. It dials when there is something to send
+and no link. The send queue holds one notification, since only the newest vote matters. ``on_link_up`` is called before
+anything is sent on a new link, so that it starts with the current vote: what the previous link delivered is unknown and
+may be outdated.
 
-Two peers may dial each other at the same time. One of the two links has to go, and both ends must choose the same one:
-the link stays that the peer with the higher id dialled (``zab/link_tiebreak.py``). A peer with a lower id dials only to
-say that it is there, and is called back.
+Two peers may dial each other simultaneously, and both ends must then close the same link. The link dialled by the
+higher id is kept (``zab/link_tiebreak.py``); the lower id dials only to request a call-back.
 
-Which peers are dialled and accepted changes with the members. One that is not listed is a guest: it is answered while
-its link lasts, so that it finds the leader, and has no vote here. When an ensemble grows by its files, those with the
-longer list start first; rejected by those with the shorter list, they would elect a leader of their own. The list is no
-guard, because any caller can claim a listed id: TLS, SASL and tokens are.
+The set of peers changes with the membership. An unlisted peer is answered while its link lasts, so that it finds the
+leader, but has no vote. When an ensemble is grown by editing configuration files, the peers with the longer list start
+first; if the others rejected them, they would elect their own leader. The list is not access control, because any
+connection can claim a listed id; TLS, SASL and tokens are.
 
-In this file, before the mesh, and used by learners' links too:
+Also in this module, and used for learner links too:
 
-- ``Refusals`` reports rejected callers, often enough to be found in a log, and no more: both sides try again for ever.
-- ``LinkOutbox`` is the bounded queue of frames to one learner or to the master. ``put`` never waits; a peer that is too
-  slow loses its link, and does not hold up the others.
-- ``listen`` binds a port, and waits when the process before this one still has it, or its name does not resolve yet.
+- ``Refusals`` logs rejected connections with a rate limit, because both sides retry forever.
+- ``LinkOutbox`` is the bounded send queue to a learner or master. ``put`` never blocks; a peer that is too slow loses
+  its link instead of delaying the others.
+- ``listen`` binds a port, retrying while the previous process still holds it or its host name does not resolve yet.
 """
 
 import errno
@@ -76,34 +75,34 @@ SAY_AGAIN_S_MAX: Final = 3600.0
 KEPT: Final = 256
 
 CLAIMED_S: Final = 60.0
-"""A peer that moved calls from a new address only. Calls from two in turn within this time are those of two."""
+"""Connections that alternate between two addresses within this time mean a duplicate id rather than a moved peer."""
 
 
 class Refusals:
-    """Each case, by host and reason, is an event at once, then after a minute, two, four, up to an hour."""
+    """Logs rejected links per host and reason: at once, then with a backoff from one minute to one hour."""
 
     def __init__(self, events: Events, kind: str) -> None:
-        """``kind`` is that of the links."""
+        """``kind`` is the link type reported in the events."""
         self._events = events
         self._kind = kind
         self._seldom = LogRateLimiter(trio.current_time, pause_s_max=SAY_AGAIN_S_MAX, cases_max=KEPT)
         self._claims: dict[int, list[tuple[float, str]]] = {}
 
     def caller(self, address: str, reason: str) -> None:
-        """A link from ``address`` was rejected."""
-        # Errors of a link begin with its address, which has another port each time.
+        """Log that an inbound link from ``address`` was rejected."""
+        # Link errors start with the remote address, whose port differs each time.
         reason = reason.removeprefix(f"{address}: ")
         if self._seldom.is_due(host_of(address), reason):
             self._events.emit(LinkRefused(kind=self._kind, address=address, reason=reason))
 
     def denied(self, peer: int, address: str, reason: str) -> None:
-        """What is at the ``address`` of ``peer`` and this server do not take each other for peers."""
+        """Log that an outbound link to ``peer`` at ``address`` was rejected by either end."""
         reason = reason.removeprefix(f"{address}: ")
         if self._seldom.is_due(peer, address, reason):
             self._events.emit(LinkDenied(kind=self._kind, peer=peer, address=address, reason=reason))
 
     def claims(self, peer: int, address: str) -> None:
-        """A caller from or for ``address`` says that it is ``peer``."""
+        """Record that ``address`` claims the id ``peer``, and log if two addresses keep claiming it."""
         now = trio.current_time()
         claims = [claim for claim in self._claims.get(peer, ()) if claim[0] > now - CLAIMED_S]
         if not claims or claims[-1][1] != address:
@@ -115,21 +114,21 @@ class Refusals:
 
 
 def host_of(address: str) -> str:
-    """A caller has another port each time."""
+    """Return ``address`` without its port, which differs for each inbound connection."""
     scheme, mark, rest = address.partition("://")
     host, colon, port = rest.rpartition(":")
     return f"{scheme}{mark}{host}" if colon and port.isdecimal() else address
 
 
 TOGETHER_BYTES: Final = 64 << 10
-"""Frames are sent together up to this size."""
+"""The maximum size of a batch of frames sent in one write."""
 
 
 async def send(link: Link, frame: bytes) -> None:
-    """``link.send``; a frame that the link does not carry costs the link, never the process.
+    """Send a frame, turning an unsendable frame into a link failure rather than a process failure.
 
     Raises:
-        LinkClosed: the link is gone, or is to be given up.
+        LinkClosed: the link is closed or must be closed.
     """
     try:
         await link.send(frame)
@@ -138,28 +137,28 @@ async def send(link: Link, frame: bytes) -> None:
 
 
 class LinkOutbox:
-    """Frames on their way to one peer. ``put`` queues them, and never waits; ``send_to`` is the task that sends them.
+    """The outgoing frames of one peer link. ``put`` queues without blocking; the ``send_to`` task sends.
 
-    While ``send_to`` has nothing to do, ``put`` itself sends a frame where the link can do that: waking a task costs
-    several times as much.
+    While ``send_to`` is idle, ``put`` sends directly if the link supports that, because waking a task costs several
+    times as much.
     """
 
     put: Callable[[bytes], None]
-    """Send or queue one frame. After an overflow nothing more is taken and ``send_to`` raises."""
+    """Send or queue one frame. After an overflow, frames are dropped and ``send_to`` raises."""
 
     def __init__(self, limits: Limits) -> None:
         self._queue = FrameQueue(limits)
         self.put = self._queue.put
 
     def __len__(self) -> int:
-        """Frames that have not left."""
+        """Return the number of unsent frames."""
         return len(self._queue.frames)
 
     async def send_to(self, link: Link) -> None:
-        """Send for as long as the link lives.
+        """Send queued frames until the link fails.
 
         Raises:
-            LinkClosed: the link is gone, or its peer fell further behind than ``learner_queue_*_max`` allows.
+            LinkClosed: the link is closed, or the peer lags by more than ``learner_queue_*_max`` allows.
         """
         nowait = link if isinstance(link, NowaitLink) else None
         gathering = link if isinstance(link, GatheringLink) else None
@@ -182,7 +181,7 @@ class LinkOutbox:
 
     @contextmanager
     def unless_full(self) -> Iterator[None]:
-        """Around work that holds the queue up, or is it: an overflow ends it at once.
+        """Cancel the enclosed block, which drains or blocks the queue, as soon as the queue overflows.
 
         Raises:
             LinkClosed: the queue overflowed.
@@ -201,7 +200,7 @@ class LinkOutbox:
 RETRY_S: Final = 0.1
 SAY_FIRST_S: Final = 1.0
 SAY_S_MAX: Final = 60.0
-"""When a port has been tried for ``SAY_FIRST_S``, that is logged, then again after twice as long, up to this."""
+"""A blocked port is logged after ``FIRST_LOG_DELAY_S``, then at doubling intervals up to this limit."""
 
 _PASSES: Final = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL})
 
@@ -217,11 +216,11 @@ async def patiently(
     patience_s: float,
     name_patience_s: float = math.inf,
 ) -> T:
-    """What ``bind`` gives, which takes a port for ``kind`` and names it in its errors, as ``filename``.
+    """Call ``bind`` with retries and return its result. Its errors must carry the address as ``filename``.
 
     Raises:
-        OSError: it is taken, or no address of this machine, for ``patience_s``; its name does not resolve for
-            ``name_patience_s``; or it cannot be bound at all.
+        OSError: the address stays in use or unavailable for ``patience_s``, its host name does not resolve for
+            ``name_patience_s``, or it cannot be bound at all.
     """
     began = trio.current_time()
     seldom = LogRateLimiter(trio.current_time, 2 * SAY_FIRST_S, SAY_S_MAX)
@@ -249,7 +248,7 @@ async def listen(
     patience_s: float,
     name_patience_s: float = math.inf,
 ) -> Listener:
-    """``patiently`` for a port of peers."""
+    """Listen on a peer port, retrying as ``bind_with_retries`` does."""
     transport = transports[address.scheme]
 
     async def bind() -> Listener:
@@ -265,12 +264,12 @@ async def listen(
 
 
 def is_unresolved(error: OSError) -> bool:
-    """Whether a name has no address: the codes of ``getaddrinfo`` are below those of the system."""
+    """Return whether ``error`` is a name resolution failure; ``getaddrinfo`` error codes are negative."""
     return error.errno is not None and error.errno < 0
 
 
 def _passes(error: OSError) -> bool:
-    """Whether the address may become free without an operator."""
+    """Return whether a bind error may go away without operator action."""
     return error.errno in _PASSES
 
 
@@ -286,11 +285,11 @@ DEAF: Final = (
 
 
 class ElectionMesh:
-    """Notifications to and from every other peer in ``addresses``.
+    """Exchanges notifications with every other peer in ``addresses``.
 
-    ``my_address`` is where we listen, ``addresses`` where the others do; an entry for ourselves is ignored.
-    ``connect_timeout_ms`` bounds one dial. ``rng`` spreads redials. ``on_link_up`` and ``on_link_down`` get the id
-    of a peer when there is a link to it, or none any more.
+    ``my_address`` is the local listen address; this peer's own entry in ``addresses`` is ignored.
+    ``connect_timeout_ms`` bounds one dial. ``rng`` adds jitter to redials. ``on_link_up`` and ``on_link_down`` are
+    called with a peer's id when it becomes connected or disconnected.
     """
 
     def __init__(
@@ -324,7 +323,7 @@ class ElectionMesh:
         self._peers = {sid: MeshPeer(sid, address) for sid, address in addresses.items() if sid != my_id}
         self._inbox: deque[tuple[int, Notification]] = deque(maxlen=limits.election_inbox_max)
         self._arrived = trio.lowlevel.ParkingLot()
-        self._announced: set[trio.CancelScope] = set()  # links that the log knows
+        self._announced: set[trio.CancelScope] = set()  # links whose LinkUp event was emitted
         self._greeting: dict[trio.CancelScope, None] = {}
         self._nursery: trio.Nursery | None = None
         self._listening = trio.CancelScope()
@@ -333,7 +332,7 @@ class ElectionMesh:
         return encode_hello(Hello(sid=self._my_id, address=str(self._my_address), protocol=PROTOCOL))
 
     def set_members(self, addresses: Mapping[int, Address]) -> None:
-        """From now on these are the other peers; links to those that are gone end, others stay."""
+        """Replace the set of peers, closing the links to removed ones."""
         for sid, peer in list(self._peers.items()):
             if sid in addresses:
                 peer.guest = False
@@ -345,7 +344,7 @@ class ElectionMesh:
                 self._add(MeshPeer(sid, address))
 
     def set_my_address(self, address: Address) -> None:
-        """Listen at ``address`` from now on; links live on."""
+        """Move the listener to ``address``; existing links stay open."""
         if address != self._my_address:
             self._my_address = address
             self._hello = self._introduce()
@@ -362,19 +361,19 @@ class ElectionMesh:
         peer.life.cancel(reason=reason)
 
     def send(self, sid: int, note: Notification) -> None:
-        """Queue ``note`` for ``sid`` in place of what still waits; dials a member without a link."""
+        """Queue ``note`` for ``sid``, replacing any unsent one, and dial if there is no link."""
         peer = self._peers.get(sid)
         if peer is not None:
             peer.put(encode_notification(note))
 
     def discard(self, sid: int) -> None:
-        """Drop what still waits for ``sid``: it is out of date."""
+        """Drop the unsent, outdated notification for ``sid``."""
         peer = self._peers.get(sid)
         if peer is not None:
             peer.waiting = None
 
     def send_again(self, sid: int, note: Notification) -> None:
-        """``send`` to a peer that should have answered by now; a link that has proved dead gives way to a new one."""
+        """Resend ``note`` to a peer whose reply is overdue, replacing the link if it appears dead."""
         peer = self._peers.get(sid)
         if peer is not None:
             if peer.scope is not None and is_dead(peer.silent_resends, link_is_young=peer.link_is_young):
@@ -389,15 +388,15 @@ class ElectionMesh:
             peer.call()
 
     def linked(self) -> set[int]:
-        """Whom there is a link to."""
+        """Return the ids of the connected peers."""
         return {sid for sid, peer in self._peers.items() if peer.scope is not None}
 
     def any_queue_idle(self) -> bool:
-        """Whether nothing waits for some peer, so that sending again reaches one. True when we are alone."""
+        """Return whether some peer's send queue is empty, so that a resend reaches it. True without other peers."""
         return not self._peers or any(peer.waiting is None for peer in self._peers.values())
 
     async def receive(self) -> tuple[int, Notification]:
-        """The next notification and who sent it. What is not taken gives way to what is newer."""
+        """Return the next (sender, notification). If the inbox overflows, the oldest entries are dropped."""
         await trio.lowlevel.checkpoint()
         while not self._inbox:
             await self._arrived.park()
@@ -420,13 +419,13 @@ class ElectionMesh:
                 while True:
                     with trio.CancelScope() as self._listening:
                         if listener is None:
-                            # The ensemble gave us the address: it may be taken, until it is freed.
+                            # This address came from a reconfiguration, so wait indefinitely for it to become free.
                             listener = await self._listen(math.inf)
                         async with aclosing(listener):
                             await self._accept(listener, nursery)
                     listener = None
             finally:
-                # The membership may change until the last moment; no peer is dialled any more.
+                # The membership may still change during shutdown, but no more peers are dialled.
                 self._nursery = None
 
     async def _listen(self, patience_s: float) -> Listener:
@@ -439,7 +438,7 @@ class ElectionMesh:
         while True:
             link = await listener.accept()
             if len(self._greeting) >= self._limits.handshake_links_max:
-                # A peer says at once who it is: the caller that was silent longest is the least likely to be one.
+                # A real peer identifies itself at once, so evict the connection that has been silent longest.
                 longest = next(iter(self._greeting))
                 del self._greeting[longest]
                 longest.cancel(reason="others call")
@@ -447,7 +446,7 @@ class ElectionMesh:
             self._greeting[patience] = None
             nursery.start_soon(self._answer, link, patience, name=f"election link from {link.remote}")
 
-    # -- we dial ---------------------------------------------------------------------------------------------------
+    # -- outbound links --------------------------------------------------------------------------------------------
 
     async def _keep_dialling(self, peer: MeshPeer) -> None:
         with peer.life:
@@ -463,14 +462,14 @@ class ElectionMesh:
                         await peer.changed.park()
 
     def _pause_s(self, failures: int) -> float:
-        """Doubles with each failure; jitter keeps peers that lost each other from dialling in step."""
+        """Return the redial backoff, which doubles with each failure and has jitter to avoid dialling in lockstep."""
         if failures == 0:
             return 0.0
         longest_ms = min(self._limits.redial_ms_min << min(failures - 1, 20), self._limits.redial_ms_max)
         return longest_ms * (0.5 + self._rng.random() / 2) / 1000
 
     async def _dial(self, peer: MeshPeer) -> None:
-        """One attempt; a link that stays is served to its end."""
+        """Dial ``peer`` once, and serve the link until it closes if it is the one to keep."""
         address = peer.next_address()
         transport = self._transports[address.scheme]
         try:
@@ -492,7 +491,7 @@ class ElectionMesh:
             self._refusals.denied(peer.sid, str(address), DEAF)
 
     async def _ask_to_be_called(self, peer: MeshPeer, link: Link) -> None:
-        """Say who we are to a peer that dials us when it has read that."""
+        """Identify ourselves to a peer with a higher id, which then dials back."""
         with trio.move_on_after(self._handshake_timeout_s):
             await trio.lowlevel.checkpoint()
             try:
@@ -503,11 +502,11 @@ class ElectionMesh:
                 return
 
     def _denied(self, peer: MeshPeer, reason: str) -> None:
-        """One end of a link that we dialled refuses the other, and says why: no need to guess."""
+        """Log that an outbound link was explicitly refused by either end."""
         peer.unanswered_dials = QUIET_AFTER - 1
         self._refusals.denied(peer.sid, str(peer.address), reason)
 
-    # -- we are dialled --------------------------------------------------------------------------------------------
+    # -- inbound links ---------------------------------------------------------------------------------------------
 
     async def _answer(self, link: Link, patience: trio.CancelScope) -> None:
         link = called(link, self.dialects, self._my_id)
@@ -532,7 +531,7 @@ class ElectionMesh:
                 peer.call(self._named_address(hello))
 
     def _admit(self, hello: Hello) -> MeshPeer | None:
-        """A peer that is not listed becomes a guest; the one that has been without a link longest makes room."""
+        """Admit an unlisted peer, evicting the oldest disconnected one if the limit is reached."""
         if hello.sid == self._my_id or not 0 <= hello.sid <= SID_MAX:
             return None
         guests = [peer for peer in self._peers.values() if peer.guest]
@@ -549,7 +548,7 @@ class ElectionMesh:
         return guest
 
     def _named_address(self, hello: Hello) -> Address | None:
-        """Where the caller says that it listens, if that can be dialled."""
+        """Return the listen address that an inbound peer advertises, if it can be dialled."""
         try:
             address = Address.parse(hello.address)
             self._transports[address.scheme]
@@ -572,10 +571,10 @@ class ElectionMesh:
     def _refuse(self, link: Link, reason: str) -> None:
         self._refusals.caller(link.remote, reason)
 
-    # -- a link ----------------------------------------------------------------------------------------------------
+    # -- established links -----------------------------------------------------------------------------------------
 
     async def _serve(self, peer: MeshPeer, link: Link, hello: bytes | None = None) -> None:
-        """Carry notifications until the link ends or another one takes its place."""
+        """Exchange notifications until the link closes or is replaced."""
         peer.end_link("a newer link took its place")
         with trio.CancelScope() as scope:
             peer.link_up(scope)
@@ -594,13 +593,13 @@ class ElectionMesh:
             self._on_link_down(peer.sid)
 
     def _announce_link(self, peer: MeshPeer, link: Link) -> None:
-        """Have the log and the page know the link of ``peer``, once."""
+        """Emit the ``LinkUp`` event for the link to ``peer``, once."""
         if peer.scope is not None and peer.scope not in self._announced:
             self._announced.add(peer.scope)
             self._events.emit(LinkUp(kind=KIND, peer=peer.sid, address=link.remote))
 
     async def _carry(self, peer: MeshPeer, link: Link, hello: bytes | None) -> str:
-        """Send and receive; returns why one of them could not go on."""
+        """Send and receive until either direction fails, and return the reason."""
         reasons: list[str] = []
 
         async def until_closed(work: Callable[[], Awaitable[None]]) -> None:
@@ -630,7 +629,7 @@ class ElectionMesh:
                 await link.send(frame)
             except LinkClosed:
                 if peer.waiting is None:
-                    peer.waiting = frame  # Something to say is a reason to dial again.
+                    peer.waiting = frame  # A queued frame triggers a redial.
                 raise
 
     async def _receive(self, peer: MeshPeer, link: Link) -> None:
@@ -648,7 +647,7 @@ class ElectionMesh:
 
 
 def _unheeded(sid: int) -> None:
-    """Nothing wants to know."""
+    """The default callback: does nothing."""
     del sid
 
 

@@ -1,4 +1,4 @@
-"""The bounded queue of frames for a link to one peer. It is compiled, so its task is apart, in ``LinkOutbox``."""
+"""The bounded send queue of a peer link. This module is compiled, so the sending task is in ``LinkOutbox``."""
 
 from collections import deque
 from collections.abc import Callable
@@ -12,10 +12,10 @@ FULL: Final = "the peer does not take what is sent to it"
 
 
 class FrameQueue:
-    """``put`` never waits; ``LinkOutbox`` has the task that sends.
+    """A bounded queue of frames whose ``put`` never blocks; ``LinkOutbox`` runs the sending task.
 
-    ``filled`` wakes that task. While it has nothing to do, ``send_nowait`` is that of its link, if the link has one.
-    ``stuck`` is cancelled by an overflow; after that nothing is taken any more.
+    ``filled`` wakes that task. While the task is idle, ``send_nowait`` is the link's non-blocking send, if it has one.
+    An overflow cancels ``stuck``, and all later frames are dropped.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -51,13 +51,13 @@ class FrameQueue:
         self.filled.set()
 
     def pop(self) -> bytes:
-        """The oldest frame; there must be one."""
+        """Remove and return the oldest frame; the queue must not be empty."""
         frame = self.frames.popleft()
         self._bytes -= len(frame)
         return frame
 
     def pop_batch(self, bytes_max: int) -> list[bytes]:
-        """The oldest frames, until they reach ``bytes_max``; there must be one."""
+        """Remove and return the oldest frames, until they total ``bytes_max``; the queue must not be empty."""
         taken = [self.pop()]
         size = len(taken[0])
         while self.frames and size < bytes_max:

@@ -1,8 +1,8 @@
-"""How a leader hands its leadership over: the questions and packets of ``zab/handshake.py``, and the end of the role.
+"""Drives a leader handover: the queries and packets for ``Handover`` in ``zab/handshake.py``, and the end of the role.
 
-To put another tree in the place of everything it hands over to itself. All that was proposed is committed then, and
-the new tree stands for one more transaction, which only this peer has. In the epoch that follows it is history like any
-other: a quorum takes it over before anybody is served, or, should this peer fail before that, it is cut off again.
+To restore a backup, the leader hands over to itself. All proposals are committed by then, and the new tree counts as
+one more transaction, which only this peer has. In the next epoch it is ordinary history: a quorum receives it before
+any client is served, or it is truncated if this peer fails first.
 """
 
 from collections.abc import Callable
@@ -19,11 +19,11 @@ from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_successor
 from trioquorum.zab.handshake import Handover
 
 POLL_S: Final = 0.001
-"""How often it is looked whether followers have answered, and hold everything."""
+"""Polling interval while waiting for followers to reply and catch up."""
 
 
 class HandingOver:
-    """The way out of one term, as ``Leadership`` asks for it."""
+    """Ends one leader term by a handover or a restore, on request from ``Leadership``."""
 
     def __init__(self, context: PeerContext, port: LearnerPort, service: LeaderService) -> None:
         self._context = context
@@ -31,7 +31,7 @@ class HandingOver:
         self._service = service
         self._half_tick_s = context.config.tick_time_ms / 2000
         self.way_s = 0.0
-        """How long the answers of followers take, where that is the reason to hand over."""
+        """Extra time allowed for followers' replies, when slow links are the reason for the handover."""
         self._under_way = False
         self._resigned = trio.Event()
         self._successor: int | None = None
@@ -40,7 +40,7 @@ class HandingOver:
 
     @property
     def under_way(self) -> bool:
-        """Whether the leadership is being handed over."""
+        """Whether a handover or restore is in progress."""
         return self._under_way
 
     @property
@@ -48,10 +48,10 @@ class HandingOver:
         return self._half_tick_s + self.way_s
 
     async def run(self) -> None:
-        """Until the leadership is given away, or the attempt has failed too late to go on.
+        """Wait until this leader has resigned, then end the role.
 
         Raises:
-            RoleEnded: so it was.
+            RoleEnded: the handover succeeded, or failed after the leader had stopped proposing.
         """
         try:
             await self._resigned.wait()
@@ -86,7 +86,7 @@ class HandingOver:
             raise NotHandedOver(f"{whom} take the leadership over now: it must follow, be in step, and have a quorum")
         handover.resign()
         try:
-            # The successor holds all there is, and it is committed.
+            # Wait until everything is committed and in the successor's log.
             if not await self._soon(lambda: handover.complete(successor, self._service.last_proposed)):
                 raise NotHandedOver(f"peer {successor} was not in step in time; an election follows")
             self._successor = successor
@@ -117,20 +117,20 @@ class HandingOver:
         return self._service.last_proposed + 1
 
     def serves(self, tree: DataTree) -> bool:
-        """See ``Term``."""
+        """Return whether ``tree`` is the tree that clients see."""
         return self._context.db.tree is tree
 
     async def _replace(self, tree: DataTree) -> None:
-        """Write it, and have all learners join again to get it."""
+        """Persist the restored tree, and make all learners rejoin to receive it."""
         await self._context.db.restore(tree, self._service.last_proposed + 1)
-        self._port.close()  # Else some would come back before this role has ended.
+        self._port.close()  # Otherwise some would reconnect before this role has ended.
         await self._name(self._context.config.my_id)
 
     async def _ask(self, handover: Handover, enough: Callable[[], bool]) -> None:
-        """Who could lead? Writes go on meanwhile.
+        """Ask the followers whether they could lead, while writes continue.
 
-        Each answers when its disks have written something, and one that hangs does not. After half a tick those that
-        have answered may be ``enough``; a whole tick is for slow disks.
+        Each replies after a test write to its disks, so a follower with a hung disk stays silent. After half a tick the
+        replies so far may be ``enough``; slow disks get a whole tick.
         """
         asked = [each for each in self._port.handlers.values() if each.ask_to_lead()]
         began = trio.current_time()
@@ -148,7 +148,7 @@ class HandingOver:
             await trio.sleep(POLL_S)
 
     async def _soon(self, reached: Callable[[], bool]) -> bool:
-        """Whether it is so within half a tick."""
+        """Return whether ``reached`` becomes true within half a tick."""
         with trio.move_on_after(self._patience_s):
             await trio.lowlevel.checkpoint()
             while not self._over:
@@ -159,7 +159,7 @@ class HandingOver:
         return False
 
     async def _name(self, successor: int) -> None:
-        """Name the successor to all learners, and wait until they have read it: then they leave."""
+        """Announce the successor to all learners, and wait until they have disconnected."""
         announcement = QuorumPacket(PacketType.HANDOVER, self._service.last_proposed, encode_successor(successor))
         leaving = [
             each

@@ -1,19 +1,19 @@
-"""Links to peers that may be ZooKeeper's own servers: finds out which dialect a peer speaks, and translates.
+"""Detects whether a peer is a ZooKeeper (Java) server or a trioquorum server, and translates between the dialects.
 
-An ensemble may mix both kinds of servers, and a server of one kind may be replaced by one of the other at any time. So
-the dialect is not configured: the first bytes of each link show it, and ``PeerDialects`` remembers what each peer spoke
-last. Elections and roles see our own frames only.
+An ensemble may mix both kinds, and either may replace the other at any time. So the dialect is not configured: the
+first bytes of each link reveal it, and ``PeerDialects`` remembers each peer's last dialect. Elections and roles see
+only native frames.
 
-- Election links (quorum-protocol §3): ``peer/election_links.py`` wraps each by ``called`` or ``calling``. If a peer
-  does not understand our greeting, the next call tries the other dialect.
-- Links between leader and learner (§2): ``to_master`` goes by what the master spoke in the election, ``from_learner``
-  by the learner's first bytes. ``JavaLink`` then translates by ``wire/java.py``.
+- Election links (quorum-protocol §3): ``peer/election_links.py`` wraps each with ``wrap_inbound`` or ``wrap_outbound``.
+  If a peer does not understand the initial message, the next dial tries the other dialect.
+- Links between leader and learner (§2): ``to_master`` uses the master's dialect from the election, ``from_learner`` the
+  learner's first bytes. ``JavaLink`` then translates with ``wire/java.py``.
 
-A Java server must never be sent what it cannot read, or would misread: ``java_packet_bytes_max`` and the ``refuse_...``
-functions at the end guard against that.
+A Java server must never be sent data that it cannot read or would misread: ``java_packet_bytes_max`` and the
+``refuse_...`` functions guard against that.
 
-``MeshPeer``, the state of the link to one peer, is driven by ``peer/election_links.py``. It is here because a failed
-greeting makes it dial again.
+``MeshPeer``, the state of the election link to one peer, is driven by ``peer/election_links.py``. It is here because a
+failed handshake triggers a redial.
 """
 
 from collections import deque
@@ -47,63 +47,64 @@ from trioquorum.wire.quorum import PacketType, decode_request
 from trioquorum.wire.records import Op
 from trioquorum.zab.link_tiebreak import keeps_dialled
 
-# Another peer, as the election links know it.
+# Per-peer state of the election mesh
 
 YOUNG_LINK_S: Final = 1.0
-"""A link that held this long was good: when it ends we dial again at once, and a call while it seems up means it is
-dead. A younger one may have crossed the call."""
+"""A link that lasted this long was healthy: it is redialled at once when it closes, and an inbound connection from the
+same peer means that it is dead. A younger link may have crossed that connection.
+"""
 
 UNANSWERED_DIALS_MAX: Final = 8
-"""This many links in a row are dialled in vain in some seconds; a peer that starts or stops just then ends a few."""
+"""Consecutive unanswered dials before a warning; a peer that is starting or stopping causes a few."""
 
 
 QUIET_AFTER: Final = 3
-"""After this many, a link that we dial is only logged when something arrives on it: the peer may refuse each one."""
+"""After this many unanswered dials, an outbound link is logged only once data arrives on it."""
 
 
 class MeshPeer:
-    """What we know of another peer: its link, what waits for it, when to dial it. ``changed`` wakes its tasks."""
+    """The election link to one peer, with its unsent notification and dial state. ``changed`` wakes its tasks."""
 
     def __init__(self, sid: int, address: Address, *, guest: bool = False) -> None:
         self.sid = sid
         self.address = address
         self.guest = guest
-        self.named: Address | None = None  # where to dial next, and only then
-        self.life = trio.CancelScope()  # of its dialling
+        self.named: Address | None = None  # advertised address, used for the next dial only
+        self.life = trio.CancelScope()  # cancels the dialling task
         self.waiting: bytes | None = None
         self.call_now = False
-        self.failures = 0  # dials since a link last held
+        self.failures = 0  # dials since the last healthy link
         self.changed = trio.lowlevel.ParkingLot()
-        self.scope: trio.CancelScope | None = None  # of its link
+        self.scope: trio.CancelScope | None = None  # cancels the current link
         self.up_since = 0.0
-        self.silent_resends = 0  # over its link since anything came
-        self.unanswered_dials = 0  # links that we dialled since anything came
+        self.silent_resends = 0  # resends on the current link since data last arrived
+        self.unanswered_dials = 0  # dials since data last arrived
         self.end_reason = ""
 
     @property
     def wants_link(self) -> bool:
-        """Whether there is no link, and something to say or a wish to call."""
+        """Whether to dial: there is no link, and a frame is queued or a dial was requested."""
         return self.scope is None and (self.call_now or self.waiting is not None)
 
     @property
     def link_is_young(self) -> bool:
-        """Whether the link has only just come up."""
+        """Whether the link came up less than ``YOUNG_LINK_S`` ago."""
         return self.scope is not None and trio.current_time() - self.up_since < YOUNG_LINK_S
 
     def is_deaf(self) -> bool:
-        """Whether the link that we dialled, and which is over, was one too many without a word from the peer."""
+        """Count a finished outbound link, and return whether too many in a row received no data."""
         self.unanswered_dials += 1
         return self.unanswered_dials >= UNANSWERED_DIALS_MAX and self.scope is None
 
     def put(self, frame: bytes) -> None:
-        """Send ``frame`` in place of what still waits."""
+        """Queue ``frame``, replacing any unsent frame."""
         self.waiting = frame
         self.changed.unpark_all()
 
     def call(self, named: Address | None = None) -> None:
-        """Dial without waiting for the backoff, if there is no link; at ``named`` if the peer said that it is there.
+        """Dial at once if there is no link, skipping the backoff; use ``named`` if the peer advertised that address.
 
-        A peer may not know yet that its address changed, and could not if it were called at the new one alone.
+        A peer may not know yet that its address changed, and could never learn it if only the new one were dialled.
         """
         self.named = named
         self.call_now = True
@@ -111,12 +112,12 @@ class MeshPeer:
         self.changed.unpark_all()
 
     def next_address(self) -> Address:
-        """Where to dial this time."""
+        """Return the address for the next dial."""
         named, self.named = self.named, None
         return named or self.address
 
     def link_up(self, scope: trio.CancelScope) -> None:
-        """There is a link, which ``scope`` ends."""
+        """Record a new link, which cancelling ``scope`` closes."""
         self.scope = scope
         self.up_since = trio.current_time()
         self.silent_resends = 0
@@ -124,14 +125,14 @@ class MeshPeer:
         self.named = None
 
     def end_link(self, reason: str) -> None:
-        """End the link, if there is one."""
+        """Close the link, if there is one."""
         if self.scope is not None:
             self.end_reason = reason
             self.scope.cancel(reason=reason)
             self.scope = None
 
     def link_down(self, scope: trio.CancelScope, reason: str) -> str:
-        """The link of ``scope`` is gone; returns why, in the words of what ended it."""
+        """Record that the link of ``scope`` has closed, and return the original reason."""
         if self.scope is not scope:
             return self.end_reason
         self.scope = None
@@ -141,21 +142,21 @@ class MeshPeer:
         return reason
 
 
-# Which of the other peers are ZooKeeper's own servers. That is not configured: their first bytes show it.
+# Dialect detection
 
 CALL_BACK_S: Final = 0.1
-"""A peer that was asked to call back, and understood, does so within this time."""
+"""Time within which a peer that understood a call-back request dials back."""
 
 CLAIMED_MAX: Final = 1000
-"""More than an ensemble has members. A caller may claim any id, and when more were claimed all are forgotten."""
+"""Limit on remembered ids. An inbound connection may claim any id, so all are forgotten when it is exceeded."""
 
 
 class PeerDialects:
-    """What each peer speaks, as it showed last: at one id an old server may give way to one of the other kind.
+    """The last observed dialect of each peer; a server may be replaced by one of the other kind under the same id.
 
-    An election link begins in Java's way: Java knows no other, and our peers understand it, but for the first versions.
-    Those end the link at once. They are remembered, and greeted as they greet. ``proofs`` is how any of them proves
-    who it is.
+    An election link starts in the Java dialect, which ZooKeeper and all but the earliest trioquorum versions
+    understand. Those versions close the link at once; they are remembered and greeted natively. ``proofs``
+    authenticates peers of either kind.
     """
 
     def __init__(self, proofs: Proofs | None = None) -> None:
@@ -165,29 +166,29 @@ class PeerDialects:
         self._greeted_in_ours: set[int] = set()
 
     def record(self, sid: int, *, java: bool) -> None:
-        """A vote of ``sid`` shows what it is."""
+        """Record the dialect of a vote received from ``sid``."""
         known, other = (self._java, self._ours) if java else (self._ours, self._java)
         _remember(known, sid)
         other.discard(sid)
 
     def is_java(self, sid: int) -> bool:
-        """Whether to speak as Java's servers do; also to an unheard peer, because ours understand that."""
+        """Return whether to use the Java dialect with ``sid``; true for unknown peers, since both kinds understand it."""
         return sid not in self._ours
 
     def speaks_java(self, sid: int) -> bool:
-        """Whether ``sid`` has shown that it is one of ZooKeeper's servers."""
+        """Return whether ``sid`` is known to be a ZooKeeper server."""
         return sid in self._java
 
     def greets_in_ours(self, sid: int) -> bool:
-        """Whether ``sid`` needs to be greeted in our way."""
+        """Return whether ``sid`` needs the native initial message."""
         return sid in self._greeted_in_ours
 
     def greeted(self, sid: int) -> None:
-        """``sid`` greeted in our way, as the first versions do."""
+        """Record that ``sid`` sent a native initial message, as the earliest versions do."""
         _remember(self._greeted_in_ours, sid)
 
     def misunderstood(self, sid: int) -> None:
-        """``sid`` made nothing of our greeting: the next one is in the other way."""
+        """Switch the initial message for ``sid`` to the other dialect, after it was not understood."""
         self._greeted_in_ours ^= {sid}
 
 
@@ -197,40 +198,40 @@ def _remember(known: set[int], sid: int) -> None:
     known.add(sid)
 
 
-# An election link whose other end may be one of ZooKeeper's servers (quorum-protocol §3).
+# Election links to peers that may be ZooKeeper servers (quorum-protocol §3).
 #
-# Java's introduction is not a frame; everything after it is, and in a frame the first byte tells a vote of Java's from
-# one of ours. A vote that we send as Java does has a mark at its end, which Java does not read: a peer that understands
-# it answers in our way, and from then on so do we.
+# Java's initial message is not a frame, but everything after it is, and a frame's first byte distinguishes a Java vote
+# from a native one. Votes that we send in the Java dialect end with a marker that Java ignores. A peer that recognizes
+# it replies natively, and from then on so do we.
 
 MARK: Final = b"trioquorum"
-"""After a vote in Java's form, and what else ours say with it: a peer of ours sent it."""
+"""The marker after a Java-format vote and its connectivity report, which identifies a trioquorum sender."""
 
-_NEGATIVE: Final = b"\xff\xff\xff\xff"  # the number of Java's election protocol begins so
-_BARE_SID: Final = b"\0\0\0\0"  # Java up to 3.4 says its id and nothing else
+_NEGATIVE: Final = b"\xff\xff\xff\xff"  # the start of Java's negative election protocol version
+_BARE_SID: Final = b"\0\0\0\0"  # ZooKeeper up to 3.4 sends only its id
 _SID_BYTES: Final = 8
 _HEAD_BYTES: Final = 20
 _ADDRESS_BYTES_MAX: Final = 2048
 
 
 def called(link: Link, dialects: PeerDialects, my_id: int) -> Link:
-    """A link that was accepted; its first frame is the introduction of the caller, whatever it speaks."""
+    """Wrap an accepted election link; its first frame is the peer's initial message, in either dialect."""
     return _ElectionLink(link, dialects, my_id=my_id) if isinstance(link, ByteLink) else link
 
 
 def calling(link: Link, dialects: PeerDialects, peer: MeshPeer) -> Link:
-    """A link that we dialled to ``peer``; the first frame that is sent must be our introduction."""
+    """Wrap an election link dialled to ``peer``; the first frame sent must be the initial message."""
     return _ElectionLink(link, dialects, peer) if isinstance(link, ByteLink) else link
 
 
 async def ask_to_be_called(link: Link, dialects: PeerDialects, peer: MeshPeer, hello: bytes) -> None:
-    """Say who we are on a link that we dialled and that will not stay.
+    """Request a call-back by sending the initial message on an outbound link that will not be kept.
 
-    ``peer`` closes it when it has read that, and calls. Java may take its time with the first, and calls only then: so
-    the link is closed here.
+    ``peer`` closes the link after reading the message, then dials. Java may be slow to close and dials only afterwards,
+    so the link is closed here.
 
     Raises:
-        LinkClosed, PeerProtocolError: the link ended, as it should; ``CallRefused`` if one end refuses the other.
+        LinkClosed, PeerProtocolError: the link closed as expected; ``CallRefused`` if either end rejects the other.
     """
     asking = calling(link, dialects, peer)
     await asking.send(hello)
@@ -251,10 +252,10 @@ async def ask_to_be_called(link: Link, dialects: PeerDialects, peer: MeshPeer, h
 
 
 def _try_otherwise(dialects: PeerDialects, peer: MeshPeer) -> None:
-    """``peer`` did not understand how we greeted."""
+    """Switch dialects after ``peer`` did not understand the initial message."""
     dialects.misunderstood(peer.sid)
     if dialects.greets_in_ours(peer.sid):
-        peer.call_now = True  # The other way back there is no hurry: more likely it is busy.
+        peer.call_now = True  # Switching back to Java is not urgent: the peer is probably just busy.
 
 
 class _ElectionLink:
@@ -271,11 +272,11 @@ class _ElectionLink:
 
     @property
     def remote(self) -> str:
-        """What is at the other end."""
+        """The address of the other end."""
         return self._link.remote
 
     async def send(self, frame: bytes) -> None:
-        """A frame of ours, as the other end understands it."""
+        """Send a native frame, translated into the other end's dialect."""
         try:
             await self._send_frame(frame)
         except LinkClosed:
@@ -283,7 +284,7 @@ class _ElectionLink:
             raise
 
     def _ended(self) -> None:
-        """Nothing came back: perhaps it did not understand how we greeted."""
+        """Try the other dialect next time if the link closed before any reply."""
         if self._peer is not None and not self._dialect_judged:
             self._dialect_judged = True
             _try_otherwise(self._dialects, self._peer)
@@ -308,7 +309,7 @@ class _ElectionLink:
         await self._link.send(frame)
 
     async def receive(self) -> bytes:
-        """The next frame, as ours."""
+        """Receive the next frame, translated into the native dialect."""
         if self._sid is None:
             return await self._introduction()
         if self._peer is not None:
@@ -319,7 +320,7 @@ class _ElectionLink:
             self._ended()
             raise
         self._dialect_judged = True
-        # Our votes are lists, and as such begin with a byte above 0x80; Java's begin with a small number.
+        # Native votes are MessagePack arrays, whose first byte is above 0x80; Java votes start with a small integer.
         self._java = frame[:1] == b"\0" and not frame.endswith(MARK)
         self._dialects.record(self._sid, java=self._java)
         if frame[:1] != b"\0":
@@ -329,7 +330,7 @@ class _ElectionLink:
             return encode_notification(note if self._java else with_connectivity(note, frame.removesuffix(MARK)))
         except PeerProtocolError:
             await trio.lowlevel.checkpoint()
-            return frame  # The reader says what is wrong, and goes on.
+            return frame  # The reader reports the malformed frame and continues.
 
     async def _introduction(self) -> bytes:
         first = await self._link.peek(len(_NEGATIVE))
@@ -348,7 +349,7 @@ class _ElectionLink:
             raise PeerProtocolError(f"an introduction with an address of {size} bytes")
         sid, addresses, _ = decode_java_hello(head + await read_exactly(self._link, size))
         proofs = self._dialects.proofs
-        if proofs.demands or keeps_dialled(sid, self._my_id):  # Nobody else stays: it is called back.
+        if proofs.demands or keeps_dialled(sid, self._my_id):  # Other links are closed and dialled back.
             await proofs.check(self._link, election=True)
         self._sid = sid
         self._dialect_judged = True
@@ -359,14 +360,14 @@ class _ElectionLink:
         await self._link.aclose()
 
 
-# A link between leader and learner whose other end is one of ZooKeeper's servers (quorum-protocol §2).
+# Links between a leader and a learner whose other end is a ZooKeeper server (quorum-protocol §2).
 
 READ_BYTES: Final = 64 << 10
 _INTRODUCTIONS: Final = tuple(int(kind).to_bytes(4) for kind in (PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO))
 
 
 class JavaLink:
-    """A ``Link`` of our frames over the stream of ``translator``'s packets."""
+    """A ``Link`` of native frames over a stream of Java packets, converted by ``translator``."""
 
     def __init__(self, link: ByteLink, translator: Translator) -> None:
         self._link = link
@@ -375,24 +376,24 @@ class JavaLink:
 
     @property
     def remote(self) -> str:
-        """What is at the other end."""
+        """The address of the other end."""
         return self._link.remote
 
     @property
     def knows_containers(self) -> bool:
-        """Whether the other end, if it is a learner, can have containers and nodes that live for a time."""
+        """Whether the other end, if it is a learner, supports container and TTL znodes."""
         return not isinstance(self._translator, FromLearner) or self._translator.knows_containers
 
     async def send(self, frame: bytes) -> None:
-        """A frame of ours, as Java's packets."""
+        """Send a native frame as Java packets."""
         await self.send_together((frame,))
 
     async def send_together(self, frames: Iterable[bytes]) -> None:
-        """Java's packets are small, and there are many: each commit is one."""
+        """Send several frames in one write; Java packets are small and numerous (one per commit)."""
         await self._link.write(b"".join(map(self._translator.outgoing, frames)))
 
     async def receive(self) -> bytes:
-        """What came together of Java's packets, as a frame of ours."""
+        """Receive the Java packets that arrived together, as one native frame."""
         await trio.lowlevel.checkpoint()
         while not self._frames:
             self._frames.extend(self._translator.incoming(await self._link.read(READ_BYTES)))
@@ -404,10 +405,10 @@ class JavaLink:
 
 
 async def to_master(link: Link, dialects: PeerDialects, sid: int, packet_bytes_max: int) -> Link:
-    """A link that a learner dialled to ``sid``, which it knows by its votes.
+    """Authenticate a learner's link to master ``sid``, and wrap it if the master's votes were in the Java dialect.
 
     Raises:
-        LinkClosed, PeerProtocolError: one end does not trust the other.
+        LinkClosed, PeerProtocolError: authentication failed.
     """
     await trio.lowlevel.checkpoint()
     if not isinstance(link, ByteLink):
@@ -419,12 +420,12 @@ async def to_master(link: Link, dialects: PeerDialects, sid: int, packet_bytes_m
 async def from_learner(
     link: Link, dialects: PeerDialects, service: Callable[[], Service], packet_bytes_max: int
 ) -> Link:
-    """A link that a learner dialled to a master with this ``service``: its first bytes show what it speaks.
+    """Authenticate a learner's inbound link, and wrap it if its first bytes are in the Java dialect.
 
-    Java's first packet begins with its type. Ours begins with its length, which is greater than both types.
+    Java's first packet starts with its type. A native frame starts with its length, which exceeds both types.
 
     Raises:
-        LinkClosed, PeerProtocolError: the learner is gone, or not to be trusted.
+        LinkClosed, PeerProtocolError: the learner disconnected or failed to authenticate.
     """
     await trio.lowlevel.checkpoint()
     if not isinstance(link, ByteLink):
@@ -436,31 +437,31 @@ async def from_learner(
 
 
 def refuse_who_lacks_containers(link: Link, tree: DataTree) -> None:
-    """ZooKeeper 3.4 would end on a history with a container, and never start again.
+    """Reject a ZooKeeper 3.4 learner if the tree has container or TTL znodes, which would crash it permanently.
 
     Raises:
-        PeerProtocolError: that is who called, and there is one.
+        PeerProtocolError: the learner does not support znodes that the tree contains.
     """
     if isinstance(link, JavaLink) and not link.knows_containers and (tree.containers or tree.ttls):
         raise PeerProtocolError(CONTAINERS_UNSUPPORTED)
 
 
 class _Locals:
-    """Finds out which requests are of sessions that Java's learner keeps to itself, as it may while we do so too.
+    """Identifies the requests of a Java learner's local sessions, when local sessions are enabled here too.
 
-    One that is about to become everybody's is not: its first write follows in the same breath.
+    A session that is being upgraded to a global one is not local: its first write follows immediately.
     """
 
     def __init__(self, service: Callable[[], Service]) -> None:
         self._service = service
-        self._upgraded: set[int] = set()  # and not known here yet
+        self._upgraded: set[int] = set()  # upgraded, but not known here yet
 
     def has(self, request: bytes) -> bool:
-        """Whether ``request`` is of such a session."""
+        """Return whether ``request`` belongs to a local session of the learner."""
         service = self._service()
         if service.local is None:
             return False
-        # A follower that feeds an observer knows a session no later than that observer does.
+        # An observer master learns of a session no later than its observer does.
         known = service.tracker if isinstance(service, LeaderService) else service.tree.sessions
         session, _, op, _ = decode_request(request)
         if op == Op.CREATE_SESSION:
@@ -470,19 +471,19 @@ class _Locals:
 
 
 def java_packet_bytes_max(limits: Limits) -> int:
-    """The longest packet that Java reads: twice ``jute.maxbuffer``, which is the same on all servers."""
+    """Return the longest packet that Java accepts: twice ``jute.maxbuffer``, which is the same on all servers."""
     return 2 * limits.client_frame_bytes_max
 
 
 def refuse_while_members_change(service: Service, *, proposed: bool = False) -> None:
-    """Java takes the configuration of NEWLEADER for committed, though it may only be proposed.
+    """Reject a Java learner during a reconfiguration: it treats the configuration in NEWLEADER as committed.
 
-    Then two configurations could have a leader each. So its learner waits until the proposal is committed. What is
-    ``proposed`` by its disk counts for a master that follows; a leader that is not established yet commits that itself,
-    and needs its learners for it.
+    If that is only proposed, two configurations could each have a leader, so the learner has to wait for the commit.
+    ``proposed`` is the state on disk and applies to an observer master; a leader that is not established yet commits
+    such a proposal itself, and needs its learners for that.
 
     Raises:
-        LinkClosed: one is proposed; the learner comes back.
+        LinkClosed: a reconfiguration is pending; the learner will reconnect.
     """
     if service.machine.changes_members if isinstance(service, LeaderService) else proposed:
         raise LinkClosed("the membership is being changed, the learner has to come back")
