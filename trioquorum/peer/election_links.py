@@ -279,8 +279,8 @@ KIND: Final = "election"
 PROTOCOL: Final = 1
 HELLO_BYTES_MAX: Final = 2048
 DEAF: Final = (
-    "it takes links and ends them without a word: it does not know this peer's id, another server has it, or only a "
-    "proxy is there; its log says more"
+    "it accepts connections and closes them without a reply: it does not know this peer's id, another server has "
+    "that id, or only a proxy is running; see its log"
 )
 
 
@@ -377,7 +377,7 @@ class ElectionMesh:
         peer = self._peers.get(sid)
         if peer is not None:
             if peer.scope is not None and is_dead(peer.silent_resends, link_is_young=peer.link_is_young):
-                peer.end_link(f"nothing came back, though we sent again {peer.silent_resends} times")
+                peer.end_link(f"no reply after {peer.silent_resends} resends")
                 peer.call()
             peer.silent_resends += 1
             peer.put(encode_notification(note))
@@ -441,7 +441,7 @@ class ElectionMesh:
                 # A real peer identifies itself at once, so evict the connection that has been silent longest.
                 longest = next(iter(self._greeting))
                 del self._greeting[longest]
-                longest.cancel(reason="others call")
+                longest.cancel(reason="too many pending handshakes")
             patience = trio.CancelScope(deadline=trio.current_time() + self._handshake_timeout_s)
             self._greeting[patience] = None
             nursery.start_soon(self._answer, link, patience, name=f"election link from {link.remote}")
@@ -539,7 +539,7 @@ class ElectionMesh:
             idle = next((peer for peer in guests if peer.scope is None), None)
             if idle is None:
                 return None
-            self._remove(idle, "another guest came")
+            self._remove(idle, "evicted for another unlisted peer")
         address = self._named_address(hello)
         if address is None:
             return None
@@ -565,7 +565,7 @@ class ElectionMesh:
                 self._refuse(link, str(error))
                 return None
         waits = patience in self._greeting
-        self._refuse(link, "it does not say who it is" if waits else "too many callers have not said who they are")
+        self._refuse(link, "timed out waiting for the initial message" if waits else "too many pending handshakes")
         return None
 
     def _refuse(self, link: Link, reason: str) -> None:
@@ -575,13 +575,13 @@ class ElectionMesh:
 
     async def _serve(self, peer: MeshPeer, link: Link, hello: bytes | None = None) -> None:
         """Exchange notifications until the link closes or is replaced."""
-        peer.end_link("a newer link took its place")
+        peer.end_link("replaced by a newer link")
         with trio.CancelScope() as scope:
             peer.link_up(scope)
             if hello is None or peer.unanswered_dials < QUIET_AFTER:
                 self._announce_link(peer, link)
             self._on_link_up(peer.sid)
-            reason = "we stop"
+            reason = "shutting down"
             try:
                 reason = await self._carry(peer, link, hello)
             finally:
@@ -653,8 +653,8 @@ def _unheeded(sid: int) -> None:
 
 def _introduction(frame: bytes) -> Hello:
     if len(frame) > HELLO_BYTES_MAX:
-        raise PeerProtocolError(f"an introduction of {len(frame)} bytes")
+        raise PeerProtocolError(f"initial message too long: {len(frame)} bytes")
     hello = decode_hello(frame)
     if hello.protocol != PROTOCOL:
-        raise PeerProtocolError(f"protocol {hello.protocol}, we speak {PROTOCOL}")
+        raise PeerProtocolError(f"unsupported protocol {hello.protocol}, expected {PROTOCOL}")
     return hello

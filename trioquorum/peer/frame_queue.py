@@ -8,7 +8,7 @@ import trio
 
 from trioquorum.limits import Limits
 
-FULL: Final = "the peer does not take what is sent to it"
+FULL: Final = "send queue overflow: the peer is not reading"
 
 
 class FrameQueue:

@@ -83,12 +83,12 @@ class HandingOver:
         successor = handover.successor()
         if successor is None or self._over:
             whom = "no follower can" if to is None else f"peer {to} cannot"
-            raise NotHandedOver(f"{whom} take the leadership over now: it must follow, be in step, and have a quorum")
+            raise NotHandedOver(f"{whom} take the leadership over now: it must follow, be in sync, and have a quorum")
         handover.resign()
         try:
             # Wait until everything is committed and in the successor's log.
             if not await self._soon(lambda: handover.complete(successor, self._service.last_proposed)):
-                raise NotHandedOver(f"peer {successor} was not in step in time; an election follows")
+                raise NotHandedOver(f"peer {successor} did not catch up in time; an election follows")
             self._successor = successor
             await self._name(successor)
         finally:
@@ -104,11 +104,11 @@ class HandingOver:
         try:
             await self._ask(handover, handover.keeps_quorum)
             if self._over or self._service.exhausted or not handover.keeps_quorum():
-                raise NotRestored("too few followers are in step, or they are servers of ZooKeeper")
+                raise NotRestored("too few followers are in sync, or they are ZooKeeper servers")
             handover.resign()
             try:
                 if not await self._soon(lambda: handover.settled(self._service.last_proposed)):
-                    raise NotRestored("what was being written was not committed in time; an election follows")
+                    raise NotRestored("outstanding writes were not committed in time; an election follows")
                 self._tree, self._successor = tree, self._context.config.my_id
             finally:
                 self._resigned.set()

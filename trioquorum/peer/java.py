@@ -336,7 +336,7 @@ class _ElectionLink:
         first = await self._link.peek(len(_NEGATIVE))
         if first not in (_NEGATIVE, _BARE_SID):
             if self._dialects.proofs.demands:
-                raise PeerProtocolError("it does not prove who it is")
+                raise PeerProtocolError("the peer did not authenticate")
             frame = await self._link.receive()
             self._sid = decode_hello(frame).sid
             self._java = False
@@ -346,7 +346,7 @@ class _ElectionLink:
         head = await read_exactly(self._link, _SID_BYTES if first == _BARE_SID else _HEAD_BYTES)
         size = int.from_bytes(head[_SID_BYTES + 8 :], "big") if first == _NEGATIVE else 0
         if size > _ADDRESS_BYTES_MAX:
-            raise PeerProtocolError(f"an introduction with an address of {size} bytes")
+            raise PeerProtocolError(f"address in the initial message too long: {size} bytes")
         sid, addresses, _ = decode_java_hello(head + await read_exactly(self._link, size))
         proofs = self._dialects.proofs
         if proofs.demands or keeps_dialled(sid, self._my_id):  # Other links are closed and dialled back.
@@ -486,4 +486,4 @@ def refuse_while_members_change(service: Service, *, proposed: bool = False) -> 
         LinkClosed: a reconfiguration is pending; the learner will reconnect.
     """
     if service.machine.changes_members if isinstance(service, LeaderService) else proposed:
-        raise LinkClosed("the membership is being changed, the learner has to come back")
+        raise LinkClosed("a reconfiguration is in progress; the learner must reconnect")
