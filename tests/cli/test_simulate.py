@@ -101,7 +101,7 @@ def test_a_failure_says_seed_commit_rule_facts_and_how_to_see_it_again(tmp_path:
     ("words", "says"),
     [
         (["--faults", "meteor"], "no fault is called 'meteor'"),
-        (["--workloads", "idle"], "no workload is called 'idle'; choose from"),
+        (["--workloads", "idle"], "unknown workload 'idle'; choose from"),
         (["--keep", "x"], "--keep takes fault numbers like 0,3,7, not 'x'"),
         (["--plan", "nowhere.json"], "nowhere.json: cannot be read: No such file or directory"),
     ],
