@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from tests.kit.processes import free_ports, mode, wait_until
 from trioquorum import cli
-from trioquorum.cli.znodes import Answer
+from trioquorum.cli.znodes import ClientExit
 from trioquorum.testing import ZooKeeper
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -168,7 +168,7 @@ def test_the_session_is_as_shown():
 
 def test_every_exit_code_is_listed():
     listed = [int(code) for code in re.findall(r"(\d) [a-z]", TERMINAL_PAGE[TERMINAL_PAGE.index("## Exit codes") :])]
-    assert listed == [0, 1, 2, *sorted(Answer)[1:]]
+    assert listed == [0, 1, 2, *sorted(ClientExit)[1:]]
 
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ from trioquorum.backup.directory import load_directory
 from trioquorum.client import connect_tcp
 from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.errors import StorageError
-from trioquorum.offline.replay import Change, Files, Part, Replay
+from trioquorum.offline.replay import Change, Files, Replay, Subtree
 from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG as CONFIG_NODE
@@ -674,7 +674,7 @@ def test_the_tree_is_as_clients_saw_it(life: tuple[Path, dict[int, dict[str, Any
     data_dir, seen = life
     assert len(Files(data_dir).snapshots()) > 3
     for zxid, expected in seen.items():
-        replay = Replay(Files(data_dir), Part("/top"))
+        replay = Replay(Files(data_dir), Subtree("/top"))
         trio.run(partial(replay.begin_at, zxid))
         assert replay.notes == []
         tree = {path: node for path, node in seen_tree(replay.tree).items() if replay.part.covers(path)}
@@ -688,7 +688,7 @@ def test_the_tree_is_as_clients_saw_it(life: tuple[Path, dict[int, dict[str, Any
 def test_changes_lead_from_one_moment_to_the_next(life: tuple[Path, dict[int, dict[str, Any]]]) -> None:
     data_dir, seen = life
     changes: list[Change] = []
-    replay = Replay(Files(data_dir), Part("/top"), changes.append)
+    replay = Replay(Files(data_dir), Subtree("/top"), changes.append)
 
     async def run() -> None:
         await replay.load_snapshot(-1)

@@ -10,12 +10,12 @@ from typer.testing import CliRunner
 
 from tests.offline.histories import RandomHistory, shown
 from trioquorum.cli import app
-from trioquorum.offline.replay import Change, Files, Part, Replay
+from trioquorum.offline.replay import Change, Files, Replay, Subtree
 
 TOPS = ("/", "/a", "/b", "/a/b", "/c/c/c")
 
 
-def told(folder: Path, part: Part, first: int, last: int) -> list[Change]:
+def told(folder: Path, part: Subtree, first: int, last: int) -> list[Change]:
     found: list[Change] = []
     replay = Replay(Files(folder), part, found.append)
 
@@ -41,7 +41,7 @@ def test_changes_lead_from_each_tree_to_the_next(seed: int, tmp_path: Path) -> N
         first, last = sorted(life.rng.sample(range(1, len(zxids)), 2))
         top = life.rng.choice(TOPS)
         by_zxid: dict[int, dict[str, Change]] = {}
-        for change in told(tmp_path, Part(top), zxids[first], zxids[last]):
+        for change in told(tmp_path, Subtree(top), zxids[first], zxids[last]):
             by_zxid.setdefault(change.zxid, {})[change.path] = change
         for old, new in zip(zxids[first - 1 : last], zxids[first : last + 1], strict=True):
             before, after = (shown(life.trees[zxid], top) for zxid in (old, new))

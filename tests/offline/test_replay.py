@@ -9,7 +9,7 @@ import trio
 
 from tests.offline.histories import RandomHistory, shown
 from tests.storage.kit import create, seen_tree, set_data
-from trioquorum.offline.replay import Change, Files, Part, Replay
+from trioquorum.offline.replay import Change, Files, Replay, Subtree
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.tree.apply import apply_txn
@@ -19,7 +19,7 @@ from trioquorum.wire.txn import decode_txn
 TOPS = ("/", "/a", "/b", "/a/b", "/c/c/c")
 
 
-def tree_at(folder: Path, part: Part, zxid: int) -> tuple[dict[str, Any], list[str]]:
+def tree_at(folder: Path, part: Subtree, zxid: int) -> tuple[dict[str, Any], list[str]]:
     """What a replay makes of the files."""
     replay = Replay(Files(folder), part)
     trio.run(partial(replay.begin_at, zxid))
@@ -34,10 +34,10 @@ def test_the_tree_is_as_it_was_after_any_transaction(seed: int, tmp_path: Path) 
     life = RandomHistory(seed, tmp_path)
     for zxid in life.rng.sample(sorted(life.trees), 12):
         top = life.rng.choice(TOPS)
-        found, notes = tree_at(tmp_path, Part(top), zxid)
+        found, notes = tree_at(tmp_path, Subtree(top), zxid)
         assert notes == []
         assert shown(found, top) == shown(life.trees[zxid], top), f"{top} at {zxid:#x}"
-        found, _ = tree_at(tmp_path, Part(top, 1), zxid)
+        found, _ = tree_at(tmp_path, Subtree(top, 1), zxid)
         assert found.get(top) == life.trees[zxid].get(top)
 
 
@@ -47,7 +47,7 @@ def test_what_was_never_committed_is_not_taken_for_what_took_its_place(tmp_path:
     common, lost = [create(1, "/a"), create(2, "/a/b")], [create(3, "/a/lost"), create(4, "/a/lost/too")]
     file.write_bytes(HEADER + encode_records(common + lost))
     found: list[Change] = []
-    replay = Replay(Files(tmp_path), Part("/a"), found.append)
+    replay = Replay(Files(tmp_path), Subtree("/a"), found.append)
 
     async def run() -> None:
         await replay.load_snapshot(-1)
@@ -64,7 +64,7 @@ def test_what_was_never_committed_is_not_taken_for_what_took_its_place(tmp_path:
 def test_the_log_is_followed_from_file_to_file(tmp_path: Path) -> None:
     (tmp_path / "log.1").write_bytes(HEADER + encode_records([create(1, "/a")]) + bytes(100))
     found: list[Change] = []
-    replay = Replay(Files(tmp_path), Part("/a"), found.append)
+    replay = Replay(Files(tmp_path), Subtree("/a"), found.append)
 
     async def run() -> None:
         await replay.load_snapshot(-1)
@@ -90,7 +90,7 @@ def test_what_a_peer_got_from_its_leader_shows_as_seen_in_the_snapshot(tmp_path:
     (tmp_path / "snapshot.9").write_bytes(b"".join(snapshot_chunks(tree, 9, 9999)))
     (tmp_path / "log.a").write_bytes(HEADER + encode_records([set_data(10, "/a", b"3", 2)]))
     found: list[Change] = []
-    replay = Replay(Files(tmp_path), Part("/a"), found.append)
+    replay = Replay(Files(tmp_path), Subtree("/a"), found.append)
 
     async def run() -> None:
         await replay.load_snapshot(-1)

@@ -8,16 +8,16 @@ import msgspec
 import trio
 import typer
 
-from trioquorum.cli.shared import LogDir, counted, counting, failing, hosts_of, print_json, progress
+from trioquorum.cli.shared import LogDir, counted, counting, hosts_of, print_json, progress, reporting_errors
 from trioquorum.config import ServerConfig, load_peers_toml, read_peers
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.process.file_ownership import keeping_owners
 from trioquorum.process.lifecycle import Exit
 
-PATIENCE_S: Final = 30.0
+LEADER_TIMEOUT_S: Final = 30.0
 
-AsOneJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 def backup(
@@ -42,12 +42,12 @@ def backup(
     patience_s: Annotated[
         float,
         typer.Option("--patience", metavar="SECONDS", help="Timeout for finding the leader and for its responses."),
-    ] = PATIENCE_S,
+    ] = LEADER_TIMEOUT_S,
     keep: Annotated[
         int | None,
         typer.Option(help="Add a timestamped backup inside FOLDER, and keep this many.", min=1),
     ] = None,
-    as_json: AsOneJson = False,
+    as_json: JsonOption = False,
 ) -> None:
     """Back up a running ensemble into a directory, consistent as of one transaction.
 
@@ -61,7 +61,7 @@ def backup(
     from trioquorum.peer.websocket_auth import LinkSecurity, transports_of
     from trioquorum.process.clocks import wall_clock_ms
 
-    with failing():
+    with reporting_errors():
         if sum(given is not None for given in (peers, config, hosts, data_dir)) != 1:
             raise ConfigError("name what to back up with one of --peers, --config, --hosts and --data-dir")
         server = _server(peers, config)
@@ -70,10 +70,10 @@ def backup(
         links = LinkSecurity(
             token=read_token(link_token_file), certificate=link_certificate, key=link_key, authority=link_authority
         )
-        shelf = folder
+        backups_dir = folder
         if keep is not None:
-            folder = shelf / name_by_time(wall_clock_ms())
-        with keeping_owners(shelf), counting("copying") as received:
+            folder = backups_dir / name_by_time(wall_clock_ms())
+        with keeping_owners(backups_dir), counting("copying") as received:
             if data_dir is not None:
                 manifest = trio.run(back_up_directory, folder, data_dir, log_dir)
             else:
@@ -81,7 +81,7 @@ def backup(
                 work = partial(back_up_ensemble, patience_s=patience_s, received=received)
                 manifest = trio.run(work, folder, server, targets, transports_of(links))
         if keep is not None:
-            remove_old(shelf, keep)
+            remove_old(backups_dir, keep)
     if as_json:
         print_json(manifest)
         return
@@ -110,7 +110,7 @@ def restore(
     epoch: Annotated[
         int, typer.Option(help="Start above this epoch, if the old ensemble kept running [default: the backup's].")
     ] = 0,
-    as_json: AsOneJson = False,
+    as_json: JsonOption = False,
 ) -> None:
     """Create the data directories of a new ensemble, of any size, from a backup.
 
@@ -119,7 +119,7 @@ def restore(
     """
     from trioquorum.backup.restoring import restore as fill
 
-    with failing():
+    with reporting_errors():
         total = sum(file.stat().st_size for file in folder.glob("snapshot.*")) * (1 + len(data_dirs))
         with keeping_owners(*data_dirs, *(log_dirs or ())), progress("restoring", total_bytes=total) as done:
             manifest = fill(folder, data_dirs, log_dirs or (), epoch, done)
@@ -136,7 +136,7 @@ def import_(
     log_dir: Annotated[Path | None, typer.Option(help="ZooKeeper's dataLogDir, if it has one.")] = None,
     to: Annotated[Path | None, typer.Option(help="The empty data directory to copy to.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only inspect and report; copy nothing.")] = False,
-    as_json: AsOneJson = False,
+    as_json: JsonOption = False,
 ) -> None:
     """Verify every file of a ZooKeeper data directory, and copy it. Exits with 10 if a server could not start from it.
 
@@ -145,7 +145,7 @@ def import_(
     """
     from trioquorum.backup.importing import inspect, size_of, take_over
 
-    with failing():
+    with reporting_errors():
         if (to is None) != dry_run:
             raise ConfigError("give the target with --to, or use --dry-run")
         warnings: list[str] = []
@@ -176,8 +176,8 @@ def _print_report(report: dict[str, object]) -> None:
         elif isinstance(value, list):
             typer.echo(f"{name}: {len(value)}")
             for each in value:
-                said = each if not isinstance(each, dict) else _row(each)
-                typer.echo(f"  {said}")
+                summary = each if not isinstance(each, dict) else _row(each)
+                typer.echo(f"  {summary}")
         elif isinstance(value, str) and "\n" in value:
             typer.echo(f"{name}:")
             for line in value.splitlines():
@@ -210,7 +210,7 @@ def recover(
     """
     from trioquorum.backup.restoring import plan_recovery, recover as start_over
 
-    with failing():
+    with reporting_errors():
         if log_dir is not None and len(data_dirs) > 1:
             raise ConfigError(
                 "--log-dir goes with one DATA_DIR; recover the newest, and restore a backup of it elsewhere"

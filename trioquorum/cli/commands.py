@@ -7,7 +7,7 @@ import typer
 
 from trioquorum.cli import backup, files, history, local, members, monitor, prompt, serve, simulate, takeover, znodes
 from trioquorum.cli.prompt import Root
-from trioquorum.cli.znodes import command_alone
+from trioquorum.cli.znodes import as_command
 from trioquorum.process.build import BUILD, why_plain
 
 _PRIVATE: Final = frozenset(("serve", "ensemble", "backup", "restore", "import", "recover"))
@@ -41,12 +41,12 @@ for _work, _past_work in (
     (znodes.follow, None),
 ):
     app.command(_work.__name__.rstrip("_"))(
-        command_alone(_work) if _past_work is None else history.or_past(_work, _past_work)
+        as_command(_work) if _past_work is None else history.or_past(_work, _past_work)
     )
-app.command("acl")(command_alone(znodes.acl))
+app.command("acl")(as_command(znodes.acl))
 app.command()(history.history)
 app.command("undo")(history.command())
-app.command("members")(command_alone(members.members))
+app.command("members")(as_command(members.members))
 app.command()(prompt.prompt)
 app.command()(members.handover)
 app.command()(backup.backup)

@@ -9,7 +9,7 @@ import trio
 import typer
 
 from trioquorum.cli.prompt import Commands
-from trioquorum.cli.shared import LogDir, counted, failing, print_json, progress, zxid
+from trioquorum.cli.shared import LogDir, counted, print_json, progress, reporting_errors, zxid
 from trioquorum.process.file_ownership import keeping_owners
 from trioquorum.process.lifecycle import Exit
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT
@@ -37,13 +37,13 @@ def dump_log(
     path: Annotated[str | None, typer.Option(help="Only transactions on this znode or its descendants.")] = None,
 ) -> None:
     """Print transactions as JSON, one per line, with their file and offset."""
-    from trioquorum.offline.logs import Wanted, dump
+    from trioquorum.offline.logs import DumpFilter, dump
 
-    with failing():
+    with reporting_errors():
         from trioquorum.offline.folders import files_of
 
         files = files_of(paths, LOG)
-        wanted = Wanted(first=first, last=last, session=session, path=path)
+        wanted = DumpFilter(first=first, last=last, session=session, path=path)
         with progress("reading", files, printing=True) as read:
             trio.run(partial(dump, files, wanted, print_json, read))
 
@@ -54,7 +54,7 @@ def verify_log(paths: Paths, as_json: AsJson = False) -> None:
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.logs import verify
 
-    with failing():
+    with reporting_errors():
         files = files_of(paths, LOG)
         with progress("checking", files) as read:
             reports = trio.run(verify, files, read)
@@ -62,9 +62,9 @@ def verify_log(paths: Paths, as_json: AsJson = False) -> None:
         if as_json:
             print_json(report)
             continue
-        said = f"{counted(report.records, 'transaction')}, {report.first_zxid:#x} to {report.last_zxid:#x}"
+        summary = f"{counted(report.records, 'transaction')}, {report.first_zxid:#x} to {report.last_zxid:#x}"
         torn = ", ends in a torn record" if report.torn else ""
-        typer.echo(f"{report.file}: {report.problem or 'good'} ({said}{torn})")
+        typer.echo(f"{report.file}: {report.problem or 'good'} ({summary}{torn})")
     if any(report.problem for report in reports):
         typer.echo(
             "A peer of an ensemble: `trioquorum serve --resync` sets its data aside and takes everything from the "
@@ -83,7 +83,7 @@ def truncate_log(
     """Remove all transactions after a zxid, and the snapshots that contain them. A copy of the old data is kept."""
     from trioquorum.offline.logs import size_of, truncate
 
-    with failing(), keeping_owners(data_dir), progress("copying", total_bytes=size_of(data_dir)) as copied:
+    with reporting_errors(), keeping_owners(data_dir), progress("copying", total_bytes=size_of(data_dir)) as copied:
         kept = trio.run(truncate, data_dir, to, copied)
     typer.echo(f"{data_dir} ends at {to:#x} now; the old data is in {kept}")
 
@@ -111,13 +111,13 @@ def dump_snapshot(
     --from and --to compare the zxid of the last change to a znode's data or children.
     """
     from trioquorum.offline.folders import files_of
-    from trioquorum.offline.snapshots import Wanted, dump, load
+    from trioquorum.offline.snapshots import DumpFilter, dump, load
 
-    with failing():
+    with reporting_errors():
         file = files_of(paths, SNAPSHOT)[-1]
         with progress("reading", [file]) as read:
             tree = load(file, read)
-        for line in dump(tree, Wanted(first=first, last=last, session=session, path=path)):
+        for line in dump(tree, DumpFilter(first=first, last=last, session=session, path=path)):
             print_json(line)
 
 
@@ -128,7 +128,7 @@ def verify_snapshot(paths: Paths, as_json: AsJson = False) -> None:
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import load
 
-    with failing():
+    with reporting_errors():
         files = files_of(paths, SNAPSHOT)
     damaged = False
     with progress("checking", files) as read:
@@ -137,15 +137,15 @@ def verify_snapshot(paths: Paths, as_json: AsJson = False) -> None:
                 tree = load(file, read)
             except CorruptSnapshot as error:
                 damaged = True
-                said: dict[str, object] = {"file": file.name, "problem": str(error)}
+                summary: dict[str, object] = {"file": file.name, "problem": str(error)}
                 contents = ""
             else:
                 contents = f"{counted(len(tree.nodes), 'znode')}, {counted(len(tree.sessions), 'session')}"
-                said = {"file": file.name, "problem": "", "znodes": len(tree.nodes), "sessions": len(tree.sessions)}
+                summary = {"file": file.name, "problem": "", "znodes": len(tree.nodes), "sessions": len(tree.sessions)}
             if as_json:
-                print_json(said)
+                print_json(summary)
             else:
-                typer.echo(said["problem"] or f"{file.name}: good ({contents})")
+                typer.echo(summary["problem"] or f"{file.name}: good ({contents})")
     if damaged:
         raise typer.Exit(Exit.STORAGE)
 
@@ -159,7 +159,7 @@ def diff_snapshots(
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import diff, load
 
-    with failing():
+    with reporting_errors():
         files = [files_of([path], SNAPSHOT)[-1] for path in (first, second)]
         with progress("reading", files) as read:
             trees = [load(file, read) for file in files]
@@ -180,7 +180,7 @@ def stats_of_snapshot(paths: Paths, as_json: AsJson = False) -> None:
     from trioquorum.offline.folders import files_of
     from trioquorum.offline.snapshots import load, stats
 
-    with failing():
+    with reporting_errors():
         file = files_of(paths, SNAPSHOT)[-1]
         with progress("reading", [file]) as read:
             found = stats(file, load(file, read))
@@ -191,12 +191,12 @@ def stats_of_snapshot(paths: Paths, as_json: AsJson = False) -> None:
         if isinstance(value, list | dict):
             typer.echo(f"{name}:")
             for key, number in value.items() if isinstance(value, dict) else value:
-                said = (
+                summary = (
                     number
                     if isinstance(number, int)
                     else f"{counted(number[0], 'znode')}, {counted(number[1], 'byte')}"
                 )
-                typer.echo(f"  {key}  {said}")
+                typer.echo(f"  {key}  {summary}")
         else:
             typer.echo(f"{name}: {value}")
 
@@ -212,6 +212,6 @@ def purge(
     """Remove old snapshots and transaction logs."""
     from trioquorum.offline.logs import purge as remove_old
 
-    with failing(), keeping_owners(data_dir, log_dir):
+    with reporting_errors(), keeping_owners(data_dir, log_dir):
         removed = trio.run(remove_old, data_dir, log_dir, keep)
     typer.echo("\n".join(["removed:", *removed]) if removed else "nothing to remove")

@@ -18,7 +18,7 @@ import typer
 
 from trioquorum.cli import znodes
 from trioquorum.cli.monitor import ADMIN_IS_OFF, Admin, Peers, TokenFile, admin_ports
-from trioquorum.cli.shared import counted, failing, print_json
+from trioquorum.cli.shared import counted, print_json, reporting_errors
 from trioquorum.client.servers import split_hosts
 from trioquorum.client.undo import (
     ChangedMeanwhile,
@@ -34,7 +34,7 @@ from trioquorum.client.undo import (
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import ConfigError, ConnectFailed, RequestFailed
 from trioquorum.monitor.admin_client import ask_peers
-from trioquorum.offline.history import CLIENTS_FILE, COUNT, KnownClients, Question, answer, describe_difference
+from trioquorum.offline.history import CLIENTS_FILE, COUNT, HistoryQuery, KnownClients, answer, describe_difference
 from trioquorum.offline.json_format import Json, describe_acl
 from trioquorum.offline.replay import Files
 from trioquorum.process.clocks import wall_clock_ms
@@ -66,7 +66,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     admin_token_file: TokenFile = None
     auth_file: znodes.AuthFile = None
 
-    def ask(self, question: Question, on_object: Callable[[Json], object], *, follow: bool = False) -> None:
+    def ask(self, question: HistoryQuery, on_object: Callable[[Json], object], *, follow: bool = False) -> None:
         """Hand each object of the answer to ``on_object``.
 
         Raises:
@@ -90,25 +90,25 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
         folder = self.data_dir.parent if self.data_dir.name == DATA_FOLDER else self.data_dir
         clients = KnownClients(folder / CLIENTS_FILE)
 
-        def take_named(said: Json) -> None:
-            clients.describe(said)
-            on_object(said)
+        def take_named(entry: Json) -> None:
+            clients.describe(entry)
+            on_object(entry)
 
         async def more() -> None:
             sys.stdout.flush()
             await trio.sleep(POLL_S)
-            clients.read_on()
+            clients.refresh()
 
         trio.run(partial(answer, files, question, wall_clock_ms(), take_named, more if follow else None))
 
     def _identity(self) -> str:
         """The first one that can be sent to an admin port: nothing but a password goes into a request."""
-        known = znodes.Access(auth_file=self.auth_file).identities()
+        known = znodes.ConnectionOptions(auth_file=self.auth_file).identities()
         return next((f"{scheme}:{secret.decode()}" for scheme, secret in known if scheme == "digest"), "")
 
 
-def _as_query(question: Question, *, follow: bool) -> dict[str, str]:
-    said = {
+def _as_query(question: HistoryQuery, *, follow: bool) -> dict[str, str]:
+    entry = {
         "path": question.path,
         "below": "1" if question.below else "",
         "from": question.first,
@@ -118,7 +118,7 @@ def _as_query(question: Question, *, follow: bool) -> dict[str, str]:
         "depth": "" if question.depth is None else str(question.depth),
         "follow": "1" if follow else "",
     }
-    return {name: text for name, text in said.items() if text}
+    return {name: text for name, text in entry.items() if text}
 
 
 SOURCE: Final = inspect.signature(Source).parameters
@@ -128,7 +128,7 @@ PAST: Final = {name: each for name, each in SOURCE.items() if name != "auth_file
 
 def or_past(work: znodes.Work, past_work: Callable[..., None]) -> Callable[..., None]:
     """The command that does ``work`` with the present tree, and with ``--at`` has ``past_work`` ask a ``Source``."""
-    present = znodes.command_alone(work)
+    present = znodes.as_command(work)
 
     def run(at: str | None, **given: Any) -> None:
         source = {name: given.pop(name) for name in PAST}
@@ -137,9 +137,9 @@ def or_past(work: znodes.Work, past_work: Callable[..., None]) -> Callable[..., 
                 raise typer.BadParameter("these options are about the past; say when, by --at")
             present(**given)
             return
-        access = {name: given.pop(name) for name in inspect.signature(znodes.Access).parameters}
-        with znodes.answering("", given["path"]):
-            chroot = split_hosts(znodes.Access(**access).where)[1].path
+        access = {name: given.pop(name) for name in inspect.signature(znodes.ConnectionOptions).parameters}
+        with znodes.reporting_request_errors("", given["path"]):
+            chroot = split_hosts(znodes.ConnectionOptions(**access).where)[1].path
             past_work(Past(Source(**source, auth_file=access["auth_file"]), at, chroot), **given)
 
     signature = inspect.signature(present)
@@ -166,21 +166,21 @@ class Past:
         """
         found: list[Json] = []
 
-        def on_object(said: Json) -> None:
-            if "path" in said:
-                found.append(said | {"path": said["path"][len(self._chroot) :] or "/"})
+        def on_object(entry: Json) -> None:
+            if "path" in entry:
+                found.append(entry | {"path": entry["path"][len(self._chroot) :] or "/"})
                 return
-            self.zxid, self.hidden = said["at"]["zxid"], said["hidden"]
+            self.zxid, self.hidden = entry["at"]["zxid"], entry["hidden"]
             if sys.stderr.isatty():
-                typer.echo(f"as of {moment(said['at']['time_ms'])}, {self.zxid}", err=True)
-            for note in said["notes"]:
+                typer.echo(f"as of {moment(entry['at']['time_ms'])}, {self.zxid}", err=True)
+            for note in entry["notes"]:
                 typer.echo(f"trioquorum: {printable(note)}", err=True)
 
         full = f"{self._chroot}{path}".rstrip("/") or "/"
-        self._source.ask(Question(want="tree", path=full, at=self._at, depth=depth), on_object)
+        self._source.ask(HistoryQuery(want="tree", path=full, at=self._at, depth=depth), on_object)
         if not found and not may_miss:
             typer.echo(f"trioquorum: there was no znode {printable(path)} then, or not for you", err=True)
-            raise typer.Exit(znodes.Answer.NO_ZNODE)
+            raise typer.Exit(znodes.ClientExit.NO_ZNODE)
         return found
 
 
@@ -261,10 +261,10 @@ def _history(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, a change a line.")] = False,
 ) -> None:
     """Show the changes of a znode, newest first: when, by whom, and what."""
-    with failing():
+    with reporting_errors():
         if since and first:
             raise ConfigError("--since and --from both say where to begin; give one of them")
-        question = Question(want="changes", path=path, below=below, first=since or first, last=last, count=count)
+        question = HistoryQuery(want="changes", path=path, below=below, first=since or first, last=last, count=count)
         try:
             source.ask(question, print_json if as_json else show, follow=follow)
         except KeyboardInterrupt:
@@ -283,63 +283,63 @@ history: Final = znodes.command_of(_history, _ask_history, znodes.signature_of(_
 # -- for people --------------------------------------------------------------------------------------------------------
 
 
-def show(said: Json) -> None:
+def show(entry: Json) -> None:
     """A change, or what else there is to know."""
-    if "path" not in said:
-        _show_rest(said)
+    if "path" not in entry:
+        _show_rest(entry)
         return
-    what = WORDS[said["change"]]
-    if said["change"] == "changed":
-        what += f" to version {said['version']}"
-    _line(f"{moment(said['time_ms'])}  {said['zxid']}  {said['path']}  {what}")
-    if who := _who(said):
+    what = WORDS[entry["change"]]
+    if entry["change"] == "changed":
+        what += f" to version {entry['version']}"
+    _line(f"{moment(entry['time_ms'])}  {entry['zxid']}  {entry['path']}  {what}")
+    if who := _who(entry):
         _line(INDENT + who)
-    show_difference(said)
+    show_difference(entry)
 
 
-def show_difference(said: Json) -> None:
+def show_difference(entry: Json) -> None:
     """The lines that went and came."""
-    for line in _difference(said):
+    for line in _difference(entry):
         typer.echo(typer.style(INDENT + printable(line), fg=COLOURS.get(line[:1])))
 
 
-def _who(said: Json) -> str:
-    if said["session"] is None and said["request"] is not None:
+def _who(entry: Json) -> str:
+    if entry["session"] is None and entry["request"] is not None:
         return ""
-    if said["session"] is None:
+    if entry["session"] is None:
         return "seen in a snapshot: the log has nothing of it"
     why = {"close_session": " as it ended", "delete_container": " or the servers, as it was of no more use"}
-    client = f" from {said['client']}" if said.get("client") else ""
-    identities = f" as {', '.join(said['identities'])}" if said.get("identities") else ""
-    return f"by session {said['session']}{client}{identities}{why.get(said['request'], '')}"
+    client = f" from {entry['client']}" if entry.get("client") else ""
+    identities = f" as {', '.join(entry['identities'])}" if entry.get("identities") else ""
+    return f"by session {entry['session']}{client}{identities}{why.get(entry['request'], '')}"
 
 
-def _difference(said: Json) -> list[str]:
+def _difference(entry: Json) -> list[str]:
     lines: list[str] = []
-    if said["change"] == "acl":
-        before, after = (said[name] or ["unknown"] for name in ("acl_before", "acl"))
+    if entry["change"] == "acl":
+        before, after = (entry[name] or ["unknown"] for name in ("acl_before", "acl"))
         return [f"-{each}" for each in before if each not in after] + [
             f"+{each}" for each in after if each not in before
         ]
-    if said.get("before") == "unknown":
+    if entry.get("before") == "unknown":
         lines.append("the previous value is not known")
-    if "diff" in said:
-        diff: list[str] = said["diff"]
+    if "diff" in entry:
+        diff: list[str] = entry["diff"]
         return lines + (diff[1:] if sum(line.startswith("@@") for line in diff) == 1 else diff)
     return lines + [
         f"{sign}{counted(data['bytes'], 'byte')}, SHA-256 {data['sha256']}"
-        for sign, data in (("-", said["before_data"]), ("+", said["data"]))
+        for sign, data in (("-", entry["before_data"]), ("+", entry["data"]))
         if data is not None
     ]
 
 
-def _show_rest(said: Json) -> None:
-    for note in said["notes"]:
+def _show_rest(entry: Json) -> None:
+    for note in entry["notes"]:
         typer.echo(f"trioquorum: {printable(note)}", err=True)
-    if said.get("left_out"):
-        left_out = counted(said["left_out"], "older change")
+    if entry.get("left_out"):
+        left_out = counted(entry["left_out"], "older change")
         typer.echo(f"trioquorum: not shown: {left_out}; --last or --to shows more", err=True)
-    begins = said.get("seen_from")
+    begins = entry.get("seen_from")
     if begins is not None:
         typer.echo(f"The logs go back to {moment(begins['time_ms'])}, {begins['zxid']}.", err=True)
 
@@ -365,7 +365,7 @@ SYSTEM: Final = "/zookeeper"
 
 
 async def _undo(
-    here: znodes.CommandContext,
+    context: znodes.CommandContext,
     path: znodes.ZnodePath,
     at: Annotated[
         str, typer.Option(metavar="WHEN", help="As it was after this zxid, at this time (UTC), or '10m ago'.")
@@ -381,13 +381,13 @@ async def _undo(
     """
     if path == SYSTEM or path.startswith(f"{SYSTEM}/"):
         raise ConfigError(f"{path} is the servers' own")
-    past = Past(source, at, here.client.chroot)
+    past = Past(source, at, context.client.chroot)
     wanted = await trio.to_thread.run_sync(_wanted, past, path)
-    await here.client.sync()
-    found = await read_subtree(here.client, path)
-    before = here.client.last_zxid
+    await context.client.sync()
+    found = await read_subtree(context.client, path)
+    before = context.client.last_zxid
     above = path.rpartition("/")[0] or "/"
-    if wanted and not found and await here.client.exists(above) is None:
+    if wanted and not found and await context.client.exists(above) is None:
         raise ConfigError(f"{above} is gone, too; give back that, or what is above it")
     plan = make_plan(wanted, found)
     _show(plan, as_json=as_json)
@@ -399,11 +399,11 @@ async def _undo(
         changes = "this change" if len(plan.steps) == 1 else f"these {len(plan.steps)} changes"
         typer.echo(f"Nothing was changed. --go makes {changes}{several}.", err=as_json)
     else:
-        await _carry_out(here, plan, path, past.zxid, hexadecimal(before), as_json=as_json)
+        await _carry_out(context, plan, path, past.zxid, hexadecimal(before), as_json=as_json)
 
 
 async def _carry_out(
-    here: znodes.CommandContext, plan: Plan, path: str, at: str, before: str, *, as_json: bool
+    context: znodes.CommandContext, plan: Plan, path: str, at: str, before: str, *, as_json: bool
 ) -> None:
     count, done = len(plan.transactions()), 0
 
@@ -413,13 +413,13 @@ async def _carry_out(
 
     back = f"`trioquorum undo {path} --at {before} --go` takes it back."
     try:
-        await carry_out(here.client, plan, note)
+        await carry_out(context.client, plan, note)
     except RequestFailed as refused:
         if isinstance(refused, ChangedMeanwhile):
-            code, why = znodes.Answer.OTHER_VERSION, f"{refused.path} was changed meanwhile"
+            code, why = znodes.ClientExit.OTHER_VERSION, f"{refused.path} was changed meanwhile"
         elif isinstance(refused, Overwritten):
             code, why = (
-                znodes.Answer.OTHER_VERSION,
+                znodes.ClientExit.OTHER_VERSION,
                 f"{refused.path} was deleted and created again meanwhile, and is overwritten",
             )
             typer.echo(
@@ -456,13 +456,13 @@ def _as_wanted(node: Json) -> Wanted:
 
 def _show(plan: Plan, *, as_json: bool) -> None:
     for step in plan.steps:
-        said = _what_differs(step.wanted, step.found, step)
+        entry = _what_differs(step.wanted, step.found, step)
         if as_json:
-            print_json({"path": step.path, "do": step.do} | said)
+            print_json({"path": step.path, "do": step.do} | entry)
             continue
         znodes.print_text(f"{step.path}  {STEP_WORDS[step.do]}")
         if step.do in ("set", "acl"):
-            show_difference(said)
+            show_difference(entry)
     for path, why in plan.left.items():
         if as_json:
             print_json({"path": path, "do": None, "why": why})
@@ -482,9 +482,9 @@ def command() -> Callable[..., None]:
     def run(**given: Any) -> None:
         options = {name: given.pop(name) for name in PAST}
         source = Source(**options, auth_file=given["auth_file"])
-        znodes.command_alone(partial(_undo, source=source))(**given)
+        znodes.as_command(partial(_undo, source=source))(**given)
 
-    own = inspect.signature(znodes.command_alone(_undo)).parameters
+    own = inspect.signature(znodes.as_command(_undo)).parameters
     parameters = [each for name, each in own.items() if name != "source"]
     signature = znodes.signature_of(_undo).replace(parameters=[*parameters, *PAST.values()])
     return znodes.command_of(_undo, run, signature)

@@ -163,13 +163,13 @@ def _run_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
     except PermissionError:
         print(f"trioquorum: {command[0]} cannot be executed", file=sys.stderr)
         return NOT_EXECUTABLE
-    with _handed_on(process):
+    with _forwarding_signals(process):
         code = process.wait()
     return code if code >= 0 else SIGNALLED - code
 
 
 @contextmanager
-def _handed_on(process: subprocess.Popen[bytes]) -> Iterator[None]:
+def _forwarding_signals(process: subprocess.Popen[bytes]) -> Iterator[None]:
     """Forward SIGTERM to ``process`` and ignore SIGINT, which the terminal already sends to the whole process group."""
     before = {
         signal.SIGINT: signal.signal(signal.SIGINT, lambda *_: None),

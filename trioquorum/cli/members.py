@@ -6,8 +6,8 @@ import typer
 
 from trioquorum.cli.monitor import Admin, Peers, TokenFile, admin_ports
 from trioquorum.cli.shared import (
-    failing,
     print_json,
+    reporting_errors,
     zxid,
 )
 from trioquorum.cli.table import FittingTable, Line, console
@@ -18,7 +18,7 @@ from trioquorum.zab.reconfig import parse_config
 
 
 async def members(
-    here: CommandContext,
+    context: CommandContext,
     add: Annotated[
         list[str] | None,
         typer.Option(metavar="SERVER", help="Add or replace a member: server.4=10.0.0.4:2888:3888;10.0.0.4:2181."),
@@ -32,10 +32,10 @@ async def members(
 ) -> None:
     """Show the members of the ensemble, or reconfigure it at run time."""
     if add or remove:
-        text, _ = await here.client.reconfig(add or (), remove or (), from_config=-1 if version is None else version)
+        text, _ = await context.client.reconfig(add or (), remove or (), from_config=-1 if version is None else version)
     else:
-        await here.client.sync()
-        text, _ = await here.client.get_config()
+        await context.client.sync()
+        text, _ = await context.client.get_config()
     config = parse_config(text)
     if as_json:
         print_json({"version": hexadecimal(config.version), "members": list(config.members.values())})
@@ -54,7 +54,9 @@ def _print(config: QuorumConfig) -> None:
     lines = [
         Line(cells=[cell if isinstance(cell, int) else cell.replace("tcp://", "") for cell in row]) for row in rows
     ]
-    console(highlight=False).print(FittingTable(names, lines, spare=("elections", "peers connect to"), judged=False))
+    console(highlight=False).print(
+        FittingTable(names, lines, spare=("elections", "peers connect to"), with_problems=False)
+    )
     typer.echo(f"version {hexadecimal(config.version)}")
 
 
@@ -67,6 +69,6 @@ def handover(
     """Transfer leadership to an up-to-date follower without an election."""
     from trioquorum.monitor.admin_client import hand_over
 
-    with failing():
+    with reporting_errors():
         urls, token = admin_ports(peers, admin, admin_token_file)
         typer.echo(f"peer {hand_over(urls, token, to)} leads")

@@ -19,17 +19,17 @@ import typer
 from trioquorum.cli.shared import (
     DEFAULT_CLIENT_PORT,
     ClientCertificate,
-    ServersAuthority,
+    ServerCaOption,
     fail,
-    failing,
     hosts_of,
     print_json,
-    tls_by,
+    reporting_errors,
+    tls_from_options,
 )
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.config import quorum_config, read_peers
 from trioquorum.errors import ConfigError, ConnectFailed
-from trioquorum.monitor.admin_client import EnsembleLoad, ask_who_is_busy
+from trioquorum.monitor.admin_client import EnsembleLoad, fetch_load
 from trioquorum.monitor.status import EnsembleStatus, PeerStatus, ensemble_status, targets_of
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import printable
@@ -70,14 +70,14 @@ def status(
         str | None, typer.Option(help="Client addresses, host:port,host:port [default: localhost].")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
-    tls_authority: ServersAuthority = None,
+    tls_authority: ServerCaOption = None,
     tls_certificate: ClientCertificate = None,
 ) -> None:
     """Show the state of every peer. Exits with 1 if there is no quorum."""
     try:
         if peers is not None and hosts is not None:
             raise ConfigError("--peers and --hosts both name the servers; give only one")
-        tls = tls_by(tls_authority, tls_certificate, any_server=True)
+        tls = tls_from_options(tls_authority, tls_certificate, any_server=True)
         if peers is not None:
             specs = read_peers(peers)
             targets, ensemble = targets_of(specs), quorum_config(specs)
@@ -104,7 +104,7 @@ def explain(
     from trioquorum.monitor.explaining import elections_of, explain as in_words, summary
     from trioquorum.monitor.feed_reader import histories
 
-    with failing():
+    with reporting_errors():
         urls, token = admin_ports(peers, admin, admin_token_file)
         found = trio.run(histories, urls, token)
         for history in found:
@@ -123,7 +123,7 @@ def explain(
 
 def watch(peers: Peers = None, admin: Admin = None, admin_token_file: TokenFile = None) -> None:
     """Show a live view of the peers and their events."""
-    with failing():
+    with reporting_errors():
         urls, token = admin_ports(peers, admin, admin_token_file)
         try:
             trio.run(_watch, urls, token)
@@ -133,7 +133,7 @@ def watch(peers: Peers = None, admin: Admin = None, admin_token_file: TokenFile 
 
 def tasks(peers: Peers = None, admin: Admin = None, admin_token_file: TokenFile = None) -> None:
     """Print the tree of running tasks of each peer, for debugging."""
-    with failing():
+    with reporting_errors():
         urls, token = admin_ports(peers, admin, admin_token_file)
         trees = trio.run(_all_tasks, urls, token)
     for url, tree in trees.items():
@@ -352,10 +352,10 @@ def top(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON once, instead of a live view.")] = False,
 ) -> None:
     """Show the busiest clients and znodes, and the slowest requests of the last minute, until Ctrl-C."""
-    with failing():
+    with reporting_errors():
         urls, token = admin_ports(peers, admin, admin_token_file)
         if as_json or not sys.stdout.isatty():
-            found = trio.run(partial(ask_who_is_busy, urls, token, by))
+            found = trio.run(partial(fetch_load, urls, token, by))
             if len(found.problems) == len(urls):
                 raise ConnectFailed("; ".join((*found.problems, ADMIN_IS_OFF)))
             if as_json:
@@ -374,7 +374,7 @@ async def _live_load(urls: list[str], token: str, by: By, rows: int) -> None:
 
     with Live(auto_refresh=False) as live:
         while True:
-            live.update(load_tables(await ask_who_is_busy(urls, token, by), rows), refresh=True)
+            live.update(load_tables(await fetch_load(urls, token, by), rows), refresh=True)
             await trio.sleep(PAUSE_S)
 
 
@@ -411,11 +411,11 @@ def load_tables(found: EnsembleLoad, rows: int) -> "Group":
     ]
     return Group(
         Text(f"{found.requests_per_s:g} requests/s", style="bold"),
-        FittingTable(CLIENTS, clients, spare=("identity", "peer", "bytes/s"), judged=False),
+        FittingTable(CLIENTS, clients, spare=("identity", "peer", "bytes/s"), with_problems=False),
         Text(),
-        FittingTable(PATHS, paths, judged=False),
+        FittingTable(PATHS, paths, with_problems=False),
         Text(),
-        FittingTable(SLOW, slowest, spare=("ago", "peer", "client", "disk"), judged=False),
+        FittingTable(SLOW, slowest, spare=("ago", "peer", "client", "disk"), with_problems=False),
         *(Text(printable(problem), style="red") for problem in found.problems),
     )
 

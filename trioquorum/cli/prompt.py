@@ -22,12 +22,12 @@ from typer.main import get_command
 
 from trioquorum.cli import members, znodes
 from trioquorum.cli.znodes import (
-    Access,
     CommandContext,
+    ConnectionOptions,
     Work,
-    answering,
     command_of,
     paths,
+    reporting_request_errors,
     signature_of,
 )
 from trioquorum.client import Client
@@ -43,12 +43,12 @@ INTERRUPTED: Final = 130
 class Prompt:
     """Reads commands from the terminal and runs them on a client in a background thread."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: ConnectionOptions) -> None:
         self._access = access
         self._thread = TrioThread[Client]("prompt")
         self._client = self._thread.start(self._keep_client)
         self._app = typer.Typer(cls=Commands, add_completion=False, rich_markup_mode=None, help="Available commands:")
-        for name, work in WORKS.items():
+        for name, work in COMMANDS.items():
             self._app.command(name)(command_of(work, partial(self._run_command, work), signature_of(work)))
         self._commands: Any = get_command(self._app)
         self._found: list[str] = []
@@ -100,7 +100,7 @@ class Prompt:
         return True
 
     def _run_command(self, work: Work, **given: Any) -> None:
-        with answering(self._access.where, given.get("path")):
+        with reporting_request_errors(self._access.where, given.get("path")):
             if self._client.state.ended:
                 typer.echo("trioquorum: the session expired; started a new one", err=True)
                 self._thread.stop()
@@ -127,7 +127,7 @@ class Prompt:
     def completions(self, before: Sequence[str], text: str) -> list[str]:
         """Return the commands, options or znode paths that start with ``text`` and may follow the words ``before``."""
         if not before or before == ["help"]:
-            return [f"{name} " for name in (*WORKS, *WORDS) if name.startswith(text)]
+            return [f"{name} " for name in (*COMMANDS, *WORDS) if name.startswith(text)]
         if text.startswith("-"):
             command = self._commands.commands.get(before[0])
             options = [] if command is None else [name for option in command.params for name in option.opts]
@@ -176,26 +176,26 @@ WORDS: Final = ("quit", "exit", "help")
 
 
 async def login(
-    here: CommandContext,
+    context: CommandContext,
     scheme: Annotated[str, typer.Argument(help="The scheme, usually digest.")],
     secret: Annotated[str, typer.Argument(help="For digest: name:password.")],
 ) -> None:
     """Add an identity, as zkCli's addauth does."""
-    await here.client.add_auth(scheme, secret.encode())
+    await context.client.add_auth(scheme, secret.encode())
 
 
-async def whoami(here: CommandContext) -> None:
+async def whoami(context: CommandContext) -> None:
     """Show the identities of this session."""
-    for each in await here.client.who_am_i():
+    for each in await context.client.who_am_i():
         typer.echo(f"{each.scheme}:{each.user}")
 
 
-async def sync(here: CommandContext) -> None:
+async def sync(context: CommandContext) -> None:
     """Wait until the connected server has caught up with the leader."""
-    await here.client.sync()
+    await context.client.sync()
 
 
-WORKS: Final[dict[str, Work]] = {
+COMMANDS: Final[dict[str, Work]] = {
     "ls": znodes.ls,
     "get": znodes.get,
     "set": znodes.set_,
@@ -214,8 +214,8 @@ WORKS: Final[dict[str, Work]] = {
 
 def _prompt(**given: Any) -> None:
     """Start an interactive prompt that runs all commands in one session."""
-    access = Access(**given)
-    with answering(access.where):
+    access = ConnectionOptions(**given)
+    with reporting_request_errors(access.where):
         session = Prompt(access)
         try:
             session.run()
@@ -223,7 +223,7 @@ def _prompt(**given: Any) -> None:
             session.close_session()
 
 
-prompt: Final = command_of(_prompt, _prompt, inspect.signature(Access))
+prompt: Final = command_of(_prompt, _prompt, inspect.signature(ConnectionOptions))
 
 
 def _reader(complete: Callable[[str, int], str | None]) -> Callable[[str], str]:

@@ -74,7 +74,7 @@ def hosts_of(text: str, *, tls: bool = False) -> list[Target]:
 
 
 LogDir = Annotated[Path | None, typer.Option(help="The transaction log directory, if separate.")]
-ServersAuthority = Annotated[
+ServerCaOption = Annotated[
     Path | None, typer.Option("--tls-authority", help="Use TLS, and trust only servers signed by this CA.")
 ]
 ClientCertificate = Annotated[
@@ -82,7 +82,9 @@ ClientCertificate = Annotated[
 ]
 
 
-def tls_by(authority: Path | None, certificate: Path | None, *, any_server: bool = False) -> ssl.SSLContext | None:
+def tls_from_options(
+    authority: Path | None, certificate: Path | None, *, any_server: bool = False
+) -> ssl.SSLContext | None:
     """Build the TLS context for ``--tls-authority`` and ``--tls-certificate``, or return None if neither is given.
 
     With ``any_server``, server certificates are verified only if a CA is given.
@@ -113,7 +115,7 @@ def fail(error: BaseException, *, json: bool = False) -> NoReturn:
 
 
 @contextmanager
-def failing() -> Iterator[None]:
+def reporting_errors() -> Iterator[None]:
     """Turn expected errors into a one-line message and an exit code, instead of a traceback."""
     try:
         yield

@@ -33,7 +33,7 @@ Keep = Annotated[
     str | None, typer.Option(help="Keep only these faults of the plan: comma-separated numbers, or - for none.")
 ]
 LimitMinutes = Annotated[float | None, typer.Option(help="Start no new seed after this many minutes of real time.")]
-TraceIt = Annotated[bool, typer.Option("--trace", help="Print every event with its virtual time.")]
+TraceOption = Annotated[bool, typer.Option("--trace", help="Print every event with its virtual time.")]
 Breed = Annotated[bool, typer.Option("--breed", help="With --seeds: mutate the plans that reached new coverage.")]
 Live = Annotated[
     bool, typer.Option("--live", help="Run in real time until Ctrl-C, with a web page to watch and inject faults.")
@@ -55,7 +55,7 @@ def simulate(
     ] = None,
     workloads: Annotated[str | None, typer.Option(help="Comma-separated workloads [default: from the seed].")] = None,
     keep: Keep = None,
-    trace: TraceIt = False,
+    trace: TraceOption = False,
     shrink: Annotated[
         bool, typer.Option("--shrink", help="Drop faults and workloads from a failing run while it still fails.")
     ] = False,
@@ -104,7 +104,7 @@ def simulate(
         first = wanted.seed
     else:
         summary = _campaign(first, seeds, choice, jobs, limit_minutes, breed=breed)
-    _sum_up(summary, first)
+    _print_summary(summary, first)
     if summary.failures:
         shrink &= not summary.interrupted
         _fail(summary.failures[0], choice, shrink=shrink, traced=trace, save=save, bred=breed)
@@ -178,10 +178,10 @@ def _run(plan: "Plan", *, trace: bool, record: Path | None) -> "Report":
     tell = typer.echo if trace else None
     if record is None:
         return run_plan(plan, tell=tell)
-    from trioquorum.cli.shared import failing
+    from trioquorum.cli.shared import reporting_errors
     from trioquorum.simulator.live import simulate_recorded
 
-    with failing(), record.open("wb") as file:
+    with reporting_errors(), record.open("wb") as file:
         report, left_out = simulate_recorded(plan, file, tell=tell)
     typer.echo(f"written: {record}" + (f", without the last {counted(left_out, 'event')}" if left_out else ""))
     return report
@@ -262,7 +262,7 @@ def _describe(plan: "Plan") -> str:
     return "\n".join(lines)
 
 
-def _sum_up(summary: "Summary", first: int) -> None:
+def _print_summary(summary: "Summary", first: int) -> None:
     if summary.interrupted:
         typer.echo(f"trioquorum: interrupted after {summary.seeds} seeds", err=True)
     if summary.interrupted and not summary.seeds:

@@ -27,13 +27,13 @@ class FittingTable:
     """A table that adapts to the terminal width and never truncates a word.
 
     If it is too wide, problems move to separate lines below the table, and then the columns in ``spare`` are dropped in
-    order. With ``judged`` false there is no problem column.
+    order. With ``with_problems`` false there is no problem column.
     """
 
     def __init__(
-        self, names: Sequence[str], lines: Sequence[Line], spare: Sequence[str] = (), *, judged: bool = True
+        self, names: Sequence[str], lines: Sequence[Line], spare: Sequence[str] = (), *, with_problems: bool = True
     ) -> None:
-        self._judged = judged
+        self._with_problems = with_problems
         self._names = names
         self._lines = lines
         self._spare = spare
@@ -69,7 +69,7 @@ class FittingTable:
         kept = list(range(len(self._names)))
         problems = max(len(PROBLEM), *(len(line.problem or "") for line in self._lines), 0)
         if sum(widths) + GAP * len(kept) + problems <= width:
-            return kept, self._judged
+            return kept, self._with_problems
         for name in self._spare:
             if sum(widths[at] for at in kept) + GAP * (len(kept) - 1) <= width:
                 break

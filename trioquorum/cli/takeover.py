@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from trioquorum.cli.shared import ClientCertificate, ServersAuthority, failing, tls_by
+from trioquorum.cli.shared import ClientCertificate, ServerCaOption, reporting_errors, tls_from_options
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.errors import ConfigError
 from trioquorum.process.lifecycle import Exit
@@ -16,7 +16,7 @@ from trioquorum.takeover.checks import Kind, read_file
 from trioquorum.takeover.rolling_replace import Move, Steps, Stuck, View
 
 NAMES: Final = ("id", "address", "runs", "role", "zxid")
-PATIENCE_S: Final = 600
+REPLACE_TIMEOUT_S: Final = 600
 
 
 def takeover(
@@ -32,20 +32,20 @@ def takeover(
     start: Annotated[str | None, typer.Option(help="With --go: the command that starts its replacement.")] = None,
     patience_s: Annotated[
         float, typer.Option(help="With --go: timeout for a server to be replaced and in sync.", min=1)
-    ] = PATIENCE_S,
+    ] = REPLACE_TIMEOUT_S,
     overrides: Annotated[
         list[str] | None, typer.Option("--set", "-D", metavar="NAME=VALUE", help="Override a key of the zoo.cfg.")
     ] = None,
-    tls_authority: ServersAuthority = None,
+    tls_authority: ServerCaOption = None,
     tls_certificate: ClientCertificate = None,
 ) -> None:
     """Migrate a live ZooKeeper ensemble to trioquorum, or back. Without --go, only report what would prevent it."""
     to: Kind = "ZooKeeper" if back else "trioquorum"
-    with failing():
+    with reporting_errors():
         if (stop is None) != (start is None) or (stop is not None and not go):
             raise ConfigError("--stop and --start go together, and with --go")
         steps = _steps(to, stop, start)
-        tls = tls_by(tls_authority, tls_certificate, any_server=True)
+        tls = tls_from_options(tls_authority, tls_certificate, any_server=True)
         try:
             trio.run(_move, files, overrides or (), to, steps, patience_s, only or (), go, tls)
         except Stuck as error:

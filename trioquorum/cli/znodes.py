@@ -1,7 +1,7 @@
 """The znode commands: ``ls``, ``get``, ``set``, ``create``, ``delete``, ``stat``, ``tree``, ``follow`` and ``acl``.
 
 Each command is an async function that takes a ``CommandContext`` with a connected client; its other parameters are its
-command-line options. ``command_alone`` wraps one as a top-level command that connects, runs and exits.
+command-line options. ``as_command`` wraps one as a top-level command that connects, runs and exits.
 ``cli/prompt.py`` runs several on one session.
 
 Znode names and values are untrusted, and a terminal would interpret control characters in them. Output to a terminal
@@ -25,7 +25,7 @@ import msgspec
 import trio
 import typer
 
-from trioquorum.cli.shared import counted, failing, print_json, tls_by
+from trioquorum.cli.shared import counted, print_json, reporting_errors, tls_from_options
 from trioquorum.client import Client, connect_tcp
 from trioquorum.client.recipes import Node, TreeCache
 from trioquorum.client.servers import split_hosts
@@ -51,7 +51,7 @@ from trioquorum.wire.zxid import hexadecimal
 
 DEFAULT_HOSTS: Final = "127.0.0.1:2181"
 
-PATIENCE_S: Final = 1.0
+COMPLETION_TIMEOUT_S: Final = 1.0
 """Timeout for the server to respond during tab completion."""
 
 
@@ -62,12 +62,12 @@ async def paths(client: Client, text: str) -> list[str]:
         await trio.lowlevel.checkpoint()
         return ["/"]
     names: list[str] = []
-    with trio.move_on_after(PATIENCE_S):
+    with trio.move_on_after(COMPLETION_TIMEOUT_S):
         names = await client.get_children(folder or "/")
     return [f"{folder}/{each}" for each in sorted(names) if each.startswith(name) and each.isprintable()]
 
 
-def ask_for_paths(ctx: typer.Context, incomplete: str) -> list[str]:
+def complete_path(ctx: typer.Context, incomplete: str) -> list[str]:
     """Complete a znode path for the shell, using a short-lived session."""
     hosts = ctx.params.get("hosts")
     with suppress(TrioquorumError, OSError, ExceptionGroup):
@@ -76,11 +76,11 @@ def ask_for_paths(ctx: typer.Context, incomplete: str) -> list[str]:
 
 
 async def _ask(hosts: str, text: str) -> list[str]:
-    async with connect_tcp(hosts, connect_timeout_ms=int(PATIENCE_S * 1000)) as client:
+    async with connect_tcp(hosts, connect_timeout_ms=int(COMPLETION_TIMEOUT_S * 1000)) as client:
         return await paths(client, text)
 
 
-ZnodePath = Annotated[str, typer.Argument(help="A znode, like /app/name.", autocompletion=ask_for_paths)]
+ZnodePath = Annotated[str, typer.Argument(help="A znode, like /app/name.", autocompletion=complete_path)]
 
 
 # Output formatting.
@@ -129,7 +129,7 @@ def shortened(data: bytes) -> str:
 
 def describe_stat(stat: Stat) -> dict[str, Any]:
     """Return a stat as JSON fields, with the names that ``trioquorum snapshot dump`` uses."""
-    said = {
+    fields = {
         "czxid": hexadecimal(stat.czxid),
         "mzxid": hexadecimal(stat.mzxid),
         "pzxid": hexadecimal(stat.pzxid),
@@ -141,7 +141,7 @@ def describe_stat(stat: Stat) -> dict[str, Any]:
         "data_bytes": stat.data_length,
         "children": stat.num_children,
     }
-    return said | ({"session": hexadecimal(stat.ephemeral_owner)} if stat.ephemeral_owner else {})
+    return fields | ({"session": hexadecimal(stat.ephemeral_owner)} if stat.ephemeral_owner else {})
 
 
 def stat_lines(stat: Stat) -> list[tuple[str, str]]:
@@ -170,7 +170,7 @@ WAIT_S: Final = 5.0
 SASL: Final = "sasl"
 
 
-class Answer(IntEnum):
+class ClientExit(IntEnum):
     """Exit codes of the client commands. 1 is any other failed request, 2 is a usage error."""
 
     REFUSED = 1
@@ -184,7 +184,7 @@ class Answer(IntEnum):
 AuthFile = Annotated[Path | None, typer.Option(help="A file with identities, like digest:name:password.")]
 
 
-class Access(msgspec.Struct, frozen=True):
+class ConnectionOptions(msgspec.Struct, frozen=True):
     """The connection options of every client command: servers, credentials and TLS."""
 
     hosts: Annotated[
@@ -243,7 +243,7 @@ class Access(msgspec.Struct, frozen=True):
             ConfigError: the connect string or the auth file is invalid.
             OSError: a TLS file is unusable.
         """
-        tls = tls_by(self.tls_authority, self.tls_certificate)
+        tls = tls_from_options(self.tls_authority, self.tls_certificate)
         return connect_tcp(self.where, connect_timeout_ms=int(self.wait_s * 1000), sasl=self._sasl(), tls=tls)
 
 
@@ -291,60 +291,60 @@ def command_of(
     return command
 
 
-def command_alone(work: Work) -> Callable[..., None]:
+def as_command(work: Work) -> Callable[..., None]:
     """Wrap ``work`` as a top-level command that connects, runs it and exits."""
-    access = inspect.signature(Access).parameters
+    access = inspect.signature(ConnectionOptions).parameters
 
     def run(**given: Any) -> None:
-        asked = Access(**{name: given.pop(name) for name in access})
-        with answering(asked.where, given.get("path")):
+        asked = ConnectionOptions(**{name: given.pop(name) for name in access})
+        with reporting_request_errors(asked.where, given.get("path")):
             _run_once(asked, partial(work, **given))
 
     return command_of(work, run, signature_of(work, *access.values()))
 
 
-def _run_once(access: Access, work: Callable[[CommandContext], Awaitable[object]]) -> None:
-    here: CommandContext | None = None
+def _run_once(access: ConnectionOptions, work: Callable[[CommandContext], Awaitable[object]]) -> None:
+    context: CommandContext | None = None
 
     async def main() -> None:
-        nonlocal here
+        nonlocal context
         identities = access.identities()
         async with access.client() as client:
-            here = CommandContext(client)
+            context = CommandContext(client)
             for scheme, secret in identities:
                 await client.add_auth(scheme, secret)
-            await work(here)
+            await work(context)
 
     try:
         trio.run(main)
     except (KeyboardInterrupt, BaseExceptionGroup) as error:
         interrupted = any(isinstance(each, KeyboardInterrupt) for each in leaves(error))
-        if not interrupted or here is None or not here.holding:
+        if not interrupted or context is None or not context.holding:
             raise
 
 
 @contextmanager
-def answering(where: str, path: str | None = None) -> Iterator[None]:
+def reporting_request_errors(where: str, path: str | None = None) -> Iterator[None]:
     """Turn a failed request into a one-line message and an exit code.
 
     ``path`` is the znode that the user named, for the message.
     """
-    with failing():
+    with reporting_errors():
         try:
             try:
                 yield
             except BaseExceptionGroup as group:  # Nurseries wrap request errors and Ctrl-C in a group.
                 raise first_cause(group) from None
         except ConnectFailed as error:
-            _fail(Answer.NO_SERVER, f"no server answers at {where}: {error}")
+            _fail(ClientExit.NO_SERVER, f"no server answers at {where}: {error}")
         except ParentMissing:
-            _fail(Answer.NO_ZNODE, f"there is no znode above {path}; --parents makes it")
+            _fail(ClientExit.NO_ZNODE, f"there is no znode above {path}; --parents makes it")
         except RequestFailed as error:
             code, line = explained(error.code, path or "it")
             chroot = split_hosts(where)[1].path if where else ""
-            _fail(code, f"{line} below {chroot}" if chroot and code is Answer.NO_ZNODE else line)
+            _fail(code, f"{line} below {chroot}" if chroot and code is ClientExit.NO_ZNODE else line)
         except LocalProtocolError as error:
-            _fail(Answer.REFUSED, f"too large: {error}")
+            _fail(ClientExit.REFUSED, f"too large: {error}")
         except ssl.SSLError as error:
             _fail(Exit.CONFIG, f"the files for TLS cannot be used: {error}")
         except OSError as error:
@@ -358,30 +358,30 @@ def _fail(code: int, line: str) -> NoReturn:
     raise typer.Exit(code) from None
 
 
-def explained(code: Code, path: str) -> tuple[Answer, str]:
+def explained(code: Code, path: str) -> tuple[ClientExit, str]:
     """Return the exit code for an error code, and a message that says what to do about it."""
     match code:
         case Code.NONODE:
-            return Answer.NO_ZNODE, f"there is no znode {path}"
+            return ClientExit.NO_ZNODE, f"there is no znode {path}"
         case Code.NOAUTH:
             return (
-                Answer.NOT_ALLOWED,
+                ClientExit.NOT_ALLOWED,
                 f"{path}: not allowed; `trioquorum acl` shows who may, --auth-file says who you are",
             )
         case Code.AUTHFAILED:
-            return Answer.NOT_ALLOWED, "the servers refuse this identity; write it like digest:name:password"
+            return ClientExit.NOT_ALLOWED, "the servers refuse this identity; write it like digest:name:password"
         case Code.SESSIONCLOSEDREQUIRESASLAUTH:
             return (
-                Answer.NOT_ALLOWED,
+                ClientExit.NOT_ALLOWED,
                 "these servers want proof of who you are: --auth-file with sasl:name:password, or --tls-certificate",
             )
         case Code.BADVERSION:
-            return Answer.OTHER_VERSION, f"{path} has another version by now; nothing was changed"
+            return ClientExit.OTHER_VERSION, f"{path} has another version by now; nothing was changed"
         case Code.NODEEXISTS:
-            return Answer.NODE_EXISTS, f"{path} is there already"
+            return ClientExit.NODE_EXISTS, f"{path} is there already"
         case Code.CONNECTIONLOSS | Code.REQUESTTIMEOUT:
-            return Answer.NO_SERVER, f"the connection was lost; look whether {path} changed"
-    return Answer.REFUSED, _REFUSALS.get(code, "{code}").format(path=path, code=code.name)
+            return ClientExit.NO_SERVER, f"the connection was lost; look whether {path} changed"
+    return ClientExit.REFUSED, _REFUSALS.get(code, "{code}").format(path=path, code=code.name)
 
 
 _REFUSALS: Final = {
@@ -408,9 +408,9 @@ Value = Annotated[str | None, typer.Argument(help="The value; - reads it from st
 ValueFile = Annotated[Path | None, typer.Option("--file", help="Read the value from a file.")]
 
 
-async def ls(here: CommandContext, path: ZnodePath = "/", as_json: AsJson = False) -> None:
+async def ls(context: CommandContext, path: ZnodePath = "/", as_json: AsJson = False) -> None:
     """List the children of a znode."""
-    names, stat = await here.client.get_children2(path)
+    names, stat = await context.client.get_children2(path)
     if as_json:
         print_json({"path": path, "names": sorted(names)} | describe_stat(stat))
         return
@@ -418,9 +418,9 @@ async def ls(here: CommandContext, path: ZnodePath = "/", as_json: AsJson = Fals
         print_text(name)
 
 
-async def get(here: CommandContext, path: ZnodePath, as_json: AsJson = False) -> None:
+async def get(context: CommandContext, path: ZnodePath, as_json: AsJson = False) -> None:
     """Print the value of a znode: raw bytes to a pipe, text or a hex dump to a terminal."""
-    data, stat = await here.client.get(path)
+    data, stat = await context.client.get(path)
     if as_json:
         print_json({"path": path} | describe_data(data) | describe_stat(stat))
     elif data:
@@ -428,7 +428,7 @@ async def get(here: CommandContext, path: ZnodePath, as_json: AsJson = False) ->
 
 
 async def set_(
-    here: CommandContext,
+    context: CommandContext,
     path: ZnodePath,
     value: Value = None,
     file: ValueFile = None,
@@ -436,14 +436,14 @@ async def set_(
     as_json: AsJson = False,
 ) -> None:
     """Set the value of a znode. Without a value, read it from standard input."""
-    data = _value(STANDARD_INPUT if value is None and file is None else value, file, here)
-    stat = await here.client.set(path, data, version)
+    data = _value(STANDARD_INPUT if value is None and file is None else value, file, context)
+    stat = await context.client.set(path, data, version)
     if as_json:
         print_json({"path": path} | describe_stat(stat))
 
 
 async def create(
-    here: CommandContext,
+    context: CommandContext,
     path: ZnodePath,
     value: Value = None,
     file: ValueFile = None,
@@ -458,23 +458,23 @@ async def create(
     ] = None,
 ) -> None:
     """Create a znode and print its path."""
-    data = b"" if value is None and file is None else _value(value, file, here)
+    data = b"" if value is None and file is None else _value(value, file, context)
     if parents:
-        await here.client.ensure(path.rpartition("/")[0] or "/")
+        await context.client.ensure(path.rpartition("/")[0] or "/")
     try:
-        made = await here.client.create(
+        made = await context.client.create(
             path, data, ephemeral=ephemeral, sequence=sequence, container=container, ttl_ms=ttl_ms
         )
     except RequestFailed as refused:
         raise ParentMissing if refused.code is Code.NONODE else refused from None
     print_text(made)
-    if ephemeral and not here.prompt:
+    if ephemeral and not context.prompt:
         sys.stdout.flush()
-        await here.hold()
+        await context.hold()
 
 
 async def delete(
-    here: CommandContext,
+    context: CommandContext,
     path: ZnodePath,
     recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Also delete all descendants.")] = False,
     version: Version = -1,
@@ -483,15 +483,15 @@ async def delete(
     if recursive and version != -1:
         raise ConfigError("--version is of one znode; drop it, or --recursive")
     if recursive:
-        await here.client.get_children(path)  # raises NONODE if it does not exist
-        await remove_tree(here.client, path)
+        await context.client.get_children(path)  # raises NONODE if it does not exist
+        await remove_tree(context.client, path)
     else:
-        await here.client.delete(path, version)
+        await context.client.delete(path, version)
 
 
-async def stat(here: CommandContext, path: ZnodePath, as_json: AsJson = False) -> None:
+async def stat(context: CommandContext, path: ZnodePath, as_json: AsJson = False) -> None:
     """Show the metadata of a znode: times, zxids, versions and size."""
-    found = await here.client.exists(path)
+    found = await context.client.exists(path)
     if found is None:
         raise RequestFailed(Code.NONODE)
     if as_json:
@@ -502,17 +502,17 @@ async def stat(here: CommandContext, path: ZnodePath, as_json: AsJson = False) -
 
 
 async def tree(
-    here: CommandContext,
+    context: CommandContext,
     path: ZnodePath = "/",
     depth: Annotated[int | None, typer.Option(help="Maximum depth [default: unlimited].", min=0)] = None,
     data: Annotated[bool, typer.Option("--data", help="Also print the values.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one znode per line, with values.")] = False,
 ) -> None:
     """Show a znode and its descendants."""
-    paths = sorted(await walk(here.client, path, depth=depth), key=lambda each: each.split("/"))
+    paths = sorted(await walk(context.client, path, depth=depth), key=lambda each: each.split("/"))
     if not paths:
-        await here.client.get_children(path)  # raises NONODE
-    values = await ask_all(here.client.get, paths) if data or as_json else [None] * len(paths)
+        await context.client.get_children(path)  # raises NONODE
+    values = await ask_all(context.client.get, paths) if data or as_json else [None] * len(paths)
     for each, value in zip(paths, values, strict=True):
         if as_json:
             if value is not None:
@@ -528,7 +528,7 @@ def print_tree_line(top: str, path: str, data: bytes | None) -> None:
     print_text("  " * level + name + (f"  {shortened(data)}" if data else ""))
 
 
-async def follow(here: CommandContext, path: ZnodePath = "/", as_json: AsJson = False) -> None:
+async def follow(context: CommandContext, path: ZnodePath = "/", as_json: AsJson = False) -> None:
     """Print every change to a znode and its descendants, until Ctrl-C."""
     known: set[str] = set()
 
@@ -539,10 +539,10 @@ async def follow(here: CommandContext, path: ZnodePath = "/", as_json: AsJson = 
             _print_change(what, path, node, as_json=as_json)
 
     begun = False
-    async with TreeCache(here.client, path, on_change=changed).kept():
+    async with TreeCache(context.client, path, on_change=changed).kept():
         begun = True
         typer.echo(f"following {path}; Ctrl-C ends it", err=True)
-        await here.hold()
+        await context.hold()
 
 
 def _print_change(what: str, path: str, node: Node | None, *, as_json: bool) -> None:
@@ -555,7 +555,7 @@ def _print_change(what: str, path: str, node: Node | None, *, as_json: bool) -> 
 
 
 async def acl(
-    here: CommandContext,
+    context: CommandContext,
     path: ZnodePath,
     entries: Annotated[
         list[str] | None,
@@ -566,8 +566,8 @@ async def acl(
 ) -> None:
     """Show or change the ACL of a znode."""
     if entries:
-        await here.client.set_acl(path, [acl_of(each) for each in entries], version)
-    found, stat = await here.client.get_acl(path)
+        await context.client.set_acl(path, [acl_of(each) for each in entries], version)
+    found, stat = await context.client.get_acl(path)
     if as_json:
         print_json({"path": path, "acl": describe_acl(found), "aversion": stat.aversion})
         return
@@ -588,7 +588,7 @@ def acl_of(text: str) -> Acl:
     return Acl(sum(_PERMS[letter] for letter in set(letters)), scheme, who)
 
 
-def _value(value: str | None, file: Path | None, here: CommandContext) -> bytes:
+def _value(value: str | None, file: Path | None, context: CommandContext) -> bytes:
     """Return the value to write, from the argument, a file or standard input.
 
     Raises:
@@ -600,6 +600,6 @@ def _value(value: str | None, file: Path | None, here: CommandContext) -> bytes:
         return file.read_bytes()
     if value != STANDARD_INPUT:
         return os.fsencode(value or "")
-    if here.prompt or sys.stdin.isatty():
+    if context.prompt or sys.stdin.isatty():
         raise ConfigError("say what to write, or send it: trioquorum set /app < file")
     return sys.stdin.buffer.read()

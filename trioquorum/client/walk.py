@@ -9,8 +9,8 @@ from trioquorum.client.tasks import task_group
 from trioquorum.client.transaction import Transaction
 from trioquorum.errors import Code, RequestFailed
 
-ASKED_AT_ONCE: Final = 500
-DELETED_AT_ONCE: Final = 1000
+IN_FLIGHT_MAX: Final = 500
+DELETES_PER_MULTI: Final = 1000
 
 T = TypeVar("T")
 
@@ -36,18 +36,18 @@ async def ask_all(call: Callable[[str], Awaitable[T]], paths: Sequence[str]) -> 
 
     await anyio.lowlevel.checkpoint()
 
-    async def ask(place: int) -> None:
+    async def ask(index: int) -> None:
         await anyio.lowlevel.checkpoint()
         try:
-            found[place] = await call(paths[place])
+            found[index] = await call(paths[index])
         except RequestFailed as error:
             if error.code is not Code.NONODE:
                 raise
 
-    for start in range(0, len(paths), ASKED_AT_ONCE):
+    for start in range(0, len(paths), IN_FLIGHT_MAX):
         async with task_group() as tasks:
-            for place in range(start, min(start + ASKED_AT_ONCE, len(paths))):
-                tasks.start_soon(ask, place)
+            for index in range(start, min(start + IN_FLIGHT_MAX, len(paths))):
+                tasks.start_soon(ask, index)
     return found
 
 
@@ -86,9 +86,9 @@ async def remove_tree(client: Client, top: str, *, without: Callable[[str], bool
 
     while paths := [path for path in await walk(client, top, without=stays) if path not in above]:
         try:
-            for end in range(len(paths), 0, -DELETED_AT_ONCE):
+            for end in range(len(paths), 0, -DELETES_PER_MULTI):
                 batch = client.transaction()
-                for path in reversed(paths[max(0, end - DELETED_AT_ONCE) : end]):
+                for path in reversed(paths[max(0, end - DELETES_PER_MULTI) : end]):
                     batch.delete(path)
                 await batch.commit()
         except RequestFailed as error:

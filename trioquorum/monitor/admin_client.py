@@ -18,13 +18,13 @@ from trioquorum.process.clocks import wall_clock_ms
 
 
 @contextmanager
-def _answer(
-    url: str, path: str, proofs: str, patience_s: float, order: dict[str, object] | None = None
+def _request(
+    url: str, path: str, authorization: str, timeout_s: float, order: dict[str, object] | None = None
 ) -> Iterator[HTTPResponse]:
     """Send a request and yield the response. With a body it is a POST, otherwise a GET."""
     parts = urlsplit(url)
-    connection = HTTPConnection(parts.hostname or "", parts.port, timeout=patience_s)
-    headers = {"Authorization": proofs} if proofs else {}
+    connection = HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
+    headers = {"Authorization": authorization} if authorization else {}
     try:
         if order is None:
             connection.request("GET", path, headers=headers)
@@ -35,12 +35,12 @@ def _answer(
         connection.close()
 
 
-def _ask(
-    url: str, path: str, proofs: str, patience_s: float, order: dict[str, object] | None = None
+def _request_json(
+    url: str, path: str, authorization: str, timeout_s: float, order: dict[str, object] | None = None
 ) -> tuple[int, dict[str, Any]]:
     """Return the status and JSON body of a short response, or status 0 and an ``error`` if the request failed."""
     try:
-        with _answer(url, path, proofs, patience_s, order) as answer:
+        with _request(url, path, authorization, timeout_s, order) as answer:
             return answer.status, _decode_answer(answer.read())
     except (OSError, HTTPException, ValueError) as error:
         return 0, {"error": str(error) or type(error).__name__}
@@ -60,7 +60,7 @@ def _bearer(token: str) -> str:
 
 # Load statistics, merged across peers.
 
-TOP_PATIENCE_S: Final = 10.0
+TOP_TIMEOUT_S: Final = 10.0
 SHOWN: Final = 50
 
 
@@ -78,13 +78,13 @@ class EnsembleLoad(msgspec.Struct, kw_only=True):
     problems: list[str]
 
 
-async def ask_who_is_busy(urls: Sequence[str], token: str, by: str = "requests") -> EnsembleLoad:
+async def fetch_load(urls: Sequence[str], token: str, by: str = "requests") -> EnsembleLoad:
     """Fetch the load of all peers concurrently. Clients are sorted ``by`` requests, bytes or watches."""
     answers: dict[str, dict[str, Any]] = {}
 
     async def ask(url: str) -> None:
-        asked = url, "/commands/top", _bearer(token), TOP_PATIENCE_S
-        _, answers[url] = await trio.to_thread.run_sync(_ask, *asked, abandon_on_cancel=True)
+        asked = url, "/commands/top", _bearer(token), TOP_TIMEOUT_S
+        _, answers[url] = await trio.to_thread.run_sync(_request_json, *asked, abandon_on_cancel=True)
 
     async with trio.open_nursery() as nursery:
         for url in urls:
@@ -94,18 +94,18 @@ async def ask_who_is_busy(urls: Sequence[str], token: str, by: str = "requests")
 
 def merged(answers: Sequence[dict[str, Any]], by: str = "requests") -> EnsembleLoad:
     """Merge the ``/commands/top`` responses of several peers."""
-    well = [answer for answer in answers if not answer.get("error")]
+    successful = [answer for answer in answers if not answer.get("error")]
     key = "watches" if by == "watches" else f"{by}_per_s"
-    clients = [{"peer": answer["peer"]} | client for answer in well for client in answer["clients"]]
+    clients = [{"peer": answer["peer"]} | client for answer in successful for client in answer["clients"]]
     paths: dict[str, dict[str, Any]] = {}
-    for answer in well:
+    for answer in successful:
         for each in answer["paths"]:
             path = paths.setdefault(each["path"], {"path": each["path"], "writes_per_s": 0, "reads_per_s": 0})
             for name in ("writes_per_s", "reads_per_s"):
                 path[name] = round(path[name] + each[name], 1)
-    slowest = [{"peer": answer["peer"]} | slow for answer in well for slow in answer["slowest"]]
+    slowest = [{"peer": answer["peer"]} | slow for answer in successful for slow in answer["slowest"]]
     return EnsembleLoad(
-        requests_per_s=round(sum(answer["requests_per_s"] for answer in well), 1),
+        requests_per_s=round(sum(answer["requests_per_s"] for answer in successful), 1),
         clients=sorted(clients, key=lambda each: -each[key])[:SHOWN],
         paths=sorted(paths.values(), key=lambda each: -each["writes_per_s"] - each["reads_per_s"])[:SHOWN],
         slowest=sorted(slowest, key=lambda each: -each["ms"])[:SHOWN],
@@ -115,7 +115,7 @@ def merged(answers: Sequence[dict[str, Any]], by: str = "requests") -> EnsembleL
 
 # Leadership transfer.
 
-ORDER_PATIENCE_S: Final = 30.0
+HANDOVER_TIMEOUT_S: Final = 30.0
 
 
 def hand_over(urls: Sequence[str], token: str, to: int | None) -> int:
@@ -126,7 +126,7 @@ def hand_over(urls: Sequence[str], token: str, to: int | None) -> int:
     """
     refusals = {}
     for url in urls:
-        status, reply = _ask(url, "/commands/handover", _bearer(token), ORDER_PATIENCE_S, {"to": to})
+        status, reply = _request_json(url, "/commands/handover", _bearer(token), HANDOVER_TIMEOUT_S, {"to": to})
         if status == 200:
             return int(reply["leader_id"])
         refusals[url] = reply.get("error")
@@ -139,52 +139,52 @@ def hand_over(urls: Sequence[str], token: str, to: int | None) -> int:
 # Every peer logs all changes, but only the peer that a client was connected to knows its address and identities. So one
 # peer is queried for the changes, and the others for the sessions that it does not know.
 
-PAST_PATIENCE_S: Final = 60.0
+HISTORY_TIMEOUT_S: Final = 60.0
 """Read timeout. While it scans its logs, a server sends an empty line periodically as a keepalive."""
 
-ALL_S: Final = 2.0
+FAN_OUT_TIMEOUT_S: Final = 2.0
 """Overall timeout for a short request to all peers, so that a hung peer does not delay the others."""
 
-REST_MS: Final = 30_000
+BACKOFF_MS: Final = 30_000
 """How long a peer that did not respond is skipped."""
 
 SESSIONS_MAX: Final = 400
 """Maximum number of sessions per request, to bound the URL length."""
 
-WAITING_MAX: Final = 1000
+BUFFERED_MAX: Final = 1000
 KNOWN_MAX: Final = 100_000
 
 REFUSED: Final = range(400, 500)
 
 
-class _Clients:
+class _SessionResolver:
     """Adds client addresses and identities to changes. It buffers changes to look their sessions up in batches."""
 
-    def __init__(self, urls: Sequence[str], proofs: str, on_object: Callable[[dict[str, Any]], object]) -> None:
+    def __init__(self, urls: Sequence[str], authorization: str, on_object: Callable[[dict[str, Any]], object]) -> None:
         self._urls = urls
-        self._proofs = proofs
+        self._authorization = authorization
         self._on_object = on_object
         self._waiting: list[dict[str, Any]] = []
         self._unknown: set[str] = set()
         self._known: dict[str, dict[str, Any]] = {}
-        self._resting: dict[str, int] = {}
+        self._backoff_until: dict[str, int] = {}
         self._live = False
-        self.has_begun = False
+        self.has_output = False
 
-    def urls_by_life(self) -> list[str]:
+    def responsive_first(self) -> list[str]:
         """Return the peers' URLs, responsive peers first."""
         found = self._ask_all("/live")
         return sorted(self._urls, key=lambda url: url not in found)
 
     def add(self, said: dict[str, Any]) -> None:
         """Buffer one object of a response, and flush if the batch is full or the response is live."""
-        self.has_begun = True
+        self.has_output = True
         session = said.get("session")
         if session and "client" not in said and session not in self._known:
             self._unknown.add(session)
         self._waiting.append(said)
         self._live = self._live or "path" not in said  # Objects after the trailer are live changes.
-        if self._live or len(self._unknown) == SESSIONS_MAX or len(self._waiting) == WAITING_MAX:
+        if self._live or len(self._unknown) == SESSIONS_MAX or len(self._waiting) == BUFFERED_MAX:
             self.flush()
 
     def flush(self) -> None:
@@ -203,22 +203,24 @@ class _Clients:
 
     def _ask_all(self, path: str) -> dict[str, dict[str, Any]]:
         """Send a GET to all peers, and return the successful responses that arrive in time."""
-        urls = [url for url in self._urls if self._resting.get(url, 0) <= wall_clock_ms()]
+        urls = [url for url in self._urls if self._backoff_until.get(url, 0) <= wall_clock_ms()]
         found: dict[str, dict[str, Any]] = {}
 
         async def ask(url: str) -> None:
-            status, reply = await trio.to_thread.run_sync(_ask, url, path, self._proofs, ALL_S, abandon_on_cancel=True)
+            status, reply = await trio.to_thread.run_sync(
+                _request_json, url, path, self._authorization, FAN_OUT_TIMEOUT_S, abandon_on_cancel=True
+            )
             if status == 200:
                 found[url] = reply
 
         async def ask_them() -> None:
-            with trio.move_on_after(ALL_S):
+            with trio.move_on_after(FAN_OUT_TIMEOUT_S):
                 async with trio.open_nursery() as nursery:
                     for url in urls:
                         nursery.start_soon(ask, url)
 
         trio.run(ask_them)
-        self._resting |= {url: wall_clock_ms() + REST_MS for url in urls if url not in found}
+        self._backoff_until |= {url: wall_clock_ms() + BACKOFF_MS for url in urls if url not in found}
         return found
 
 
@@ -238,19 +240,19 @@ def ask_peers(
         ConfigError: the query was rejected.
         ConnectFailed: no peer responded, or the response was truncated.
     """
-    proofs = ", ".join(filter(None, (_bearer(token), identity.replace(":", " ", 1))))
+    authorization = ", ".join(filter(None, (_bearer(token), identity.replace(":", " ", 1))))
     path = f"/commands/{command}?{urlencode(said)}"
     if len(urls) == 1:
-        _ask_one(urls[0], path, proofs, on_object)
+        _stream_response(urls[0], path, authorization, on_object)
         return
-    clients = _Clients(urls, proofs, on_object)
+    clients = _SessionResolver(urls, authorization, on_object)
     failures = []
-    for url in clients.urls_by_life():
+    for url in clients.responsive_first():
         try:
-            _ask_one(url, path, proofs, clients.add)
+            _stream_response(url, path, authorization, clients.add)
         except ConnectFailed as error:
             failures.append(str(error))
-            if clients.has_begun:  # Another peer would repeat what was already delivered.
+            if clients.has_output:  # Another peer would repeat what was already delivered.
                 clients.flush()
                 break
         else:
@@ -258,9 +260,9 @@ def ask_peers(
     raise ConnectFailed("; ".join(failures))
 
 
-def _ask_one(url: str, path: str, proofs: str, on_object: Callable[[dict[str, Any]], object]) -> None:
+def _stream_response(url: str, path: str, authorization: str, on_object: Callable[[dict[str, Any]], object]) -> None:
     try:
-        with _answer(url, path, proofs, PAST_PATIENCE_S) as answer:
+        with _request(url, path, authorization, HISTORY_TIMEOUT_S) as answer:
             if answer.status != 200:
                 reply = _decode_answer(answer.read())
                 reason = f"{url}: {reply.get('error') or reply}"

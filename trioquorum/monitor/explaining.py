@@ -11,7 +11,7 @@ import msgspec
 from trioquorum import events as kinds
 from trioquorum.events import Event
 
-TOGETHER_MS: Final = 2000
+SAME_ELECTION_MS: Final = 2000
 """A peer that enters LOOKING this soon after the others resumed serving is in the same election; clocks differ."""
 
 LATE_MS: Final = 3000
@@ -70,7 +70,7 @@ def elections_of(events: Iterable[PeerEvent]) -> list[Election]:
     last_ms = 0
     for it in relevant:
         begins = isinstance(it.event, kinds.StateChanged) and it.event.new == "looking"
-        if begins and not looking and (it.peer in served or it.wall_ms - last_ms > TOGETHER_MS):
+        if begins and not looking and (it.peer in served or it.wall_ms - last_ms > SAME_ELECTION_MS):
             _close(found, current, over=True)
             current = []
             served.clear()
@@ -125,7 +125,7 @@ def summary(election: Election) -> str:
     end = "" if election.over else "; not all of them serve yet"
     if serving and not elected:
         assert isinstance(serving[0].event, kinds.Established)
-        heir, took = serving[0].event, _lasted(serving[0].wall_ms - election.began_ms)
+        heir, took = serving[0].event, _duration(serving[0].wall_ms - election.began_ms)
         return f"peer {heir.leader} took the leadership over; epoch {heir.epoch} began after {took}{end}"
     started = f"{_peers(election.peers)} looked for a leader"
     if not elected:
@@ -133,20 +133,20 @@ def summary(election: Election) -> str:
     last = elected[-1]
     assert isinstance(last.event, kinds.Elected)
     won = last.event
-    said = f"{started}; peer {won.leader} was elected in round {won.round}"
+    text = f"{started}; peer {won.leader} was elected in round {won.round}"
     leader = next((it for it in elected if it.peer == won.leader), last)
     assert isinstance(leader.event, kinds.Elected)
-    said += f" by {_peers(leader.event.voters)} after {_lasted(leader.wall_ms - election.began_ms)}"
+    text += f" by {_peers(leader.event.voters)} after {_duration(leader.wall_ms - election.began_ms)}"
     if (awaited := _awaited(election, leader.wall_ms, leader.event.voters)) is not None:
-        said += f", as there was no quorum without peer {awaited}"
+        text += f", as there was no quorum without peer {awaited}"
     if leader.peer == won.leader and (why := _reason(election, won)):
-        said += f", because {why}"
+        text += f", because {why}"
     if serving:
         first = serving[0]
         assert isinstance(first.event, kinds.Established)
-        took = _lasted(first.wall_ms - election.began_ms)
-        said += f"; epoch {first.event.epoch} began after {took}"
-    return said + end
+        took = _duration(first.wall_ms - election.began_ms)
+        text += f"; epoch {first.event.epoch} began after {took}"
+    return text + end
 
 
 def _reason(election: Election, won: kinds.Elected) -> str:
@@ -176,7 +176,7 @@ def _awaited(election: Election, elected_ms: int, voters: Iterable[int]) -> int 
     return last
 
 
-def _lasted(ms: int) -> str:
+def _duration(ms: int) -> str:
     if ms < 10_000:
         return f"{ms} ms"
     minutes, seconds = divmod(round(ms / 1000), 60)
@@ -240,14 +240,14 @@ def _candidate(vote: kinds.RoundStarted | kinds.VoteChanged) -> str:
 
 
 def _vote_received(event: kinds.VoteHeard, mine: "kinds.RoundStarted | kinds.VoteChanged | None") -> str:
-    said = f"learns that peer {event.sender}, {event.state} in round {event.round}, is for peer {event.leader}"
-    said += f" (epoch {event.peer_epoch}, {_zxid(event.zxid)}); {event.outcome}"
+    text = f"learns that peer {event.sender}, {event.state} in round {event.round}, is for peer {event.leader}"
+    text += f" (epoch {event.peer_epoch}, {_zxid(event.zxid)}); {event.outcome}"
     if event.outcome != "counted" or mine is None:
-        return said
+        return text
     if mine.leader == event.leader:
-        return f"{said}, it is for the same peer"
+        return f"{text}, it is for the same peer"
     better = _advantage(event, mine)
-    return f"{said}, and better: {better}" if better else f"{said}, but no better: {_advantage(mine, event)}"
+    return f"{text}, and better: {better}" if better else f"{text}, but no better: {_advantage(mine, event)}"
 
 
 def _why_changed(event: kinds.VoteChanged, before: "kinds.RoundStarted | kinds.VoteChanged | None") -> str:

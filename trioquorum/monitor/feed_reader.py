@@ -30,7 +30,7 @@ from trioquorum.monitor.explaining import PeerEvent
 MESSAGE_BYTES_MAX: Final = 8 << 20
 CONNECT_S: Final = 5.0
 HISTORY_S: Final = 30.0
-GOODBYE_S: Final = 1.0
+CLOSE_TIMEOUT_S: Final = 1.0
 HTTP_PORT: Final = 80
 
 
@@ -50,7 +50,7 @@ class FeedReader:
         try:
             await self._connection.send_message(encode(question))
         except ConnectionClosed as ended:
-            raise LinkClosed(f"{self.url}: {_why(ended)}") from None
+            raise LinkClosed(f"{self.url}: {_close_reason(ended)}") from None
 
     async def receive(self) -> list[AnyFrame]:
         """Receive the next batch of frames. Unknown frame types are dropped, so the batch may be empty.
@@ -62,7 +62,7 @@ class FeedReader:
         try:
             message = await self._connection.get_message()
         except ConnectionClosed as ended:
-            raise LinkClosed(f"{self.url}: {_why(ended)}") from None
+            raise LinkClosed(f"{self.url}: {_close_reason(ended)}") from None
         try:
             return frames_of(message.encode() if isinstance(message, str) else message)
         except msgspec.DecodeError:
@@ -102,11 +102,11 @@ async def open_feed(url: str, token: str = "") -> AsyncIterator[FeedReader]:
     try:
         async with trio.open_nursery() as nursery:
             try:
-                connection = await _shake_hands(nursery, stream, url, token)
+                connection = await _handshake(nursery, stream, url, token)
                 try:
                     yield FeedReader(connection, url)
                 finally:
-                    with trio.move_on_after(GOODBYE_S, shield=True):
+                    with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
                         await connection.aclose()
             except Exception as error:  # noqa: BLE001  # Re-raised below, outside of an exception group.
                 failure = error
@@ -128,7 +128,7 @@ async def _dial(url: str) -> trio.SocketStream:
         raise ConnectFailed(f"{url}: {str(error) or type(error).__name__}") from None
 
 
-async def _shake_hands(nursery: trio.Nursery, stream: trio.SocketStream, url: str, token: str) -> WebSocketConnection:
+async def _handshake(nursery: trio.Nursery, stream: trio.SocketStream, url: str, token: str) -> WebSocketConnection:
     try:
         with trio.fail_after(CONNECT_S):
             return await wrap_client_stream(
@@ -150,17 +150,17 @@ def _status(refusals: BaseExceptionGroup[ConnectionRejected]) -> int:
     return first.status_code
 
 
-def _why(ended: ConnectionClosed) -> str:
+def _close_reason(ended: ConnectionClosed) -> str:
     reason = ended.reason
     return "the feed ended" if reason is None else f"the feed ended ({reason.name.lower()} {reason.reason or ''})"
 
 
 # Reading the event streams of a whole ensemble.
 
-REDIAL_S: Final = 0.5
+RECONNECT_S: Final = 0.5
 """Delay before reconnecting."""
 
-ASK_S: Final = 10.0
+REQUEST_TIMEOUT_S: Final = 10.0
 """Timeout for fetching one peer's events or task tree."""
 
 
@@ -184,7 +184,7 @@ async def histories(urls: Sequence[str], token: str) -> list[PeerHistory]:
 
 async def _ask(history: PeerHistory, token: str) -> None:
     try:
-        with trio.fail_after(ASK_S):
+        with trio.fail_after(REQUEST_TIMEOUT_S):
             async with open_feed(history.url, token) as feed:
                 history.peer = (await _snapshot(feed)).peer
                 events, _ = await feed.history()
@@ -216,13 +216,13 @@ async def follow(url: str, token: str, on_frame: Callable[[str, AnyFrame | str],
                         on_frame(url, frame)
         except (LinkClosed, PeerProtocolError) as error:
             on_frame(url, str(error))
-        await trio.sleep(REDIAL_S)
+        await trio.sleep(RECONNECT_S)
 
 
 async def tasks_of(url: str, token: str) -> TaskInfo | str:
     """Return the task tree of a peer, or an error message."""
     try:
-        with trio.fail_after(ASK_S):
+        with trio.fail_after(REQUEST_TIMEOUT_S):
             async with open_feed(url, token) as feed:
                 tree = (await _snapshot(feed)).tasks
     except (LinkClosed, PeerProtocolError, trio.TooSlowError) as error:

@@ -25,7 +25,7 @@ HANGING_FLUSH_MS: Final = 2000
 
 _LOOKING: Final = "looks for a leader"
 
-_LED: Final = ("follower", "observer")
+_LEARNER_ROLES: Final = ("follower", "observer")
 """Roles of peers that have a leader."""
 
 _MAY_LEAD: Final = ("not serving", "unknown")
@@ -76,7 +76,7 @@ class _Links(msgspec.Struct, frozen=True, kw_only=True):
     unreached: set[int]
     slow: set[int]
     slow_ms: int
-    stands_still: bool
+    stalling: bool
 
 
 def targets_of(peers: Iterable[PeerSpec]) -> list[Target]:
@@ -128,8 +128,8 @@ async def ensemble_status(
             ensemble = live
     if ensemble is not None and not ensemble.members.keys() <= {peer.id for peer in peers}:
         ensemble = None  # Some members are reachable only from their own machines.
-    _judge(peers)
-    _name_links(peers, links)
+    _compare_peers(peers)
+    _add_link_problems(peers, links)
     quorum = _has_quorum(peers, ensemble)
     for sid in sorted(unlisted - {peer.id for peer in peers}):
         problem = "follows the leader, though no list of members has it"
@@ -177,9 +177,9 @@ def _configuration(conf: str) -> tuple[int | None, QuorumConfig | None]:
     settings, membership, text = conf.partition("membership: ")
     if not membership:
         return None, None
-    said = dict(line.split("=", 1) for line in settings.splitlines() if "=" in line)
+    parsed = dict(line.split("=", 1) for line in settings.splitlines() if "=" in line)
     try:
-        return int(said.get("serverId", "")), parse_config(text)
+        return int(parsed.get("serverId", "")), parse_config(text)
     except (ValueError, ConfigError):
         return None, None
 
@@ -195,13 +195,13 @@ def _links(conf: str, numbers: Mapping[str, int]) -> _Links:
         unreached=_ids(conf, "unreachedVoters"),
         slow=_ids(conf, "slowVoters"),
         slow_ms=numbers.get("slow_link_ms", 0),
-        stands_still=bool(numbers.get("standstill_ms")),
+        stalling=bool(numbers.get("standstill_ms")),
     )
 
 
-def _name_links(peers: Sequence[PeerStatus], links: Mapping[int, _Links]) -> None:
+def _add_link_problems(peers: Sequence[PeerStatus], links: Mapping[int, _Links]) -> None:
     """Add broken and slow links to the peers' problems, except links to peers that are down or stalling."""
-    steady = {sid: each for sid, each in links.items() if not each.stands_still}
+    steady = {sid: each for sid, each in links.items() if not each.stalling}
     serving = {peer.id for peer in peers if peer.role in ("leader", "follower")} & steady.keys()
     for peer in peers:
         found = [peer.problem] if peer.problem else []
@@ -267,31 +267,31 @@ def _status(target: Target, srvr: str | None, mntr: str | None) -> PeerStatus:
     elif srvr is None:
         status.role, status.problem = "unreachable", "nobody answers"
     elif "not currently serving" in srvr:
-        status.role, status.problem = "not serving", _sick_parts(read_mntr(mntr or "")) or _LOOKING
-    elif not (said := read_srvr(srvr)).role:
+        status.role, status.problem = "not serving", _local_problems(read_mntr(mntr or "")) or _LOOKING
+    elif not (parsed := read_srvr(srvr)).role:
         first = (srvr.splitlines() or ["nothing"])[0]
         status.problem = f"srvr answers: {first}"
     else:
-        status.role, status.runs = said.role, said.program or None
-        if said.zxid >= 0:
-            status.zxid, status.epoch = f"{said.zxid:#x}", epoch_of(said.zxid)
+        status.role, status.runs = parsed.role, parsed.program or None
+        if parsed.zxid >= 0:
+            status.zxid, status.epoch = f"{parsed.zxid:#x}", epoch_of(parsed.zxid)
         numbers = read_mntr(mntr or "")
         status.sessions = numbers.get("global_sessions")
         if "synced_followers" in numbers:
             status.synced_followers = numbers["synced_followers"] - numbers.get("synced_non_voting_followers", 0)
-        status.problem = _sick_parts(numbers)
+        status.problem = _local_problems(numbers)
     return status
 
 
-def _sick_parts(numbers: Mapping[str, int]) -> str | None:
+def _local_problems(numbers: Mapping[str, int]) -> str | None:
     """Describe the local problems (disk, stalls) that a peer's ``mntr`` output shows."""
     found = []
     if numbers.get("disk_nearly_full"):
         found.append("its disk is nearly full")
     if (hangs_ms := numbers.get("pending_flush_ms", 0)) > HANGING_FLUSH_MS:
         found.append(f"its disk has not answered for {hangs_ms // 1000} s")
-    if still_ms := numbers.get("standstill_ms"):
-        found.append(f"stands still again and again, for {still_ms} ms or longer")
+    if stall_ms := numbers.get("standstill_ms"):
+        found.append(f"stands still again and again, for {stall_ms} ms or longer")
     return "; ".join(found) or None
 
 
@@ -308,11 +308,11 @@ def _newest_leader(peers: Iterable[PeerStatus]) -> PeerStatus | None:
     return max(leaders, key=lambda peer: _zxid(peer) or 0, default=None)
 
 
-def _judge(peers: Sequence[PeerStatus]) -> None:
+def _compare_peers(peers: Sequence[PeerStatus]) -> None:
     """Fill in each peer's lag, and the problems that only a comparison of peers reveals."""
     leader = _newest_leader(peers)
     if leader is None:
-        if any(peer.role in _LED for peer in peers):
+        if any(peer.role in _LEARNER_ROLES for peer in peers):
             for peer in peers:
                 if peer.problem == _LOOKING:
                     peer.problem = "takes no clients: it leads with leaderServes=no, or looks for a leader"
@@ -338,7 +338,7 @@ def _has_quorum(peers: Sequence[PeerStatus], ensemble: QuorumConfig | None) -> b
     if [peer.role for peer in peers] == ["standalone"]:
         return True
     leader = _newest_leader(peers)
-    if leader is None and not any(peer.role in _LED for peer in peers):
+    if leader is None and not any(peer.role in _LEARNER_ROLES for peer in peers):
         return False
     followers = [peer for peer in peers if peer.role == "follower"]
     leading = [leader] if leader is not None else [peer for peer in peers if peer.role in _MAY_LEAD]

@@ -1,6 +1,6 @@
 """Answers questions about the past of a tree, as JSON objects: what changed, who changed it, and what was there.
 
-``answer`` takes a ``Question`` and replays the files by ``offline/replay.py``. Before it are its two helpers: the
+``answer`` takes a ``HistoryQuery`` and replays the files by ``offline/replay.py``. Before it are its two helpers: the
 parser of moments (a zxid, a time of day, or an age), and ``KnownClients``, which maps sessions to addresses and
 identities. ``cli/history.py`` calls it for a data directory, and ``offline/history_worker.py`` for an admin port.
 """
@@ -22,7 +22,7 @@ import trio
 
 from trioquorum.errors import ConfigError
 from trioquorum.offline.json_format import Json, describe_acl, describe_data, describe_node
-from trioquorum.offline.replay import Change, Files, Part, Replay, Span, Version, zxid_at
+from trioquorum.offline.replay import Change, Files, HistoryStart, Replay, Subtree, Version, zxid_at
 from trioquorum.tree.acl import Identity
 from trioquorum.tree.paths import validate_path
 from trioquorum.wire.zxid import hexadecimal
@@ -106,9 +106,9 @@ class KnownClients:
         self._sessions = sessions
         self._inode = self._at = 0
         self._by_session: dict[str, _Client] = {}
-        self.read_on()
+        self.refresh()
 
-    def read_on(self) -> None:
+    def refresh(self) -> None:
         """Read what was added since."""
         with suppress(OSError), self._file.open("rb") as opened:
             if (inode := os.fstat(opened.fileno()).st_ino) != self._inode:  # Its older half was cut off.
@@ -131,9 +131,9 @@ class KnownClients:
             known.address = client.address or known.address
             known.identities = client.identities or known.identities
 
-    def describe(self, said: Json) -> None:
-        """Add what is known of the session that ``said`` names."""
-        said |= self.known(said.get("session"))
+    def describe(self, entry: Json) -> None:
+        """Add what is known of the session that ``entry`` names."""
+        entry |= self.known(entry.get("session"))
 
     def known(self, session: str | None) -> Json:
         """``client`` is the address of a session's client; ``identities`` are there if it proved any."""
@@ -157,7 +157,7 @@ CONTEXT_LINES: Final = 1
 LONG_LINE: Final = 60
 
 
-class Question(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class HistoryQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What somebody wants to know of ``path``.
 
     ``changes``: all from the moment ``first`` to ``last``, newest first, the last ``count`` of them (0: all); with
@@ -224,7 +224,7 @@ class _Newest:
 
 async def answer(
     files: Files,
-    question: Question,
+    question: HistoryQuery,
     now_ms: int,
     on_object: Callable[[Json], object],
     more: Callable[[], Awaitable[int | None]] | None = None,
@@ -250,13 +250,13 @@ async def answer(
         if change.zxid >= first:
             newest.add(change)
 
-    replay = Replay(files, Part(question.path, None if question.below else 0), add, reader=question.reader)
+    replay = Replay(files, Subtree(question.path, None if question.below else 0), add, reader=question.reader)
     await replay.load_snapshot(first - 1, exact=True)
     await replay.apply_until(last)
     kept, left_out = newest.pop_all(), newest.left_out
     for change in kept if more is not None else reversed(kept):
         on_object(describe_change(change))
-    begins = await Span.first(files)
+    begins = await HistoryStart.first(files)
     on_object(
         {
             "seen_from": None if begins is None else _moment(begins.zxid, begins.time_ms),
@@ -271,15 +271,15 @@ async def answer(
             on_object(describe_change(change))
 
 
-async def _tree(files: Files, question: Question, now_ms: int, on_object: Callable[[Json], object]) -> None:
+async def _tree(files: Files, question: HistoryQuery, now_ms: int, on_object: Callable[[Json], object]) -> None:
     zxid = await zxid_of_moment(question.at, files, now_ms)
     if question.committed is not None:
         zxid = min(zxid, question.committed)
     # The stat of the lowest level counts its children.
     depth = None if question.depth is None else question.depth + 1
-    replay = Replay(files, Part(question.path, depth), reader=question.reader)
+    replay = Replay(files, Subtree(question.path, depth), reader=question.reader)
     await replay.begin_at(zxid)
-    shown, hidden = Part(question.path, question.depth), 0
+    shown, hidden = Subtree(question.path, question.depth), 0
     for path in sorted(filter(shown.covers, replay.tree.nodes), key=lambda each: each.split("/")):
         if replay.may_read(path):
             on_object(describe_node(path, replay.tree.nodes[path], replay.acl_of(path)))
@@ -292,7 +292,7 @@ def _moment(zxid: int, time_ms: int) -> Json:
     return {"zxid": hexadecimal(zxid), "time_ms": time_ms or None}
 
 
-async def _range(files: Files, question: Question, now_ms: int) -> tuple[int, int | None]:
+async def _range(files: Files, question: HistoryQuery, now_ms: int) -> tuple[int, int | None]:
     """The first and the last zxid that are meant; ``None`` is whatever comes last."""
     await trio.lowlevel.checkpoint()
     first, last = 0, question.committed
@@ -307,7 +307,7 @@ async def _range(files: Files, question: Question, now_ms: int) -> tuple[int, in
 
 def describe_change(change: Change) -> Json:
     """A change as people and programs read it."""
-    said: Json = {
+    entry: Json = {
         "zxid": hexadecimal(change.zxid),
         "time_ms": change.time_ms or None,
         "session": hexadecimal(change.session) if change.session else None,
@@ -317,14 +317,14 @@ def describe_change(change: Change) -> Json:
     }
     before, after = change.before, change.after
     if after is not None:
-        said |= {"version": after.version, "aversion": after.aversion}
+        entry |= {"version": after.version, "aversion": after.aversion}
     if change.what == "acl":
-        return said | {"acl_before": _acl(before), "acl": _acl(after)}
+        return entry | {"acl_before": _acl(before), "acl": _acl(after)}
     if change.what == "created" and after is not None:
-        said["acl"] = _acl(after)
+        entry["acl"] = _acl(after)
     if not change.known:
-        said["before"] = "unknown"
-    return said | describe_difference(before.data if before else None, after.data if after else None)
+        entry["before"] = "unknown"
+    return entry | describe_difference(before.data if before else None, after.data if after else None)
 
 
 def _acl(version: Version | None) -> list[str] | None:

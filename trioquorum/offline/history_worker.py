@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConfigError, StorageError
-from trioquorum.offline.history import KnownClients, Question, answer
+from trioquorum.offline.history import HistoryQuery, KnownClients, answer
 from trioquorum.offline.json_format import Json
 from trioquorum.offline.replay import Files
 from trioquorum.process.printable import json_line
@@ -30,10 +30,10 @@ WRITTEN_S: Final = 0.1
 """Time for a peer to record a new client's address, in case the client wrote right after connecting."""
 
 
-class Errand(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class HistoryJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The worker's input: the query, the locations of the files, and the current time."""
 
-    question: Question
+    question: HistoryQuery
     data_dir: str
     log_dir: str
     clients_file: str
@@ -46,20 +46,20 @@ def main() -> None:
     """Run one query."""
     with suppress(OSError):
         os.nice(NICENESS)
-    errand = msgspec.json.decode(sys.stdin.buffer.readline(), type=Errand)
-    clients = KnownClients(Path(errand.clients_file))
+    job = msgspec.json.decode(sys.stdin.buffer.readline(), type=HistoryJob)
+    clients = KnownClients(Path(job.clients_file))
 
-    def write_with_client(said: Json) -> None:
-        if errand.names_sessions:
-            clients.describe(said)
-        elif "change" in said:
-            said["session"] = None
-        _write(said)
+    def write_with_client(entry: Json) -> None:
+        if job.names_sessions:
+            clients.describe(entry)
+        elif "change" in entry:
+            entry["session"] = None
+        _write(entry)
 
     try:
-        files = Files(Path(errand.data_dir), Path(errand.log_dir))
-        more = partial(_next_committed, clients) if errand.follow else None
-        trio.run(partial(answer, files, errand.question, errand.now_ms, write_with_client, more))
+        files = Files(Path(job.data_dir), Path(job.log_dir))
+        more = partial(_next_committed, clients) if job.follow else None
+        trio.run(partial(answer, files, job.question, job.now_ms, write_with_client, more))
     except BrokenPipeError:
         os._exit(0)  # The server closed the pipe.
     except (ConfigError, StorageError, OSError) as error:
@@ -67,8 +67,8 @@ def main() -> None:
     sys.stdout.flush()
 
 
-def _write(said: Json) -> None:
-    sys.stdout.buffer.write(f"{said.get('path', '')}\t{json_line(said)}\n".encode())
+def _write(entry: Json) -> None:
+    sys.stdout.buffer.write(f"{entry.get('path', '')}\t{json_line(entry)}\n".encode())
 
 
 async def _next_committed(clients: KnownClients) -> int:
@@ -77,7 +77,7 @@ async def _next_committed(clients: KnownClients) -> int:
     if not line:
         os._exit(0)  # The server exited, or its client disconnected.
     await trio.sleep(WRITTEN_S)
-    clients.read_on()
+    clients.refresh()
     return int(line)
 
 

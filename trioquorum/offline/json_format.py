@@ -19,17 +19,17 @@ def is_same_session(one: int, other: int) -> bool:
 def describe_txn(txn: Txn) -> Json:
     """Return the header and body of a transaction as JSON. Text is in ``data``, binary data in ``data_hex``."""
     header = txn.header
-    said: Json = {
+    fields: Json = {
         "zxid": hexadecimal(header.zxid),
         "time_ms": header.time_ms,
         "session": hexadecimal(header.session),
         "cxid": header.cxid,
         "type": name_of(header.type),
     }
-    said |= _describe(txn.record)
+    fields |= _describe(txn.record)
     if txn.digest is not None:
-        said["digest"] = {"version": txn.digest.version, "tree": hexadecimal(txn.digest.tree_digest)}
-    return said
+        fields["digest"] = {"version": txn.digest.version, "tree": hexadecimal(txn.digest.tree_digest)}
+    return fields
 
 
 def paths_of(txn: Txn) -> list[str]:
@@ -62,18 +62,18 @@ def _describe(record: Record) -> Json:
             inner, _ = decode_record(part.type, part.data or b"")
             parts.append({"type": name_of(part.type)} | _describe(inner))
         return {"parts": parts}
-    said: Json = {}
+    fields: Json = {}
     for name in record.__struct_fields__:
         value = getattr(record, name)
         if name == "data":
-            said |= describe_data(value)
+            fields |= describe_data(value)
         elif name == "acl":
-            said["acl"] = describe_acl(value)
+            fields["acl"] = describe_acl(value)
         elif name == "err":
-            said["error"] = value
+            fields["error"] = value
         else:
-            said[name] = value
-    return said
+            fields[name] = value
+    return fields
 
 
 def describe_data(data: bytes | None) -> Json:
@@ -102,11 +102,11 @@ def describe_node(path: str, node: Node, acl: tuple[Acl, ...] | None) -> Json:
     """Return a znode and its stat as JSON. ``acl`` is null if it is unknown."""
     names = ("czxid", "mzxid", "ctime_ms", "mtime_ms", "version", "cversion", "aversion", "owner")
     stat = STAT.unpack(node.stat)
-    said: Json = {"path": path} | describe_data(node.data) | dict(zip(names, stat[:8], strict=True))
-    said |= {"data_bytes": stat[8], "children": stat[9], "pzxid": hexadecimal(stat[10]), "acl": describe_acl(acl)}
-    said |= {"czxid": hexadecimal(stat[0]), "mzxid": hexadecimal(stat[1])}
-    del said["owner"]
-    return said | _kind(node.owner)
+    fields: Json = {"path": path} | describe_data(node.data) | dict(zip(names, stat[:8], strict=True))
+    fields |= {"data_bytes": stat[8], "children": stat[9], "pzxid": hexadecimal(stat[10]), "acl": describe_acl(acl)}
+    fields |= {"czxid": hexadecimal(stat[0]), "mzxid": hexadecimal(stat[1])}
+    del fields["owner"]
+    return fields | _kind(node.owner)
 
 
 def _kind(owner: int) -> Json:

@@ -22,7 +22,7 @@ from trioquorum.storage.txn_log import FileReader, TxnLog, follows
 from trioquorum.wire.txn import Txn, decode_txn
 
 
-class Place(msgspec.Struct, frozen=True):
+class LogRecord(msgspec.Struct, frozen=True):
     """A log record with its file and offset."""
 
     file: Path
@@ -52,7 +52,7 @@ class Records:
         self._file = file
         self._at = len(HEADER)
 
-    async def next_places(self) -> list[Place]:
+    async def next_records(self) -> list[LogRecord]:
         """Return the next records, or an empty list at the end of the file.
 
         Raises:
@@ -60,7 +60,7 @@ class Records:
         """
         places = []
         for zxid, payload in await self.reader.next_batch():
-            places.append(Place(self._file, self._at, zxid, payload))
+            places.append(LogRecord(self._file, self._at, zxid, payload))
             self._at += len(payload) + RECORD_OVERHEAD_BYTES
         return places
 
@@ -234,7 +234,7 @@ def _reached(folder: Path, names: Sequence[str], zxid: int) -> dict[str, int]:
 # Dumping transactions as JSON.
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+class DumpFilter(msgspec.Struct, frozen=True, kw_only=True):
     """A transaction filter. All conditions that are set must hold. ``path`` matches its whole subtree."""
 
     first: int | None = None
@@ -255,7 +255,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def dump(
-    files: Sequence[Path], wanted: Wanted, report: Callable[[Json], object], read: Callable[[int], object]
+    files: Sequence[Path], wanted: DumpFilter, report: Callable[[Json], object], read: Callable[[int], object]
 ) -> None:
     """Report every transaction in ``files`` that matches ``wanted``. ``read`` is called with the bytes processed.
 
@@ -266,7 +266,7 @@ async def dump(
     for file in files:
         at = 0
         records = Records(file)
-        while places := await records.next_places():
+        while places := await records.next_records():
             for place in places:
                 txn = _decoded(place)
                 if wanted.wants(txn):
@@ -276,7 +276,7 @@ async def dump(
         read(file.stat().st_size - at)
 
 
-def _decoded(place: Place) -> Txn:
+def _decoded(place: LogRecord) -> Txn:
     try:
         return decode_txn(place.payload)
     except PeerProtocolError as error:

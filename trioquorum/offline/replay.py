@@ -62,7 +62,7 @@ OLDER_CVERSION: Final = -2
 SKIPPED_BYTES: Final = 256 << 10
 ZXID_MAX: Final = (1 << 63) - 1
 
-CLOCK_MS: Final = 2000
+CLOCK_SKEW_MS: Final = 2000
 """Allowed clock skew between the server that wrote a snapshot and the leader."""
 
 FIRST_ZXIDS: Final = (1, 0x1_0000_0001)
@@ -85,7 +85,7 @@ class Replay:
     def __init__(
         self,
         files: Files,
-        part: Part,
+        part: Subtree,
         report: Callable[[Change], object] | None = None,
         reader: Sequence[Identity] | None = None,
     ) -> None:
@@ -94,19 +94,19 @@ class Replay:
         self.time_ms = 0
         self.next_time_ms: int | None = None
         self.exact_from = 0
-        self._sure = False
-        self._joined = False
+        self._has_digest = False
+        self._contiguous = False
         self.tree = _new_tree()
         self.part = part
         self._files = files
         self._report = report
         self._reader = reader
         # Quota usage is stored under /zookeeper/quota, and computing it requires the whole tree.
-        self._loaded = Part(ROOT) if is_below(part.top, QUOTA) else part
+        self._loaded = Subtree(ROOT) if is_below(part.top, QUOTA) else part
         # A path in the log follows its length. For a single znode, including it excludes paths with the same prefix.
         length = len(self._loaded.top.encode()).to_bytes(4, "big") if self._loaded.depth == 0 else b""
         self._needle = length + self._loaded.top.encode()
-        self._guessed: set[str] = set()
+        self._placeholders: set[str] = set()
         self._cursor: LogCursor | None = None
 
     # Loading a snapshot
@@ -120,7 +120,7 @@ class Replay:
         self.next_time_ms = None
         for taken, file in reversed([each for each in found if each[0] <= zxid]):
             if self._load(taken, file) and (not exact or self.exact_from <= zxid or taken == found[0][0]):
-                self.zxid, self._joined = taken, True
+                self.zxid, self._contiguous = taken, True
                 break
         else:
             self._begin_before(found)
@@ -129,7 +129,7 @@ class Replay:
 
     def _begin_before(self, found: list[tuple[int, Path]]) -> None:
         """Start at the oldest log. A later snapshot supplies the znodes that have not changed since."""
-        self.zxid, self._joined = 0, False
+        self.zxid, self._contiguous = 0, False
         self.tree = _new_tree()
         begins = next((zxid for zxid, _ in self._files.logs()), 0)
         if begins in FIRST_ZXIDS:
@@ -137,7 +137,7 @@ class Replay:
         for taken, file in found:
             if self._load(taken, file):
                 if taken < begins:
-                    self.zxid, self._joined = taken, True
+                    self.zxid, self._contiguous = taken, True
                 return
 
     async def begin_at(self, zxid: int) -> None:
@@ -153,7 +153,7 @@ class Replay:
         older = [each for each in found if each[0] <= zxid]
         if not older:
             await self.load_snapshot(zxid)
-            if self._joined or not self._files.logs() or self._files.logs()[0][0] not in FIRST_ZXIDS:
+            if self._contiguous or not self._files.logs() or self._files.logs()[0][0] not in FIRST_ZXIDS:
                 raise ConfigError(
                     f"nobody knows the tree of {hexadecimal(zxid)} any more: the oldest snapshot is that of "
                     f"{hexadecimal(found[0][0]) if found else 'none'}"
@@ -166,7 +166,7 @@ class Replay:
             self.notes.clear()
             await self.load_snapshot(taken)
             await self.apply_until(zxid)
-            sure = self._sure or self.next_time_ms is None or self.next_time_ms > written_ms + CLOCK_MS
+            sure = self._has_digest or self.next_time_ms is None or self.next_time_ms > written_ms + CLOCK_SKEW_MS
             if self.exact_from <= zxid and (sure or not older):
                 return
         self._add_note(
@@ -185,8 +185,8 @@ class Replay:
             self._add_note(f"{file.name} cannot be used: {error}")
             return False
         self.tree = tree
-        self._guessed.clear()
-        self._sure = parser.digest is not None
+        self._placeholders.clear()
+        self._has_digest = parser.digest is not None
         self.exact_from = max(zxid, parser.newest_zxid if parser.digest is None else parser.digest.zxid)
         return True
 
@@ -202,7 +202,7 @@ class Replay:
             raise AssertionError("load_snapshot must be called first")
         while True:
             await trio.lowlevel.checkpoint()
-            if self._joined and not self.tree.ephemerals:  # a closeSession deletes ephemerals without naming them
+            if self._contiguous and not self.tree.ephemerals:  # a closeSession deletes ephemerals without naming them
                 zxid, time_ms = await self._cursor.skip(self._needle, self.zxid, ZXID_MAX if until is None else until)
                 if time_ms:
                     self.zxid, self.time_ms = zxid, time_ms
@@ -236,7 +236,7 @@ class Replay:
                 except PeerProtocolError as error:
                     self._add_note(f"transaction {hexadecimal(zxid)} cannot be decoded: {error}")
                 closing = bool(self.tree.ephemerals)
-        self.zxid, self._joined = batch[-1][0], True
+        self.zxid, self._contiguous = batch[-1][0], True
         self.time_ms = time_of(batch[-1][1])
 
     def _in_order(self, batch: list[Record], before: int) -> list[Record]:
@@ -249,12 +249,12 @@ class Replay:
                 if zxid == self.zxid:
                     self.time_ms = time_of(record[1])
                 continue
-            if self._joined and (not follows(zxid, last) or last < before):
+            if self._contiguous and (not follows(zxid, last) or last < before):
                 if kept:
                     self._apply_batch(kept, 0)
                     kept = []
                 self._bridge(zxid - 1, found_next=zxid)
-            before, last, self._joined = 0, zxid, True
+            before, last, self._contiguous = 0, zxid, True
             kept.append(record)
         return kept
 
@@ -266,9 +266,9 @@ class Replay:
                 continue
             old = self.tree
             if self._load(taken, file):
-                if self._joined:
+                if self._contiguous:
                     self._compare(old, taken)
-                self.zxid, self._joined, last = taken, True, taken
+                self.zxid, self._contiguous, last = taken, True, taken
                 break
         if found_next and not follows(found_next, last):
             self._add_note(f"the log has nothing between {hexadecimal(last)} and {hexadecimal(found_next)}")
@@ -354,7 +354,7 @@ class Replay:
             )
         apply_part(tree, header, kind, record)
         if what != "changed":
-            self._guessed.discard(path)
+            self._placeholders.discard(path)
         if reports and self._report is not None and may_read and (what == "deleted" or self.may_read(path)):
             change = Change(
                 zxid=header.zxid,
@@ -371,7 +371,7 @@ class Replay:
 
     def _is_known(self, path: str, node: Node, zxid: int) -> bool:
         """Return whether ``node`` holds its value from just before ``zxid``, and no later one."""
-        return mzxid_of(node) <= zxid and not (path in self._guessed and mzxid_of(node) == 0)
+        return mzxid_of(node) <= zxid and not (path in self._placeholders and mzxid_of(node) == 0)
 
     def _require(self, path: str) -> None:
         """Create placeholders for ``path`` and its missing ancestors, which a transaction shows to have existed."""
@@ -381,7 +381,7 @@ class Replay:
             path = parent_of(path)
         for each in reversed(missing):
             self.tree.create(each, None, None, 0, OLDER_CVERSION, 0, 0)
-            self._guessed.add(each)
+            self._placeholders.add(each)
 
     def _version(self, tree: DataTree, path: str, zxid: int) -> Version | None:
         node = tree.nodes.get(path)
@@ -393,7 +393,7 @@ class Replay:
 
     def _acl(self, tree: DataTree, path: str, node: Node, zxid: int) -> AclList | None:
         """Return a znode's ACL at ``zxid``, or None if uncertain: a snapshot does not record when an ACL changed."""
-        if path in self._guessed or (both_versions(node)[1] and zxid < self.exact_from):
+        if path in self._placeholders or (both_versions(node)[1] and zxid < self.exact_from):
             return None
         with suppress(CorruptSnapshot):
             return tree.acls.get(node.acl)
@@ -418,7 +418,7 @@ class Replay:
             path = parent_of(path)
 
 
-class Part(msgspec.Struct, frozen=True):
+class Subtree(msgspec.Struct, frozen=True):
     """The subtree at ``top``, limited to ``depth`` levels if a depth is given."""
 
     top: str
@@ -585,7 +585,7 @@ def _written_ms(file: Path) -> int:
         return 0
 
 
-class Span(msgspec.Struct, frozen=True):
+class HistoryStart(msgspec.Struct, frozen=True):
     """The zxid and time at which the available history starts."""
 
     zxid: int

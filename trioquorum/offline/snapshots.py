@@ -95,7 +95,7 @@ def unpacked(file: Path, read: Callable[[int], object] = lambda _: None) -> Iter
     unpacking.finish()
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+class DumpFilter(msgspec.Struct, frozen=True, kw_only=True):
     """A filter for znodes and sessions. All conditions that are set must hold. ``path`` matches its whole subtree.
 
     ``first`` and ``last`` bound the zxid of the last change to a znode or its child list. A filter with a path or a
@@ -123,7 +123,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
         return (self.first is None or self.first <= changed) and (self.last is None or changed <= self.last)
 
 
-def dump(tree: DataTree, wanted: Wanted) -> Iterator[Json]:
+def dump(tree: DataTree, wanted: DumpFilter) -> Iterator[Json]:
     """Yield the matching sessions, then the matching znodes, parents first."""
     for session, timeout_ms in sorted(tree.sessions.items()):
         if wanted.wants_session(session):
