@@ -1,14 +1,15 @@
 """TLS between peers at ``tcp://`` addresses: ZooKeeper's ``sslQuorum`` (quorum-protocol §23).
 
-``secured`` wraps the TCP transport, so elections and roles do not know whether a link is encrypted. Both ends show a
-certificate of the ensemble's authority that names their address; ``PeerTls`` reloads the files when they change.
+``secured`` wraps the TCP transport, so elections and roles do not know whether a link is encrypted. Both ends present a
+certificate that is signed by the ensemble's CA and valid for their address; ``PeerTls`` reloads the files when they
+change.
 
-A dialled link shakes hands at once. In TLS 1.3 the caller learns only from its first read that the other end refuses
-it.
+An outbound link runs the handshake immediately. In TLS 1.3 the connecting end learns of a rejection only on its first
+read.
 
-An accepted link shakes hands when it is first used, in the task that owns it: in the accept loop, one silent caller
-would hold up all others. Its first byte shows whether it speaks TLS. Plain text is accepted only with
-``port_unification``, by which a running ensemble moves to TLS one peer at a time.
+An accepted link runs the handshake on first use, in the task that owns it; in the accept loop, one silent connection
+would block all others. Its first byte shows whether it uses TLS. Plain text is accepted only with ``port_unification``,
+which lets a running ensemble migrate to TLS one peer at a time.
 """
 
 import ssl
@@ -27,17 +28,17 @@ from trioquorum.wire.certificate import read_certificate
 
 READ_BYTES: Final = 64 << 10
 NAMES_CHARS_MAX: Final = 200
-"""Of the names in a certificate, for the log."""
+"""Maximum length of a certificate's name list in a log message."""
 
 _HANDSHAKE: Final = b"\x16"
 _SCHEME: Final = "tcp"
 
 
 class PeerTls:
-    """This peer's certificates, read again when their files change.
+    """The TLS contexts of a peer for inbound and outbound links, reloaded when their files change.
 
     Raises:
-        ConfigError: a file cannot be used.
+        ConfigError: a file is missing or invalid.
     """
 
     def __init__(self, settings: PeerTlsSettings, events: Events) -> None:
@@ -49,10 +50,10 @@ class PeerTls:
         )
 
     async def accepted(self, link: ByteLink, frame_bytes_max: int) -> ByteLink:
-        """The link after the handshake; plain as it is, where that may be.
+        """Run the server handshake on an accepted link. With port unification, return a plain link unchanged.
 
         Raises:
-            LinkClosed, PeerProtocolError: it is not to be trusted.
+            LinkClosed, PeerProtocolError: the remote end is rejected.
         """
         first = b""
         with trio.move_on_after(self.settings.detection_timeout_ms / 1000):
@@ -65,10 +66,10 @@ class PeerTls:
         raise PeerProtocolError("plain text, where peers speak TLS alone" if first else "silent, where TLS is spoken")
 
     async def dialled(self, link: ByteLink, frame_bytes_max: int) -> ByteLink:
-        """The link after the handshake.
+        """Run the client handshake on an outbound link.
 
         Raises:
-            LinkClosed: it is not to be trusted.
+            LinkClosed: the handshake failed.
         """
         return await self._shake_hands(link, frame_bytes_max, self._dialling.context(), dialled=True)
 
@@ -90,7 +91,7 @@ class PeerTls:
         return _TlsLink(stream, link.remote, frame_bytes_max, dialled=dialled)
 
     async def _check_name(self, stream: "trio.SSLStream[_Stream]", remote: str, *, dialled: bool) -> None:
-        """Raises LinkClosed: the certificate of the other end is for another host."""
+        """Verify the remote certificate's host name; raises ``LinkClosed`` on a mismatch."""
         settings, data = self.settings, stream.getpeercert(binary_form=True)
         await trio.lowlevel.checkpoint()
         if data and settings.hostname_verification and (dialled or settings.client_hostname_verification):
@@ -103,12 +104,12 @@ class PeerTls:
 
 
 def _closed(remote: str, error: BaseException, *, dialled: bool) -> LinkClosed:
-    """What a failure of TLS means for a link: a call that one end refuses is logged for the operator."""
+    """Convert a TLS error to ``LinkClosed``, or to ``CallRefused`` (which is logged) for a rejected outbound link."""
     return (CallRefused if dialled and is_refusal(error) else LinkClosed)(f"{remote}: {reason_of(error)}")
 
 
 class _Stream(trio.abc.Stream):
-    """The bytes of a link, for the library."""
+    """Adapts a ``ByteLink`` to the stream interface that ``trio.SSLStream`` needs."""
 
     def __init__(self, link: ByteLink) -> None:
         self._link = link
@@ -147,17 +148,17 @@ class _TlsLink:
 
     @property
     def remote(self) -> str:
-        """What is at the other end."""
+        """The address of the remote end."""
         return self._remote
 
     async def send(self, frame: bytes) -> None:
-        """Encrypt and hand over one frame."""
+        """Encrypt and send one frame."""
         if len(frame) > self._frame_bytes_max:
             raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
         await self.write(len(frame).to_bytes(4) + frame)
 
     async def write(self, data: bytes) -> None:
-        """Encrypt and hand over."""
+        """Encrypt and send unframed bytes."""
         try:
             await self._stream.send_all(data)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
@@ -173,20 +174,20 @@ class _TlsLink:
         return bytes(data)
 
     async def peek(self, count: int) -> bytes:
-        """The next bytes; they stay."""
+        """Return the next ``count`` bytes without consuming them."""
         await trio.lowlevel.checkpoint()
         while len(self._data) < count:
             self._data += await self._arrived()
         return self._data[:count]
 
     async def read(self, bytes_max: int) -> bytes:
-        """The next bytes."""
+        """Read up to ``bytes_max`` bytes."""
         await self.peek(1)
         data, self._data = self._data[:bytes_max], self._data[bytes_max:]
         return data
 
     async def receive(self) -> bytes:
-        """The next frame."""
+        """Receive the next frame."""
         await trio.lowlevel.checkpoint()
         while not self._frames:
             data = await self.read(READ_BYTES)
@@ -206,7 +207,7 @@ class _TlsLink:
 
 
 def secured(transports: Transports, tls: PeerTls) -> Transports:
-    """The same transports, of which TCP is spoken as ``tls`` says."""
+    """Return ``transports`` with TCP wrapped in TLS."""
     return transports.extended(**{_SCHEME: _TlsTransport(transports[_SCHEME], tls)})
 
 
@@ -245,7 +246,7 @@ class _TlsListener:
 
 
 class _Accepted:
-    """A ``ByteLink`` whose caller has yet to show what it is; the end that accepted it reads first."""
+    """An accepted ``ByteLink`` that detects TLS and runs the handshake on first use."""
 
     def __init__(self, link: ByteLink, tls: PeerTls, frame_bytes_max: int) -> None:
         self._link = link

@@ -1,4 +1,4 @@
-"""IPv4 and IPv6 on one client port: binding it, and naming a client's address."""
+"""Bind a dual-stack (IPv4 and IPv6) client port, and normalize client addresses."""
 
 import errno
 import socket
@@ -12,15 +12,15 @@ Target = tuple[socket.AddressFamily, str]
 
 
 def plain_ip(ip: str) -> str:
-    """An address as ACLs, limits and people know it: a socket of both families shows IPv4 ones inside IPv6."""
+    """Convert an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to plain IPv4 for ACLs and limits."""
     return ip[len(_MAPPED) :] if ip.startswith(_MAPPED) and "." in ip else ip
 
 
 def bind_socket(host: str, port: int) -> socket.socket:
-    """A socket bound there; ``0.0.0.0`` means every address of this host, those of IPv6 too, as in ZooKeeper.
+    """Return a socket bound to ``host`` and ``port``. As in ZooKeeper, ``0.0.0.0`` includes all IPv6 addresses.
 
     Raises:
-        OSError: it cannot be bound, or the name has no address.
+        OSError: the address cannot be bound, or the host name does not resolve.
     """
     error = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
     for family, ip in _targets(host, port):
@@ -34,13 +34,13 @@ def bind_socket(host: str, port: int) -> socket.socket:
 
 
 def _targets(host: str, port: int) -> Iterator[Target]:
-    """What to try, one after the other."""
+    """Yield the address families and IP addresses to try, in order of preference."""
     if host in ("0.0.0.0", "::"):
         yield socket.AF_INET6, "::"
         yield socket.AF_INET, "0.0.0.0"
         return
     found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    # Of a name with addresses of both families the one of IPv4 is taken.
+    # Prefer IPv4 if the name resolves to addresses of both families.
     family, _, _, _, address = min(found, key=lambda it: it[0] != socket.AF_INET)
     yield family, str(address[0])
 

@@ -1,8 +1,8 @@
-"""The client addresses of a peer: bound once, above the roles, and served by whatever role the peer has.
+"""The client ports of a peer (ZooKeeper's ``ServerCnxnFactory``): bound once, and served by each role in turn.
 
 ``ClientPorts.serve`` starts one port for each address: ``server/listener.py`` for sockets, ``server/stream_clients.py``
-for TLS and other transports, and ``server/io_workers/`` if helper processes are configured. ``peer/client_gate.py``
-decides which service it gets. A reconfiguration can change the addresses while it serves.
+for TLS and other transports, and ``server/io_workers/`` if I/O workers are configured. ``peer/client_gate.py`` decides
+which service handles the requests. A reconfiguration can change the addresses at run time.
 """
 
 import socket
@@ -57,7 +57,7 @@ class ClientPorts:
 
     @property
     def addresses(self) -> list[Address]:
-        """Where clients really reach this peer (port 0 was replaced)."""
+        """The bound addresses, with port 0 replaced by the actual port."""
         return [
             Address(wanted.scheme, _host(wanted, bound), bound.getsockname()[1])
             if isinstance(bound, socket.socket)
@@ -66,7 +66,7 @@ class ClientPorts:
         ]
 
     async def bind(self) -> None:
-        """Bind what is not bound yet.
+        """Bind every configured address that is not bound yet.
 
         Raises:
             OSError: an address cannot be bound; ``filename`` holds the address.
@@ -88,14 +88,14 @@ class ClientPorts:
         await trio.lowlevel.checkpoint()
 
     def set_addresses(self, addresses: Sequence[Address]) -> None:
-        """Serve clients there from now on; those at an address that is given up are disconnected."""
+        """Change the client addresses. Clients connected to a removed address are disconnected."""
         servable = self._servable(addresses)
         if servable != self._wanted:
             self._wanted = servable
             self._changed.set()
 
     def _servable(self, addresses: Sequence[Address]) -> tuple[Address, ...]:
-        """Without a key no client can be served by TLS, nor otherwise where TLS is expected."""
+        """Filter out TLS addresses if no key is configured; they must not fall back to plain text."""
         if self._certificates is not None:
             return tuple(addresses)
         for address in addresses:
@@ -104,7 +104,7 @@ class ClientPorts:
         return tuple(address for address in addresses if address.scheme != TLS)
 
     async def serve(self, service: Service | None, *, admits: bool = True) -> None:
-        """Serve clients until cancelled. Unless there is a service that ``admits`` them, only answer a few words."""
+        """Serve clients until cancelled. Without a service, or unless ``admits``, answer only four-letter words."""
         self._shared.service = service
         try:
             await self._serve(service if admits else None)
@@ -139,7 +139,7 @@ class ClientPorts:
                 nursery.cancel_scope.cancel(reason="the client address changed")
 
     async def _greeter(self, address: Address, service: Service | None, nursery: trio.Nursery) -> Greeter | None:
-        """What looks at the connections to ``address`` first, in ``nursery``; nothing where all are plain."""
+        """Start the TLS handler for ``address`` in ``nursery`` and return its callback; ``None`` for a plain-only port."""
         await trio.lowlevel.checkpoint()
         certificates = self._certificates
         plain_too = address.scheme != TLS
@@ -150,7 +150,7 @@ class ClientPorts:
         return clients.greet
 
     async def _rebind(self) -> None:
-        """Give up what is not wanted, then bind what is; a port that holds such an address must let go of it first."""
+        """Close removed listeners, then bind new ones, retrying while an address is still in use."""
         for address in [address for address in self._bound if address not in self._wanted]:
             await _close(self._bound.pop(address))
         while True:
@@ -173,7 +173,7 @@ class ClientPorts:
 
 
 async def drop_leftover_watches(service: Service) -> None:
-    """Give up the watches of connections that are gone, where they are too many for one go."""
+    """Remove the watches of closed connections incrementally, when there are too many to remove at once."""
     watches = service.tree.watches
     while True:
         if not watches.leaving:
@@ -185,7 +185,7 @@ async def drop_leftover_watches(service: Service) -> None:
 
 
 async def drop_stale_requests(service: Service, throttle: RequestThrottle) -> None:
-    """Requests may become stale in the queue though nothing else happens."""
+    """Flush the service periodically, so that the throttle drops stale requests even when there is no traffic."""
     while True:
         await trio.sleep(throttle.stall_time_ms / 1000)
         if service.under_way.queued:
@@ -214,14 +214,15 @@ async def bind_client_ports(
 
 
 def _host(wanted: Address, sock: socket.socket) -> str:
-    """The address of a socket; one for IPv4 and IPv6 is given as it was configured."""
+    """Return the host of a bound socket; a wildcard address is returned as configured."""
     return wanted.host if wanted.host in WILDCARD_HOSTS else str(sock.getsockname()[0])
 
 
 async def _close(bound: socket.socket | Listener) -> None:
     if isinstance(bound, socket.socket):
         with suppress(OSError):
-            bound.shutdown(socket.SHUT_RDWR)  # A forked process may have a copy, which would keep the port.
+            # A forked child may hold a copy of the socket, which would keep the port bound.
+            bound.shutdown(socket.SHUT_RDWR)
         bound.close()
         await trio.lowlevel.checkpoint()
     else:
@@ -231,7 +232,7 @@ async def _close(bound: socket.socket | Listener) -> None:
 def _listen(address: Address, settings: Settings) -> socket.socket:
     sock = bind_socket(address.host, address.port)
     try:
-        # What is accepted takes the option over.
+        # Accepted sockets inherit this option.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, settings.client_keep_alive)
         sock.listen(settings.client_listen_backlog if settings.client_listen_backlog >= 0 else BACKLOG)
         sock.setblocking(False)

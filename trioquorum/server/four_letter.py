@@ -1,11 +1,11 @@
-"""ZooKeeper's four-letter words: plain-text commands on the client port (config §5, §7).
+"""ZooKeeper's four-letter words (``FourLetterCommands``): plain-text commands on the client port (config §5, §7).
 
-``answer``, at the end, checks the whitelist and looks the word up; above it is one function for each word. They are
-generators, so that a long answer does not hold up the peer: each yields pieces of text, and an empty piece lets other
-work run. Programs parse these texts, so their form is ZooKeeper's.
+``answer`` checks the whitelist and dispatches to one function per word. These are generators, so that a long reply does
+not block the event loop: each yields pieces of text, and an empty piece is a yield point. Programs parse the output, so
+its format is ZooKeeper's.
 
 ``server/connection.py`` calls ``answer`` for a client port, and ``admin/commands.py`` for the admin port. ``metrics``
-is the one source of the numbers in ``mntr``, ``/metrics`` and ``/commands/monitor``.
+is the single source of the values in ``mntr``, ``/metrics`` and ``/commands/monitor``.
 """
 
 import getpass
@@ -38,14 +38,14 @@ from trioquorum.wire.records import WRITES, Op
 from trioquorum.wire.zxid import hexadecimal
 from trioquorum.zab.reconfig import SID_MAX
 
-# Which callers are answered which four-letter word.
+# Access control for four-letter words.
 #
-# Some words reveal sessions, whose ids are as good as their passwords (client-protocol §3.3), clients' addresses
-# and znodes that ACLs hide, or they reset what the server reports. Unless the operator lists words, these are
-# answered on the server's own machine only.
+# Some words reveal session ids, which are equivalent to their passwords (client-protocol §3.3), client addresses, and
+# znodes protected by ACLs; others reset statistics. Unless the operator configures a whitelist, these are answered only
+# on loopback.
 
 NOT_ALLOWED: Final = "{} is not executed because it is not in the whitelist.\n"
-"""ZooKeeper's own words, which programs look for."""
+"""ZooKeeper's exact message, which programs match."""
 
 HOW_TO_ALLOW: Final = (
     "It reveals sessions, clients or znodes, or resets counters: ask on the server's own machine, "
@@ -54,10 +54,10 @@ HOW_TO_ALLOW: Final = (
 
 
 def refusal(settings: Settings, word: str, ip: str) -> str:
-    """Why a caller at ``ip`` is not answered ``word``; empty if it is.
+    """Return the refusal message if ``word`` is not allowed from ``ip``, otherwise an empty string.
 
-    An empty ``ip`` is that of a caller inside this process. The admin port calls this with the address of its
-    caller, unless a token proved who that is.
+    An empty ``ip`` stands for an in-process caller. The admin port passes its client's address, unless the client
+    authenticated with a token.
     """
     if word in settings.four_letter_words or _is_home(settings, ip):
         return ""
@@ -66,16 +66,16 @@ def refusal(settings: Settings, word: str, ip: str) -> str:
 
 
 def names_clients(settings: Settings, ip: str) -> bool:
-    """Whether ``stat`` lists the clients, as ``cons`` does."""
+    """Return whether ``stat`` may list the connected clients for a request from ``ip``."""
     return settings.four_letter_words != OPEN_WORDS or _is_home(settings, ip)
 
 
 def _is_home(settings: Settings, ip: str) -> bool:
-    """Whether the operator listed no words, and the caller is on this machine."""
+    """Return whether no whitelist is configured and the request comes from this machine."""
     return settings.four_letter_words == OPEN_WORDS and (not ip or ip_address(ip.partition("%")[0]).is_loopback)
 
 
-# Requests of clients by kind, and quantiles, under ZooKeeper's names.
+# Request counts by type, and latency quantiles, under ZooKeeper's metric names.
 
 _NAMES: Final[Mapping[str, tuple[Op, ...]]] = {
     "add_watch": (Op.ADD_WATCH,),
@@ -105,7 +105,7 @@ _QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p95": 0.95, "p99": 0.99, "p999": 0
 
 
 def operations(stats: ServerStats) -> dict[str, object]:
-    """``op_count_*``: the requests of this peer's clients, also those that the leader answered."""
+    """Return the ``op_count_*`` metrics: requests of this peer's clients, including those forwarded to the leader."""
     counts = {name: sum(stats.ops[op & OPS_MASK] for op in ops) for name, ops in _NAMES.items()}
     counts["create_session"] = stats.sessions_asked - stats.sessions_brought
     counts["total"] = sum(counts.values())
@@ -113,7 +113,7 @@ def operations(stats: ServerStats) -> dict[str, object]:
 
 
 def quantiles(stats: ServerStats, traffic: Traffic) -> dict[str, object]:
-    """Of the newest reads, writes and quorums; reads that were answered at once count as 0 ms, by their share."""
+    """Return quantiles of recent read, write and quorum latencies. Reads answered immediately count as 0 ms."""
     waited = traffic.reads.count
     at_once = traffic.at_once / (traffic.at_once + waited) if waited else 1.0
     return (
@@ -124,7 +124,7 @@ def quantiles(stats: ServerStats, traffic: Traffic) -> dict[str, object]:
 
 
 def _named(name: str, recent: Sequence[float], at_once: float = 0.0) -> dict[str, object]:
-    """``at_once`` is the share that is 0."""
+    """Return the quantile metrics of ``recent``. ``at_once`` is the fraction of all samples that are 0."""
     found = sorted(recent)
     values: dict[str, object] = {}
     for label, share in _QUANTILES.items():
@@ -136,10 +136,10 @@ def _named(name: str, recent: Sequence[float], at_once: float = 0.0) -> dict[str
 
 
 VERSION: Final = f"3.9.0-trioquorum-{BUILD.replace('+', '-')}, built on {build_date()}"
-"""Programs parse this: letters, digits, points and dashes, then a date."""
+"""Programs parse this string: letters, digits, dots and dashes, then a date."""
 
 AT_ONCE: Final = 500
-"""This many connections are counted between two pauses."""
+"""The number of connections summed between two yield points."""
 
 _OPEN_FILES: Final = "/proc/self/fd"
 _PEER_STATES: Final = {
@@ -151,7 +151,7 @@ _PEER_STATES: Final = {
 
 
 def all_traffic(shared: ClientSide) -> Generator[str, None, Traffic]:
-    """Of the connections there are and of those that are gone, with pauses; one that ends meanwhile counts on."""
+    """Sum the traffic of open and closed connections, with yield points. One that closes meanwhile is included."""
     found, clients = total([shared.stats.gone]), shared.clients()
     for index, client in enumerate(clients, 1):
         found.add(client.traffic)
@@ -161,7 +161,7 @@ def all_traffic(shared: ClientSide) -> Generator[str, None, Traffic]:
 
 
 def node_count(tree: DataTree) -> int:
-    """ZooKeeper counts the root twice."""
+    """Return the znode count as ZooKeeper reports it, with the root counted twice."""
     return len(tree.nodes) + 1
 
 
@@ -169,13 +169,13 @@ def node_count(tree: DataTree) -> int:
 
 
 def server(shared: ClientSide, service: Service) -> Iterator[str]:
-    """``srvr``."""
+    """``srvr``: the version and summary statistics."""
     traffic = yield from all_traffic(shared)
     yield _version(service) + _state(shared, service, traffic)
 
 
 def statistics(shared: ClientSide, service: Service, *, names_clients: bool) -> Iterator[str]:
-    """``stat``: the clients as well, if the caller may know them."""
+    """``stat``: the output of ``srvr``, plus the connections if ``names_clients`` is set."""
     yield f"{_version(service)}Clients:\n"
     if names_clients:
         for client in shared.clients():
@@ -185,7 +185,7 @@ def statistics(shared: ClientSide, service: Service, *, names_clients: bool) -> 
 
 
 def brief(client: Client) -> str:
-    """The beginning of a connection's line: what it is ready for, and its packets."""
+    """Format the start of a connection's line: its address, interest set and packet counts."""
     traffic = total([client.traffic] if client.before is None else [client.before, client.traffic])
     ready = 0 if client.closing or not client.session else 1
     counts = f"queued={len(client.waiting)},recved={traffic.received},sent={traffic.sent}"
@@ -219,7 +219,7 @@ def _state(shared: ClientSide, service: Service, traffic: Traffic) -> str:
 
 
 def monitor(shared: ClientSide, service: Service) -> Iterator[str]:
-    """``mntr``: every metric of a serving peer by ZooKeeper's name, only what is really measured here."""
+    """``mntr``: the metrics of a serving peer under ZooKeeper's names. Only measured values are included."""
     found = yield from metrics(shared, service, service.db)
     yield "".join(f"zk_{name}\t{value}\n" for name, value in flat(found).items())
 
@@ -227,10 +227,10 @@ def monitor(shared: ClientSide, service: Service) -> Iterator[str]:
 def metrics(
     shared: ClientSide, service: Service | None, db: Database | None
 ) -> Generator[str, None, dict[str, object]]:
-    """Numbers, texts and summaries by ZooKeeper's names, with pauses; ``flat`` gives the summaries' parts.
+    """Collect the metrics under ZooKeeper's names, with yield points. ``flat`` expands the summaries.
 
-    Much is as true of a peer that does not serve: how full its disk is, how often it looked for a leader. It has no
-    ``service``, and before its data are read no ``db``.
+    Many metrics, such as free disk space and the election count, also apply to a peer that is not serving. Such a peer
+    has no ``service``, and no ``db`` until its data is loaded.
     """
     traffic = yield from all_traffic(shared)
     found: dict[str, object] = {"version": VERSION}
@@ -257,7 +257,7 @@ def _gauges(shared: ClientSide, service: Service) -> dict[str, object]:
         "approximate_data_size": tree.data_bytes,
         "global_sessions": len(tree.sessions),
         "local_sessions": 0 if service.local is None else len(service.local),
-        "last_zxid": tree.last_zxid,  # a plain number: exporters refuse what is none
+        "last_zxid": tree.last_zxid,  # decimal: exporters reject non-numeric values
     }
     if service.mode in ("leader", "follower", "observer"):
         values["quorum_size"] = len(shared.membership().voters)
@@ -290,7 +290,7 @@ def _files() -> dict[str, object]:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     limits: dict[str, object] = {"max_file_descriptor_count": soft}
     try:
-        # Newer kernels report the number as the folder's size; of those that are listed one is the listing's own.
+        # Newer kernels report the count as the directory's size. A listing includes its own descriptor.
         files = Path(_OPEN_FILES).stat().st_size or len(tuple(Path(_OPEN_FILES).iterdir())) - 1
     except OSError:
         return limits
@@ -333,7 +333,7 @@ def _summaries(shared: ClientSide, traffic: Traffic) -> dict[str, object]:
     return shared.metrics.values() | {
         "readlatency": traffic.read_latency,
         "updatelatency": traffic.updates,
-        "write_commitproc_time_ms": traffic.updates,  # a write waits for its commit and nothing else
+        "write_commitproc_time_ms": traffic.updates,  # a write waits only for its commit
         "quorum_ack_latency": shared.stats.quorum_acks,
         "ack_latency": dict(sorted(shared.stats.acks.by_peer.items())),
     }
@@ -354,7 +354,7 @@ def _disk(db: Database) -> dict[str, object]:
 
 
 def _lines(values: Mapping[str, Callable[[], object]]) -> str:
-    """``name=value`` of everything that is known: a folder, or the user's name, may be gone while a server runs."""
+    """Format ``name=value`` lines, omitting values that are unavailable, such as a deleted directory or user."""
     lines = []
     for name, value in values.items():
         try:
@@ -365,9 +365,9 @@ def _lines(values: Mapping[str, Callable[[], object]]) -> str:
 
 
 def configuration(shared: ClientSide, service: Service) -> Iterator[str]:
-    """``conf``: the settings, and the ensemble's configuration that is in force.
+    """``conf``: the settings and the current ensemble configuration.
 
-    A leader names learners that it does not list, if there are any.
+    A leader also lists connected learners that are not in the configuration.
     """
     config, (data, logs) = shared.config, shared.folders
     yield _lines(
@@ -396,7 +396,7 @@ def configuration(shared: ClientSide, service: Service) -> Iterator[str]:
             values["slowVoters"] = ",".join(map(str, sorted(shared.stats.slow_links)))
     if config.peers and isinstance(service, LeaderService):
         learners = sorted((service.followers.keys() | service.observers.keys()) - shared.membership().members.keys())
-        if unlisted := [sid for sid in learners if 0 <= sid <= SID_MAX]:  # Others are guests, such as a backup.
+        if unlisted := [sid for sid in learners if 0 <= sid <= SID_MAX]:  # Other ids are not peers, e.g. a backup.
             values["unlistedLearners"] = ",".join(map(str, unlisted))
     yield "".join(f"{name}={value}\n" for name, value in values.items())
     if config.peers:
@@ -424,7 +424,7 @@ def _quorum_values(shared: ClientSide) -> dict[str, object]:
 
 
 def directories(shared: ClientSide, service: Service) -> Iterator[str]:
-    """``dirs``; a folder that is gone has 0 bytes."""
+    """``dirs``: the size of the data directories. A missing directory counts as 0 bytes."""
     del service
     for name, folder in zip(("datadir_size", "logdir_size"), shared.folders, strict=True):
         try:
@@ -435,7 +435,7 @@ def directories(shared: ClientSide, service: Service) -> Iterator[str]:
 
 
 def environment(shared: ClientSide) -> str:
-    """``envi``: what of ZooKeeper's list there is without a JVM."""
+    """``envi``: the entries of ZooKeeper's environment list that apply without a JVM."""
     del shared
     system = platform.uname()
     return "Environment:\n" + _lines(
@@ -455,10 +455,10 @@ def environment(shared: ClientSide) -> str:
 
 
 def process_user() -> str:
-    """The user that runs this server."""
+    """Return the name of the user running this server, or the numeric uid."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container may run as a number without a name
+    except (KeyError, OSError):  # a container's uid may have no passwd entry
         return str(os.getuid())
 
 
@@ -469,7 +469,7 @@ def digests(shared: ClientSide, service: Service) -> Iterator[str]:
 
 
 def _signed(digest: int) -> int:
-    """As Java writes 64 bits."""
+    """Convert an unsigned 64-bit value to Java's signed representation."""
     return digest if digest < 1 << 63 else digest - (1 << 64)
 
 
@@ -510,7 +510,7 @@ _OPERATIONS: Final[Mapping[int | None, str]] = {
 
 
 def connections(shared: ClientSide, service: Service) -> Iterator[str]:
-    """``cons``: every connection with all that is known of it."""
+    """``cons``: the details of every connection."""
     del service
     for client in shared.clients():
         yield f"{brief(client)}{_session(shared, client)})\n"
@@ -522,7 +522,7 @@ def _session(shared: ClientSide, client: Client) -> str:
         return ""
     traffic = total([client.traffic] if client.before is None else [client.before, client.traffic])
     latency = traffic.latency
-    # Only of requests that waited for a while is it known how long.
+    # Latency is measured only for requests that were queued.
     waited = traffic.updates if client.last_op in WRITES else traffic.reads
     parts: dict[str, object] = {
         "sid": hexadecimal(client.session),
@@ -544,7 +544,7 @@ def _session(shared: ClientSide, client: Client) -> str:
 
 
 def reset_connections(shared: ClientSide, service: Service) -> Iterator[str]:
-    """``crst``: reset the numbers of ``cons``, not those of the server."""
+    """``crst``: reset the per-connection statistics, but not the server's."""
     del service
     for client in shared.connected():
         shared.stats.gone.add(client.traffic)
@@ -556,7 +556,7 @@ def reset_connections(shared: ClientSide, service: Service) -> Iterator[str]:
 
 
 def reset_server(shared: ClientSide, service: Service) -> Iterator[str]:
-    """``srst``: reset the numbers of the server, not those of ``cons``."""
+    """``srst``: reset the server's statistics, but not the per-connection ones."""
     shared.stats.reset()
     shared.metrics.reset()
     service.db.log.begin_counting()
@@ -607,7 +607,7 @@ def _session_sets(shared: ClientSide, deadlines: Mapping[int, list[int]]) -> Ite
 
 
 def _connections(shared: ClientSide) -> Iterator[str]:
-    """Connections by when they time out: those of a session with it, others when they have not asked for one."""
+    """List the connections grouped by expiry: the session timeout, or the sessionless timeout if there is no session."""
     sets: dict[int, list[str]] = {}
     for client in shared.clients():
         patience_ms = client.timeout_ms if client.session else shared.limits.client_sessionless_ms
@@ -619,7 +619,7 @@ def _connections(shared: ClientSide) -> Iterator[str]:
 
 
 def _sets(shared: ClientSide, what: str, sets: Mapping[int, Sequence[str | int]]) -> Iterator[str]:
-    """What expires, by when: keys are milliseconds of the clock."""
+    """Format expiry buckets. The keys of ``sets`` are deadlines on the monotonic clock, in milliseconds."""
     wall_ms, clock_ms = shared.wall_ms(), int(shared.clock() * 1000)
     yield f"{what} Sets ({len(sets)})/({sum(map(len, sets.values()))}):\n"
     for due, members in sorted(sets.items()):
@@ -636,14 +636,14 @@ def _date(wall_ms: int) -> str:
 
 
 def summary(shared: ClientSide, service: Service) -> Iterator[str]:
-    """``wchs``."""
+    """``wchs``: the number of watchers, watched paths and data watches."""
     del shared
     table = service.tree.watches.data
     yield f"{table.watchers()} connections watching {len(table.by_path)} paths\nTotal watches:{table.count}\n"
 
 
 def by_session(shared: ClientSide, service: Service) -> Iterator[str]:
-    """``wchc``."""
+    """``wchc``: the data watches grouped by session."""
     del shared
     for watcher, paths in service.tree.watches.data.walk():
         yield f"{_holder(watcher)}\n"
@@ -653,7 +653,7 @@ def by_session(shared: ClientSide, service: Service) -> Iterator[str]:
 
 
 def by_path(shared: ClientSide, service: Service) -> Iterator[str]:
-    """``wchp``. ``walk`` gives a path once for each watcher; it is listed with the first."""
+    """``wchp``: the data watches grouped by path. Each path is printed when its first watcher is visited."""
     del shared
     table = service.tree.watches.data
     for watcher, paths in table.walk():
@@ -677,14 +677,14 @@ NOT_SERVING: Final = "This ZooKeeper instance is not currently serving requests\
 _MASK_BYTES: Final = 8
 
 WORDS: Final = frozenset(word.encode() for word in FOUR_LETTER_WORDS)
-"""The words this server knows; anything else on a new connection is the length of a ConnectRequest."""
+"""The known words. Any other four bytes on a new connection are the length of a ConnectRequest."""
 
 
 def answer(shared: ClientSide, word: str, service: Service | None, *, ip: str = "", mask: bytes = b"") -> Iterator[str]:
-    """The reply to ``word``, which a caller at ``ip`` asks, given the service of the present role (none while looking).
+    """Yield the reply to ``word`` from a client at ``ip``. ``service`` is the current role's, ``None`` while LOOKING.
 
-    It comes in pieces, each of which takes a moment at most; an empty one is a pause. ``mask`` is what came after the
-    word, which stmk takes.
+    Each piece is quick to produce, and an empty one is a yield point. ``mask`` holds the bytes after the word, the
+    argument of ``stmk``.
     """
     refused = refusal(shared.config, word, ip)
     if refused:
@@ -698,7 +698,7 @@ def answer(shared: ClientSide, word: str, service: Service | None, *, ip: str = 
     elif word in _ALWAYS:
         yield _ALWAYS[word](shared)
     elif service is None:
-        # A hanging disk ends a peer's role, so this is the only answer that can name it.
+        # A stalled disk ends the peer's role, so only this reply can report it.
         hangs_ms = shared.metrics.hanging_flush_ms() if word == "mntr" else 0
         yield f"{NOT_SERVING}zk_pending_flush_ms\t{hangs_ms}\n" if hangs_ms else NOT_SERVING
     elif word == "stat":
@@ -713,7 +713,7 @@ def _imok(shared: ClientSide) -> str:
 
 
 def _trace_mask(shared: ClientSide) -> str:
-    """Kept for callers that set it: what this server logs is up to ``--log-level``."""
+    """Return the trace mask. It is stored for compatibility only; ``--log-level`` controls logging."""
     return str(shared.trace_mask)
 
 
@@ -722,7 +722,7 @@ _ALWAYS: Final[Mapping[str, Callable[[ClientSide], str]]] = {
     "gtmk": _trace_mask,
     "envi": environment,
 }
-"""Words that are answered whether the peer serves or not."""
+"""Words that are answered even while the peer is not serving."""
 
 _SERVING: Final[Mapping[str, Callable[[ClientSide, Service], Iterable[str]]]] = {
     "conf": configuration,
@@ -738,4 +738,4 @@ _SERVING: Final[Mapping[str, Callable[[ClientSide, Service], Iterable[str]]]] = 
     "wchp": by_path,
     "wchs": summary,
 }
-"""Words that need a service."""
+"""Words that are answered only while the peer is serving."""

@@ -1,8 +1,7 @@
-"""A client port for plain sockets: accepts connections, and serves them or passes them to a front.
+"""A client port for plain sockets: accepts connections, and serves them or passes them to an I/O worker.
 
-A connection that ``Admission`` accepts goes to the first of these that takes it: TLS (``greet``), a front
-(``hand_on``), or this process (``server/sockets.py``). The listening socket belongs to ``ClientPorts``, and stays bound
-when the role of the peer changes.
+An admitted connection goes to the first handler that accepts it: TLS (``greet``), an I/O worker (``offload``), or this
+process (``server/sockets.py``). The listening socket belongs to ``ClientPorts``, and stays bound across role changes.
 """
 
 import errno
@@ -34,7 +33,7 @@ CHECKED_AT_ONCE = 500
 
 
 class ServedSockets:
-    """Serves ``sockets`` while one role lasts. Subclasses add them: ``Port`` accepts, ``FrontPort`` asks the fronts."""
+    """Serves ``sockets`` for one role. Subclasses supply them: ``Port`` by accepting, ``WorkerPort`` from I/O workers."""
 
     sockets: Sockets
 
@@ -43,18 +42,18 @@ class ServedSockets:
         self._shared = shared
 
     def attach(self, polled: PolledSockets) -> Polled:
-        """Called first, with what polls for this task. Returns what polls the sockets of clients."""
+        """Set up polling with this task's poller. Return the poller to use for client sockets."""
         return polled
 
     def send(self) -> None:
-        """Send what the batch produced."""
+        """Send the output of the current batch."""
         self.sockets.flush()
 
     def after_sweep(self) -> None:
-        """Once a second."""
+        """Hook called after each sweep, once a second."""
 
     def detach(self) -> None:
-        """All connections are closed."""
+        """Hook called after all connections are closed."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled."""
@@ -86,7 +85,7 @@ class ServedSockets:
         await trio.lowlevel.checkpoint()
 
     async def _sweep(self) -> None:
-        """Drop clients that are silent for too long or take no last replies."""
+        """Periodically drop connections that are idle or do not read their final replies."""
         sessionless_s = self._shared.limits.client_sessionless_ms / 1000
         swept_at, awake_since = trio.current_time(), -math.inf
         while True:
@@ -94,7 +93,7 @@ class ServedSockets:
             now = trio.current_time()
             self.sockets.sweep(now)
             if now - swept_at > 2 * SWEEP_S:
-                awake_since = now  # the process stood still: what clients sent meanwhile waits in their sockets
+                awake_since = now  # the process was paused: data sent meanwhile is still in the socket buffers
             if now // sessionless_s != swept_at // sessionless_s:
                 await self._drop_silent(now, awake_since)
             swept_at = now
@@ -102,7 +101,7 @@ class ServedSockets:
             self.send()
 
     async def _drop_silent(self, now: float, awake_since: float) -> None:
-        """Drop the connections whose session was silent for its timeout; a few at a time, there may be many."""
+        """Drop connections that were idle for their session timeout, yielding between batches."""
         await trio.lowlevel.checkpoint()
         for index, client in enumerate(list(self.sockets.by_fd.values()), 1):
             if client.patience_ends(awake_since) <= now and client.fd >= 0:
@@ -113,22 +112,22 @@ class ServedSockets:
 
 
 ACCEPTS_PER_WAKE_UP: Final = 64
-FILES_KEPT: Final = 64  # descriptors for logs, snapshots and the peers we know
+FILES_KEPT: Final = 64  # descriptors reserved for logs, snapshots and peer links
 _GONE = frozenset({errno.EAGAIN, errno.EINTR, errno.ECONNABORTED, errno.EPROTO})
 
 
 Plain = Callable[[socket.socket, str, str], None]
-"""Takes over a plain connection that was admitted: its socket, name and address."""
+"""Callback that serves an admitted plain connection, given its socket, name and IP address."""
 
 Greeter = Callable[[socket.socket, str, str, Plain], None]
-"""Takes over any connection that was admitted, and hands it back if it is a plain one; ends as the port does."""
+"""Callback that takes any admitted connection, and passes it to the ``Plain`` callback if it does not use TLS."""
 
 HandOn = Callable[[socket.socket, str, str], bool]
-"""Takes over a plain connection that was admitted, unless it returns false."""
+"""Callback that offers an admitted plain connection to an I/O worker; returns false if none takes it."""
 
 
 class Port(ServedSockets):
-    """All clients of one listening socket while one role lasts."""
+    """Accepts and serves the clients of one listening socket for the duration of one role."""
 
     def __init__(
         self,
@@ -138,7 +137,7 @@ class Port(ServedSockets):
         greet: Greeter | None = None,
         hand_on: HandOn | None = None,
     ) -> None:
-        """With ``greet`` a connection that was admitted goes there first; ``hand_on`` is offered the plain ones."""
+        """Admitted connections go to ``greet`` first, if given; plain ones are then offered to ``offload``."""
         super().__init__(service, shared)
         self._polled: PolledSockets
         self._listener = listener
@@ -149,13 +148,13 @@ class Port(ServedSockets):
         self._descriptor_max = soft - kept if soft != resource.RLIM_INFINITY else math.inf
 
     def attach(self, polled: PolledSockets) -> PolledSockets:
-        """Accept connections."""
+        """Start accepting connections."""
         self._polled = polled
         polled.add(self._listener.fileno(), select.POLLIN, self._accept)
         return polled
 
     def after_sweep(self) -> None:
-        """Accept again after a shortage."""
+        """Resume accepting if it was paused for lack of descriptors or memory."""
         self._wait_for_callers(select.POLLIN)
 
     def _accept(self, mask: int) -> None:
@@ -176,7 +175,7 @@ class Port(ServedSockets):
         name = f"[{ip}]:{address[1]}" if ":" in ip else f"{ip}:{address[1]}"
         admission = self._shared.admission
         if sock.fileno() >= self._descriptor_max:
-            # A descriptor's number is the lowest that is free, so few are left.
+            # The kernel assigns the lowest free descriptor, so few are left.
             admission.report_refused(name, "too few open files are allowed; raise the limit (ulimit -n, LimitNOFILE)")
             sock.close()
             return
@@ -191,7 +190,7 @@ class Port(ServedSockets):
             self._greet(sock, name, ip, self._serve)
 
     def _serve(self, sock: socket.socket, name: str, ip: str) -> None:
-        """Serve a plain connection that was admitted."""
+        """Serve an admitted plain connection, in an I/O worker if possible."""
         if self._hand_on is None or not self._hand_on(sock, name, ip):
             self.sockets.add(sock, name, ip, trio.current_time())
 

@@ -1,11 +1,9 @@
-"""Clients that are not plain sockets: TLS, WebSocket, and links in memory. Each has two tasks: one reads, one writes.
+"""Clients on TLS, WebSocket and in-memory links. Each connection has a reader task and a writer task.
 
-``server/sockets.py`` serves plain sockets without tasks, which is much cheaper. Here that does not work, since Trio's
-TLS streams and the links of transports can only be read by waiting. Both drive the same ``Connection``, which does no
-input or output.
+``server/sockets.py`` serves plain sockets without tasks, which is much cheaper, but Trio's TLS streams and transport
+links have only blocking reads. Both drive the same sans-I/O ``Connection``.
 
-``LinkPort`` accepts clients from the listener of a transport. ``TlsClients`` gets its sockets from a ``Port``, which
-has accepted them.
+``LinkPort`` accepts clients from a transport's listener. ``TlsClients`` receives sockets accepted by a ``Port``.
 """
 
 import math
@@ -34,7 +32,7 @@ STUCK: Final = "takes no more of its last replies: some are lost"
 
 
 def ip_of(remote: str) -> str:
-    """The IP address in a link's ``remote``, if its transport has such addresses."""
+    """Return the IP address in a link's ``remote``, or ``NO_IP`` if the transport has no IP addresses."""
     try:
         return str(ip_address(Address.parse(remote).host))
     except (ConfigError, ValueError):
@@ -42,10 +40,9 @@ def ip_of(remote: str) -> str:
 
 
 class LinkClient(Connection):
-    """A connection over a link. ``readable`` is set while the service wants more requests from it.
+    """A client connection over a link. ``readable`` is set while the service accepts more requests from it.
 
-    ``writable`` wakes the task that writes, ``patience`` ends the wait for the client's next bytes, and ``scope`` has
-    both tasks.
+    ``writable`` wakes the writer task, ``idle_scope`` times out the read, and ``scope`` cancels both tasks.
     """
 
     __slots__ = ("patience", "readable", "scope", "writable")
@@ -56,7 +53,7 @@ class LinkClient(Connection):
     scope: trio.CancelScope
 
     def send(self, frame: bytes) -> None:
-        """Queue a frame; a client that leaves too much unread is cut, even while the writer is stuck."""
+        """Queue a frame. Disconnect a client with too many unread replies, even while the writer is blocked."""
         super().send(frame)
         if self.outbox_bytes - len(frame) > self._shared.limits.client_outbox_bytes_cut and not self.closing:
             self.refuse("does not read its replies")
@@ -64,7 +61,7 @@ class LinkClient(Connection):
 
 
 class LinkClients:
-    """Clients over links while one role lasts. It is the ``Driver`` of its connections."""
+    """The ``Driver`` of the link-based client connections of one role."""
 
     def __init__(self, service: Service | None, shared: ClientSide) -> None:
         self._service = service
@@ -74,7 +71,7 @@ class LinkClients:
 
     @contextmanager
     def _counted(self) -> Iterator[None]:
-        """In this block the clients are among those that four-letter words report."""
+        """Register these connections for four-letter words for the duration of the block."""
         self._shared.connections.append(self._clients)
         try:
             yield
@@ -82,7 +79,7 @@ class LinkClients:
             self._shared.connections.remove(self._clients)
 
     def _new_client(self, name: str, ip: str = NO_IP, subject: str = "") -> LinkClient:
-        """A client that was admitted, for ``_serve``."""
+        """Create and register the connection object for an admitted client."""
         client = LinkClient(self, name, ip, self._service, self._shared, trio.current_time(), subject)
         client.readable, client.writable = trio.Event(), trio.Event()
         client.readable.set()
@@ -91,7 +88,7 @@ class LinkClients:
         return client
 
     async def _serve(self, link: Link, client: LinkClient) -> None:
-        """Serve one client to its end."""
+        """Serve one client until it disconnects."""
         try:
             async with trio.open_nursery() as nursery:
                 client.scope = nursery.cancel_scope
@@ -127,7 +124,7 @@ class LinkClients:
                 self.resume(client)
                 self._flush()
             if client.closing:
-                await trio.sleep_forever()  # until the writer is done: this end may be all that was closed
+                await trio.sleep_forever()  # until the writer finishes: the connection may be only half-closed
 
     async def _receive(self, link: Link) -> bytes | None:
         try:
@@ -165,18 +162,18 @@ class LinkClients:
             self._service.flush()
 
     def output_ready(self, client: Client) -> None:
-        """``Driver``: wake the writer. It may be stuck: a connection that is closed has to end all the same."""
+        """Wake the writer. A closing connection gets a deadline, in case the writer is blocked."""
         assert isinstance(client, LinkClient)
         client.writable.set()
         if client.closing and client.scope.deadline == math.inf:
             client.scope.deadline = self._stuck_at()
 
     def _stuck_at(self) -> float:
-        """When a connection that is closed ends unless more of its last replies is taken."""
+        """Return the deadline for a closing connection to read more of its final replies."""
         return trio.current_time() + self._limits.client_stuck_ms / 1000
 
     def resume(self, client: Client) -> None:
-        """``Driver``: the service reads from this client again."""
+        """Resume reading from a client that the service has released."""
         assert isinstance(client, LinkClient)
         client.resume()
         if not client.held and not client.stalled:
@@ -185,7 +182,7 @@ class LinkClients:
 
 
 class ServedPort(Protocol):
-    """All clients of one listener while one role lasts."""
+    """Serves the clients of one listener for the duration of one role."""
 
     async def run(self) -> None:
         """Serve until cancelled."""
@@ -193,14 +190,14 @@ class ServedPort(Protocol):
 
 @runtime_checkable
 class PortListener(Listener, Protocol):
-    """A listener that brings its own port, and not a ``LinkPort``: in simulations its links pass for sockets."""
+    """A listener that supplies its own port instead of a ``LinkPort``. The simulator uses it to emulate sockets."""
 
     def port(self, service: Service | None, shared: ClientSide) -> ServedPort:
-        """For one role."""
+        """Create the port for one role."""
 
 
 class LinkPort(LinkClients):
-    """All clients of one transport listener while one role lasts."""
+    """Accepts and serves the clients of one transport listener for the duration of one role."""
 
     def __init__(self, listener: Listener, service: Service | None, shared: ClientSide) -> None:
         super().__init__(service, shared)
@@ -222,22 +219,22 @@ class LinkPort(LinkClients):
                     await trio.lowlevel.checkpoint()
 
 
-# Clients that speak TLS, on a port of their own or on the plain one: a task pair each, as for every link.
+# TLS clients, on a dedicated or a unified port.
 #
-# The handshake is bounded in time and number. The certificate that it verified says who the client is
-# (client-protocol §12). On a port for both, the first byte decides: TLS begins with 0x16, and no request does.
+# Handshakes are limited in duration and number. The verified certificate is the client's identity (client-protocol
+# §12). On a unified port the first byte decides: a TLS handshake starts with 0x16, and no request does.
 
 RECEIVE_BYTES: Final = 64 << 10
-CLOSE_S: Final = 0.5  # a client has this long to take the end of its connection
+CLOSE_S: Final = 0.5  # timeout for sending close_notify
 _HANDSHAKE: Final = b"\x16"
 
 
 class HandshakeFailed(PeerProtocolError):
-    """A client that did not come through its handshake: it is not served."""
+    """The TLS handshake with a client failed."""
 
 
 class TlsLink:
-    """A ``Link`` of chunks, over TLS on a socket, which it owns."""
+    """A ``Link`` that carries unframed chunks over a TLS socket, which it owns."""
 
     def __init__(self, stream: "trio.SSLStream[trio.SocketStream]", remote: str) -> None:
         self._stream = stream
@@ -249,14 +246,14 @@ class TlsLink:
         return self._remote
 
     async def send(self, frame: bytes) -> None:
-        """Encrypt and hand over; waits while the other end does not keep up."""
+        """Encrypt and send ``frame``; blocks while the send buffer is full."""
         try:
             await self._stream.send_all(frame)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise LinkClosed(f"{self._remote}: {reason_of(error)}") from None
 
     async def receive(self) -> bytes:
-        """What came, whatever its size."""
+        """Return the next chunk of decrypted bytes."""
         try:
             data = await self._stream.receive_some(RECEIVE_BYTES)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
@@ -266,13 +263,13 @@ class TlsLink:
         return bytes(data)
 
     async def aclose(self) -> None:
-        """Close, and say so as TLS wants it if the other end still listens; when cancelled, close at once."""
+        """Send close_notify and close the socket. If cancelled, close immediately."""
         with trio.move_on_after(CLOSE_S):
             await self._stream.aclose()
 
 
 class TlsClients(LinkClients):
-    """All TLS clients of one port while one role lasts; with ``plain_too`` others are handed back to the port."""
+    """Serves the TLS clients of one port for one role. With ``plain_too``, plain clients go back to the port."""
 
     def __init__(
         self, service: Service | None, shared: ClientSide, certificates: Certificates, *, plain_too: bool
@@ -284,14 +281,14 @@ class TlsClients(LinkClients):
         self._tasks: trio.Nursery
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve the connections that ``greet`` is given, until cancelled."""
+        """Serve the connections passed to ``greet`` until cancelled."""
         with self._counted():
             async with trio.open_nursery() as self._tasks:
                 task_status.started()
                 await trio.sleep_forever()
 
     def greet(self, sock: socket.socket, name: str, ip: str, plain: Plain) -> None:
-        """``Greeter``: find out what a connection that was admitted speaks, and serve it."""
+        """Detect whether an admitted connection uses TLS, and serve it."""
         if 0 < self._limits.tls_handshakes_max <= self._handshakes:
             self._reject(sock, name, ip, "too many handshakes at once")
             return
@@ -319,17 +316,17 @@ class TlsClients(LinkClients):
                 await self._serve(link, self._new_client(name, ip, subject))
 
     def _reject(self, sock: socket.socket, name: str, ip: str, reason: str) -> None:
-        """Close a connection that was admitted; without a ``reason`` it is because the port ends."""
+        """Close an admitted connection. An empty ``reason`` means that the port is shutting down."""
         sock.close()
         self._shared.admission.release(ip)
         if reason:
             self._shared.admission.report_refused(name, reason, ip)
 
     async def _find_out(self, sock: socket.socket, name: str, ip: str) -> tuple[TlsLink | None, str]:
-        """The link, if it speaks TLS, and who the client proved to be by that.
+        """Return the TLS link (``None`` for a plain client) and the subject of the client's certificate.
 
         Raises:
-            HandshakeFailed: it is not to be served.
+            HandshakeFailed: the client is rejected.
         """
         if await self._is_plain(sock):
             return None, ""
@@ -345,23 +342,23 @@ class TlsClients(LinkClients):
         raise HandshakeFailed("no TLS handshake in time")
 
     async def _is_plain(self, sock: socket.socket) -> bool:
-        """Whether the client does not begin a handshake; it may also say nothing for long, which plain ones do."""
+        """Return whether the client is a plain one: its first byte is no TLS handshake, or it sends nothing in time."""
         await trio.lowlevel.checkpoint()
         if not self._plain_too:
             return False
         with trio.move_on_after(self._certificates.settings.detection_timeout_ms / 1000):
             await trio.lowlevel.wait_readable(sock)
-        await trio.lowlevel.checkpoint_if_cancelled()  # the port may have ended meanwhile
+        await trio.lowlevel.checkpoint_if_cancelled()  # the port may have been closed meanwhile
         try:
             return sock.recv(1, socket.MSG_PEEK) != _HANDSHAKE
         except OSError:
             return True
 
     async def _handshake(self, sock: socket.socket) -> "trio.SSLStream[trio.SocketStream]":
-        """The stream after its handshake.
+        """Run the server side of the TLS handshake.
 
         Raises:
-            HandshakeFailed: one end refuses the other.
+            HandshakeFailed: either end rejected the other.
         """
         transport = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
         try:

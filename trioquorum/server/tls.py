@@ -1,7 +1,7 @@
-"""TLS contexts for a server's ports, and the check of host names in certificates (config §4).
+"""TLS contexts (ZooKeeper's ``X509Util``) and host name verification (``ZKTrustManager``); see config §4.
 
-Contexts are made from PEM files or Java's key stores, and ``Certificates`` makes them again when these change.
-``server/stream_clients.py`` uses them for clients, and ``peer/tls.py`` between peers.
+Contexts are built from PEM files or Java key stores, and ``Certificates`` rebuilds them when the files change. They are
+used for client ports, and by ``peer/tls.py`` between peers.
 """
 
 import re
@@ -36,10 +36,10 @@ _Signature = tuple[tuple[int, int, int], ...]
 
 
 def server_context(settings: TlsSettings) -> ssl.SSLContext:
-    """What a port that listens needs.
+    """Build the TLS context for a listening port.
 
     Raises:
-        ConfigError: a file is missing or no use, or there is no such cipher suite.
+        ConfigError: a file is missing or invalid, or a cipher suite is unknown.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.options |= ssl.OP_NO_RENEGOTIATION
@@ -52,10 +52,10 @@ def server_context(settings: TlsSettings) -> ssl.SSLContext:
 
 
 def client_context(settings: TlsSettings) -> ssl.SSLContext:
-    """What a peer that dials another needs; the caller looks at the name in the certificate itself.
+    """Build the TLS context for outbound peer connections. The caller verifies the host name.
 
     Raises:
-        ConfigError: a file is missing or no use, or there is no such cipher suite.
+        ConfigError: a file is missing or invalid, or a cipher suite is unknown.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -71,7 +71,7 @@ def _load_key(context: ssl.SSLContext, settings: TlsSettings) -> None:
         if store is not None:
             key_stores.load_key(context, settings.key_file, store)
         else:
-            # Without any password the library would ask at the terminal.
+            # Always pass a password; otherwise OpenSSL prompts on the terminal.
             password = _password(settings.key_password, settings.key_password_file)
             context.load_cert_chain(settings.key_file, password=password)
     except ssl.SSLError as error:
@@ -98,16 +98,16 @@ def _load_trust(context: ssl.SSLContext, settings: TlsSettings) -> None:
                 f"{settings.trust_file}: holds no revocation list, which tls.crl asks for; append that of every "
                 f"authority to the file, in PEM"
             )
-        # The library looks for the list of each authority up to a root, so all of them have to be there.
+        # OpenSSL requires a CRL for every CA in the chain, up to the root.
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
     else:
-        # Whatever the file holds is trusted, as Java does it: an authority below a root, and certificates themselves,
-        # of which several may have one name.
+        # As in Java, every certificate in the file is a trust anchor: intermediate CAs, and leaf certificates, several
+        # of which may share a subject.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
 
 
 def _key_store(path: str, password: str, password_file: str) -> key_stores.KeyStore | None:
-    """What a key store of Java holds; None if the file is PEM."""
+    """Read a Java key store. Return ``None`` if the file is PEM."""
     data = _read(path)
     if b"-----BEGIN " in data:
         return None
@@ -128,10 +128,10 @@ def _read(path: str) -> bytes:
 
 
 def own_certificate(settings: TlsSettings) -> Certificate:
-    """What the certificate says that ``settings`` show to the other end.
+    """Return the certificate that this server presents with ``settings``.
 
     Raises:
-        ConfigError: the file cannot be used.
+        ConfigError: the key file is missing or invalid.
     """
     store = _key_store(settings.key_file, settings.key_password, settings.key_password_file)
     try:
@@ -156,7 +156,7 @@ def _set_ciphers(context: ssl.SSLContext, settings: TlsSettings) -> None:
     if not protocols:
         raise ConfigError("tls.cipher_suites has none for any of tls.protocols; add some, or leave it out")
     if "TLSv1.3" in protocols and suites and not suites >= _TLS13_SUITES:
-        # The library cannot be configured to use less than these, and more than was asked for must not be used.
+        # Python cannot restrict the TLS 1.3 suites, and suites that were not configured must not be used.
         raise ConfigError(f"tls.cipher_suites: name all of {', '.join(sorted(_TLS13_SUITES))}, or none of them")
     context.minimum_version, context.maximum_version = _VERSIONS[protocols[0]], _VERSIONS[protocols[-1]]
     older = [_openssl_name(name) for name in settings.cipher_suites if name not in _TLS13_SUITES]
@@ -165,10 +165,10 @@ def _set_ciphers(context: ssl.SSLContext, settings: TlsSettings) -> None:
 
 
 def _openssl_name(suite: str) -> str:
-    """OpenSSL's name of a cipher suite of TLS 1.2 that Java and the standards call ``suite``.
+    """Translate the IANA (Java) name of a TLS 1.2 cipher suite to OpenSSL's name.
 
     Raises:
-        ConfigError: it knows no such suite.
+        ConfigError: OpenSSL does not support the suite.
     """
     name = ""
     if found := _SUITE.fullmatch(suite):
@@ -188,12 +188,12 @@ def _openssl_name(suite: str) -> str:
 
 
 class Certificates:
-    """The context of a server, made again when one of its files has changed.
+    """A TLS context that is reloaded when one of its files changes.
 
-    If they cannot be used the one before stays in use until the files change again.
+    If the new files are invalid, the previous context stays in use until they change again.
 
     Raises:
-        ConfigError: there is no context to begin with.
+        ConfigError: the initial files are invalid.
     """
 
     def __init__(
@@ -204,7 +204,7 @@ class Certificates:
         *,
         shown_to: str = "clients",
     ) -> None:
-        """``shown_to`` says to whom, for the log; empty if that is said elsewhere."""
+        """``shown_to`` names the audience of the certificate in the log; if empty, the certificate is not logged."""
         self.settings = settings
         self._shown_to = shown_to
         self._events = events
@@ -217,13 +217,13 @@ class Certificates:
 
     def _report_certificate(self) -> None:
         if self._shown_to:
-            with suppress(ConfigError):  # OpenSSL reads it, so it is used all the same.
+            with suppress(ConfigError):  # OpenSSL accepted the certificate, so it is used even if we cannot parse it.
                 own = own_certificate(self.settings)
                 ends = datetime.fromtimestamp(own.ends, UTC).isoformat()
                 self._events.emit(CertificateUsed(shown_to=self._shown_to, subject=own.subject, ends=ends))
 
     def context(self) -> ssl.SSLContext:
-        """The context for the next handshake."""
+        """Return the context for the next handshake, reloading it first if its files have changed."""
         if self.settings.reload and (signature := _signature(self._files)) != self._signature:
             self._signature = signature
             try:
@@ -237,7 +237,7 @@ class Certificates:
 
 
 def _signature(files: Iterable[str]) -> _Signature:
-    """What is different when a file was written or replaced; a missing one counts as one more difference."""
+    """Return the mtime, size and inode of each file, to detect changes. A missing file yields zeros."""
     found = []
     for name in files:
         try:
@@ -249,20 +249,20 @@ def _signature(files: Iterable[str]) -> _Signature:
     return tuple(found)
 
 
-# Whether a certificate names the host at the other end of a connection.
+# Host name verification.
 #
-# The end that calls knows a name. The one that is called knows an address alone, so it looks names up: those in the
-# certificate, and for ``*.example.org`` the one that the address has, if that name leads back to it. ZooKeeper 3.8 does
-# the latter for every certificate.
+# The connecting end knows the host name. The accepting end knows only an IP address, so it resolves the names in the
+# certificate; for a wildcard such as ``*.example.org`` it uses a forward-confirmed reverse lookup. ZooKeeper 3.8 does
+# the reverse lookup for every certificate.
 
 LOOKED_UP_MAX: Final = 50
-"""Names in one certificate."""
+"""Maximum number of host names resolved for one certificate."""
 
 _Ip = IPv4Address | IPv6Address
 
 
 async def names_host(certificate: Certificate, host: str) -> bool:
-    """Whether ``certificate`` is for ``host``, a name or an address."""
+    """Return whether ``certificate`` is valid for ``host``, a host name or an IP address."""
     names = [name.lower().rstrip(".") for name in certificate.names if name]
     if _matches(names, host):
         await trio.lowlevel.checkpoint()
@@ -282,12 +282,12 @@ async def names_host(certificate: Certificate, host: str) -> bool:
 
 
 async def can_be_found(host: str) -> bool:
-    """Whether the name can be looked up here."""
+    """Return whether ``host`` resolves on this machine."""
     return bool(await _ips(host))
 
 
 def _matches(names: list[str], host: str) -> bool:
-    """Whether ``host`` is listed, or a wildcard stands for its first label."""
+    """Return whether ``host`` is in ``names``, literally or through a wildcard for its first label."""
     host = host.lower().rstrip(".")
     _, dot, domain = host.partition(".")
     return host in names or (bool(dot) and _ip(host) is None and f"*.{domain}" in names)
@@ -310,7 +310,7 @@ async def _ips(host: str) -> set[_Ip]:
 
 
 async def _name_of(ip: str) -> str:
-    """The name that an address has; empty if it has none."""
+    """Return the reverse DNS name of ``ip``, or an empty string."""
     try:
         return await name_of(ip)
     except OSError:

@@ -1,7 +1,7 @@
-"""TLS handshakes of which both ends learn why they fail.
+"""TLS handshakes that report the reason for a failure to both ends.
 
-Trio drops the alert with which TLS tells the other end what is wrong, and closes: there it looks like a broken network.
-Here the alert is sent, and what the library says of a failure becomes a sentence that names the end at fault.
+Trio closes the connection without sending the TLS alert, so the remote end sees only a network error. This module sends
+the alert, and translates OpenSSL errors into messages that say which end is at fault.
 """
 
 import ssl
@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar, cast
 import trio
 
 ALERT_S: Final = 0.5
-"""The other end has this long to read the alert; a connection with unread data is reset, and the alert with it."""
+"""Time for the remote end to read the alert. Closing with unread data resets the connection and discards the alert."""
 
 T = TypeVar("T", bound=trio.abc.Stream)
 
@@ -18,10 +18,10 @@ T = TypeVar("T", bound=trio.abc.Stream)
 async def shake_hands(
     transport: T, context: ssl.SSLContext, *, server_side: bool, https_compatible: bool = False
 ) -> "trio.SSLStream[T]":
-    """A TLS stream over ``transport``, after its handshake. The options are those of ``trio.SSLStream``.
+    """Run the TLS handshake over ``transport`` and return the stream. The options are those of ``trio.SSLStream``.
 
     Raises:
-        trio.BrokenResourceError: one end refuses the other; ``reason_of`` says why.
+        trio.BrokenResourceError: the handshake failed; ``reason_of`` describes the cause.
     """
     kept = _Outgoing(context)
     stream = trio.SSLStream(
@@ -40,7 +40,7 @@ async def shake_hands(
 
 
 class _Outgoing:
-    """A context as ``trio.SSLStream`` uses it, and what the library wants to send."""
+    """An ``SSLContext`` proxy for ``trio.SSLStream`` that captures the outgoing BIO, which holds the unsent alert."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self.data = ssl.MemoryBIO()
@@ -63,13 +63,13 @@ async def _send_alert(transport: trio.abc.Stream, alert: bytes) -> None:
 
 
 def is_refusal(error: BaseException) -> bool:
-    """Whether a failure of a stream means that one end refuses the other, and not that the network did not hold."""
+    """Return whether a stream error is a TLS rejection by either end, as opposed to a network failure."""
     cause = error.__cause__
     return isinstance(cause, ssl.SSLCertVerificationError) or _alert(cause) is not None
 
 
 def reason_of(error: BaseException) -> str:
-    """The cause of a failure of a stream. "It" is the other end."""
+    """Describe the cause of a TLS stream error. In the result, "it" refers to the remote end."""
     cause = error.__cause__
     if isinstance(cause, ssl.SSLCertVerificationError):
         hint = _HINTS.get(cause.verify_code, "")
@@ -81,7 +81,7 @@ def reason_of(error: BaseException) -> str:
 
 
 def _alert(cause: BaseException | None) -> str | None:
-    """The name of an alert that the other end sent."""
+    """Return the name of the TLS alert received from the remote end, if any."""
     _, found, name = (getattr(cause, "reason", None) or "").partition("ALERT_")
     return name if found else None
 
@@ -97,7 +97,7 @@ _HINTS: Final = {
     21: _NOBODY_VOUCHES,  # X509_V_ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE
     26: "; its extendedKeyUsage is for the other end of a connection",  # X509_V_ERR_INVALID_PURPOSE
 }
-"""What to do, by OpenSSL's number."""
+"""Remediation hints by OpenSSL verification error code."""
 
 _ALERTS: Final = {
     "BAD_CERTIFICATE": "; its log says why",
