@@ -63,7 +63,7 @@ class PeerTls:
         if self.settings.port_unification:
             return link
         await link.aclose()
-        raise PeerProtocolError("plain text, where peers speak TLS alone" if first else "silent, where TLS is spoken")
+        raise PeerProtocolError("plain text, but peers require TLS" if first else "no TLS handshake received")
 
     async def dialled(self, link: ByteLink, frame_bytes_max: int) -> ByteLink:
         """Run the client handshake on an outbound link.

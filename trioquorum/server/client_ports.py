@@ -100,7 +100,7 @@ class ClientPorts:
             return tuple(addresses)
         for address in addresses:
             if address.scheme == TLS:
-                self._events.emit(PortBlocked(kind="client", address=str(address), reason="there is no key for TLS"))
+                self._events.emit(PortBlocked(kind="client", address=str(address), reason="no TLS key is configured"))
         return tuple(address for address in addresses if address.scheme != TLS)
 
     async def serve(self, service: Service | None, *, admits: bool = True) -> None:

@@ -48,7 +48,7 @@ NOT_ALLOWED: Final = "{} is not executed because it is not in the whitelist.\n"
 """ZooKeeper's exact message, which programs match."""
 
 HOW_TO_ALLOW: Final = (
-    "It reveals sessions, clients or znodes, or resets counters: ask on the server's own machine, "
+    "It reveals sessions, clients or znodes, or resets counters: send it from the server's own machine, "
     "or list it in four_letter_words (peers.toml) or 4lw.commands.whitelist (zoo.cfg).\n"
 )
 

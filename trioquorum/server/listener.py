@@ -176,7 +176,7 @@ class Port(ServedSockets):
         admission = self._shared.admission
         if sock.fileno() >= self._descriptor_max:
             # The kernel assigns the lowest free descriptor, so few are left.
-            admission.report_refused(name, "too few open files are allowed; raise the limit (ulimit -n, LimitNOFILE)")
+            admission.report_refused(name, "too many open files; raise the limit (ulimit -n, LimitNOFILE)")
             sock.close()
             return
         if not admission.admit(name, ip):

@@ -28,7 +28,7 @@ from trioquorum.wire.certificate import read_certificate, subject_of
 
 CHUNK_BYTES: Final = 256 << 10
 NO_IP: Final = ""
-STUCK: Final = "takes no more of its last replies: some are lost"
+STUCK: Final = "stopped reading its final replies; some are lost"
 
 
 def ip_of(remote: str) -> str:

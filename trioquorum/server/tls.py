@@ -77,7 +77,7 @@ def _load_key(context: ssl.SSLContext, settings: TlsSettings) -> None:
     except ssl.SSLError as error:
         raise ConfigError(
             f"{settings.key_file}: cannot be used: {error.reason or error}; it must hold a private key, then its "
-            f"certificate and those that lead to a root, and the password must be right"
+            f"certificate chain, and the password must be correct"
         ) from None
 
 
@@ -95,8 +95,8 @@ def _load_trust(context: ssl.SSLContext, settings: TlsSettings) -> None:
     if settings.crl:
         if not context.cert_store_stats()["crl"]:
             raise ConfigError(
-                f"{settings.trust_file}: holds no revocation list, which tls.crl asks for; append that of every "
-                f"authority to the file, in PEM"
+                f"{settings.trust_file}: holds no revocation list, which tls.crl requires; append the CRL of every "
+                f"CA to the file, in PEM format"
             )
         # OpenSSL requires a CRL for every CA in the chain, up to the root.
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
@@ -112,7 +112,7 @@ def _key_store(path: str, password: str, password_file: str) -> key_stores.KeySt
     if b"-----BEGIN " in data:
         return None
     if not key_stores.is_key_store(data):
-        raise ConfigError(f"{path}: is neither PEM nor a key store of the kinds PKCS12 and JKS")
+        raise ConfigError(f"{path}: is neither PEM nor a PKCS12 or JKS key store")
     return key_stores.read(path, data, _password(password, password_file))
 
 
@@ -179,7 +179,7 @@ def _openssl_name(suite: str) -> str:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers(name)
     except ssl.SSLError:
         raise ConfigError(
-            f"tls.cipher_suites: {suite} is not offered; name one like TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
+            f"tls.cipher_suites: {suite} is not supported; use a name like TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
         ) from None
     return name
 

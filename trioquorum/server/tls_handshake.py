@@ -86,9 +86,9 @@ def _alert(cause: BaseException | None) -> str | None:
     return name if found else None
 
 
-_NOBODY_VOUCHES: Final = "; if it is one of yours, add it or its authority to the trust store"
+_NOBODY_VOUCHES: Final = "; if it is one of yours, add it or its CA to the trust store"
 _HINTS: Final = {
-    9: "; renew it there, or set the clocks",  # X509_V_ERR_CERT_NOT_YET_VALID
+    9: "; renew it there, or synchronize the clocks",  # X509_V_ERR_CERT_NOT_YET_VALID
     10: "; renew it there",  # X509_V_ERR_CERT_HAS_EXPIRED
     12: "; append a newer one to tls.trust_file",  # X509_V_ERR_CRL_HAS_EXPIRED
     18: _NOBODY_VOUCHES,  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT
@@ -102,16 +102,16 @@ _HINTS: Final = {
 _ALERTS: Final = {
     "BAD_CERTIFICATE": "; its log says why",
     "CERTIFICATE_EXPIRED": ", which has expired; renew it here",
-    "CERTIFICATE_REQUIRED": ", as there is none; it wants one",
+    "CERTIFICATE_REQUIRED": ", because a certificate is required and none was sent",
     "CERTIFICATE_REVOKED": ", which was revoked",
     "CERTIFICATE_UNKNOWN": "; its log says why",
-    "UNKNOWN_CA": ", whose authority it does not trust",
+    "UNKNOWN_CA": ", whose CA it does not trust",
     "UNSUPPORTED_CERTIFICATE": ", whose extendedKeyUsage is for the other end of a connection",
 }
 
 _OTHERS: Final = {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it shows no certificate, and needs one",
-    "UNEXPECTED_EOF_WHILE_READING": "it ended the connection without a word; its log may say why",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it presented no certificate, but one is required",
+    "UNEXPECTED_EOF_WHILE_READING": "it closed the connection without a TLS alert; its log may say why",
     "WRONG_VERSION_NUMBER": "it does not speak TLS",
-    "HTTP_REQUEST": "it speaks HTTP, and no TLS",
+    "HTTP_REQUEST": "it speaks HTTP, not TLS",
 }
