@@ -1,1 +1,1 @@
-"""One epoll for all sockets that carry load."""
+"""A shared poller for the high-traffic sockets: clients, peer links and the log writer."""

@@ -1,4 +1,4 @@
-"""How rounds wait for their descriptors: by an epoll of their own or, where the system has none, by Trio's waiting."""
+"""Poller backends: a dedicated epoll, or a fallback built on Trio's waits where the system has no epoll."""
 
 import select
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 
 
 PASSED_OVER_MAX: Final = 8
-"""So many rounds in a row may begin while a task waits for its turn."""
+"""Maximum number of consecutive rounds that may start while a Trio task has pending I/O."""
 
 _TRIOS_EPOLL: Final = attrgetter("_core._run.GLOBAL_RUN_CONTEXT.runner.io_manager._epoll")
-"""Of the ``trio`` module. Nothing public tells that a task could go on, short of a turn of Trio's loop."""
+"""Gets Trio's private epoll from the ``trio`` module. No public API reports pending I/O without a turn of the loop."""
 
 
 class TrioPoll:
-    """As much of an epoll as rounds use. ``poll`` asks the system; between rounds a task waits for each descriptor."""
+    """An epoll substitute built on ``select.poll``. Between rounds, one Trio task waits for each descriptor."""
 
     def __init__(self) -> None:
         self._poll = select.poll()
@@ -31,30 +31,30 @@ class TrioPoll:
         self._ready = trio.Event()
 
     def register(self, fd: int, mask: int) -> None:
-        """Begin to wait for ``fd``."""
+        """Start polling ``fd`` for the events in ``mask``."""
         self._poll.register(fd, mask)
         self._masks[fd] = mask
         self._wait_for(fd)
 
     def modify(self, fd: int, mask: int) -> None:
-        """Wait for something else with ``fd``."""
+        """Change the event mask of ``fd``."""
         self._forget(fd)
         self._poll.modify(fd, mask)
         self._masks[fd] = mask
         self._wait_for(fd)
 
     def unregister(self, fd: int) -> None:
-        """Wait for ``fd`` no longer."""
+        """Stop polling ``fd``."""
         self._forget(fd)
         self._poll.unregister(fd)
         del self._masks[fd]
 
     def poll(self, timeout: float) -> list[tuple[int, int]]:
-        """What is ready, after at most ``timeout`` seconds."""
+        """Return the ready descriptors and their events, waiting at most ``timeout`` seconds."""
         return self._poll.poll(timeout * 1000)
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing; this backend holds no descriptor of its own."""
 
     def _wait_for(self, fd: int) -> None:
         if self._nursery is not None and fd not in self._waits:
@@ -68,7 +68,7 @@ class TrioPoll:
 
     async def _wait(self, fd: int, mask: int, scope: trio.CancelScope) -> None:
         with scope:
-            await trio.lowlevel.checkpoint()  # By now it may be closed.
+            await trio.lowlevel.checkpoint()  # The descriptor may have been closed meanwhile.
             if mask == select.POLLIN | select.POLLOUT:
                 await wait_any((trio.lowlevel.wait_readable, fd), (trio.lowlevel.wait_writable, fd))
             elif mask:
@@ -80,7 +80,7 @@ class TrioPoll:
                 self._ready.set()
 
     async def wait(self) -> None:
-        """Wait until something is ready."""
+        """Wait until a registered descriptor is ready."""
         self._ready = trio.Event()
         for fd in self._masks:
             self._wait_for(fd)
@@ -88,7 +88,7 @@ class TrioPoll:
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
-        """The block in which ``wait`` may be called."""
+        """Open the nursery for the waiter tasks. ``wait`` may be called only inside this block."""
         async with trio.open_nursery() as self._nursery:
             try:
                 yield
@@ -111,14 +111,14 @@ async def wait_any(*waits: tuple[Callable[[int], Awaitable[None]], int]) -> None
 
 
 class EpollBesideTrio:
-    """An epoll that waits for descriptors of tasks as well, so that rounds may stay for longer than without.
+    """An epoll that also watches Trio's own epoll, so that the dispatcher can block without delaying Trio's tasks.
 
-    One call waits for everything: Trio's epoll stands in this one. Trio in turn waits between rounds for ``fileno``, so
-    that has to be another epoll with the same descriptors: the two would be a ring otherwise.
+    Trio's epoll is nested in this one, so one call waits for both. Between rounds Trio waits for ``fileno``, which must
+    be a second epoll with the same descriptors, because nesting may not form a cycle.
     """
 
     def __init__(self, tasks: "Epoll") -> None:
-        """``tasks`` is what Trio waits with."""
+        """``tasks`` is Trio's own epoll."""
         self._epoll = select.epoll()
         self._between_rounds = select.epoll()
         self._tasks_fd = tasks.fileno()
@@ -127,27 +127,27 @@ class EpollBesideTrio:
         self.fileno = self._between_rounds.fileno
 
     def register(self, fd: int, mask: int) -> None:
-        """Begin to wait for ``fd``."""
+        """Start polling ``fd`` for the events in ``mask``."""
         self._epoll.register(fd, mask)
         self._between_rounds.register(fd, mask)
 
     def modify(self, fd: int, mask: int) -> None:
-        """Wait for something else with ``fd``."""
+        """Change the event mask of ``fd``."""
         self._epoll.modify(fd, mask)
         self._between_rounds.modify(fd, mask)
 
     def unregister(self, fd: int) -> None:
-        """Wait for ``fd`` no longer."""
+        """Stop polling ``fd``."""
         self._epoll.unregister(fd)
         self._between_rounds.unregister(fd)
 
     def close(self) -> None:
-        """Forget all of them."""
+        """Close both epoll descriptors."""
         self._epoll.close()
         self._between_rounds.close()
 
     def poll(self, timeout: float) -> list[tuple[int, int]]:
-        """What is ready, after at most ``timeout`` seconds; nothing when a task is to have its turn first."""
+        """Return the ready descriptors, waiting at most ``timeout`` seconds. Empty if Trio's tasks must run first."""
         ready = self._epoll.poll(timeout)
         for at, (fd, _) in enumerate(ready):
             if fd == self._tasks_fd:
@@ -164,24 +164,24 @@ class EpollBesideTrio:
 
 
 def cancel_status() -> object:
-    """What Trio knows of this task's cancellation: an object with ``effectively_cancelled``, or None."""
+    """Return Trio's private cancel status of the current task (it has ``effectively_cancelled``), or ``None``."""
     status = getattr(trio.lowlevel.current_task(), "_cancel_status", None)
     return status if hasattr(status, "effectively_cancelled") else None
 
 
 def new_epoll() -> "Epoll":
-    """An epoll, or what does the same."""
+    """Create the best poller backend available on this system."""
     if not hasattr(select, "epoll"):
         return cast("Epoll", TrioPoll())
     try:
         return cast("Epoll", EpollBesideTrio(_TRIOS_EPOLL(trio)))
-    except AttributeError:  # This release of Trio keeps it elsewhere.
+    except AttributeError:  # This Trio release has different internals.
         return select.epoll()
 
 
 @asynccontextmanager
 async def wake_ups(epoll: "Epoll | TrioPoll") -> AsyncIterator[Callable[[], Awaitable[None]]]:
-    """In this block, what waits until something of ``epoll`` is ready."""
+    """Yield an async function that waits until a descriptor in ``epoll`` is ready."""
     if isinstance(epoll, TrioPoll):
         async with epoll.waiting():
             yield epoll.wait

@@ -1,26 +1,25 @@
-"""Callbacks for busy sockets, without a task for each (design §2.5).
+"""Callback dispatch for high-traffic sockets, without a task per socket (design §2.5).
 
-The usual way in Trio is a task per connection that waits for its socket. A turn of Trio's loop costs about as much CPU
-time as ten ZooKeeper requests, and with many clients nearly every request would need one. So sockets that carry load
-share one epoll, and callbacks instead of tasks: one wake-up of one task serves all of them.
+The usual Trio pattern is one task per connection. A turn of Trio's loop costs about as much CPU time as ten ZooKeeper
+requests, and with many clients nearly every request would need one. So these sockets share one epoll and use callbacks:
+one wake-up of one task serves all of them.
 
-A **round** is one pass: ask the epoll which sockets are ready, call the callback of each, then call what belongs at the
-end (``flush``, ``at_end``). So everything that one round has read leaves together: one send for each client and link,
-one batch for the log.
+A **round** is one pass: poll, run the callback of each ready socket, then run the end-of-round callbacks (``flush``,
+``at_end``). The output of a round is therefore batched: one send per client and link, and one batch for the log.
 
-Each port of clients, each link to another peer and the log has one ``PolledSockets``, made by ``polling/poller.py``,
-whose task waits there meanwhile. One of these tasks **drives** at a time: it waits for the epoll and calls
-``Rounds.run_rounds`` for all. The others are parked. When the driver ends, another one takes over (``hand_on``).
+Each client port, each peer link and the log has one ``PolledSockets``, created by ``polling/poller.py``, where its task
+waits. One of these tasks is the **driver**: it waits for the epoll and calls ``Dispatcher.run_rounds`` for all. The
+others are parked. When the driver ends, another one takes over (``wake_next_driver``).
 
-What must never happen:
+Invariants:
 
-- A callback waits: all sockets would wait with it. This module is compiled, so it cannot: the waiting half is
-  ``polling/poller.py``.
-- An error ends the wrong task: it is kept, and raised by ``run`` in the task that its socket belongs to.
-- Trio's other tasks starve. ``run_rounds`` returns after ``hold_loop_s``. It may stay longer only if no task is ready
-  to go on and no timer is due; ``Rounds`` is an instrument of Trio to know that.
+- Callbacks never block, since that would block all sockets. This module is compiled and has no coroutines; the async
+  half is ``polling/poller.py``.
+- An exception from a callback is stored, and raised by ``run`` in the task that owns the socket.
+- Trio's other tasks do not starve. ``run_rounds`` returns after ``hold_loop_s``. It may run longer only if no task is
+  runnable and no timer is due; ``Dispatcher`` is a Trio instrument in order to know that.
 
-Staying is worth it: with steady load the next request is there a moment later, and the way out to Trio's loop and back
+Lingering pays off under steady load: the next request arrives a moment later, and a round trip through Trio's loop
 would cost more than the request.
 """
 
@@ -40,15 +39,15 @@ STAY_S: Final = 0.004
 LINGER_S: Final = 0.001
 
 Ready = Callable[[int], None]
-"""Called with the epoll mask of a descriptor that is ready. Must not wait."""
+"""Callback that receives the epoll event mask of a ready descriptor. It must not block."""
 
 
 class Rounds:
-    """What the polled sockets of one run of Trio share.
+    """The epoll and callback tables shared by all polled sockets of one Trio run.
 
-    ``run_rounds`` may take ``hold_loop_s`` in a row. If no task is ready to go on and no timer is due, it may take
-    ``stay_s``, and wait for ``linger_s`` for the next event. A task that waits for a descriptor of its own may be woken
-    that much later, unless the epoll covers these too (``polling/backends.py``).
+    ``run_rounds`` may run for ``hold_loop_s`` at a time. If no task is runnable and no timer is due, it may run for
+    ``stay_s``, and wait ``linger_s`` for the next event. A task that waits for its own descriptor may be woken that
+    much later, unless the epoll watches those too (``polling/backends.py``).
     """
 
     def __init__(self) -> None:
@@ -61,29 +60,29 @@ class Rounds:
         self.driver: PolledSockets | None = None
         self.driving = trio.CancelScope()
         self.cancel_status: object = None
-        """What Trio knows of the cancellation of the task that drives, if this release of Trio has it there."""
+        """Trio's private cancel status of the driver task, or ``None`` if this Trio release does not have it."""
         self.again: dict[int, None] = {}
         self.ends: dict[Callable[[], None], PolledSockets] = {}
         self.due: dict[Callable[[], None], tuple[float, PolledSockets]] = {}
-        """What is to be called at a time. While there is none, which is almost always, the clock is not read."""
+        """Timer callbacks and their deadlines. While it is empty, which is almost always, the clock is not read."""
         self.in_round = False
         self._by_fd: dict[int, tuple[PolledSockets, Ready]] = {}
         self._scheduled: set[trio.lowlevel.Task] = set()
         self._free_until = 0.0
 
     def add(self, fd: int, mask: int, polled: PolledSockets, ready: Ready) -> None:
-        """See ``PolledSockets.add``."""
+        """Register ``fd`` with its owner and callback."""
         self.epoll.register(fd, mask)
         self._by_fd[fd] = (polled, ready)
 
     def remove(self, fd: int) -> None:
-        """See ``PolledSockets.remove``."""
+        """Unregister ``fd``."""
         self.epoll.unregister(fd)
         del self._by_fd[fd]
         self.again.pop(fd, None)
 
     def leave(self, polled: PolledSockets) -> None:
-        """Forget all that are left of ``polled``."""
+        """Remove all remaining descriptors and timers of ``polled``."""
         del self.tasks[polled]
         for fd in [fd for fd, entry in self._by_fd.items() if entry[0] is polled]:
             self.remove(fd)
@@ -91,22 +90,22 @@ class Rounds:
             del self.due[call]
 
     def hand_on(self) -> None:
-        """Let another task drive, unless one does: the one that was woken for that may have been stopped meanwhile."""
+        """Wake a parked task to become the driver, if there is none. A task woken earlier may have been stopped since."""
         if self.driver is None:
             for polled in self.tasks:
                 if polled.wake():
                     break
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
-        """``trio.abc.Instrument``: a task is ready to go on."""
+        """Record that a task is runnable (``trio.abc.Instrument`` hook)."""
         self._scheduled.add(task)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """``trio.abc.Instrument``: it goes on."""
+        """Record that a task is no longer waiting to run (``trio.abc.Instrument`` hook)."""
         self._scheduled.discard(task)
 
     def run_rounds(self) -> None:
-        """Rounds of callbacks while there is work, and for what may come next."""
+        """Run rounds until there are no more events or the time slice ends."""
         began = perf_counter()
         self._free_until = 0.0
         wait_s = 0.0
@@ -122,16 +121,16 @@ class Rounds:
             if not ready or not self._round(ready):
                 return
             now = perf_counter()
-            # Only a wait in the epoll notices that a task could go on, and callbacks that are due again do not wait.
+            # Only a blocking poll notices Trio's pending I/O, and rescheduled callbacks poll without blocking.
             may_wait = not self.again and self._is_free(now)
             if now >= began + (self.stay_s if may_wait else self.hold_loop_s):
                 return
             wait_s = self.linger_s if may_wait else 0.0
 
     def _is_free(self, now: float) -> bool:
-        """Whether Trio has nothing else to do for a while: then to stay in here is cheaper than to come back.
+        """Return whether Trio has no runnable task and no imminent timer, so that lingering here is cheaper.
 
-        To ask Trio is dear, and tasks that do not run set no timers.
+        Querying Trio's next deadline is expensive, so it is cached: tasks that do not run set no timers.
         """
         if self._scheduled:
             return False
@@ -140,7 +139,7 @@ class Rounds:
         return now + self.linger_s < self._free_until
 
     def next_due(self) -> float:
-        """When the first of them is to be called."""
+        """Return the earliest timer deadline, or infinity."""
         return min([at for at, _ in self.due.values()], default=math.inf)
 
     def _call_due(self) -> None:
@@ -153,7 +152,7 @@ class Rounds:
             self.end_round()
 
     def _round(self, ready: list[tuple[int, int]]) -> bool:
-        """Call back for what is ready, then flush; false if a task has to see to something first."""
+        """Run the callbacks of the ready descriptors, then flush. Return false if Trio's tasks must run next."""
         goes_on = True
         by_fd, ends = self._by_fd, self.ends
         last: PolledSockets | None = None
@@ -171,21 +170,21 @@ class Rounds:
                 ends[polled.flush] = polled
             try:
                 call(mask)
-            except BaseException as error:  # noqa: BLE001 - raised in the task it belongs to
+            except BaseException as error:  # noqa: BLE001 - re-raised in the owning task
                 polled.fail(error)
         self.end_round()
         driver = self.driver
-        # A task that drives may have been cancelled by what it called.
+        # A callback may have cancelled the driver task.
         return goes_on and driver is not None and driver.active and not self._is_cancelled()
 
     def _is_cancelled(self) -> bool:
-        """Whether the task that drives is; the public way walks through all scopes around it, after each round."""
+        """Return whether the driver task is cancelled. The public API walks all enclosing scopes, which is slower."""
         if self.cancel_status is None:
             return trio.current_effective_deadline() == -math.inf
         return bool(self.cancel_status.effectively_cancelled)  # type: ignore[attr-defined]
 
     def end_round(self) -> None:
-        """Flush, and do what comes up meanwhile."""
+        """Run the end-of-round callbacks, including any that they add."""
         self.in_round = True
         ends = self.ends
         while ends:
@@ -193,15 +192,15 @@ class Rounds:
             polled = ends.pop(call)
             try:
                 call()
-            except BaseException as error:  # noqa: BLE001 - raised in the task it belongs to
+            except BaseException as error:  # noqa: BLE001 - re-raised in the owning task
                 polled.fail(error)
         self.in_round = False
 
 
 class PolledSockets:
-    """The descriptors of one task, which parks in ``poller.run`` meanwhile; made by ``poller.polled_sockets``.
+    """The polled descriptors of one task, which waits in ``poller.run``. Created by ``poller.polled_sockets``.
 
-    Callbacks must not wait. What one of them or ``flush`` raises is raised by ``run`` of the task it belongs to.
+    Callbacks must not block. An exception from a callback or from ``flush`` is raised by ``run`` in the owning task.
     """
 
     def __init__(self, rounds: Rounds, flush: Callable[[], None]) -> None:
@@ -212,23 +211,23 @@ class PolledSockets:
         self.error: BaseException | None = None
 
     def add(self, fd: int, mask: int, ready: Ready) -> None:
-        """Call ``ready`` whenever ``fd`` is, while ``run`` lasts."""
+        """Call ``ready`` whenever ``fd`` has one of the events in ``mask``, while ``run`` is active."""
         self.rounds.add(fd, mask, self, ready)
 
     def modify(self, fd: int, mask: int) -> None:
-        """Wait for something else with ``fd``."""
+        """Change the event mask of ``fd``."""
         self.rounds.epoll.modify(fd, mask)
 
     def remove(self, fd: int) -> None:
-        """Forget ``fd``, before it is closed."""
+        """Stop polling ``fd``. Must be called before it is closed."""
         self.rounds.remove(fd)
 
     def again(self, fd: int) -> None:
-        """For a callback: call it in the next round as well, there is more to do than one may take."""
+        """Schedule the callback of ``fd`` for the next round, with an empty mask, because it has work left."""
         self.rounds.again[fd] = None
 
     def at_end(self, call: Callable[[], None]) -> None:
-        """Call ``call`` at the end of the present round, or at once if there is none."""
+        """Run ``call`` at the end of the current round, or immediately if no round is in progress."""
         if self.active:
             rounds = self.rounds
             rounds.ends[call] = self
@@ -236,31 +235,31 @@ class PolledSockets:
                 rounds.end_round()
 
     def call_within(self, seconds: float, call: Callable[[], None]) -> None:
-        """Call ``call`` after that time, whether anything is ready or not; again only after ``forget``, or the call."""
+        """Run ``call`` once after ``seconds``. Has no effect while the same ``call`` is already scheduled."""
         rounds = self.rounds
         if self.active and call not in rounds.due:
             at = trio.current_time() + seconds
             rounds.due[call] = (at, self)
             if not rounds.in_round and at < rounds.driving.deadline:
-                rounds.driving.deadline = at  # The task that drives may be waiting already: then it begins again.
+                rounds.driving.deadline = at  # Interrupt the driver's wait; it restarts with the new deadline.
 
     def forget(self, call: Callable[[], None]) -> None:
-        """Do not call ``call`` any more."""
+        """Cancel a timer set with ``call_within``."""
         self.rounds.due.pop(call, None)
 
     def stop(self) -> None:
-        """Let ``run`` return; nothing is called back any more."""
+        """Stop all callbacks and make ``run`` return."""
         self.active = False
         if not self.wake() and self.rounds.driver is self:
             self.rounds.driving.cancel(reason="it is to drive no longer")
 
     def fail(self, error: BaseException) -> None:
-        """Let ``run`` raise ``error``; nothing is called back any more."""
+        """Stop all callbacks and make ``run`` raise ``error``."""
         self.error = self.error or error
         self.stop()
 
     def wake(self) -> bool:
-        """Let the task look around if it is parked; false if it is not."""
+        """Wake the owning task if it is parked. Return false if it is not."""
         task, self.task = self.task, None
         if task is None:
             return False

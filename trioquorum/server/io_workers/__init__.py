@@ -1,9 +1,9 @@
-"""Fronts: separate processes that read and write the sockets of the peer's clients, each on a core of its own.
+"""I/O workers: separate processes that read and write client sockets, so that a peer can use more than one core.
 
-The peer accepts a connection, passes the socket to a front, and continues to use it through a ``FrontSocket``
-(``sockets.py``). That behaves like a non-blocking socket, with a buffer of limited size in each direction. So a front
-only moves bytes: it knows neither the protocol nor the state of the peer.
+The peer accepts a connection, passes the socket to a worker, and continues to use it through a ``WorkerSocket``
+(``sockets.py``), which behaves like a non-blocking socket with a bounded buffer in each direction. A worker only relays
+bytes: it knows neither the protocol nor the state of the peer.
 
-``processes.py`` starts the fronts and restarts those that end. ``process.py`` is the program that a front runs, and
-``records.py`` the format of what the two send each other.
+``processes.py`` starts and restarts the workers. ``process.py`` is the worker's main program, and ``records.py``
+defines the messages between the peer and a worker.
 """

@@ -1,6 +1,6 @@
-"""What a front runs: clients' sockets on one side, the peer on the other, bytes between them.
+"""The main program of an I/O worker: relays bytes between client sockets and the peer.
 
-It ends when the peer does, and then all its connections do. Signals are the peer's business.
+The worker exits when the peer does, which closes all its connections. It leaves signal handling to the peer.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ _BROKEN: Final = select.EPOLLHUP | select.EPOLLERR
 
 
 class Front:
-    """Moves bytes until the peer is gone. ``intake`` brings sockets, ``peer`` everything else.
+    """Relays bytes until the peer exits. Client sockets arrive on ``intake``, all records on ``peer``.
 
-    A connection that the peer has closed ends when its client takes nothing of the last bytes for ``stuck_ms``.
+    A connection closed by the peer is dropped if its client reads none of the remaining bytes for ``stuck_ms``.
     """
 
     def __init__(self, peer: socket.socket, intake: socket.socket, stuck_ms: int) -> None:
@@ -36,7 +36,7 @@ class Front:
         self._out: list[bytes] = []
 
     def run(self) -> None:
-        """Until the peer closes its end. The first record says that this front is there."""
+        """Run until the peer closes its end. The first record signals that the worker is ready."""
         peer, intake, epoll, by_fd = self._peer.fileno(), self._intake.fileno(), self._epoll, self._by_fd
         epoll.register(peer, select.EPOLLIN)
         epoll.register(intake, select.EPOLLIN)
@@ -51,7 +51,7 @@ class Front:
                     return
 
     def _flush(self) -> None:
-        """Send the peer what this round gave. It never waits for a front, so this ends."""
+        """Send this round's records to the peer. The peer never blocks on a worker, so this cannot deadlock."""
         if self._out:
             out, self._out = self._out, []
             with contextlib.suppress(OSError):  # If the peer is gone, ``_receive_records`` notices.
@@ -63,7 +63,7 @@ class Front:
     # From the peer
 
     def _receive_sockets(self) -> bool:
-        """Take over the sockets that the peer has handed on; false if it is gone."""
+        """Register the sockets passed by the peer. Return false if the peer has exited."""
         while True:
             try:
                 data, files, _, _ = socket.recv_fds(self._intake, records.NUMBER_BYTES, 1)
@@ -84,7 +84,7 @@ class Front:
             self._epoll.register(held.fd, select.EPOLLIN)
 
     def _receive_records(self) -> bool:
-        """What the peer says; false if it is gone."""
+        """Process the records from the peer. Return false if the peer has exited."""
         try:
             data = self._peer.recv(records.RECEIVE_BYTES, socket.MSG_DONTWAIT)
         except BlockingIOError:
@@ -96,7 +96,7 @@ class Front:
         for number, kind, size, payload in self._splitter.feed(data):
             held = self._by_number.get(number)
             if held is None:
-                # Its socket came first, but on another way; or its client has left.
+                # Either the socket is still queued on the intake channel, or the client has disconnected.
                 self._receive_sockets()
                 held = self._by_number.get(number)
                 if held is None:
@@ -120,7 +120,7 @@ class Front:
     # To and from clients
 
     def _send(self, held: HeldSocket) -> None:
-        """Give the kernel what it takes."""
+        """Send as much buffered output as the kernel accepts."""
         unsent, waited = held.unsent, bool(held.interest & select.EPOLLOUT)
         while unsent:
             data = unsent[0]
@@ -148,7 +148,7 @@ class Front:
         if mask & select.EPOLLOUT:
             self._send(held)
         if mask & _BROKEN:
-            # What had come before that is in the kernel's buffer. Or it was another socket that broke, in this round.
+            # Drain data received before the error. The event may also be for an earlier socket with this fd.
             while held.fd >= 0 and self._receive(held):
                 pass
             if held.ended:
@@ -157,7 +157,7 @@ class Front:
             self._receive(held)
 
     def _receive(self, held: HeldSocket) -> bool:
-        """Pass on what the client sent; false if there is nothing more."""
+        """Forward data from the client to the peer. Return false if there is nothing more to read."""
         try:
             data = held.sock.recv(records.DATA_BYTES)
         except BlockingIOError:
@@ -186,7 +186,7 @@ class Front:
             self._epoll.modify(held.fd, interest)
 
     def _lose(self, held: HeldSocket) -> None:
-        """The connection is gone, unless that is known already."""
+        """Report a broken connection to the peer and close it. Idempotent."""
         if held.fd >= 0:
             self._queue_record(held, records.LOST, 0)
             self._close(held)
@@ -196,14 +196,14 @@ class Front:
         self._epoll.unregister(fd)
         del self._by_fd[fd], self._by_number[held.number]
         held.unsent.clear()
-        # The kernel forgets the last replies if something is unread.
+        # Closing with unread input sends a reset, which discards the final replies.
         with contextlib.suppress(OSError):
             held.sock.recv(records.DATA_BYTES)
         held.sock.close()
 
 
 class HeldSocket:
-    """A client's socket."""
+    """A client socket owned by the worker, with its flow-control state."""
 
     __slots__ = ("closing", "ended", "fd", "interest", "number", "room", "sock", "taken", "unsent")
 
@@ -213,15 +213,15 @@ class HeldSocket:
         self.fd = sock.fileno()  # −1 once it is closed
         self.ended = False
         self.interest: int = select.EPOLLIN
-        self.room = records.WINDOW_BYTES  # for what the client sends
+        self.room = records.WINDOW_BYTES  # remaining flow-control window for data from the client
         self.unsent: deque[bytes] = deque()
-        self.taken = 0  # by the client, and not reported to the peer yet
+        self.taken = 0  # bytes sent to the client and not yet acknowledged to the peer
         self.closing = False
 
 
 def main(peer: int, intake: int, stuck_ms: int) -> None:
-    """Run a front on two sockets that the peer has left open for it."""
+    """Run an I/O worker on two socket descriptors inherited from the peer."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    gc.disable()  # there are no cycles
+    gc.disable()  # the worker creates no reference cycles
     Front(socket.socket(fileno=peer), socket.socket(fileno=intake), stuck_ms).run()

@@ -1,4 +1,4 @@
-"""The fronts of a peer: started with it, started again when one ends, and ended with it."""
+"""Supervision of a peer's I/O worker processes: start, restart after an exit, and shutdown."""
 
 import itertools
 import math
@@ -19,50 +19,50 @@ from trioquorum.server.io_workers.sockets import FrontLink, FrontSocket
 from trioquorum.server.listener import ServedSockets
 
 PAUSE_S: Final = 1.0
-"""After a front has ended, until there is another one."""
+"""Delay before a worker that has exited is restarted."""
 BUFFER_BYTES: Final = 1 << 20
 FILES_KEPT: Final = 32
-"""Of the files that a front may open, for its own, and for connections that are closed here and still have replies."""
+"""Descriptors that a worker reserves for itself and for closed connections that still have replies to send."""
 START_S: Final = 10.0
 END_S: Final = 2.0
 _COMMAND: Final = "from trioquorum.server.io_workers.process import main; main({}, {}, {})"
 
 
 class Fronts:
-    """``links`` are those that run. The role that the peer has polls them."""
+    """The I/O workers of a peer. ``links`` has one entry per running worker; the current role polls them."""
 
     def __init__(self, count: int, stuck_ms: int, events: Events) -> None:
-        """``stuck_ms`` is ``client_stuck_ms`` of the limits."""
+        """``stuck_ms`` is the ``client_stuck_ms`` limit."""
         self.links: list[FrontLink] = []
         self.count = count
         self._stuck_ms = stuck_ms
         self._events = events
         self._numbers = itertools.count(1)
-        soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # which fronts inherit
+        soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # inherited by the workers
         self._sockets_max = math.inf if soft == resource.RLIM_INFINITY else soft - FILES_KEPT
         self._polled: PolledSockets | None = None
 
     def poll(self, polled: PolledSockets) -> None:
-        """Have a role poll them, and those that come while it lasts."""
+        """Register the current and future worker links with a role's poller."""
         self._polled = polled
         for front in self.links:
             front.poll(polled)
 
     def stop_polling(self) -> None:
-        """The role has ended."""
+        """Unregister the worker links when the role ends."""
         self._polled = None
         for front in self.links:
             front.stop_polling()
 
     def send_socket(self, sock: socket.socket) -> FrontSocket | None:
-        """Hand a socket to the front that has fewest; ``None`` if there is no front for it."""
+        """Pass a socket to the least loaded worker. Return ``None`` if no worker can take it."""
         front = min(self.links, key=lambda it: len(it.sockets), default=None)
         if front is None or len(front.sockets) >= self._sockets_max:
             return None
         return front.send_socket(next(self._numbers), sock)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Until cancelled; started when all have, or could not."""
+        """Supervise the workers until cancelled. Reports started once each worker has started or failed to."""
         async with trio.open_nursery() as nursery:
             tried = [trio.Event() for _ in range(self.count)]
             for event in tried:
@@ -72,7 +72,7 @@ class Fronts:
             task_status.started()
 
     async def _supervise(self, tried: trio.Event) -> None:
-        """Run one front after the other. While there is none, the peer serves its clients itself."""
+        """Run one worker and restart it whenever it exits. Without workers, the peer serves its clients itself."""
         while True:
             try:
                 reason = await self._run_one(tried)
@@ -83,11 +83,11 @@ class Fronts:
             await trio.sleep(PAUSE_S)
 
     async def _run_one(self, tried: trio.Event) -> str:
-        """Run a front; why it ended."""
+        """Run one worker process and return the reason it ended."""
         front, process = await _start(self._stuck_ms)
         try:
             with trio.move_on_after(START_S) as patience:
-                await trio.lowlevel.wait_readable(front.link)  # It says that it is there, or has ended.
+                await trio.lowlevel.wait_readable(front.link)  # Readable once the worker is ready, or has exited.
             if patience.cancelled_caught:
                 return f"it did not start within {START_S:g} s"
             self.links.append(front)
@@ -100,14 +100,14 @@ class Fronts:
                 self.links.remove(front)
             front.shut_down()
             with trio.CancelScope(shield=True):
-                await wait_or_kill(process, END_S)  # It ends after it has handled what it was sent.
+                await wait_or_kill(process, END_S)  # It exits after processing its pending records.
 
 
 async def _start(stuck_ms: int) -> tuple[FrontLink, trio.Process]:
-    """Start a process with the other ends of a link.
+    """Start a worker process and return the link to it.
 
     Raises:
-        OSError: the system does not let us.
+        OSError: the process or its sockets cannot be created.
     """
     with ExitStack() as stack:
         link, their_link = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -125,11 +125,11 @@ async def _start(stuck_ms: int) -> tuple[FrontLink, trio.Process]:
         return FrontLink(link, intake), process
 
 
-# The clients of all fronts while one role lasts.
+# The connections of all I/O workers, for one role.
 
 
 class FrontPort(ServedSockets):
-    """Serves the connections that ``serve_connection`` hands on. It polls their sockets for ``Sockets``."""
+    """Serves the connections offloaded to I/O workers, and acts as their poller for ``Sockets``."""
 
     def __init__(self, service: Service | None, shared: ClientSide, fronts: Fronts) -> None:
         super().__init__(service, shared)
@@ -137,16 +137,16 @@ class FrontPort(ServedSockets):
         self._taken: dict[int, FrontSocket] = {}
 
     def attach(self, polled: PolledSockets) -> "FrontPort":
-        """Poll the links of the fronts; the rest is up to them."""
+        """Poll the worker links, which report the events of their sockets."""
         self._fronts.poll(polled)
         return self
 
     def detach(self) -> None:
-        """Leave the fronts to the next role."""
+        """Stop polling the worker links; the workers keep running for the next role."""
         self._fronts.stop_polling()
 
     def serve_connection(self, sock: socket.socket, name: str, ip: str) -> bool:
-        """``HandOn``: serve a connection through a front, if there is one."""
+        """Offload a connection to an I/O worker. Return false if none takes it."""
         taken = self._fronts.send_socket(sock)
         if taken is None:
             return False
@@ -155,21 +155,21 @@ class FrontPort(ServedSockets):
         return True
 
     def send(self) -> None:
-        """Send what the batch produced, once to each front."""
+        """Send the output of the current batch, with one system call per worker."""
         super().send()
         for front in self._fronts.links:
             front.flush()
 
     def add(self, fd: int, mask: int, ready: Ready) -> None:
-        """``Polled``."""
+        """Call ``ready`` for the events in ``mask`` of a worker's socket."""
         sock = self._taken[fd]
         sock.ready = ready
         sock.wait_for(mask)
 
     def modify(self, fd: int, mask: int) -> None:
-        """``Polled``."""
+        """Change the event mask of a worker's socket."""
         self._taken[fd].wait_for(mask)
 
     def remove(self, fd: int) -> None:
-        """``Polled``."""
+        """Stop reporting events of a worker's socket."""
         self._taken.pop(fd).ready = None

@@ -1,9 +1,9 @@
-"""What a peer and a front send each other about connections: records in a stream of bytes.
+"""The record format between a peer and its I/O workers.
 
-A record is the number of a connection, a kind and a size. After ``DATA`` that many bytes follow; ``TAKEN`` says how
-many have gone on from the other end's process, so that there is room for as many more.
+A record consists of a connection number, a kind and a size. ``DATA`` is followed by that many bytes. ``TAKEN``
+acknowledges that many bytes, and so reopens the flow-control window.
 
-A front is a process of its own, of which there may be dozens: it imports this and next to nothing else.
+There may be dozens of worker processes, so this module has almost no imports.
 """
 
 from struct import Struct
@@ -14,36 +14,36 @@ from librt.strings import read_i32_be, read_i64_be
 DATA: Final = 0
 TAKEN: Final = 1
 ENDED: Final = 2
-"""From a front: the client sends nothing more."""
+"""From a worker: the client has closed its sending side."""
 LOST: Final = 3
-"""From a front: the connection is gone."""
+"""From a worker: the connection is broken."""
 CLOSE: Final = 4
-"""From the peer: close the connection after what was sent."""
+"""From the peer: close the connection after the pending output."""
 
 WINDOW_BYTES: Final = 256 << 10
-"""How much of one connection may be on its way in one direction."""
+"""Flow-control window: the unacknowledged bytes allowed per connection and direction."""
 ACK_BYTES: Final = WINDOW_BYTES // 4
-"""How many bytes were taken is reported from this number on, or sooner if the other end waits for it."""
+"""Consumed bytes are acknowledged at this threshold, or sooner if the sender is blocked."""
 DATA_BYTES: Final = 64 << 10
-"""The most bytes after one record."""
+"""Maximum payload size of one record."""
 RECEIVE_BYTES: Final = 256 << 10
 NUMBER_BYTES: Final = 8
-"""The number of a connection, which also goes with its socket."""
+"""Size of a connection number, which is also sent along with a passed socket."""
 HEADER: Final = Struct(">qii")
 _HEADER_BYTES: Final = 16
 
 Record = tuple[int, int, int, bytes]
-"""Connection, kind, size, and what followed."""
+"""Connection number, kind, size and payload."""
 
 
 class RecordSplitter:
-    """Cuts a stream into its records; keeps one that is incomplete."""
+    """Splits a byte stream into records, buffering an incomplete one."""
 
     def __init__(self) -> None:
         self._rest = b""
 
     def feed(self, data: bytes) -> list[Record]:
-        """The records that are complete now."""
+        """Append ``data`` and return the records that are complete."""
         if self._rest:
             data = self._rest + data
         records: list[Record] = []

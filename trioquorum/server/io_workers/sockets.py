@@ -1,4 +1,4 @@
-"""The peer's side of a front: what stands for the sockets that it has, and for the epoll that waits for them."""
+"""The peer's side of an I/O worker: proxies for the worker's sockets and their poll events."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _BROKEN: Final = POLLIN | POLLHUP | POLLERR
 
 
 class FrontLink:
-    """The connection to one front. It outlives roles; each of them polls it, and asks it for sockets."""
+    """The peer's connection to one I/O worker. It outlives roles; each role polls it in turn."""
 
     def __init__(self, link: socket.socket, intake: socket.socket) -> None:
         self.link = link
@@ -28,18 +28,18 @@ class FrontLink:
         self._due: dict[int, FrontSocket] = {}
 
     def poll(self, polled: PolledSockets) -> None:
-        """Be polled by a role from now on."""
+        """Register the link with a role's poller."""
         self._polled = polled
         polled.add(self.link.fileno(), self._interest, self.handle_events)
 
     def stop_polling(self) -> None:
-        """Be polled no longer."""
+        """Unregister the link from the role's poller."""
         polled, self._polled = self._polled, None
         if polled is not None:
             polled.remove(self.link.fileno())
 
     def send_socket(self, number: int, sock: socket.socket) -> FrontSocket | None:
-        """Hand a socket on, which is closed here then; ``None`` if the front does not take it now."""
+        """Pass a socket to the worker and close the local copy. Return ``None`` if the worker cannot take it now."""
         if self.gone:
             return None
         try:
@@ -51,24 +51,24 @@ class FrontLink:
         return taken
 
     def queue_record(self, number: int, kind: int, size: int) -> None:
-        """Put a record without data among those for the front."""
+        """Queue a record without payload for the worker."""
         self._out.append(records.HEADER.pack(number, kind, size))
 
     def send(self, number: int, data: bytes | memoryview) -> None:
-        """Put data for a client among the records."""
+        """Queue data for a client as ``DATA`` records."""
         for at in range(0, len(data), records.DATA_BYTES):
             piece = data[at : at + records.DATA_BYTES]
             self._out.append(records.HEADER.pack(number, records.DATA, len(piece)))
             self._out.append(piece)
 
     def close(self, number: int) -> None:
-        """A client's socket is not used any more."""
+        """Ask the worker to close a client's socket."""
         if self.sockets.pop(number, None) is not None:
             self._due.pop(number, None)
             self.queue_record(number, records.CLOSE, 0)
 
     def flush(self) -> None:
-        """Send what was put, after what there was no room for."""
+        """Send the remainder of the previous flush, then the queued records."""
         if not self.gone:
             if self._rest:
                 self._rest = self._rest[self._send(self._rest) :]
@@ -82,10 +82,10 @@ class FrontLink:
         try:
             return self.link.send(data)
         except OSError:
-            return 0  # If the front is gone, ``_receive`` notices.
+            return 0  # If the worker has exited, ``_receive`` notices.
 
     def set_interest(self) -> None:
-        """A socket that is due has the next round begin at once: there is room for what goes to the front."""
+        """Update the poll mask. Pending socket events request POLLOUT, which triggers the next round immediately."""
         wanted: int = POLLIN | POLLOUT if self._rest or self._due else POLLIN
         if wanted != self._interest:
             self._interest = wanted
@@ -93,7 +93,7 @@ class FrontLink:
                 self._polled.modify(self.link.fileno(), wanted)
 
     def handle_events(self, mask: int) -> None:
-        """Call back once for each socket that is due, and for each that the front has news of."""
+        """Read the worker's records, then run the callback of each socket that has pending events."""
         if mask & _BROKEN:
             self._receive()
         due, self._due = self._due, {}
@@ -114,7 +114,7 @@ class FrontLink:
         for number, kind, size, payload in self._splitter.feed(data):
             sock = sockets.get(number)
             if sock is None:
-                continue  # It was closed here meanwhile.
+                continue  # It was closed locally meanwhile.
             if kind == records.DATA:
                 sock.came.append(payload)
             elif kind == records.TAKEN:
@@ -132,57 +132,57 @@ class FrontLink:
             self.recheck(sock)
 
     def recheck(self, sock: FrontSocket) -> None:
-        """Call back in the next round if there is a reason."""
+        """Schedule the socket's callback for the next round if it has pending events."""
         number = sock.fileno()
         if sock.mask() and number in self.sockets:
             self._due[number] = sock
             self.set_interest()
 
     def lose_all(self) -> None:
-        """The front is gone, and every connection that it had."""
+        """Mark the worker as exited and all its connections as lost."""
         self.gone = True
         self.stop_polling()
         for sock in list(self.sockets.values()):
             sock.lost = True
-            sock.came.clear()  # Nobody calls again for what is read after this.
+            sock.came.clear()  # There is no further callback to read it.
             self._call(sock)
 
     def shut_down(self) -> None:
-        """Close the connection, which ends the front."""
+        """Close the link, which makes the worker exit."""
         self.lose_all()
         self.link.close()
         self._intake.close()
 
 
 class FrontSocket:
-    """A client's socket that a front has: as much of a non-blocking socket as ``Sockets`` uses."""
+    """A ``ByteSocket`` proxy for a client socket owned by an I/O worker."""
 
     def __init__(self, front: FrontLink, number: int) -> None:
         self.ready: Ready | None = None
         self.interest = 0
-        self.room = records.WINDOW_BYTES  # for what goes to the client
+        self.room = records.WINDOW_BYTES  # remaining flow-control window for data to the client
         self.came: list[bytes] = []
         self.ended = False
         self.lost = False
         self._front = front
         self._number = number
-        self._read = 0  # and not reported to the front yet
+        self._read = 0  # bytes read and not yet acknowledged to the worker
 
     def fileno(self) -> int:
-        """The number of the connection."""
+        """Return the connection number, which takes the place of a descriptor."""
         return self._number
 
     def wait_for(self, mask: int) -> None:
-        """Have ``ready`` called for this from now on, as ``epoll.modify`` does."""
+        """Set the events for which ``ready`` is called, like ``epoll.modify``."""
         self.interest = mask
         self._front.recheck(self)
 
     def shutdown(self, how: int, /) -> None:
-        """Nothing: a front forks no processes, and ``close`` is enough."""
+        """Do nothing: a worker does not fork, so ``close`` is sufficient."""
         del how
 
     def recv(self, size: int, /) -> bytes:
-        """``socket.recv``, but all that has come, which is no more than a window."""
+        """Return all buffered data, regardless of ``size``. The flow-control window bounds it."""
         del size
         if self.came:
             data = self.came[0] if len(self.came) == 1 else b"".join(self.came)
@@ -197,7 +197,7 @@ class FrontSocket:
         raise BlockingIOError
 
     def send(self, data: bytes | memoryview, /) -> int:
-        """``socket.send``."""
+        """Queue as much of ``data`` as the flow-control window allows, and return that number of bytes."""
         if self.lost:
             raise ConnectionResetError
         size = min(len(data), self.room)
@@ -208,11 +208,11 @@ class FrontSocket:
         return size
 
     def close(self) -> None:
-        """``socket.close``: what was sent still goes out."""
+        """Close the connection. Data already sent is still delivered."""
         self._front.close(self._number)
 
     def mask(self) -> int:
-        """What an epoll would report for it."""
+        """Return the pending events as an epoll mask."""
         if self.lost:
             return _BROKEN
         found: int = POLLIN if self.came or self.ended else 0
