@@ -40,7 +40,7 @@ LARGE = 1_000_000
 def fronts(peer: int) -> list[int]:
     """The processes that a peer has beside it, as far as they run."""
     children = [pid for file in Path(f"/proc/{peer}/task").glob("*/children") for pid in file.read_text().split()]
-    return [int(pid) for pid in children if b"fronts.process" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    return [int(pid) for pid in children if b"io_workers.process" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
 
 @asynccontextmanager

@@ -64,7 +64,7 @@ class TrioPoll:
     def _forget(self, fd: int) -> None:
         scope = self._waits.pop(fd, None)
         if scope is not None:
-            scope.cancel(reason="it is polled for something else")
+            scope.cancel(reason="the event mask changed")
 
     async def _wait(self, fd: int, mask: int, scope: trio.CancelScope) -> None:
         with scope:
@@ -93,7 +93,7 @@ class TrioPoll:
             try:
                 yield
             finally:
-                self._nursery.cancel_scope.cancel(reason="nobody works the rounds")
+                self._nursery.cancel_scope.cancel(reason="the dispatcher has stopped")
                 self._nursery = None
                 self._waits.clear()
 
@@ -104,7 +104,7 @@ async def wait_any(*waits: tuple[Callable[[int], Awaitable[None]], int]) -> None
 
         async def wait(call: Callable[[int], Awaitable[None]], fd: int) -> None:
             await call(fd)
-            nursery.cancel_scope.cancel(reason="another one is ready")
+            nursery.cancel_scope.cancel(reason="another descriptor is ready")
 
         for call, fd in waits:
             nursery.start_soon(wait, call, fd, name="poll")

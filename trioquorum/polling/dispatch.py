@@ -251,7 +251,7 @@ class PolledSockets:
         """Stop all callbacks and make ``run`` return."""
         self.active = False
         if not self.wake() and self.rounds.driver is self:
-            self.rounds.driving.cancel(reason="it is to drive no longer")
+            self.rounds.driving.cancel(reason="the driver was stopped")
 
     def fail(self, error: BaseException) -> None:
         """Stop all callbacks and make ``run`` raise ``error``."""
