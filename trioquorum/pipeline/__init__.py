@@ -1,1 +1,1 @@
-"""From request to reply: per-session order, the write path of each role, and what a commit answers."""
+"""The request pipeline: per-session ordering, the write path of each role, and replies to committed writes."""

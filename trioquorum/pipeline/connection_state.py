@@ -1,4 +1,4 @@
-"""One client's connection as the pipeline sees it: a session, its unanswered requests and an outbox."""
+"""The pipeline's view of a client connection: its session, its outstanding requests and its outbox."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from trioquorum.pipeline.stats import Traffic
 from trioquorum.wire.client import event_frame
 
 NOTHING: Final[deque[Any]] = deque(maxlen=0)
-"""Shared by all clients without a queue, and never added to: most are idle, and an empty queue takes 600 bytes."""
+"""Immutable placeholder for an empty queue. Most clients are idle, and an empty deque takes 600 bytes."""
 
 
 class Client:
-    """State shared by the connection, which feeds it, and the role's service, which answers.
+    """Connection state shared between the I/O driver and the role's service.
 
-    ``waiting`` holds this session's requests from its oldest unanswered write on; a read after it waits, a read with
-    nothing in front is answered at once (client-protocol §20.1).
+    ``waiting`` holds the session's requests, starting with its oldest outstanding write. A read is queued if
+    ``waiting`` is not empty, and answered immediately otherwise (client-protocol §20.1).
     """
 
     __slots__ = (
@@ -59,28 +59,28 @@ class Client:
         self.sasl: SaslServer | None = None
         self.since = self.last_active = since
         self.session = 0
-        # Commits up to this zxid answer nothing here: they are of the session's earlier connections, on any peer,
-        # whose xids this one may repeat.
+        # Commits up to this zxid answer no request of this connection. They belong to the session's earlier
+        # connections, on any peer, whose xids this one may reuse.
         self.fence = -1
         self.timeout_ms = 0
         self.password = b""
         self.read_only: bool | None = None
         self.waiting: deque[tuple[int, int, bytes, float]] = NOTHING
-        # What its session's requests go by at the leader: this peer's id or LOCAL_SESSION, nothing before it has one.
+        # The session's owner as seen by the leader: this peer's id or LOCAL_SESSION; None without a session.
         self.owner: object = None
         self.outbox: list[bytes] = []
         self.outbox_bytes = 0
-        # About how large the answers to the reads in ``waiting`` will be.
+        # Estimated total size of the replies to the reads in ``waiting``.
         self.owed_bytes = 0
         self.held = False
         self.closing = False
-        self.login_skipped = False  # It waited in the throttle until the connection was gone.
+        self.login_skipped = False  # An auth request was still in the throttle when the connection closed.
         self.before: Traffic | None = None
         self.begin_counting()
         self.forget_last()
 
     def begin_counting(self) -> None:
-        """Count packets and latencies from here on; ``before`` may keep the old counts."""
+        """Reset the packet and latency counters. ``before`` may keep the old values."""
         self.received = 0
         self.sent = 0
         self.at_once = 0
@@ -88,7 +88,7 @@ class Client:
         self.reads = Summary()
 
     def forget_last(self) -> None:
-        """As if the client had not asked for anything yet (``crst``)."""
+        """Reset the record of the last request (``crst``)."""
         self.last_op: int | None = None
         self.last_xid = -1
         self.last_zxid = -1
@@ -100,36 +100,36 @@ class Client:
         return Traffic(self.received, self.sent, self.at_once, self.updates, self.reads)
 
     def send(self, frame: bytes) -> None:
-        """Put a frame into the outbox; the driver sends it when this wake-up's work is done."""
+        """Append a frame to the outbox. The driver sends it at the end of the wake-up."""
         if not self.outbox:
             self.driver.output_ready(self)
         self.outbox.append(frame)
         self.outbox_bytes += len(frame)
 
     def send_apart(self, head: bytes, data: bytes, tail: bytes) -> None:
-        """One frame with much data, which is not copied."""
+        """Append one large frame in three pieces, to avoid copying ``data``."""
         self.send(head)
         self.send(data)
         self.send(tail)
         self.sent -= 2
 
     def notify(self, event_type: int, path: str, zxid: int) -> None:
-        """A watch fired: its event leaves before any later reply."""
+        """Queue a watch event, ahead of any later reply."""
         if not self.closing:
             self.send(event_frame(event_type, path, zxid))
 
     def close(self) -> None:
-        """Close the connection after what is in the outbox."""
+        """Close the connection once the outbox has been sent."""
         if not self.closing:
             self.closing = True
             self.driver.output_ready(self)
 
     def shed(self) -> None:
-        """Close the connection, so that the client goes on with its session at another server."""
+        """Close the connection so that the client moves its session to another server."""
         self.close()
 
     def refuse(self, reason: str) -> None:
-        """Close the connection for a reason that its driver can log."""
+        """Close the connection. Subclasses log ``reason``."""
         del reason
         self.close()
 
@@ -138,33 +138,33 @@ class Client:
         self.held = True
 
     def release(self) -> None:
-        """Read on."""
+        """Resume reading from the connection."""
         if self.held:
             self.held = False
             self.driver.resume(self)
 
 
 class Driver(Protocol):
-    """What moves a client's bytes (``server/``): notified when there is something to do, never awaited."""
+    """Performs the I/O of client connections (``server/``). Its methods never block."""
 
     def output_ready(self, client: Client) -> None:
-        """``client.outbox`` has frames, or ``client.closing`` was set."""
+        """Called when ``client.outbox`` becomes non-empty or ``client.closing`` is set."""
 
     def resume(self, client: Client) -> None:
-        """``client.held`` was cleared: parse what was kept back and read on."""
+        """Called when ``client.held`` is cleared: process deferred requests and resume reading."""
 
 
 class SaslServer(Protocol):
-    """The server's side of a login by SASL. ``user`` is who the client proved to be, empty until then."""
+    """The server side of a SASL exchange. ``user`` is the authenticated user name, empty until it completes."""
 
     user: str
 
     def step(self, token: bytes) -> bytes | None:
-        """The answer to a client's token; raises ``SaslFailed``."""
+        """Return the challenge for a client's token. Raises ``SaslFailed``."""
 
 
 def queue_of(client: Client) -> deque[tuple[int, int, bytes, float]]:
-    """What waits, to add to it."""
+    """Return the client's ``waiting`` queue for appending, allocating it on first use."""
     if client.waiting is NOTHING:
         client.waiting = deque()
     return client.waiting

@@ -1,8 +1,8 @@
-"""What a peer answers without the leader: reads, watches and pings (client-protocol §5), and early ACL checks.
+"""Requests that a peer handles without the leader: reads, watches, pings (client-protocol §5), and eager ACL checks.
 
-``ANSWERS`` maps an opcode to a function that decodes the request and calls ``tree/reads.py``. ``pipeline/service.py``
-decides when: only after the session's earlier writes are answered. A request that may take long raises ``TakesLong``,
-and is answered in slices by ``pipeline/slices.py``.
+``ANSWERS`` maps an opcode to a handler that decodes the request and calls ``tree/reads.py``. ``pipeline/service.py``
+runs it once the session's earlier writes are answered. A handler raises ``TakesLong`` for an expensive request, which
+``pipeline/slices.py`` then answers in slices.
 """
 
 from collections.abc import Callable
@@ -34,11 +34,11 @@ from trioquorum.wire.records import (
 )
 
 BODY_AT: Final = 8
-"""A payload's body begins after xid and opcode."""
+"""Offset of a request's body, after the xid and opcode."""
 
 MULTI_READ_BYTES: Final = 1 << 20
 CHILD_BYTES: Final = 32
-"""What ``answer_bytes`` takes one multiRead, and the name of one child, to be."""
+"""Size estimates used by ``answer_bytes``: one multiRead reply, and one child name."""
 
 _MAY_BE_LARGE: Final = frozenset(map(int, (Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2)))
 
@@ -66,7 +66,7 @@ def _get_children2(tree: DataTree, client: Client, payload: bytes) -> bytes:
 
 
 def path_of(payload: bytes) -> str | None:
-    """The path that a request begins with; none if it makes no sense."""
+    """Return the path at the start of a request's body, or ``None`` if it is malformed."""
     try:
         return decode_text(payload, BODY_AT)[0]
     except PeerProtocolError:
@@ -74,7 +74,7 @@ def path_of(payload: bytes) -> str | None:
 
 
 def asked_path(payload: bytes) -> str | None:
-    """The path that a request consists of."""
+    """Decode a request whose body is only a path."""
     return PathRequest.decode_from(payload, BODY_AT)[0].path
 
 
@@ -83,7 +83,7 @@ def _get_acl(tree: DataTree, client: Client, payload: bytes) -> bytes:
 
 
 def _in_slices(tree: DataTree, client: Client, payload: bytes) -> bytes:
-    """What ``SlowAnswers`` does."""
+    """Defer the request to ``SlowAnswers``."""
     raise TakesLong
 
 
@@ -104,13 +104,13 @@ def _remove_watches(tree: DataTree, client: Client, payload: bytes) -> bytes:
 
 def _who_am_i(tree: DataTree, client: Client, payload: bytes) -> bytes:
     del tree, payload
-    # Of a digest id the part in front of the hash is the user.
+    # In a digest id, the user name precedes the hash.
     users = [ClientInfo(scheme, who.split(":")[0] if scheme == "digest" else who) for scheme, who in client.auth]
     return WhoAmIResponse(users).encode()
 
 
 def _sync(tree: DataTree, client: Client, payload: bytes) -> bytes:
-    """On the leader a sync has nothing to wait for but its turn (§20.4)."""
+    """Answer a sync. On the leader it waits only for the session's earlier requests (§20.4)."""
     del tree, client
     return encode_text(asked_path(payload))
 
@@ -121,7 +121,7 @@ def _ping(tree: DataTree, client: Client, payload: bytes) -> bytes:
 
 
 def answer_bytes(tree: DataTree, op: int, payload: bytes) -> int:
-    """About how long the answer to a read will be that has to wait."""
+    """Estimate the size of the reply to a queued read."""
     if op == Op.MULTI_READ:
         return MULTI_READ_BYTES
     node = tree.nodes.get(path_of(payload) or "") if op in _MAY_BE_LARGE else None
@@ -148,10 +148,10 @@ ANSWERS: dict[int, Answer] = {
     Op.SYNC: _sync,
     Op.PING: _ping,
 }
-"""Opcode → the function that answers it from this peer's tree."""
+"""The handler for each opcode that is answered from the local tree."""
 
 
-# A write that an ACL forbids, refused where its client is (``enableEagerACLCheck``, client-protocol §12).
+# Eager ACL checks: reject a forbidden write on the client's own server (``enableEagerACLCheck``, client-protocol §12).
 
 _NEEDED: Final[dict[int, Perm]] = {
     Op.CREATE: Perm.CREATE,
@@ -163,7 +163,7 @@ _NEEDED: Final[dict[int, Perm]] = {
 
 
 def refusal(tree: DataTree, client: Client, op: int, payload: bytes, rules: AclRules) -> Code:
-    """NOAUTH or INVALIDACL, as far as this peer's tree can tell; OK for whatever the leader must see."""
+    """Check a write against the local tree. Return NOAUTH or INVALIDACL, or OK if the leader must decide."""
     try:
         path = _checked(client, op, payload, rules)
         node = None if path is None else tree.nodes.get(path)
@@ -177,7 +177,7 @@ def refusal(tree: DataTree, client: Client, op: int, payload: bytes, rules: AclR
 
 
 def _checked(client: Client, op: int, payload: bytes, rules: AclRules) -> str | None:
-    """The path whose ACL decides; ``None`` if there is none to be checked."""
+    """Return the path whose ACL governs a write, or ``None`` if there is nothing to check."""
     if op in (Op.CREATE, Op.CREATE2):
         create, _ = CreateRequest.decode_from(payload, BODY_AT)
         path = _parent(create.path)
