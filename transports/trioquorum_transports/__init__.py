@@ -1,1 +1,1 @@
-"""Transports that ship with trioquorum, one class a module."""
+"""The transports that ship with trioquorum: TCP, WebSocket and in-memory."""

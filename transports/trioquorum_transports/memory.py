@@ -1,6 +1,6 @@
-"""Links inside one process, with faults: what a simulated cluster and in-process clients talk over.
+"""An in-process transport with fault injection, used by simulated clusters and in-process clients.
 
-Deterministic: no background task, thread or wall clock; order depends on the Trio schedule alone.
+It is deterministic: there is no background task, thread or wall clock, so ordering depends only on Trio's schedule.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from trioquorum.invariants import broken, invariant
 from trioquorum.transport import Address, Take
 from trioquorum_transports.memory_pipes import Path, ScopedSleeper, Seam, Sleeper, Tap, Wire
 
-BACKLOG: Final = 128  # links dialled and not yet accepted; further diallers wait
+BACKLOG: Final = 128  # links waiting to be accepted; further connection attempts block
 
 
 class MemoryNetwork:
-    """The names in use, the links between nodes, and the faults on the way. Deterministic; belongs to one Trio run.
+    """A simulated network: listeners, links between nodes, and injected faults. Deterministic; tied to one Trio run.
 
-    Faults work on pairs of nodes and at once, for links that exist and for those to come. ``tap`` is told every frame
-    when it leaves its sender; it must not wait, and what it raises ends the sender and keeps the frame. Set it before
-    links are dialled.
+    Faults apply to pairs of nodes and take effect immediately, on existing and future links. ``tap`` is called with
+    every frame as it is sent. It must not block; if it raises, the sender gets the exception and the frame is not sent.
+    Set it before any link is opened.
     """
 
     def __init__(self) -> None:
@@ -37,21 +37,21 @@ class MemoryNetwork:
         self._new_sleeper: Callable[[], Sleeper] = ScopedSleeper
         self._listeners: dict[tuple[str, int], MemoryListener] = {}
         self._paths: dict[tuple[str, str], Path] = {}
-        self._wires: dict[Wire, None] = {}  # a set that keeps its order
+        self._wires: dict[Wire, None] = {}  # an ordered set
         self._diallers = trio.lowlevel.ParkingLot()
 
     def transport(self, node: str) -> MemoryTransport:
-        """The transport of one node: where the links it dials come from."""
+        """Return a transport whose outbound links originate at ``node``."""
         return MemoryTransport(self, node)
 
     def sleep_with(self, new_sleeper: Callable[[], Sleeper]) -> None:
-        """Let the receivers of all later links wait with such a ``Sleeper``: the simulator has a cheaper one."""
+        """Set the ``Sleeper`` factory for the receivers of future links. The simulator supplies a cheaper one."""
         self._new_sleeper = new_sleeper
 
     def delay(self, a: str, b: str, delay_s: float, *, jitter_s: float = 0.0, random: Random | None = None) -> None:
-        """Give each later frame between ``a`` and ``b``, both ways, this latency and up to ``jitter_s`` more.
+        """Delay future frames between ``a`` and ``b``, in both directions, by ``delay_s`` plus up to ``jitter_s``.
 
-        Order is kept. Jitter is drawn from ``random``.
+        Frames stay in order. Jitter is drawn from ``random``.
 
         Raises:
             ValueError: jitter without ``random``.
@@ -62,14 +62,15 @@ class MemoryNetwork:
             path.delay_s, path.jitter_s, path.random = delay_s, jitter_s, random
 
     def delay_one_way(self, a: str, b: str, delay_s: float) -> None:
-        """Give what ``a`` sends to ``b`` from now on another latency than the way back."""
+        """Set the latency from ``a`` to ``b`` only."""
         self._path(a, b).delay_s = delay_s
 
     def bandwidth(self, a: str, b: str, bytes_per_s: float | None) -> None:
-        """Let so much through each way between ``a`` and ``b``, over all their links; ``None`` is no limit.
+        """Limit the bandwidth between ``a`` and ``b`` in each direction, shared by all their links; ``None`` is no
+        limit.
 
-        A frame takes its size, and those behind it wait. Frames on their way keep their time, unless the limit ends:
-        then they have left.
+        Frames are transmitted one after another. Frames in flight keep their arrival time, unless the limit is removed,
+        in which case they count as transmitted.
         """
         for path in (self._path(a, b), self._path(b, a)):
             path.bytes_per_s = math.inf if bytes_per_s is None else bytes_per_s
@@ -88,68 +89,68 @@ class MemoryNetwork:
         stream_ports: Iterable[int] = (),
         seam: Seam | None = None,
     ) -> None:
-        """Let links between ``a`` and ``b`` break in the middle of a frame, at ``rate`` per frame, from 0 to 1.
+        """Break links between ``a`` and ``b`` in the middle of a frame, with probability ``rate`` per frame.
 
-        That frame is lost, and what was sent before it arrives. On links to ``stream_ports``, whose users take frames
-        for pieces of a stream, a part of its beginning arrives as well. Drawn from ``random``. There ``seam`` is asked
-        about each piece before, and may name the very byte.
+        That frame is lost, and earlier ones arrive. On links to ``stream_ports``, where frames are chunks of a byte
+        stream, a random prefix of the frame arrives too. On those links ``seam`` is consulted for each chunk first, and
+        can choose the exact byte.
         """
         for path in (self._path(a, b), self._path(b, a)):
             path.break_rate, path.breaks, path.stream_ports = rate, random, frozenset(stream_ports)
             path.seam = seam
 
     def left(self) -> tuple[list[str], list[str]]:
-        """The links that are open, and the listeners: none when all nodes have ended in order."""
+        """Return the open links and listeners. Both lists are empty after a clean shutdown of all nodes."""
         wires = [f"{wire.nodes[0]} to {wire.nodes[1]}:{wire.port}" for wire in self._wires]
         return wires, [f"{host}:{port}" for host, port in self._listeners]
 
     def cut(self, a: str, b: str) -> None:
-        """Stop everything between ``a`` and ``b``, both ways; see ``cut_one_way``."""
+        """Partition ``a`` from ``b`` in both directions; see ``cut_one_way``."""
         self.cut_one_way(a, b)
         self.cut_one_way(b, a)
 
     def cut_one_way(self, a: str, b: str) -> None:
-        """Hold back what ``a`` sends to ``b``, closes included, until ``heal``, as TCP resends what was dropped.
+        """Hold back everything from ``a`` to ``b``, including closes, until ``heal``, as TCP retransmission would.
 
-        Frames that had arrived stay readable. Dialling between the two hangs, from either side.
+        Frames that already arrived stay readable. Connection attempts between the two nodes hang in both directions.
         """
         for wire in self._between(a, b):
             wire.deliver_due()
         self._path(a, b).cut = True
 
     def connected(self, a: str, b: str) -> bool:
-        """Whether neither way between ``a`` and ``b`` is cut."""
+        """Return whether both directions between ``a`` and ``b`` are intact."""
         return not (self._path(a, b).cut or self._path(b, a).cut)
 
     def heal(self, a: str, b: str) -> None:
-        """End the cuts between ``a`` and ``b``; what was held arrives in order, unless its link broke meanwhile."""
+        """Heal the partition between ``a`` and ``b``. Held frames arrive in order, unless their link broke meanwhile."""
         self._path(a, b).cut = self._path(b, a).cut = False
         for wire in self._between(a, b):
             wire.wake()
         self.dial_again()
 
     def heal_all(self) -> None:
-        """End every cut; latencies stay."""
+        """Heal every partition. Latencies are unchanged."""
         for a, b in list(self._paths):
             self.heal(a, b)
 
     def stall_links(self, a: str, b: str) -> None:
-        """Let every link there is between ``a`` and ``b`` take what is sent and never deliver it; new ones are well.
+        """Make all existing links between ``a`` and ``b`` accept frames but never deliver them. New links work.
 
-        So are TCP's for some time after a long partition: each end waits before it tries again.
+        This models TCP's retransmission backoff after a long partition.
         """
         for wire in self._between(a, b):
             wire.stall()
 
     def break_links(self, a: str, b: str) -> None:
-        """End every link between ``a`` and ``b`` for both ends at once; what is in flight is lost."""
+        """Reset every link between ``a`` and ``b`` at both ends. Frames in flight are lost."""
         for wire in self._between(a, b):
             wire.break_off("the link broke")
 
     def node_down(self, node: str) -> None:
-        """Break all links and listeners of ``node`` at once, as its death does; it may listen again later.
+        """Break all links and listeners of ``node``, as a crash would. It may listen again later.
 
-        Where a link was stalled before, the other end hears nothing of that either.
+        The remote end of a stalled link does not notice.
         """
         for (host, _), listener in list(self._listeners.items()):
             if host == node:
@@ -165,10 +166,10 @@ class MemoryNetwork:
         return self._paths.setdefault((source, target), Path())
 
     def bind(self, address: Address, frame_bytes_max: int) -> MemoryListener:
-        """Take a name.
+        """Create a listener on ``address``.
 
         Raises:
-            OSError: it is in use.
+            OSError: the address is in use.
         """
         name = (address.host, address.port)
         if name in self._listeners:
@@ -177,14 +178,14 @@ class MemoryNetwork:
         return listener
 
     def unbind(self, address: Address) -> None:
-        """Give a name back."""
+        """Release the address of a closed listener."""
         del self._listeners[address.host, address.port]
 
     async def dial(self, node: str, address: Address, frame_bytes_max: int) -> MemoryLink:
-        """A link from ``node`` to the listener of ``address``, one round trip later.
+        """Connect ``node`` to the listener at ``address``. This takes one round trip.
 
         Raises:
-            ConnectFailed: no such listener.
+            ConnectFailed: there is no such listener.
         """
         there, back = self._path(node, address.host), self._path(address.host, node)
         await trio.sleep(there.latency_s() + back.latency_s())
@@ -203,7 +204,7 @@ class MemoryNetwork:
         return MemoryLink(wire, dialled=True, remote=str(address), frame_bytes_max=frame_bytes_max)
 
     def dial_again(self) -> None:
-        """Let every waiting dialler look again."""
+        """Wake all blocked connection attempts so that they retry."""
         self._diallers.unpark_all()
 
 
@@ -219,14 +220,14 @@ class MemoryLink:
 
     @property
     def remote(self) -> str:
-        """The address dialled, or ``memory://node`` of the dialler."""
+        """The address connected to, or ``memory://node`` of the connecting end."""
         return self._remote
 
     async def send(self, frame: bytes) -> None:
-        """Put one frame on its way; waits while the other end has ``BUFFER_*_MAX`` unread. Cancelled, nothing is sent.
+        """Send one frame, blocking while the receiver has ``BUFFER_*_MAX`` unread. If cancelled, nothing is sent.
 
         Raises:
-            LinkClosed: the link is gone.
+            LinkClosed: the link is closed or broken.
             LocalProtocolError: the frame is larger than the link's limit.
         """
         if len(frame) > self._frame_bytes_max:
@@ -240,8 +241,8 @@ class MemoryLink:
                 await self._outbox.sender.park()
 
     def send_nowait(self, frame: bytes) -> int | None:
-        """``NowaitLink.send_nowait``."""
-        self._inbox.deliver_due()  # the other end's close comes this way
+        """Send a frame without blocking. Return 0, or ``None`` if it was not accepted."""
+        self._inbox.deliver_due()  # to notice a close by the remote end
         if self._closed or self._inbox.ended or not self._outbox.has_room(len(frame)):
             return None
         if len(frame) > self._frame_bytes_max:
@@ -253,15 +254,15 @@ class MemoryLink:
         return 0
 
     async def send_rest(self) -> None:
-        """Nothing is ever left."""
+        """Do nothing: ``send_nowait`` never sends a partial frame."""
         await trio.lowlevel.checkpoint()
 
     async def receive(self) -> bytes:
-        """The next frame that has arrived; cancelling loses nothing.
+        """Receive the next frame. Cancellation loses no data.
 
         Raises:
-            LinkClosed: the link is gone, or the other end closed it.
-            PeerProtocolError: the other end sent a frame over the limit; the link is closed.
+            LinkClosed: the link is broken, or was closed by either end.
+            PeerProtocolError: the remote end sent an oversized frame; the link is closed.
         """
         inbox = self._inbox
         if inbox.receiver.waiting:
@@ -275,7 +276,7 @@ class MemoryLink:
         return self._pop_frame()
 
     async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
-        """``PolledLink.deliver``."""
+        """Pass every frame to ``take`` until it returns false, and call ``flush`` after each batch."""
         while True:
             frame = await self.receive()
             try:
@@ -288,13 +289,13 @@ class MemoryLink:
                 return
 
     def _has_news(self) -> bool:
-        """Whether a frame has arrived, or none will."""
+        """Return whether a frame has arrived or the link has ended."""
         inbox = self._inbox
         inbox.deliver_due()
         return self._closed or bool(inbox.arrived or inbox.ended)
 
     def _pop_frame(self) -> bytes:
-        """What has arrived first; there is something, or the link has ended."""
+        """Return the oldest received frame, or raise ``LinkClosed`` if there is none because the link has ended."""
         if self._closed or not self._inbox.arrived:
             raise LinkClosed(self._reason())
         frame = self._inbox.pop_frame()
@@ -306,7 +307,7 @@ class MemoryLink:
         return frame
 
     async def aclose(self) -> None:
-        """Close both directions; the other end hears of it behind the frames in flight. Idempotent, never waits."""
+        """Close both directions. The remote end sees the close after the frames in flight. Idempotent, never blocks."""
         self._close()
         await trio.lowlevel.checkpoint()
 
@@ -321,7 +322,7 @@ class MemoryLink:
 
 
 class MemoryListener:
-    """A bound name; it belongs to the node that is its address's host."""
+    """A ``Listener`` on a ``MemoryNetwork``. It belongs to the node named by its address's host."""
 
     def __init__(self, network: MemoryNetwork, address: Address, frame_bytes_max: int) -> None:
         self._network = network
@@ -333,16 +334,16 @@ class MemoryListener:
 
     @property
     def address(self) -> Address:
-        """The address asked for; port 0 is a name like any other."""
+        """The bound address. Port 0 has no special meaning."""
         return self._address
 
     @property
     def full(self) -> bool:
-        """True while diallers have to wait."""
+        """True while the backlog is full and connection attempts block."""
         return len(self._backlog) >= BACKLOG
 
     async def accept(self) -> MemoryLink:
-        """The next link.
+        """Accept the next link.
 
         Raises:
             LinkClosed: the listener was closed.
@@ -357,7 +358,7 @@ class MemoryListener:
         return link
 
     def offer(self, wire: Wire) -> None:
-        """Queue a dialled link for ``accept``."""
+        """Queue an inbound link for ``accept``."""
         remote = str(Address("memory", wire.nodes[0]))
         link = MemoryLink(wire, dialled=False, remote=remote, frame_bytes_max=self._frame_bytes_max)
         self._backlog.append((wire, link))
@@ -380,29 +381,29 @@ class MemoryListener:
 
 
 class MemoryTransport:
-    """``memory://node`` or ``memory://node:port``. Without arguments, one network for the whole process."""
+    """The transport for ``memory://node`` and ``memory://node:port``. By default it uses a process-wide network."""
 
     new_network: Final = MemoryNetwork
-    """For callers that know this class by its entry point only."""
+    """Network factory for code that loads this class through its entry point."""
 
     def __init__(self, network: MemoryNetwork | None = None, node: str = "local") -> None:
         self._network = _PROCESS_NETWORK if network is None else network
         self._node = node
 
     async def listen(self, address: Address, *, frame_bytes_max: int) -> MemoryListener:
-        """Take the name ``address``.
+        """Listen on ``address``.
 
         Raises:
-            OSError: it is in use.
+            OSError: the address is in use.
         """
         await trio.lowlevel.checkpoint()
         return self._network.bind(address, frame_bytes_max)
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> MemoryLink:
-        """Dial ``address``; hangs while the way is cut or the listener's backlog is full.
+        """Connect to ``address``. Blocks while the nodes are partitioned or the listener's backlog is full.
 
         Raises:
-            ConnectFailed: nothing listens there.
+            ConnectFailed: there is no such listener.
         """
         return await self._network.dial(self._node, address, frame_bytes_max)
 

@@ -1,4 +1,4 @@
-"""TCP: listening and dialling; ``tcp_link`` is what they come to."""
+"""The TCP transport: listening and connecting. The links are implemented in ``tcp_link``."""
 
 import contextlib
 import errno
@@ -16,12 +16,12 @@ from trioquorum.transport import Address
 from trioquorum_transports.tcp_link import TcpLink as TcpLink
 
 BACKLOG: Final = 1024  # connections the kernel holds until they are accepted
-ACCEPT_BACKOFF_S: Final = 0.1  # pause after an accept that failed for want of descriptors or memory
-ATTEMPT_S: Final = 2.0  # how long one of several addresses of a name may stay silent
+ACCEPT_BACKOFF_S: Final = 0.1  # delay after an accept that failed for lack of descriptors or memory
+ATTEMPT_S: Final = 2.0  # connect timeout per address, if a name has several
 
 _ADDRESS_NOT_HERE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 _OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-# accept(2): no caller waits, or the one that waited is gone; the listening socket itself is well.
+# accept(2): no connection is pending, or the pending one was aborted; the listening socket is still usable.
 _NOBODY: Final = frozenset(
     {
         *(errno.EAGAIN, errno.ECONNABORTED, errno.EPERM, errno.EPROTO, errno.ENOPROTOOPT, errno.EOPNOTSUPP),
@@ -31,7 +31,7 @@ _NOBODY: Final = frozenset(
 
 
 class TcpListener:
-    """A ``Listener`` over bound and listening sockets, which it owns: one for each address its host name has."""
+    """A ``Listener`` that owns one listening socket for each address of its host name."""
 
     def __init__(self, listening: list[socket.socket], host: str, frame_bytes_max: int) -> None:
         self._sockets = listening
@@ -41,19 +41,19 @@ class TcpListener:
 
     @property
     def address(self) -> Address:
-        """The host as asked for, and the real port."""
+        """The configured host and the actual port."""
         return self._address
 
     @property
     def places(self) -> list[Address]:
-        """Where each of its sockets is."""
+        """The bound address of each listening socket."""
         return [Address("tcp", *each.getsockname()[:2]) for each in self._sockets]
 
     async def accept(self) -> TcpLink:
-        """The next link. A caller that is gone again, or a want of descriptors, does not end the listener.
+        """Accept the next link. Aborted connections and a lack of descriptors are retried.
 
         Raises:
-            LinkClosed: the listener was closed, or its socket is broken for good.
+            LinkClosed: the listener was closed, or its socket failed permanently.
         """
         while True:
             await trio.lowlevel.checkpoint()
@@ -68,14 +68,14 @@ class TcpListener:
                 if found is not None:
                     connected, name = found
                     return TcpLink(connected, str(Address("tcp", name[0], name[1])), self._frame_bytes_max)
-                # Closed here meanwhile, the next round says so.
+                # If the listener is closed meanwhile, the next iteration raises.
                 with contextlib.suppress(trio.ClosedResourceError):
                     await _wait_readable(self._sockets)
                 continue
             await trio.sleep(ACCEPT_BACKOFF_S)
 
     def _accept_now(self) -> tuple[socket.socket, tuple[Any, ...]] | None:
-        """A caller that waits at one of the sockets, and its name; None when there is none."""
+        """Accept a pending connection on any of the sockets without blocking; ``None`` if there is none."""
         for listening in self._sockets:
             try:
                 return listening.accept()
@@ -85,7 +85,7 @@ class TcpListener:
         return None
 
     async def aclose(self) -> None:
-        """Stop accepting; the kernel resets callers not yet accepted. Idempotent, never waits."""
+        """Close the listening sockets; the kernel resets pending connections. Idempotent, never blocks."""
         if not self._closed:
             self._closed = True
             for listening in self._sockets:
@@ -95,28 +95,28 @@ class TcpListener:
 
 
 class TcpTransport:
-    """``tcp://host:port``, IPv4 and IPv6; names are resolved each time they are used, see ``host_names``."""
+    """The transport for ``tcp://host:port``, IPv4 and IPv6. Names are resolved on each use; see ``host_names``."""
 
     async def listen(self, address: Address, *, frame_bytes_max: int) -> TcpListener:
-        """Bind every address the host has on this machine; ``[::]`` means IPv6 only.
+        """Bind every local address of the host; ``[::]`` means IPv6 only.
 
         Raises:
-            OSError: none can be bound, one is in use or not allowed, or the name does not resolve.
+            OSError: no address can be bound, one is in use or not permitted, or the name does not resolve.
         """
         return TcpListener(await listening_sockets(address), address.host, frame_bytes_max)
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> TcpLink:
-        """Dial the addresses of the host one after the other; the caller bounds the time with a cancel scope.
+        """Try the host's addresses in turn. The caller sets the overall timeout with a cancel scope.
 
         Raises:
-            ConnectFailed: nothing listens there or the name does not resolve.
+            ConnectFailed: no address accepts the connection, or the name does not resolve.
         """
         place, connected = await dial(address)
         return TcpLink(connected, str(place), frame_bytes_max)
 
 
 async def listening_sockets(address: Address) -> list[socket.socket]:
-    """One for each address that the host has on this machine, all at one port; see ``TcpTransport.listen``."""
+    """Return a listening socket for each local address of the host, on the same port; see ``TcpTransport.listen``."""
     await trio.lowlevel.checkpoint()
     listening: list[socket.socket] = []
     not_here: OSError | None = None
@@ -127,7 +127,7 @@ async def listening_sockets(address: Address) -> list[socket.socket]:
                 try:
                     listening.append(_listen(family, (name[0], port, *name[2:])))
                 except OSError as error:
-                    # A name may have an address of a family that is switched off here (::1 for localhost).
+                    # A name may resolve to an address family that is disabled here (::1 for localhost).
                     if error.errno not in _ADDRESS_NOT_HERE:
                         raise
                     not_here = error
@@ -143,7 +143,7 @@ async def listening_sockets(address: Address) -> list[socket.socket]:
 
 
 async def dial(address: Address) -> tuple[Address, socket.socket]:
-    """A connection to one of the addresses of the host, and at which of its places; see ``TcpTransport.connect``."""
+    """Connect to the first reachable address and return it with the socket; see ``TcpTransport.connect``."""
     await trio.lowlevel.checkpoint()
     failures: list[str] = []
     found: list[tuple[Address, socket.AddressFamily, tuple[Any, ...]]] = []
@@ -153,7 +153,7 @@ async def dial(address: Address) -> tuple[Address, socket.socket]:
         except OSError as error:
             failures.append(str(error.strerror))
     for number, (place, family, name) in enumerate(found, 1):
-        # A silent address must not use up the caller's patience while another one might answer.
+        # An unresponsive address must not use up the caller's timeout while others remain.
         try:
             with trio.move_on_after(ATTEMPT_S if number < len(found) else math.inf):
                 return place, await _connect(family, name)
@@ -165,10 +165,10 @@ async def dial(address: Address) -> tuple[Address, socket.socket]:
 
 
 async def _wait_readable(sockets: list[socket.socket]) -> None:
-    """Wait until one of them is.
+    """Wait until one of ``sockets`` is readable.
 
     Raises:
-        trio.ClosedResourceError: one was closed.
+        trio.ClosedResourceError: one of them was closed.
     """
     if len(sockets) == 1:
         await trio.lowlevel.wait_readable(sockets[0])
@@ -180,7 +180,7 @@ async def _wait_readable(sockets: list[socket.socket]) -> None:
 
 
 async def _resolve(address: Address) -> list[Place]:
-    """Where ``address`` is now, or was when a name server last answered."""
+    """Resolve ``address``, falling back to the last known result if DNS is unavailable."""
     try:
         return await places_of(address.host, address.port)
     except UnicodeError as error:
@@ -213,7 +213,7 @@ async def _connect(family: socket.AddressFamily, name: tuple[Any, ...]) -> socke
             code = connecting.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         else:
             await trio.lowlevel.checkpoint()
-        # Without a listener, a dialler that is given the very port it dials as its own talks to itself.
+        # TCP self-connect: without a listener, the ephemeral port may equal the destination port.
         if code == 0 and connecting.getsockname() == connecting.getpeername():
             code = errno.ECONNREFUSED
         if code:

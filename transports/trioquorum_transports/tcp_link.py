@@ -1,7 +1,7 @@
 """One end of a TCP link, on a stdlib non-blocking socket.
 
-The system call is tried first and Trio is asked to wait only when the kernel has nothing to give or no room (a wake-up
-costs ten times the call). In steady state the poller reads, so that what arrives costs no wake-up of a task at all.
+The system call is tried first, and Trio waits only if it would block (a wake-up costs ten times as much as the call).
+In steady state the shared poller does the reading, so incoming frames wake no task at all.
 """
 
 import contextlib
@@ -21,18 +21,18 @@ from trioquorum.transport import Take
 from trioquorum_transports.framed_socket import BURST_BYTES, FRAME_COST_BYTES, HEADER, RECEIVE_BYTES, FramedSocket
 
 PEEK_PAUSE_S: Final = 0.005
-"""Pause between two peeks while only some of the bytes have arrived."""
+"""Delay between two peeks while only some of the bytes have arrived."""
 
 
 class TcpLink:
     """A ``Link`` over a connected socket, which it owns."""
 
     send_nowait: Callable[[bytes], int | None]
-    """``NowaitLink.send_nowait``."""
+    """Send a frame without blocking; see ``NowaitLink.send_nowait``."""
 
     def __init__(self, connected: socket.socket, remote: str, frame_bytes_max: int) -> None:
         connected.setblocking(False)
-        # A connection that was reset already may refuse options; its first use says what happened.
+        # A connection that was already reset may reject options; its first use reports the error.
         with contextlib.suppress(OSError):
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -40,18 +40,18 @@ class TcpLink:
         self.send_nowait = self._framed.send_nowait
         self._send_credit = BURST_BYTES
         self._receive_credit = BURST_BYTES
-        self._polled: PolledSockets | None = None  # while frames are delivered
+        self._polled: PolledSockets | None = None  # set during ``deliver``
 
     @property
     def remote(self) -> str:
-        """``tcp://host:port`` of the other end."""
+        """The address of the remote end, as ``tcp://host:port``."""
         return self._framed.remote
 
     async def send(self, frame: bytes) -> None:
-        """Hand one frame to the kernel. Cancelled when part of it was gone, the link is broken for both ends.
+        """Send one frame. Cancellation after a partial send breaks the link for both ends.
 
         Raises:
-            LinkClosed: the link is gone.
+            LinkClosed: the link is closed or broken.
             LocalProtocolError: the frame is larger than the link's limit.
         """
         framed, size = self._framed, len(frame)
@@ -67,7 +67,7 @@ class TcpLink:
             await self._send_last(header, memoryview(frame), sent)
 
     async def _take_turn(self, size: int) -> None:
-        """After a burst, let the other tasks run first."""
+        """Charge ``size`` to the burst budget, and yield to other tasks once it is used up."""
         if self._send_credit > 0:
             await trio.lowlevel.checkpoint_if_cancelled()
         else:
@@ -76,10 +76,10 @@ class TcpLink:
         self._send_credit -= size + FRAME_COST_BYTES
 
     async def send_rest(self) -> None:
-        """Wait until the kernel has taken what is left of a frame, if anything is.
+        """Wait until the remainder of a partially sent frame, if any, has been sent.
 
         Raises:
-            LinkClosed: the link is gone.
+            LinkClosed: the link is closed or broken.
         """
         framed = self._framed
         await trio.lowlevel.checkpoint()
@@ -112,17 +112,17 @@ class TcpLink:
                 self._break("a frame was cancelled half-way")
 
     def _break(self, reason: str) -> None:
-        """Let the other end see an end, never the next frame's bytes as the rest of this one."""
+        """Shut down the socket after a partial frame, so that the next frame is not read as its remainder."""
         self._framed.send_ended = f"{self.remote}: {reason}"
         with contextlib.suppress(OSError):
             self._framed.socket.shutdown(socket.SHUT_RDWR)
 
     async def receive(self) -> bytes:
-        """The next frame; cancelling loses nothing.
+        """Receive the next frame. Cancellation loses no data.
 
         Raises:
-            LinkClosed: the link is gone, or the other end closed it.
-            PeerProtocolError: the other end announced a frame over the limit; the link is closed.
+            LinkClosed: the link is broken, or was closed by either end.
+            PeerProtocolError: the remote end announced an oversized frame; the link is closed.
         """
         framed = self._framed
         while True:
@@ -142,17 +142,17 @@ class TcpLink:
             received = framed.receive_some()
             self._receive_credit -= received
             if received < 0:
-                # Closed here meanwhile, the next round says so.
+                # If the link is closed meanwhile, the next iteration raises.
                 with contextlib.suppress(trio.ClosedResourceError):
                     await trio.lowlevel.wait_readable(framed.socket)
                 self._receive_credit = BURST_BYTES
 
     async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
-        """Hand every frame to ``take`` until it returns false, ``flush`` after those that came together.
+        """Pass every frame to ``take`` until it returns false, and call ``flush`` after each batch.
 
         Raises:
-            LinkClosed: the link is gone, or the other end closed it.
-            PeerProtocolError: the other end announced a frame over the limit; the link is closed.
+            LinkClosed: the link is broken, or was closed by either end.
+            PeerProtocolError: the remote end announced an oversized frame; the link is closed.
         """
         framed = self._framed
         while framed.frames or framed.violation or framed.receive_ended:
@@ -177,25 +177,25 @@ class TcpLink:
         if framed.socket.fileno() < 0:
             raise LinkClosed(framed.receive_ended)
 
-    # The stream as it is: ``ByteLink``
+    # Unframed access: ``ByteLink``
 
     async def peek(self, count: int) -> bytes:
-        """The next ``count`` bytes; they stay.
+        """Return the next ``count`` bytes without consuming them.
 
         Raises:
-            LinkClosed: the link is gone, or the other end closed it.
+            LinkClosed: the link is broken, or was closed by either end.
         """
         while True:
             found = await self._bytes(count, socket.MSG_PEEK)
             if len(found) == count:
                 return found
-            await trio.sleep(PEEK_PAUSE_S)  # To the kernel the socket is readable: it cannot wait for the rest.
+            await trio.sleep(PEEK_PAUSE_S)  # The socket is already readable, so poll for the rest.
 
     async def read(self, bytes_max: int) -> bytes:
-        """The next bytes, as many as there are; cancelling loses nothing.
+        """Read up to ``bytes_max`` bytes. Cancellation loses no data.
 
         Raises:
-            LinkClosed: the link is gone, or the other end closed it.
+            LinkClosed: the link is broken, or was closed by either end.
         """
         return await self._bytes(min(bytes_max, RECEIVE_BYTES), 0)
 
@@ -210,17 +210,17 @@ class TcpLink:
                     return found
                 framed.receive_ended = f"{self.remote}: closed by the other end"
             except BlockingIOError:
-                # Closed here meanwhile, the next round says so.
+                # If the link is closed meanwhile, the next iteration raises.
                 with contextlib.suppress(trio.ClosedResourceError):
                     await trio.lowlevel.wait_readable(framed.socket)
             except OSError as error:
                 framed.receive_ended = f"{self.remote}: {error.strerror}"
 
     async def write(self, data: bytes) -> None:
-        """Hand bytes to the kernel. Cancelled when some of them were gone, the link is broken for both ends.
+        """Send unframed bytes. Cancellation after a partial send breaks the link for both ends.
 
         Raises:
-            LinkClosed: the link is gone.
+            LinkClosed: the link is closed or broken.
         """
         framed = self._framed
         await self._take_turn(len(data))
@@ -230,7 +230,7 @@ class TcpLink:
             await self._send_last(b"", memoryview(data), sent)
 
     async def aclose(self) -> None:
-        """Close both directions; what waits here on the link raises ``LinkClosed``. Idempotent, never waits."""
+        """Close both directions; pending operations raise ``LinkClosed``. Idempotent, never blocks."""
         self._close("closed at this end")
         await trio.lowlevel.checkpoint()
 

@@ -1,11 +1,10 @@
-"""``tcp+ws://``: one port that takes plain TCP links and WebSocket ones, so that a peer can be reached by both.
+"""``tcp+ws://``: one port that accepts both plain TCP and WebSocket links.
 
-A WebSocket caller begins with the letter G of its GET. As the first byte of a TCP frame's length that would announce
-more than a gigabyte, which no link allows; so the first byte decides, and it is only peeked at. A peer that dials this
-scheme uses TCP; one that cannot (a proxy on the way that lets HTTP through only) names the same port ``ws://`` in its
-own file.
+A WebSocket connection starts with the G of its GET request. As the first byte of a TCP frame's length, that would
+announce more than a gigabyte, which no link allows, so peeking at the first byte is enough. Outbound links of this
+scheme use TCP. A peer behind an HTTP-only proxy configures the same port as ``ws://`` instead.
 
-A token guards the WebSocket side alone, as TCP has none: use this scheme where TCP would be used.
+The token protects only the WebSocket side, since TCP has none: use this scheme only where plain TCP is acceptable.
 """
 
 import socket
@@ -18,13 +17,13 @@ from trioquorum_transports.tcp import TcpLink, TcpTransport
 from trioquorum_transports.websocket import WebSocketListener, WebSocketTransport, bind
 
 SILENCE_S: Final = 0.5
-"""A WebSocket caller speaks at once. One that is silent for longer waits to be spoken to: that is TCP."""
+"""Protocol detection timeout. A WebSocket client sends immediately, so a silent connection is plain TCP."""
 
 _GET: Final = b"G"
 
 
 class EitherListener(WebSocketListener):
-    """Peeks at the first byte of each caller, concurrently."""
+    """A listener that detects TCP or WebSocket from the first byte of each connection, concurrently."""
 
     async def _shake_hands(self, accepted: trio.SocketStream) -> None:
         by_websocket: bool | None = None
@@ -39,11 +38,11 @@ class EitherListener(WebSocketListener):
             await self._hand_over(accepted.socket)
 
     async def _hand_over(self, accepted: trio.socket.SocketType) -> None:
-        """To the next ``accept``, as a plain link."""
+        """Queue a connection for ``accept`` as a plain TCP link."""
         try:
             name = accepted.getpeername()
         except OSError:
-            accepted.close()  # Gone before it had a name.
+            accepted.close()  # Already disconnected.
             await trio.lowlevel.checkpoint()
             return
         remote = str(Address("tcp", name[0], name[1]))
@@ -53,7 +52,7 @@ class EitherListener(WebSocketListener):
             await self._ready.send(link)
             taken = True
         except trio.BrokenResourceError:
-            await trio.lowlevel.checkpoint()  # Nothing accepts any more.
+            await trio.lowlevel.checkpoint()  # The listener was closed.
         finally:
             if not taken:
                 with trio.CancelScope(shield=True):
@@ -66,30 +65,30 @@ async def _begins_with_get(caller: trio.socket.SocketType) -> bool:
         with trio.move_on_after(SILENCE_S):
             first = await caller.recv(1, socket.MSG_PEEK)
     except OSError:
-        await trio.lowlevel.checkpoint()  # Broken already: the reader of the link will notice.
+        await trio.lowlevel.checkpoint()  # Already broken; the link's reader will notice.
     return first == _GET
 
 
 class EitherTransport:
-    """Listens for both, dials by TCP. ``websocket`` says which callers that side accepts."""
+    """Listens for TCP and WebSocket links, and connects by TCP. ``websocket`` authenticates the WebSocket side."""
 
     def __init__(self, websocket: WebSocketTransport | None = None) -> None:
         self._websocket = websocket or WebSocketTransport()
         self._tcp = TcpTransport()
 
     async def listen(self, address: Address, *, frame_bytes_max: int) -> EitherListener:
-        """Bind every address the host has on this machine.
+        """Bind every local address of the host.
 
         Raises:
-            OSError: none can be bound, one is in use or not allowed, or the name does not resolve.
+            OSError: no address can be bound, one is in use or not permitted, or the name does not resolve.
         """
         listening, bound = await bind(address)
         return EitherListener(self._websocket, listening, bound, frame_bytes_max)
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> Link:
-        """Dial by TCP; the caller bounds the time with a cancel scope.
+        """Connect by TCP. The caller sets the timeout with a cancel scope.
 
         Raises:
-            ConnectFailed: nothing listens there or the name does not resolve.
+            ConnectFailed: no address accepts the connection, or the name does not resolve.
         """
         return await self._tcp.connect(address, frame_bytes_max=frame_bytes_max)

@@ -1,8 +1,8 @@
-"""WebSocket: a frame is one binary message. ``ws://`` is plain, ``wss://`` runs over TLS.
+"""The WebSocket transport: each frame is one binary message. ``ws://`` is plain, ``wss://`` uses TLS.
 
-The protocol is trio-websocket's, which needs a task that reads for each connection. A transport has no nursery to put
-it into, so it is a system task that its link owns: it starts with the link and has ended when ``aclose`` returns. The
-same goes for the task in which a listener shakes hands with several callers at once.
+trio-websocket implements the protocol, and needs a reader task per connection. A transport has no nursery, so this is a
+system task owned by the link: it starts with the link and has ended when ``aclose`` returns. The same applies to the
+task in which a listener runs concurrent handshakes.
 """
 
 import errno
@@ -26,14 +26,14 @@ from trioquorum_transports.tcp import dial, listening_sockets
 from trioquorum_transports.websocket_reader import Reader, Refused, Stream, WatchedStream, spawn
 
 RESOURCE: Final = "/trioquorum"
-"""The path that peers ask for."""
+"""The HTTP path of the WebSocket endpoint."""
 
 SUBPROTOCOL: Final = "trioquorum.frames"
-"""What both ends say they speak."""
+"""The WebSocket subprotocol that both ends must offer."""
 
-HANDSHAKE_S: Final = 5.0  # from accepting a connection to its being a link
-HANDSHAKES_MAX: Final = 64  # connections that are not links yet or that were not accepted; more are rejected
-ACCEPT_BACKOFF_S: Final = 0.1  # pause after an accept that failed for want of descriptors or memory
+HANDSHAKE_S: Final = 5.0  # handshake timeout for an accepted connection
+HANDSHAKES_MAX: Final = 64  # connections in their handshake or waiting for ``accept``; more are rejected
+ACCEPT_BACKOFF_S: Final = 0.1  # delay after an accept that failed for lack of descriptors or memory
 RECEIVE_BYTES: Final = 64 << 10  # one read from the socket
 
 _OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
@@ -60,14 +60,14 @@ class WebSocketLink:
 
     @property
     def remote(self) -> str:
-        """``ws://host:port`` of the other end."""
+        """The address of the remote end, as ``ws://host:port``."""
         return self._remote
 
     async def send(self, frame: bytes) -> None:
-        """Hand one frame to the kernel. Cancelled on the way, the link may be broken for both ends.
+        """Send one frame. Cancellation during the send may break the link for both ends.
 
         Raises:
-            LinkClosed: the link is gone.
+            LinkClosed: the link is closed or broken.
             LocalProtocolError: the frame is larger than the link's limit.
         """
         if len(frame) > self._frame_bytes_max:
@@ -79,11 +79,11 @@ class WebSocketLink:
             raise LinkClosed(self._why(ended)) from None
 
     async def receive(self) -> bytes:
-        """The next frame; cancelling loses nothing.
+        """Receive the next frame. Cancellation loses no data.
 
         Raises:
-            LinkClosed: the link is gone, or the other end closed it.
-            PeerProtocolError: the other end sent text, or a frame over the limit; the link is closed.
+            LinkClosed: the link is broken, or was closed by either end.
+            PeerProtocolError: the remote end sent a text message or an oversized frame; the link is closed.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._closed:
@@ -109,7 +109,7 @@ class WebSocketLink:
         await trio.lowlevel.checkpoint()
 
     def _is_our_refusal(self, ended: ConnectionClosed) -> bool:
-        """The other end may say "too big" as well, but of its own limit: ours is never exceeded by equal limits."""
+        """Return whether this end closed with "too big". The remote end uses the same code for its own limit."""
         reason = ended.reason
         return reason is not None and reason.code == _TOO_BIG and f" {self._frame_bytes_max} " in f"{reason.reason} "
 
@@ -142,14 +142,14 @@ class WebSocketListener:
 
     @property
     def address(self) -> Address:
-        """The host as asked for, and the real port."""
+        """The configured host and the actual port."""
         return self._address
 
     async def accept(self) -> Link:
-        """The next link whose handshake is done.
+        """Accept the next link that has completed its handshake.
 
         Raises:
-            LinkClosed: the listener was closed, or its sockets are broken for good.
+            LinkClosed: the listener was closed, or its sockets failed permanently.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
@@ -181,7 +181,7 @@ class WebSocketListener:
                     for listener in self._listening:
                         nursery.start_soon(self._accept_from, listener, nursery, name="WebSocket listener")
         except* OSError:
-            pass  # The sockets are broken for good: ``accept`` sees the end of the channel.
+            pass  # The sockets failed permanently: ``accept`` sees the end of the channel.
 
     async def _accept_from(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
         while True:
@@ -195,7 +195,7 @@ class WebSocketListener:
                 nursery.start_soon(self._meet, accepted, name="WebSocket handshake")
 
     async def _meet(self, accepted: trio.SocketStream) -> None:
-        """From a connection to a link that is accepted, or to its end."""
+        """Run the handshake of a new connection, or close it if too many are pending."""
         if self._waiting >= HANDSHAKES_MAX:
             accepted.socket.close()
             await trio.lowlevel.checkpoint()
@@ -224,7 +224,7 @@ class WebSocketListener:
                 await self._ready.send(WebSocketLink(reader, reader.connection, remote, self._frame_bytes_max))
                 taken = True
         except (OSError, trio.BrokenResourceError):
-            taken = False  # Gone before it had a name, or nothing accepts any more.
+            taken = False  # Already disconnected, or the listener was closed.
         finally:
             if not taken:
                 await reader.aclose()
@@ -232,10 +232,10 @@ class WebSocketListener:
 
 
 class WebSocketTransport:
-    """``ws://host:port`` and ``wss://host:port``.
+    """The transport for ``ws://host:port`` and ``wss://host:port``.
 
-    ``token`` is a secret that both ends know, empty for none; with client certificates, ``server_tls`` asks for them.
-    Browsers name the page they come from (Origin): only those of ``origins`` are accepted; programs name none.
+    ``token`` is a shared secret, or empty for none. To require client certificates, configure them in ``server_tls``. A
+    request with an Origin header, as browsers send, is accepted only if the origin is in ``origins``.
     """
 
     def __init__(
@@ -252,11 +252,11 @@ class WebSocketTransport:
         self._client_tls = client_tls
 
     async def listen(self, address: Address, *, frame_bytes_max: int) -> WebSocketListener:
-        """Bind every address the host has on this machine.
+        """Bind every local address of the host.
 
         Raises:
-            OSError: none can be bound, one is in use or not allowed, the name does not resolve, or ``wss`` has no
-                certificate.
+            OSError: no address can be bound, one is in use or not permitted, the name does not resolve, or ``wss`` has
+                no certificate.
         """
         if address.scheme == "wss" and self._server_tls is None:
             raise OSError(errno.EINVAL, "wss:// needs a certificate and its key to listen with")
@@ -264,10 +264,10 @@ class WebSocketTransport:
         return WebSocketListener(self, listening, bound, frame_bytes_max)
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> WebSocketLink:
-        """Dial the addresses of the host; the caller bounds the time with a cancel scope.
+        """Try the host's addresses in turn. The caller sets the timeout with a cancel scope.
 
         Raises:
-            ConnectFailed: nothing listens there, the name does not resolve, or we are not taken for a peer.
+            ConnectFailed: no address accepts the connection, the name does not resolve, or the handshake is rejected.
         """
         _, connected = await dial(address)
         dialled = trio.SocketStream(trio.socket.from_stdlib_socket(connected))
@@ -282,7 +282,7 @@ class WebSocketTransport:
         reader.start(
             lambda nursery: wrap_client_stream(
                 nursery,
-                stream,  # type: ignore[arg-type]  # any stream does
+                stream,  # type: ignore[arg-type]  # any stream works
                 host,
                 RESOURCE,
                 subprotocols=[SUBPROTOCOL],
@@ -304,15 +304,15 @@ class WebSocketTransport:
         return WebSocketLink(reader, reader.connection, str(address), frame_bytes_max)
 
     def secured(self, accepted: trio.SocketStream) -> Stream:
-        """TLS over an accepted connection; its handshake comes with the first bytes."""
+        """Wrap an accepted connection in TLS. The handshake runs on first use."""
         assert self._server_tls is not None
         return trio.SSLStream(accepted, self._server_tls, server_side=True, https_compatible=True)
 
     async def admit(self, nursery: trio.Nursery, stream: WatchedStream, frame_bytes_max: int) -> WebSocketConnection:
-        """The handshake with a caller.
+        """Run the server side of the WebSocket handshake.
 
         Raises:
-            Refused: it asked for something else, comes from a foreign page, or does not know the token.
+            Refused: the path or subprotocol is wrong, the origin is not allowed, or the token is invalid.
         """
         request = await wrap_server_stream(
             nursery,
@@ -328,7 +328,7 @@ class WebSocketTransport:
         return await request.accept(subprotocol=SUBPROTOCOL)
 
     def _objection(self, request: WebSocketRequest) -> int:
-        """The HTTP status that a caller is refused with; 0 for a peer."""
+        """Return the HTTP status with which to reject a request, or 0 to accept it."""
         headers = {name.lower(): value for name, value in request.headers}
         origin = headers.get(b"origin")
         if request.path != RESOURCE or SUBPROTOCOL not in request.proposed_subprotocols:
@@ -342,10 +342,10 @@ class WebSocketTransport:
 
 
 async def bind(address: Address) -> tuple[list[trio.SocketListener], Address]:
-    """Listening sockets on every address the host has on this machine, and the address with its real port.
+    """Listen on every local address of the host. Return the sockets, and the address with its actual port.
 
     Raises:
-        OSError: none can be bound, one is in use or not allowed, or the name does not resolve.
+        OSError: no address can be bound, one is in use or not permitted, or the name does not resolve.
     """
     sockets = await listening_sockets(address)
     listening = [trio.SocketListener(trio.socket.from_stdlib_socket(each)) for each in sockets]

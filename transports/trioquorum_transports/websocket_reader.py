@@ -1,4 +1,4 @@
-"""What trio-websocket needs below a link: a task that reads, and a byte stream that knows when it has ended."""
+"""Support for trio-websocket: the reader task of a connection, and a byte stream that signals its end."""
 
 import contextvars
 from collections.abc import Awaitable, Callable
@@ -7,14 +7,14 @@ from typing import Final
 import trio
 from trio_websocket import ConnectionRejected, WebSocketConnection
 
-GOODBYE_S: Final = 0.2  # how long the other end may take to answer a close
+GOODBYE_S: Final = 0.2  # timeout for the WebSocket closing handshake
 
 Stream = trio.SocketStream | trio.SSLStream[trio.SocketStream]
 Wrap = Callable[[trio.Nursery], Awaitable[WebSocketConnection]]
 
 
 class WatchedStream(trio.abc.Stream):
-    """The bytes below: knows that they ended, and ends them when a send was cancelled half-way."""
+    """A stream wrapper that sets ``ended`` when the stream ends, and aborts it if a send is cancelled midway."""
 
     def __init__(self, below: Stream) -> None:
         self.ended = trio.Event()
@@ -49,17 +49,17 @@ class WatchedStream(trio.abc.Stream):
         await self._below.aclose()
 
     def abort(self) -> None:
-        """Close at once, without a word over TLS; a task that waits for the socket is woken."""
+        """Close the socket immediately, without a TLS close_notify. Tasks waiting on it are woken."""
         self.ended.set()
         self._socket.close()
 
 
 class Refused(Exception):
-    """A caller that is no peer of ours; it has been sent the reason."""
+    """A WebSocket handshake was rejected; the HTTP error has been sent."""
 
 
 class Reader:
-    """The task of one connection, from its handshake to its end. ``aclose`` stops it, also before the handshake."""
+    """The background task of one WebSocket connection. ``aclose`` stops it, even during the handshake."""
 
     def __init__(self, stream: WatchedStream) -> None:
         self.opened = trio.Event()
@@ -71,11 +71,11 @@ class Reader:
         self._scope = trio.CancelScope()
 
     def start(self, wrap: Wrap) -> None:
-        """Run it. It inherits the context of the task that starts it, so that it counts as part of the same peer."""
+        """Start the task. It inherits the caller's context, so that it is attributed to the same peer."""
         spawn(self._run, wrap, name="websocket reader")
 
     async def aclose(self) -> None:
-        """Say goodbye if a connection is open, close it, and wait until the task is gone."""
+        """Run the closing handshake if the connection is open, close it, and wait for the task to end."""
         self._over.set()
         if not self.opened.is_set():
             self._scope.cancel(reason="the link was given up during the handshake")
@@ -102,24 +102,24 @@ class Reader:
                     with trio.move_on_after(GOODBYE_S):
                         await self.connection.aclose()
                     nursery.cancel_scope.cancel(reason="the link is closed")
-        except* Exception as errors:  # noqa: BLE001  # Whatever a library or a stranger did ends this link only.
+        except* Exception as errors:  # noqa: BLE001  # A library error or bad input ends only this link.
             self.failure = _first_line(errors)
 
     async def _end_with_the_stream(self, scope: trio.CancelScope) -> None:
-        """During the handshake trio-websocket would wait on when the stream has ended."""
+        """Cancel the handshake when the stream ends; trio-websocket would keep waiting."""
         await self._stream.ended.wait()
         if not self.opened.is_set():
             scope.cancel(reason="the connection ended during the handshake")
 
 
 def spawn(function: Callable[..., Awaitable[None]], *args: object, name: str) -> None:
-    """Start a task that its link or listener owns; it raises nothing but ``Cancelled``."""
+    """Start a system task owned by a link or listener. It must raise nothing but ``Cancelled``."""
     context = contextvars.copy_context()
     trio.lowlevel.spawn_system_task(function, *args, name=name, context=context)  # noqa: TID251
 
 
 def _first_line(errors: BaseExceptionGroup[Exception]) -> str:
-    """What went wrong first, for people to read."""
+    """Describe the first exception in ``errors`` in one line."""
     error: BaseException = errors
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
