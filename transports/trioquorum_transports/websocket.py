@@ -42,9 +42,9 @@ _UNAUTHORIZED: Final = 401
 _FORBIDDEN: Final = 403
 _NOT_FOUND: Final = 404
 _OBJECTIONS: Final = {
-    _UNAUTHORIZED: "it does not know the token",
-    _FORBIDDEN: "it comes from a page of somebody else",
-    _NOT_FOUND: "it asks for something else than a link",
+    _UNAUTHORIZED: "invalid or missing token",
+    _FORBIDDEN: "origin not allowed",
+    _NOT_FOUND: "wrong path or subprotocol",
 }
 
 

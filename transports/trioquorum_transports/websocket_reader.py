@@ -78,7 +78,7 @@ class Reader:
         """Run the closing handshake if the connection is open, close it, and wait for the task to end."""
         self._over.set()
         if not self.opened.is_set():
-            self._scope.cancel(reason="the link was given up during the handshake")
+            self._scope.cancel(reason="the link was closed during the handshake")
         with trio.CancelScope(shield=True):
             await self._done.wait()
 
