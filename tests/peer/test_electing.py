@@ -31,7 +31,7 @@ from trioquorum_transports.tcp import TcpTransport
 
 SETTLE_S = 0.2
 SOON_S = 0.01
-SILENT = "nothing came back, though we sent again 2 times"
+SILENT = "no reply after 2 resends"
 
 
 @asynccontextmanager

@@ -234,7 +234,7 @@ async def test_whatever_comes_is_a_sign_of_life(autojump_clock: MockClock) -> No
         for _ in range(SILENT_RESENDS_MAX + 1):
             net.meshes[1].send_again(2, note(1))
         await trio.testing.wait_all_tasks_blocked()
-        assert [event.reason for event in net.seen(1, LinkDown)] == ["nothing came back, though we sent again 2 times"]
+        assert [event.reason for event in net.seen(1, LinkDown)] == ["no reply after 2 resends"]
         await link.aclose()
 
 
@@ -309,7 +309,7 @@ async def test_a_newer_link_replaces_an_older_one(autojump_clock: MockClock) -> 
         await link.send(encode_notification(note(2, 5)))
         assert await net.meshes[1].receive() == (2, note(2, 5))
         await trio.testing.wait_all_tasks_blocked()
-        assert [event.reason for event in net.seen(1, LinkDown)] == ["a newer link took its place"]
+        assert [event.reason for event in net.seen(1, LinkDown)] == ["replaced by a newer link"]
         net.meshes[1].send(2, note(1, 6))
         assert await link.receive() == encode_notification(note(1, 6))
         await link.aclose()
@@ -324,9 +324,9 @@ async def test_a_newer_link_replaces_an_older_one(autojump_clock: MockClock) -> 
         (b"\x00" * 5000, "5000 bytes"),
         (encode_notification(note(2)), "not an introduction"),
         (encode_hello(Hello(sid=1, address="memory://p1", protocol=2)), "protocol 2"),
-        (hello(1), "it says it is us"),
+        (hello(1), "it claims this peer's own id"),
         (hello(1 << 31), "peer 2147483648: not in the configuration"),
-        (None, "it does not say who it is"),
+        (None, "timed out waiting for the initial message"),
     ],
 )
 async def test_hostile_callers_are_turned_away(first: bytes | None, reason: str, autojump_clock: MockClock) -> None:
@@ -359,7 +359,7 @@ async def test_callers_that_say_nothing_are_bounded(autojump_clock: MockClock) -
         silent = [await dial(net, "mallory", 1, None) for _ in range(3)]
         # Who has been silent longest gives way.
         await assert_closed(silent.pop(0))
-        assert [event.reason for event in net.seen(1, LinkRefused)] == ["too many callers have not said who they are"]
+        assert [event.reason for event in net.seen(1, LinkRefused)] == ["too many pending handshakes"]
         # Their time is up soon, and then there is room again.
         for link in silent:
             await assert_closed(link)

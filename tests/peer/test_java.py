@@ -294,4 +294,4 @@ async def test_zookeepers_learner_gets_no_membership_that_is_only_proposed(autoj
         for peer in (1, 2):
             ensemble.peers[peer].disk.flush_latency_s = 0.0
         await ensemble.wait_serving()
-        assert "the membership is being changed, the learner has to come back" in reasons
+        assert "a reconfiguration is in progress; the learner must reconnect" in reasons

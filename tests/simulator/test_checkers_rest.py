@@ -168,7 +168,7 @@ async def test_links_of_peers_are_kept_and_one_is_enough(autojump_clock: MockClo
     with pytest.raises(InvariantViolation, match="two peers need one link"):
         protocol_rules.check()
     await trio.sleep(5.0)
-    protocol_rules.event(1, LinkDown(kind="election", peer=2, reason="a newer link took its place"))
+    protocol_rules.event(1, LinkDown(kind="election", peer=2, reason="replaced by a newer link"))
     protocol_rules.check()
     began = trio.current_time() - 5.0
     protocol_rules.check_calm(began, began + 4.0)

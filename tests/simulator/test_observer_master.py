@@ -261,7 +261,7 @@ async def test_an_observer_that_falls_too_far_behind_comes_back(autojump_clock: 
                 await client.create(f"/{number}", bytes(1000))
             await ensemble.wait_serving()
             reasons = [it.event.reason for it in events_of(ensemble, LearnerLeft, 1)]
-            assert reasons[0] == "more was committed meanwhile than is kept for observers"
+            assert reasons[0] == "the observer fell behind the retained transactions during synchronization"
             modes = [it.event.mode for it in events_of(ensemble, LearnerSyncing, 1)]
             assert modes[0] == "SNAP"
             assert len(modes) == len(reasons) + 1
@@ -326,7 +326,7 @@ async def test_a_silent_observer_is_given_up(autojump_clock: MockClock) -> None:
         network.cut("peer1", "peer4")
         await ensemble.wait_until(lambda: bool(events_of(ensemble, LearnerLeft, 1)))
         left = events_of(ensemble, LearnerLeft, 1)[0].event
-        assert (left.learner, left.reason) == (4, "not heard of for 5 ticks")
+        assert (left.learner, left.reason) == (4, "no heartbeat for 5 ticks (syncLimit)")
         await ensemble.wait_serving()
         assert fed_by(ensemble, 4) == ensemble.leader()
         lost = [it.event.reason for it in events_of(ensemble, StateChanged, 4) if it.event.old == "observing"]

@@ -261,14 +261,14 @@ async def test_a_follower_on_a_new_link(autojump_clock: MockClock) -> None:
         await first.hung_up()
         await second.send(P.REVALIDATE, 0, encode_revalidate(7, 10_000))
         await second.take(P.REVALIDATE)
-        assert left(ensemble) == ["the learner came back on a new link"]
+        assert left(ensemble) == ["the learner reconnected on a new link"]
 
 
 async def test_silent_callers_make_room_for_learners(autojump_clock: MockClock) -> None:
     async with leader(limits=Limits(handshake_links_max=2)) as (ensemble, silent):
         others = [await dial(ensemble, FOLLOWER, LEADER) for _ in range(2)]
         await silent.hung_up()
-        assert refused(ensemble) == ["too many callers have not said who they are"]
+        assert refused(ensemble) == ["too many pending handshakes"]
         await follow(others[1])
         assert ensemble.leader() == LEADER
 

@@ -283,7 +283,7 @@ def test_nobody_joins_while_a_decided_change_is_written_down() -> None:
     leader.propose(zx("1.1"), b"", None, config(1, 2, 3, version=zx("1.1")))
     for sid in (1, 2):
         leader.ack(sid, zx("1.1"))
-    with pytest.raises(InvariantViolation, match="nobody joins while"):
+    with pytest.raises(InvariantViolation, match="no learner joins while"):
         leader.start_forwarding(2, zx("1.0"), participant=True)
     leader.activate()
     assert leader.start_forwarding(2, zx("1.1"), participant=True) == []

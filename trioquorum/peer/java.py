@@ -172,7 +172,7 @@ class PeerDialects:
         other.discard(sid)
 
     def is_java(self, sid: int) -> bool:
-        """Return whether to use the Java dialect with ``sid``; true for unknown peers, since both kinds understand it."""
+        """Return whether to use the Java dialect with ``sid``; true for unknown peers, as both kinds know it."""
         return sid not in self._ours
 
     def speaks_java(self, sid: int) -> bool:

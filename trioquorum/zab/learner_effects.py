@@ -148,7 +148,7 @@ class AnswerPing(msgspec.Struct, frozen=True, gc=False):
 
 
 class Revalidated(msgspec.Struct, frozen=True, gc=False):
-    """The leader's reply on whether a session is valid; ``zxid`` is its last proposal at that time, or −1 if unknown."""
+    """The leader's reply on whether a session is valid; ``zxid`` is its last proposal then, or −1 if unknown."""
 
     session: int
     valid: bool
