@@ -181,7 +181,7 @@ def test_what_to_back_up_must_be_said_once(source: Path, tmp_path: Path) -> None
 def test_nobody_to_ask_is_said(tmp_path: Path) -> None:
     code, _, err = run("backup", tmp_path / "backup", "--hosts", "127.0.0.1:1", "--patience", 0)
     assert code == 2
-    assert "nobody answers" in err
+    assert "no ensemble member responds" in err
     (tmp_path / "peers.toml").write_text(
         '[[peer]]\nid = 1\nquorum = "tcp://127.0.0.1:1"\nelection = "tcp://127.0.0.1:2"\n'
     )

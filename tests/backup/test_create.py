@@ -106,7 +106,7 @@ async def test_a_guest_counts_for_nothing(autojump_clock: MockClock) -> None:
         await ensemble.crash(*(peer for peer in ensemble.peers if peer != leader))
         await ensemble.wait_until(lambda: ensemble.peers[leader].state == "looking")
         await link.aclose()
-        with pytest.raises(ConnectFailed, match="no leader gave its tree"):
+        with pytest.raises(ConnectFailed, match="no leader provided its tree"):
             await copy(ensemble, network, patience_s=30.0)
 
 
@@ -196,5 +196,5 @@ async def test_what_makes_no_sense_is_refused(autojump_clock: MockClock) -> None
         await visit(INFO, packet(PacketType.SNAP, 1), b"\0\0\0\1", b"")
     with pytest.raises(PeerProtocolError):
         await visit(INFO, packet(PacketType.PROPOSAL, 1, b""))
-    with pytest.raises(LinkClosed, match="said nothing"):
+    with pytest.raises(LinkClosed, match="no data received"):
         await visit(INFO)

@@ -140,7 +140,9 @@ def _skipped(heard: Heard) -> tuple[str, ...]:
 
 def assert_clear(message: str, name: str) -> None:
     """A refusal says which file is damaged and where, or what is missing; and what to do."""
-    in_log = name in message and (re.search(r" at \d+", message) is not None or "does not begin like a log" in message)
+    in_log = name in message and (
+        re.search(r" at (offset )?\d+", message) is not None or "invalid log header" in message
+    )
     hole = "the log has nothing between 0x" in message
     no_snapshot = "snapshots can be used" in message or "the snapshot of 0x" in message
     assert in_log or hole or no_snapshot, message

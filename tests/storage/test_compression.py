@@ -83,16 +83,16 @@ def test_zookeepers_files_hold_what_its_plain_one_holds(method: Method) -> None:
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (b"", "does not end where"),
-        (HEADER[:-1], "does not end where"),
-        (HEADER[:-1] + b"\2", "does not begin like"),
-        (b"\x82SNAPPX\0" + bytes(8), "does not begin like"),
-        (HEADER + pack(">i", 0), "a compressed block of 0 bytes"),
-        (HEADER + pack(">i", -1), "a compressed block of -1 bytes"),
-        (HEADER + pack(">i", SNAPPY_BLOCK_BYTES_MAX + 1), "a compressed block of 1048577 bytes"),
-        (HEADER + pack(">i", 5) + b"\xff\xff\xff\xff\x0f", "a block that unpacks into 4294967295 bytes"),
-        (HEADER + pack(">i", 2) + b"\5\0", "cannot be unpacked"),
-        (HEADER + pack(">i", 3) + b"\5\0", "does not end where"),
+        (b"", "truncated or has trailing data"),
+        (HEADER[:-1], "truncated or has trailing data"),
+        (HEADER[:-1] + b"\2", "invalid snappy header"),
+        (b"\x82SNAPPX\0" + bytes(8), "invalid snappy header"),
+        (HEADER + pack(">i", 0), "invalid compressed block size 0"),
+        (HEADER + pack(">i", -1), "invalid compressed block size -1"),
+        (HEADER + pack(">i", SNAPPY_BLOCK_BYTES_MAX + 1), "invalid compressed block size 1048577"),
+        (HEADER + pack(">i", 5) + b"\xff\xff\xff\xff\x0f", "invalid uncompressed block size 4294967295"),
+        (HEADER + pack(">i", 2) + b"\5\0", "decompression failed"),
+        (HEADER + pack(">i", 3) + b"\5\0", "truncated or has trailing data"),
     ],
 )
 def test_what_is_not_snappy_is_damage(data: bytes, message: str) -> None:

@@ -228,9 +228,9 @@ async def test_directories_must_not_be_mixed_up() -> None:
     logs = {name: data for name, data in files.items() if name.startswith("log")}
     snapshots = {name: data for name, data in files.items() if name.startswith("snapshot")}
     assert (await load(MemoryDisk(snapshots), MemoryDisk(logs))).last_zxid == 2
-    with pytest.raises(StorageError, match=r"log\.1 lies in data_dir"):
+    with pytest.raises(StorageError, match=r"found log\.1 in data_dir"):
         await load(MemoryDisk(files), MemoryDisk(logs))
-    with pytest.raises(StorageError, match=r"snapshot\.0 lies in data_log_dir"):
+    with pytest.raises(StorageError, match=r"found snapshot\.0 in data_log_dir"):
         await load(MemoryDisk(snapshots), MemoryDisk(files))
 
 
@@ -460,7 +460,7 @@ async def test_truncate_to_what_was_never_here_changes_nothing(files: dict[str, 
     db = await load(disk)
     before = content(db.tree)
     last = db.last_zxid
-    with pytest.raises(RoleEnded, match="cannot be cut back"):
+    with pytest.raises(RoleEnded, match="cannot truncate to"):
         await db.truncate(to)
     assert {name: bytes(data) for name, data in disk.files.items()} == files
     assert content(db.tree) == before

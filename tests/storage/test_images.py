@@ -139,7 +139,7 @@ async def test_a_record_that_kill_9_tore_is_cut_off() -> None:
         ("flip-last-txn", "log.26 is damaged: the checksum of the record at 385 is wrong, zxid 0x2b"),
         ("flip-middle-txn", "log.26 is damaged: the checksum of the record at "),
         ("flip-old-log", "log.1 is damaged: the checksum of the record at 238 is wrong, zxid 0x4"),
-        ("log-bad-magic", "log.26 is damaged: it does not begin like a log"),
+        ("log-bad-magic", "log.26 is damaged: invalid log header"),
     ],
 )
 async def test_a_damaged_log_is_refused(name: str, message: str) -> None:

@@ -124,7 +124,7 @@ def test_a_write_that_stopped_in_the_front_of_a_record(arrived: int) -> None:
 def test_an_end_byte_that_is_neither_right_nor_missing() -> None:
     data = encode_records([create(1, "/a")])
     assert parse_records(data[:-1] + b"\0" + bytes(1024), whole=True).stop is Stop.TORN
-    with pytest.raises(CorruptLog, match="has no end, and more follows"):
+    with pytest.raises(CorruptLog, match="is unterminated, and more data follows"):
         parse_records(data[:-1] + b"C" + bytes(1024), whole=True)
 
 
@@ -139,7 +139,7 @@ def test_a_wrong_length_that_points_into_zeros() -> None:
 def test_a_wrong_length_that_points_behind_other_records() -> None:
     data = bytearray(encode_records([create(1, "/a"), create(2, "/b"), create(3, "/c")]))
     data[8:12] = (600).to_bytes(4, "big")
-    with pytest.raises(CorruptLog, match="has no end, and records follow"):
+    with pytest.raises(CorruptLog, match="is unterminated, and records follow"):
         parse_records(bytes(data) + bytes(4096), whole=True)
 
 
@@ -149,7 +149,7 @@ def test_a_length_that_became_zero_hides_nothing() -> None:
     data = bytearray(encode_records([payload, create(2, "/b")]))
     assert len(payload) == 64
     data[11] ^= 64
-    with pytest.raises(CorruptLog, match="has no end, and more follows"):
+    with pytest.raises(CorruptLog, match="is unterminated, and more data follows"):
         parse_records(bytes(data) + bytes(1024), whole=True)
     for cut in range(12, len(data)):
         assert parse_records(bytes(data[:cut]), whole=False).stop is Stop.MORE

@@ -166,7 +166,7 @@ class Members:
         return None if member is None else _everywhere_if(written, Address.parse(member.quorum))
 
     def _named(self, sid: int, address: str) -> Address:
-        """Parse the ``address`` of ``sid``, replacing a wildcard host with the one from the local configuration file."""
+        """Parse the ``address`` of ``sid``, replacing a wildcard host with the one from the configuration file."""
         listed = Address.parse(address)
         written = next((spec.quorum.host for spec in self._written.peers if spec.id == sid), listed.host)
         return msgspec.structs.replace(listed, host=written) if listed.host in WILDCARD_HOSTS else listed
@@ -324,7 +324,7 @@ class Members:
     # Between roles
 
     def on_vote_config(self, text: str) -> bool:
-        """Handle a configuration attached to a vote. Return True if it is newer and the election must restart (§5.1.2)."""
+        """Handle a vote's configuration. Return True if it is newer, so the election must restart (§5.1.2)."""
         if not self._enabled:
             return False
         try:

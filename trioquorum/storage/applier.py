@@ -137,7 +137,7 @@ class CommittedLog:
         self._applied -= count
 
     def _make_room(self) -> None:
-        """Evict applied records until the byte limit is met. ``_bytes`` overestimates between calls, which is cheaper."""
+        """Evict applied records down to the byte limit. For speed, ``_bytes`` overestimates between calls."""
         size = sum([len(payload) for _, payload in self._records])
         count = 0
         while size > self._bytes_max and count < self._applied:

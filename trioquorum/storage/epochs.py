@@ -173,7 +173,7 @@ NEXT: Final = "membership.next"
 
 
 class Membership:
-    """The stored configurations. ``committed`` is in force; a newer ``last_seen`` counts too, otherwise they are equal."""
+    """The stored configurations: ``committed`` is in force, and ``last_seen`` counts too while it is newer."""
 
     def __init__(self, disk: Disk, committed: QuorumConfig) -> None:
         self.committed = committed

@@ -40,7 +40,7 @@ _NOWHERE: Final = "memory://nowhere"
 
 
 class Origin:
-    """The contents of the ``origin`` file. ``lists`` is empty if the server lists that wrote the history are unknown."""
+    """The contents of the ``origin`` file. ``lists`` is empty if the history's server lists are unknown."""
 
     def __init__(
         self, disk: Disk, epoch: int = 0, committed: int = 0, lists: Sequence[QuorumConfig] = (), born: int = 0

@@ -1,6 +1,6 @@
 """The transaction log files: appending, truncation and crash recovery (disk-format §2, §3; ZooKeeper: FileTxnLog).
 
-The log is a series of files, ``log.<first zxid>``, of which only the last one is appended to. Each snapshot begins a new
+The log is a series of files, ``log.<first zxid>``, of which only the last is appended to. Each snapshot begins a new
 one, so that old files can be removed as a whole. A file has a header, records with a checksum each, and then zeros,
 which were reserved in advance so that a flush does not have to write a new length.
 
