@@ -6,7 +6,7 @@
 
 from importlib import import_module
 
-TYPE_CHECKING = False  # the command line minds signals only once this is imported, and typing takes its time
+TYPE_CHECKING = False  # Avoids importing typing: the CLI installs its signal handlers only after this import.
 if TYPE_CHECKING:
     from trioquorum.peer.embedded import Server as Server, serve as serve
 
@@ -15,7 +15,7 @@ __all__ = ["Server", "__version__", "serve"]
 
 
 def __getattr__(name: str) -> object:
-    """Import what is asked for: most programs that import this package want one part of it."""
+    """Import ``Server`` and ``serve`` lazily: most programs need only one subpackage."""
     if name not in ("Server", "serve"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value: object = getattr(import_module("trioquorum.peer.embedded"), name)

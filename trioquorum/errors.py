@@ -1,6 +1,6 @@
-"""Every exception trioquorum raises on purpose, and ZooKeeper's result codes.
+"""The exceptions that trioquorum raises deliberately, and ZooKeeper's result codes.
 
-Errors say whose fault they are; each docstring says who raises it and what the catcher does with it.
+Each docstring names the package that raises the exception and how the caller should handle it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -9,7 +9,7 @@ from typing import Final, Self
 
 
 def leaves(error: BaseException) -> Iterator[BaseException]:
-    """``error``, or what is in the group that it is."""
+    """Yield the leaf exceptions of an exception group, or ``error`` itself if it is not a group."""
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
             yield from leaves(inner)
@@ -18,30 +18,30 @@ def leaves(error: BaseException) -> Iterator[BaseException]:
 
 
 def first_cause(error: BaseException) -> BaseException:
-    """``error``, or the first one in the group that it is."""
+    """Return the first leaf exception of an exception group, or ``error`` itself if it is not a group."""
     return next(leaves(error))
 
 
 def name_cause(error: BaseException) -> str:
-    """The first cause with its type, to look for a bug."""
+    """Format the first leaf exception as ``Type: message``, for diagnostics."""
     cause = first_cause(error)
     return f"{type(cause).__name__}: {cause}"
 
 
 class TrioquorumError(Exception):
-    """Base of everything raised on purpose."""
+    """Base class of all exceptions that trioquorum raises deliberately."""
 
 
 class LocalProtocolError(TrioquorumError):
-    """We tried to send what the protocol forbids: our bug."""
+    """This process tried to send something that the protocol forbids, which is a bug in trioquorum."""
 
 
 class PeerProtocolError(TrioquorumError):
-    """The other end broke the protocol (wire/, zab/): drop its link, keep serving."""
+    """The remote end violated the protocol (wire/, zab/): close its link and keep serving."""
 
 
 class FrameRefused(PeerProtocolError):
-    """A frame of a forbidden length was announced (framing): serve ``frames``, which came before it, and close."""
+    """A frame header has an invalid length (framing): process the preceding ``frames``, then close the connection."""
 
     def __init__(self, size: int, limit: int, frames: list[bytes]) -> None:
         super().__init__(f"frame of {size} bytes, at most {limit} are taken")
@@ -51,31 +51,31 @@ class FrameRefused(PeerProtocolError):
 
 
 class LinkClosed(TrioquorumError):
-    """The link is gone (transports): redial or step down."""
+    """The link is closed or broken (transports): reconnect or step down."""
 
 
 class ConnectFailed(LinkClosed):
-    """Nothing answered at an address (transports): back off and dial again."""
+    """A connection attempt failed (transports): back off and retry."""
 
 
 class CallRefused(ConnectFailed):
-    """One end of a call refuses the other, which is no peer to it (transports): log it for the operator."""
+    """One end of a connection rejected the other as a peer (transports): log it for the operator."""
 
 
 class ConfigError(TrioquorumError):
-    """A configuration that cannot be used; the message names file and key path or line, and what to do."""
+    """The configuration is invalid; the message names the file, the key or line, and the fix."""
 
 
 class StorageError(TrioquorumError):
-    """A data directory that cannot be used or was damaged; the message names the file and what to do."""
+    """The data directory is unusable or corrupt; the message names the file and the fix."""
 
 
 class CorruptLog(StorageError):
-    """A damaged record that is not a torn tail: start-up stops, nothing is skipped."""
+    """A log record is corrupt and is not a torn tail: startup aborts rather than skip it."""
 
 
 class CorruptSnapshot(StorageError):
-    """A snapshot whose content or checksum is wrong: the next older one is tried."""
+    """A snapshot has invalid content or a wrong checksum: recovery tries the next older one."""
 
 
 class DiskFailed(StorageError):
@@ -83,23 +83,23 @@ class DiskFailed(StorageError):
 
 
 class DiskFull(DiskFailed):
-    """A write did not fit (storage/), and what is on disk is known: start again from it when there is room."""
+    """A write ran out of space (storage/) and the on-disk state is known: recover from it once space is free."""
 
 
 class RoleEnded(TrioquorumError):
-    """The present role cannot go on (peer/): the role's subtree ends and the peer is LOOKING again."""
+    """The current role cannot continue (peer/): its tasks are cancelled and the peer returns to LOOKING."""
 
 
 class NotHandedOver(TrioquorumError):
-    """The leadership stays where it is, or an election decides (peer/): the message says why."""
+    """A leadership transfer failed (peer/): the leader stays or an election follows, and the message says why."""
 
 
 DOES_NOT_LEAD: Final = "this peer does not lead"
-"""What a peer says that cannot give the leadership away as it has none."""
+"""The error message of a peer that is asked to transfer leadership but is not the leader."""
 
 
 class NotRestored(TrioquorumError):
-    """Another tree was not put in the place of the ensemble's, or that is not known (peer/): the message says why."""
+    """Restoring a snapshot into the ensemble failed, or its outcome is unknown (peer/): the message says why."""
 
 
 class Code(IntEnum):
@@ -140,14 +140,14 @@ class Code(IntEnum):
 
 
 class RequestFailed(TrioquorumError):
-    """A client's request fails with a result code (tree/, pipeline/): the code goes into the reply.
+    """A client request failed with a result code (tree/, pipeline/), like ZooKeeper's ``KeeperException``.
 
-    Clients raise it with the ``path``, as the servers call it, and a ``reason`` if the code says too little. Its type
-    is the one below that belongs to the code, where there is one.
+    Servers put the code in the reply. Clients add the server-side ``path``, and a ``reason`` if the code is too vague.
+    The constructor returns the subclass for the code, if there is one.
     """
 
     def __new__(cls, code: Code | None = None, *_: object, **__: object) -> Self:
-        """One of the right type; types that are a code of their own need none."""
+        """Instantiate the subclass that matches ``code``; subclasses with a fixed code need no argument."""
         kind: type = _TYPES.get(code, cls) if cls is RequestFailed and code is not None else cls
         made: Self = super().__new__(kind)
         return made
@@ -159,7 +159,7 @@ class RequestFailed(TrioquorumError):
         self.reason = reason
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Other processes get it whole."""
+        """Support pickling with all attributes, whatever the subclass's constructor takes."""
         return _again, (type(self), self.args, self.__dict__)
 
 
@@ -170,51 +170,51 @@ def _again(kind: type[RequestFailed], args: tuple[object, ...], known: dict[str,
 
 
 class NoNodeError(RequestFailed):
-    """NONODE: there is no such node, or none above the one to be created."""
+    """NONODE: the znode, or the parent of the znode to create, does not exist."""
 
 
 class NodeExistsError(RequestFailed):
-    """NODEEXISTS: there is such a node already."""
+    """NODEEXISTS: the znode already exists."""
 
 
 class NotEmptyError(RequestFailed):
-    """NOTEMPTY: a node that has children is not deleted."""
+    """NOTEMPTY: a znode with children cannot be deleted."""
 
 
 class BadVersionError(RequestFailed):
-    """BADVERSION: somebody has changed the node since."""
+    """BADVERSION: the znode's version does not match the expected version."""
 
 
 class NoAuthError(RequestFailed):
-    """NOAUTH: the ACL of the node does not allow it."""
+    """NOAUTH: the znode's ACL does not permit the operation."""
 
 
 class InvalidACLError(RequestFailed):
-    """INVALIDACL: that is no ACL for this client."""
+    """INVALIDACL: the ACL is malformed or not valid for this client."""
 
 
 class BadArgumentsError(RequestFailed):
-    """BADARGUMENTS: such as a path that is none."""
+    """BADARGUMENTS: an argument is invalid, for example a malformed path."""
 
 
 class NoChildrenForEphemeralsError(RequestFailed):
-    """NOCHILDRENFOREPHEMERALS: the node above is ephemeral."""
+    """NOCHILDRENFOREPHEMERALS: the parent znode is ephemeral."""
 
 
 class ConnectionLoss(RequestFailed):
-    """CONNECTIONLOSS: there was no connection in time, or it broke: a write may have happened or not."""
+    """CONNECTIONLOSS: connecting timed out or the connection broke; a write may or may not have been applied."""
 
 
 class RequestTimeoutError(RequestFailed):
-    """REQUESTTIMEOUT: there was no answer in time: a write may have happened or not."""
+    """REQUESTTIMEOUT: no response arrived in time; a write may or may not have been applied."""
 
 
 class SessionExpiredError(RequestFailed):
-    """SESSIONEXPIRED: the session is over, and its ephemeral nodes are gone."""
+    """SESSIONEXPIRED: the session has expired and its ephemeral znodes were deleted."""
 
 
 class AuthFailedError(RequestFailed):
-    """AUTHFAILED: the server refused an identity, and with it the session."""
+    """AUTHFAILED: the server rejected the credentials, which ends the session."""
 
 
 _TYPES: Final[dict[Code, type[RequestFailed]]] = {
@@ -234,31 +234,36 @@ _TYPES: Final[dict[Code, type[RequestFailed]]] = {
 
 
 class MemberIdTooLarge(RequestFailed):
-    """A reconfiguration (zab/reconfig) names an id that only we refuse: shown only to clients that may reconfigure."""
+    """A reconfiguration (zab/reconfig) uses a server id that ZooKeeper accepts but trioquorum does not.
+
+    It is reported only to clients that are authorized to reconfigure.
+    """
 
     def __init__(self) -> None:
         super().__init__(Code.BADARGUMENTS)
 
 
 class RequestTooLong(RequestFailed):
-    """A request would become more than a limit (tree/): the caller writes that down, with the limit."""
+    """A request would exceed a size limit (tree/): the caller logs it together with the limit."""
 
 
 class TakesLong(TrioquorumError):
-    """An answer is to be made in slices (pipeline/)."""
+    """A response is too expensive for one step and must be built incrementally (pipeline/)."""
 
 
 class TimedOut(TrioquorumError, TimeoutError):
-    """What a recipe waited for did not come within ``timeout=`` (client/): it left the line; try again later."""
+    """A recipe's ``timeout=`` expired (client/): the client has left the wait queue and may retry."""
 
 
 class TransactionFailed(RequestFailed):
-    """A multi was rolled back (client/): ``code`` is why, ``at`` the operation it hit, ``path`` its znode,
-    ``codes`` one per operation.
+    """A multi was rolled back (client/).
+
+    ``code`` is the error, ``at`` the index of the failed operation, ``path`` its znode, and ``codes`` has one result
+    code per operation.
     """
 
     def __init__(self, codes: list[Code], paths: Sequence[str] = ()) -> None:
-        # Operations before the culprit carry OK, those after it RUNTIMEINCONSISTENCY (client-protocol §7).
+        # Operations before the failed one carry OK, later ones RUNTIMEINCONSISTENCY (client-protocol §7).
         self.at = next(i for i, code in enumerate(codes) if code is not Code.OK)
         super().__init__(codes[self.at], paths[self.at] if paths else "")
         self.codes = codes

@@ -9,14 +9,14 @@ from trioquorum.errors import FrameRefused
 
 _LENGTH_BYTES: Final = 4
 LONG_BYTES: Final = 256 << 10
-"""Payloads from here on are not copied again when they are whole."""
+"""Payloads of at least this size are assembled without a final copy."""
 
 
 class FrameSplitter:
-    """Cuts a byte stream into the payloads of its frames; keeps one incomplete frame at most.
+    """Splits a byte stream into frame payloads, buffering at most one incomplete frame.
 
-    ``limit`` bounds a payload in bytes and may be changed between calls. After a refused length the splitter is spent:
-    feed it no more.
+    ``limit`` is the maximum payload size in bytes and may be changed between calls. After ``FrameRefused`` the splitter
+    must not be fed again.
     """
 
     __slots__ = ("_long", "_needed", "_partial", "limit")
@@ -25,7 +25,7 @@ class FrameSplitter:
         self.limit = limit
         self._partial = bytearray()
         self._needed = _LENGTH_BYTES
-        # The payload of a long frame gathers here, where it becomes bytes without a copy.
+        # Accumulates the payload of a long frame; BytesIO converts to bytes without a copy.
         self._long: BytesIO | None = None
 
     @property
@@ -36,10 +36,10 @@ class FrameSplitter:
         return bytes(self._partial)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Payloads that are complete now, in order, however the stream was cut.
+        """Consume ``data`` and return the payloads that it completes, in order.
 
         Raises:
-            FrameRefused: a length below 0 or over the limit.
+            FrameRefused: a frame length is negative or exceeds the limit.
         """
         frames: list[bytes] = []
         partial = self._partial
@@ -53,8 +53,8 @@ class FrameSplitter:
             self._long = None
             data = data[lacks:]
         elif partial:
-            # Nothing is parsed or copied again before the frame is whole: a frame that comes in single bytes costs no
-            # more than its size.
+            # Nothing is parsed or copied until the frame is complete, so a frame that arrives byte by byte still takes
+            # linear time.
             partial += data
             if len(partial) < self._needed:
                 return []

@@ -1,9 +1,9 @@
-"""Host names for servers that must not wait for a name server.
+"""Cached DNS lookups, so that a DNS outage does not block a server.
 
-When a machine is lost the name server may be lost with it, and the ensemble has to find a leader all the same. So the
-last answer for each name is kept. There is one look-up of a name at a time, which nobody cancels: the threads of those
-that take long would add up, and the disks need threads too. Who asks gets the new answer if it comes quickly, else the
-last one; only where there is none the asker waits.
+A failed machine may take the DNS server with it, and the ensemble must still elect a leader. So the last result for
+each name is cached. Each name has at most one lookup in flight, which is never cancelled: abandoned resolver threads
+would pile up, and disk I/O needs threads too. A caller gets the fresh result if it arrives quickly and the cached one
+otherwise; it blocks only if nothing is cached.
 """
 
 from collections.abc import Awaitable, Callable, Hashable
@@ -15,19 +15,19 @@ from typing import Any, Final, TypeVar, cast
 import trio
 
 PATIENCE_S: Final = 0.2
-"""The timeout for a name server if an earlier answer is known."""
+"""How long to wait for a fresh result when a cached one exists."""
 
 KNOWN_MAX: Final = 1000
-"""This many answers are kept; the oldest gives way."""
+"""Maximum number of cached results; the oldest is evicted."""
 
 Place = tuple[AddressFamily, tuple[Any, ...]]
-"""A family and an address of it, as sockets take them."""
+"""An address family and a socket address of that family."""
 
 _T = TypeVar("_T")
 
 
 class _LookUp:
-    """One question to the name server."""
+    """One DNS lookup in flight."""
 
     def __init__(self) -> None:
         self.began = trio.current_time()
@@ -36,18 +36,18 @@ class _LookUp:
 
 
 class _Names:
-    """What is known in one run of Trio."""
+    """The DNS cache of one Trio run."""
 
     def __init__(self) -> None:
         self._known: dict[Hashable, object] = {}
         self._under_way: dict[Hashable, _LookUp] = {}
 
     async def answer(self, question: Hashable, ask: Callable[[], Awaitable[_T]]) -> _T:
-        """What ``ask`` gives, or gave last."""
+        """Return the result of the lookup, or the cached result if the lookup is slow or fails."""
         look_up = self._under_way.get(question)
         if look_up is None:
             look_up = self._under_way[question] = _LookUp()
-            # Nobody who asks may end it, so it belongs to the run. It ends when the system has an answer, or none.
+            # A system task, because no caller may cancel it. It ends when the resolver returns or fails.
             trio.lowlevel.spawn_system_task(  # noqa: TID251
                 self._look_up, look_up, question, ask, name=f"look-up of {question}", context=copy_context()
             )
@@ -88,11 +88,11 @@ def _names() -> _Names:
 
 
 async def places_of(host: str, port: int) -> list[Place]:
-    """Where ``host`` is, in the system's order of preference.
+    """Resolve ``host`` to socket addresses, in the system's order of preference.
 
     Raises:
-        OSError: the name does not resolve, and never did.
-        UnicodeError: it is no host name.
+        OSError: the name does not resolve and no result is cached.
+        UnicodeError: ``host`` is not a valid host name.
     """
 
     async def ask() -> list[Place]:
@@ -100,17 +100,17 @@ async def places_of(host: str, port: int) -> list[Place]:
         return [(family, name) for family, _, _, _, name in found]
 
     if is_ip(host):
-        return await ask()  # Nobody is asked.
-    # Each port of a host is where the host is, so the answer counts for all of them.
+        return await ask()  # A literal address needs no DNS query.
+    # The result is cached per host and reused for all of its ports.
     found = await _names().answer(host, ask)
     return [(family, (name[0], port, *name[2:])) for family, name in found]
 
 
 async def name_of(ip: str) -> str:
-    """The name that an address has.
+    """Return the host name of ``ip`` by reverse lookup.
 
     Raises:
-        OSError: it has none.
+        OSError: the address has no name.
     """
 
     async def ask() -> str:
@@ -121,7 +121,7 @@ async def name_of(ip: str) -> str:
 
 
 def is_ip(host: str) -> bool:
-    """Whether it is an address, and no name."""
+    """Return whether ``host`` is a literal IP address rather than a name."""
     try:
         ip_address(host)
     except ValueError:

@@ -1,23 +1,23 @@
-"""Safety rules that stay switched on in production."""
+"""Safety invariants that stay enabled in production."""
 
 from trioquorum.errors import TrioquorumError
 
 
 class InvariantViolation(TrioquorumError):
-    """A safety rule broke: the peer stops and says which; it is never handled."""
+    """A safety invariant was violated: the peer stops and reports it. Never catch this to continue."""
 
 
 def invariant(holds: bool, rule: str, **facts: object) -> None:
-    """Stop this peer when a safety rule breaks; a broken rule is never handled, only reported.
+    """Assert a safety invariant; a violation stops this peer.
 
     Raises:
-        InvariantViolation: ``holds`` is false; the message is the rule and the facts that contradict it.
+        InvariantViolation: ``holds`` is false; the message has the rule and the values that violate it.
     """
     if not holds:
         raise broken(rule, **facts)
 
 
 def broken(rule: str, **facts: object) -> InvariantViolation:
-    """What to raise when a rule broke, once per transaction: a call with facts costs as much as a read."""
+    """Build an ``InvariantViolation``. Per-transaction checks use it, as calling ``invariant`` costs as much as a read."""
     shown = ", ".join(f"{name}={value!r}" for name, value in facts.items())
     return InvariantViolation(f"{rule}: {shown}")

@@ -1,199 +1,199 @@
-"""Every bound of the server in one place; defaults are ZooKeeper's unless a comment says otherwise."""
+"""All server limits in one place; defaults are ZooKeeper's unless a comment says otherwise."""
 
 from typing import Final
 
 import msgspec
 
 REQUEST_BYTES_MAX: Final = 512 << 20
-"""What ``client_frame_bytes_max`` may be set to: whatever is taken from a client can be read back from the disk."""
+"""Upper bound of ``client_frame_bytes_max``, so that every accepted request can be read back from the log."""
 REQUEST_BYTES_USUAL: Final = 0xFFFFF
-"""ZooKeeper's default of ``jute.maxbuffer``; the other defaults have such requests in mind."""
+"""ZooKeeper's default for ``jute.maxbuffer``; the other defaults assume requests of at most this size."""
 
 TXN_BYTES_MIN: Final = 4 << 20
 MULTI_READ_BYTES_MIN: Final = 8 << 20
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Named bounds. Sizes are bytes, times are milliseconds."""
+    """Resource limits of a server. Sizes are in bytes, times in milliseconds."""
 
     client_frame_bytes_max: int = REQUEST_BYTES_USUAL
-    """The longest request; it must be the same on clients and servers."""
+    """Maximum request size; it must be the same on clients and servers."""
 
     client_outbox_bytes_max: int = 8 << 20
-    """With more replies unread than this, a client's requests are not read."""
+    """Unread response bytes above which the server stops reading a client's requests."""
 
     client_outbox_bytes_cut: int = 64 << 20
-    """With more replies unread than this, a client is disconnected."""
+    """Unread response bytes above which a client is disconnected."""
 
     client_requests_inflight_max: int = 1000
-    """Requests of the whole ensemble that may be under way; beyond, connections that have some are not read."""
+    """Maximum requests in flight in the ensemble; above it, connections with outstanding requests are not read."""
 
     client_sessionless_ms: int = 10_000
-    """A connection that asks for no session is closed after this time."""
+    """Timeout for a new connection to send its connect request."""
 
     client_stuck_ms: int = 15_000
-    """A connection that is being closed ends when its client takes nothing of the last replies for this time."""
+    """Timeout for a closing connection whose client does not read the remaining responses."""
 
     connections_per_ip_max: int = 60
-    """Connections from one address; 0 is no limit."""
+    """Maximum client connections from one IP address; 0 means unlimited."""
 
     connections_max: int = 0
-    """All connections of clients; 0 is no limit."""
+    """Maximum client connections in total; 0 means unlimited."""
 
     tls_handshakes_max: int = 256
-    """Clients that may be in the middle of a TLS handshake; -1 is no limit."""
+    """Maximum concurrent TLS handshakes of clients; -1 means unlimited."""
 
     peer_frame_bytes_max: int = 16 << 20
-    """The longest frame between leader and learners; never less than the longest request needs."""
+    """Maximum frame size between leader and learners; raised automatically to fit the largest request."""
 
     election_frame_bytes_max: int = 512 << 10
-    """The longest frame of an election link."""
+    """Maximum frame size on an election link."""
 
     election_inbox_max: int = 100
-    """Votes that wait for the election; the oldest gives way."""
+    """Maximum queued election notifications; the oldest is dropped."""
 
     election_guests_max: int = 16
-    """Servers at the election port that the configuration does not list; answered, so that they find the leader."""
+    """Maximum election links from servers that are not in the configuration; they get replies so that they find the
+    leader.
+    """
 
     handshake_links_max: int = 256
-    """Accepted links of peers that have not said who they are; the port where learners call counts all its links."""
+    """Maximum inbound peer links that have not identified themselves yet; on the quorum port, all links count."""
 
     handshake_timeout_ms: int = 5000
-    """How long a connecting peer may take to identify itself."""
+    """Timeout for a connecting peer to identify itself."""
 
     election_port_patience_s: int = 10
-    """How many seconds a starting peer waits for its election port, which the previous process may still hold; 0 is no
-    limit.
+    """Seconds for which a starting peer retries binding its election port, which the previous process may still hold; 0
+    means unlimited.
     """
 
     redial_ms_min: int = 50
-    """The pause after the first failed call of another peer; it doubles."""
+    """Initial backoff after a failed connection attempt to a peer; it doubles with each failure."""
 
     redial_ms_max: int = 1000
-    """The longest pause between calls of another peer."""
+    """Maximum backoff between connection attempts to a peer."""
 
     learner_queue_packets_max: int = 100_000
-    """Packets queued for one learner; with more it is disconnected and synchronises again."""
+    """Maximum packets queued for one learner; above it the learner is disconnected and resynchronizes."""
 
     learner_queue_bytes_max: int = 256 << 20
-    """Bytes queued for one learner; with more it is disconnected and synchronises again."""
+    """Maximum bytes queued for one learner; above it the learner is disconnected and resynchronizes."""
 
     observer_master_bytes_max: int = 32 << 20
-    """Transactions that a follower keeps for observers that lag."""
+    """Bytes of transactions that an observer master retains for lagging observers."""
 
     snapshot_chunk_bytes: int = 256 << 10
-    """The size of one piece of a snapshot on its way to a learner."""
+    """Chunk size for sending a snapshot to a learner."""
 
     epoch_txns_max: int = 0xFFFFFFFE
-    """Transactions of one epoch; then a leader begins a new one."""
+    """Maximum transactions per epoch; after that the leader starts a new epoch."""
 
     committed_log_txns_max: int = 500
-    """Transactions that stay in memory for learners that lag."""
+    """Number of committed transactions kept in memory for lagging learners."""
 
     committed_log_bytes_max: int = 64 << 20
-    """What these transactions take at most; with large ones there are fewer."""
+    """Maximum total size of the committed transactions kept in memory."""
 
     log_batch_bytes_max: int = 8 << 20
-    """What one flush of the log writes at most."""
+    """Maximum bytes written by one log flush."""
 
     log_queue_bytes_max: int = 64 << 20
-    """Bytes that may wait for the log; beyond, the peer stops reading from other peers."""
+    """Maximum bytes queued for the log; above it the peer stops reading from other peers."""
 
     snap_count: int | None = None
-    """Transactions after which a snapshot is due; by default 100,000, or as many as there are znodes if those are
-    more.
-    """
+    """Transactions between snapshots; by default 100,000 or the number of znodes, whichever is larger."""
 
     snapshots_kept: int = 3
-    """Snapshots that stay when old ones are removed."""
+    """Number of snapshots retained when old ones are purged."""
 
     @property
     def link_frame_bytes_max(self) -> int:
-        """``peer_frame_bytes_max``, or more where ``client_frame_bytes_max`` was raised.
+        """The effective peer frame limit: ``peer_frame_bytes_max``, or more if ``client_frame_bytes_max`` was raised.
 
         A transaction may be somewhat larger than its request, and smaller ones may share its frame.
         """
         return max(self.peer_frame_bytes_max, 2 * self.client_frame_bytes_max + (8 << 20))
 
     def with_room_for_longest(self, queue_bytes_max: int) -> int:
-        """The bound of a queue between peers; where ``client_frame_bytes_max`` was raised, two of the longest fit."""
+        """Return a peer queue's limit, enlarged to fit two maximum frames if ``client_frame_bytes_max`` was raised."""
         if self.client_frame_bytes_max <= REQUEST_BYTES_USUAL:
             return queue_bytes_max
         return max(queue_bytes_max, 2 * self.link_frame_bytes_max)
 
     @property
     def txn_bytes_max(self) -> int:
-        """What a multi, or the list of a session's ephemerals, may come to: it follows the longest request.
+        """Maximum size of a multi's transaction, or of a session's list of ephemerals; derived from the request limit.
 
-        Its transaction is about as long; ACLs by identity may make it longer.
+        A transaction is about as large as its request, but expanding ``auth`` ACLs may make it larger.
         """
         return max(TXN_BYTES_MIN, self.client_frame_bytes_max + self.client_frame_bytes_max // 4)
 
     @property
     def multi_read_bytes_max(self) -> int:
-        """What the answer to one multiRead may come to: a small request can ask for one large znode many times."""
+        """Maximum size of a multiRead response: a small request can read one large znode many times."""
         return max(MULTI_READ_BYTES_MIN, self.client_frame_bytes_max + self.client_frame_bytes_max // 4)
 
 
 class Throttles(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What slows clients down where an operator asks for it: ``[throttles]`` of ``peers.toml``. All is off by default.
+    """Optional client throttling: the ``[throttles]`` table of ``peers.toml``. Everything is off by default.
 
-    ``connect_`` is ZooKeeper's ``connection_throttle_``, ``request_`` its ``request_throttle_``.
+    ``connect_`` corresponds to ZooKeeper's ``connection_throttle_``, ``request_`` to its ``request_throttle_``.
     """
 
     connect_tokens: int = 0
-    """Sessions that may be asked for at once; 0 is no limit."""
+    """Capacity of the token bucket for connect requests; 0 means unlimited."""
 
     connect_fill_time_ms: int = 1
-    """How often tokens are added."""
+    """Interval at which the token bucket is refilled."""
 
     connect_fill_count: int = 1
-    """How many tokens are added each time."""
+    """Number of tokens added per refill."""
 
     connect_freeze_time_ms: int = -1
-    """How often the share of sessions that are refused at random is adjusted; -1 refuses none at random."""
+    """Interval at which the probability of dropping a connect request is adjusted; -1 disables random drops."""
 
     connect_drop_increase: float = 0.02
-    """By how much that share grows while tokens are missing."""
+    """Increase of the drop probability while the bucket is empty."""
 
     connect_drop_decrease: float = 0.002
-    """By how much that share shrinks while tokens are left."""
+    """Decrease of the drop probability while tokens are available."""
 
     connect_decrease_ratio: float = 0.0
-    """That share shrinks while no more than this part of the tokens is missing."""
+    """The drop probability decreases while at most this fraction of the tokens is used."""
 
     connect_weights: bool = False
-    """Whether kinds of sessions take different numbers of tokens."""
+    """Whether the token cost depends on the kind of session."""
 
     connect_weight_global: int = 3
-    """Tokens for a new session."""
+    """Token cost of a new global session."""
 
     connect_weight_renew: int = 2
-    """Tokens for a session that reconnects."""
+    """Token cost of reconnecting to an existing session."""
 
     connect_weight_local: int = 1
-    """Tokens for a new local session."""
+    """Token cost of a new local session."""
 
     request_max: int = 0
-    """Requests under way, beyond which further ones wait; 0 is no limit."""
+    """Maximum requests in flight; further ones are queued. 0 means unlimited."""
 
     request_stall_time_ms: int = 100
-    """How often waiting requests are looked at, whatever happens."""
+    """Maximum interval between checks of the throttled requests."""
 
     request_drop_stale: bool = True
-    """Drop stale requests that wait, and their connection with them."""
+    """Drop stale throttled requests and close their connections."""
 
     request_stale_connection_check: bool = True
-    """A request is stale when its connection is gone."""
+    """Treat a request as stale when its connection is closed."""
 
     request_stale_latency_check: bool = False
-    """A request is stale when it waited longer than its session's timeout."""
+    """Treat a request as stale when it has waited longer than its session timeout."""
 
     throttled_op_wait_time_ms: int = 0
-    """A request that waited longer is answered THROTTLEDOP, but no login; 0 is off."""
+    """Requests that waited longer than this fail with THROTTLEDOP, except authentication; 0 disables it."""
 
     large_request_bytes_min: int = -1
-    """Requests above this size are large; -1 is off."""
+    """Size above which a request counts as large; -1 disables it."""
 
     large_requests_bytes_max: int = 100 << 20
-    """Bytes of large requests that may be under way; beyond, they are refused."""
+    """Maximum total bytes of large requests in flight; further ones are rejected."""

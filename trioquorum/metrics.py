@@ -1,4 +1,6 @@
-"""A peer's metrics under ZooKeeper's names (config §7): counted where things happen, or derived from events."""
+"""A peer's metrics under ZooKeeper's names (config §7), like ``ServerMetrics``: counted directly or derived from
+events.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +28,16 @@ AVERAGE_DIGITS: Final = 4
 
 
 class Metrics:
-    """The metrics that are derived from events, since the start or the last ``reset``.
+    """The metrics that are derived from events, since startup or the last ``reset``.
 
-    ``read`` is the reader to subscribe; ``clock`` gives seconds, to measure how long something took.
+    Subscribe ``read`` to the peer's events. ``clock`` returns seconds and is used to measure durations.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.started = clock()
         self.led_since: float | None = None
-        """When this peer became the leader it is; none if it is none."""
+        """When this peer became the leader; ``None`` if it is not the leader."""
         self._electing_since: float | None = None
         self._joins_since: float | None = None
         self._flush_since: float | None = None
@@ -47,7 +49,7 @@ class Metrics:
         self._summaries: dict[str, Summary] = {name: Summary() for name in SUMMARIES}
 
     def read(self, event: Event) -> None:
-        """Take in one event."""
+        """Update the metrics from one event."""
         take = _READERS.get(type(event))
         if take is not None:
             take(self, event)
@@ -57,11 +59,11 @@ class Metrics:
         return {**{name: self._counters[name] for name in COUNTERS}, **self._summaries}
 
     def ms_since(self, moment: float) -> int:
-        """Milliseconds from a moment of the clock until now."""
+        """Return the milliseconds elapsed since ``moment``, a reading of the clock."""
         return int((self._clock() - moment) * 1000)
 
     def hanging_flush_ms(self) -> int:
-        """How long a flush has lasted that was reported as slow and has not ended; 0 without one."""
+        """Return the duration so far of a slow flush that is still in progress; 0 if there is none."""
         return 0 if self._flush_since is None else self.ms_since(self._flush_since)
 
     def _slow_flush(self, event: SlowFlush) -> None:
@@ -118,7 +120,7 @@ class Metrics:
 
 
 class Summary(msgspec.Struct, gc=False):
-    """How many values there were, their sum and bounds. Times are milliseconds."""
+    """Count, sum, minimum and maximum of a series of values. Times are in milliseconds."""
 
     count: int = 0
     sum: float = 0.0
@@ -127,7 +129,7 @@ class Summary(msgspec.Struct, gc=False):
     last: float = 0.0
 
     def add(self, value: float) -> None:
-        """One more value."""
+        """Record one value."""
         if value < self.min or not self.count:
             self.min = value
         if value > self.max:
@@ -137,7 +139,7 @@ class Summary(msgspec.Struct, gc=False):
         self.last = value
 
     def merge(self, other: Summary) -> None:
-        """All values of another one."""
+        """Add all values recorded by ``other``."""
         if other.count:
             self.min = min(self.min, other.min) if self.count else other.min
             self.max = max(self.max, other.max)
@@ -146,11 +148,11 @@ class Summary(msgspec.Struct, gc=False):
 
     @property
     def average(self) -> float:
-        """Mean, to as many digits as ZooKeeper prints."""
+        """The mean, rounded to as many digits as ZooKeeper prints."""
         return round(self.sum / self.count, AVERAGE_DIGITS) if self.count else 0.0
 
     def named(self, name: str) -> dict[str, object]:
-        """As ZooKeeper names the parts of a summary; whole milliseconds, but for the average."""
+        """Return the summary's fields under ZooKeeper's metric names; all but the average are truncated to integers."""
         return {
             f"avg_{name}": self.average,
             f"min_{name}": int(self.min),
@@ -161,7 +163,7 @@ class Summary(msgspec.Struct, gc=False):
 
 
 def flat(numbers: Mapping[str, object]) -> dict[str, object]:
-    """Instead of each summary its parts, as ZooKeeper names them; in a dict, summaries are by their peers."""
+    """Expand each summary into its fields under ZooKeeper's names; a nested dict holds one summary per peer."""
     found: dict[str, object] = {}
     for name, value in numbers.items():
         if isinstance(value, Summary):

@@ -1,13 +1,13 @@
-"""Network partitions between peers that run in real time: a table of cuts, and a link that obeys it.
+"""Network partitions between peers that run in real time: a table of cuts, and a link wrapper that enforces it.
 
-``trioquorum ensemble`` puts these around TCP links (``local/peer_process.py``), and ``testing.ZooKeeper`` around the
-queues between its threads (``testing/server_thread.py``).
+``trioquorum ensemble`` wraps TCP links (``local/peer_process.py``), and ``testing.ZooKeeper`` wraps the queues between
+its threads (``testing/server_thread.py``).
 
-A cut loses nothing. Frames and the end of a link are held back and arrive in order afterwards, as TCP resends what was
-dropped. Dialling across a cut hangs.
+A cut loses no data. Frames and the closing of a link are delayed and arrive in order after healing, as if TCP had
+retransmitted them. Connecting across a cut blocks.
 
-Ensembles in virtual time use the cuts of the memory transport instead. There a cut is one of several faults of a path:
-it can go one way only, and its moment decides which delayed frames have arrived.
+Ensembles in virtual time use the memory transport's cuts instead. There a cut is one of several network faults: it can
+be one-way, and its timing determines which delayed frames have arrived.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,45 +22,45 @@ from trioquorum.transport import Link, NowaitLink
 POLL_S: Final = 0.01
 
 Node = int | str
-"""A peer's id, or its host."""
+"""A peer's id or host name."""
 
 N = TypeVar("N", bound=Node)
 
 
 def pairs_between(groups: Iterable[Iterable[N]]) -> list[tuple[N, N]]:
-    """Every two nodes that are of different groups."""
+    """Return all pairs of nodes that belong to different groups."""
     return [pair for sides in combinations(map(list, groups), 2) for pair in product(*sides)]
 
 
 async def _wait_while(held: Callable[[], bool]) -> None:
-    """Polls, since an event cannot be set from another thread; it costs nothing unless there is a cut."""
+    """Poll until ``held`` returns false; a Trio event could not be set from another thread."""
     await trio.lowlevel.checkpoint()
     while held():
         await trio.sleep(POLL_S)
 
 
 class Cuts:
-    """Which nodes cannot reach each other. Any thread may change it."""
+    """The pairs of nodes that cannot reach each other. Thread-safe."""
 
     def __init__(self) -> None:
         self._pairs: frozenset[tuple[Node, Node]] = frozenset()
 
     def partition(self, groups: Iterable[Iterable[Node]]) -> None:
-        """Cut every way between nodes of different groups, and no other; without groups nothing is cut."""
+        """Replace the cuts: disconnect exactly the nodes of different groups. An empty list heals the network."""
         pairs = pairs_between(groups)
         self._pairs = frozenset(pairs + [(b, a) for a, b in pairs])
 
     def is_cut(self, nodes: tuple[Node, Node]) -> bool:
-        """Whether there is a cut between the two."""
+        """Return whether the two nodes are disconnected."""
         return nodes in self._pairs
 
     async def wait_healed(self, nodes: tuple[Node, Node]) -> None:
-        """Wait while there is a cut between the two."""
+        """Wait until the two nodes are connected."""
         await _wait_while(lambda: self.is_cut(nodes))
 
 
 class CutLink:
-    """One end of a ``NowaitLink``; it neither sends nor receives while there is a cut between ``nodes``."""
+    """Wraps one end of a ``NowaitLink`` and blocks sending and receiving while ``nodes`` are disconnected."""
 
     def __init__(self, link: Link, cuts: Cuts, nodes: tuple[Node, Node]) -> None:
         self._link = link
@@ -80,7 +80,7 @@ class CutLink:
         return None if self._nowait is None or self._is_cut() else self._nowait.send_nowait(frame)
 
     async def send_rest(self) -> None:
-        """``NowaitLink.send_rest``; the frame left before the cut."""
+        """``NowaitLink.send_rest``; not blocked, because the frame was sent before the cut."""
         if self._nowait is None:
             await trio.lowlevel.checkpoint()
         else:
@@ -107,7 +107,7 @@ class CutLink:
         return held
 
     async def aclose(self) -> None:
-        """``Link.aclose``; it also ends a ``send`` or ``receive`` that a cut holds."""
+        """``Link.aclose``; also interrupts a ``send`` or ``receive`` that is blocked by a cut."""
         self._closed = True
         await self._link.aclose()
 

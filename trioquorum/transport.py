@@ -32,16 +32,16 @@ ENTRY_POINT_GROUP = "trioquorum.transports"
 
 LOOPBACK: Final = "127.0.0.1"
 LOOPBACK_HOSTS: Final = frozenset((LOOPBACK, "::1", "localhost"))
-"""Hosts that only this machine reaches, as people write them."""
+"""The usual spellings of the loopback host."""
 
 WILDCARD_HOSTS: Final = frozenset(("0.0.0.0", "::"))
-"""Every address of a machine: somewhere to listen, nowhere to dial."""
+"""Wildcard addresses: valid for listening, but not for connecting."""
 
 
 class Address(msgspec.Struct, frozen=True, order=True):
-    """Where a transport listens or dials, written ``scheme://host:port`` (or ``memory://name``).
+    """A transport address, written ``scheme://host:port`` (or ``memory://name``).
 
-    One peer may be found at several places: ``tcp://host:port|host:port``. ``others`` are those after the first.
+    A peer may have several addresses: ``tcp://host:port|host:port``. ``others`` holds those after the first.
     """
 
     scheme: str
@@ -51,10 +51,10 @@ class Address(msgspec.Struct, frozen=True, order=True):
 
     @classmethod
     def parse(cls, text: str) -> "Address":
-        """Read ``tcp://127.0.0.1:2181``, ``tcp://[::1]:2181``, ``memory://name``.
+        """Parse an address such as ``tcp://127.0.0.1:2181``, ``tcp://[::1]:2181`` or ``memory://name``.
 
         Raises:
-            ConfigError: not an address.
+            ConfigError: ``text`` is not a valid address.
         """
         text, several, more = text.partition("|")
         if several:
@@ -83,129 +83,129 @@ class Address(msgspec.Struct, frozen=True, order=True):
 
     @property
     def places(self) -> "tuple[Address, ...]":
-        """Each place as an address of its own."""
+        """The individual addresses of a multi-address, one ``Address`` each."""
         if not self.others:
             return (self,)
         return tuple(Address(self.scheme, host, port) for host, port in ((self.host, self.port), *self.others))
 
 
 class Link(Protocol):
-    """A two-way channel of whole frames, in order.
+    """A bidirectional, ordered channel of whole frames.
 
-    One task may send while another receives; two tasks must not do the same thing at once. Either end may close at
-    any time: then ``send`` and ``receive`` on both ends raise ``LinkClosed`` (after the frames that had already
-    arrived were received). A cancelled ``send`` may leave the link broken, never a half frame delivered as whole; a
-    cancelled ``receive`` loses nothing.
+    One task may send while another receives; two tasks must not send, or receive, concurrently. Either end may close at
+    any time: ``send`` and ``receive`` then raise ``LinkClosed`` on both ends, after the frames that had already arrived
+    were received. A cancelled ``send`` may break the link, but never delivers a partial frame; a cancelled ``receive``
+    loses nothing.
     """
 
     @property
     def remote(self) -> str:
-        """What is at the other end, for people to read."""
+        """A human-readable description of the remote end."""
 
     async def send(self, frame: bytes) -> None:
-        """Hand over one frame; waits while the other end does not keep up.
+        """Send one frame; blocks while the remote end applies backpressure.
 
         Raises:
-            LinkClosed: the link is gone.
-            LocalProtocolError: the frame is larger than the link's limit.
+            LinkClosed: the link is closed.
+            LocalProtocolError: the frame exceeds the link's limit.
         """
 
     async def receive(self) -> bytes:
-        """The next frame.
+        """Receive the next frame.
 
         Raises:
-            LinkClosed: the link is gone, or the other end closed it.
-            PeerProtocolError: the other end announced a frame over the limit; the link is closed.
+            LinkClosed: the link is broken, or the remote end closed it.
+            PeerProtocolError: the remote end announced a frame over the limit; the link is closed.
         """
 
     async def aclose(self) -> None:
-        """Close both directions. Idempotent, bounded, also when cancelled."""
+        """Close both directions. Idempotent, takes bounded time, and closes the link even when cancelled."""
 
 
 @runtime_checkable
 class NowaitLink(Link, Protocol):
-    """A link that can often send without a wait: then no task needs to wake up for a frame."""
+    """A link that can usually send without blocking, which saves a task wakeup per frame."""
 
     def send_nowait(self, frame: bytes) -> int | None:
-        """Hand over one frame if that needs no waiting; how many bytes of it ``send_rest`` has to see to.
+        """Send one frame if possible without blocking; return the number of bytes left for ``send_rest``.
 
-        ``None``: nothing was taken, ``send`` does it or says why not. Never called while ``send`` or ``send_rest`` is
-        under way.
+        ``None`` means that nothing was sent: call ``send``, which sends the frame or raises. Never called while
+        ``send`` or ``send_rest`` is in progress.
         """
 
     async def send_rest(self) -> None:
-        """Send what is left of a frame, if anything is; cancelling loses nothing.
+        """Send the remainder of a partially sent frame, if any; cancellation loses nothing.
 
         Raises:
-            LinkClosed: the link is gone.
+            LinkClosed: the link is closed.
         """
 
 
 PromptLink = NowaitLink
-"""The name in earlier versions."""
+"""Alias for backward compatibility."""
 
 
 @runtime_checkable
 class ByteLink(Link, Protocol):
-    """A link whose frames lie in a stream of bytes, which can be had as it is, to find out what the other end speaks.
+    """A link that also exposes its underlying byte stream, for protocol detection.
 
-    Once a frame was received, bytes cannot be read any more.
+    Raw bytes cannot be read after a frame has been received.
     """
 
     async def peek(self, count: int) -> bytes:
-        """The next ``count`` bytes; they stay. The caller bounds the time with a cancel scope.
+        """Return the next ``count`` bytes without consuming them. The caller sets the timeout with a cancel scope.
 
         Raises:
-            LinkClosed: the link is gone, or the other end closed it.
+            LinkClosed: the link is broken, or the remote end closed it.
         """
 
     async def read(self, bytes_max: int) -> bytes:
-        """The next bytes, as many as there are; cancelling loses nothing.
+        """Read the available bytes, at most ``bytes_max``; cancellation loses nothing.
 
         Raises:
-            LinkClosed: the link is gone, or the other end closed it.
+            LinkClosed: the link is broken, or the remote end closed it.
         """
 
     async def write(self, data: bytes) -> None:
-        """Hand over bytes, together if there is room; waits while the other end does not keep up.
+        """Write raw bytes, in one piece if the buffer allows; blocks while the remote end applies backpressure.
 
         Raises:
-            LinkClosed: the link is gone.
+            LinkClosed: the link is closed.
         """
 
 
 @runtime_checkable
 class GatheringLink(Link, Protocol):
-    """A link on which several frames cost little more than one."""
+    """A link that can send several frames with one gathering write."""
 
     async def send_together(self, frames: Iterable[bytes]) -> None:
-        """``send`` for each, in this order.
+        """Send all ``frames``, in order.
 
         Raises:
-            LinkClosed: the link is gone.
+            LinkClosed: the link is closed.
         """
 
 
 Take = Callable[[bytes], bool]
-"""Takes one frame without waiting; false when its caller has to see to something before the next one."""
+"""A non-blocking frame handler; it returns false to stop delivery until its caller resumes it."""
 
 
 @runtime_checkable
 class PolledLink(Link, Protocol):
-    """A link whose frames the poller can hand over, without a turn of the loop for each arrival."""
+    """A link whose frames the poller can dispatch directly, without an event loop iteration per frame."""
 
     async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
-        """Hand every frame to ``take`` until it returns false, and call ``flush`` after those that came together.
+        """Pass each frame to ``take`` until it returns false, and call ``flush`` after each batch of frames.
 
-        What either of them raises is raised here; cancelled, neither is called any more and no frame is lost.
+        Exceptions from either callback propagate. After cancellation neither is called again, and no frame is lost.
 
         Raises:
-            LinkClosed, PeerProtocolError: as ``receive`` does.
+            LinkClosed, PeerProtocolError: as for ``receive``.
         """
 
 
 async def deliver(link: Link, take: Take, flush: Callable[[], None]) -> None:
-    """``PolledLink.deliver`` for every link."""
+    """Like ``PolledLink.deliver``, but for any link."""
     if isinstance(link, PolledLink):
         await link.deliver(take, flush)
         return
@@ -224,58 +224,58 @@ class Listener(Protocol):
 
     @property
     def address(self) -> Address:
-        """Where it really listens (port 0 was replaced)."""
+        """The bound address, with the actual port if port 0 was requested."""
 
     async def accept(self) -> Link:
-        """The next link.
+        """Accept the next inbound link.
 
         Raises:
             LinkClosed: the listener was closed.
         """
 
     async def aclose(self) -> None:
-        """Stop accepting; links accepted before live on. Idempotent."""
+        """Stop accepting; links that were already accepted stay open. Idempotent."""
 
 
 @runtime_checkable
 class GuardedListener(Listener, Protocol):
-    """A listener that rejects callers before they are links.
+    """A listener that may reject inbound connections before they become links.
 
-    ``on_refused``, if it is set, is called with the address of each, and the reason.
+    ``on_refused``, if set, is called with the remote address and the reason for each rejection.
     """
 
     on_refused: Callable[[str, str], None] | None
 
 
 class Transport(Protocol):
-    """One address scheme. ``frame_bytes_max`` bounds frames in both directions of each link."""
+    """The implementation of one address scheme. ``frame_bytes_max`` limits the frame size in both directions."""
 
     async def listen(self, address: Address, *, frame_bytes_max: int) -> Listener:
-        """Bind ``address``.
+        """Listen on ``address``.
 
         Raises:
-            OSError: the address cannot be bound (in use, not ours, no permission).
+            OSError: the address cannot be bound (in use, not local, or permission denied).
         """
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> Link:
-        """Dial ``address``; the caller bounds the time with a cancel scope.
+        """Connect to ``address``; the caller sets the timeout with a cancel scope.
 
         Raises:
-            ConnectFailed: nothing listens there, or the name does not resolve; ``CallRefused`` if we are rejected.
+            ConnectFailed: nothing is listening there, or the name does not resolve; ``CallRefused`` if rejected.
         """
 
 
 class Transports:
-    """Transports by scheme: those given, then those that entry points name, created at first use."""
+    """A registry of transports by scheme: those passed in, then those from entry points, created on first use."""
 
     def __init__(self, **given: Transport) -> None:
         self._by_scheme: dict[str, Transport] = dict(given)
 
     def __getitem__(self, scheme: str) -> Transport:
-        """The transport of ``scheme``.
+        """Return the transport for ``scheme``.
 
         Raises:
-            ConfigError: no installed package offers it.
+            ConfigError: no installed package provides it.
         """
         if scheme not in self._by_scheme:
             found = entry_points(group=ENTRY_POINT_GROUP, name=scheme)
@@ -286,15 +286,15 @@ class Transports:
         return self._by_scheme[scheme]
 
     def extended(self, **given: Transport) -> "Transports":
-        """The same, but with these transports for their schemes."""
+        """Return a copy of the registry in which the given transports override their schemes."""
         return _Derived(self, lambda transport: transport, given)
 
     def wrapped(self, wrap: Callable[[Transport], Transport]) -> "Transports":
-        """The same, but each transport is passed through ``wrap`` at its first use."""
+        """Return a copy of the registry that passes each transport through ``wrap`` on first use."""
         return _Derived(self, wrap, {})
 
     def on_all_addresses(self) -> "Transports":
-        """The same, but each listener is bound to every address of this host, at the port that was given."""
+        """Return a copy of the registry whose listeners bind the wildcard address, on the requested port."""
         return self.wrapped(_ListensEverywhere)
 
 
