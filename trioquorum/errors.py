@@ -44,7 +44,7 @@ class FrameRefused(PeerProtocolError):
     """A frame header has an invalid length (framing): process the preceding ``frames``, then close the connection."""
 
     def __init__(self, size: int, limit: int, frames: list[bytes]) -> None:
-        super().__init__(f"frame of {size} bytes, at most {limit} are taken")
+        super().__init__(f"frame of {size} bytes, at most {limit} are allowed")
         self.size = size
         self.limit = limit
         self.frames = frames

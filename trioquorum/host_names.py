@@ -64,7 +64,7 @@ class _Names:
         await trio.lowlevel.checkpoint()
         try:
             found = await ask()
-        except Exception as error:  # noqa: BLE001  (raised where it was asked)
+        except Exception as error:  # noqa: BLE001  (re-raised in the caller)
             look_up.error = error
         else:
             self._known.pop(question, None)

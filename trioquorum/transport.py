@@ -1,9 +1,9 @@
 """The transport interface: ordered links of whole frames between peers, by address scheme.
 
-A transport of your own may be as short as this one, for peers that reach each other through tunnels::
+A custom transport can be as short as this one, for peers that are connected through tunnels::
 
     class Tunnels:
-        # tunnel://peer2:2888 is port 2888 of this machine, which something else connects with that peer.
+        # tunnel://peer2:2888 is local port 2888, which an external tunnel forwards to that peer.
         _tcp = Transports()["tcp"]
 
         async def listen(self, address, *, frame_bytes_max):
@@ -15,8 +15,8 @@ A transport of your own may be as short as this one, for peers that reach each o
         def _here(self, address):
             return Address("tcp", LOOPBACK, address.port)
 
-Its package names it in the entry-point group ``trioquorum.transports``, as ``tunnel = "package.module:Tunnels"``. The
-suite in ``tests/transports`` is the definition of what a transport must do.
+Register it in the entry-point group ``trioquorum.transports``, as ``tunnel = "package.module:Tunnels"``. The
+suite in ``tests/transports`` defines the contract of a transport.
 """
 
 from collections.abc import Callable, Iterable
@@ -60,7 +60,7 @@ class Address(msgspec.Struct, frozen=True, order=True):
         if several:
             first = cls.parse(text)
             if first.scheme != "tcp":
-                raise ConfigError(f"{text}|{more} has several places, which only tcp:// can have")
+                raise ConfigError(f"{text}|{more} has several addresses, which only tcp:// supports")
             return msgspec.structs.replace(
                 first, others=tuple((it.host, it.port) for it in (cls.parse(f"tcp://{it}") for it in more.split("|")))
             )
