@@ -1,1 +1,1 @@
-"""A whole ensemble on this machine, one process a peer."""
+"""A local ensemble, with one process per peer."""

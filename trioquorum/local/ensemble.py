@@ -1,8 +1,8 @@
-"""``trioquorum ensemble``: a whole ensemble on loopback, one process per peer, for trying things out.
+"""``trioquorum ensemble``: an ensemble on loopback, with one process per peer, for experiments.
 
-``lay_out`` chooses the ports. ``run`` starts the peers (``local/peer_process.py``), serves the page with the controls,
-and stops the peers in the end. ``PeerProcesses`` carries out the page's orders: by signals, and a partition by a line
-on each peer's standard input.
+``lay_out`` chooses the ports. ``run`` starts the peers (``local/peer_process.py``), serves the control page, and
+finally stops the peers. ``PeerProcesses`` executes the page's commands with signals, and partitions by writing a line
+to each peer's standard input.
 """
 
 import errno
@@ -27,7 +27,7 @@ from trioquorum.monitor.status import ensemble_status, targets_of
 from trioquorum.process.lifecycle import start_python, wait_or_kill
 from trioquorum.transport import LOOPBACK, Address
 
-# Ports of loopback for ensembles that are laid out by the program.
+# Port allocation on loopback.
 
 LOWEST: Final = 15_000
 _DYNAMIC: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -35,13 +35,13 @@ _DYNAMIC_FROM: Final = 32_768
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that are free now, and that no outgoing connection is given as its own.
+    """Return ``count`` free ports below the ephemeral port range.
 
-    The system's own choice (port 0) is among those: while a peer is down, any program that dials could get its port,
-    even one that dials that very port, and the peer could not start again.
+    Binding port 0 would give an ephemeral port: while a peer is down, any outgoing connection could take it as its
+    source port, even a connection to that same port, and the peer could not restart.
 
     Raises:
-        OSError: none can be bound.
+        OSError: not enough ports can be bound.
     """
     try:
         above = int(_DYNAMIC.read_text().split()[0])
@@ -49,7 +49,7 @@ def free_ports(count: int) -> list[int]:
         above = _DYNAMIC_FROM
     below = max(above - LOWEST, 0)
     found: list[int] = []
-    with ExitStack() as stack:  # All are held until the last is found, so that none comes twice.
+    with ExitStack() as stack:  # Keep all of them bound until the end, so that no port is picked twice.
         for _ in range(100 * count):
             if len(found) == count:
                 break
@@ -66,18 +66,18 @@ def free_ports(count: int) -> list[int]:
     return found
 
 
-# The peers of ``trioquorum ensemble`` as processes: started, stopped, and struck as the page's controls say.
+# The peer processes, and the faults that the control page injects.
 
 STOP_TIMEOUT_S: Final = 6.0  # a peer stops itself within 5 s
 ORDER_S: Final = 2.0
-"""How long a peer may take to read which peers it is parted from; one that is paused reads it later, from the pipe."""
+"""Timeout for sending a partition command to a peer; a paused peer reads it from the pipe later."""
 
 
 class PeerProcesses(ControlledPeers):
-    """One process for each of ``peers``, which log to ``data_dir/peer<id>.log``.
+    """Manages one process for each of ``peers``; they log to ``data_dir/peer<id>.log``.
 
-    ``origins`` are pages that may use the peers' admin ports besides their own, from the next start on. ``say`` is
-    notified of each peer that ends without being asked to.
+    ``origins`` are additional origins allowed at the peers' admin ports, from the next start on. ``say`` is called with
+    a message for each peer that exits unexpectedly.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class PeerProcesses(ControlledPeers):
         self._code = 0
         self._over = trio.Event()
 
-    # Life
+    # Lifecycle
 
     async def start_all(self) -> None:
         """Start every peer."""
@@ -109,23 +109,23 @@ class PeerProcesses(ControlledPeers):
             await self._start(peer)
 
     async def stop_all(self) -> None:
-        """Stop the peers one after the other, the last one first."""
+        """Stop the peers sequentially, in reverse order."""
         await trio.lowlevel.checkpoint()
         for peer in reversed(self._processes):
             await self._stop(peer)
 
     def ended(self) -> list[int]:
-        """The peers that do not run."""
+        """Return the peers whose process has exited."""
         return [peer for peer in self._processes if not self.is_running(peer)]
 
     def exit_code(self, peer: int) -> int | None:
-        """How ``peer`` ended, if it was started."""
+        """Return the exit code of ``peer``; ``None`` if it is running or was never started."""
         return self._processes[peer].returncode if peer in self._processes else None
 
     async def wait_ended(self) -> int:
-        """Wait until every peer has ended unasked; the exit code of the first that did not end well, else 0.
+        """Wait until every peer has exited on its own, and return the first non-zero exit code, or 0.
 
-        Peers that were killed because a page asked are waited for: they may be started again.
+        Peers that were killed from the control page do not count as exited, because they may be restarted.
         """
         async with trio.open_nursery() as nursery:
             for peer in self._specs:
@@ -149,7 +149,7 @@ class PeerProcesses(ControlledPeers):
             self._struck.discard(process)
 
     async def describe_end(self, peer: int) -> str:
-        """How a peer ended, and its last words."""
+        """Describe a peer's exit: its exit code and its last log line."""
         text = await trio.Path(self._log_file(peer)).read_text(encoding="utf-8", errors="replace")
         lines = text.splitlines()
         last = f"; it said: {lines[-1]}" if lines else ""
@@ -161,7 +161,7 @@ class PeerProcesses(ControlledPeers):
         for origin in self.origins:
             command += ["--admin-origin", origin]
         async with await trio.open_file(self._log_file(peer), "ab") as log:
-            # A session of its own: Ctrl-C reaches this process alone, which then stops the peers in order.
+            # A new session, so that Ctrl-C reaches only this process, which then stops the peers cleanly.
             process = await start_python(
                 *command, stdin=subprocess.PIPE, stdout=log.fileno(), stderr=log.fileno(), start_new_session=True
             )
@@ -180,18 +180,18 @@ class PeerProcesses(ControlledPeers):
     def _log_file(self, peer: int) -> Path:
         return self._data_dir / f"peer{peer}.log"
 
-    # Orders
+    # Commands from the control page
 
     def is_running(self, peer: int) -> bool:
-        """Whether its process has not ended."""
+        """Return whether the process of ``peer`` is running."""
         return peer in self._processes and self._processes[peer].poll() is None
 
     def past_file(self, peer: int) -> Path:
-        """In its data directory."""
+        """Return the path of the event history file in the peer's data directory."""
         return self._data_dir / f"peer{peer}" / PAST_FILE
 
     def _publish_state(self) -> None:
-        if self._processes.keys() == self._specs.keys():  # Before, not all have been started.
+        if self._processes.keys() == self._specs.keys():  # Otherwise some peers have not been started yet.
             super()._publish_state()
 
     def _pause_or_resume(self, peer: int, *, go: bool) -> None:
@@ -217,13 +217,13 @@ class PeerProcesses(ControlledPeers):
             with trio.move_on_after(ORDER_S):
                 await process.stdin.send_all(msgspec.json.encode(parted_from(peer, self._groups)) + b"\n")
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # It has ended, or is about to.
+            pass  # The peer has exited, or is about to.
 
 
 QUORUM_PORT_OFFSET: Final = 700
 ELECTION_PORT_OFFSET: Final = 1700
 ADMIN_PORT_OFFSET: Final = 5900
-"""Of the peers' admin ports; the one below is for the page with the controls."""
+"""Offset of the peers' admin ports; the control page uses the port just below them."""
 
 PORTS_EACH: Final = 4
 PEERS_MAX: Final = 254
@@ -233,12 +233,12 @@ _POLL_S: Final = 0.1
 
 
 def lay_out(count: int, base_port: int) -> tuple[PeerSpec, ...]:
-    """Peers 1 to ``count``: clients from ``base_port`` up; 0 takes free ports.
+    """Assign ports to peers 1 to ``count``: client ports from ``base_port`` up, or free ports if it is 0.
 
-    The quorum ports are 700 above, the election ports 1700, and the admin ports 5900.
+    The quorum ports are 700 higher, the election ports 1700, and the admin ports 5900.
 
     Raises:
-        ConfigError: the number of peers, or the ports, are out of range.
+        ConfigError: the number of peers or the base port is out of range.
     """
     if not 1 <= count <= PEERS_MAX:
         raise ConfigError(f"--peers {count}: choose 1 to {PEERS_MAX}")
@@ -258,12 +258,12 @@ def _spec(peer: int, ports: Sequence[int]) -> PeerSpec:
 
 
 def page_port(base_port: int) -> int:
-    """Where the page with the controls is; 0 takes a free port."""
+    """Return the port of the control page; 0 means any free port."""
     return base_port + ADMIN_PORT_OFFSET - 1 if base_port else 0
 
 
 def peers_toml(peers: Sequence[PeerSpec]) -> str:
-    """The ``peers.toml`` of a laid-out ensemble."""
+    """Render the ``peers.toml`` for ``peers``."""
     return "\n".join(
         f'[[peer]]\nid = {spec.id}\nquorum = "{spec.quorum}"\nelection = "{spec.election}"\nclient = "{spec.client}"\n'
         f'admin = "{spec.admin}"\n'
@@ -279,11 +279,11 @@ async def run(
     serving: Callable[[str], None],
     page_port: int = 0,
 ) -> int:
-    """Start every peer, then watch over them; ``serving`` is called with the page's URL when all of them serve.
+    """Start and supervise the peers; ``serving`` is called with the control page's URL once all of them are serving.
 
-    Each peer logs to ``data_dir/peer<id>.log``. A peer that ends before the ensemble serves ends them all; later
-    the others go on, and the run ends with the last, unless a page may still start one that it has killed. Returns the
-    exit code of the first that did not end well, else 0. When cancelled, the peers are stopped one after the other.
+    Each peer logs to ``data_dir/peer<id>.log``. If a peer exits during startup, all are stopped. Later the others keep
+    running, and this function returns after the last one has exited, unless the page can still restart one that it
+    killed. Returns the first non-zero exit code, or 0. On cancellation the peers are stopped sequentially.
 
     Raises:
         OSError: the page's port cannot be bound; ``filename`` holds its URL.
@@ -314,7 +314,7 @@ async def run(
 async def _until_serving(
     peers: Sequence[PeerSpec], processes: PeerProcesses, data_dir: Path, say: Callable[[str], None]
 ) -> int:
-    """0 as soon as every peer serves, else the exit code of one that ended or 1 when it takes too long."""
+    """Return 0 once every peer is serving, the exit code of a peer that exits first, or 1 on timeout."""
     with trio.move_on_after(START_TIMEOUT_S):
         while True:
             for peer in processes.ended():

@@ -1,1 +1,1 @@
-"""What every process does, whatever it serves: start, log, clocks, signals, exit codes."""
+"""Process-level infrastructure: startup, logging, clocks, signals and exit codes."""

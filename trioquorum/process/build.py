@@ -1,4 +1,4 @@
-"""Which build this is: plain Python, or with the hot modules compiled (``ops/compiling.py``)."""
+"""Identifies the build: pure Python, or with the hot modules compiled (``ops/compiling.py``)."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -28,7 +28,7 @@ def in_words() -> str:
 
 
 def build_date() -> str:
-    """When this installation was written to disk, as ZooKeeper writes a build's date: programs parse it."""
+    """Return the installation's modification time in the format of ZooKeeper's build date, which tools parse."""
     try:
         written_s = Path(trioquorum.__file__).stat().st_mtime
     except OSError:  # an upgrade may have removed the files under a running server

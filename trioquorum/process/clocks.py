@@ -1,4 +1,4 @@
-"""The edge to real time and chance; everything else gets them passed in."""
+"""The only sources of wall-clock time and randomness; other modules have them injected."""
 
 import random
 import secrets
@@ -6,7 +6,7 @@ import time
 
 
 def wall_clock_ms() -> int:
-    """Milliseconds since 1970: for znode times and session ids only."""
+    """Return milliseconds since the Unix epoch; used only for znode timestamps and session ids."""
     return time.time_ns() // 1_000_000
 
 
@@ -21,5 +21,5 @@ def fresh_random() -> random.Random:
 
 
 def fresh_nonce() -> str:
-    """Text that cannot be guessed and never comes again."""
+    """Return an unpredictable, unique nonce."""
     return secrets.token_hex(16)

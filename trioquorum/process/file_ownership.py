@@ -1,6 +1,6 @@
-"""Root works in a directory that belongs to somebody else: what it leaves there belongs to that one too.
+"""Preserves file ownership when root works in another user's directory.
 
-Else the service, which runs as a user of its own, could not read what ``sudo trioquorum restore`` has written.
+Otherwise a service that runs as its own user could not read the files written by ``sudo trioquorum restore``.
 """
 
 import os
@@ -11,9 +11,9 @@ from pathlib import Path
 
 @contextmanager
 def keeping_owners(*folders: Path | None) -> Iterator[None]:
-    """Files that are made in ``folders`` meanwhile get the owner of their folder, whether all goes well or not.
+    """Give files created in ``folders`` during the block the owner of their directory, even if the block fails.
 
-    One that is not there yet gets that of the folder in which it is made.
+    A directory that does not exist yet gets the owner of its nearest existing ancestor.
     """
     if os.geteuid() != 0:
         yield
@@ -26,12 +26,12 @@ def keeping_owners(*folders: Path | None) -> Iterator[None]:
         for folder, owner in owners.items():
             for entry, path in _of_others(folder, owner):
                 if entry not in foreign:
-                    with suppress(OSError):  # removed meanwhile, or a root that may not do that
+                    with suppress(OSError):  # removed in the meantime, or root lacks the capability
                         os.chown(path, *owner, follow_symlinks=False)
 
 
 def remarks_on_root(folder: Path) -> list[str]:
-    """A warning if this process is root's, and serves data of another user."""
+    """Return a warning if this process runs as root on a data directory that another user owns."""
     uid, _ = _owner(folder)
     if os.geteuid() != 0 or uid == 0:
         return []
@@ -48,7 +48,7 @@ def _owner(folder: Path) -> tuple[int, int]:
 
 
 def _of_others(folder: Path, owner: tuple[int, int]) -> Iterator[tuple[tuple[int, int], Path]]:
-    """Device and number, and path, of what is in ``folder``, itself included, and not its owner's."""
+    """Yield (device, inode) and the path of each entry under ``folder``, itself included, that ``owner`` does not own."""
     for path in (folder, *folder.rglob("*")):
         with suppress(OSError):
             found = path.lstat()

@@ -1,6 +1,6 @@
-"""Moves a large server's memory onto huge pages: with a large tree, most of a request's time is address translation.
+"""Moves a large server's memory onto transparent huge pages: with a large tree, TLB misses dominate request time.
 
-Linux does it only on request where ``SWITCH`` says ``madvise``, as it does on most systems.
+Linux does this only on request when ``SWITCH`` is set to ``madvise``, the default on most systems.
 """
 
 import ctypes
@@ -14,20 +14,20 @@ import trio
 SWITCH: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 POLL_S: Final = 5.0
 RESIDENT_BYTES_MIN: Final = 256 << 20
-"""With half of that nothing was gained."""
+"""Resident size at which collapsing starts; at half this size it had no measurable benefit."""
 
 GROWN: Final = 1.25
-"""Memory that is allocated later has small pages again; it is collapsed when the process has grown by this factor."""
+"""New allocations use small pages, so memory is collapsed again after the process has grown by this factor."""
 
 PAGE_BYTES: Final = 2 << 20
 FULL: Final = 0.9
-"""A region with more holes would take up more memory than before."""
+"""Minimum resident fraction of a region; collapsing a sparser one would increase memory use."""
 
 _MADV_COLLAPSE: Final = 25
 
 
 async def collapse_memory() -> None:
-    """A task of every server; ends at once where the operator or the system has no huge pages to give."""
+    """Collapse memory into huge pages as the process grows; returns immediately if huge pages are unavailable."""
     due = RESIDENT_BYTES_MIN
     try:
         while "[never]" not in SWITCH.read_text():
@@ -36,20 +36,20 @@ async def collapse_memory() -> None:
             if resident >= due:
                 due = int(resident * GROWN)
                 await trio.to_thread.run_sync(collapse)
-    except OSError:  # another system, or a container that shows less of it
+    except OSError:  # not Linux, or a container that hides these files
         pass
     await trio.lowlevel.checkpoint()
 
 
 def resident_bytes() -> int:
-    """What this process takes of the memory."""
+    """Return the resident set size of this process."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def collapse() -> None:
-    """Put the objects of this process on huge pages: a second or two for a gigabyte, others wait for milliseconds.
+    """Collapse the heap into huge pages. Takes a second or two per gigabyte and blocks other threads for milliseconds.
 
-    Kernels before 6.1 refuse, and so does one that finds no room: then all stays as it is.
+    It has no effect on kernels before 6.1, or if no huge pages are free.
     """
     advise = ctypes.CDLL(None).madvise
     for start, size in _full_regions():
@@ -57,7 +57,7 @@ def collapse() -> None:
 
 
 def _full_regions() -> Iterator[tuple[int, int]]:
-    """Address and size of the memory that holds objects: written, of no file, and with few holes."""
+    """Yield the address and size of each anonymous, writable and densely populated memory region."""
     start = size = 0
     for line in Path("/proc/self/smaps").read_text().splitlines():
         words = line.split()

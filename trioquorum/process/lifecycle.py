@@ -1,7 +1,7 @@
-"""The life of a trioquorum process: it runs until a signal, and ends with an exit code and a line that says why.
+"""Process lifecycle: run until a signal arrives, then exit with a code and a one-line explanation.
 
-``until_signalled`` is the top task of every server, and ``print_error`` its end. Every Python process that a server or
-``trioquorum ensemble`` needs is started by ``start_python``.
+``until_signalled`` is the root task of every server, and ``print_error`` reports how it failed. ``start_python`` starts
+every child process of a server or of ``trioquorum ensemble``.
 """
 
 import contextlib
@@ -23,11 +23,11 @@ from trioquorum.invariants import InvariantViolation
 from trioquorum.process.huge_pages import collapse_memory
 from trioquorum.transport import Address
 
-# Exit codes (config §9), and the line that explains an error
+# Exit codes (config §9) and error messages
 
 
 class Exit(IntEnum):
-    """ZooKeeper's exit codes, as far as we have a use for them."""
+    """The subset of ZooKeeper's ``ExitCode`` that trioquorum uses."""
 
     FINISHED = 0
     UNEXPECTED = 1
@@ -38,10 +38,10 @@ class Exit(IntEnum):
 
 
 def explain(error: BaseException) -> tuple[Exit, str]:
-    """The exit code for ``error``, and one line that says what happened and what to do.
+    """Return the exit code for ``error`` and a one-line message that says what happened and what to do.
 
-    Of an exception group the weightiest error counts: a broken safety rule, then a failed disk, then the rest in the
-    order in which they are inside.
+    In an exception group the most severe error wins: an invariant violation, then a storage error, then the rest in
+    order.
     """
     return _explain(min(leaves(error), key=_rank))
 
@@ -98,17 +98,17 @@ def _line(error: BaseException) -> str:
     return " ".join(str(error).split()) or type(error).__name__
 
 
-# Signals. SIGHUP ends a server only if it has a terminal; no configuration is ever reloaded.
+# Signals. SIGHUP stops a server only if it has a terminal; it never reloads the configuration.
 
 
 def signals_that_end() -> tuple[signal.Signals, ...]:
-    """Those to wait for; under ``nohup`` SIGHUP is none of them."""
+    """Return the signals that stop a server; SIGHUP is excluded under ``nohup``."""
     ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     return (signal.SIGINT, signal.SIGTERM) if ignored else (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def has_terminal() -> bool:
-    """Whether this process ends with a terminal; services have none."""
+    """Return whether this process has a controlling terminal; services have none."""
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
@@ -117,7 +117,7 @@ def has_terminal() -> bool:
 
 
 async def next_end(signals: AsyncIterator[int], *, terminal: bool) -> int:
-    """The next signal that ends the server. Without a ``terminal`` SIGHUP does not."""
+    """Wait for the next shutdown signal and return it. SIGHUP is ignored without a ``terminal``."""
     while True:
         number = await anext(signals)
         if terminal or number != signal.SIGHUP:
@@ -128,25 +128,25 @@ async def next_end(signals: AsyncIterator[int], *, terminal: bool) -> int:
 
 
 def environment() -> dict[str, str]:
-    """Variables with which ``python -m`` finds modules where this process does.
+    """Return the environment in which a child ``python -m`` imports the same modules as this process.
 
-    By default it looks into the working directory first. In a checkout it would mix the sources there with the compiled
-    modules of what is installed.
+    By default it searches the working directory first. In a checkout that would mix the sources with the installation's
+    compiled modules.
     """
     return os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "PYTHONSAFEPATH": "1"}
 
 
 async def start_python(*arguments: str, **options: Any) -> trio.Process:
-    """A process of this Python; ``options`` are those of ``subprocess.Popen``.
+    """Start a child process of this interpreter; ``options`` are passed to ``subprocess.Popen``.
 
     Raises:
-        OSError: the system does not let us.
+        OSError: the process cannot be created.
     """
     return await trio.lowlevel.open_process([sys.executable, *arguments], env=environment(), **options)
 
 
 async def wait_or_kill(process: trio.Process, patience_s: float) -> None:
-    """Wait until ``process`` has ended, and kill it when that takes longer."""
+    """Wait for ``process`` to exit, and kill it when the timeout expires."""
     with trio.move_on_after(patience_s):
         await process.wait()
         return
@@ -162,22 +162,22 @@ GC_THRESHOLDS: Final = (20_000, 20, 50)
 
 
 def collect_seldom() -> None:
-    """For the process of a server, which makes hardly any cycles: by default a sixth of its time goes into looking.
+    """Tune the garbage collector for a server, which creates few cycles; the defaults cost a sixth of its CPU time.
 
-    A batch of writes has thousands of objects under way, so the collector would run in the middle of each.
+    A batch of writes has thousands of live objects, so a collection would run in the middle of each batch.
     """
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
 
 
 def allow_many_files() -> None:
-    """For the process of a server: open as many files, connections among them, as the system lets it.
+    """Raise the soft limit on open files, which includes connections, as far as the system allows.
 
-    Services are started with a low limit for the sake of old programs, and are meant to raise it.
+    Services start with a low soft limit for the sake of old programs, and are expected to raise it.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
-        # Some systems name a hard limit that they do not grant.
+        # Some systems report a hard limit that they do not grant.
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
@@ -188,12 +188,12 @@ async def until_signalled(
     farewell: Callable[[], Awaitable[object]] | None = None,
     meanwhile: Callable[[], Awaitable[object]] | None = None,
 ) -> None:
-    """Run until SIGINT or SIGTERM cancel it; SIGTERM leaves ``farewell`` up to ``FAREWELL_S`` before.
+    """Call ``run`` and cancel it on SIGINT or SIGTERM, or on SIGHUP if the process has a terminal.
 
-    ``meanwhile`` runs concurrently, and may end sooner.
-    So does SIGHUP where there is a terminal; elsewhere it changes nothing.
+    Except on SIGINT, the shutdown hook runs first, with a timeout. ``meanwhile`` runs concurrently and may finish
+    earlier.
 
-    A second signal, or ``stop_timeout_s`` without an end after the first, ends the process.
+    A second signal, or a shutdown that exceeds ``stop_timeout_s``, terminates the process immediately.
     """
     async with trio.open_nursery() as nursery:
         scope = trio.CancelScope()
@@ -220,8 +220,8 @@ async def until_signalled(
             nursery.start_soon(leave, number, name="shutdown")
             with trio.move_on_after(stop_timeout_s):
                 await next_end(signals, terminal=terminal)
-            # The work still runs, or this task would have been cancelled. Nothing acknowledged can be lost by leaving:
-            # what was acknowledged is on disk.
+            # The server is still running, or this task would have been cancelled. Exiting is safe: every acknowledged
+            # write is on disk.
             notice("did not stop in time; leaving anyway")
             os._exit(Exit.UNEXPECTED)
 
@@ -232,7 +232,7 @@ def notice(line: str) -> None:
 
 
 def print_error(error: BaseException) -> Exit:
-    """Write what happened to stderr; the exit code."""
+    """Report ``error`` on stderr and return the exit code."""
     code, line = explain(error)
     if code is Exit.UNEXPECTED:
         traceback.print_exception(error)

@@ -1,4 +1,4 @@
-"""Log lines: structlog on stderr, and the reader that turns each event into one of them."""
+"""Logging for server processes: structlog on stderr, and the subscriber that writes one line per event."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -11,10 +11,10 @@ from trioquorum.process.printable import json_line
 
 @contextmanager
 def _without(*names: str) -> Iterator[None]:
-    """While structlog is imported: it takes along what it finds, for tracebacks and threads that are not logged here.
+    """Hide modules while structlog is imported, since it eagerly imports optional dependencies that we do not use.
 
-    With rich and greenlet that would be a fifth of a peer's start and 6 MiB of it. Modules that are loaded already
-    stay.
+    rich and greenlet would add a fifth to a peer's startup time and 6 MiB to its memory. Modules that are already
+    loaded are not affected.
     """
     hidden = [name for name in names if sys.modules.setdefault(name, None) is None]  # type: ignore[arg-type]
     yield
@@ -26,13 +26,13 @@ with _without("greenlet", "rich"):
     import structlog
 
 LEVELS: Final = {"trace": 5, "debug": 10, "info": 20, "warning": 30, "error": 40}
-"""Loudness by name; ``trace`` has a line for every batch of transactions."""
+"""Log levels by name; ``trace`` logs every batch of transactions."""
 
 
 def configure(level: str, *, json: bool, stream: TextIO | None = None) -> None:
-    """Set structlog up for the whole process: lines of ``level`` and louder, on stderr unless ``stream`` is given.
+    """Configure structlog for the process: log ``level`` and above to ``stream``, stderr by default.
 
-    With ``json`` a line is one JSON object, else text, coloured on a terminal.
+    With ``json`` each line is a JSON object; otherwise it is text, coloured on a terminal.
     """
     stream = stream or sys.stderr
     renderers: list[structlog.typing.Processor]
@@ -54,20 +54,20 @@ def configure(level: str, *, json: bool, stream: TextIO | None = None) -> None:
 
 
 def _console(stream: TextIO) -> structlog.dev.ConsoleRenderer:
-    # The width of events has other names in other versions of structlog, so it goes by its place.
+    # The padding parameter's name differs between structlog versions, so pass it positionally.
     return structlog.dev.ConsoleRenderer(0, colors=stream.isatty(), sort_keys=False)
 
 
 def log_line(level: str, text: str, **facts: object) -> None:
-    """Log a line that stands for no event; ``configure`` comes first."""
+    """Log a message that is not an event. Call ``configure`` first."""
     getattr(structlog.get_logger(), level)(text, **facts)
 
 
 def log_events(server: int, level: str = "info") -> EventSink:
-    """A reader that writes events of ``level`` and louder as lines of ``server``; ``configure`` comes first.
+    """Return a subscriber that logs the events of ``server`` at ``level`` and above. Call ``configure`` first.
 
-    Zxids and sessions are written in hexadecimal, as ZooKeeper's own tools do. A line that stderr does not take is
-    lost: a peer does not stop because its log is not read.
+    Zxids and session ids are written in hexadecimal, as by ZooKeeper's tools. A line that cannot be written is dropped:
+    a broken log pipe must not stop a peer.
     """
     threshold = LEVELS[level]
     methods = structlog.get_logger().bind(server=server)
@@ -94,7 +94,7 @@ def log_events(server: int, level: str = "info") -> EventSink:
 
 
 def logged_events(server: int, level: str) -> Events:
-    """The events of ``server``, of which ``log_events`` writes those of ``level`` and louder."""
+    """Create an event bus for ``server`` that logs events at ``level`` and above."""
     events = Events()
     events.subscribe(log_events(server, level), traces=level == "trace")
     return events
@@ -112,7 +112,7 @@ def _add_level(_logger: object, method: str, line: structlog.typing.EventDict) -
 
 
 class _Escaped:
-    """Text whose ``repr`` is shown by every version of structlog, while some leave text itself as it is."""
+    """Forces text to be rendered by ``repr``; some structlog versions print plain strings unescaped."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -122,7 +122,7 @@ class _Escaped:
 
 
 def _printable(_logger: object, _method: str, line: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    """Text that a client chose must not steer a terminal."""
+    """Escape control characters, so that client-supplied text cannot inject terminal sequences."""
     for name, value in line.items():
         if isinstance(value, str) and not value.isprintable():
             line[name] = repr(value)[1:-1] if name == "event" else _Escaped(value)

@@ -1,6 +1,6 @@
-"""Untrusted text and JSON, escaped so that it cannot steer a terminal or break a line.
+"""Escapes untrusted text and JSON, so that it cannot inject terminal sequences or line breaks.
 
-It is not part of ``process/log.py``, so that commands that only print do not have to load structlog.
+Separate from ``process/log.py``, so that commands that only print do not have to load structlog.
 """
 
 import json
@@ -10,15 +10,15 @@ from typing import Final
 import msgspec
 
 UNSAFE: Final = re.compile(
-    "[\x00-\x1f\x7f-\x9f"  # controls; those of the second range are whole escape sequences to some terminals
-    "\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # they turn the order of what stands around them
-    "\u2028\u2029\ufeff\ufff9-\ufffb\ud800-\udfff]"  # line ends, invisible marks, halves of characters
+    "[\x00-\x1f\x7f-\x9f"  # C0 and C1 controls; some terminals treat C1 as complete escape sequences
+    "\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # bidirectional overrides, which reorder the surrounding text
+    "\u2028\u2029\ufeff\ufff9-\ufffb\ud800-\udfff]"  # line separators, invisible marks, lone surrogates
 )
-"""What may steer a terminal, or is not seen."""
+"""Matches characters that can control a terminal or are invisible."""
 
 
 def printable(text: str) -> str:
-    """``text`` with such characters written out, as ``\\x1b`` or ``\\u202e``; what has none stays as it is."""
+    r"""Return ``text`` with unsafe characters escaped, as in ``\\x1b`` or ``\\u202e``."""
     return text if text.isprintable() else UNSAFE.sub(_written_out, text)
 
 
@@ -27,9 +27,9 @@ def _written_out(found: re.Match[str]) -> str:
 
 
 def json_line(value: object) -> str:
-    """``value`` as JSON on one line, in which what would steer a terminal is escaped."""
+    """Encode ``value`` as single-line JSON with unsafe characters escaped."""
     try:
         text = msgspec.json.encode(value).decode()
-    except UnicodeEncodeError:  # names of files may have bytes that are no text
+    except UnicodeEncodeError:  # file names may contain undecodable bytes
         text = json.dumps(msgspec.to_builtins(value))
     return UNSAFE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)

@@ -1,4 +1,4 @@
-"""Events of a server that runs inside a program or a test: lines in the log that is there, the standard library's."""
+"""Writes the events of an embedded or test server to the standard library's ``logging``."""
 
 import logging
 from typing import Final
@@ -10,7 +10,7 @@ LEVELS: Final = {"trace": 5, "debug": 10, "info": 20, "warning": 30, "error": 40
 
 
 def log_events(events: Events, name: str) -> None:
-    """Write what the logger ``trioquorum`` lets pass as lines of the server ``name``."""
+    """Log the events of the server ``name`` to the logger ``trioquorum``, subject to that logger's level."""
 
     def read(event: Event) -> None:
         level = LEVELS[event.level]

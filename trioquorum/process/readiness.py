@@ -1,4 +1,4 @@
-"""Reports that a server is ready: to systemd, if its unit has ``Type=notify``, and to people, in one log line."""
+"""Reports that a server is ready: to systemd, if its unit has ``Type=notify``, and in one log line."""
 
 import os
 import resource
@@ -18,31 +18,31 @@ VARIABLE = "NOTIFY_SOCKET"
 BEAT_S: Final = 5.0
 MORE_TIME_S: Final = 60
 WORK_S: Final = 0.05
-"""Of processor time in a beat; a process that hangs uses less."""
+"""Minimum CPU time per interval that counts as progress; a hung process uses less."""
 
 _MORE_TIME: Final = f"EXTEND_TIMEOUT_USEC={MORE_TIME_S * 1_000_000}\nSTATUS=reading the data directory"
 
 
 class ServiceManager:
-    """The service manager that started this process. Subscribe ``read`` to the server's events.
+    """Sends ``sd_notify`` messages to the service manager. Subscribe ``read`` to the server's events.
 
-    A peer is ready when it takes part, with or without a quorum: units of an ensemble that are started one after the
-    other must not wait for each other.
+    A peer is ready once it has started, with or without a quorum: an ensemble's units that start sequentially must not
+    wait for each other.
     """
 
     def __init__(self, address: str) -> None:
-        # A socket without a name in the file system is written with an @, for which the kernel wants a zero byte.
+        # A leading @ denotes an abstract socket, whose address starts with a zero byte.
         self._to = f"\0{address[1:]}" if address.startswith("@") else address
         self._started = trio.Event()
 
     @classmethod
     def of_this_process(cls) -> "ServiceManager | None":
-        """``None`` where no service manager wants notifications."""
-        address = os.environ.pop(VARIABLE, "")  # No child of this process speaks for it.
+        """Return the service manager named by ``NOTIFY_SOCKET``, or ``None`` if the variable is not set."""
+        address = os.environ.pop(VARIABLE, "")  # Child processes must not inherit it.
         return cls(address) if address else None
 
     def read(self, event: Event) -> None:
-        """Pass on what matters of an event."""
+        """Report readiness and role changes to the service manager."""
         match event:
             case PeerStarted():
                 self._started.set()
@@ -55,15 +55,15 @@ class ServiceManager:
                 self._send("STATUS=read-only, there is no leader")
 
     async def ask_for_time(self) -> None:
-        """Have it wait while the data is read, however much that is, but not for a process that hangs.
+        """Extend the startup timeout for as long as loading the data makes progress.
 
-        It would kill a unit that is not ready after ``TimeoutStartSec``, 90 seconds by default, and start it again, for
-        ever.
+        Otherwise systemd kills a unit that is not ready after ``TimeoutStartSec`` (90 seconds by default) and restarts
+        it in an endless loop.
         """
         await trio.lowlevel.checkpoint()
         before = _work_done()
         if not self._started.is_set():
-            self._send(_MORE_TIME)  # A unit's own limit may be over before the first beat.
+            self._send(_MORE_TIME)  # The unit's own timeout may be shorter than the first interval.
         while not self._started.is_set():
             with trio.move_on_after(BEAT_S):
                 await self._started.wait()
@@ -78,22 +78,22 @@ class ServiceManager:
             try:
                 sock.sendto(message.encode(), self._to)
             except OSError:
-                return  # The service manager is gone or busy: the server goes on.
+                return  # The service manager is gone or busy; keep serving.
 
 
 def _work_done() -> tuple[float, int]:
-    """Processor time, and blocks that were read from disks."""
+    """Return the CPU time used and the number of blocks read from disk."""
     return time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_inblock
 
 
-# The line that a newcomer looks for after ``serve``: where clients connect, where the data is, which build it is.
+# The "ready" log line of ``serve``: client addresses, data directory and build.
 
 _KINDS: Final = {"tcp": "", "tls": " by TLS"}
 
 
 def log_when_ready(server: int, data_dir: Path) -> EventSink:
-    """A reader of the events of ``server`` that logs one line when it serves for the first time."""
-    # Only servers log: commands that import this module do not wait for structlog.
+    """Return an event subscriber that logs one line when ``server`` starts serving for the first time."""
+    # Imported lazily, so that commands other than servers do not pay for importing structlog.
     from trioquorum.process.log import log_line
 
     addresses: dict[str, None] = {}
@@ -114,7 +114,7 @@ def log_when_ready(server: int, data_dir: Path) -> EventSink:
 
 
 def _place(address: str) -> str:
-    """The address as clients write it; nothing for one that only this process knows."""
+    """Format an address as a client would write it; empty for in-process addresses."""
     scheme, _, place = address.partition("://")
     if scheme not in _KINDS:
         return ""

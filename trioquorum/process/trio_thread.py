@@ -1,4 +1,4 @@
-"""A run of Trio in a thread of its own: so blocking code, other threads and other event loops can use what it runs."""
+"""Runs a Trio event loop in a dedicated thread, for use from blocking code, other threads and other event loops."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ StartedT = TypeVar("StartedT")
 StartedT_co = TypeVar("StartedT_co", covariant=True)
 
 CALL_TIMEOUT_S: Final = 60.0
-"""How long a call may take that never waits by itself: beyond it the loop is stuck."""
+"""Timeout for a synchronous call into the loop; exceeding it means that the loop is stuck."""
 
 
 SETTLING_ROUNDS: Final = 25
-"""An error needs one for each nursery on its way up."""
+"""Loop iterations that ``wait_idle`` waits; an exception needs one per nursery to propagate."""
 
 
 class TrioThread(Generic[StartedT]):
-    """Every method may be called from any other thread, also from one that runs an event loop; it blocks that thread.
+    """A thread that runs a Trio event loop.
 
-    ``ended`` is called in the thread when the run is over, with what ended it: ``None`` when ``stop`` did.
+    Its methods block and may be called from any other thread, including one that runs an event loop. ``ended`` is
+    called in the thread when the loop exits, with the exception that ended it, or ``None`` after ``stop``.
     """
 
     def __init__(self, name: str, ended: Callable[[BaseException | None], object] = lambda _: None) -> None:
@@ -38,18 +39,18 @@ class TrioThread(Generic[StartedT]):
 
     @property
     def held(self) -> bool:
-        """Whether the loop stands still."""
+        """Whether the loop is paused."""
         return self._hold is not None
 
     def start(self, main: Main[StartedT]) -> StartedT:
-        """Run ``main``; returns what it passed to ``task_status``.
+        """Start the thread, run ``main`` in it, and return the value that ``main`` passes to ``task_status.started``.
 
         Raises:
-            Exception: what ended ``main`` before that. Then, and when this call is interrupted, nothing is left behind.
+            Exception: ``main`` failed during startup. The thread is stopped then, as it is if this call is interrupted.
         """
         started: Future[StartedT] = Future()
         self._stopping = False
-        # No program has to wait for a server that it forgot to stop.
+        # A daemon thread, so that a server that was never stopped does not block the program's exit.
         self._thread = threading.Thread(target=self._run, args=(main, started), name=self.name, daemon=True)
         self._thread.start()
         try:
@@ -78,10 +79,10 @@ class TrioThread(Generic[StartedT]):
         self._ended(failure)
 
     def call(self, function: Callable[[], T]) -> T:
-        """What ``function`` returns or raises, called between two steps of the run.
+        """Call ``function`` in the loop's thread, between two task steps, and return its result or raise its exception.
 
         Raises:
-            ThreadEnded: there is no run, or it stands still.
+            ThreadEnded: the loop is not running, or is paused.
         """
         result: Future[T] = Future()
 
@@ -95,10 +96,10 @@ class TrioThread(Generic[StartedT]):
         return result.result(CALL_TIMEOUT_S)
 
     def run(self, function: Callable[[], Awaitable[T]]) -> T:
-        """What the async ``function`` returns or raises, in a task of the run. Who is interrupted cancels it.
+        """Run the async ``function`` as a task and return its result. Interrupting the caller cancels the task.
 
         Raises:
-            ThreadEnded: there is no run, it stands still, or it ended meanwhile.
+            ThreadEnded: the loop is not running, is paused, or exits before the task finishes.
         """
         task = self.spawn(function)
         try:
@@ -109,24 +110,24 @@ class TrioThread(Generic[StartedT]):
             raise
 
     def spawn(self, function: Callable[[], Awaitable[T]]) -> ThreadTask[T]:
-        """Begin a task of the run.
+        """Start the async ``function`` as a task without waiting for it.
 
         Raises:
-            ThreadEnded: there is no run, or it stands still.
+            ThreadEnded: the loop is not running, or is paused.
         """
         task = ThreadTask[T](self)
 
         def begin() -> None:
             try:
                 self._nursery.start_soon(task.run, function)
-            except RuntimeError:  # The run is at its end and takes no more tasks.
+            except RuntimeError:  # The nursery is closed.
                 task.fail(ThreadEnded(f"{self.name} has ended"))
 
         self.call_soon(begin)
         return task
 
     def wait_idle(self) -> None:
-        """Let what is going on come to its end; if the run is about to fail, return when ``ended`` was called."""
+        """Let pending task steps run; if the loop is about to fail, wait until ``ended`` has been called."""
         if self._thread is None or self._hold is not None:
             return
 
@@ -141,10 +142,10 @@ class TrioThread(Generic[StartedT]):
             self._thread.join()
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Call ``function``, which must not raise, between two steps of the run; nobody waits for it.
+        """Schedule ``function``, which must not raise, in the loop's thread, without waiting for it.
 
         Raises:
-            ThreadEnded: there is no run, or it stands still.
+            ThreadEnded: the loop is not running, or is paused.
         """
         if self._hold is not None:
             raise ThreadEnded(f"{self.name} stands still")
@@ -156,7 +157,7 @@ class TrioThread(Generic[StartedT]):
             raise ThreadEnded(f"{self.name} has ended") from None
 
     def hold(self) -> None:
-        """Let the loop stand still, as SIGSTOP does to a process, until ``let_go``; returns when it does."""
+        """Pause the loop, as SIGSTOP pauses a process; returns once it is paused."""
         still, hold = threading.Event(), threading.Event()
 
         def stand_still() -> None:
@@ -168,13 +169,13 @@ class TrioThread(Generic[StartedT]):
         still.wait(CALL_TIMEOUT_S)
 
     def let_go(self) -> None:
-        """End ``hold``, if it stands still."""
+        """Resume the loop if it is paused."""
         hold, self._hold = self._hold, None
         if hold is not None:
             hold.set()
 
     def stop(self) -> None:
-        """Cancel everything; returns when the thread has ended. Idempotent."""
+        """Cancel all tasks and wait for the thread to exit. Idempotent."""
         self._stopping = True
         self.let_go()
         if self._thread is None:
@@ -189,18 +190,18 @@ class TrioThread(Generic[StartedT]):
 
 
 class Main(Protocol[StartedT_co]):
-    """What a thread runs until it is stopped; ``task_status`` is notified once it has started."""
+    """The main function of a ``TrioThread``; it calls ``task_status.started`` once it is ready."""
 
     def __call__(self, *, task_status: trio.TaskStatus[StartedT_co]) -> Awaitable[object]:
-        """Run."""
+        """Run until cancelled."""
 
 
 class ThreadEnded(Exception):
-    """The run was stopped or has failed, so nothing can be called in it."""
+    """The thread's event loop was stopped or has failed, so it accepts no calls."""
 
 
 class ThreadTask(Generic[T]):
-    """A task of a ``TrioThread``, for other threads."""
+    """A handle through which other threads wait for or cancel a task of a ``TrioThread``."""
 
     def __init__(self, thread: TrioThread[Any]) -> None:
         self._thread = thread
@@ -208,7 +209,7 @@ class ThreadTask(Generic[T]):
         self._scope = trio.CancelScope()
 
     async def run(self, function: Callable[[], Awaitable[T]]) -> None:
-        """Do it."""
+        """Run ``function`` and store its result or exception."""
         await trio.lowlevel.checkpoint()
         try:
             with self._scope:
@@ -220,19 +221,19 @@ class ThreadTask(Generic[T]):
                 self._result.set_exception(ThreadEnded(f"{self._thread.name} ended meanwhile"))
 
     def fail(self, error: Exception) -> None:
-        """It cannot begin."""
+        """Record that the task could not be started."""
         self._result.set_exception(error)
 
     def done(self) -> bool:
-        """Whether it has ended."""
+        """Return whether the task has finished."""
         return self._result.done()
 
     def result(self) -> T:
-        """Wait for its end: what it returned or raised."""
+        """Wait for the task, and return its result or raise its exception."""
         return self._result.result()
 
     def cancel(self) -> None:
-        """Cancel it, and wait until it has ended."""
+        """Cancel the task and wait until it has finished."""
         try:
             self._thread.call_soon(self._scope.cancel)
             self._result.exception()
@@ -241,7 +242,7 @@ class ThreadTask(Generic[T]):
 
 
 def innermost(error: BaseException) -> BaseException:
-    """``error``, without the groups around it that hold nothing else."""
+    """Unwrap exception groups that contain a single exception."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
