@@ -101,7 +101,7 @@ async def test_a_peer_that_cannot_start_ends_them_all(tmp_path: Path) -> None:
     with trio.fail_after(20):
         code = await ensemble.run(ensemble.lay_out(3, 0), data, "info", said.append, lambda _: served.set())
     assert (code, served.is_set()) == (14, False)
-    assert said == ["peer 2 ended with code 14; it said: cannot go on"]
+    assert said == ["peer 2 exited with code 14; last log line: cannot go on"]
 
 
 @pytest.mark.usefixtures("peer_script")
@@ -129,7 +129,7 @@ async def test_a_peer_that_dies_later_leaves_the_others_alone(tmp_path: Path) ->
                 await trio.sleep(0.01)
             assert codes == [], "the other still runs"
             await end(specs[0])
-    assert said == ["peer 2 ended with code 5", "peer 1 ended with code 5"]
+    assert said == ["peer 2 exited with code 5", "peer 1 exited with code 5"]
     assert codes == [5]
 
 

@@ -99,7 +99,7 @@ def test_a_second_signal_does_not_wait(started: list[Process]) -> None:
         except subprocess.TimeoutExpired:
             continue
     out, err = process.communicate(timeout=10)
-    assert (process.returncode, out, err) == (1, "", "trioquorum: did not stop in time; leaving anyway\n")
+    assert (process.returncode, out, err) == (1, "", "trioquorum: did not stop in time; exiting anyway\n")
 
 
 async def test_a_peer_that_does_not_stop_is_left(
@@ -123,7 +123,7 @@ async def test_a_peer_that_does_not_stop_is_left(
         await lifecycle.until_signalled(stuck)
     code, end_s = caught.value.exceptions[0].args
     assert (code, end_s - start_s) == (1, lifecycle.STOP_TIMEOUT_S)
-    assert capsys.readouterr().err == "trioquorum: did not stop in time; leaving anyway\n"
+    assert capsys.readouterr().err == "trioquorum: did not stop in time; exiting anyway\n"
 
 
 @pytest.mark.parametrize(

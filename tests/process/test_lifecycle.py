@@ -36,7 +36,7 @@ from trioquorum.process.lifecycle import Exit, explain
         (
             OSError(errno.EACCES, "Permission denied", "tcp://127.0.0.1:80"),
             14,
-            "port 80 of 127.0.0.1 is not for this user; choose one above 1023",
+            "port 80 of 127.0.0.1 requires privileges; choose one above 1023",
         ),
         (
             OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address", "tcp://10.9.9.9:2181"),
@@ -56,7 +56,7 @@ from trioquorum.process.lifecycle import Exit, explain
         (
             PermissionError(errno.EACCES, "Permission denied", "/data/version-2"),
             3,
-            "/data/version-2: Permission denied; correct that or name another place",
+            "/data/version-2: Permission denied; fix that or choose a different location",
         ),
         (NotADirectoryError(errno.ENOTDIR, "Not a directory", b"/data"), 3, "/data: Not a directory; correct that"),
         (InvariantViolation("the log only grows: txn=1"), 1, "a safety rule broke, so this server stopped: the log"),

@@ -152,8 +152,8 @@ class PeerProcesses(ControlledPeers):
         """Describe a peer's exit: its exit code and its last log line."""
         text = await trio.Path(self._log_file(peer)).read_text(encoding="utf-8", errors="replace")
         lines = text.splitlines()
-        last = f"; it said: {lines[-1]}" if lines else ""
-        return f"peer {peer} ended with code {self.exit_code(peer)}{last}"
+        last = f"; last log line: {lines[-1]}" if lines else ""
+        return f"peer {peer} exited with code {self.exit_code(peer)}{last}"
 
     async def _start(self, peer: int) -> None:
         command = ["-m", "trioquorum.local.peer_process", "--id", str(peer), "--peers", str(self._file)]
@@ -324,5 +324,5 @@ async def _until_serving(
             if status.quorum and all(peer.problem is None for peer in status.peers):
                 return 0
             await trio.sleep(_POLL_S)
-    say(f"the ensemble does not serve after {START_TIMEOUT_S:.0f} s; see the logs in {data_dir}")
+    say(f"the ensemble is not serving after {START_TIMEOUT_S:.0f} s; see the logs in {data_dir}")
     return 1

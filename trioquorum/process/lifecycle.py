@@ -72,7 +72,7 @@ def _explain(error: BaseException) -> tuple[Exit, str]:
         case OSError() if "://" in str(error.filename) or error.errno == errno.EADDRINUSE:
             return Exit.PORT, _port(error)
         case OSError() if error.filename is not None:
-            return Exit.DATA_DIR, f"{_text(error.filename)}: {error.strerror}; correct that or name another place"
+            return Exit.DATA_DIR, f"{_text(error.filename)}: {error.strerror}; fix that or choose a different location"
     return Exit.UNEXPECTED, f"stopped by an unexpected {type(error).__name__}: {_line(error)}"
 
 
@@ -84,7 +84,7 @@ def _port(error: OSError) -> str:
         case errno.EADDRINUSE:
             return f"port {address.port} of {address.host} is already in use; stop what listens there or choose another"
         case errno.EACCES | errno.EPERM:
-            return f"port {address.port} of {address.host} is not for this user; choose one above 1023"
+            return f"port {address.port} of {address.host} requires privileges; choose one above 1023"
         case errno.EADDRNOTAVAIL:
             return f"{address.host} is not an address of this machine; correct {address} in the configuration"
     return f"cannot listen on {address}: {error.strerror}; choose another address"
@@ -222,7 +222,7 @@ async def until_signalled(
                 await next_end(signals, terminal=terminal)
             # The server is still running, or this task would have been cancelled. Exiting is safe: every acknowledged
             # write is on disk.
-            notice("did not stop in time; leaving anyway")
+            notice("did not stop in time; exiting anyway")
             os._exit(Exit.UNEXPECTED)
 
 

@@ -89,7 +89,7 @@ class TrioThread(Generic[StartedT]):
         def work() -> None:
             try:
                 result.set_result(function())
-            except Exception as error:  # noqa: BLE001 - raised where it was asked for
+            except Exception as error:  # noqa: BLE001 - re-raised in the calling thread
                 result.set_exception(error)
 
         self.call_soon(work)
@@ -148,9 +148,9 @@ class TrioThread(Generic[StartedT]):
             ThreadEnded: the loop is not running, or is paused.
         """
         if self._hold is not None:
-            raise ThreadEnded(f"{self.name} stands still")
+            raise ThreadEnded(f"{self.name} is paused")
         if self._token is None:
-            raise ThreadEnded(f"{self.name} does not run")
+            raise ThreadEnded(f"{self.name} is not running")
         try:
             self._token.run_sync_soon(function)
         except trio.RunFinishedError:
@@ -214,11 +214,11 @@ class ThreadTask(Generic[T]):
         try:
             with self._scope:
                 self._result.set_result(await function())
-        except Exception as error:  # noqa: BLE001 - raised where it was asked for
+        except Exception as error:  # noqa: BLE001 - re-raised in the calling thread
             self._result.set_exception(error)
         finally:
             if not self._result.done():
-                self._result.set_exception(ThreadEnded(f"{self._thread.name} ended meanwhile"))
+                self._result.set_exception(ThreadEnded(f"{self._thread.name} ended before the task finished"))
 
     def fail(self, error: Exception) -> None:
         """Record that the task could not be started."""
