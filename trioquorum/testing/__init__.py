@@ -1,8 +1,8 @@
-"""For tests: a real ZooKeeper inside the test's process, and whole ensembles in virtual time.
+"""Test support: a real ZooKeeper server inside the test process, and whole ensembles in virtual time.
 
-``ZooKeeper`` is for programs that use a ZooKeeper. ``open_ensemble`` is for those that are written with this package:
-its peers run over memory links and disks, under a clock that jumps, with every safety rule checked. Each name is
-imported when it is first used.
+``ZooKeeper`` is for any program that uses ZooKeeper. ``open_ensemble`` is for programs written with this package: its
+peers use in-memory links and disks and an autojump clock, and every safety invariant is checked. Names are imported
+lazily.
 """
 
 from importlib import import_module

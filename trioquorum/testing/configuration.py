@@ -1,4 +1,4 @@
-"""How the servers of a test are configured: quick to notice what a test does, and patient with their clients."""
+"""Configuration of test servers: fast failure detection between peers, and generous session timeouts for clients."""
 
 import socket
 import sys
@@ -13,14 +13,14 @@ from trioquorum.limits import Limits
 from trioquorum.transport import LOOPBACK, Address
 
 Given = Settings | Mapping[str, Any] | None
-"""The keys of the ``[ensemble]`` table of ``peers.toml``; its other tables are mappings in it."""
+"""The keys of the ``[ensemble]`` table of ``peers.toml``; its other tables are nested mappings."""
 
 TICKS: Final = {
-    "tick_time_ms": 100,  # sessions end within a tick, peers are missed after eight
+    "tick_time_ms": 100,  # sessions expire within a tick of their timeout; peers time out after eight
     "init_limit_ticks": 100,
     "sync_limit_ticks": 8,
     "min_session_timeout_ms": 200,
-    "max_session_timeout_ms": 40_000,  # what a client asks for is granted, as by a server with ZooKeeper's ticks
+    "max_session_timeout_ms": 40_000,  # grant the same session timeouts as a ZooKeeper with the default tick
     "connect_timeout_ms": 1000,
     "election_settle_ms": 20,
     "election_resend_ms_min": 20,
@@ -37,17 +37,17 @@ ELECTION_PORT: Final = 3888
 
 
 def speaks_tls(given: Given) -> bool:
-    """Whether clients can use TLS, at a port of its own."""
+    """Return whether the settings enable a TLS client port."""
     return isinstance(given, Mapping) and given.get("tls") is not None
 
 
 def configs_of(given: Given, ports: Sequence[int], secure: Sequence[int], *, voters: int) -> list[ServerConfig]:
-    """One configuration for each of the ``ports``: of peer 1 and so on, or of a standalone server.
+    """Build one configuration per client port: for peers 1 and up, or for a standalone server.
 
-    ``secure`` are their ports for TLS, if ``speaks_tls``.
+    ``secure`` holds their TLS ports, if TLS is enabled.
 
     Raises:
-        ConfigError: a setting does not exist, has a wrong value or contradicts another one.
+        ConfigError: a setting is unknown, has an invalid value or conflicts with another one.
     """
     if isinstance(given, Settings):
         tables = Tables(ensemble=given, limits=Limits(**LIMITS))
@@ -88,13 +88,13 @@ def _config(my_id: int, specs: tuple[PeerSpec, ...], me: PeerSpec, tables: Table
 
 
 class ReservedPort:
-    """A port of loopback that no other program gets, also while no server listens there; a free one if ``port`` is 0.
+    """A loopback port that stays reserved while no server is listening on it; ``port`` 0 picks a free one.
 
-    Without that, clients that look for a stopped server are given its port as their own now and then, and find
-    themselves. It is let go of with this object, or by ``close``.
+    Without the reservation, a client that retries a stopped server occasionally gets that port as its source port and
+    connects to itself. The port is released by ``close`` or when this object is collected.
 
     Raises:
-        OSError: it is in use.
+        OSError: the port is in use.
     """
 
     def __init__(self, port: int = 0) -> None:
@@ -103,7 +103,7 @@ class ReservedPort:
         self.reserve()
 
     def reserve(self) -> None:
-        """Keep the port while no server does. Idempotent."""
+        """Hold the port while no server is listening on it. Idempotent."""
         if self._close is not None and self._close.alive:
             return
         held = socket.socket()
@@ -117,12 +117,14 @@ class ReservedPort:
         self._close = weakref.finalize(self, held.close)
 
     def lend(self) -> None:
-        """Let a server listen there. Linux allows both at once, so that no other program can come in between."""
+        """Allow a server to bind the port. Linux permits both sockets at once, so no other program can take it in
+        between.
+        """
         self.reserve()
         if sys.platform != "linux":
             self.close()
 
     def close(self) -> None:
-        """Give the port back."""
+        """Release the port."""
         if self._close is not None:
             self._close()

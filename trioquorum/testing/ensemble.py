@@ -51,15 +51,16 @@ WAIT_S: Final = 60.0
 
 
 FrameTranslator = Callable[[tuple[str, str], int, bool, bytes, int], Iterable[bytes]]
-"""Takes what a ``Tap`` does."""
+"""Takes the same arguments as a ``Tap`` and returns the equivalent frames of trioquorum's own protocol."""
 
 
 class MemoryEnsemble:
-    """Peers by id; made by ``open_ensemble``. Their links are those of ``network``, with whatever faults it is told.
+    """An in-memory ensemble, created by ``open_ensemble``. Its peers use the links of ``network``, including its
+    faults.
 
-    ``trace`` holds the newest events of all peers, ``frames`` counts what their links carried. ``safety`` checks every
-    event. A peer that breaks a rule or fails ends the block of ``open_ensemble`` with its error. All times are seconds
-    of Trio's clock.
+    ``trace`` holds the most recent events of all peers, and ``frames`` counts the frames sent. ``safety`` checks every
+    event. If a peer fails or violates an invariant, the ``open_ensemble`` block raises its error. All times are seconds
+    on Trio's clock.
     """
 
     def __init__(
@@ -70,7 +71,9 @@ class MemoryEnsemble:
         self.peers = {peer.id: peer for peer in peers}
         self.safety = Safety(self.peers)
         self.translate_frame: FrameTranslator = lambda nodes, port, dialler_sends, frame, link: (frame,)
-        """What ``safety`` is told of a frame between peers: frames of ours, whatever the link carries."""
+        """Translates frames between peers into trioquorum's own format for ``safety``, whatever protocol the link
+        carries.
+        """
         self._ids = {peer.node: peer.id for peer in self.peers.values()}
         self._tap = network.tap
         network.tap = self._frame_left
@@ -80,10 +83,10 @@ class MemoryEnsemble:
         self._readers: list[Callable[[int, Event], None]] = []
         self._changed = trio.lowlevel.ParkingLot()
 
-    # Power
+    # Starting and stopping
 
     async def start(self, *ids: int) -> None:
-        """Start these peers, all if none is named; returns when each has its data and its client port."""
+        """Start the given peers, by default all, and wait until each has loaded its data and opened its client port."""
         lives = [self.peers[peer].begin(self._on_event, self._failed) for peer in ids or self.peers]
         for life in lives:
             self._nursery.start_soon(life.run, name=life.peer.node)
@@ -92,58 +95,58 @@ class MemoryEnsemble:
         await trio.lowlevel.checkpoint()
 
     async def stop(self, *ids: int) -> None:
-        """Stop these peers in order, all that run if none is named; returns when nothing of them is left."""
+        """Stop the given peers cleanly, by default all running ones, and wait until their tasks have finished."""
         ids = ids or self.running()
         for peer in ids:
             self.peers[peer].end().scope.cancel(reason="the peer is stopped")
         await self.wait_down(*ids)
 
     def power_off(self, *ids: int, torn_bytes: int = 0) -> None:
-        """Cut the power of these peers now, all that run if none is named.
+        """Cut the power of the given peers immediately, by default all running ones.
 
-        Their disks keep what was flushed, and ``torn_bytes`` of each append under way; their links break.
+        Their disks keep flushed data and ``torn_bytes`` of each append in flight; their links break.
         """
         for peer in ids or self.running():
             self.peers[peer].cut_power(torn_bytes)
         self._changed.unpark_all()
 
     async def crash(self, *ids: int, torn_bytes: int = 0) -> None:
-        """``power_off``, and wait until nothing of these peers is left."""
+        """Call ``power_off`` and wait until the peers' tasks have finished."""
         ids = ids or self.running()
         self.power_off(*ids, torn_bytes=torn_bytes)
         await self.wait_down(*ids)
 
     async def wait_down(self, *ids: int) -> None:
-        """Wait until these peers, which were stopped or lost power, have taken their last steps."""
+        """Wait until the tasks of these stopped or crashed peers have finished."""
         for peer in ids:
             await self.peers[peer].life.ended.wait()
         self._changed.unpark_all()
         await trio.lowlevel.checkpoint()
 
-    # What goes on
+    # Observing the ensemble
 
     def running(self) -> tuple[int, ...]:
-        """Peers that were started and neither stopped nor crashed."""
+        """Return the ids of the peers that were started and have not been stopped or crashed since."""
         return tuple(peer.id for peer in self.peers.values() if peer.running)
 
     def subscribe(self, reader: Callable[[int, Event], None]) -> Callable[[], None]:
-        """Hand every event to ``reader``, with the id of its peer, at once; the returned call ends that.
+        """Call ``reader`` synchronously with the peer id and each event; return a function that unsubscribes it.
 
-        A reader may call ``power_off``: so a peer crashes at an exact point.
+        A subscriber may call ``power_off`` to crash a peer at an exact point.
         """
         self._readers.append(reader)
         return lambda: self._readers.remove(reader)
 
     def leader(self) -> int | None:
-        """The leader of the newest epoch, if it serves; an older one may not have noticed yet that it was cut off."""
+        """Return the serving leader with the highest epoch, if any; a deposed leader may not have noticed yet."""
         terms = [term for peer in self.peers.values() if (term := peer.established) and term.role == "leader"]
         return max(terms, key=lambda term: term.epoch).leader if terms else None
 
     async def wait_until(self, reached: Callable[[], bool], within_s: float = WAIT_S) -> None:
-        """Wait until ``reached``, which is asked after every event.
+        """Wait until the predicate ``reached`` is true; it is evaluated after every event.
 
         Raises:
-            trio.TooSlowError: it was not in time; the message says what the peers are doing.
+            trio.TooSlowError: the wait timed out; the message has the peers' states.
         """
         with trio.move_on_after(within_s):
             while not reached():
@@ -154,12 +157,10 @@ class MemoryEnsemble:
         raise trio.TooSlowError(f"not within {within_s:g} s; {states}")
 
     async def wait_serving(self, *ids: int, within_s: float = WAIT_S) -> int:
-        """Wait until these peers, all that run if none is named, serve under one leader, which is one of them.
-
-        Returns the leader.
+        """Wait until the given peers, by default all running ones, serve under one leader among them; return its id.
 
         Raises:
-            trio.TooSlowError: they did not in time.
+            trio.TooSlowError: the wait timed out.
         """
         seen: list[int | None] = []
 
@@ -168,7 +169,7 @@ class MemoryEnsemble:
             return seen[0] is not None
 
         await self.wait_until(serve, within_s)
-        leader = seen[0]  # Its term may be over already.
+        leader = seen[0]  # Its term may have ended already.
         assert leader is not None
         return leader
 
@@ -178,17 +179,17 @@ class MemoryEnsemble:
         if not all(terms):
             return None
         known = [term for term in terms if term is not None]
-        # An observer that a follower feeds may still name the leader before: it knows its master and the epoch.
+        # An observer behind an observer master may still name the previous leader: it knows only its master and epoch.
         leaders = {term.leader for term in known if term.master in (-1, term.leader)}
         common = leaders.pop() if len(leaders) == 1 and len({term.epoch for term in known}) == 1 else None
         return common if common in ids else None
 
     def addresses(self, peer: int) -> tuple[Address, ...]:
-        """Where ``peer`` listens: for learners, elections, clients."""
+        """Return the quorum, election and client addresses of ``peer``."""
         return tuple(_address(peer, port) for port in (QUORUM_PORT, ELECTION_PORT, CLIENT_PORT))
 
     def tell(self, peer: int, event: Event) -> None:
-        """Add something that no peer says to the trace, and tell every reader."""
+        """Append an event to the trace and notify the subscribers; also for events that no peer emits."""
         self.trace.append(Happening(trio.current_time(), peer, event))
         for reader in tuple(self._readers):
             reader(peer, event)
@@ -208,7 +209,7 @@ class MemoryEnsemble:
         self.frames += 1
         ids = self._ids
         sender = ids.get(dialler if dialler_sends else listener)
-        # A machine without power takes a few more steps. A stalled link takes their frames, and delivers none.
+        # A crashed peer's tasks run a few more steps. A stalled link accepts their frames but never delivers them.
         if listener in ids and (sender is None or not self._is_dead(sender)):
             for translated in self.translate_frame(nodes, port, dialler_sends, frame, link):
                 self.safety.frame(ids.get(dialler), ids[listener], port, link, translated, dialler_sends=dialler_sends)
@@ -219,15 +220,15 @@ class MemoryEnsemble:
         it = self.peers[peer]
         return it.begun and it.life.power_off and not it.life.ended.is_set()
 
-    # Faults on the way
+    # Network faults
 
     def partition(self, *groups: Iterable[int]) -> None:
-        """Cut every way between peers of different groups; a peer in no group keeps all links."""
+        """Cut all links between peers of different groups; a peer in no group keeps all its links."""
         for a, b in pairs_between([self.peers[peer].node for peer in group] for group in groups):
             self.network.cut(a, b)
 
     def heal(self) -> None:
-        """End every cut of the network."""
+        """Remove all network cuts."""
         self.network.heal_all()
 
     # Clients
@@ -244,7 +245,9 @@ class MemoryEnsemble:
         read_only: bool = False,
         renew: bool | None = False,
     ) -> AbstractAsyncContextManager[Client]:
-        """A client of these peers, all if none is named, at ``node`` of the network; otherwise as ``connect``."""
+        """Connect a client at network node ``node`` to the given peers, by default all. See ``connect`` for the
+        options.
+        """
         transport = self.network.transport(node)
         return connect(
             *(dial_over(transport, _address(peer, CLIENT_PORT)) for peer in ids or self.peers),
@@ -259,7 +262,7 @@ class MemoryEnsemble:
 
 
 class Happening(msgspec.Struct, frozen=True):
-    """An event, when (Trio's clock) and at which peer."""
+    """A trace entry: an event, its time on Trio's clock, and the peer that emitted it."""
 
     time_s: float
     peer: int
@@ -286,18 +289,19 @@ async def open_ensemble(
     joiners: int = 0,
     alone: bool = False,
 ) -> AsyncIterator[MemoryEnsemble]:
-    """An ensemble of ``peers`` voters, with ids from 1 on, and ``observers`` behind them.
+    """Run an in-memory ensemble of ``peers`` voters, with ids from 1, followed by ``observers``.
 
-    All that run at the end of the block are stopped in order. ``flush_latency_s`` is how long disks take; ``seed``
-    what the peers draw their chance from. ``observer_masters`` are the voters that feed observers while they follow.
-    ``groups`` makes the quorums hierarchical: each voter's group, in order. ``disk`` makes each peer's first disk,
-    ``failed`` is asked about every peer that stops by itself. Behind all come ``joiners``: none lists them but they
-    themselves, and they are not started; see ``server_line``. Beside ``groups`` they are observers, having none. With
-    ``alone`` the only peer is a standalone server. ``sasl_users`` and their passwords may log in by SASL.
+    Peers still running at the end of the block are stopped cleanly. ``flush_latency_s`` is the disks' flush latency,
+    and ``seed`` seeds the peers' random generators. ``observer_masters`` are the voters that replicate to observers
+    while following. ``groups`` enables hierarchical quorums: each voter's group, in order. ``disk`` creates each peer's
+    first disk, and ``failed`` is called for every peer that fails. ``joiners`` get the highest ids: they are not
+    started, and only their own configuration lists them; see ``server_line``. With ``groups`` they are observers, since
+    they have no group. With ``alone`` the only peer is a standalone server. ``sasl_users`` maps SASL user names to
+    passwords.
 
     Raises:
-        ConfigError: settings that contradict each other.
-        InvariantViolation: a rule of ``safety`` was broken, whatever else happened because of that.
+        ConfigError: the settings conflict.
+        InvariantViolation: a safety invariant was violated; this takes precedence over the errors that it caused.
     """
     specs = tuple(_spec(peer, peers, groups, observer_masters) for peer in range(1, peers + observers + 1))
     listed = dict.fromkeys(specs, () if alone else specs)
@@ -321,7 +325,7 @@ async def open_ensemble(
             finally:
                 nursery.cancel_scope.cancel(reason="the ensemble is stopped")
     except ExceptionGroup as group:
-        # A failed assertion of the block leaves it as itself.
+        # Unwrap a single exception, so that a failed assertion in the block propagates as itself.
         failure = group if len(group.exceptions) > 1 else group.exceptions[0]
     broken = ensemble.safety.broken if ensemble is not None else None
     if broken is not None and broken is not failure:
@@ -331,7 +335,10 @@ async def open_ensemble(
 
 
 def server_line(peer: int, role: str = "participant", ports: Mapping[str, int] = MappingProxyType({})) -> str:
-    """What ``Client.reconfig`` takes to add this peer; ``ports`` are ``quorum``, ``election``, ``client`` if others."""
+    """Return the server line that adds ``peer`` in ``Client.reconfig``.
+
+    ``ports`` overrides the ``quorum``, ``election`` and ``client`` ports.
+    """
     quorum = _address(peer, ports.get("quorum", QUORUM_PORT))
     election = _address(peer, ports.get("election", ELECTION_PORT))
     return f"server.{peer}={quorum}|{election}:{role};{_address(peer, ports.get('client', CLIENT_PORT))}"

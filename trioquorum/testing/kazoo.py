@@ -24,17 +24,17 @@ from kazoo.protocol.states import KazooState
 
 from trioquorum.testing.zookeeper import ZooKeeper
 
-# The servers behind ``trioquorum.testing.kazoo``: one ensemble for a process, configured by the same variables.
+# One ensemble per process, configured by the same environment variables as ``kazoo.testing``.
 
 SUPER_DIGEST: Final = "super:D/InIHSb7yEEbrWz8b9l71RjZJU="
-"""Of the password ``test``."""
+"""The superuser digest for the password ``test``."""
 
 SASL_USERS: Final = {"super": "super_secret", "jaasuser": "jaas_password"}
 PEERS: Final = 3
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """What the environment asks for."""
+    """The cluster configuration that the environment variables request."""
 
     peers: int
     observers: int
@@ -43,7 +43,7 @@ class Wanted(msgspec.Struct, frozen=True):
 
     @classmethod
     def now(cls) -> "Wanted":
-        """As the variables are at this moment; tests of SASL change them."""
+        """Read the current environment; kazoo's SASL tests change it."""
         get = os.environ.get
         size, first_observer = int(get("ZOOKEEPER_CLUSTER_SIZE", PEERS)), int(get("ZOOKEEPER_OBSERVER_START_ID", -1))
         observers = size - first_observer + 1 if 0 < first_observer <= size else 0
@@ -55,9 +55,9 @@ class Wanted(msgspec.Struct, frozen=True):
         )
 
     def settings(self) -> dict[str, Any]:
-        """Those of the servers."""
+        """Return the server settings for this configuration."""
         return {
-            "sync_limit_ticks": 50,  # kazoo's tests stop servers and part none; some hold the interpreter for seconds
+            "sync_limit_ticks": 50,  # kazoo's tests never partition, and some hold the GIL for seconds
             "reconfig_enabled": True,
             "read_only_enabled": True,
             "container_check_interval_ms": 1000,
@@ -81,12 +81,12 @@ class Server:
 
     @property
     def address(self) -> str:
-        """``host:port``."""
+        """The server's ``host:port``."""
         return self._zookeeper.hosts.split(",")[self._number - 1]
 
     @property
     def secure_address(self) -> str:
-        """``host:port`` for TLS."""
+        """The server's ``host:port`` for TLS."""
         self._cluster.speak_tls()
         return self._zookeeper.secure_hosts.split(",")[self._number - 1]
 
@@ -97,33 +97,33 @@ class Server:
 
     @property
     def running(self) -> bool:
-        """Whether it was started and not stopped since."""
+        """Whether the server is running."""
         return self._number in self._zookeeper.running
 
     def run(self) -> None:
-        """Start it if it does not run; it has the data that it had."""
+        """Start the server with its previous data, unless it is running."""
         if not self.running:
             self._zookeeper.start(self._number)
 
     def stop(self) -> None:
-        """Stop it."""
+        """Stop the server."""
         self._zookeeper.stop(self._number)
 
     def destroy(self) -> None:
-        """Stop it and forget its data."""
+        """Stop the server and erase its data."""
         self._zookeeper.stop(self._number)
         self._zookeeper.wipe(self._number)
 
     reset = destroy
 
     def get_logs(self, num_lines: int = 100) -> list[str]:
-        """Nothing: the servers write to the test's own log."""
+        """Return an empty list: the servers write to the test's own log."""
         del num_lines
         return []
 
 
 class Cluster:
-    """An ensemble as kazoo's tests know it; its servers are numbered from 0."""
+    """An ensemble with the interface of kazoo's ``ZookeeperCluster``; its servers are indexed from 0."""
 
     def __init__(self, wanted: Wanted) -> None:
         self.wanted = wanted
@@ -141,23 +141,23 @@ class Cluster:
         return (Server(self, number) for number in self.zookeeper.peers)
 
     def start(self) -> None:
-        """Start every server that does not run; returns when they serve."""
+        """Start every server that is not running, and wait until they are serving."""
         if len(self.zookeeper.running) < len(self.zookeeper.peers):
             self.zookeeper.start()
 
     def stop(self) -> None:
-        """Stop all, with their data."""
+        """Stop all servers, keeping their data."""
         self.zookeeper.stop()
 
     def terminate(self) -> None:
-        """Stop all, and forget their data."""
+        """Stop all servers and erase their data."""
         self.zookeeper.stop()
         self.zookeeper.wipe()
 
     reset = terminate
 
     def close(self) -> None:
-        """Leave nothing behind."""
+        """Stop all servers, and release their ports and temporary files."""
         self.zookeeper.close()
         if self._folder is not None:
             self._folder.cleanup()
@@ -179,10 +179,10 @@ class Cluster:
         return []
 
     def speak_tls(self) -> None:
-        """Give every server a port for TLS, which tests that need none do not wait for."""
+        """Give every server a TLS port; done on demand, so that other tests do not pay for creating certificates."""
         if self._folder is not None:
             return
-        import trustme  # What kazoo.testing needs for that is heavier.
+        import trustme  # Lighter than the dependencies that kazoo.testing uses for this.
 
         authority = trustme.CA()
         pair = authority.issue_cert("localhost", "127.0.0.1")
@@ -213,7 +213,7 @@ _clusters: Final[list[Cluster]] = []
 
 
 def cluster_of_environment() -> Cluster:
-    """The cluster of this process; another one, when the environment asks for something else than before."""
+    """Return this process's cluster, replacing it if the environment variables have changed."""
     wanted = Wanted.now()
     if not _clusters or _clusters[-1].wanted != wanted:
         _close()
@@ -234,7 +234,7 @@ RECONNECT_S: Final = 15.0
 
 
 class _Event(Protocol):
-    """An event of whichever handler a client has."""
+    """The event type of any kazoo handler."""
 
     def set(self) -> object:
         """As ``threading.Event``."""
@@ -247,10 +247,10 @@ class _Event(Protocol):
 
 
 class KazooTestHarness(unittest.TestCase):
-    """Call ``setup_zookeeper`` and ``teardown_zookeeper``; between them ``client`` has a tree of its own.
+    """Call ``setup_zookeeper`` and ``teardown_zookeeper``; in between, ``client`` has a private chroot.
 
-    ``cluster`` has the servers, one and the same for all tests of a process: as many as ZOOKEEPER_CLUSTER_SIZE says,
-    or three. Whatever was stopped runs again for the next test.
+    ``cluster`` is shared by all tests of a process and has ZOOKEEPER_CLUSTER_SIZE servers, three by default. Stopped
+    servers are restarted for the next test.
     """
 
     DEFAULT_CLIENT_TIMEOUT: ClassVar = 15
@@ -263,17 +263,17 @@ class KazooTestHarness(unittest.TestCase):
 
     @property
     def cluster(self) -> Cluster:
-        """The servers, by number from 0."""
+        """The shared cluster; its servers are indexed from 0."""
         return cluster_of_environment()
 
     @property
     def servers(self) -> str:
-        """Where they are, without the chroot of ``hosts``."""
+        """The connect string, without the chroot that ``hosts`` has."""
         return ",".join(server.address for server in self.cluster)
 
     @property
     def secure_servers(self) -> str:
-        """Where they speak TLS."""
+        """The connect string for TLS."""
         return ",".join(server.secure_address for server in self.cluster)
 
     def log(self, level: int, msg: str, *args: Any, **kwargs: Any) -> None:
@@ -281,7 +281,7 @@ class KazooTestHarness(unittest.TestCase):
         logging.getLogger(__name__).log(level, msg, *args, **kwargs)
 
     def setup_zookeeper(self, **client_options: Any) -> None:
-        """Start what does not run, and ``client`` in an empty tree."""
+        """Start any stopped servers, and connect ``client`` to an empty chroot."""
         self.cluster.start()
         chroot = f"/kazootests{uuid.uuid4().hex}"
         self.cluster.load({chroot: b""})
@@ -290,7 +290,7 @@ class KazooTestHarness(unittest.TestCase):
         self.client.start()
 
     def teardown_zookeeper(self) -> None:
-        """Stop every client that the test made here."""
+        """Stop every client that the test created through this harness."""
         while self._clients:
             client = self._clients.pop()
             try:
@@ -313,17 +313,17 @@ class KazooTestHarness(unittest.TestCase):
         return client
 
     def lose_connection(self, event_factory: Callable[[], _Event]) -> None:
-        """Break the connection of ``client``; returns when it has another one."""
+        """Break the connection of ``client``, and wait until it has reconnected."""
         self._interrupt(lambda: self.client._call(_CONNECTION_DROP, None), KazooState.SUSPENDED, event_factory)
 
     def expire_session(self, event_factory: Callable[[], _Event]) -> None:
-        """End the session of ``client``, with its ephemerals; returns when it has another one."""
+        """Expire the session of ``client``, deleting its ephemerals, and wait until it has a new session."""
         session = self.client.client_id
 
         def expire() -> None:
-            # The client is told first: it would see a lost connection before, which tests do not expect.
+            # Notify the client first: otherwise it would see a connection loss, which tests do not expect.
             self.client._call(_SESSION_EXPIRED, None)
-            with suppress(ValueError):  # a session that one server alone knew is gone with the connection
+            with suppress(ValueError):  # a local session ends with its connection
                 self.cluster.expire(session[0])
 
         self._interrupt(expire, KazooState.LOST, event_factory)
@@ -336,7 +336,7 @@ class KazooTestHarness(unittest.TestCase):
                 lost.set()
             elif state == KazooState.CONNECTED and lost.is_set():
                 back.set()
-                return True  # kazoo forgets a listener that says so
+                return True  # kazoo removes a listener that returns True
             return None
 
         self.client.add_listener(listen)
@@ -345,15 +345,15 @@ class KazooTestHarness(unittest.TestCase):
         self.assertTrue(lost.is_set(), f"the client did not become {expected} within {NOTICE_S:g} s")
         back.wait(RECONNECT_S)
         self.assertTrue(back.is_set(), f"the client did not connect again within {RECONNECT_S:g} s")
-        # The server that it found may not have heard yet of what has ended at the leader.
+        # The server that it reconnected to may lag behind the leader.
         self.client.retry(self.client.sync, "/")
 
 
 class KazooTestCase(KazooTestHarness):
-    """Each test finds a started ``client``; the servers forget everything behind the last test of the class."""
+    """Gives each test a started ``client``; the servers' data is erased after the last test of the class."""
 
     def setUp(self) -> None:
-        """Start."""
+        """Start the servers and the client."""
         self.setup_zookeeper()
 
     def tearDown(self) -> None:

@@ -1,4 +1,4 @@
-"""What an ensemble in memory needs of a network, and a client's byte stream over its links."""
+"""The network interface of an in-memory ensemble, and a client byte stream over its links."""
 
 from collections.abc import Callable, Iterable
 from importlib.metadata import entry_points
@@ -17,59 +17,60 @@ QUORUM_PORT: Final = 2888
 OBSERVER_MASTER_PORT: Final = 2889
 ELECTION_PORT: Final = 3888
 CLIENT_PORT: Final = 2181
-"""Of every peer in memory; each is a host of its own."""
+"""The same for every in-memory peer, since each has its own host name."""
 
 CHUNK_BYTES_MAX: Final = 64 << 10  # one frame of the link
-LINK_FRAME_BYTES_MAX: Final = 16 << 20  # replies come in frames as large as the server likes
+LINK_FRAME_BYTES_MAX: Final = 16 << 20  # the server chooses the frame size of its responses
 
 
 Tap = Callable[[tuple[str, str], int, bool, bytes, int], None]
-"""(nodes of dialler and listener, port of the listener, whether the dialler sends, frame, number of the link)."""
+"""A frame observer: ((connecting node, listening node), listener's port, sent by the connecting node?, frame, link id).
+"""
 
 
 class Network(Protocol):
-    """What an ensemble needs, such as ``trioquorum_transports.memory.MemoryNetwork``.
+    """The network of an in-memory ensemble, such as ``trioquorum_transports.memory.MemoryNetwork``.
 
-    ``tap`` is told every frame when it leaves its sender, where it raises.
+    ``tap`` is called with every frame as it is sent; its exceptions propagate to the sender.
     """
 
     tap: Tap | None
 
     def transport(self, node: str) -> Transport:
-        """The transport of one node."""
+        """Return the transport of one node."""
 
     def cut(self, a: str, b: str) -> None:
-        """Hold everything between two nodes back."""
+        """Block all traffic between two nodes."""
 
     def heal_all(self) -> None:
-        """End every cut."""
+        """Remove all cuts."""
 
     def node_down(self, node: str) -> None:
         """Break all links and listeners of a node at once."""
 
 
 class Sleeper(Protocol):
-    """Where the receiver of a link waits for the next frame; one task at a time."""
+    """A wait primitive with a deadline, on which a link's receiver waits for the next frame; one task at a time."""
 
     @property
     def waiting(self) -> bool:
-        """Whether a task does."""
+        """Whether a task is waiting."""
 
     async def wait(self, deadline: float) -> None:
-        """Until ``wake`` is called, or until ``deadline``."""
+        """Wait until ``wake`` is called or ``deadline`` passes."""
 
     def wake_at(self, deadline: float) -> None:
-        """Give the task that waits another deadline."""
+        """Change the deadline of the waiting task."""
 
     def wake(self) -> None:
-        """End the wait, if there is one."""
+        """Wake the waiting task, if any."""
 
 
 class SimulatedNetwork(Network, Protocol):
-    """What a simulation does to a network besides; ``MemoryNetwork`` says what each fault is."""
+    """A ``Network`` with the additional faults that the simulator injects; ``MemoryNetwork`` documents each one."""
 
     def sleep_with(self, new_sleeper: Callable[[], Sleeper]) -> None:
-        """Let the receivers of all later links wait with such a ``Sleeper``."""
+        """Set the ``Sleeper`` factory for the receivers of links that are created from now on."""
 
     def delay(self, a: str, b: str, delay_s: float, *, jitter_s: float = 0.0, random: Random | None = None) -> None:
         """Set the latency between two nodes."""
@@ -78,22 +79,22 @@ class SimulatedNetwork(Network, Protocol):
         """Set the latency from one node to another."""
 
     def bandwidth(self, a: str, b: str, bytes_per_s: float | None) -> None:
-        """Set how much goes each way between two nodes; ``None`` is no limit."""
+        """Set the bandwidth in each direction between two nodes; ``None`` means unlimited."""
 
     def cut_one_way(self, a: str, b: str) -> None:
-        """Hold back what one node sends to another."""
+        """Block the traffic from ``a`` to ``b``."""
 
     def connected(self, a: str, b: str) -> bool:
-        """Whether neither way between two nodes is cut."""
+        """Return whether neither direction between two nodes is cut."""
 
     def heal(self, a: str, b: str) -> None:
-        """End the cuts between two nodes."""
+        """Remove the cuts between two nodes."""
 
     def break_links(self, a: str, b: str) -> None:
-        """End every link between two nodes at once."""
+        """Break every link between two nodes immediately."""
 
     def stall_links(self, a: str, b: str) -> None:
-        """Let every link there is between two nodes take what is sent and never deliver it."""
+        """Turn the existing links between two nodes into black holes: they accept frames and never deliver them."""
 
     def break_at(
         self,
@@ -105,17 +106,17 @@ class SimulatedNetwork(Network, Protocol):
         stream_ports: Iterable[int] = (),
         seam: Callable[[bytes], int] | None = None,
     ) -> None:
-        """Let links between two nodes break in the middle of a frame, at ``rate`` per frame, or where ``seam`` says."""
+        """Break links between two nodes mid-frame, with probability ``rate`` per frame, or at the offset from ``seam``."""
 
     def left(self) -> tuple[list[str], list[str]]:
-        """Links and listeners that are still there."""
+        """Return the links and listeners that are still open."""
 
 
 def new_network() -> SimulatedNetwork:
-    """A network of its own for a simulation, from the package that offers ``memory://``.
+    """Create a network for one simulation, from the package that provides ``memory://``.
 
     Raises:
-        ConfigError: no installed package does, or the one that does cannot be simulated.
+        ConfigError: no installed package provides it, or its network does not support simulation.
     """
     for point in entry_points(group=ENTRY_POINT_GROUP, name="memory"):
         make: Callable[[], SimulatedNetwork] | None = getattr(point.load(), "new_network", None)
@@ -125,22 +126,22 @@ def new_network() -> SimulatedNetwork:
 
 
 def node_name(peer: int) -> str:
-    """The node of a peer."""
+    """Return the network node name of a peer."""
     return f"peer{peer}"
 
 
 class LinkStream(ByteStream):
-    """Bytes over ``link``: every frame is a piece of the stream, cut anywhere."""
+    """A byte stream over ``link``; frame boundaries are arbitrary."""
 
     def __init__(self, link: Link) -> None:
         self._link = link
         self._rest = b""
 
     async def receive(self, max_bytes: int = 65536) -> bytes:
-        """Some bytes, at most ``max_bytes``.
+        """Receive at most ``max_bytes`` bytes.
 
         Raises:
-            anyio.EndOfStream: the link is gone.
+            anyio.EndOfStream: the link is closed.
         """
         if self._rest:
             await anyio.lowlevel.checkpoint()
@@ -171,7 +172,7 @@ class LinkStream(ByteStream):
             raise anyio.BrokenResourceError(str(error)) from None
 
     async def send_eof(self) -> None:
-        """Close: a link has no half-open state."""
+        """Close the link, which has no half-closed state."""
         await self._link.aclose()
 
     async def aclose(self) -> None:
@@ -180,7 +181,7 @@ class LinkStream(ByteStream):
 
 
 def dial_over(transport: Transport, address: Address) -> Dial:
-    """What ``trioquorum.client.connect`` needs to reach a server at ``address``."""
+    """Return a dial function with which ``trioquorum.client.connect`` reaches the server at ``address``."""
 
     async def dial() -> ByteStream:
         return LinkStream(await transport.connect(address, frame_bytes_max=LINK_FRAME_BYTES_MAX))

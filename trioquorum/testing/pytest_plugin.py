@@ -1,6 +1,6 @@
-"""Fixtures for pytest, there as soon as trioquorum is installed: each test can have a ZooKeeper of its own.
+"""pytest fixtures that give each test its own ZooKeeper; available as soon as trioquorum is installed.
 
-This module is imported by every run of pytest, so it imports nothing itself.
+Every pytest run imports this module, so it defers all other imports.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from trioquorum.testing.zookeeper import Chroot, Connection, ZooKeeper
 
 ENSEMBLE_PEERS = 3
-"""Of ``zookeeper_ensemble``, unless its marker says otherwise."""
+"""Default number of peers of ``zookeeper_ensemble``; the marker overrides it."""
 
 ERROR_CHECK_PLUGIN = "trioquorum-watchman"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The options, each of which ``pytest.ini`` may set as well."""
+    """Register the command-line options and their ``pytest.ini`` equivalents."""
     group = parser.getgroup("zookeeper", "ZooKeeper for tests (trioquorum)")
     hosts = "use the ZooKeeper that runs there for zookeeper_session, as host:port,host:port"
     port = "client port of zookeeper, and of the first peer of zookeeper_ensemble; a free one by default"
@@ -36,7 +36,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """The marker; and no rewriting of the server, which pytest intends because this module is installed with it."""
+    """Register the marker, and exempt the server from the assertion rewriting that pytest applies to plugin packages."""
     marked = getattr(config.pluginmanager.rewrite_hook, "_must_rewrite", None)
     if isinstance(marked, set):
         marked.discard("trioquorum")
@@ -46,11 +46,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 class ServerErrorsFail:
-    """Lets the test fail in which a server does. Registered with the first server, so that others do not pay for it."""
+    """Fails a test during which a server failed. Registered with the first server, so that other runs pay nothing."""
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self) -> Generator[None, object, object]:
-        """Around each test itself, behind the set-up of its fixtures."""
+        """Check the servers after the test body has run."""
         from trioquorum.testing.zookeeper import ServerFailed, check_all
 
         try:
@@ -66,14 +66,14 @@ class ServerErrorsFail:
 
 
 def _start(request: pytest.FixtureRequest, peers: int, port: int = 0) -> Iterator[ZooKeeper]:
-    """A ZooKeeper as options and markers say, stopped when the fixture ends."""
+    """Start a ZooKeeper configured by the options and markers, and stop it at fixture teardown."""
     from trioquorum.testing.zookeeper import ZooKeeper
 
     plugins = request.config.pluginmanager
     if not plugins.has_plugin(ERROR_CHECK_PLUGIN):
         plugins.register(ServerErrorsFail(), ERROR_CHECK_PLUGIN)
     wanted: dict[str, Any] = {"peers": peers, "observers": 0} | _settings(request.config)
-    for marker in reversed(list(request.node.iter_markers("zookeeper"))):  # the closest one counts most
+    for marker in reversed(list(request.node.iter_markers("zookeeper"))):  # the closest marker wins
         if marker.args:
             raise pytest.UsageError(f"the marker zookeeper takes NAME=VALUE only, not {marker.args}")
         wanted |= marker.kwargs
@@ -93,7 +93,7 @@ def _settings(config: pytest.Config) -> dict[str, Any]:
 
 
 def _port(config: pytest.Config) -> int:
-    """The port that was asked for; workers of xdist take one each."""
+    """Return the configured client port, offset by the xdist worker number."""
     port = config.getoption("--zookeeper-port") or int(config.getini("zookeeper_port"))
     worker: str = getattr(config, "workerinput", {}).get("workerid", "gw0")
     return port and port + int(worker.removeprefix("gw"))
@@ -101,19 +101,19 @@ def _port(config: pytest.Config) -> int:
 
 @pytest.fixture
 def zookeeper(request: pytest.FixtureRequest) -> Iterator[ZooKeeper]:
-    """A ZooKeeper server that only this test uses, without any data."""
+    """An empty ZooKeeper server, private to this test."""
     yield from _start(request, 1, _port(request.config))
 
 
 @pytest.fixture
 def zookeeper_ensemble(request: pytest.FixtureRequest) -> Iterator[ZooKeeper]:
-    """Three ZooKeeper servers that only this test uses: one may crash, be paused or be cut off."""
+    """An ensemble of three ZooKeeper servers, private to this test; one may be crashed, paused or partitioned."""
     yield from _start(request, ENSEMBLE_PEERS, _port(request.config))
 
 
 @pytest.fixture(scope="session")
 def zookeeper_proc(request: pytest.FixtureRequest) -> Iterator[ZooKeeper]:
-    """One ZooKeeper server for the whole run of tests, or for each worker of xdist."""
+    """One ZooKeeper server shared by the whole test session, or by each xdist worker."""
     yield from _start(request, 1)
 
 
@@ -128,7 +128,7 @@ def _zookeeper_connection(request: pytest.FixtureRequest) -> Iterator[Connection
 
 @pytest.fixture
 def zookeeper_session(request: pytest.FixtureRequest, _zookeeper_connection: Connection) -> Iterator[Chroot]:
-    """A part of the run's ZooKeeper that only this test uses: an empty tree to its clients, removed behind the test."""
+    """A private, empty chroot in the session's shared ZooKeeper, deleted after the test."""
     chroot = _zookeeper_connection.make(request.node.name)
     yield chroot
     _zookeeper_connection.remove(chroot)
@@ -136,7 +136,7 @@ def zookeeper_session(request: pytest.FixtureRequest, _zookeeper_connection: Con
 
 @pytest.fixture
 def _zookeeper_hosts(request: pytest.FixtureRequest) -> str:
-    """Of the fixture that the test uses as well, else of ``zookeeper``."""
+    """The connect string of the ZooKeeper fixture that the test requests, by default ``zookeeper``."""
     others = (name for name in ("zookeeper_ensemble", "zookeeper_session") if name in request.fixturenames)
     hosts: str = request.getfixturevalue(next(others, "zookeeper")).hosts
     return hosts
@@ -144,7 +144,7 @@ def _zookeeper_hosts(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def zookeeper_client(_zookeeper_hosts: str) -> Iterator[KazooClient]:
-    """A started ``KazooClient`` of the test's ZooKeeper: of the fixture that it uses as well, else of ``zookeeper``."""
+    """A started ``KazooClient``, connected to the ZooKeeper fixture that the test requests, by default ``zookeeper``."""
     kazoo = pytest.importorskip("kazoo.client", reason="zookeeper_client needs kazoo: pip install kazoo")
     client = kazoo.KazooClient(_zookeeper_hosts)
     try:
@@ -156,7 +156,7 @@ def zookeeper_client(_zookeeper_hosts: str) -> Iterator[KazooClient]:
 
 
 async def _connected(_zookeeper_hosts: str) -> AsyncIterator[Client]:
-    """A connected ``trioquorum.client.Client`` of the same ZooKeeper, with pytest-asyncio, pytest-trio or anyio."""
+    """A ``trioquorum.client.Client`` connected to the test's ZooKeeper, for pytest-asyncio, pytest-trio or anyio."""
     from trioquorum.client import connect_tcp
 
     async with connect_tcp(_zookeeper_hosts) as client:
@@ -175,12 +175,12 @@ zookeeper_async_client = pytest.fixture(name="zookeeper_async_client")(_connecte
 def pytest_fixture_setup(
     fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest
 ) -> Generator[None, object, object]:
-    """pytest-asyncio takes no fixture but its own, unless told to take all."""
+    """Adapt the async client fixture to pytest-asyncio, which in strict mode runs only its own fixtures."""
     if fixturedef.argname != "zookeeper_async_client" or not request.node.get_closest_marker("asyncio"):
         return (yield)
     import pytest_asyncio
 
     pytest_asyncio.fixture(_connected_on_asyncio)
-    with pytest.MonkeyPatch.context() as only_here:  # The next test may be one of pytest-trio.
+    with pytest.MonkeyPatch.context() as only_here:  # The next test may use pytest-trio.
         only_here.setattr(fixturedef, "func", _connected_on_asyncio)
         return (yield)

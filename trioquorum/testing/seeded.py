@@ -1,9 +1,9 @@
-"""Trio runs that a seed repeats: virtual time, a schedule drawn from the seed, and nodes that can be frozen.
+"""Deterministic Trio runs: virtual time, a seeded task schedule, and nodes that can be frozen.
 
-The only module that touches Trio's private scheduler; ``tests/simulator/test_seeded.py`` guards that. The trick
-of Hypothesis' integration is used: Trio sorts each batch of ready tasks and lets its private ``Random`` shuffle it.
-Ours is seeded, and leaves the tasks of frozen nodes out, which is what SIGSTOP does to a process: its timers go on
-and its input gathers, but it takes no step.
+This is the only module that touches Trio's private scheduler; ``tests/simulator/test_seeded.py`` guards that. It uses
+the hook of Trio's Hypothesis integration: Trio sorts each batch of ready tasks and shuffles it with a private
+``Random``. Ours is seeded and removes the tasks of frozen nodes, which models SIGSTOP: timers keep running and input
+accumulates, but no task runs.
 """
 
 import math
@@ -22,18 +22,18 @@ from trio.testing import MockClock
 T = TypeVar("T")
 
 NODE: Final[ContextVar[str]] = ContextVar("NODE", default="")
-"""The node of this task; tasks inherit it from the task that starts them."""
+"""The network node of the current task; child tasks inherit it."""
 
 STEPS_PER_INSTANT_MAX: Final = 200_000
-"""Task steps without virtual time going on: more is a loop that never waits."""
+"""Maximum task steps without virtual time advancing; more indicates a busy loop."""
 
 
 class Stuck(Exception):
-    """The run does not end, with or without time passing: a bug in what runs, or in the simulation."""
+    """The run does not terminate (a livelock or a timeout): a bug in the code under test or in the simulator."""
 
 
 def _clock(own: "Schedule") -> MockClock:
-    """Jumps to the next deadline when nothing can step. It looks at no other clock: every step asks it for the time."""
+    """Create a clock that jumps to the next deadline when no task is ready. For speed it never reads the real clock."""
     clock = MockClock(autojump_threshold=0)
 
     def autojump() -> None:
@@ -43,15 +43,15 @@ def _clock(own: "Schedule") -> MockClock:
             own.time_is_up()
         elif 0 < jump < math.inf:
             clock._virtual_base += jump
-            deadlines.expire(clock._virtual_base)  # Trio would take one more turn of its loop for this.
+            deadlines.expire(clock._virtual_base)  # Saves one iteration of Trio's loop.
 
-    # No class can inherit from Trio's.
+    # Trio's clock class is final.
     vars(clock).update(current_time=lambda: clock._virtual_base, _autojump=autojump)
     return clock
 
 
 def _speed_up_instruments() -> None:
-    """Trio asks a ``UserDict`` for hooks five times a step. Let the ``dict`` inside answer."""
+    """Bypass the ``UserDict`` in which Trio looks up instrument hooks five times per step."""
     hooks = scheduler.GLOBAL_RUN_CONTEXT.runner.instruments
     if isinstance(hooks, UserDict):
         hooks.__class__ = type(
@@ -60,30 +60,30 @@ def _speed_up_instruments() -> None:
 
 
 class Sleeper:
-    """A ``network.Sleeper`` that is its own entry among Trio's deadlines.
+    """A ``network.Sleeper`` that registers itself directly in Trio's deadline heap.
 
-    Nearly every frame and every timer of a run ends such a wait. With a cancel scope for each, and the exception that
-    leaves it, they would be the largest cost of the run.
+    Nearly every frame and timer of a run ends such a wait. A cancel scope and an exception for each would be the
+    largest cost of the run.
     """
 
     def __init__(self) -> None:
         self.waiting = False
         self._runner = scheduler.GLOBAL_RUN_CONTEXT.runner
         self._task: trio.lowlevel.Task
-        self._registered_deadline = math.inf  # Trio reads this, and calls ``_cancel`` when it has come.
+        self._registered_deadline = math.inf  # Trio reads this, and calls ``_cancel`` when it has passed.
         self._timed_out = False
 
     async def wait(self, deadline: float) -> None:
-        """Until ``wake`` is called, or until ``deadline``."""
+        """Wait until ``wake`` is called or ``deadline`` passes."""
         task = self._task = scheduler.GLOBAL_RUN_CONTEXT.task
         self.waiting, self._timed_out = True, False
         self.wake_at(deadline)
         await trio.lowlevel.wait_task_rescheduled(self._abort)
         if self._timed_out and task._cancel_status.effectively_cancelled:
-            raise trio.Cancelled._create(source="deadline")  # As it would pass through a scope whose time is over.
+            raise trio.Cancelled._create(source="deadline")  # As it would propagate through an expired scope.
 
     def wake_at(self, deadline: float) -> None:
-        """Give the task that waits another deadline."""
+        """Change the deadline of the waiting task."""
         if self._registered_deadline != math.inf:
             self._runner.deadlines.remove(self._registered_deadline, cast("trio.CancelScope", self))
         self._registered_deadline = deadline
@@ -91,7 +91,7 @@ class Sleeper:
             self._runner.deadlines.add(deadline, cast("trio.CancelScope", self))
 
     def wake(self) -> None:
-        """End the wait, if there is one."""
+        """Wake the waiting task, if any."""
         if self.waiting:
             self.waiting = False
             self.wake_at(math.inf)
@@ -109,7 +109,7 @@ class Sleeper:
 
 @contextmanager
 def _cheap_sleeps() -> Iterator[None]:
-    """In this block ``trio.sleep`` waits with a ``Sleeper``. Tasks take the same steps as with Trio's own."""
+    """Make ``trio.sleep`` use a ``Sleeper`` within the block. The task schedule is the same as with Trio's own."""
     own = timeouts.sleep_until
 
     def sleep_until(deadline: float) -> Awaitable[None]:
@@ -123,7 +123,7 @@ def _cheap_sleeps() -> Iterator[None]:
 
 
 class Schedule(random.Random):
-    """Decides which ready task steps next; counts the ``steps`` of the whole run."""
+    """The seeded scheduler: decides which ready task runs next, and counts the ``steps`` of the run."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(f"schedule/{seed}")
@@ -141,7 +141,7 @@ class Schedule(random.Random):
         """Order a batch of ready tasks, in place; called by Trio."""
         size = len(x)
         self.steps += size
-        while size > 1:  # The draws of ``Random.shuffle``, without its two calls for each.
+        while size > 1:  # The same draws as ``Random.shuffle``, without its two calls per element.
             other = self.getrandbits(size.bit_length())
             if other < size:
                 size -= 1
@@ -158,10 +158,10 @@ class Schedule(random.Random):
             x[:] = runs
 
     def time_is_up(self) -> None:
-        """Cancel everything, and give that as much time again.
+        """Cancel all tasks after the time limit, and double the limit so that they can unwind.
 
         Raises:
-            Stuck: that has not ended the run either.
+            Stuck: the run has not ended after an earlier cancellation.
         """
         if self.stuck:
             raise Stuck(self.stuck)
@@ -177,11 +177,11 @@ class Schedule(random.Random):
         self.everything.cancel(reason=why)
 
     def freeze(self, node: str) -> None:
-        """Let no task of ``node`` step until ``thaw``."""
+        """Suspend all tasks of ``node`` until ``thaw``."""
         self._frozen.add(node)
 
     def thaw(self, node: str) -> None:
-        """Let the tasks of ``node`` go on; all of its timers that ran out meanwhile fire now."""
+        """Resume the tasks of ``node``; timers that expired in the meantime fire now."""
         self._frozen.discard(node)
         for task in self._held:
             if task.context.get(NODE) == node:
@@ -190,10 +190,10 @@ class Schedule(random.Random):
 
 
 def run(seed: int, main: Callable[..., Awaitable[T]], *args: object, until_s: float = math.inf) -> T:
-    """``trio.run`` on a mock clock that jumps over every wait; equal seeds give equal runs, step by step.
+    """Like ``trio.run`` on an autojump clock; the same seed gives the same run, step by step.
 
     Raises:
-        Stuck: time stood still, or virtual time would pass ``until_s``; whatever ran was cancelled.
+        Stuck: virtual time stopped advancing or would pass ``until_s``; all tasks were cancelled.
     """
 
     async def unless_stuck(own: Schedule) -> list[T]:
@@ -209,7 +209,7 @@ def run(seed: int, main: Callable[..., Awaitable[T]], *args: object, until_s: fl
         try:
             result = trio.run(unless_stuck, own, clock=clock)
         except Exception as error:
-            if own.stuck:  # Whatever else went wrong then came of the cancellation.
+            if own.stuck:  # Any other error was caused by the cancellation.
                 raise Stuck(own.stuck) from error
             raise
     if own.stuck:
@@ -218,10 +218,10 @@ def run(seed: int, main: Callable[..., Awaitable[T]], *args: object, until_s: fl
 
 
 def schedule() -> Schedule:
-    """That of the present run.
+    """Return the scheduler of the current run.
 
     Raises:
-        RuntimeError: it is not one of ``run``.
+        RuntimeError: the current run was not started by this module.
     """
     found = scheduler._r
     if not isinstance(found, Schedule):
@@ -230,7 +230,7 @@ def schedule() -> Schedule:
 
 
 def run_in_real_time(main: Callable[..., Awaitable[T]], *args: object) -> T:
-    """``trio.run``, but nodes can be frozen: for a run that is watched. No seed repeats what the world outside does."""
+    """Like ``trio.run``, but nodes can be frozen; for interactive runs, which are not reproducible."""
     with _seeded(0):
         return trio.run(main, *args)
 

@@ -1,4 +1,4 @@
-"""One server in a thread of the test's process, with a disk in memory that outlives it."""
+"""One server in a thread of the test process, with an in-memory disk that survives restarts."""
 
 from __future__ import annotations
 
@@ -24,20 +24,19 @@ from trioquorum.storage.memory_disk import Effect, MemoryDisk
 from trioquorum.testing.configuration import ReservedPort
 from trioquorum.transport import Address, Transports
 
-# Links between the peers of a test's ensemble, each of which runs in a thread of its own: queues, inside ``CutLink``.
+# Each peer of a test ensemble runs in its own thread; the links between them are queues wrapped in ``CutLink``.
 #
-# The memory transport cannot serve here, because it belongs to one run of Trio. All methods of ``ThreadNetwork`` may be
-# called from any thread.
+# The memory transport cannot be used here, because it is bound to one Trio run. ``ThreadNetwork`` is thread-safe.
 
 BUFFER_BYTES_MAX: Final = 4 << 20
-"""Sent and not received, in one direction of a link; a larger frame goes alone."""
+"""Maximum unread bytes in one direction of a link; a larger frame is accepted if the buffer is empty."""
 
 
 class ServerThread:
-    """A server that can be started again with what is on its ``disk``.
+    """A server that can be restarted with the data on its ``disk``.
 
-    ``established`` is set while it serves, ``failure`` once it ended without being asked to. ``changed`` is called
-    in its thread when either may have changed. ``network`` has its links to other peers.
+    ``established`` is set while it is serving, and ``failure`` once it has failed. ``changed`` is called in the
+    server's thread when either may have changed. ``network`` provides its links to other peers.
     """
 
     def __init__(
@@ -64,27 +63,27 @@ class ServerThread:
 
     @property
     def running(self) -> bool:
-        """Whether it was started, and neither stopped nor crashed since."""
+        """Whether the server was started and has not been stopped or crashed since."""
         return self._thread is not None
 
     @property
     def state(self) -> str:
-        """In a word or two."""
+        """The server's state, for error messages."""
         if not self.running:
             return "does not run"
         return "is paused" if self.paused else self.established.role if self.established else "has no leader"
 
     @property
     def paused(self) -> bool:
-        """Whether it takes no step."""
+        """Whether the server is paused."""
         return self._thread is not None and self._thread.held
 
     def start(self) -> None:
-        """Returns when its client port is open.
+        """Start the server and wait until its client port is open.
 
         Raises:
-            ValueError: it runs.
-            Exception: why it cannot start.
+            ValueError: the server is already running.
+            Exception: the error that prevented it from starting.
         """
         if self._thread is not None:
             raise ValueError(f"{self.name} runs already")
@@ -132,14 +131,14 @@ class ServerThread:
         self._changed()
 
     def stop(self) -> None:
-        """End it in order. Does nothing if it does not run."""
+        """Stop the server cleanly. Does nothing if it is not running."""
         thread = self._thread
         if thread is not None:
             thread.stop()
             self._over()
 
     def forget(self) -> None:
-        """Leave it alone from now on: this is another process than the one that it runs in."""
+        """Detach from the server's thread after a fork; it exists only in the parent process."""
         self._inherited, self._thread = self._thread, None
 
     def _over(self) -> None:
@@ -148,17 +147,17 @@ class ServerThread:
             port.reserve()
 
     def crash(self) -> None:
-        """End it as a power cut does: its disk keeps what was flushed. Does nothing if it does not run."""
+        """Crash the server as in a power failure: its disk keeps only flushed data. Does nothing if it is not running."""
         thread = self._thread
         if thread is None:
             return
         try:
             if thread.held:
-                self._cut_power()  # The loop stands still, so this is between two steps, too.
+                self._cut_power()  # The loop is paused, so this also happens between two task steps.
             else:
                 thread.call(self._cut_power)
         except ThreadEnded:
-            pass  # It had ended by itself.
+            pass  # The server had already failed.
         self.stop()
 
     def _cut_power(self) -> None:
@@ -168,46 +167,46 @@ class ServerThread:
             self._network.node_down(self.name)
 
     def wait_idle(self) -> None:
-        """If it is about to fail, return when ``failure`` is set."""
+        """If the server is about to fail, wait until ``failure`` is set."""
         if self._thread is not None:
             self._thread.wait_idle()
 
     def wipe(self) -> None:
-        """Forget the data.
+        """Erase the server's data.
 
         Raises:
-            ValueError: it runs.
+            ValueError: the server is running.
         """
         if self.running:
             raise ValueError(f"{self.name} runs; stop it first")
         self.disk = _ReadyDisk()
 
     def pause(self) -> None:
-        """Let it take no step, as SIGSTOP does to a process, until ``resume`` or its end.
+        """Pause the server, as SIGSTOP pauses a process, until it is resumed or stopped.
 
         Raises:
-            ThreadEnded: it does not run, or stands still already.
+            ThreadEnded: the server is not running, or is already paused.
         """
         self._running().hold()
 
     def resume(self) -> None:
-        """End ``pause``. Does nothing without one."""
+        """Resume the server. Does nothing if it is not paused."""
         if self._thread is not None:
             self._thread.let_go()
 
     def call(self, function: Callable[[], T]) -> T:
-        """What ``function`` returns or raises, called in its thread.
+        """Call ``function`` in the server's thread and return its result.
 
         Raises:
-            ThreadEnded: it does not run, or stands still.
+            ThreadEnded: the server is not running, or is paused.
         """
         return self._running().call(function)
 
     def run(self, function: Callable[[], Awaitable[T]]) -> T:
-        """What the async ``function`` returns or raises, in a task in its thread.
+        """Run the async ``function`` as a task in the server's thread and return its result.
 
         Raises:
-            ThreadEnded: it does not run, stands still, or ended meanwhile.
+            ThreadEnded: the server is not running, is paused, or stops before the task finishes.
         """
         return self._running().run(function)
 
@@ -218,7 +217,7 @@ class ServerThread:
 
 
 class _Sleeper:
-    """Where tasks of the run of Trio that has ``token`` wait; ``wake`` may be called from any thread."""
+    """A wait queue for tasks of the Trio run that owns ``token``; ``wake`` may be called from any thread."""
 
     def __init__(self, token: trio.lowlevel.TrioToken) -> None:
         self.token = token
@@ -231,11 +230,11 @@ class _Sleeper:
         try:
             self.token.run_sync_soon(self._lot.unpark_all, idempotent=True)
         except trio.RunFinishedError:
-            return  # No thread sleeps there any more.
+            return  # The run has finished, so no task is waiting.
 
 
 class _ThreadLink:
-    """One end of a ``NowaitLink``, for the run of Trio that has ``token``. Each counter is changed by one thread."""
+    """One end of a ``NowaitLink``, used by the Trio run that owns ``token``. Each counter has a single writer thread."""
 
     other: _ThreadLink
 
@@ -249,7 +248,7 @@ class _ThreadLink:
         self._inbox: deque[bytes] = deque()
         self._sent_bytes = 0
         self._received_bytes = 0
-        self._ended = ""  # why this end sends nothing more
+        self._ended = ""  # why this end was closed; empty while it is open
 
     @property
     def remote(self) -> str:
@@ -281,7 +280,7 @@ class _ThreadLink:
     async def receive(self) -> bytes:
         await trio.lowlevel.checkpoint()
         while True:
-            # The end is read first: the other thread may send a last frame and close between the two reads.
+            # Read the closed state first: the other thread may send a last frame and close between the two reads.
             reason = self._ended or self.other._ended
             if self._inbox and not self._ended:
                 break
@@ -301,7 +300,7 @@ class _ThreadLink:
         await trio.lowlevel.checkpoint()
 
     def end(self, reason: str) -> None:
-        """Send nothing more; the other end is notified after the frames that were sent."""
+        """Close this end; the other end notices after it has received the frames already sent."""
         self._ended = self._ended or reason
         self._open_ends.discard(self)
         self._sleeper.wake()
@@ -309,7 +308,7 @@ class _ThreadLink:
 
 
 class _Listener:
-    """A bound name."""
+    """A listener on a ``ThreadNetwork``."""
 
     def __init__(self, network: ThreadNetwork, address: Address, frame_bytes_max: int) -> None:
         self.address = address
@@ -340,7 +339,7 @@ class _Listener:
             self.sleeper.wake()
 
     def offer(self, end: _ThreadLink) -> None:
-        """Queue a link for ``accept``; called in the dialler's thread."""
+        """Queue a link for ``accept``; called in the connecting thread."""
         self._backlog.append(end)
         self.sleeper.wake()
         if self._closed:
@@ -348,7 +347,7 @@ class _Listener:
 
 
 class ThreadNetwork:
-    """Listeners, links and cuts. A peer's node is the host of its addresses."""
+    """The listeners, links and cuts of a threaded ensemble. A peer's node name is the host of its addresses."""
 
     def __init__(self) -> None:
         self.listeners: dict[tuple[str, int], _Listener] = {}
@@ -356,11 +355,11 @@ class ThreadNetwork:
         self.cuts = Cuts()
 
     def with_cuts(self, end: _ThreadLink) -> CutLink:
-        """Both ends of a link obey the cuts, so that neither notices across one that the other has closed."""
+        """Wrap one end of a link. Both ends obey the cuts, so that a close does not propagate across a partition."""
         return CutLink(end, self.cuts, (end.node, end.other.node))
 
     def node_down(self, node: str) -> None:
-        """Break all links and listeners of a node at once, as its death does; it may listen again later."""
+        """Break all links and listeners of a node, as a crash does; it may listen again later."""
         for (host, _), listener in list(self.listeners.items()):
             if host == node:
                 listener.close()
@@ -404,9 +403,9 @@ T = TypeVar("T")
 
 
 class _ReadyDisk(MemoryDisk):
-    """Has files at once: a turn of the loop for each look at them would be a quarter of a server's start.
+    """A memory disk whose metadata operations do not yield; yielding would add a quarter to a server's startup time.
 
-    Appending takes its turn, so that transactions gather meanwhile.
+    Appends still yield, so that transactions are batched.
     """
 
     async def list(self) -> list[str]:

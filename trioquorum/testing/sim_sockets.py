@@ -1,8 +1,8 @@
-"""Client sockets of a peer in memory: ``server/sockets.py`` as in production, over links that pass for sockets.
+"""Simulated client sockets for an in-memory peer: the production ``server/sockets.py`` runs over fake sockets.
 
-A kernel takes some of what it is given, or nothing for a while, and hands over what came in pieces of any size. Here
-a seed decides. Readiness is reported as epoll does: again and again while it lasts, and of room only when there is much
-of it. So a socket may take bytes before it is reported as writable.
+A kernel does short writes, blocks for a while, and does short reads; here a seed decides when. Readiness is
+level-triggered as in epoll, and writability is reported only when much of the buffer is free. So a socket may accept
+bytes before it is reported as writable.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ from trioquorum.testing.network import CHUNK_BYTES_MAX, CLIENT_PORT
 from trioquorum.transport import Address, Link, Listener, NowaitLink, Transport, Transports
 
 SHORT_SHARE: Final = 0.1
-"""How many calls get, or give, less than they could."""
+"""Probability of a short read or write."""
 
 FULL_S_MAX: Final = 0.02
-"""A kernel that took only a part has room again after this time at most."""
+"""Maximum time for which the send buffer stays full after a short write."""
 
 EARLY_SHARE: Final = 0.5
-"""How often it takes bytes before that time."""
+"""Probability that a send succeeds before the socket is reported as writable."""
 
 UNREAD_S: Final = 0.1
-"""A kernel whose client reads nothing is asked again after this time."""
+"""Retry interval for sending to a client that is not reading."""
 
 _FIRST_FD: Final = 1 << 20
 
 
 class SocketPort(ServedSockets):
-    """All clients of one listener while one role lasts. It is what polls their sockets, too."""
+    """Serves the clients of one listener for the duration of one role, and acts as the poller of their sockets."""
 
     def __init__(self, listener: Listener, service: Service | None, shared: ClientSide, rng: Random) -> None:
         super().__init__(service, shared)
@@ -54,7 +54,7 @@ class SocketPort(ServedSockets):
         self._over = False
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled: as every ``ServedSockets``, but no epoll waits for what the kernel does not have."""
+        """Serve until cancelled, like any ``ServedSockets``, but without epoll, since the sockets are simulated."""
         service, shared = self._service, self._shared
         self.sockets = sockets = Sockets(service, shared, self)
         shared.connections.append(sockets.by_fd)
@@ -69,7 +69,7 @@ class SocketPort(ServedSockets):
             shared.connections.remove(sockets.by_fd)
 
     async def _end(self) -> None:
-        """Close all connections with the end of the role."""
+        """Close all connections when the role ends."""
         try:
             await trio.sleep_forever()
         finally:
@@ -97,7 +97,7 @@ class SocketPort(ServedSockets):
                 await trio.lowlevel.checkpoint()
 
     async def _read(self, sock: SimSocket) -> None:
-        """Be the kernel of one connection, until the server closes it: also behind the end of this role."""
+        """Simulate the kernel side of one connection until the server closes it, even after this role has ended."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._receive, sock)
             with trio.CancelScope(shield=True):
@@ -115,27 +115,27 @@ class SocketPort(ServedSockets):
             sock.ended()
             await trio.lowlevel.checkpoint()
 
-    # What polls
+    # The poller
 
     def add(self, fd: int, mask: int, ready: Ready, /) -> None:
-        """``Polled``."""
+        """Register ``fd``, as in ``Polled``."""
         self._polls[fd] = mask, ready
         self._wake()
 
     def modify(self, fd: int, mask: int, /) -> None:
-        """``Polled``."""
+        """Change the event mask of ``fd``, as in ``Polled``."""
         self._polls[fd] = mask, self._polls[fd][1]
         self._wake()
 
     def remove(self, fd: int, /) -> None:
-        """``Polled``."""
+        """Unregister ``fd``, as in ``Polled``."""
         del self._polls[fd]
 
     def _wake(self) -> None:
         self._woken.set()
 
     async def _poll(self) -> None:
-        """Call back for every socket that is ready, round after round; each ends with one flush."""
+        """Dispatch the callbacks of ready sockets in rounds; each round ends with one flush."""
         while True:
             room_at = self._room_at()
             if room_at == math.inf:
@@ -149,7 +149,7 @@ class SocketPort(ServedSockets):
                 if fd in self._polls:
                     call(mask)
             if ready:
-                self._woken.set()  # It may still be.
+                self._woken.set()  # Level-triggered: they may still be ready.
                 (self.send if self._service is None else self._service.flush)()
             await trio.lowlevel.checkpoint()
 
@@ -161,13 +161,13 @@ class SocketPort(ServedSockets):
                 yield fd, mask, call
 
     def _room_at(self) -> float:
-        """When a kernel has room again that somebody waits for."""
+        """Return the earliest time at which a socket with write interest becomes writable."""
         waiting = [self._sockets[fd].full_until for fd, (interest, _) in self._polls.items() if interest & POLLOUT]
         return min(waiting, default=math.inf)
 
 
 class SimSocket:
-    """A ``ByteSocket`` over ``link``; ``wake`` is called when it may be ready for something else."""
+    """A ``ByteSocket`` over ``link``; ``wake`` is called when its readiness may have changed."""
 
     def __init__(self, fd: int, link: NowaitLink, rng: Random, wake: Callable[[], None]) -> None:
         self.link = link
@@ -182,11 +182,11 @@ class SimSocket:
         self._word: bool | None = None
 
     def fileno(self) -> int:
-        """The number by which it is polled."""
+        """Return the fake file descriptor."""
         return self._fd
 
     def came(self, data: bytes) -> None:
-        """These bytes arrived; the link is read on when they were ``taken``."""
+        """Buffer received bytes; reading from the link resumes once ``taken`` is set."""
         self._inbox = data
         if self._word is None:
             self._word = data[:4].isalpha()
@@ -194,22 +194,22 @@ class SimSocket:
         self._wake()
 
     def ended(self) -> None:
-        """Nothing will arrive any more, nor leave."""
+        """Mark the connection as closed in both directions."""
         self.gone = True
         self._wake()
 
     def ready(self, interest: int, now: float) -> int:
-        """What epoll would tell who waits for ``interest``."""
+        """Return the event mask that epoll would report for ``interest``."""
         if self.gone:
             return POLLHUP | POLLIN
         mask = POLLIN if self._inbox else 0
         return interest & (mask | (POLLOUT if now >= self.full_until else 0))
 
     def recv(self, size: int, /) -> bytes:
-        """What has arrived, or less.
+        """Return buffered bytes, possibly as a short read.
 
         Raises:
-            BlockingIOError: nothing has.
+            BlockingIOError: no data is available.
         """
         if not (self._inbox or self.gone):
             raise BlockingIOError(errno.EAGAIN, "nothing has arrived")
@@ -220,11 +220,11 @@ class SimSocket:
         return data
 
     def send(self, data: bytes | memoryview, /) -> int:
-        """Take all of it, or some.
+        """Send ``data``, possibly as a short write.
 
         Raises:
-            BlockingIOError: there is no room.
-            OSError: the client has gone.
+            BlockingIOError: the send buffer is full.
+            OSError: the client has disconnected.
         """
         if self.gone:
             raise BrokenPipeError(errno.EPIPE, "the client has gone")
@@ -240,19 +240,19 @@ class SimSocket:
 
     def _some(self, size: int) -> int:
         if self._word:
-            return size  # The answer tells of the real process, too: no draw may depend on its length.
+            return size  # A four-letter response has data of the real process: no random draw may depend on its length.
         return self._rng.randint(1, size) if size > 1 and self._rng.random() < SHORT_SHARE else size
 
     def shutdown(self, how: int, /) -> None:
-        """``close`` does it all."""
+        """Do nothing; ``close`` ends the connection."""
 
     def close(self) -> None:
-        """What was sent still leaves."""
+        """Close the socket; data that was already sent is still delivered."""
         self.closed.set()
 
 
 class _SocketListener:
-    """``listener``, whose clients are served by ``SocketPort``."""
+    """Wraps ``listener`` so that ``SocketPort`` serves its clients."""
 
     def __init__(self, listener: Listener, rng: Random) -> None:
         self._listener = listener
@@ -260,11 +260,9 @@ class _SocketListener:
 
     @property
     def address(self) -> Address:
-        """As ``Listener``, like all of these."""
         return self._listener.address
 
     async def accept(self) -> Link:
-        """The next link."""
         return await self._listener.accept()
 
     async def aclose(self) -> None:
@@ -277,7 +275,7 @@ class _SocketListener:
 
 
 class _Sockets:
-    """A transport whose client port has sockets."""
+    """Wraps a transport so that its client port uses simulated sockets."""
 
     def __init__(self, transport: Transport, rng: Random) -> None:
         self._transport = transport
@@ -294,7 +292,7 @@ class _Sockets:
 
 
 def with_sockets(reaches: Callable[[Transport], Transports], rng: Random) -> Callable[[Transport], Transports]:
-    """``reaches`` of a ``MemoryPeer`` whose clients come over sockets."""
+    """Wrap the ``reaches`` function of a ``MemoryPeer`` so that its clients connect over simulated sockets."""
 
     def reaches_with_sockets(network: Transport) -> Transports:
         inner = reaches(network)

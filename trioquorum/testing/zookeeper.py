@@ -38,20 +38,20 @@ from trioquorum.tree.paths import ROOT, SYSTEM, parent_of
 from trioquorum.tree.prep import LOCAL_OWNER, WriteRequest
 from trioquorum.wire.records import Op
 
-# The content of a ZooKeeper as a plain mapping: what a test compares, and what it begins with.
+# The data tree as a plain mapping, for seeding and comparing data in tests.
 
 Tree = dict[str, bytes]
 """Path → data."""
 
 BATCH_BYTES_MAX: Final = 256 << 10
-"""Of paths and data in one transaction, unless a single node has more; a frame takes a megabyte."""
+"""Maximum bytes of paths and data per transaction, unless a single znode is larger; the frame limit is a megabyte."""
 
 NODE_BYTES: Final = 100
-"""What a node adds to a transaction besides, generously."""
+"""A generous estimate of the per-znode overhead in a transaction."""
 
 
 def read_tree(tree: DataTree, below: str = ROOT) -> Tree:
-    """Every node below ``below``, without the system's own, in order of their paths."""
+    """Return the data of every znode under ``below``, sorted by path and excluding ``/zookeeper``."""
     prefix = below.rstrip("/") + "/"
     return {
         path: node.data or b""
@@ -61,7 +61,7 @@ def read_tree(tree: DataTree, below: str = ROOT) -> Tree:
 
 
 async def fetch_tree(client: Client, below: str = ROOT) -> Tree:
-    """As ``read_tree``, from a server elsewhere; what goes meanwhile is left out."""
+    """Like ``read_tree``, but through a client; znodes that are deleted concurrently are omitted."""
     paths = (await walk(client, below, without=_is_system))[1:]
     values = await ask_all(client.get, paths)
     return {path: value[0] or b"" for path, value in zip(paths, values, strict=True) if value is not None}
@@ -72,12 +72,12 @@ def _is_system(path: str) -> bool:
 
 
 async def write_tree(client: Client, there: Container[str], tree: Mapping[str, bytes | str]) -> None:
-    """Let every node of ``tree`` be there with its data; parents that are missing are made, others stay.
+    """Create or update every znode of ``tree``, creating missing parents and leaving other znodes unchanged.
 
-    ``there`` are the paths that exist.
+    ``there`` holds the paths that already exist.
 
     Raises:
-        RequestFailed: a path is none, or a node may not be written.
+        RequestFailed: a path is invalid, or writing a znode is not permitted.
     """
     await trio.lowlevel.checkpoint()
     batch, size = client.transaction(), 0
@@ -92,7 +92,7 @@ async def write_tree(client: Client, there: Container[str], tree: Mapping[str, b
 
 
 def _with_parents(tree: Mapping[str, bytes | str], there: Container[str]) -> Iterator[tuple[str, bytes]]:
-    """The nodes to write, each behind its parent."""
+    """Yield the znodes to write, each after its parent."""
     made: set[str] = set()
     for path in sorted(tree):
         missing: list[str] = []
@@ -106,13 +106,13 @@ def _with_parents(tree: Mapping[str, bytes | str], there: Container[str]) -> Ite
         yield path, data.encode() if isinstance(data, str) else data
 
 
-# Sessions that a test ends.
+# Forced session expiry.
 
 CLOSE_TIMEOUT_S: Final = 10.0
 
 
 def session_id(session: object) -> int:
-    """The id of a session that is given as such, or by its client: kazoo's, aiozk's or ours.
+    """Return the session id, given the id itself or a kazoo, aiozk or trioquorum client.
 
     Raises:
         ValueError: the client has no session.
@@ -128,7 +128,7 @@ def session_id(session: object) -> int:
 
 
 async def end_session(service: LeaderService, session: int) -> None:
-    """Let it expire now; returns when its ephemerals are gone.
+    """Expire ``session`` now, and wait until its ephemeral znodes are deleted.
 
     Raises:
         ValueError: there is no such session.
@@ -155,7 +155,7 @@ async def end_session(service: LeaderService, session: int) -> None:
         forget()
 
 
-# A part of a running ZooKeeper for each test: quicker than a server, and possible with one that runs elsewhere.
+# A chroot per test: faster than starting a server, and works with an external ZooKeeper.
 
 T = TypeVar("T")
 
@@ -164,7 +164,7 @@ _UNWANTED: Final = re.compile(r"[^\w.=-]+")
 
 
 class Chroot:
-    """``hosts`` are those of the servers with ``path`` behind them, so that a client takes it for the whole tree."""
+    """A private subtree for one test. ``hosts`` is the connect string with ``path`` as its chroot suffix."""
 
     def __init__(self, connection: "Connection", path: str) -> None:
         self.path = path
@@ -173,19 +173,19 @@ class Chroot:
 
     @property
     def url(self) -> str:
-        """``zookeeper://`` and ``hosts``."""
+        """``hosts`` as a ``zookeeper://`` URL."""
         return f"zookeeper://{self.hosts}"
 
     def tree(self) -> Tree:
-        """What every node holds: path → data, as clients see it."""
+        """Return path → data for every znode, with paths relative to the chroot."""
         found = self._connection.run(lambda client: fetch_tree(client, self.path))
         return {path.removeprefix(self.path): data for path, data in found.items()}
 
     def load(self, tree: Mapping[str, bytes | str]) -> None:
-        """Let every node of ``tree`` be there with its data; missing parents are made, and others stay as they are.
+        """Create or update every znode of ``tree``, creating missing parents and leaving other znodes unchanged.
 
         Raises:
-            RequestFailed: a path is none.
+            RequestFailed: a path is invalid.
         """
         there = {self.path, *(self.path + path for path in self.tree())}
         wanted = {self.path + path: data for path, data in tree.items()}
@@ -193,7 +193,7 @@ class Chroot:
 
 
 class Connection:
-    """A client in a thread of its own, which makes chroots for blocking callers and removes them."""
+    """A client in a background thread that creates and deletes chroots for blocking callers."""
 
     def __init__(self, hosts: str) -> None:
         self.hosts = hosts
@@ -214,39 +214,40 @@ class Connection:
             await trio.sleep_forever()
 
     def run(self, work: Callable[[Client], Awaitable[T]]) -> T:
-        """What ``work`` does with the client."""
+        """Call ``work`` with the client, in the client's thread, and return its result."""
         return self._thread.run(partial(work, self._client))
 
     def make(self, name: str) -> Chroot:
-        """A new chroot that begins with ``name``; other runs of tests may use the same servers."""
+        """Create a uniquely named chroot that starts with ``name``; other test runs may share the servers."""
         path = f"/{_UNWANTED.sub('-', name)[:NAME_LENGTH_MAX]}-{uuid.uuid4().hex[:12]}"
         self.run(lambda client: client.create(path))
         return Chroot(self, path)
 
     def remove(self, chroot: Chroot) -> None:
-        """Delete all that is in it, and itself."""
+        """Delete the chroot recursively."""
         self.run(lambda client: remove_tree(client, chroot.path))
 
 
 WAIT_S: Final = 30.0
-"""How long peers may take to find a leader before the wait for one fails."""
+"""Timeout for electing a leader."""
 
 
 class ServerFailed(TrioquorumError):
-    """A server of a test ended by itself or broke its own rules; the message says why, ``__cause__`` is the error."""
+    """A test server failed or violated an invariant; the message says why, and ``__cause__`` is the original error."""
 
 
 class ZooKeeper:
-    """``peers`` servers, numbered from 1, that begin with nothing and know each other; one alone is standalone.
+    """An in-process ensemble of ``peers`` initially empty servers, numbered from 1; a single server is standalone.
 
-    Behind them come ``observers``. ``settings`` are those of ``peers.toml``: the keys of its ``[ensemble]`` table, and
-    its other tables as mappings. ``port`` is that of peer 1, a free one unless given; the others take free ones.
+    ``observers`` are numbered after the voters. ``settings`` are those of ``peers.toml``: the keys of its
+    ``[ensemble]`` table, and its other tables as mappings. ``port`` is the client port of peer 1, a free one by
+    default; the other peers use free ports.
 
-    ``with`` starts and stops it. Otherwise call ``start``, and ``close`` in the end. What was started and never
-    stopped ends with the program.
+    Use it as a context manager, or call ``start`` and finally ``close``. Servers that were never stopped are stopped
+    when the program exits.
 
     Raises:
-        ConfigError: a setting does not exist, has a wrong value or contradicts another one.
+        ConfigError: a setting is unknown, has an invalid value or conflicts with another one.
         OSError: ``port`` is in use.
     """
 
@@ -275,21 +276,21 @@ class ZooKeeper:
         with self._changed:
             self._changed.notify_all()
 
-    # Where it is
+    # Addresses
 
     @property
     def hosts(self) -> str:
-        """``host:port`` of every peer, joined by commas, as clients take them; known before the start."""
+        """The connect string: the comma-separated ``host:port`` of every peer. Available before ``start``."""
         return ",".join(f"{LOOPBACK}:{port.port}" for port in self._ports)
 
     @property
     def secure_hosts(self) -> str:
-        """``hosts`` for clients that speak TLS; empty without the setting ``tls``."""
+        """The connect string for TLS clients; empty without the ``tls`` setting."""
         return ",".join(f"{LOOPBACK}:{port.port}" for port in self._secure)
 
     @property
     def host(self) -> str:
-        """The address of every peer, without its port."""
+        """The IP address on which all peers listen."""
         return LOOPBACK
 
     @property
@@ -299,34 +300,34 @@ class ZooKeeper:
 
     @property
     def url(self) -> str:
-        """``zookeeper://`` and ``hosts``."""
+        """``hosts`` as a ``zookeeper://`` URL."""
         return f"zookeeper://{self.hosts}"
 
     @property
     def peers(self) -> tuple[int, ...]:
-        """The number of every peer, running or not."""
+        """The ids of all peers, running or not."""
         return tuple(self._servers)
 
     @property
     def running(self) -> tuple[int, ...]:
-        """The peers that were started, and neither stopped nor crashed since."""
+        """The ids of the peers that were started and have not been stopped or crashed since."""
         return tuple(number for number, server in self._servers.items() if server.running)
 
     def address(self, peer: int) -> str:
-        """``host:port`` of one peer."""
+        """Return the ``host:port`` of one peer."""
         self._named(peer)
         return f"{LOOPBACK}:{self._ports[peer - 1].port}"
 
-    # Power
+    # Starting and stopping
 
     def start(self, *peers: int) -> Self:
-        """Start these peers, all that do not run if none is named, on the same ports with the data that they had.
+        """Start the given peers, by default all that are not running, with their previous ports and data.
 
-        Returns when all that run serve; if those are too few, or cannot reach each other, when their ports are open.
+        Returns once all running peers are serving or, if they cannot form a quorum, once their ports are open.
 
         Raises:
-            ValueError: one of those that are named runs.
-            ServerFailed: one cannot start, or there is no leader in time.
+            ValueError: one of the given peers is already running.
+            ServerFailed: a peer cannot start, or no leader is elected in time.
         """
         if select.select.__module__ != "select":
             raise ServerFailed(
@@ -355,22 +356,22 @@ class ZooKeeper:
         return self
 
     def stop(self, *peers: int) -> None:
-        """Stop these peers, all if none is named, in order; clients lose their connection and keep their session."""
+        """Stop the given peers cleanly, by default all; clients lose their connection but keep their session."""
         for server in self._named(*peers):
             server.stop()
         self._note_who_runs()
 
     def crash(self, *peers: int) -> None:
-        """End these peers, all if none is named, as a power cut does: what they had not flushed is lost."""
+        """Crash the given peers, by default all, as in a power failure: unflushed writes are lost."""
         for server in self._named(*peers):
             server.crash()
         self._note_who_runs()
 
     def wipe(self, *peers: int) -> None:
-        """Let these peers, all if none is named, forget their data.
+        """Erase the data of the given peers, by default all.
 
         Raises:
-            ValueError: one runs.
+            ValueError: one of them is running.
         """
         for server in self._named(*peers):
             server.wipe()
@@ -380,7 +381,7 @@ class ZooKeeper:
             _RUNNING.discard(self)
 
     def close(self) -> None:
-        """Stop everything and give the ports back. Idempotent.
+        """Stop all peers and release their ports. Idempotent.
 
         Raises:
             ServerFailed: see ``check``.
@@ -391,10 +392,10 @@ class ZooKeeper:
         self.check()
 
     def check(self) -> None:
-        """Did the servers keep their promises so far?
+        """Verify that no server has failed so far.
 
         Raises:
-            ServerFailed: one ended by itself, or has other data than it should. It is told once.
+            ServerFailed: a server failed, or its data has diverged. Each failure is reported once.
         """
         for server in self._servers.values():
             server.wait_idle()
@@ -413,16 +414,16 @@ class ZooKeeper:
         except ServerFailed as failure:
             if error is None:
                 raise
-            # The test failed, and this is probably why; its own error still says where.
+            # This probably caused the test's failure, but keep the test's own traceback.
             error.add_note(str(failure))
 
     def pause(self, *peers: int) -> None:
-        """Let these peers, all that run if none is named, stand still as SIGSTOP does: ports open, no answer."""
+        """Pause the given peers, by default all running ones, as SIGSTOP does: ports stay open but do not respond."""
         for server in self._named(*peers) if peers else self._awake().values():
             server.pause()
 
     def resume(self, *peers: int) -> None:
-        """Let these peers, all if none is named, go on."""
+        """Resume the given peers, by default all."""
         for server in self._named(*peers):
             server.resume()
 
@@ -430,17 +431,17 @@ class ZooKeeper:
 
     @property
     def leader(self) -> int:
-        """The peer that leads those with a quorum; waits until there is one. A standalone server leads itself.
+        """The id of the leader of the quorum; waits for an election to finish. A standalone server is its own leader.
 
         Raises:
-            ServerFailed: there is none in time, or there cannot be one.
+            ServerFailed: no leader is elected in time, or no quorum is possible.
         """
         return self._wait(self._leader, "there is no leader")
 
     def partition(self, *groups: Iterable[int]) -> None:
-        """Cut all links between peers of different groups, until ``heal``; peers in no group form one more together.
+        """Cut all links between peers of different groups until ``heal``; unlisted peers form one more group.
 
-        So ``partition([zookeeper.leader])`` leaves the leader alone. Clients reach every peer as before.
+        So ``partition([zookeeper.leader])`` isolates the leader. Clients can still reach every peer.
         """
         parts = [frozenset(server.number for server in self._named(*group)) for group in groups if group]
         if sum(map(len, parts)) > len(frozenset().union(*parts)):
@@ -450,10 +451,10 @@ class ZooKeeper:
         self._cut()
 
     def heal(self) -> None:
-        """End the partition; returns when all that run serve under one leader again, if there can be one.
+        """End the partition and, if a quorum is possible, wait until all running peers serve under one leader.
 
         Raises:
-            ServerFailed: they do not in time.
+            ServerFailed: the peers do not converge in time.
         """
         self._groups = []
         self._cut()
@@ -468,7 +469,7 @@ class ZooKeeper:
         return {number: each for number, each in self._servers.items() if each.running and not each.paused}
 
     def _quorum(self) -> frozenset[int]:
-        """The peers that can serve together; empty if too few run or reach each other."""
+        """Return the peers that can serve together; empty if too few are running and connected."""
         awake = frozenset(self._awake())
         for group in self._groups or [frozenset(self._servers)]:
             if 2 * len([number for number in group & awake if number <= self._voters]) > self._voters:
@@ -487,7 +488,7 @@ class ZooKeeper:
         return max(terms)[1] if terms else None
 
     def _common_leader(self) -> int | None:
-        """The leader, if all that can follow one follow this one."""
+        """Return the leader if every peer of the quorum is in its epoch, otherwise ``None``."""
         leader = self._leader()
         if leader is None:
             return None
@@ -519,9 +520,9 @@ class ZooKeeper:
     # Sessions and data
 
     def expire(self, session: object) -> None:
-        """End a session as if nothing had been heard of its client: its ephemerals go, and the client is told.
+        """Expire a session as if it had timed out: its ephemeral znodes are deleted and its client is notified.
 
-        ``session`` is its id, or a client of kazoo or of this package.
+        ``session`` is a session id, a kazoo client or a trioquorum client.
 
         Raises:
             ValueError: there is no such session.
@@ -531,15 +532,15 @@ class ZooKeeper:
         leader.run(partial(end_session, leader.service, number))
 
     def tree(self, below: str = "/") -> Tree:
-        """What every node below ``below`` holds: path → data, without ZooKeeper's own ``/zookeeper``."""
+        """Return path → data for every znode under ``below``, excluding ``/zookeeper``."""
         leader = self._servers[self.leader]
         return leader.call(lambda: read_tree(leader.database.tree, below))
 
     def load(self, tree: Mapping[str, bytes | str]) -> None:
-        """Let every node of ``tree`` be there with its data; missing parents are made, and others stay as they are.
+        """Create or update every znode of ``tree``, creating missing parents and leaving other znodes unchanged.
 
         Raises:
-            RequestFailed: a path is none, or a node may not be written.
+            RequestFailed: a path is invalid, or writing a znode is not permitted.
         """
         leader = self._servers[self.leader]
 
@@ -555,20 +556,20 @@ _RUNNING: Final[set[ZooKeeper]] = set()
 
 
 def check_all() -> None:
-    """``ZooKeeper.check`` of all that run."""
+    """Call ``ZooKeeper.check`` on every running instance."""
     for zookeeper in tuple(_RUNNING):
         zookeeper.check()
 
 
 @atexit.register
 def _stop_all() -> None:
-    """A notebook or a test that was killed may have left some running."""
+    """Stop the servers that a notebook or an interrupted test left running."""
     for zookeeper in tuple(_RUNNING):
         zookeeper.stop()
 
 
 def _leave_to_parent() -> None:
-    """A forked process has the objects, but the servers go on in the process that started them."""
+    """Detach from the servers in a forked child: their threads exist only in the parent process."""
     for zookeeper in _RUNNING:
         for server in zookeeper._servers.values():
             server.forget()

@@ -1,4 +1,4 @@
-"""All rules together, fed by an ensemble."""
+"""The safety checker, which combines all invariants and is driven by an ensemble."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -21,18 +21,18 @@ from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import Op
 from trioquorum.wire.zxid import counter_of, epoch_of
 
-# What clients were told: the replies that leave a client port, but for those of peers without a leader.
+# Responses sent on client ports, except by peers in read-only mode.
 
 _REPLY: Final = Struct(">iiq")  # length, xid, zxid
 _READ_ONLY_BYTES: Final = 37
-"""Of a ``ConnectResponse`` with its trailing byte, for clients that asked with one."""
+"""Length of a ``ConnectResponse`` that includes the optional read-only flag."""
 
 _WORD: Final = 0x20202020
-"""No frame is so long: these four bytes are letters, a four-letter word."""
+"""Smallest length prefix that is really a four-letter command; no frame is this long."""
 
 
 class Replies:
-    """The server's bytes on one client link, of which only the headers are looked at."""
+    """Parses the response headers in the server's byte stream on one client link."""
 
     def __init__(self) -> None:
         self._rest = b""
@@ -42,12 +42,12 @@ class Replies:
         self._text: bool | None = None
 
     def asked(self, frame: bytes) -> None:
-        """The client sent something: its first bytes say whether it speaks the protocol at all."""
+        """Record client bytes; the first ones distinguish the client protocol from a four-letter command."""
         if self._text is None:
             self._text = len(frame) < 4 or int.from_bytes(frame[:4]) >= _WORD
 
     def highest_zxid(self, frame: bytes) -> int:
-        """The highest zxid that a reply in ``frame`` carries, 0 if there is none."""
+        """Return the highest zxid in the response headers in ``frame``; 0 if there is none."""
         if self._text is not False:
             return 0
         data = self._rest + frame if self._rest else frame
@@ -55,7 +55,7 @@ class Replies:
         while at + _REPLY.size <= size:
             length, _, zxid = _REPLY.unpack_from(data, at)
             if not self._greeted:
-                # The answer to the connect request carries no zxid; its last byte says whether there is a leader.
+                # The connect response has no zxid; its last byte is the read-only flag.
                 if at + 4 + length > size:
                     break
                 self._greeted = True
@@ -67,14 +67,14 @@ class Replies:
         return highest
 
 
-# Sessions end once, and their ephemerals with them.
+# A session ends exactly once, together with its ephemerals.
 
 COMMITS_PER_CHECK: Final = 64
-_HEADER: Final = Struct(">qiqqi")  # TxnHeader, of which session and type are wanted
+_HEADER: Final = Struct(">qiqqi")  # TxnHeader; only the session and the type are used
 
 
 class Sessions:
-    """What is known of the sessions of an ensemble."""
+    """Tracks and checks the sessions of an ensemble."""
 
     def __init__(self) -> None:
         self._closed: dict[int, int] = {}
@@ -82,27 +82,27 @@ class Sessions:
         self._commits: dict[int, int] = {}
 
     def committed(self, zxid: int, payload: bytes) -> None:
-        """A transaction was committed that no peer had applied before."""
+        """Check a transaction when the first peer applies it."""
         session, cxid, _, _, kind = _HEADER.unpack_from(payload)
-        # A goodbye that crosses the expiry is a transaction too, and changes nothing; the leader's own have no cxid.
+        # A client's close that races with expiry is a no-op transaction; the leader's own closes have no cxid.
         if kind == Op.CREATE_SESSION or (kind == Op.CLOSE_SESSION and not (cxid and session in self._closed)):
             before = self._closed.get(session)
-            # A peer that applied more at once than the committed log holds does not tell the first of it: another peer
-            # does, later.
+            # A peer that applies a batch larger than the committed log does not report its first transactions; another
+            # peer reports them later.
             late = before is not None and zxid < before
             invariant(before is None or late, "a session ends once", session=session, closed=before, again=zxid)
             if kind == Op.CLOSE_SESSION:
                 self._closed[session] = zxid
 
     def expired(self, peer: int, event: events.Event, roles: Roles) -> None:
-        """A leader let a session expire."""
+        """Check that only a leader expires sessions."""
         if isinstance(event, events.SessionExpired):
             state = roles.of(peer).state
             leads = state in LEADS or state == "standalone"
             invariant(leads, "only a leader lets sessions expire", peer=peer, state=state, session=event.session)
 
     def check(self, peer: int, tree: DataTree, event: events.Event, zxid: int) -> None:
-        """What ``peer`` has after ``event``, which told of commits up to ``zxid``; looks closely only now and then."""
+        """Check the sessions and ephemerals of ``peer`` at ``zxid``: on ``Established``, and periodically on commits."""
         if isinstance(event, events.Established):
             self._compare(peer, tree, zxid)
         else:
@@ -120,7 +120,7 @@ class Sessions:
 
     def _compare(self, peer: int, tree: DataTree, zxid: int) -> None:
         if not zxid and tree.last_zxid:
-            return  # It begins with a snapshot of an unknown time, after its disk was damaged.
+            return  # After disk corruption it starts from a snapshot whose position is unknown.
         known = self._at.setdefault(zxid, dict(tree.sessions))
         invariant(
             known == tree.sessions,
@@ -134,16 +134,16 @@ class Sessions:
             invariant(not gone, "ephemerals have a live session", peer=peer, session=session, gone=gone)
 
 
-# How peers deal with each other: they understand what the other says, and keep the one link that they need.
+# Protocol conformance between peers: no protocol errors, and only one link of each kind per pair.
 #
-# Bugs hide well here, as the next attempt mostly goes another way.
+# Such bugs are easily masked, because a retry usually takes a different path.
 
 _GIVEN_UP: Final = (events.FrameDropped, events.LearnerLeft, events.LinkDown, events.StateChanged)
-"""Events whose reason tells what went wrong between two peers."""
+"""Events whose reason may be a protocol error between two peers."""
 
 
 class ProtocolRules:
-    """Those of all peers. ``listening`` notes what anybody was accused of: clients are, too, and rightly so."""
+    """Checks the protocol conformance of all peers. ``listening`` records every protocol error, those of clients too."""
 
     def __init__(self) -> None:
         self._accusations: set[str] = set()
@@ -154,7 +154,7 @@ class ProtocolRules:
 
     @contextmanager
     def listening(self) -> Iterator[None]:
-        """In this block every ``PeerProtocolError`` is noted: events tell its text, but not what it was."""
+        """Record every ``PeerProtocolError`` raised in the block: events carry its message, but not its type."""
 
         def on_error(error: PeerProtocolError, *words: object) -> None:
             super(PeerProtocolError, error).__init__(*words)
@@ -167,7 +167,7 @@ class ProtocolRules:
             del PeerProtocolError.__init__
 
     def event(self, peer: int, event: events.Event) -> None:
-        """Look at what ``peer`` says."""
+        """Record an event of ``peer``."""
         if isinstance(event, _GIVEN_UP) and event.reason in self._accusations:
             self._misunderstood.append((peer, event.reason))
         if isinstance(event, events.PeerStarted):
@@ -183,14 +183,14 @@ class ProtocolRules:
             self._lost.append((trio.current_time(), peer, event))
 
     def check(self, *, oracle: bool = False, forced: bool = False) -> None:
-        """Look back from where all is at rest.
+        """Check the recorded events once the ensemble is quiescent.
 
-        By word of an ``oracle`` one of two leads alone, and refuses the other, which still leads the epoch before.
-        Where that is ``forced`` every learner gets a snapshot.
+        With an ``oracle``, one of two voters may lead alone and reject the other, which still leads the previous epoch.
+        With ``forced``, every learner gets a snapshot.
 
         Raises:
-            InvariantViolation: somebody was not understood, got a snapshot of what it had, or two peers have several
-                links of a kind.
+            InvariantViolation: a peer caused a protocol error, an up-to-date learner got a snapshot, or two peers have
+                several links of one kind.
         """
         sent = self._sent_for_nothing
         invariant(forced or not sent, "who lacks nothing gets no snapshot", leader_and_learner=sent[:3])
@@ -199,10 +199,11 @@ class ProtocolRules:
         invariant(not more, "two peers need one link", links=more)
 
     def check_calm(self, since: float, until: float) -> None:
-        """No link broke in this time, before which none was touched: peers notice late that one is dead.
+        """Check that no link broke in a fault-free interval; it must start late enough for earlier faults to be
+        noticed.
 
         Raises:
-            InvariantViolation: one did.
+            InvariantViolation: a link broke.
         """
         lost = [it for it in self._lost if since <= it[0] < until]
         invariant(not lost, "a sound ensemble keeps its links", lost=lost[:3])
@@ -212,10 +213,10 @@ USUAL_PORTS: Final = (CLIENT_PORT, ELECTION_PORT)
 
 
 class Safety:
-    """The rules of one ensemble, over all restarts of its ``peers``; without them only histories and trees are checked.
+    """Checks the invariants of one ensemble across restarts. Without ``peers``, only histories and trees are checked.
 
-    A broken rule raises ``InvariantViolation`` in the peer that broke it, and the first one stays in ``broken``: a peer
-    that is cancelled while it comes apart loses it.
+    A violation raises ``InvariantViolation`` in the offending peer. The first one is also kept in ``broken``, because a
+    peer that is cancelled while it unwinds loses the exception.
     """
 
     def __init__(self, peers: Mapping[int, Watched] | None = None) -> None:
@@ -235,16 +236,16 @@ class Safety:
 
     @property
     def history(self) -> list[int]:
-        """zxid of every committed transaction, in order."""
+        """The zxid of every committed transaction, in order."""
         return self._past.history
 
     @property
     def committed_ends(self) -> set[int]:
-        """Zxids up to which all is committed, told of or not."""
+        """Zxids up to which everything is committed, whether or not a peer reported it."""
         return self._past.ends
 
     def proposed_unseen(self, zxid: int) -> None:
-        """A leader proposed ``zxid``, the next one of its epoch, unseen: a test wrote it into logs."""
+        """Record ``zxid`` as the next proposal of its epoch; for transactions that a test wrote into the logs."""
         self._terms.proposed[epoch_of(zxid)] = zxid
 
     @property
@@ -253,10 +254,10 @@ class Safety:
         return self._past.leaders
 
     def check(self, peer: int, db: Database | None, event: events.Event) -> None:
-        """Look at an event of ``peer``, and at what it applied if the event tells of that; no ``db`` while it loads.
+        """Check an event of ``peer`` and the transactions that it reports as applied; ``db`` is ``None`` while loading.
 
         Raises:
-            InvariantViolation: a rule is broken.
+            InvariantViolation: an invariant is violated.
         """
         try:
             self._check(peer, db, event)
@@ -265,10 +266,10 @@ class Safety:
             raise
 
     def last_steps(self, peer: int, event: events.Event) -> None:
-        """Look at an event of ``peer`` while it is being stopped: a membership that it decides there counts.
+        """Check an event of a peer that is shutting down: a membership that it commits then still takes effect.
 
         Raises:
-            InvariantViolation: a rule is broken.
+            InvariantViolation: an invariant is violated.
         """
         if self._peers is not None:
             try:
@@ -300,17 +301,17 @@ class Safety:
                 )
         self._past.event(peer, db, event)
         if db is not None and isinstance(event, events.Committed | events.Established):
-            # What an unestablished leader sent is beyond all that is known to be committed: not to be compared.
+            # Data from an unestablished leader may go beyond the known commits, so it is not compared.
             reached = 0 if self._past.lacks(peer) else self._past.reached(peer)
             self._sessions.check(peer, db.tree, event, reached)
 
     def frame(
         self, dialler: int | None, listener: int, port: int, link: int, frame: bytes, *, dialler_sends: bool
     ) -> None:
-        """A frame leaves on a link to a port of peer ``listener``; ``dialler`` is ``None`` if that is no peer.
+        """Check a frame as it is sent on a link to peer ``listener``; ``dialler`` is ``None`` for a client.
 
         Raises:
-            InvariantViolation: it must not leave now.
+            InvariantViolation: the frame must not be sent at this point.
         """
         try:
             self._frame(dialler, listener, port, link, frame, dialler_sends=dialler_sends)
@@ -338,7 +339,7 @@ class Safety:
                 self.answered(zxid)
 
     def _check_answer(self, peer: int, zxid: int) -> None:
-        """A client of ``peer`` is the first to be told of ``zxid``."""
+        """Check that ``zxid`` is durable on a quorum when ``peer`` is the first to reveal it to a client."""
         if self._peers is not None and not self._view.strangers:
             epoch = self._view.current(peer)
             leader = self._terms.leader_of(epoch)
@@ -346,19 +347,19 @@ class Safety:
                 self._order.answers(peer, leader, epoch, zxid)
 
     def _is_quorum_link(self, listener: int, port: int, link: int) -> bool:
-        """Whether learners come there; a link stands while its listener moves elsewhere."""
+        """Return whether the link leads to a quorum port; an existing link survives a change of that port."""
         return self._links.knows(link) or self._view.is_quorum_port(listener, port)
 
     def answered(self, zxid: int) -> None:
-        """A client was told of transaction ``zxid``: from now on no peer may lead without it."""
+        """Record that a client has seen transaction ``zxid``: every future leader must have it."""
         self._answered = max(self._answered, zxid)
 
     def by_hand(self, peer: int) -> None:
-        """From now on ``peer`` is no server but played by a test: what others base on its word is not judged."""
+        """Mark ``peer`` as scripted by a test: actions that other peers base on its messages are not checked."""
         self._view.strangers.add(peer)
 
     def wiped(self, peer: int) -> None:
-        """``peer``, which is down, has lost its disk and will begin with an empty one."""
+        """Record that ``peer``, which is down, has lost its disk and will restart with an empty one."""
         self._past.wiped(peer)
         self._epochs.wiped(peer)
         self._terms.wiped(peer)

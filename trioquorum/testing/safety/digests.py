@@ -1,4 +1,4 @@
-"""The digest of a tree, worked out anew as the specification has it, from all nodes."""
+"""Recomputes a tree's digest from all znodes, as the specification defines it."""
 
 import struct
 from typing import Final
@@ -10,14 +10,14 @@ from trioquorum.tree.node import Node
 from trioquorum.wire.records import Stat
 
 _SUMMED: Final = struct.Struct(">5q3iq")
-"""What a digest covers of a node's stat."""
+"""The stat fields that the digest covers."""
 
 
 def check_digest(tree: DataTree) -> None:
-    """The digest that a tree keeps is the one that the specification gives all its nodes (disk-format §7).
+    """Check the tree's incrementally maintained digest against a full recomputation (disk-format §7).
 
     Raises:
-        InvariantViolation: it is another one.
+        InvariantViolation: the digests differ.
     """
     told, is_so = tree.digest, sum(_checksum(path, node) for path, node in tree.nodes.items())
     invariant(told == is_so, "a digest is that of the tree", zxid=tree.last_zxid, told=told, is_so=is_so)

@@ -1,4 +1,4 @@
-"""The one history that quorums committed, and the leader of each epoch."""
+"""The single committed history, and the leader of each epoch."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
@@ -21,17 +21,17 @@ from trioquorum.wire.zxid import counter_of, epoch_of
 from trioquorum.zab.learner import follows
 
 WORK_OUT_EVERY: Final = 25
-"""Behind so many transactions a tree's digest is worked out anew."""
+"""Interval, in transactions, at which a tree's digest is recomputed from scratch."""
 
 
 class History:
-    """What peers deliver, over all of their restarts.
+    """Tracks and checks the transactions that peers deliver, across restarts.
 
-    ``history`` holds the zxid of every committed transaction, in order: what a peer applied that was established,
-    because the history of an established leader is that of a quorum. ``leaders`` has the leader of each epoch, ``ends``
-    is where the histories ended that they began with: up to there all is committed, also what was not told because
-    every peer that is left has it by a snapshot. ``delivered`` is called with every transaction that no peer had
-    applied before.
+    ``history`` holds the zxid of every committed transaction, in order. These are the transactions applied by
+    established peers, because an established leader's history is that of a quorum. ``leaders`` maps each epoch to its
+    leader. ``ends`` holds the last zxid of each leader's initial history: everything up to it is committed, including
+    transactions that were never reported because the surviving peers got them in a snapshot. ``delivered`` is called
+    for each transaction when the first peer applies it.
     """
 
     def __init__(self, delivered: Callable[[int, bytes], None]) -> None:
@@ -44,32 +44,32 @@ class History:
         self._digests: dict[int, int] = {}
         self._reached: dict[int, int] = {}
         self._followed: set[tuple[int, int]] = set()  # (follower, epoch)
-        self._behind_gaps: set[int] = set()  # it was not told yet what is right in front of these
-        self._unreported: set[int] = set()  # where snapshots ended that were sent before anybody told of it
-        self._held: dict[int, int] = {}  # peer → the last transaction that it started with, or was brought to
-        self._restored: dict[int, int] = {}  # peer → the transaction that its restored tree stands for
-        self._in_time: dict[int, int] = {}  # peer → the epoch that it synchronises in, if no later one had begun
+        self._behind_gaps: set[int] = set()  # zxids whose predecessor has not been reported yet
+        self._unreported: set[int] = set()  # last zxids of snapshots that were sent before being reported
+        self._held: dict[int, int] = {}  # peer → its last zxid at startup or after synchronization
+        self._restored: dict[int, int] = {}  # peer → the zxid of its restored tree
+        self._in_time: dict[int, int] = {}  # peer → the epoch that it synchronizes in, if no later one had begun
 
     def reached(self, peer: int) -> int:
-        """The last committed transaction that ``peer`` has delivered, 0 without one."""
+        """Return the last committed zxid that ``peer`` has delivered; 0 if there is none."""
         at = bisect_right(self.history, self._reached.get(peer, 0))
         return self.history[at - 1] if at else 0
 
     def is_overtaken(self, peer: int, epoch: int) -> bool:
-        """Whether a later term began while ``peer`` synchronised its learners for ``epoch``.
+        """Return whether a later term began while ``peer`` was synchronizing its learners for ``epoch``.
 
-        It may still get the acknowledgements that were on their way, and then leads like any that was deposed and has
-        not noticed: it commits nothing.
+        It may still receive acknowledgements that were in flight. It then acts like any deposed leader that has not
+        noticed yet: it commits nothing.
         """
         return self._in_time.get(peer) == epoch and epoch not in self.leaders and epoch < self._newest
 
     def wiped(self, peer: int) -> None:
-        """``peer`` begins anew, with nothing."""
+        """Forget the progress of ``peer``, whose disk was erased."""
         self._reached.pop(peer, None)
         self._restored.pop(peer, None)
 
     def event(self, peer: int, db: Database | None, event: Event) -> None:
-        """Look at what ``peer`` applied if ``event`` tells of that."""
+        """Check the transactions that ``event`` reports as applied by ``peer``."""
         match event:
             case PhaseChanged(phase="synchronization", epoch=epoch) if epoch > self._newest:
                 self._in_time[peer] = epoch
@@ -83,7 +83,7 @@ class History:
                     holds = found == leader
                     self._followed.add((peer, epoch))
                 else:
-                    # An observer that a follower feeds may have heard of the next leader before that follower has.
+                    # An observer behind an observer master may learn of the next leader before its master does.
                     holds = found is not None and (master, epoch) in self._followed
                 facts = {"epoch": epoch, "peer": peer, "followed": leader, "led": found, "fed_by": master}
                 invariant(holds, "one leads, all follow", **facts)
@@ -103,7 +103,7 @@ class History:
                     if zxid not in self._payloads:
                         self._unreported.add(zxid)
                 elif mode == "SNAP":
-                    # An epoch without a transaction: its start is part of no history, and another leader lacks it.
+                    # An epoch without transactions: its start is not part of the history, and another leader lacks it.
                     at = bisect_right(self.history, zxid)
                     self._reached[peer] = self.history[at - 1] if at else 0
             case PeerStarted(last_zxid=zxid):
@@ -127,14 +127,14 @@ class History:
         self.ends.add(self._reached.get(peer, 0))
         self._newest = epoch
         if self.history and not self.lacks(peer):
-            # The digest of a tree whose history lacks anything, or has more, is another one.
+            # A history with missing or extra transactions gives a different digest.
             expected = self._digests.get(self.history[-1])
             invariant(
                 expected in (None, db.tree.digest), "a leader begins with all that is committed", epoch=epoch, peer=peer
             )
 
     def _compare(self, peer: int, db: Database) -> None:
-        """What ``peer`` applied since the last look must be the history, or its continuation."""
+        """Check that the transactions applied by ``peer`` since the last check match or extend the history."""
         reached = self._reached.get(peer, 0)
         new: list[tuple[int, bytes]] = []
         previous = None  # unknown if more was applied at once than the committed log holds
@@ -147,8 +147,8 @@ class History:
             self._place(peer, zxid, payload, previous)
             previous = reached = zxid
         if not db.committed_log.records():
-            # It has a snapshot and nothing behind it: one that damage left alone, or that came from a leader whose
-            # synchronisation was never finished, so that it was not told. A tree may be at the start of an epoch, too.
+            # It has only a snapshot: one that survived corruption, or one from a leader that never finished
+            # synchronizing and so never reported it. The tree may also be at the start of an epoch.
             last = db.tree.last_zxid
             reached = last if counter_of(last) else max(self._held.get(peer, 0), self._reached.get(peer, 0))
             if reached not in self._payloads:
@@ -158,7 +158,7 @@ class History:
                 return
         self._reached[peer] = reached
         at = bisect_right(self.history, reached)
-        # A tree that is asked for its digest tidies itself up, so some ensembles keep none.
+        # Reading the digest has side effects on the tree, so some ensembles run without digests.
         if at and db.tree.keeps_digest and not self.lacks(peer):
             zxid, digest = self.history[at - 1], db.tree.digest
             expected = self._digests.setdefault(zxid, digest)
@@ -167,9 +167,9 @@ class History:
                 check_digest(db.tree)
 
     def lacks(self, peer: int) -> bool:
-        """Whether ``peer`` took over something at the end of its history that was not told: then digests say nothing.
+        """Return whether the history of ``peer`` ends in unreported transactions, so that digests cannot be compared.
 
-        The leader that sent it may have ended before it was established.
+        The leader that sent them may have failed before it was established.
         """
         reached = self._reached.get(peer, 0)
         at = bisect_right(self.history, reached)

@@ -1,4 +1,4 @@
-"""Every packet between leader and learner, at the moment it leaves: its phase, its number, and what disks hold then."""
+"""Checks each packet between leader and learner as it is sent: its phase, its zxid, and the state of the disks."""
 
 from __future__ import annotations
 
@@ -40,18 +40,18 @@ LEARNER_STEPS: Final[Mapping[int, tuple[Phase, ...]]] = {
     PacketType.REVALIDATE: (Phase.SERVING,),
     PacketType.HANDOVER: (Phase.SERVING,),
 }
-"""What a learner sends, and how far its leader must have come with it; introductions only open a link."""
+"""The leader's phases in which a learner may send each packet type; FOLLOWERINFO and OBSERVERINFO only open a link."""
 
 LEADER_KINDS: Final = frozenset(kind for _, kind in STEPS)
 COMMITS: Final = frozenset(
     (PacketType.COMMIT, PacketType.INFORM, PacketType.COMMITANDACTIVATE, PacketType.INFORMANDACTIVATE)
 )
 _AUTHOR: Final = Struct(">qi")
-"""Session and cxid, with which a transaction begins."""
+"""The session id and cxid at the start of a transaction."""
 
 
 class Links:
-    """All links to quorum ports and to observer masters. Each frame is checked in its sender, as it leaves."""
+    """Checks the links to quorum ports and observer masters. Each frame is checked in its sender, as it is sent."""
 
     def __init__(self, roles: Roles, order: Order) -> None:
         self._roles = roles
@@ -63,14 +63,14 @@ class Links:
         self._lent: set[int] = set()
 
     def knows(self, link: int) -> bool:
-        """Whether a learner introduced itself on this link."""
+        """Return whether a learner has identified itself on this link."""
         return link in self._links
 
     def frame(self, link: int, learner: int, leader: int, frame: bytes, *, learner_sends: bool, fed: bool) -> None:
-        """A frame leaves on ``link``; ``fed``: to the port of an observer master."""
+        """Check a frame sent on ``link``; ``fed`` is true for a link to an observer master."""
         talk = self._links.get(link)
         if talk is None and (link in self._lent or decode_packets(frame)[0].type == PacketType.HISTORY):
-            # No leader speaks there, and nobody promises anything: what comes of it is judged by the next term.
+            # A history transfer involves no leader and no promise: its result is checked in the next term.
             self._lent.add(link)
         elif talk is None:
             talk = self._links[link] = self._begin(learner, leader, decode_packets(frame)[0], learner_sends, fed)
@@ -94,19 +94,22 @@ class Links:
                 self._of(talk).commits(talk.leader, talk.epoch, highest)
 
     def applied(self, peer: int, zxid: int) -> None:
-        """``peer`` has applied everything up to ``zxid``; a follower no more than its leader told it is committed, or
-        than both their logs hold where that is a quorum."""
+        """Check that a follower has applied only committed transactions, up to ``zxid``.
+
+        Those are the ones that its leader committed, or that both their logs hold if the two form a quorum.
+        """
         talk = self._following.get(peer)
         if talk is not None:
             self._check_applied(talk, zxid, self._committed(talk))
 
     def _committed(self, talk: Conversation) -> int:
-        """Up to where the learner knows that all is committed."""
+        """Return the highest zxid that the learner knows to be committed."""
         return max(talk.committed, min(talk.reported, self._order.view.logged(talk.learner)))
 
     def took_over(self, peer: int, zxid: int) -> None:
-        """``peer`` is through with NEWLEADER and has applied everything up to ``zxid``: what was committed before it,
-        whatever its leader has told it since (ZOOKEEPER-1549)."""
+        """Check that after NEWLEADER ``peer`` has applied only transactions committed before it, whatever the leader
+        has sent since (ZOOKEEPER-1549).
+        """
         talk = self._following.get(peer)
         if talk is not None:
             self._check_applied(talk, zxid, talk.acked)
@@ -138,16 +141,16 @@ class Links:
         return talk
 
     def _of(self, talk: Conversation) -> Order | HandingOn:
-        """The order of truth that holds for what speaks to the learner."""
+        """Return the ordering checks for the learner's replication source: a leader or an observer master."""
         return self._handing_on if talk.fed else self._order
 
     def _speaks(self, talk: Conversation) -> None:
-        """The leader sends: in the role in which it began to."""
+        """Check that the leader is still in the role in which it first sent on this link."""
         if talk.leader_role < 0:
             talk.leader_role = self._roles.of(talk.leader).number
         self._roles.speaks(talk.leader, talk.leader_role, FEEDS if talk.fed else LEADS, learner=talk.learner)
 
-    # What the leader sends
+    # Packets from the leader
 
     def _leader_says(self, talk: Conversation, packet: QuorumPacket) -> None:
         kind, zxid = packet.type, packet.zxid
@@ -171,7 +174,7 @@ class Links:
                 self._commit(talk, zxid)
             case PacketType.INFORMANDACTIVATE:
                 self._as_learner(talk, kind, observer=True)
-                self._propose(talk, zxid, (packet.data or b"")[8:])  # behind the designated leader
+                self._propose(talk, zxid, (packet.data or b"")[8:])  # after the designated leader's id
                 self._commit(talk, zxid)
             case PacketType.LEADERINFO:
                 talk.epoch = epoch_of(zxid)
@@ -189,7 +192,7 @@ class Links:
                 self._as_learner(talk, kind, observer=False)
                 self._order.reports(talk.leader, talk.learner, talk.epoch, zxid)
                 talk.reported = zxid
-            case PacketType.PING if talk.phase is Phase.SERVING:  # Earlier ones get no answer.
+            case PacketType.PING if talk.phase is Phase.SERVING:  # Earlier pings get no response.
                 talk.pings += 1
             case PacketType.SYNC if talk.syncs:
                 talk.synced = talk.syncs.popleft()
@@ -201,7 +204,7 @@ class Links:
         invariant(False, "packets come in their phase", **facts)
 
     def _as_learner(self, talk: Conversation, kind: int, *, observer: bool) -> None:
-        """History comes to all as proposals and commits; later, observers are informed instead."""
+        """Check the packet type against the learner's role: observers get PROPOSAL and COMMIT only during sync."""
         invariant(
             talk.observer == observer or (talk.phase is Phase.SYNCING and not observer),
             "observers are informed, followers asked",
@@ -283,7 +286,7 @@ class Links:
         talk.committed = zxid
 
     def _may_hand_on(self, talk: Conversation, zxid: int) -> None:
-        """A master hands on what its leader has told it is committed, no more."""
+        """Check that an observer master forwards only transactions that its leader has committed."""
         if talk.fed and counter_of(zxid):
             own = self._following[talk.leader]
             committed = self._committed(own)
@@ -299,7 +302,7 @@ class Links:
             )
 
     def _hand_over(self, talk: Conversation, successor: int, zxid: int) -> None:
-        """A leader that names itself begins another epoch, with a tree that was restored."""
+        """Check a HANDOVER. A leader names itself as the successor to start a new epoch with a restored tree."""
         itself = successor == talk.leader
         held = talk if itself else self._following[successor]
         invariant(
@@ -325,7 +328,7 @@ class Links:
         talk.acked = talk.committed
         self._of(talk).begins_epoch(talk.leader, talk.epoch)
 
-    # What the learner sends
+    # Packets from the learner
 
     def _learner_says(self, talk: Conversation, packet: QuorumPacket) -> None:
         kind, zxid = packet.type, packet.zxid
@@ -351,9 +354,10 @@ class Links:
                 self._ack_new_leader(talk, zxid)
 
     def _check_acknowledged(self, talk: Conversation) -> None:
-        """What the log of a follower had when it answered a ping, once it answers one that left the leader after that.
+        """Check that everything in a follower's log at one ping response is acknowledged by the response to a later
+        ping.
 
-        Answers to earlier pings may have been in its queue already, in front of the ACK.
+        Responses to earlier pings may already have been queued ahead of the ACK.
         """
         log = self._roles.of(talk.learner).log
         talk.pongs += 1
@@ -387,7 +391,7 @@ class Links:
             times=talk.acks,
         )
         self._order.takes_membership(talk.learner, talk.membership)
-        # Its history ends where NEWLEADER found it: what was committed later is acknowledged by its own zxid.
+        # Its history ends where it did at NEWLEADER: later commits are acknowledged by their own zxids.
         self._of(talk).takes_over(talk.learner, talk.leader, talk.epoch, talk.acked if talk.acks == 1 else -1)
 
     def _ack(self, talk: Conversation, zxid: int) -> None:
@@ -407,16 +411,15 @@ class Links:
 
 
 class Conversation(msgspec.Struct):
-    """One link between a learner and its leader; ``phase`` is what the leader's packets have brought about.
+    """The state of one link between a learner and its leader; ``phase`` follows from the leader's packets.
 
-    ``fed``: to a follower that hands its history on to observers and stands for the leader here.
-    ``queued`` and ``committed`` are the last zxids that the learner was sent, ``pending`` those between them,
-    ``reported`` is what it was told that the leader's log holds,
-    ``floor`` is where its snapshot ends; ``acks`` counts acknowledgements of NEWLEADER, which came with the version
-    ``membership``; ``reconfig`` is the last change of members that was proposed since. Of ``pings`` it has answered
-    ``pongs``; ``held`` is what its log had when there were ``held_at`` pings. ``writes`` are those that it forwarded,
-    by session and cxid, with their place among ``asked`` requests; ``syncs`` are the places of syncs without an answer,
-    ``synced`` that of the last one with one.
+    ``fed`` is true if the "leader" is an observer master. ``queued`` and ``committed`` are the last zxids proposed and
+    committed to the learner, and ``pending`` holds those in between. ``reported`` is the last zxid in LOGGED, and
+    ``floor`` the last zxid of the learner's snapshot. ``acks`` counts acknowledgements of NEWLEADER, which carried the
+    version ``membership``; ``reconfig`` is the last reconfiguration proposed since. The learner has answered ``pongs``
+    of ``pings``; ``held`` is its last durable zxid at the time of ping number ``held_at``. ``asked`` counts forwarded
+    requests; ``writes`` maps the session and cxid of each forwarded write to its sequence number. ``syncs`` holds the
+    sequence numbers of unanswered syncs, and ``synced`` that of the last answered one.
     """
 
     learner: int

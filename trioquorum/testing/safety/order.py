@@ -1,4 +1,4 @@
-"""The order of truth on disk and on the wire (design §4): what disks hold when a packet leaves."""
+"""Ordering invariants (design §4): the state that must be durable before each packet is sent."""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -9,38 +9,38 @@ from trioquorum.wire.zxid import counter_of, epoch_of
 
 
 class Order:
-    """Asked when the packet leaves; ``history`` is what was committed by then."""
+    """Checks each packet's durability preconditions as it is sent; ``history`` holds the zxids committed so far."""
 
     def __init__(self, view: SafetyView, terms: Terms, memberships: Memberships, history: Sequence[int]) -> None:
         self.view = view
         self.terms = terms
         self._memberships = memberships
         self._history = history
-        self._durable = -1  # up to here a quorum held everything when it was committed
-        self._acked: dict[int, int] = {}  # by each learner, of proposals
-        self._forgotten: dict[int, int] = {}  # what peers had acknowledged that have lost their disks since
+        self._durable = -1  # everything up to this zxid was durable on a quorum when it was committed
+        self._acked: dict[int, int] = {}  # learner → the last proposal that it acknowledged
+        self._forgotten: dict[int, int] = {}  # the same, for peers that have since lost their disk
 
     def wiped(self, peer: int) -> None:
-        """``peer`` has lost its disk. No leader can know: what it had acknowledged counts until it joins again.
+        """Record that ``peer`` lost its disk. The leader cannot know, so its acknowledgements count until it rejoins.
 
-        The commit might as well have come before the loss, and voters without data never vouch for a history.
+        The commit could as well have preceded the loss, and voters without data never vouch for a history.
         """
         self._forgotten[peer] = self._acked.pop(peer, -1)
 
     # The leader
 
     def sends_epoch(self, leader: int, epoch: int) -> None:
-        """LEADERINFO."""
+        """Check LEADERINFO: the leader's acceptedEpoch is durable."""
         accepted = self.view.accepted(leader)
         invariant(accepted >= epoch, "acceptedEpoch first, then LEADERINFO", leader=leader, epoch=epoch, disk=accepted)
         self.terms.proposes_epoch(epoch, leader)
 
     def synchronises(self, leader: int, epoch: int) -> None:
-        """DIFF, TRUNC or SNAP."""
+        """Check DIFF, TRUNC or SNAP: a quorum has promised to follow."""
         self.terms.check_promised(epoch, leader)
 
     def takes_back(self, learner: int, last_zxid: int, zxid: int) -> None:
-        """The log of a learner, up to ``last_zxid``, is replaced by one that goes to ``zxid``."""
+        """Check that resetting a learner's log from ``last_zxid`` to ``zxid`` discards no committed transaction."""
         at = bisect_right(self._history, zxid)
         lost = self._history[at] if at < len(self._history) else None
         invariant(
@@ -53,31 +53,31 @@ class Order:
         )
 
     def begins_epoch(self, leader: int, epoch: int) -> None:
-        """NEWLEADER."""
+        """Check NEWLEADER: the leader's currentEpoch is durable."""
         current = self.view.current(leader)
         invariant(current == epoch, "currentEpoch first, then NEWLEADER", leader=leader, epoch=epoch, disk=current)
 
     def serves(self, leader: int, epoch: int) -> None:
-        """UPTODATE."""
+        """Check UPTODATE: a quorum has synchronized."""
         self.terms.check_synced(epoch, leader)
 
     def proposes(self, leader: int, zxid: int) -> None:
-        """PROPOSAL or INFORM of the leader's own epoch."""
+        """Check a PROPOSAL or INFORM of the leader's own epoch: the leader has proposed it."""
         proposed = self.terms.proposed.get(epoch_of(zxid), -1)
         invariant(zxid <= proposed, "only what a leader proposed is sent", leader=leader, zxid=zxid, proposed=proposed)
 
     def commits(self, leader: int, epoch: int, zxid: int) -> None:
-        """COMMIT or INFORM. What a new leader hands on of its history is committed by NEWLEADER's quorum later."""
+        """Check COMMIT or INFORM: a quorum has it on disk. A new leader's initial history is committed by NEWLEADER."""
         lacking = self._undecided(leader, epoch, zxid)
         invariant(not lacking, "a quorum's disks first, then COMMIT", leader=leader, **lacking)
 
     def answers(self, peer: int, leader: int, epoch: int, zxid: int) -> None:
-        """A client of ``peer``, which serves in ``epoch``, is told of transaction ``zxid``."""
+        """Check a client response of ``peer``, which serves in ``epoch``: a quorum has ``zxid`` on disk."""
         lacking = self._undecided(leader, epoch, zxid)
         invariant(not lacking, "a quorum's disks first, then the answer", peer=peer, leader=leader, **lacking)
 
     def reports(self, leader: int, learner: int, epoch: int, zxid: int) -> None:
-        """LOGGED: the learner commits what its own log holds as well."""
+        """Check LOGGED, which lets the learner commit whatever its own log also holds."""
         logged = self.view.logged(leader)
         invariant(logged >= zxid, "the leader's log first, then LOGGED", leader=leader, zxid=zxid, logged=logged)
         deciding = self._memberships.deciding(leader, zxid)
@@ -93,13 +93,13 @@ class Order:
         )
 
     def _undecided(self, leader: int, epoch: int, zxid: int) -> dict[str, object]:
-        """The first transaction up to ``zxid`` that the disks of quorums do not hold; nothing if all are held."""
+        """Describe the first transaction up to ``zxid`` that is not durable on a quorum; empty if all are."""
         term = self.terms.of(epoch, leader)
         if zxid <= self._durable or not term.established:
             return {}
         for last in self._memberships.steps(self._durable, zxid):
             holders = self.view.holders(last) | {peer for peer, acked in self._forgotten.items() if acked >= last}
-            # What was pending when it was proposed may be in force since: a new leader's history is decided by its own.
+            # A configuration pending at proposal time may be in effect by now: a new leader's own decides its history.
             old = epoch_of(last) < epoch and term.configs
             deciding = term.configs if old else self._memberships.deciding(leader, last)
             if not self.view.is_quorum(leader, holders, deciding):
@@ -110,7 +110,7 @@ class Order:
     # The learner
 
     def promises(self, learner: int, leader: int, epoch: int, zxid: int, *, counts: bool) -> None:
-        """ACKEPOCH."""
+        """Check ACKEPOCH: the learner's acceptedEpoch and reported history are durable."""
         accepted, logged = self.view.accepted(learner), self.view.logged(learner)
         invariant(
             accepted >= epoch and self.view.holds(learner, zxid),
@@ -125,13 +125,13 @@ class Order:
             self.terms.promised(epoch, leader, learner)
 
     def takes_over(self, learner: int, leader: int, epoch: int, zxid: int) -> None:
-        """ACK of NEWLEADER, behind a history that ends with ``zxid``."""
+        """Check and record the ACK of NEWLEADER for a history that ends at ``zxid``."""
         self.check_taken_over(learner, epoch, zxid)
         self._forgotten.pop(learner, None)
         self.terms.synced(epoch, leader, learner)
 
     def check_taken_over(self, learner: int, epoch: int, zxid: int) -> None:
-        """The history and its epoch are on disk."""
+        """Check that the learner's history and currentEpoch are durable."""
         current, logged = self.view.current(learner), self.view.logged(learner)
         if counter_of(zxid) == 0:
             at = bisect_right(self._history, zxid)
@@ -147,35 +147,35 @@ class Order:
         )
 
     def takes_membership(self, learner: int, version: int) -> None:
-        """ACK of NEWLEADER, which told of this one: proposed or not, it may have been decided by that."""
+        """Check the ACK of NEWLEADER: the membership in it is durable, since this ACK may commit a pending one."""
         disk = self.view.membership(learner)
         invariant(
             disk >= version, "the membership first, then the ACK of NEWLEADER", learner=learner, disk=disk, told=version
         )
 
     def acknowledges_reconfig(self, learner: int, version: int) -> None:
-        """ACK of a proposed membership: after a restart the learner must ask for its quorum too."""
+        """Check the ACK of a reconfiguration: it is durable, so that the learner requires its quorum after a restart."""
         disk = self.view.membership(learner)
         invariant(disk >= version, "a proposed membership first, then its ACK", peer=learner, disk=disk, told=version)
 
     def acknowledges(self, learner: int, zxid: int) -> None:
-        """ACK of a proposal."""
+        """Check the ACK of a proposal: it is durable in the learner's log."""
         logged = self.view.logged(learner)
         invariant(logged >= zxid, "the log first, then ACK", learner=learner, zxid=zxid, logged=logged)
         self._acked[learner] = zxid
 
 
-# The order of truth where a follower feeds observers: it stands for a leader that others have made one.
+# Ordering invariants for an observer master, which acts on behalf of an established leader.
 
 
 class HandingOn:
-    """What ``Order`` is for a leader, for a master: asked when the packet leaves, or the learner's answer does."""
+    """The counterpart of ``Order`` for an observer master and its observers."""
 
     def __init__(self, order: Order) -> None:
         self._order = order
 
     def sends_epoch(self, master: int, epoch: int) -> None:
-        """LEADERINFO: of the epoch in which it follows."""
+        """Check LEADERINFO: it carries the established epoch in which the master is following."""
         current = self._order.view.current(master)
         established = self._order.terms.has_begun(epoch)
         invariant(
@@ -188,33 +188,33 @@ class HandingOn:
         )
 
     def synchronises(self, master: int, epoch: int) -> None:
-        """DIFF, TRUNC or SNAP: needs no promise."""
+        """Accept DIFF, TRUNC or SNAP: an observer master needs no promises."""
 
     def takes_back(self, learner: int, last_zxid: int, zxid: int) -> None:
-        """The log of an observer is replaced: as with a leader."""
+        """Check the reset of an observer's log, as for a leader."""
         self._order.takes_back(learner, last_zxid, zxid)
 
     def begins_epoch(self, master: int, epoch: int) -> None:
-        """NEWLEADER: as with a leader."""
+        """Check NEWLEADER, as for a leader."""
         self._order.begins_epoch(master, epoch)
 
     def serves(self, master: int, epoch: int) -> None:
-        """UPTODATE: a quorum took over the history long ago."""
+        """Accept UPTODATE: a quorum has already synchronized with the leader."""
 
     def proposes(self, master: int, zxid: int) -> None:
-        """PROPOSAL or INFORM: as with a leader."""
+        """Check PROPOSAL or INFORM, as for a leader."""
         self._order.proposes(master, zxid)
 
     def commits(self, master: int, epoch: int, zxid: int) -> None:
-        """COMMIT or INFORM: what the leader said before, which ``Links`` knows."""
+        """Accept COMMIT or INFORM; ``Links`` checks it against the leader's commits."""
 
     def promises(self, learner: int, master: int, epoch: int, zxid: int, *, counts: bool) -> None:
-        """ACKEPOCH: as with a leader; an observer never counts."""
+        """Check ACKEPOCH, as for a leader; an observer's promise never counts."""
         self._order.promises(learner, master, epoch, zxid, counts=counts)
 
     def takes_over(self, learner: int, master: int, epoch: int, zxid: int) -> None:
-        """ACK of NEWLEADER: on its own disk first."""
+        """Check the ACK of NEWLEADER: the observer's history is durable."""
         self._order.check_taken_over(learner, epoch, zxid)
 
     def acknowledges(self, learner: int, zxid: int) -> None:
-        """ACK of a proposal: an observer never sends one, which ``Links`` knows."""
+        """Accept the ACK of a proposal; ``Links`` checks that an observer never sends one."""

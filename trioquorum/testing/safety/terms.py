@@ -1,4 +1,4 @@
-"""Which peers may lead: promises, quorums, one leader per epoch."""
+"""Leadership invariants: promises, quorums, and one leader per epoch."""
 
 from bisect import bisect_right, insort
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,7 +14,7 @@ from trioquorum.storage.log_queue import LogQueue
 from trioquorum.wire.zxid import counter_of, epoch_of, first_of
 from trioquorum.zab.quorum import QuorumConfig
 
-# One role after the other: which one a peer is in, and that nothing of the one before goes on (trap 27).
+# Tracks each peer's role, and checks that nothing of the previous role keeps running (trap 27).
 
 LEARNS = ("following", "observing")
 LEADS = ("leading",)
@@ -22,7 +22,7 @@ FEEDS = ("following",)
 
 
 class Role(msgspec.Struct):
-    """The present one of a peer; ``number`` counts all of them, over restarts. ``log`` is what it writes to."""
+    """A peer's current role. ``number`` counts its roles across restarts; ``log`` is the log that it writes to."""
 
     number: int = 0
     state: str = ""
@@ -37,14 +37,14 @@ class Roles:
         self._roles: dict[int, Role] = {}
 
     def of(self, peer: int) -> Role:
-        """The present role of ``peer``."""
+        """Return the current role of ``peer``."""
         role = self._roles.get(peer)
         if role is None:
             role = self._roles[peer] = Role()
         return role
 
     def speaks(self, peer: int, number: int, states: tuple[str, ...], **facts: object) -> None:
-        """A frame leaves that belongs to role ``number`` of ``peer``, which must be one of ``states``."""
+        """Check that a frame is sent by the current role of ``peer``: role ``number``, in one of ``states``."""
         role = self.of(peer)
         invariant(
             role.number == number and role.state in states,
@@ -57,10 +57,10 @@ class Roles:
         )
 
     def event(self, peer: int, db: Database | None, event: events.Event) -> None:
-        """Look at a change of state."""
+        """Check and record a state change."""
         match event:
             case events.PeerStarted() | events.StateChanged(new="starting"):
-                # Its disk is full, or was: it goes on with what is found there.
+                # Its disk is or was full: it restarts from the data on disk.
                 role = self.of(peer)
                 role.number += 1
                 role.state = "starting"
@@ -75,7 +75,7 @@ class Roles:
 
 
 def _check_log(peer: int, role: Role, log: LogQueue, state: str) -> None:
-    """Nothing is under way between roles."""
+    """Check that no log writes are in flight between roles."""
     if role.state == "looking":
         invariant(log.appended == role.appended, "who looks for a leader logs nothing", peer=peer, new=state)
     else:
@@ -88,55 +88,55 @@ def _check_log(peer: int, role: Role, log: LogQueue, state: str) -> None:
         )
 
 
-# What the rules see of the peers beside their events and frames: disks, and the configurations in force.
+# The peer state that the invariants inspect besides events and frames: disks and configurations.
 
 
 class Durable(Protocol):
-    """A disk that says what a machine would find on it that starts now. All calls must be cheap."""
+    """The durable state of a disk: the state that a peer would recover now. All calls must be cheap."""
 
     def logged_zxid(self) -> int:
-        """The last transaction in its log or snapshots, 0 without one."""
+        """Return the last zxid in the log or snapshots; 0 if there is none."""
 
     def epoch(self, name: str) -> int | None:
-        """What an epoch file says, ``None`` without it."""
+        """Return the value of an epoch file; ``None`` if it does not exist."""
 
     def membership(self) -> int:
-        """The newest version that a membership file holds, 0 without one."""
+        """Return the highest version in a membership file; 0 if there is none."""
 
 
 class Watched(Protocol):
-    """A peer. ``configs`` are the committed configuration and, while one is proposed, that one behind it."""
+    """A peer under observation. ``configs`` is the committed configuration, followed by the pending one if any."""
 
     @property
     def disk(self) -> Durable:
-        """As it is now, also while the peer is down."""
+        """The current disk, also while the peer is down."""
 
     @property
     def configs(self) -> Sequence[QuorumConfig]:
-        """As the peer knows them."""
+        """The configurations as known to the peer."""
 
     @property
     def former(self) -> Sequence[QuorumConfig]:
-        """Lists under which its history was written, where the operator's file has another one by now."""
+        """Server lists under which the peer's history was written, if the configuration file has changed since."""
 
     @property
     def may_lead_alone(self) -> bool:
-        """Whether an oracle let it lead without the other one of two voters, since it was started."""
+        """Whether an oracle has allowed the peer to lead without the other voter since it was started."""
 
 
 class SafetyView:
-    """Looks at all peers of an ensemble. ``strangers`` are played by a test: they may claim whatever they like."""
+    """A global view of all peers. ``strangers`` are scripted by a test, so their claims are not checked."""
 
     def __init__(self, peers: Mapping[int, Watched]) -> None:
         self._peers = peers
         self.strangers: set[int] = set()
 
     def logged(self, peer: int) -> int:
-        """The last transaction that is durable at ``peer``."""
+        """Return the last zxid that is durable on ``peer``."""
         return self._peers[peer].disk.logged_zxid()
 
     def holds(self, peer: int, zxid: int) -> bool:
-        """Whether everything up to ``zxid`` is durable at ``peer``; the start of an epoch is in no log."""
+        """Return whether everything up to ``zxid`` is durable on ``peer``; the start of an epoch is never logged."""
         return counter_of(zxid) == 0 or self._peers[peer].disk.logged_zxid() >= zxid
 
     def accepted(self, peer: int) -> int:
@@ -148,35 +148,35 @@ class SafetyView:
         return _or_none_yet(self._peers[peer].disk.epoch(CURRENT))
 
     def membership(self, peer: int) -> int:
-        """The newest membership, proposed or committed, on the disk of ``peer``: its version, 0 without one."""
+        """Return the highest membership version, proposed or committed, on the disk of ``peer``; 0 if there is none."""
         return self._peers[peer].disk.membership()
 
     def configs(self, peer: int) -> Sequence[QuorumConfig]:
-        """The committed configuration of ``peer`` and, while one is proposed, that one behind it."""
+        """Return the committed configuration of ``peer``, followed by the pending one if any."""
         return self._peers[peer].configs
 
     def former(self, peer: int) -> Sequence[QuorumConfig]:
-        """Older lists that still count at ``peer``."""
+        """Return the earlier server lists whose quorums ``peer`` still requires."""
         return self._peers[peer].former
 
     def is_quorum(self, leader: int, peers: set[int], configs: Sequence[QuorumConfig]) -> bool:
-        """Whether ``peers`` decide in every one of ``configs``, by the word of the oracle of ``leader`` if need be."""
+        """Return whether ``peers`` form a quorum in all ``configs``, taking the oracle of ``leader`` into account."""
         watched = self._peers[leader]
         peers = peers | self.strangers
         alone = watched.may_lead_alone and leader in peers and all(config.oracle_may_decide for config in configs)
         return alone or all(config.contains_quorum(peers) for config in configs)
 
     def may_lead_alone(self, peer: int) -> bool:
-        """Whether ``peer`` has an oracle."""
+        """Return whether an oracle has allowed ``peer`` to lead alone."""
         return self._peers[peer].may_lead_alone
 
     def is_quorum_port(self, peer: int, port: int) -> bool:
-        """Whether ``peer`` listens there for learners, by a configuration that it knows."""
+        """Return whether ``port`` is the quorum port of ``peer`` in a configuration that it knows."""
         members = [config.members.get(peer) for config in self._peers[peer].configs]
         return any(member is not None and member.quorum.endswith(f":{port}") for member in members)
 
     def holders(self, zxid: int) -> set[int]:
-        """All peers on whose disk ``zxid`` is."""
+        """Return the peers on which ``zxid`` is durable."""
         return {peer for peer, watched in self._peers.items() if watched.disk.logged_zxid() >= zxid}
 
 
@@ -188,9 +188,9 @@ NOTHING: Final = (-1, -1)
 
 
 class Term(msgspec.Struct):
-    """One leader's time in one epoch: which peers promised to follow or took over its history, what it proposed last.
+    """One leader's term in one epoch: the peers that promised to follow or have synchronized, and its last proposal.
 
-    ``configs`` are those in force when a quorum had promised: a pending one may be committed with the term's begin.
+    ``configs`` are those in effect when a quorum had promised: a pending one may be committed when the term starts.
     """
 
     promised: set[int]
@@ -201,7 +201,7 @@ class Term(msgspec.Struct):
 
 
 class Terms:
-    """All terms of a run."""
+    """Tracks and checks all leadership terms of a run."""
 
     def __init__(self, view: SafetyView, roles: Roles) -> None:
         self.proposed: dict[int, int] = {}  # epoch → its last proposal
@@ -210,20 +210,20 @@ class Terms:
         self._terms: dict[tuple[int, int], Term] = {}
         self._promises: dict[tuple[int, int], int] = {}
         self._leaders: dict[int, int] = {}
-        self._knows: dict[int, tuple[int, int]] = {}  # (currentEpoch, last zxid) of each peer since it looks
-        self._forgetful: set[int] = set()  # they lost data: votes for them may be older
-        self._served: set[int] = set()  # since they last loaded their data
-        self._least: dict[tuple[int, int], tuple[int, int]] = {}  # (round, peer) → the least that it knew in it
+        self._knows: dict[int, tuple[int, int]] = {}  # (currentEpoch, last zxid) of each peer in its last election
+        self._forgetful: set[int] = set()  # lost their data: votes for them may predate that
+        self._served: set[int] = set()  # have served since they last loaded their data
+        self._least: dict[tuple[int, int], tuple[int, int]] = {}  # (round, peer) → its oldest history in that round
 
     def of(self, epoch: int, leader: int) -> Term:
-        """The term of ``leader`` in ``epoch``, which may never come to anything."""
+        """Return the term of ``leader`` in ``epoch``, which may never become established."""
         term = self._terms.get((epoch, leader))
         if term is None:
             term = self._terms[epoch, leader] = Term({leader}, {leader})
         return term
 
     def has_begun(self, epoch: int) -> bool:
-        """Whether a peer leads, or led, in ``epoch``."""
+        """Return whether ``epoch`` has or had an established leader."""
         return self.leader_of(epoch) is not None
 
     def leader_of(self, epoch: int) -> int | None:
@@ -232,35 +232,35 @@ class Terms:
         return leader if leader is not None and self.of(epoch, leader).established else None
 
     def promised(self, epoch: int, leader: int, learner: int) -> None:
-        """``learner`` promised ``leader`` to follow none older than ``epoch``, and wants to be counted.
+        """Record that ``learner`` promised ``leader`` to reject epochs before ``epoch``.
 
-        It is not if it knows more than the leader, which would cut it back.
+        The promise does not count if the learner's history is newer than that of the leader, which would truncate it.
         """
         other = self._promises.get((epoch, learner))
         invariant(other is None, "one epoch is promised once", epoch=epoch, peer=learner, leader=leader, earlier=other)
         self._promises[epoch, learner] = leader
-        # The start of an epoch without a transaction is on no disk: the leader alone knows it.
+        # The start of an epoch without transactions is on no disk: only the leader knows it.
         if self._on_disk(learner) <= max(self._on_disk(leader), self._knows.get(leader, NOTHING)):
             self.of(epoch, leader).promised.add(learner)
 
     def _on_disk(self, peer: int) -> tuple[int, int]:
-        """What ``peer`` knows: histories are ordered by the epoch they were taken over in, then by their end.
+        """Return the sort key of the durable history of ``peer``: its currentEpoch, then its last zxid.
 
-        It has all that was there when its current epoch began, whether a transaction followed or not.
+        A peer has everything that preceded its current epoch, whether or not a transaction followed.
         """
         current = self._view.current(peer)
         return current, max(self._view.logged(peer), first_of(current))
 
     def proposes_epoch(self, epoch: int, leader: int) -> None:
-        """``leader`` tells its learners an epoch, which it promised itself before."""
+        """Record that ``leader`` proposed ``epoch`` to its learners, after accepting it itself."""
         self._promises.setdefault((epoch, leader), leader)
 
     def synced(self, epoch: int, leader: int, learner: int) -> None:
-        """``learner`` acknowledged NEWLEADER."""
+        """Record that ``learner`` acknowledged NEWLEADER."""
         self.of(epoch, leader).synced.add(learner)
 
     def check_promised(self, epoch: int, leader: int) -> None:
-        """A quorum promised to follow none older than ``leader``; once it is established others may be members."""
+        """Check that a quorum promised to follow ``leader``; skipped once established, as the members may have changed."""
         term = self.of(epoch, leader)
         promised = term.promised
         invariant(
@@ -272,7 +272,7 @@ class Terms:
         )
 
     def check_synced(self, epoch: int, leader: int) -> None:
-        """A quorum took over the history of ``leader``; once it is established others may be members."""
+        """Check that a quorum synchronized with ``leader``; skipped once established, as the members may have changed."""
         term = self.of(epoch, leader)
         synced = term.synced
         invariant(
@@ -287,7 +287,7 @@ class Terms:
         return term.configs or self._view.configs(leader)
 
     def event(self, peer: int, event: events.Event) -> None:
-        """Look at an event of ``peer``."""
+        """Check and record an event of ``peer``."""
         if isinstance(event, events.Established):
             self._served.add(peer)
         match event:
@@ -310,7 +310,8 @@ class Terms:
                 if leader == peer:
                     self._check_knowledge(peer, event.round, voters)
                 elif peer not in voters:
-                    # It joined whom others elected. If that one starts again it may count this as a vote (rule A).
+                    # It joined a leader that others elected. If that one restarts, it may count this as a vote (rule
+                    # A).
                     self._least.pop((event.round, peer), None)
             case events.Established(role=role) if role not in ("leader", "standalone"):
                 self._forgetful.discard(peer)
@@ -325,11 +326,11 @@ class Terms:
                 self._propose(peer, first, last)
 
     def _check_elected(self, peer: int, leader: int, voters: set[int]) -> None:
-        """``peer`` counted these votes. An oracle may elect as well, and needs none; one of two voters comes back to
-        the other though no peer follows that one (quorum-protocol §5.2.7c).
+        """Check that the votes that ``peer`` counted form a quorum.
 
-        A leader needs a pending configuration's votes too, and those of former lists; one that joins a leader goes by
-        what is committed or was so.
+        An oracle may elect without a quorum, and one of two voters rejoins the other even if that one has no followers
+        (quorum-protocol §5.2.7c). A leader also needs quorums of a pending configuration and of former server lists; a
+        peer that joins a leader uses the current or a former committed configuration.
         """
         configs, former = self._view.configs(peer), self._view.former(peer)
         needed = [(*configs, *former)] if peer == leader else [configs[:1], *((each,) for each in former)]
@@ -344,13 +345,13 @@ class Terms:
         )
 
     def _takes_part(self, peer: int, number: int) -> None:
-        """``peer`` votes in a round, perhaps again after a restart: it is unknown which vote is counted."""
+        """Record that ``peer`` votes in a round. After a restart it may vote again, and either vote may be counted."""
         self._least[number, peer] = min(self._knows[peer], self._least.get((number, peer), self._knows[peer]))
 
     def _check_knowledge(self, leader: int, number: int, voters: Sequence[int]) -> None:
-        """No peer votes for one that knows less; a vote for one without weight is worth nothing, so that may be."""
+        """Check that no voter has a newer history than the elected leader; voters of weight zero are exempt."""
         if leader in self._forgetful:
-            return  # Rule A turns it away.
+            return  # Rule A rejects it.
         knows = self._knows[leader]
         weighty = [voter for voter in voters if all(config.weight(voter) for config in self._view.configs(leader))]
         more = {voter: least for voter in weighty if (least := self._least.get((number, voter), knows)) > knows}
@@ -381,7 +382,7 @@ class Terms:
         self.proposed[epoch] = last
 
     def check_delivered(self, zxid: int) -> None:
-        """A peer delivered ``zxid``."""
+        """Check that a delivered ``zxid`` was proposed by a leader."""
         proposed = self.proposed.get(epoch_of(zxid), -1)
         invariant(
             counter_of(zxid) != 0 and zxid <= proposed,
@@ -391,28 +392,28 @@ class Terms:
         )
 
     def wiped(self, peer: int) -> None:
-        """``peer`` forgot its promises and what it knew; others have to keep theirs."""
+        """Forget the promises and history of ``peer``, whose disk was erased; other peers must keep theirs."""
         self._forgetful.add(peer)
         self._promises = {key: leader for key, leader in self._promises.items() if key[1] != peer}
 
 
-# acceptedEpoch and currentEpoch on disks, and what a vote says of them and of the log.
+# acceptedEpoch and currentEpoch on disk, and whether votes agree with them and with the log.
 
 UNTRUSTED: Final = -1
-"""What a voter says whose data is gone: it is not counted."""
+"""The zxid in the vote of a peer that has lost its data; such a vote is not counted."""
 
 WATCHED: Final = (events.PeerStarted, events.PhaseChanged, events.StateChanged, events.Established)
 
 
 class EpochsOnDisk:
-    """What was seen of each peer, over its restarts."""
+    """Checks each peer's epoch files across restarts."""
 
     def __init__(self, view: SafetyView) -> None:
         self._view = view
         self._seen: dict[int, tuple[int, int]] = {}
 
     def event(self, peer: int, event: events.Event) -> None:
-        """Look at the disk whenever something may have been written."""
+        """Check the disk after each event that may follow a write."""
         if isinstance(event, WATCHED):
             accepted, current = self._view.accepted(peer), self._view.current(peer)
             had = self._seen.get(peer, (-1, -1))
@@ -445,26 +446,26 @@ class EpochsOnDisk:
             )
 
     def _check_history(self, peer: int, zxid: int) -> None:
-        """A learner has written currentEpoch: the history of that epoch's leader must be on disk (ZOOKEEPER-4643)."""
+        """Check that a learner's history is durable before it writes currentEpoch (ZOOKEEPER-4643)."""
         logged = self._view.logged(peer)
         holds = self._view.holds(peer, zxid)
         invariant(holds, "history first, then currentEpoch", peer=peer, zxid=zxid, logged=logged)
 
     def wiped(self, peer: int) -> None:
-        """The disk of ``peer`` is a new one."""
+        """Forget the epochs of ``peer``, whose disk was erased."""
         self._seen.pop(peer, None)
 
 
-# Which configurations decide: each follows the one in force, by quorums of both (quorum-protocol §19).
+# Reconfiguration: each configuration succeeds the current one, with quorums of both (quorum-protocol §19).
 
 ENDED_BY: Final = "configuration "
-"""So begins the reason of a peer whose role a change of members has ended."""
+"""Prefix of the state change reason when a reconfiguration ends a peer's role."""
 
 
 class Memberships:
-    """Every configuration of a run. Version 0 is what operators wrote, each for one peer; later ones are for all.
+    """Tracks and checks every configuration of a run. Version 0 is each peer's own file; later versions are shared.
 
-    A version takes effect once its proposal is held by quorums of the one before and of itself.
+    A version takes effect once its proposal is durable on quorums of both the previous and the new configuration.
     """
 
     def __init__(self, view: SafetyView, terms: Terms, roles: Roles) -> None:
@@ -473,17 +474,17 @@ class Memberships:
         self._terms = terms
         self._roles = roles
         self._configs: dict[int, QuorumConfig] = {}
-        self._before: dict[int, QuorumConfig] = {}  # version → the one that it took the place of
-        self._known: dict[int, QuorumConfig] = {}  # peer → what was committed there last
-        self._changed: dict[int, QuorumConfig] = {}  # peer → what was committed there before that
+        self._before: dict[int, QuorumConfig] = {}  # version → the configuration that it replaced
+        self._known: dict[int, QuorumConfig] = {}  # peer → its last committed configuration
+        self._changed: dict[int, QuorumConfig] = {}  # peer → its committed configuration before that
         self._led_by: dict[int, int] = {}
 
     def event(self, peer: int, event: events.Event) -> None:
-        """Look at what a peer takes for the membership whenever that may have changed."""
+        """Check the membership of ``peer`` after each event that may have changed it."""
         if isinstance(event, events.Committed):
             self._check_leads(peer, event.zxid)
         elif isinstance(event, events.Established) and event.master in (-1, event.leader):
-            # An observer that a follower feeds may still take an earlier leader for the present one.
+            # An observer behind an observer master may still name an earlier leader.
             self._led_by[peer] = event.leader
         elif isinstance(event, events.StateChanged):
             leader = self._led_by.pop(peer, None)
@@ -515,12 +516,12 @@ class Memberships:
             self._changed[peer] = old
         self._known[peer] = committed
         if committed.version and committed.version not in self._before:
-            # A leader that stops, or loses power, right after it noted what was decided tells of it at its next start.
+            # A leader that stops or crashes right after storing the decision reports it at its next start.
             decides = self._roles.of(peer).state in LEADS or isinstance(event, events.PeerStarted)
             self._takes_effect(peer, old, committed, decides=decides)
 
     def _check_leads(self, peer: int, zxid: int) -> None:
-        """A leader that a membership leaves without a vote commits that membership last (§19.4)."""
+        """Check that a leader commits nothing after the reconfiguration that removes its vote (§19.4)."""
         config = self._view.configs(peer)[0]
         invariant(
             self._roles.of(peer).state not in LEADS or peer in config.voters or zxid <= config.version,
@@ -531,7 +532,7 @@ class Memberships:
         )
 
     def _check_ends(self, peer: int, leader: int) -> None:
-        """All others go on as before, or each change of members would be an outage (§19.6)."""
+        """Check that a reconfiguration ends only the roles that it affects; otherwise each would be an outage (§19.6)."""
         old, new = self._changed.get(peer), self._known[peer]
         if old is None or leader not in old.voters or leader not in new.voters:
             return
@@ -547,12 +548,12 @@ class Memberships:
         )
 
     def _check_on_disk(self, peer: int) -> None:
-        """What a start finds on disk, and what a peer tells of, is the newest membership there, proposed or not."""
+        """Check that the newest membership known to ``peer``, proposed or committed, is the one on its disk."""
         seen, disk = self._view.configs(peer)[-1].version, self._view.membership(peer)
         invariant(disk == seen, "a membership is on disk before it counts", peer=peer, version=seen, disk=disk)
 
     def _takes_effect(self, peer: int, old: QuorumConfig | None, new: QuorumConfig, *, decides: bool) -> None:
-        """``new`` is committed at ``peer``, and nowhere before."""
+        """Check the first commit of the configuration ``new`` in the ensemble, which happened on ``peer``."""
         version = new.version
         if old is not None and not self._view.strangers:
             newest = self._versions[-1] if self._versions else 0
@@ -560,7 +561,7 @@ class Memberships:
             if decides and self._terms.of(epoch, peer).established:
                 held = self._view.holders(version)
             else:
-                # A new leader completes what was pending: a peer that took over its history has that too.
+                # A new leader completes a pending change: every peer that synchronized with it has the proposal.
                 held = self._terms.of(epoch, peer).synced if decides else set()
             facts = {"peer": peer, "version": version, "old": old, "new": new, "held_by": sorted(held)}
             invariant(
@@ -575,7 +576,7 @@ class Memberships:
         self._before[version] = old or new
 
     def deciding(self, leader: int, zxid: int) -> tuple[QuorumConfig, ...]:
-        """Quorums of which configurations a proposal of ``leader`` needs."""
+        """Return the configurations whose quorums the proposal ``zxid`` of ``leader`` needs."""
         in_force = self._view.configs(leader)
         pending = tuple(
             config for config in in_force[1:] if config.version <= zxid and config.version not in self._before
@@ -589,13 +590,13 @@ class Memberships:
         return (first, *pending)
 
     def steps(self, after: int, zxid: int) -> Iterator[int]:
-        """The reconfigurations behind ``after`` and before ``zxid``, and that one: what is committed one by one."""
+        """Yield the commit steps up to ``zxid``: each reconfiguration after ``after``, then ``zxid`` itself."""
         for version in self._versions:
             if after < version < zxid and counter_of(version):
                 yield version
         yield zxid
 
     def wiped(self, peer: int) -> None:
-        """``peer`` begins anew, with what its operator wrote."""
+        """Forget the membership of ``peer``, which restarts from its configuration file."""
         self._known.pop(peer, None)
         self._changed.pop(peer, None)
