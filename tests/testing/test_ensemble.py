@@ -74,7 +74,7 @@ def test_without_a_quorum_there_is_no_leader(ensemble: ZooKeeper) -> None:
         ensemble.leader  # noqa: B018
     ensemble.heal()
     ensemble.stop(1, 2)
-    with pytest.raises(ServerFailed, match="peer1 does not run, peer2 does not run, peer3"):
+    with pytest.raises(ServerFailed, match="peer1 is not running, peer2 is not running, peer3"):
         ensemble.tree()
     ensemble.start(1)
     assert ensemble.leader in (1, 3)
@@ -116,9 +116,9 @@ def test_an_observer_serves_and_does_not_vote() -> None:
     ("act", "message"),
     [
         (lambda it: it.stop(4), "there is no peer 4; there are 1, 2, 3"),
-        (lambda it: it.start(1), "peer1 runs already"),
+        (lambda it: it.start(1), "peer1 is already running"),
         (lambda it: it.partition([1], [1, 2]), "in two groups"),
-        (lambda it: it.wipe(1), "peer1 runs; stop it first"),
+        (lambda it: it.wipe(1), "peer1 is running; stop it first"),
     ],
 )
 def test_what_makes_no_sense_is_refused(ensemble: ZooKeeper, act: object, message: str) -> None:

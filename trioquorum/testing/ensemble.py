@@ -10,7 +10,7 @@
                 await ensemble.crash(leader)
                 assert await client.exists("/a")
 
-Under a ``trio.testing.MockClock`` that jumps nothing here waits for real time.
+With an autojumping ``trio.testing.MockClock``, nothing here waits in real time.
 """
 
 from __future__ import annotations

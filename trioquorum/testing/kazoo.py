@@ -1,4 +1,4 @@
-"""Stands in for ``kazoo.testing``: the same test cases, with servers inside the test's process and no Java.
+"""A drop-in replacement for ``kazoo.testing``: the same test cases, with in-process servers and no Java.
 
 ::
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 ENSEMBLE_PEERS = 3
 """Default number of peers of ``zookeeper_ensemble``; the marker overrides it."""
 
-ERROR_CHECK_PLUGIN = "trioquorum-watchman"
+ERROR_CHECK_PLUGIN = "trioquorum-error-check"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

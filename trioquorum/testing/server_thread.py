@@ -70,7 +70,7 @@ class ServerThread:
     def state(self) -> str:
         """The server's state, for error messages."""
         if not self.running:
-            return "does not run"
+            return "is not running"
         return "is paused" if self.paused else self.established.role if self.established else "has no leader"
 
     @property
@@ -86,7 +86,7 @@ class ServerThread:
             Exception: the error that prevented it from starting.
         """
         if self._thread is not None:
-            raise ValueError(f"{self.name} runs already")
+            raise ValueError(f"{self.name} is already running")
         self.failure = None
         self._power_off = False
         self._thread = thread = TrioThread[object](f"ZooKeeper {self.name}", self._ended)
@@ -122,7 +122,7 @@ class ServerThread:
             self.established = event
             self._changed()
         elif isinstance(event, DigestMismatch):
-            self.failure = self.failure or AssertionError(f"{self.name} has other data than the others: {event}")
+            self.failure = self.failure or AssertionError(f"{self.name} has diverged from the other peers: {event}")
 
     def _ended(self, failure: BaseException | None) -> None:
         self.established = None
@@ -178,7 +178,7 @@ class ServerThread:
             ValueError: the server is running.
         """
         if self.running:
-            raise ValueError(f"{self.name} runs; stop it first")
+            raise ValueError(f"{self.name} is running; stop it first")
         self.disk = _ReadyDisk()
 
     def pause(self) -> None:
@@ -212,7 +212,7 @@ class ServerThread:
 
     def _running(self) -> TrioThread[object]:
         if self._thread is None:
-            raise ThreadEnded(f"{self.name} does not run")
+            raise ThreadEnded(f"{self.name} is not running")
         return self._thread
 
 
@@ -335,7 +335,7 @@ class _Listener:
             self._closed = True
             self._network.listeners.pop((self.address.host, self.address.port), None)
             for end in self._backlog.copy():
-                end.end("nobody accepted it")
+                end.end("the listener was closed")
             self.sleeper.wake()
 
     def offer(self, end: _ThreadLink) -> None:
@@ -343,7 +343,7 @@ class _Listener:
         self._backlog.append(end)
         self.sleeper.wake()
         if self._closed:
-            end.end("nobody accepted it")
+            end.end("the listener was closed")
 
 
 class ThreadNetwork:
@@ -390,7 +390,7 @@ class ThreadTransport:
         await network.cuts.wait_healed((self._node, address.host))
         listener = network.listeners.get((address.host, address.port))
         if listener is None:
-            raise ConnectFailed(f"{address}: nobody listens")
+            raise ConnectFailed(f"{address}: connection refused")
         here = _ThreadLink(self._node, trio.lowlevel.current_trio_token(), frame_bytes_max, network.open_ends)
         there = _ThreadLink(address.host, listener.sleeper.token, listener.frame_bytes_max, network.open_ends)
         here.other, there.other = there, here

@@ -233,7 +233,7 @@ class SimSocket:
         full = now < self.full_until and self._rng.random() >= EARLY_SHARE
         if full or self.link.send_nowait(bytes(data[:size])) is None:
             self.full_until = max(self.full_until, now + UNREAD_S)
-            raise BlockingIOError(errno.EAGAIN, "no room")
+            raise BlockingIOError(errno.EAGAIN, "the send buffer is full")
         if size < len(data):
             self.full_until = now + self._rng.uniform(0.0, FULL_S_MAX)
         return size

@@ -5,8 +5,8 @@
     with ZooKeeper() as zookeeper:
         client = KazooClient(zookeeper.hosts)
 
-Nothing here is simulated but the disk, which is memory: clients cannot tell it from a server in a process. Every method
-blocks until it is done, and may be called from tests of any kind: plain ones, threads, asyncio, Trio, notebooks.
+Only the disk is simulated, in memory: clients cannot distinguish it from a separate server process. Every method blocks
+until it is done, and may be called from any kind of test: synchronous, threaded, asyncio, Trio or a notebook.
 """
 
 import atexit
@@ -337,7 +337,7 @@ class ZooKeeper:
         wanted = self._named(*peers) if peers else [each for each in self._servers.values() if not each.running]
         for server in wanted:
             if server.running:
-                raise ValueError(f"{server.name} runs already")
+                raise ValueError(f"{server.name} is already running")
         _RUNNING.add(self)
         serving = False
         try:
@@ -459,7 +459,7 @@ class ZooKeeper:
         self._groups = []
         self._cut()
         if self._quorum():
-            self._wait(self._common_leader, "the peers have not come together")
+            self._wait(self._common_leader, "the peers have not converged on one leader")
 
     def _cut(self) -> None:
         if self._network is not None:

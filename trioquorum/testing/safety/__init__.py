@@ -1,7 +1,7 @@
-"""What must never happen in an ensemble, checked while the real servers run.
+"""The safety invariants of an ensemble, checked while the real servers run.
 
-``Safety`` is fed with the events of all peers, their live databases and disks, and every frame as it leaves its
-sender. Each rule has a name, which is what a violation begins with. Sources: P is quorum-protocol §26 (the TLA+
+``Safety`` receives the events of all peers, their live databases and disks, and every frame as it is
+sent. A violation's message starts with the name of the rule. Sources: P is quorum-protocol §26 (the TLA+
 specifications' names), T a trap of its §25, D design §4.
 
 ========================================================== ======================================
@@ -57,7 +57,7 @@ a master feeds in the epoch it follows in                  §14
 observers are told what is committed                       §14
 a sync is answered behind the writes in front of it        §18
 a successor holds all, and nothing more is proposed        §22
-**manners** (checker.py)
+**protocol conformance** (checker.py)
 peers understand each other                                §4, §8
 two peers need one link                                    §4, §8
 who lacks nothing gets no snapshot                         §9
