@@ -1,6 +1,7 @@
-"""A server's configuration: ``peers.toml``, or ZooKeeper's ``zoo.cfg`` (``config.zookeeper``), as frozen structs.
+"""Server configuration, loaded from ``peers.toml`` or ZooKeeper's ``zoo.cfg`` (``config.zookeeper``) into frozen
+structs.
 
-The names here are those that programs pass in or get back.
+This module re-exports the public API.
 """
 
 from trioquorum.config.checks import check as check, check_peers as check_peers

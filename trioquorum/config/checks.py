@@ -1,4 +1,4 @@
-"""Refuses invalid configurations: values out of range, and settings that contradict each other."""
+"""Configuration validation: rejects out-of-range values and contradictory settings."""
 
 import select
 from collections.abc import Iterable
@@ -16,10 +16,10 @@ from trioquorum.zab.reconfig import is_loopback, like_session_ids
 
 
 def check(config: ServerConfig, source: str) -> None:
-    """Refuse a configuration that contradicts itself; ``source`` starts the message.
+    """Validate a server configuration. Error messages are prefixed with ``source``.
 
     Raises:
-        ConfigError: what is wrong, and what to do.
+        ConfigError: a value is out of range, or settings contradict each other.
     """
     for where, struct in (("", config), ("limits.", config.limits)):
         for name in struct.__struct_fields__:
@@ -82,10 +82,10 @@ def check(config: ServerConfig, source: str) -> None:
 
 
 def check_peers(peers: Iterable[PeerSpec], source: str) -> None:
-    """Refuse an ensemble that cannot work.
+    """Validate the list of ensemble members.
 
     Raises:
-        ConfigError: an id or address used twice, no participant, a group missing.
+        ConfigError: an id or address is duplicated, there is no participant, or a participant lacks a group.
     """
     peers = tuple(peers)
     if alike := like_session_ids(spec.id for spec in peers):
@@ -129,9 +129,10 @@ def check_peers(peers: Iterable[PeerSpec], source: str) -> None:
 
 
 def _claim(used: dict[str, str], address: Address, machine: str, use: str, source: str) -> None:
-    """Note that ``address`` is taken; clients may meet several peers at one wildcard address of different hosts.
+    """Record ``address`` in ``used``, and reject it if it is already in use.
 
-    An address of loopback is the peer's own ``machine``'s, which is where its quorum port is reached.
+    Wildcard addresses never conflict, because the peers may be on different hosts. A loopback address is scoped to
+    ``machine``, the host of the peer's quorum address.
     """
     if not use.startswith("client") and address.port == 0 and address.scheme != "memory":
         raise ConfigError(f"{source}: {use} is {address} without a port; other peers could not find it")

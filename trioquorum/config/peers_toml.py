@@ -1,7 +1,7 @@
-"""Reads ``peers.toml``, the file that all peers of an ensemble share, into a ``ServerConfig``.
+"""Loads ``peers.toml``, the file shared by all peers of an ensemble, into a ``ServerConfig``.
 
-Two configurations without a file are made here too: that of a ``standalone`` server, and the ``Tables`` that a program
-passes as a mapping for a server that it embeds.
+Also builds the two configurations that have no file: that of a ``standalone`` server, and the ``Tables`` of an embedded
+server, which the host program passes as a mapping.
 """
 
 import re
@@ -24,7 +24,7 @@ from trioquorum.transport import Address
 
 
 class Tables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All of them."""
+    """The settings tables of ``peers.toml``: everything except the ``[[peer]]`` list."""
 
     ensemble: Settings = Settings()
     limits: Limits = Limits()
@@ -35,7 +35,7 @@ class Tables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     peer_sasl: PeerSaslSettings | None = None
 
     def fields(self) -> dict[str, Any]:
-        """What they say of a ``ServerConfig``."""
+        """Return the tables as keyword arguments for ``ServerConfig``."""
         tables = {name: getattr(self, name) for name in TABLES}
         return tables | msgspec.structs.asdict(self.ensemble)
 
@@ -46,12 +46,12 @@ TABLES: Final = tuple(name for name in Tables.__struct_fields__ if name != "ense
 def tables_of(
     given: Mapping[str, Any], settings: Mapping[str, Any] | None = None, limits: Mapping[str, Any] | None = None
 ) -> Tables:
-    """The tables of a mapping that has the keys of ``[ensemble]`` and, each as a mapping, the other tables.
+    """Build ``Tables`` from a mapping with the ``[ensemble]`` keys at top level and the other tables nested.
 
-    ``settings`` and ``limits`` are what holds unless it says otherwise.
+    ``settings`` and ``limits`` supply defaults, which ``given`` overrides.
 
     Raises:
-        ConfigError: a setting does not exist, or has a wrong value.
+        ConfigError: a setting is unknown or has an invalid value.
     """
     for name in given:
         if name not in TABLES and name not in Settings.__struct_fields__:
@@ -70,7 +70,7 @@ def tables_of(
 
 
 def explain_invalid(error: str) -> str:
-    """msgspec's finding, in the words of the file: ``unknown key peer[0].idd; remove it or correct it``."""
+    """Reword a msgspec validation error in terms of the TOML file, e.g. ``unknown key peer[0].idd; remove it…``."""
     found = re.fullmatch(r"(.*?)(?: - at `\$\.?(.*)`)?", error, re.DOTALL)
     what, where = (found[1], found[2] or "") if found else (error, "")
     if unknown := re.fullmatch(r"Object contains unknown field `(.*)`", what):
@@ -84,16 +84,16 @@ def explain_invalid(error: str) -> str:
 
 
 def _choices(name: str) -> list[str]:
-    """The words that the setting ``name`` may be."""
+    """Return the allowed values of the enumerated setting ``name``."""
     fields = [field for kind in (Settings, TlsSettings) for field in msgspec.structs.fields(kind)]
     found: tuple[Any, ...] = tuple(field.type for field in fields if field.name == name)
-    while not all(isinstance(each, str) for each in found):  # in a Literal, or a set of them
+    while not all(isinstance(each, str) for each in found):  # unwrap a Literal, or a set of Literals
         found = tuple(inner for each in found for inner in get_args(each))
     return sorted(each or '""' for each in found)
 
 
 class _Peer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One ``[[peer]]`` table, as written."""
+    """One ``[[peer]]`` table, before its addresses are parsed."""
 
     id: int
     quorum: str
@@ -108,18 +108,18 @@ class _Peer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class _PeersFile(Tables, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The whole of ``peers.toml``."""
+    """The schema of ``peers.toml``."""
 
     peer: list[_Peer]
 
 
 def load_peers_toml(path: Path | str, my_id: int, data_dir: Path | str | None = None) -> ServerConfig:
-    """The configuration of peer ``my_id`` of the ensemble that ``path`` describes.
+    """Load the configuration of peer ``my_id`` from the ``peers.toml`` at ``path``.
 
-    Without ``data_dir`` the peer keeps its data in ``trioquorum-data/peer<id>`` under the working directory.
+    ``data_dir`` defaults to ``trioquorum-data/peer<id>`` in the working directory.
 
     Raises:
-        ConfigError: the file cannot be read or used, or has no peer ``my_id``, or the directory is another peer's.
+        ConfigError: the file is unreadable or invalid, has no peer ``my_id``, or the directory belongs to another peer.
     """
     path = Path(path)
     file = _decode(path)
@@ -143,10 +143,10 @@ def load_peers_toml(path: Path | str, my_id: int, data_dir: Path | str | None = 
 
 
 def read_peers(path: Path | str) -> tuple[PeerSpec, ...]:
-    """The peers of a ``peers.toml``, in the file's order.
+    """Return the peers listed in a ``peers.toml``, in file order.
 
     Raises:
-        ConfigError: the file cannot be read or used.
+        ConfigError: the file is unreadable or invalid.
     """
     path = Path(path)
     peers = tuple(_peer_spec(path, index, table) for index, table in enumerate(_decode(path).peer))
@@ -155,10 +155,11 @@ def read_peers(path: Path | str) -> tuple[PeerSpec, ...]:
 
 
 def standalone(data_dir: Path | str | None = None, client: Address = STANDALONE_CLIENT) -> ServerConfig:
-    """One server on its own, by default on loopback; data in ``trioquorum-data/standalone`` unless given.
+    """Return the configuration of a standalone server; by default on loopback, with data in
+    ``trioquorum-data/standalone``.
 
     Raises:
-        ConfigError: it cannot be served there.
+        ConfigError: the ``client`` address is not usable.
     """
     data_dir = Path(data_dir or default_dir(None))
     config = ServerConfig(my_id=0, peers=(), client_addresses=(client,), data_dir=data_dir, data_log_dir=data_dir)
@@ -167,12 +168,12 @@ def standalone(data_dir: Path | str | None = None, client: Address = STANDALONE_
 
 
 def default_dir(my_id: int | None) -> Path:
-    """Where a peer, or without an id a standalone server, keeps its data by default."""
+    """Return the default data directory of peer ``my_id``, or of a standalone server if it is ``None``."""
     return Path("trioquorum-data", "standalone" if my_id is None else f"peer{my_id}")
 
 
 def _check_myid(data_dir: Path, my_id: int) -> None:
-    """A data directory that ZooKeeper or an operator marked with another id is not ours."""
+    """Reject a data directory whose ``myid`` file contains a different id."""
     found = read_my_id(data_dir)
     if found not in (None, my_id):
         raise ConfigError(
@@ -192,7 +193,7 @@ def _decode(path: Path) -> _PeersFile:
 
 
 def has_tables(text: str) -> bool:
-    """Whether this is TOML like a ``peers.toml``, and no ``zoo.cfg``."""
+    """Return whether ``text`` has TOML table headers, which distinguishes a ``peers.toml`` from a ``zoo.cfg``."""
     return re.search(r"^\s*\[", text, re.MULTILINE) is not None
 
 

@@ -1,6 +1,6 @@
-"""What an operator is shown of a valid configuration: its effective settings, and warnings.
+"""Reports on a valid configuration: its effective settings, and warnings.
 
-``trioquorum check`` prints both, and ``serve`` logs the warnings. What is invalid is refused by ``config/checks.py``.
+``trioquorum check`` prints both, and ``serve`` logs the warnings. ``config/checks.py`` rejects invalid configurations.
 """
 
 import base64
@@ -23,17 +23,17 @@ from trioquorum.config.server import DATA_FOLDER, ServerConfig
 from trioquorum.config.text_file import read_java_text, read_text
 from trioquorum.zab.reconfig import is_loopback
 
-# Every setting, its value, and where it was set
+# Effective settings and their sources
 
 DEFAULT: Final = "default"
 
 _SECRETS: Final = frozenset(("super_digest", "sasl_users", "users", "password", "key_password", "trust_password"))
-"""Settings of any table."""
+"""Names of secret settings, in any table."""
 _SHOWN_ELSEWHERE: Final = frozenset(("my_id", "peers", "config_version", "admin_host"))
 
 
 class Value(msgspec.Struct, frozen=True, kw_only=True):
-    """One setting. ``source`` is ``file:line``, or says that it is the default."""
+    """One effective setting. ``source`` is ``file:line``, or ``DEFAULT``."""
 
     name: str
     value: str
@@ -41,17 +41,17 @@ class Value(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def values_of(config: ServerConfig, places: Mapping[str, str]) -> Iterator[Value]:
-    """Every setting by its name in ``peers.toml``; ``places`` has the lines that set them. Secrets are not shown."""
+    """Yield every setting under its ``peers.toml`` name, with secrets masked. ``places`` maps names to source lines."""
     for name, value in _flat(config):
         shown = "(secret)" if name.rpartition(".")[2] in _SECRETS and value else _shown(value)
         yield Value(name=name, value=shown, source=places.get(name, DEFAULT))
 
 
 def places_in_toml(path: Path) -> dict[str, str]:
-    """Where ``peers.toml`` says its settings.
+    """Map each setting in a ``peers.toml`` to its ``file:line``.
 
     Raises:
-        ConfigError: it cannot be read.
+        ConfigError: the file is unreadable.
     """
     found: dict[str, str] = {}
     table = ""
@@ -78,16 +78,16 @@ def _shown(value: Any) -> str:
     return str(value).lower() if isinstance(value, bool) else "none" if value in ("", None, {}) else str(value)
 
 
-# Warnings: protections without effect, secrets that every user can read
+# Warnings: ineffective security settings, world-readable secrets
 
 _OTHERS: Final = stat.S_IROTH | stat.S_IXOTH
 
 
 def cautions(config: ServerConfig, file: Path | None = None, secrets: Iterable[Path] = ()) -> Iterator[str]:
-    """One line for each thing that is worth a second look.
+    """Yield a warning for each risky or ineffective setting.
 
-    ``file`` is where the configuration was read, and ``secrets`` are further files that only their owner should read.
-    Settings are named as in ``peers.toml``, with ZooKeeper's key after them.
+    ``file`` is the configuration file, and ``secrets`` are additional files that must not be world-readable. Warnings
+    use the ``peers.toml`` name of a setting, followed by ZooKeeper's key.
     """
     if (
         config.peers
@@ -114,7 +114,7 @@ def cautions(config: ServerConfig, file: Path | None = None, secrets: Iterable[P
 
 
 def _left_behind(config: ServerConfig) -> Iterator[str]:
-    """A standalone server that becomes a peer looks for its data under another name."""
+    """Warn if a new peer would ignore the data of a former standalone server, whose default directory differs."""
     if config.peers and config.data_dir == default_dir(config.my_id) and not (config.data_dir / DATA_FOLDER).exists():
         alone = default_dir(None)
         if (alone / DATA_FOLDER).exists():
@@ -125,14 +125,14 @@ def _left_behind(config: ServerConfig) -> Iterator[str]:
 
 
 def _holds_secrets(file: Path, config: ServerConfig) -> bool:
-    """Whether passwords, or what proves one, stand in ``file`` itself. A ``zoo.cfg`` names another file for SASL."""
+    """Return whether ``file`` itself contains passwords or digests. A ``zoo.cfg`` keeps SASL users in a JAAS file."""
     if config.super_digest or any(tls.key_password for tls in (config.tls, config.peer_tls) if tls is not None):
         return True
     return bool(config.auth.sasl_users or config.peer_sasl) and has_tables(read_java_text(file)[0])
 
 
 def read_by_all(secrets: Iterable[Path]) -> Iterator[str]:
-    """A line for each of these files that every user of the machine may read."""
+    """Yield a warning for each of the files that is world-readable."""
     for file in dict.fromkeys(secrets):
         if _mode(file) & stat.S_IROTH:
             yield f"{file} can be read by every user of this machine, and holds a secret; chmod 600 {quote(str(file))}"
@@ -150,7 +150,7 @@ def _open_doors(config: ServerConfig) -> Iterator[str]:
 
 
 def _open_to_peers(config: ServerConfig) -> Iterator[str]:
-    """The list of servers keeps nobody out: any program that gets through to these ports can claim a listed id."""
+    """Warn about unauthenticated quorum and election ports: any process that reaches them can claim a listed id."""
     me = config.me
     if me is None or config.peer_tls is not None or config.peer_sasl is not None:
         return

@@ -18,147 +18,147 @@ DIGEST_ALGORITHMS: Final = {
     "SHA3-384": "sha3_384",
     "SHA3-512": "sha3_512",
 }
-"""Java's names → hashlib's."""
+"""Java's algorithm names → hashlib's."""
 
 
 class AuthSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What clients can prove to be, and whether they have to (client-protocol §12)."""
+    """Client authentication: the available schemes, and which are mandatory (client-protocol §12)."""
 
     required_schemes: frozenset[str] = frozenset()
-    """Clients must prove an identity of one of these schemes before anything else is answered."""
+    """Clients must authenticate with one of these schemes before any other request is served."""
 
     skip_acl: bool = False
     """Ignore all ACLs: every client has all permissions."""
 
     digest_enabled: bool = True
-    """Clients may prove a name and password by ``addauth digest``."""
+    """Allow authentication by user name and password with ``addauth digest``."""
 
     digest_algorithm: str = "SHA1"
-    """How passwords in ACLs are hashed."""
+    """The hash algorithm for passwords in ``digest`` ACLs."""
 
     ensemble_names: frozenset[str] = frozenset()
-    """Names of this ensemble; a client that expects another one is disconnected."""
+    """Names of this ensemble; a client that expects a different name is disconnected."""
 
     x509_super_user: str = ""
     """The subject of the super user's certificate, such as ``CN=admin,O=Acme``."""
 
     sasl_users: dict[str, str] = {}
-    """Names and passwords for SASL DIGEST-MD5, ``name = "password"``."""
+    """User names and passwords for SASL DIGEST-MD5, ``name = "password"``."""
 
     kerberos_keytab: str = ""
-    """A file with the server's key; clients then prove who they are by Kerberos. Needs ``trioquorum[kerberos]``."""
+    """The server's keytab; enables Kerberos authentication of clients. Requires ``trioquorum[kerberos]``."""
 
     kerberos_principal: str = ""
-    """Who the server is to Kerberos, such as ``zookeeper/host.example.org@EXAMPLE.ORG``."""
+    """The server's Kerberos principal, such as ``zookeeper/host.example.org@EXAMPLE.ORG``."""
 
     kerberos_without_host: bool = False
-    """In ACLs, clients' names are without the part after ``/``."""
+    """Strip the host (the part after ``/``) from client principals in ACLs."""
 
     kerberos_without_realm: bool = False
-    """In ACLs, clients' names are without the part after ``@``."""
+    """Strip the realm (the part after ``@``) from client principals in ACLs."""
 
     sasl_super_users: frozenset[str] = frozenset()
     """SASL users that are super users, with all permissions."""
 
     sasl_any_user: str = ""
-    """An ACL for this name counts for every SASL user."""
+    """An ACL entry for this name applies to every SASL user."""
 
     sasl_failures_allowed: bool = False
-    """A client whose SASL login fails continues without an identity."""
+    """A client whose SASL authentication fails stays connected, unauthenticated."""
 
 
 class TlsSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How clients are spoken to in secret: what a port for TLS needs.
+    """TLS settings of the client ports.
 
-    Files are PEM, or key stores of Java (PKCS12, JKS; these need ``trioquorum[keystores]``).
+    Files are PEM, or Java key stores (PKCS12, JKS; these require ``trioquorum[keystores]``).
     """
 
     key_file: str
     """The server's private key, its certificate, and intermediate certificates."""
 
     key_password: str = ""
-    """The password of the key."""
+    """The password of ``key_file``."""
 
     key_password_file: str = ""
-    """A file with the password of the key; it overrides ``key_password``."""
+    """A file containing the password of ``key_file``; overrides ``key_password``."""
 
     trust_file: str = ""
-    """Certificates of the authorities that sign clients' certificates, and with ``crl`` their revocation lists."""
+    """The CA certificates that sign client certificates and, with ``crl``, their revocation lists."""
 
     trust_password: str = ""
     """The password of ``trust_file``, if that is a key store."""
 
     trust_password_file: str = ""
-    """A file with the password of ``trust_file``; it overrides ``trust_password``."""
+    """A file containing the password of ``trust_file``; overrides ``trust_password``."""
 
     client_auth: Literal["none", "want", "need"] = "need"
-    """Whether clients need a certificate, may have one, or are not asked."""
+    """Whether a client certificate is required (``need``), optional (``want``) or not requested (``none``)."""
 
     client_hostname_verification: bool = False
-    """A client's certificate must name the address that it comes from."""
+    """A client certificate must match the address that the client connects from."""
 
     protocols: frozenset[Literal["TLSv1.2", "TLSv1.3"]] = frozenset(("TLSv1.2", "TLSv1.3"))
-    """The versions of TLS that are spoken."""
+    """The enabled TLS versions."""
 
     cipher_suites: tuple[str, ...] = ()
-    """By their standard names; empty leaves the choice to OpenSSL."""
+    """The enabled cipher suites, by IANA name; empty uses OpenSSL's defaults."""
 
     crl: bool = False
-    """Refuse certificates that are in the revocation lists of ``trust_file``."""
+    """Reject certificates listed in the revocation lists of ``trust_file``."""
 
     reload: bool = True
-    """Read the files again when they change, for the next connection."""
+    """Reload the files when they change; applies to new connections."""
 
     port_unification: bool = False
-    """The plain client port accepts TLS too."""
+    """The plaintext client port also accepts TLS."""
 
     detection_timeout_ms: int = 5000
-    """On such a port, a client that sends nothing for this time is treated as one without TLS."""
+    """With port unification, a client that sends nothing for this long is treated as a plaintext client."""
 
 
 class PeerTlsSettings(TlsSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How peers speak TLS to each other at ``tcp://`` addresses. Both ends of a link show their certificate."""
+    """Mutual TLS between peers at ``tcp://`` addresses: both ends of a link present a certificate."""
 
     key_file: str
-    """This peer's private key, its certificate, and intermediate certificates. ``calls_key_file`` may replace it for
-    connections to other peers.
+    """This peer's private key, certificate and intermediate certificates. ``calls_key_file`` may override it for
+    outbound connections.
     """
 
     calls_key_file: str = ""
-    """The same for connections to other peers, if certificates are valid for one end only (``clientAuth``)."""
+    """The key and certificates for outbound connections, if each certificate has a single purpose (``clientAuth``)."""
 
     calls_key_password: str = ""
     """The password of ``calls_key_file``."""
 
     calls_key_password_file: str = ""
-    """A file with the password of ``calls_key_file``; it overrides ``calls_key_password``."""
+    """A file containing the password of ``calls_key_file``; overrides ``calls_key_password``."""
 
     trust_file: str
-    """Certificates of the authorities that sign peers' certificates, and with ``crl`` their revocation lists."""
+    """The CA certificates that sign peer certificates and, with ``crl``, their revocation lists."""
 
     callers_trust_file: str = ""
-    """The authorities for peers that connect to this one, if they are different ones."""
+    """The CA certificates for inbound connections, if they differ from ``trust_file``."""
 
     callers_trust_password: str = ""
     """The password of ``callers_trust_file``, if that is a key store."""
 
     callers_trust_password_file: str = ""
-    """A file with the password of ``callers_trust_file``; it overrides ``callers_trust_password``."""
+    """A file containing the password of ``callers_trust_file``; overrides ``callers_trust_password``."""
 
     dials: bool = True
-    """Use TLS to connect to other peers."""
+    """Use TLS for outbound connections to other peers."""
 
     port_unification: bool = False
-    """Also accept connections of peers without TLS."""
+    """Also accept plaintext connections from peers."""
 
     hostname_verification: bool = True
-    """Certificates must name the address of their peer."""
+    """A peer's certificate must match its address."""
 
     client_hostname_verification: bool = True
-    """Also those of peers that call."""
+    """Verify host names on inbound connections too."""
 
     def for_calls(self) -> TlsSettings:
-        """What counts when this peer calls another one."""
+        """Return the effective settings for outbound connections."""
         if not self.calls_key_file:
             return self
         return msgspec.structs.replace(
@@ -169,7 +169,7 @@ class PeerTlsSettings(TlsSettings, frozen=True, kw_only=True, forbid_unknown_fie
         )
 
     def for_callers(self) -> TlsSettings:
-        """What counts when another peer calls."""
+        """Return the effective settings for inbound connections."""
         if not self.callers_trust_file:
             return self
         return msgspec.structs.replace(
@@ -181,39 +181,39 @@ class PeerTlsSettings(TlsSettings, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class PeerSaslSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How peers prove who they are by SASL DIGEST-MD5, at ``tcp://`` addresses."""
+    """SASL DIGEST-MD5 authentication between peers at ``tcp://`` addresses."""
 
     users: dict[str, str]
-    """Names and passwords of all peers, ``name = "password"``."""
+    """User names and passwords of all peers, ``name = "password"``."""
 
     user: str
-    """This peer's own name."""
+    """The user name that this peer authenticates with."""
 
     password: str
-    """This peer's own password."""
+    """The password that this peer authenticates with."""
 
     proves: bool = True
-    """Prove who we are when we call another peer."""
+    """Authenticate on outbound connections."""
 
     required: bool = True
-    """A peer that calls this one has to prove who it is; needs ``proves``."""
+    """Require authentication on inbound connections; needs ``proves``."""
 
 
 def check_peer_sasl(settings: PeerSaslSettings | None, source: str) -> None:
-    """Refuse settings under which no two peers could speak.
+    """Validate ``[peer_sasl]``.
 
     Raises:
-        ConfigError: what is wrong, and what to do.
+        ConfigError: no two peers with these settings could connect to each other.
     """
     if settings is not None and settings.required and not settings.proves:
         raise ConfigError(f"{source}: peer_sasl.required needs peer_sasl.proves, since the others ask for it too")
 
 
 def check_tls(settings: TlsSettings | None, source: str, *, wanted: bool) -> None:
-    """Refuse settings that contradict themselves; with ``wanted`` there is a port for TLS.
+    """Validate ``[tls]``. ``wanted`` is true if a secure client port is configured.
 
     Raises:
-        ConfigError: what is wrong, and what to do.
+        ConfigError: the settings are missing or contradict each other.
     """
     if settings is None:
         if wanted:
@@ -229,12 +229,12 @@ def check_tls(settings: TlsSettings | None, source: str, *, wanted: bool) -> Non
 
 
 def check_auth(settings: AuthSettings, source: str, *, certificates: bool = False) -> None:
-    """Refuse settings that contradict themselves; ``source`` starts the message.
+    """Validate ``[auth]``. Error messages are prefixed with ``source``.
 
-    With ``certificates`` those of clients are looked at.
+    ``certificates`` is true if client certificates are verified, which makes the ``x509`` scheme available.
 
     Raises:
-        ConfigError: what is wrong, and what to do.
+        ConfigError: the settings contradict each other.
     """
     if bool(settings.kerberos_keytab) != bool(settings.kerberos_principal):
         raise ConfigError(f"{source}: kerberos_keytab and kerberos_principal go together; give both")

@@ -1,4 +1,4 @@
-"""The whole configuration of one server, whichever file it came from."""
+"""The complete configuration of one server, independent of the file format (ZooKeeper's ``QuorumPeerConfig``)."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -15,12 +15,13 @@ from trioquorum.zab.quorum import Member, QuorumConfig
 Role = Literal["participant", "observer"]
 
 DATA_FOLDER: Final = "version-2"
-"""The folder of snapshots and logs inside a data directory, as in ZooKeeper."""
+"""The subdirectory of a data directory that holds snapshots and logs, as in ZooKeeper."""
 
 PEER_ID_MAX: Final = 0x7FFFFFFF
 
 PEER_ID_353_MAX: Final = 127
-"""With ``emulate_353_ttl_nodes``: session ids of higher peers are negative, as TTL znodes' owners were."""
+"""The highest peer id with ``emulate_353_ttl_nodes``: higher ids give negative session ids, which 3.5.3 used for TTLs.
+"""
 
 STANDALONE_CLIENT: Final = Address("tcp", "127.0.0.1", 2181)
 
@@ -30,9 +31,10 @@ _MAX_TIMEOUT_TICKS: Final = 20
 
 
 class PeerSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """One peer of the ensemble. ``client``, ``secure_client`` (TLS) and ``admin`` are absent when it has no such port.
+    """One member of the ensemble (ZooKeeper's ``QuorumServer``).
 
-    At ``observer_master``, if there is such an address, the peer feeds observers while it follows.
+    ``client``, ``secure_client`` (TLS) and ``admin`` are ``None`` if the peer has no such port. If ``observer_master``
+    is set, the peer replicates to observers on that address while it is a follower.
     """
 
     id: int
@@ -48,7 +50,7 @@ class PeerSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotRules(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether, and how often, the admin port's commands ``snapshot`` and ``restore`` take one, or put one in place."""
+    """Switches and rate limit for the admin commands ``snapshot`` and ``restore``."""
 
     enabled: bool = True
     interval_ms: int = 300_000
@@ -56,12 +58,13 @@ class SnapshotRules(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ServerConfig(Settings, frozen=True, kw_only=True):
-    """All settings of one server. No ``peers`` means standalone, and then ``my_id`` is 0.
+    """All settings of one server. Empty ``peers`` means standalone, and then ``my_id`` is 0.
 
-    ``admin`` is where a standalone server has its admin port, if anywhere; a peer's is in the list of peers. It
-    listens at ``admin_host`` if that is not empty, where other machines see numbers alone unless there is a token. At
-    ``metrics``, if there is such an address, Prometheus finds ``/metrics`` and nothing else.
-    The session timeout bounds are filled in: never 0 here.
+    ``admin`` is the admin port URL of a standalone server; a peer's is in its ``PeerSpec``. A non-empty ``admin_host``
+    overrides the bind address; remote clients then get only metrics unless a token is configured. ``metrics`` is an
+    optional port that serves only ``/metrics``, for Prometheus.
+
+    Session timeout bounds of 0 are replaced by their defaults on construction.
     """
 
     my_id: int
@@ -89,21 +92,21 @@ class ServerConfig(Settings, frozen=True, kw_only=True):
 
     @property
     def me(self) -> PeerSpec | None:
-        """The peer this server is, ``None`` when standalone."""
+        """This server's entry in ``peers``; ``None`` when standalone."""
         return next((spec for spec in self.peers if spec.id == self.my_id), None)
 
     @property
     def asks_for_certificates(self) -> bool:
-        """Whether clients that speak TLS may show who they are."""
+        """Whether the server requests a certificate from TLS clients."""
         return self.tls is not None and self.tls.client_auth != "none"
 
     def quorum_config(self) -> QuorumConfig:
-        """The ensemble as the pure machines know it."""
+        """Return the membership as a ``QuorumConfig`` for the protocol state machines."""
         return quorum_config(self.peers, self.config_version)
 
 
 def quorum_config(peers: Iterable[PeerSpec], version: int = 0) -> QuorumConfig:
-    """``peers`` as the pure machines know them."""
+    """Convert ``peers`` to a ``QuorumConfig`` for the protocol state machines."""
     return QuorumConfig(
         (
             Member(

@@ -1,4 +1,4 @@
-"""Reading configuration files as people save them: with a byte-order mark, or in an old encoding."""
+"""Reads configuration files, tolerating a byte-order mark and, for Java's formats, Latin-1."""
 
 import codecs
 import re
@@ -12,21 +12,21 @@ _MY_ID: Final = re.compile(r"\+?([0-9]+)")
 
 
 def read_text(path: Path) -> str:
-    """The text of a configuration file, without a byte-order mark.
+    """Read a UTF-8 configuration file, and strip any byte-order mark.
 
     Raises:
-        ConfigError: it is missing, not readable, or not text.
+        ConfigError: the file is missing, unreadable or not UTF-8.
     """
     return _decode(_read(path), path)
 
 
 def read_java_text(path: Path) -> tuple[str, bool]:
-    """The text of a file that Java reads as Latin-1, and whether it had to be taken for that.
+    """Read a file that Java decodes as Latin-1; return its text, and whether the Latin-1 fallback was used.
 
-    Most are UTF-8 nowadays; what is neither has its foreign letters in comments.
+    UTF-8 is tried first, because most such files are UTF-8 today and the others have non-ASCII text only in comments.
 
     Raises:
-        ConfigError: it is missing, not readable, or not text.
+        ConfigError: the file is missing, unreadable or not text.
     """
     data = _read(path)
     try:
@@ -38,10 +38,10 @@ def read_java_text(path: Path) -> tuple[str, bool]:
 
 
 def read_my_id(data_dir: Path) -> int | None:
-    """The number in the file ``myid`` of a data directory, ``None`` without a file. Its first line counts.
+    """Return the server id on the first line of ``myid`` in ``data_dir``, or ``None`` if the file does not exist.
 
     Raises:
-        ConfigError: it is not readable, or holds no number.
+        ConfigError: the file is unreadable or does not contain a number.
     """
     file = data_dir / "myid"
     if not file.exists():

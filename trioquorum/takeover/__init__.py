@@ -1,1 +1,1 @@
-"""Moving a live ensemble from ZooKeeper's servers to ours, or back, one server after the other."""
+"""Rolling migration of a live ensemble from ZooKeeper to trioquorum, or back."""

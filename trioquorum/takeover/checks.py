@@ -1,8 +1,8 @@
-"""Whether a server of a live ensemble may be replaced now, and which one is next. Nothing is changed here.
+"""Read-only preflight checks: whether a server of a live ensemble can be replaced now, and which one is next.
 
-First the facts are gathered: from the servers' client ports (``ask_all``), and from their ``zoo.cfg`` and data
-(``read_file``). ``in_the_way`` and ``remarks`` judge them, without I/O. ``takeover/rolling_replace.py`` does so before
-every step.
+Facts are gathered from the servers' client ports (``ask_all``) and from their ``zoo.cfg`` and data (``read_file``).
+``in_the_way`` and ``remarks`` evaluate them without I/O. ``takeover/rolling_replace.py`` repeats this before every
+step.
 """
 
 import ssl
@@ -30,12 +30,12 @@ from trioquorum.server.certificate_checks import inspect_certificates, unusable_
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import QuorumConfig
 
-# What the servers of a live ensemble report at their client ports, ours or ZooKeeper's; nothing is changed there.
+# Probing the client ports of a live ensemble, ZooKeeper's or ours
 
 Kind = Literal["trioquorum", "ZooKeeper"]
 
 SESSION_S: Final = 10.0
-"""For one server to take a client, to sync with the leader, and to report its configuration."""
+"""The timeout for one server to open a session, sync with the leader and report its configuration."""
 
 NO_ANSWER: Final = "does not answer"
 
@@ -43,7 +43,7 @@ _HAS_CONFIG: Final = (3, 5, 0)
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
-    """Whom to ask: a server of the ensemble, where it is, and whether it votes."""
+    """A server to probe: its id, its client address, and whether it votes."""
 
     id: int
     host: str
@@ -52,12 +52,11 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Server(msgspec.Struct, kw_only=True):
-    """What one server reported. ``kind`` and ``role`` are empty while it does not serve, and ``silent`` says why.
+    """The probe result of one server. While it is not serving, ``kind`` and ``role`` are empty and ``silent`` says why.
 
-    By ``tls`` it is asked, where it has no plain client port.
-
-    ``synced`` counts the leader's followers in step with it, where it reports that. ``zxid`` is from before all of them
-    were asked to catch up, ``caught_up`` from after that; ``refused`` says why a client could not ask for it.
+    ``tls`` is used if the server has no plaintext client port. ``synced`` is the number of synced followers, if the
+    leader reports it. ``zxid`` is read before all servers are asked to sync, and ``caught_up`` afterwards; ``refused``
+    is the reason why the sync failed.
     """
 
     member: Member
@@ -74,19 +73,19 @@ class Server(msgspec.Struct, kw_only=True):
 
     @property
     def runs(self) -> str:
-        """The program, for people."""
+        """The server implementation and version, for display."""
         if self.kind is None:
             return "?"
         return self.kind if self.kind == "trioquorum" else f"{self.kind} {'.'.join(map(str, self.version))}"
 
     @property
     def is_down(self) -> bool:
-        """Nobody answers at its client port; a server that looks for a leader does."""
+        """Whether the client port does not respond at all. A server that is looking for a leader still responds."""
         return self.silent == NO_ANSWER
 
 
 async def ask_all(members: Iterable[Member], tls: ssl.SSLContext | None = None) -> list[Server]:
-    """Ask everybody where it is, then have everybody catch up with the leader, and ask again."""
+    """Probe all members: read their zxids, have each sync with the leader, and read the zxids again."""
     servers = [Server(member=member, tls=tls) for member in members]
     for question in (_ask_words, _ask_as_client):
         async with trio.open_nursery() as nursery:
@@ -107,7 +106,9 @@ async def _ask_words(server: Server) -> None:
 
 
 async def _takes_connections(address: Address) -> bool:
-    """A server that refuses TLS is not down: nobody may start it once more."""
+    """Return whether ``address`` accepts TCP connections. A server that rejects TLS is up and must not be started
+    twice.
+    """
     with trio.move_on_after(ASK_TIMEOUT_S):
         await trio.lowlevel.checkpoint()
         try:
@@ -120,7 +121,7 @@ async def _takes_connections(address: Address) -> bool:
 
 
 def read_words(server: Server, srvr: str | None, mntr: str | None) -> None:
-    """Take what ``srvr`` and ``mntr`` answered; the latter is forbidden by default."""
+    """Fill in ``server`` from the responses to ``srvr`` and ``mntr``; ZooKeeper disables ``mntr`` by default."""
     if srvr is None:
         server.silent = NO_ANSWER
         return
@@ -134,7 +135,7 @@ def read_words(server: Server, srvr: str | None, mntr: str | None) -> None:
 
 
 async def _ask_as_client(server: Server) -> None:
-    """Whether the server is in step with the leader is seen by a ``sync``, which waits for the leader."""
+    """Open a session and call ``sync``, which waits for the leader, to check that the server is in sync."""
     address = server.member.client
     await trio.lowlevel.checkpoint()
     if address is None or server.silent:
@@ -155,19 +156,19 @@ async def _ask_as_client(server: Server) -> None:
     server.caught_up = again.zxid
 
 
-# What the files of an ensemble's servers say about moving them: their ``zoo.cfg``, and data that can be read here.
+# Inspecting each server's ``zoo.cfg`` and, if it is on this machine, its data
 
 PENDING: Final = ".dynamic.next"
-"""Ends the name of the file in which ZooKeeper notes a configuration that is not committed."""
+"""The suffix of the file in which ZooKeeper stores an uncommitted configuration."""
 
 _FIPS: Final = "fips-mode"
 
 
 class File(msgspec.Struct, kw_only=True):
-    """One server's ``zoo.cfg``. ``my_id`` is known where its data directory is here, and then so is what that holds.
+    """One server's ``zoo.cfg``. ``my_id`` and ``holds`` are known only if its data directory is on this machine.
 
-    ``refused`` says why a server of ours would not start from the file or the data, ``certificates`` why others would
-    refuse it; ``fips`` is what the file says.
+    ``refused`` is the reason why trioquorum would not start from the file or the data. ``certificates`` are the reasons
+    why others would reject its certificates. ``fips`` is the file's ``fips-mode``.
     """
 
     path: Path
@@ -182,10 +183,10 @@ class File(msgspec.Struct, kw_only=True):
 
 
 async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
-    """Read a ``zoo.cfg``, and the data directory that it names, if it is here; nothing is changed.
+    """Read a ``zoo.cfg`` and, if it is on this machine, its data directory. Nothing is modified.
 
     Raises:
-        ConfigError: the file cannot be used by a server of ours, or lists no ensemble.
+        ConfigError: trioquorum cannot use the file, or the file lists no ensemble.
     """
     await trio.lowlevel.checkpoint()
     entries = read_entries(path, overrides, [])
@@ -209,7 +210,7 @@ async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
             found.holds = counts_of((await load_directory(config.data_dir, config.data_log_dir)).tree)
         except (StorageError, OSError) as error:
             found.refused = str(error)
-        # On another machine the same path may lead to another server's certificate.
+        # Checked only for local servers: on another machine the same path may hold a different certificate.
         found.refused = "; ".join(filter(None, (found.refused, *unusable_files(config))))
         for each in await inspect_certificates(config, wall_clock_ms() / 1000):
             (found.certificates if each.already else found.warnings).append(each.text)
@@ -217,8 +218,10 @@ async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
 
 
 def members_of(files: Sequence[File]) -> list[Member]:
-    """Whom to ask. Who has no client address in the list of the first file is expected where its own file says, if that
-    is known, or else at the same port as the first file's own server.
+    """Return the members to probe, as listed in the first file.
+
+    A member without a client address in that list gets the address from its own file, if given, or else the client port
+    of the first file.
     """
     config = files[0].config
     own = {each.my_id: each.config.client_addresses for each in reversed(files) if each.my_id is not None}
@@ -240,7 +243,7 @@ NEWEST_TRIED: Final = (3, 9)
 
 
 def in_the_way(servers: Sequence[Server], ensemble: QuorumConfig, files: Iterable[File], to: Kind) -> list[str]:
-    """Why no server may be replaced now; empty when one may."""
+    """Return the reasons why no server can be replaced now; empty if one can."""
     files = list(files)
     return [
         *_not_serving(servers),
@@ -252,7 +255,7 @@ def in_the_way(servers: Sequence[Server], ensemble: QuorumConfig, files: Iterabl
 
 
 def why_unfit(servers: Sequence[Server], files: Sequence[File], to: Kind) -> list[str]:
-    """Why a server of the kind ``to`` would not work with the others, however well they are."""
+    """Return the reasons why a server of kind ``to`` would be incompatible with this ensemble, even a healthy one."""
     return [
         *_versions(servers, files, to),
         *_links(files),
@@ -286,7 +289,7 @@ def _not_in_step(servers: Sequence[Server]) -> Iterator[str]:
 
 
 def followed_by_all(servers: Sequence[Server]) -> bool:
-    """Whether the leader has every other voter in step, as far as it reports that."""
+    """Return whether the leader reports that all other voters are in sync."""
     others = sum(each.member.votes for each in servers) - 1
     return any(each.role == "leader" and each.synced is not None and each.synced >= others for each in servers)
 
@@ -322,7 +325,7 @@ def _versions(servers: Sequence[Server], files: Sequence[File], to: Kind) -> Ite
 
 
 def _links(files: Sequence[File]) -> Iterator[str]:
-    """Whether each server accepts the others as they call."""
+    """Yield each mismatch between one server's outbound TLS or SASL settings and another's inbound settings."""
     for caller in files:
         calls, proves = caller.config.peer_tls, caller.config.peer_sasl
         for called in files:
@@ -345,7 +348,7 @@ def _quorum(servers: Sequence[Server], ensemble: QuorumConfig, to: Kind) -> Iter
 
 
 def remarks(servers: Sequence[Server], files: Iterable[File]) -> list[str]:
-    """What an operator should know, though nothing forbids to go on."""
+    """Return the warnings that do not block the migration."""
     files = list(files)
     found = [line for file in files for line in file.warnings]
     found += _unseen_names(servers, files)
@@ -362,7 +365,7 @@ def remarks(servers: Sequence[Server], files: Iterable[File]) -> list[str]:
 
 
 def _unseen_names(servers: Sequence[Server], files: Sequence[File]) -> Iterator[str]:
-    """What ZooKeeper 3.9 lets pass and a server of ours does not, where the certificates cannot be looked at here."""
+    """Warn about host name verification, which ZooKeeper 3.9 skips, if the certificates cannot be inspected locally."""
     ignored = any(each.kind == "ZooKeeper" and each.version >= (3, 9, 0) for each in servers)
     for each in files:
         tls = each.config.peer_tls
@@ -374,6 +377,6 @@ def _unseen_names(servers: Sequence[Server], files: Sequence[File]) -> Iterator[
 
 
 def replacement_order(servers: Iterable[Server], to: Kind) -> list[Server]:
-    """Who is still to be replaced: those that are down, observers, followers by their numbers, and the leader last."""
+    """Return the servers still to be replaced, in order: down servers, observers, followers by id, and the leader last."""
     left = [each for each in servers if each.kind != to]
     return sorted(left, key=lambda each: (not each.is_down, each.role == "leader", each.member.votes, each.member.id))

@@ -1,8 +1,8 @@
-"""Replacing the servers of a live ensemble one after the other, each when nothing is in the way.
+"""Rolling replacement of the servers of a live ensemble, with the preflight checks before each step.
 
-A move may be interrupted at any point and keeps no notes: it goes on from what the servers report. One that is down was
-stopped by the run before, or by a fault: it is replaced before any other. Both commands run for it, as nobody knows
-how far the first one came.
+A migration keeps no state and may be interrupted at any point: it resumes from what the servers report. A server that
+is down was stopped by the previous run or by a fault, and is replaced first. Both commands run for it, because it is
+unknown how far the previous run got.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from trioquorum.takeover import checks
 POLL_S: Final = 1.0
 
 DOWN_S: Final = 5.0
-"""After this time without an answer a server is down; one that was started a moment ago does not listen yet."""
+"""A server is considered down after this long without a response; one that has just started is not listening yet."""
 
 
 class Move:
-    """A move of the ensemble that ``files`` describe, to servers of the kind ``to``. ``say`` gets each step."""
+    """A migration of the ensemble described by ``files`` to servers of kind ``to``. Progress is reported to ``say``."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class Move:
         patience_s: float,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        """By ``tls`` servers are asked that have no plain client port."""
+        """``tls`` is used for servers that have no plaintext client port."""
         self._files = files
         self._to = to
         self._say = say
@@ -45,7 +45,7 @@ class Move:
         self._config: ServerConfig = files[0].config
 
     async def view(self) -> View:
-        """How the ensemble is; changes nothing."""
+        """Probe the ensemble and run the preflight checks, without changing anything."""
         servers = await checks.ask_all(checks.members_of(self._files), self._tls)
         return View(
             servers=servers,
@@ -55,12 +55,12 @@ class Move:
         )
 
     async def replace_all(self, steps: Steps, only: Sequence[int] = ()) -> None:
-        """Replace those that are not of the wanted kind, or those ``only`` of them, each when the one before serves.
+        """Replace every server that is not of the target kind, or just the ids in ``only``, one at a time.
 
-        Those that are down come first.
+        Servers that are down are replaced first.
 
         Raises:
-            Stuck: something is in the way, and stayed there; what was replaced stays so.
+            Stuck: a preflight check kept failing until the timeout. Completed replacements are not rolled back.
         """
         done: checks.Server | None = None
         while down := await self._server_down(only):
@@ -76,10 +76,11 @@ class Move:
             await self._replace(done, steps)
 
     async def _server_down(self, only: Sequence[int]) -> checks.Server | None:
-        """A server that is down; none while one of the wanted kind would not be fit for this ensemble.
+        """Return a server that is down; ``None`` if there is none, or if the target kind is incompatible with the
+        ensemble.
 
         Raises:
-            Stuck: a server does not answer here, but its leader.
+            Stuck: a server is unreachable from here, but in sync with its leader.
         """
         began = trio.current_time()
         while True:
@@ -87,7 +88,7 @@ class Move:
             down = [each for each in view.left if each.is_down and (not only or each.member.id in only)]
             if not down or checks.why_unfit(view.servers, self._files, self._to):
                 return None
-            # One that runs and only cannot be reached from here may be what the quorum needs.
+            # A running server that is merely unreachable from here may be needed for the quorum.
             is_followed = down[0].member.votes and checks.followed_by_all(view.servers)
             if trio.current_time() >= began + DOWN_S and not is_followed:
                 return down[0]
@@ -103,7 +104,7 @@ class Move:
             await trio.sleep(POLL_S)
 
     async def _until_free(self, replaced: checks.Server | None) -> View:
-        """Wait until nothing is in the way, and ``replaced`` serves as what it is to be."""
+        """Wait until all preflight checks pass and ``replaced`` is serving as the target kind."""
         give_up_at = trio.current_time() + self._patience_s
         while True:
             view = await self.view()
@@ -135,10 +136,10 @@ class Move:
             self._say("  waiting until that is done there")
 
     async def _run(self, command: str) -> str:
-        """Run one of the operator's commands; what went wrong, if anything did.
+        """Run one of the operator's commands; return an error message, or an empty string on success.
 
         Raises:
-            Stuck: it does not end.
+            Stuck: the command timed out.
         """
         with trio.move_on_after(self._patience_s) as patience:
             done = await trio.run_process(command, shell=True, check=False, stdin=subprocess.DEVNULL)
@@ -148,11 +149,11 @@ class Move:
 
 
 class Stuck(TrioquorumError):
-    """A move cannot go on (takeover/moving): the operator reads why, and what to do."""
+    """The migration cannot continue; the message tells the operator why and what to do."""
 
 
 class View(msgspec.Struct, kw_only=True):
-    """An ensemble at one moment. ``left`` are still to be replaced, the next one first."""
+    """The state of the ensemble at one moment. ``left`` lists the servers still to be replaced, in order."""
 
     servers: list[checks.Server]
     left: list[checks.Server]
@@ -161,9 +162,9 @@ class View(msgspec.Struct, kw_only=True):
 
 
 class Steps(msgspec.Struct, frozen=True, kw_only=True):
-    """What an operator does at each server, in words of the shell. ``{id}`` and ``{host}`` are the server's.
+    """The shell commands that stop and start a server, with the placeholders ``{id}`` and ``{host}``.
 
-    ``runs`` says whether they are to be carried out from here; otherwise somebody does that by hand.
+    If ``runs`` is false, the commands are only printed and the operator runs them by hand.
     """
 
     stop: str
@@ -171,7 +172,7 @@ class Steps(msgspec.Struct, frozen=True, kw_only=True):
     runs: bool
 
     def of(self, server: checks.Server) -> tuple[str, str]:
-        """The two commands for one server."""
+        """Return the stop and start commands for ``server``, with the placeholders filled in."""
         names = {"{id}": str(server.member.id), "{host}": server.member.host}
         lines = []
         for text in (self.stop, self.start):

@@ -1,1 +1,1 @@
-"""ZooKeeper's own configuration: ``zoo.cfg`` and the files that it names."""
+"""Support for ZooKeeper's configuration format: ``zoo.cfg`` and the files that it references."""

@@ -1,11 +1,10 @@
-"""Collects the entries of a ``zoo.cfg`` as ZooKeeper would take them, each key once (config §1).
+"""Collects the effective entries of a ``zoo.cfg`` with ZooKeeper's precedence rules (config §1).
 
-They come from the file, its dynamic file, Java's command line and ``--set``. ``read_entries`` finds out which of them
-counts, and ``eased`` normalizes a value by the key's row in ``keys.KEYS``.
+Entries come from the file, its dynamic file, JVM options and ``--set``. ``read_entries`` picks the effective entry of
+each key, and ``eased`` normalizes its value according to ``keys.KEYS``.
 
-A line that did nothing in ZooKeeper must not open anything here, and one that protects must not be lost. Where a line
-means something else than a reader would expect, a warning says so. Where it asks for a protection in vain, the server
-does not start.
+A line that ZooKeeper ignores must not weaken security here, and a line that protects must not be lost. A line whose
+meaning is surprising gives a warning. A security setting that would have no effect stops the start.
 """
 
 import re
@@ -23,7 +22,7 @@ from trioquorum.config.zookeeper.servers import ADMIN, is_server_key
 from trioquorum.errors import ConfigError
 
 OVERRIDE: Final = "--set"
-"""Where an entry stands that the command line has."""
+"""The source location of entries given on the command line."""
 
 _ZERO_IS_UNSET: Final = frozenset(("clientPort", "secureClientPort", "cnxTimeout"))
 
@@ -34,17 +33,17 @@ _LEAST: Final = {
     "globalOutstandingLimit": 1,
     "autopurge.snapRetainCount": 3,
 }
-"""What ZooKeeper makes of smaller numbers."""
+"""Minimum values; ZooKeeper raises smaller ones to these."""
 _LEAST_IN_FILES: Final = {
     "commitLogCount": 500,
     "snapCount": 2,
     "request_throttle_max_requests": 0,
     "throttled_op_wait_time": 0,
 }
-"""The same, but our own option may go below."""
+"""Minimum values that apply to files only; ``--set`` may go below them."""
 
 
-# A value, as ZooKeeper reads it
+# Value parsing, as in ZooKeeper
 
 GUARDS: Final[Mapping[str, bool]] = {
     **dict.fromkeys(("sessionRequireClientSASLAuth", "enforce.auth.enabled"), True),
@@ -61,7 +60,7 @@ GUARDS: Final[Mapping[str, bool]] = {
     "db.autocreate": False,
     "datadir.autocreate": False,
 }
-"""Switches that keep somebody out, or data from harm → how they stand when they do."""
+"""Boolean settings that restrict access or protect data → the value that enables the protection."""
 
 
 _ON_BY_DEFAULT: Final = frozenset(
@@ -69,14 +68,14 @@ _ON_BY_DEFAULT: Final = frozenset(
     + ("request_throttle_drop_stale", "request_stale_connection_check")
     + ("admin.snapshot.enabled", "admin.restore.enabled")
 )
-"""Switches that an empty value turns off."""
+"""Boolean settings that default to true, and that an empty value turns off."""
 
 
 def as_zookeeper_reads(entry: Entry, key: str, warnings: list[str]) -> Entry | None:
-    """The entry of ``key`` with its value in plain words; ``None`` if ZooKeeper goes on with its default.
+    """Return ``entry`` with its value normalized as ZooKeeper parses it; ``None`` if ZooKeeper would use the default.
 
     Raises:
-        ConfigError: ZooKeeper would not start either, or not give the protection that is asked for.
+        ConfigError: ZooKeeper would fail to start too, or would not enable the requested protection.
     """
     reading = KEYS[key].reading if key in KEYS else None
     if not entry.value:
@@ -109,10 +108,10 @@ def as_zookeeper_reads(entry: Entry, key: str, warnings: list[str]) -> Entry | N
 
 
 def _warn_other_meaning(entry: Entry, key: str, value: str, warnings: list[str]) -> None:
-    """A switch that ZooKeeper reads otherwise than it was meant, if it was meant as anything.
+    """Warn about a boolean value that ZooKeeper parses differently from its apparent meaning.
 
     Raises:
-        ConfigError: that leaves open what was to be protected.
+        ConfigError: the value disables a protection.
     """
     on, off = ("yes", "no") if KEYS[key].reading in (java.yes_alone, java.unless_no) else ("true", "false")
     taken = on if value == "true" else off
@@ -122,12 +121,12 @@ def _warn_other_meaning(entry: Entry, key: str, value: str, warnings: list[str])
     warnings.append(f"{said}; ZooKeeper takes it for {taken}, and so does this server")
 
 
-# Where ZooKeeper looks for each key: in ``zoo.cfg``, on Java's command line, or at both, and by which name.
+# Key lookup: whether ZooKeeper reads a key from ``zoo.cfg``, from JVM options or both, and under which name.
 #
-# ``QuorumPeerConfig`` knows some keys of ``zoo.cfg`` itself. Every other ``KEY`` there becomes Java's property
-# ``zookeeper.KEY``, which ``-Dzookeeper.KEY`` sets as well; the file overrides it. So a line ``zookeeper.KEY`` does
-# nothing, nor does an option ``-DKEY``, but for a few properties that have no prefix. These do nothing in a ``zoo.cfg``
-# there, and count here, so that one file can hold everything.
+# ``QuorumPeerConfig`` parses some keys of ``zoo.cfg`` itself. Every other ``KEY`` becomes the system property
+# ``zookeeper.KEY``, which ``-Dzookeeper.KEY`` also sets; the file takes precedence. So a line ``zookeeper.KEY`` has no
+# effect, nor has an option ``-DKEY``, except for a few properties without the prefix. ZooKeeper ignores those in
+# ``zoo.cfg``; we honour them there, so that one file can hold the whole configuration.
 
 PREFIX: Final = "zookeeper."
 
@@ -138,7 +137,7 @@ STRUCTURE: Final = frozenset(
 )
 ELSEWHERE: Final = frozenset((*STRUCTURE, *ADMIN, *PEER_SECURITY))
 KNOWN: Final = frozenset((*keys.NAMES.values(), *PROTECTIONS, *SECURITY, *ELSEWHERE))
-"""Keys that mean something here."""
+"""All supported keys."""
 
 _FILE_ALONE: Final = STRUCTURE - {"datadir.autocreate"} | frozenset(
     ("tickTime", "maxClientCnxns", "minSessionTimeout", "maxSessionTimeout", "connectToLearnerMasterLimit")
@@ -157,16 +156,16 @@ _EITHER_WAY: Final = frozenset(("fsync.warningthresholdms",))
 
 
 def key_in_file(entry: Entry, warnings: list[str]) -> str | None:
-    """The key that a line of ``zoo.cfg`` sets; ``None`` if it does nothing.
+    """Return the key that a line of ``zoo.cfg`` sets, or ``None`` if the line has no effect.
 
     Raises:
-        ConfigError: it does nothing in ZooKeeper, and what it asks for is too important to be left out in silence.
+        ConfigError: ZooKeeper ignores the line, and the setting is too important to drop silently.
     """
     if not entry.key.startswith(PREFIX):
         return entry.key
     key = entry.key.removeprefix(PREFIX)
     if not is_server_key(key) and not has_effect(key, entry):
-        return key  # The warning that it has none will do.
+        return key  # The caller warns that the key has no effect.
     if is_server_key(key) or key in STRUCTURE or _guards(key, entry):
         raise ConfigError(
             f"{entry.where}: {entry.key} does nothing in ZooKeeper: the prefix belongs to Java's command line alone; "
@@ -180,7 +179,7 @@ def key_in_file(entry: Entry, warnings: list[str]) -> str | None:
 
 
 def key_of_option(entry: Entry, warnings: list[str]) -> str | None:
-    """The key that an option ``-D`` of Java's command line sets; ``None`` if it does nothing here."""
+    """Return the key that a JVM ``-D`` option sets, or ``None`` if the option has no effect here."""
     key = entry.key.removeprefix(PREFIX)
     if not is_known(key, entry):
         return None
@@ -196,22 +195,22 @@ def key_of_option(entry: Entry, warnings: list[str]) -> str | None:
 
 
 def counts_here_alone(key: str) -> bool:
-    """Whether ZooKeeper looks for this key on Java's command line and not in ``zoo.cfg``."""
+    """Return whether ZooKeeper reads ``key`` only from JVM options, not from ``zoo.cfg``."""
     return key in _WITHOUT_PREFIX
 
 
 def has_effect(key: str, entry: Entry) -> bool:
-    """Whether the key means something here."""
+    """Return whether trioquorum supports ``key``."""
     return key in KNOWN or is_security(key, entry)
 
 
 def is_known(key: str, entry: Entry) -> bool:
-    """Whether ZooKeeper has such a key."""
+    """Return whether ``key`` is a ZooKeeper key, supported or not."""
     return has_effect(key, entry) or reason_without_effect(key) is not None
 
 
 def _guards(key: str, entry: Entry) -> bool:
-    """Whether the line was to keep somebody out, or data from harm."""
+    """Return whether the entry is meant to restrict access or protect data."""
     if key in GUARDS:
         return TRUTHS.get(entry.value.lower()) is GUARDS[key]
     return bool(entry.value) and (key in _KEEPS_OUT or key.startswith("ssl."))
@@ -220,18 +219,18 @@ def _guards(key: str, entry: Entry) -> bool:
 _KEEPS_OUT: Final = frozenset((JAAS_FILE, "enforce.auth.schemes", "ensembleAuthName", *PROTECTIONS))
 
 
-# All entries
+# Merging the sources
 
 
 def read_entries(
     path: Path, overrides: Iterable[str], warnings: list[str], environment: Mapping[str, str] | None = None
 ) -> dict[str, Entry]:
-    """All entries by key, those of the dynamic file included; a later line replaces an earlier one, as in Java.
+    """Return the effective entries by key, including those of the dynamic file. As in Java, a later line wins.
 
-    Options of Java's command line are found in the scripts next to the file and in ``environment``, that of the server.
+    JVM options are read from the scripts next to the file and from ``environment``, the server's environment.
 
     Raises:
-        ConfigError: a file or override cannot be read, or two lines describe one server differently.
+        ConfigError: a file or override is unreadable, or two lines define one server differently.
     """
     options = [(key_of_option(entry, warnings), entry) for entry in java_options(path, environment or {})]
     lines = [(key_in_file(entry, warnings), entry) for entry in _file(path, warnings)]
@@ -262,10 +261,10 @@ def read_entries(
 
 
 def _warn_own_ways(found: dict[str, Entry], path: Path, warnings: list[str]) -> None:
-    """Warn of keys that count here and not in ZooKeeper, and refuse values that only a shell could tell.
+    """Warn about keys that take effect here but not in ZooKeeper.
 
     Raises:
-        ConfigError: there is one, and it matters.
+        ConfigError: the value of a supported key cannot be determined without running a shell.
     """
     for key, entry in found.items():
         if not has_effect(key, entry):
@@ -282,7 +281,7 @@ def _warn_own_ways(found: dict[str, Entry], path: Path, warnings: list[str]) -> 
 
 
 def eased(entry: Entry, key: str, warnings: list[str]) -> Entry | None:
-    """The entry as ZooKeeper takes it, ``None`` if it counts as not set there."""
+    """Return ``entry`` normalized and clamped as in ZooKeeper, or ``None`` if ZooKeeper treats it as unset."""
     if entry.where != OVERRIDE:
         read = as_zookeeper_reads(entry, key, warnings)
         if read is None:
@@ -343,14 +342,14 @@ def _by_key(entries: Iterable[tuple[str | None, Entry]], warnings: list[str]) ->
 
 
 def _shown(key: str, entry: Entry) -> str:
-    """The value for a warning, which is no place for a secret."""
+    """Return the entry's value for use in a warning, with secrets masked."""
     if "password" in key.lower() or key.endswith(".superDigest"):
         return "one secret" if entry.value else "nothing"
     return entry.value.replace(UNKNOWN, "...") or "nothing"
 
 
 def _without_zeros(key: str) -> str:
-    """Zeros before the number of a server change nothing."""
+    """Strip leading zeros from the number in a ``server``, ``group`` or ``weight`` key."""
     kind, _, number = key.partition(".")
     return f"{kind}.{int(number)}" if is_server_key(key) and number.isdecimal() else key
 

@@ -1,11 +1,10 @@
-"""How ZooKeeper's own code parses values, which differs from key to key.
+"""ZooKeeper's value parsers, which differ from key to key.
 
 ACLs are off only with ``skipACL=yes``, while ``enforceQuota=yes`` does nothing, and ``forceSync=false`` keeps flushing.
-Each function here is one of these ways, and ``keys.KEYS`` says which key has which. They return a normalized text,
-which ``properties.truth`` and ``properties.integer`` then parse.
+Each function here mirrors one such parser, and ``keys.KEYS`` assigns them to keys. They return normalized text, which
+``properties.truth`` and ``properties.integer`` then parse.
 
-Values given by ``--set`` do not pass through here: that is our own option, and accepts yes, no, true and false for all
-keys.
+Values given by ``--set`` bypass this module: that is our own option, and accepts yes, no, true and false for all keys.
 """
 
 import re
@@ -13,40 +12,40 @@ from collections.abc import Callable
 from typing import Final
 
 Reading = Callable[[str], str | None]
-"""The value in plain words; ``None`` where ZooKeeper goes on with its default.
+"""A value parser: returns normalized text, or ``None`` if ZooKeeper falls back to its default.
 
 Raises:
-    ValueError: ZooKeeper does not start.
+    ValueError: ZooKeeper fails to start with this value.
 """
 
 
 def yes_alone(text: str) -> str:
-    """On only for ``yes``."""
+    """Parse a boolean that is true only for ``yes``."""
     return "true" if text == "yes" else "false"
 
 
 def unless_no(text: str) -> str:
-    """Off only for ``no``."""
+    """Parse a boolean that is false only for ``no``."""
     return "false" if text == "no" else "true"
 
 
 def unless_false(text: str) -> str:
-    """Off only for ``false``."""
+    """Parse a boolean that is false only for ``false``."""
     return "false" if text == "false" else "true"
 
 
 def true_alone(text: str) -> str:
-    """On only for ``true``, in lower case."""
+    """Parse a boolean that is true only for lower-case ``true``."""
     return "true" if text == "true" else "false"
 
 
 def boolean(text: str) -> str:
-    """Java's ``Boolean.parseBoolean``."""
+    """Parse like Java's ``Boolean.parseBoolean``."""
     return "true" if text.lower() == "true" else "false"
 
 
 def strict_boolean(text: str) -> str:
-    """``true`` or ``false`` in any case; with anything else ZooKeeper does not start."""
+    """Parse ``true`` or ``false``, case-insensitively; any other value is an error."""
     if text.lower() not in ("true", "false"):
         raise ValueError
     return text.lower()
@@ -61,7 +60,7 @@ _REAL: Final = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)
 
 
 def _number(bits: int) -> Callable[[str], str]:
-    """``Integer.parseInt`` or ``Long.parseLong``."""
+    """Return a parser like ``Integer.parseInt`` or ``Long.parseLong``."""
 
     def read(text: str) -> str:
         if not _DECIMAL.fullmatch(text) or not -(1 << bits - 1) <= int(text) < 1 << bits - 1:
@@ -72,7 +71,7 @@ def _number(bits: int) -> Callable[[str], str]:
 
 
 def _lenient_number(bits: int) -> Reading:
-    """``Integer.getInteger`` or ``Long.getLong``: also hexadecimal and octal, and anything else is the default."""
+    """Return a parser like ``Integer.getInteger``: accepts hexadecimal and octal, and ignores invalid values."""
 
     def read(text: str) -> str | None:
         found = _ANY_BASE.fullmatch(text)
@@ -86,7 +85,7 @@ def _lenient_number(bits: int) -> Reading:
 
 
 def real(text: str) -> str:
-    """``Double.parseDouble``, which also takes the d and f of Java's own literals."""
+    """Parse like ``Double.parseDouble``, which accepts the suffixes d and f."""
     number = text.rstrip("dDfF")
     if not _REAL.fullmatch(number):
         raise ValueError
@@ -107,36 +106,36 @@ _real_or_default: Final = _or_default(real)
 
 
 def session_timeout(text: str) -> str:
-    """-1 is the default in ticks, and 0 no bound at all."""
+    """Parse a session timeout bound: -1 selects the default in ticks, and 0 removes the bound."""
     number = int(int32(text))
     return str(number if number == -1 else max(1, number))
 
 
 def positive(text: str) -> str | None:
-    """A number above 0, or else the default."""
+    """Parse a positive integer; any other value selects the default."""
     found = lenient_int32(text)
     return found if found is not None and int(found) > 0 else None
 
 
 def positive_or_off(text: str) -> str | None:
-    """A number above 0; any other number turns it off."""
+    """Parse a positive integer; zero or a negative number disables the feature."""
     found = lenient_int32(text)
     return "-1" if found is not None and int(found) <= 0 else found
 
 
 def any_case(text: str) -> str:
-    """A name in upper or lower case."""
+    """Normalize a case-insensitive name to upper case."""
     return text.upper()
 
 
 def share(text: str) -> str | None:
-    """A number up to 1, or else the default."""
+    """Parse a fraction of at most 1; any other value selects the default."""
     found = _real_or_default(text)
     return found if found is not None and float(found) <= 1 else None
 
 
 def compression(text: str) -> str | None:
-    """A known method, or else the default."""
+    """Parse a compression method; an unknown one selects the default."""
     return text.lower() if text.lower() in ("gz", "snappy") else None
 
 

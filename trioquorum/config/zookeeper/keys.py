@@ -1,10 +1,10 @@
-"""What each key of ``zoo.cfg`` means here (config §3, §4).
+"""Maps the keys of ``zoo.cfg`` to settings (config §3, §4).
 
-``KEYS``, at the end, has one row for each key: how ZooKeeper reads its value, and which setting it is. A setting's
-type, default and meaning are declared once, in its struct; ``ops/configuration.py`` makes the manual from both.
+``KEYS``, at the end, has one row per key: how ZooKeeper parses its value, and the corresponding setting. A setting's
+type, default and meaning are declared once, in its struct; ``ops/configuration.py`` generates the manual from both.
 
-Before it are the keys without effect, the whitelist of four-letter words, and ``trioquorum.<name>``, by which a
-``zoo.cfg`` sets what ZooKeeper has no key for.
+It is preceded by the ignored keys, the four-letter word whitelist, and the ``trioquorum.<name>`` keys, which expose
+settings that ZooKeeper does not have.
 """
 
 import difflib
@@ -20,7 +20,7 @@ from trioquorum.config.zookeeper.properties import TRUTHS, Entry, integer, real,
 from trioquorum.errors import ConfigError
 from trioquorum.limits import Limits
 
-# Keys of ``zoo.cfg`` that have no effect here, and why; and what an unknown key may have been meant to be.
+# Ignored keys with the reason for each, and spelling suggestions for unknown keys
 
 _NO_THREADS: Final = "one event loop serves all clients; trioquorum.client_processes gives their sockets more cores"
 _NO_SWITCH: Final = "it is always on"
@@ -104,11 +104,11 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "admin.*": _NO_ADMIN,
     "audit.impl.class": "the audit log is part of the log",
 }
-"""Key → reason. A name that ends in ``*`` stands for all that begin so."""
+"""Ignored key → reason. A trailing ``*`` matches any suffix."""
 
 
 def reason_without_effect(key: str) -> str | None:
-    """Why this key of ZooKeeper has no effect here; ``None`` if it is none of them."""
+    """Return the reason why the ZooKeeper key ``key`` is ignored, or ``None`` if it is not an ignored key."""
     if key in WITHOUT_EFFECT:
         return WITHOUT_EFFECT[key]
     whole = (name for name in WITHOUT_EFFECT if name.endswith("*") and key.startswith(name[:-1]))
@@ -117,28 +117,28 @@ def reason_without_effect(key: str) -> str | None:
 
 
 def nearest(key: str, known: Iterable[str]) -> str | None:
-    """Which of the known keys this unknown one looks like."""
+    """Return the known key that is most similar to ``key``, if one is close enough."""
     lower = {name.lower(): name for name in known}
     found = difflib.get_close_matches(key.lower(), lower, n=1, cutoff=0.75)
     return lower[found[0]] if found else None
 
 
-# ``4lw.commands.whitelist``: which four-letter words anybody may ask.
+# ``4lw.commands.whitelist``: the allowed four-letter words
 
 KEY: Final = "4lw.commands.whitelist"
 
 ALWAYS: Final = frozenset(("srvr",))
-"""What no whitelist can leave out: ZooKeeper's own scripts need it."""
+"""Words that are allowed regardless of the whitelist, because ZooKeeper's own scripts need them."""
 
 
 def words_of(entry: Entry) -> frozenset[str]:
-    """The words that a whitelist allows; those that do not exist allow nothing, as in ZooKeeper."""
+    """Return the words that a whitelist allows. Unknown words are ignored, as in ZooKeeper."""
     words = listed(entry)
     return FOUR_LETTER_WORDS if "*" in words else words & FOUR_LETTER_WORDS
 
 
 def remark(entry: Entry) -> str | None:
-    """A warning that names what a whitelist has other than words; ``None`` if it has nothing."""
+    """Return a warning about unknown words in a whitelist, or ``None`` if there are none."""
     unknown = listed(entry) - FOUR_LETTER_WORDS - {"*"}
     if not unknown or "*" in listed(entry):
         return None
@@ -149,25 +149,27 @@ def remark(entry: Entry) -> str | None:
 
 
 def listed(entry: Entry) -> frozenset[str]:
-    """What an entry names, with commas between."""
+    """Split a comma-separated value into a set."""
     return frozenset(word.strip() for word in entry.value.split(",") if word.strip())
 
 
-# Keys that ask for a protection, and our own keys
+# Unsupported security keys, and trioquorum's own keys
 
 
 def refuse_protection(entry: Entry) -> None:
-    """Running without what the operator asked to be protected by would be worse than not running."""
+    """Raise ``ConfigError`` if the entry enables an unsupported protection: running without it is worse than not
+    running.
+    """
     asks = truth(entry) if entry.value.lower() in TRUTHS else bool(entry.value)
     if asks:
         raise ConfigError(f"{entry.where}: {entry.key} asks for a protection that is not offered; remove it")
 
 
 def house_name(entry: Entry) -> str | None:
-    """The setting or limit that a key names as ``peers.toml`` does, ``trioquorum.<name>``: ZooKeeper has no such key.
+    """Return the setting or limit named by a ``trioquorum.<name>`` key, or ``None`` for any other key.
 
     Raises:
-        ConfigError: there is no such setting, or ZooKeeper has a name for it.
+        ConfigError: the setting does not exist, or ZooKeeper has its own key for it.
     """
     if not entry.key.startswith(_HOUSE):
         return None
@@ -180,7 +182,7 @@ def house_name(entry: Entry) -> str | None:
 
 
 def house_value(entry: Entry, name: str) -> object:
-    """What ``entry`` sets the setting or limit ``name`` to."""
+    """Convert the value of ``entry`` to the type of the setting or limit ``name``."""
     try:
         return msgspec.convert(entry.value, _HOUSE_TYPES[name], strict=False)
     except msgspec.ValidationError:
@@ -196,7 +198,7 @@ _HOUSE_TYPES: Final = {field.name: field.type for kind in (Settings, Limits) for
 
 
 def _timeout(entry: Entry) -> int:
-    """A session timeout bound; ZooKeeper writes -1 for the default in ticks."""
+    """Parse a session timeout bound; ZooKeeper's -1 selects the default in ticks."""
     return max(0, integer(entry))
 
 
@@ -211,7 +213,7 @@ def _compression(entry: Entry) -> str:
 
 
 def _purges(entry: Entry) -> bool:
-    """An interval, with or without a unit, that is not 0."""
+    """Return whether the purge interval, with or without a unit, is positive."""
     found = re.fullmatch(r"(-?\d+)\s*(?:ms|[dhms])?", entry.value.lower())
     if not found:
         raise wrong(entry, "hours, or a number with d, h, m, s or ms")
@@ -227,12 +229,12 @@ def _voters_min(entry: Entry) -> int:
 
 
 class Key(NamedTuple):
-    """One key of ``zoo.cfg``. Its text passes through ``reading``, and then through ``parse`` into ``setting``."""
+    """The definition of one ``zoo.cfg`` key. Its text passes through ``reading``, then ``parse``, into ``setting``."""
 
     reading: java.Reading | None
-    """How ZooKeeper reads the text; ``None`` if it takes it as it is."""
+    """ZooKeeper's parser for the value; ``None`` if the text is used verbatim."""
     setting: str = ""
-    """Its name in ``peers.toml``; empty for a key that is no setting by itself."""
+    """The setting's name in ``peers.toml``; empty if the key does not map to a single setting."""
     parse: Callable[[Entry], object] = integer
 
 
@@ -354,10 +356,10 @@ KEYS: Final[Mapping[str, Key]] = {
 }
 
 NAMES: Final[Mapping[str, str]] = {each.setting: key for key, each in KEYS.items() if each.setting}
-"""Setting → key."""
+"""Setting name → ``zoo.cfg`` key."""
 
 PROTECTIONS: Final = frozenset(
     ("sasl.requireKerberosConfig", "ssl.ocsp", "ssl.context.supplier.class")
     + ("ssl.quorum.ocsp", "ssl.quorum.context.supplier.class")
 )
-"""Keys that ask for a protection that is not offered, unless their value is ``false`` or empty."""
+"""Keys that enable an unsupported protection, unless their value is ``false`` or empty."""

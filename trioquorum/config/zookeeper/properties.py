@@ -1,4 +1,4 @@
-"""Java's properties format, which ``zoo.cfg`` is written in (config §1): its entries, and their values by type."""
+"""Parser for Java's properties format, in which ``zoo.cfg`` is written (config §1), and typed accessors for values."""
 
 import re
 from collections.abc import Iterator
@@ -8,7 +8,7 @@ from trioquorum.errors import ConfigError
 
 
 class Entry(NamedTuple):
-    """One ``key=value`` and where it stands, ``file:line``."""
+    """One ``key=value`` pair and its source location, ``file:line``."""
 
     key: str
     value: str
@@ -16,7 +16,7 @@ class Entry(NamedTuple):
 
 
 def read_properties(text: str, name: str) -> Iterator[Entry]:
-    """Java's properties format: comments, continued lines, escapes; ``=``, ``:`` or a blank ends the key."""
+    """Parse Java's properties format: comments, line continuations, escapes; ``=``, ``:`` or whitespace ends the key."""
     lines = enumerate(re.split("\r\n|\r|\n", text), 1)
     for number, line in lines:
         whole = line.lstrip(_BLANKS)
@@ -38,7 +38,7 @@ _ESCAPES: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
 
 
 def _continues(line: str) -> bool:
-    """An odd number of backslashes at the end."""
+    """Return whether ``line`` ends in a line continuation: an odd number of backslashes."""
     return (len(line) - len(line.rstrip("\\"))) % 2 == 1
 
 
@@ -61,7 +61,7 @@ _SIZES: Final = {"k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 
 
 def wrong(entry: Entry, wanted: str) -> ConfigError:
-    """The error that says what to write in place of an entry's value, and what in it people take for something else."""
+    """Build the error for an invalid value, with a hint for common mistakes such as quotes, units and comments."""
     value = entry.value
     if "#" in value:
         wanted += "; a comment needs a line of its own"
@@ -75,14 +75,14 @@ def wrong(entry: Entry, wanted: str) -> ConfigError:
 
 
 def text_of(entry: Entry) -> str:
-    """The value as it is."""
+    """Return the entry's value unparsed."""
     return entry.value
 
 
 def number_of(entry: Entry) -> int | None:
-    """The whole number that an entry is, ``None`` if it is none.
+    """Parse the entry as an integer; ``None`` if it is invalid.
 
-    ZooKeeper's manual writes some as ``0xfffff``, and Java takes that.
+    Hexadecimal is accepted, because ZooKeeper's manual writes values such as ``0xfffff``.
     """
     try:
         return int(entry.value, 16 if entry.value.lower().startswith(("0x", "-0x")) else 10)
@@ -91,10 +91,10 @@ def number_of(entry: Entry) -> int | None:
 
 
 def integer(entry: Entry) -> int:
-    """A whole number.
+    """Parse the entry as an integer.
 
     Raises:
-        ConfigError: it is none.
+        ConfigError: the value is not an integer.
     """
     number = number_of(entry)
     if number is None:
@@ -103,10 +103,10 @@ def integer(entry: Entry) -> int:
 
 
 def real(entry: Entry) -> float:
-    """Any number.
+    """Parse the entry as a float.
 
     Raises:
-        ConfigError: it is none.
+        ConfigError: the value is not a number.
     """
     try:
         return float(entry.value)
@@ -115,7 +115,7 @@ def real(entry: Entry) -> float:
 
 
 def truth(entry: Entry) -> bool:
-    """ZooKeeper takes ``true``/``false`` for some keys and ``yes``/``no`` for others; both are taken for all."""
+    """Parse the entry as a boolean. Accepts both ``true``/``false`` and ``yes``/``no``, since ZooKeeper uses both."""
     found = TRUTHS.get(entry.value.lower())
     if found is None:
         raise wrong(entry, "true or false")

@@ -1,4 +1,4 @@
-"""The security keys of ``zoo.cfg`` (config §4): authentication and TLS, first of clients, then between peers."""
+"""The security keys of ``zoo.cfg`` (config §4): authentication and TLS, for clients and between peers."""
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -45,7 +45,7 @@ _TLS_TEXTS: Final = {
     "ssl.trustStore.passwordPath": "trust_password_file",
 }
 _FOR_CALLERS: Final = "ssl.server.trustStore."
-"""Newer versions of ZooKeeper have a trust store of their own for callers; clients of the server are no others."""
+"""Newer ZooKeeper versions have a separate trust store for inbound connections, which includes client connections."""
 
 _TLS_TRUTHS: Final = {"ssl.crl": "crl", "client.certReload": "reload", "client.portUnification": "port_unification"}
 _TLS_KEYS: Final = frozenset(
@@ -56,7 +56,7 @@ _TLS_KEYS: Final = frozenset(
 )
 
 SECURITY: Final = frozenset((*_AUTH, *_MORE_KEYS, _SUPER_USER, *_TLS_KEYS))
-"""The keys that are read here."""
+"""The client security keys that this module handles."""
 
 NAMES: Final[Mapping[str, str]] = {
     **{f"auth.{name}": key for key, name in _AUTH.items()},
@@ -71,18 +71,18 @@ NAMES: Final[Mapping[str, str]] = {
     "tls.cipher_suites": "ssl.ciphersuites",
     "tls.detection_timeout_ms": "ssl.handshakeDetectionTimeoutMillis",
 }
-"""Setting as ``peers.toml`` names it → key."""
+"""``peers.toml`` setting name → ``zoo.cfg`` key."""
 
 _PROVIDER: Final = "authProvider."
 _SASL_PROVIDER, *_OTHERS = (
     f"org.apache.zookeeper.server.auth.{name}AuthenticationProvider" for name in ("SASL", "X509", "Ensemble")
 )
 _PROVIDERS: Final = frozenset((_SASL_PROVIDER, *_OTHERS))
-"""Classes that must be configured in Java, and are built in here."""
+"""Authentication providers that ZooKeeper needs configured and that are built in here."""
 
 
 def is_security(key: str, entry: Entry) -> bool:
-    """Whether ``auth_settings`` or ``tls_settings`` knows this entry."""
+    """Return whether ``auth_settings`` or ``tls_settings`` handles this entry."""
     if key.startswith(_PROVIDER):
         return entry.value in _PROVIDERS
     return key in SECURITY or _is_super_user(key)
@@ -93,10 +93,10 @@ def _is_super_user(key: str) -> bool:
 
 
 def auth_settings(found: Mapping[str, Entry]) -> AuthSettings:
-    """What clients can prove to be, and whether they have to.
+    """Build the client authentication settings from the entries.
 
     Raises:
-        ConfigError: a value or the file with the users cannot be used.
+        ConfigError: a value or the JAAS file is invalid.
     """
     settings: dict[str, Any] = {}
     for key, name in _AUTH.items():
@@ -110,7 +110,7 @@ def auth_settings(found: Mapping[str, Entry]) -> AuthSettings:
 
 
 def _required(found: Mapping[str, Entry]) -> frozenset[str]:
-    """``sessionRequireClientSASLAuth`` means SASL and nothing else."""
+    """Return the mandatory authentication schemes. ``sessionRequireClientSASLAuth`` overrides ``enforce.auth.*``."""
     if (sasl := found.get("sessionRequireClientSASLAuth")) and truth(sasl):
         return frozenset(("sasl",))
     enabled = found.get("enforce.auth.enabled")
@@ -123,14 +123,14 @@ def _required(found: Mapping[str, Entry]) -> frozenset[str]:
 
 
 def _logins(found: Mapping[str, Entry]) -> dict[str, Any]:
-    """The users of the JAAS file, or the server's key; Java gets its name on its command line, we in the file."""
+    """Read the SASL users, or the server's keytab and principal, from the JAAS file."""
     if JAAS_FILE not in found:
         return {}
     path = Path(found[JAAS_FILE].value)
     text = read_text(path)
     section = found["sasl.serverconfig"].value if "sasl.serverconfig" in found else _JAAS_SECTION
     if "sasl.serverconfig" not in found and not has_section(text, section, str(path)):
-        return {}  # It may be for clients or peers; ``sasl_warnings`` says so.
+        return {}  # The file may be meant for clients or peers; ``sasl_warnings`` reports this.
     kerberos = kerberos_login(text, section, str(path))
     if kerberos is None:
         return {"sasl_users": digest_users(text, section, str(path))}
@@ -138,7 +138,7 @@ def _logins(found: Mapping[str, Entry]) -> dict[str, Any]:
 
 
 def sasl_warnings(found: Mapping[str, Entry], auth: AuthSettings) -> Iterator[str]:
-    """A line where SASL seems to be set up for clients, and none of them can log in."""
+    """Yield a warning if SASL appears to be configured for clients, but no client can authenticate."""
     if auth.sasl_users or auth.kerberos_keytab:
         return
     provider = next((it for key, it in found.items() if key.startswith(_PROVIDER) and it.value == _SASL_PROVIDER), None)
@@ -158,12 +158,12 @@ def sasl_warnings(found: Mapping[str, Entry], auth: AuthSettings) -> Iterator[st
 
 
 def tls_settings(found: Mapping[str, Entry]) -> TlsSettings | None:
-    """How clients are spoken to in secret; ``None`` without a key.
+    """Build the TLS settings of the client ports; ``None`` if no key store is configured.
 
-    Of what type a file is, it says itself, whatever ``ssl.keyStore.type`` names.
+    The format of a store is detected from its content; ``ssl.keyStore.type`` is ignored.
 
     Raises:
-        ConfigError: a value makes no sense, or TLS is asked for and there is no key.
+        ConfigError: a value is invalid, or TLS is enabled without a key.
     """
     truths = {name: truth(found[key]) for key, name in _TLS_TRUTHS.items() if key in found}
     if _KEY_FILE not in found:
@@ -191,7 +191,7 @@ def tls_settings(found: Mapping[str, Entry]) -> TlsSettings | None:
 
 
 def without_family(found: Mapping[str, Entry], prefix: str) -> dict[str, Entry]:
-    """All entries but those whose keys begin with ``prefix``."""
+    """Return the entries whose keys do not start with ``prefix``."""
     return {key: entry for key, entry in found.items() if not key.startswith(prefix)}
 
 
@@ -201,7 +201,7 @@ def _one_of(entry: Entry, value: str, known: tuple[str, ...]) -> str:
     return value
 
 
-# How peers know each other, by the keys of ``zoo.cfg`` (config §4): TLS and SASL between them.
+# TLS and SASL between peers (config §4)
 
 _TLS: Final = "sslQuorum"
 _BOTH: Final = "portUnification"
@@ -223,14 +223,14 @@ _ONE_END: Final = {
     "server.trustStore.password": "callers_trust_password",
     "server.trustStore.passwordPath": "callers_trust_password_file",
 }
-"""Files for one end of a link, where certificates are for one purpose each."""
+"""Keys of the separate stores for outbound and inbound connections, used with single-purpose certificates."""
 
 PEER_SECURITY: Final = frozenset(
     (_TLS, _BOTH, _RELOAD, _SASL, _PROVES, _REQUIRED, _SERVER, _LEARNER, f"{_FILES}client.keyStore.type")
     + tuple(f"{_FILES}{key}" for key in _ONE_END)
     + tuple(f"{_FILES}{key.removeprefix('ssl.')}" for key in SECURITY if key.startswith("ssl."))
 )
-"""The keys that are read here."""
+"""The peer security keys that this module handles."""
 
 PEER_NAMES: Final[Mapping[str, str]] = {
     **{f"peer_{name}": f"{_FILES}{key[4:]}" for name, key in NAMES.items() if key.startswith("ssl.")},
@@ -245,19 +245,19 @@ PEER_NAMES: Final[Mapping[str, str]] = {
     "peer_sasl.proves": _PROVES,
     "peer_sasl.required": _REQUIRED,
 }
-"""Setting as ``peers.toml`` names it → key."""
+"""``peers.toml`` setting name → ``zoo.cfg`` key."""
 
 
 def peer_tls_settings(found: Mapping[str, Entry]) -> PeerTlsSettings | None:
-    """Whether and how peers speak TLS to each other.
+    """Build the TLS settings for links between peers; ``None`` if TLS is disabled.
 
     Raises:
-        ConfigError: a value makes no sense, or there is no key, or no authority for the others.
+        ConfigError: a value is invalid, or the key store or trust store is missing.
     """
     asking = [found[key] for key in (_TLS, _BOTH) if key in found and truth(found[key])]
     if not asking:
         return None
-    # The same keys as those of the client port, but for this word.
+    # The keys are those of the client port, with "quorum." inserted.
     files = {f"ssl.{key.removeprefix(_FILES)}": entry for key, entry in found.items() if key.startswith(_FILES)}
     settings = tls_settings(without_family(files, "ssl.server."))
     missing = "keyStore" if settings is None else "" if settings.trust_file else "trustStore"
@@ -277,10 +277,10 @@ def peer_tls_settings(found: Mapping[str, Entry]) -> PeerTlsSettings | None:
 
 
 def peer_sasl_settings(found: Mapping[str, Entry]) -> PeerSaslSettings | None:
-    """Whether and how peers prove who they are by SASL.
+    """Build the SASL settings for links between peers; ``None`` if SASL is disabled.
 
     Raises:
-        ConfigError: the switches do not go together, or the file with the users cannot be used.
+        ConfigError: the switches contradict each other, or the JAAS file is invalid.
     """
     needs = {_SASL: "", _PROVES: _SASL, _REQUIRED: _PROVES}
     for key, other in needs.items():

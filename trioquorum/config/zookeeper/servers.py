@@ -25,16 +25,16 @@ _CLIENT_SCHEMES: Final = ("tcp", "tls")
 
 
 def is_server_key(key: str) -> bool:
-    """Whether the line describes the ensemble, and so belongs into a dynamic file where there is one."""
+    """Return whether ``key`` defines membership, and therefore belongs in the dynamic file if there is one."""
     kind, dot, _ = key.partition(".")
     return bool(dot) and kind in _KINDS
 
 
 def peers_of(found: Mapping[str, Entry], path: Path) -> tuple[PeerSpec, ...]:
-    """Every server that ``found`` lists, in the order of their numbers; ``path`` is the file.
+    """Return the servers listed in ``found``, sorted by id. ``path`` is used in error messages.
 
     Raises:
-        ConfigError: a line makes no sense, or contradicts another.
+        ConfigError: a line is malformed or contradicts another.
     """
     if (algorithm := found.get("electionAlg")) and integer(algorithm) != 3:
         raise ConfigError(
@@ -77,9 +77,9 @@ def peers_of(found: Mapping[str, Entry], path: Path) -> tuple[PeerSpec, ...]:
 
 
 def wildcard_members(peers: Iterable[PeerSpec], my_id: int, found: Mapping[str, Entry]) -> Iterator[str]:
-    """Warnings about other servers at an address like 0.0.0.0, which is no way to reach anybody.
+    """Yield a warning for each other server with a wildcard address such as 0.0.0.0, which cannot be connected to.
 
-    Images of containers write the own line so, and that is fine: this server learns its address from the others.
+    Container images use a wildcard for the server's own line. That is fine: it learns its address from the others.
     """
     for spec in peers:
         if spec.quorum.host in WILDCARD_HOSTS and spec.id != my_id:
@@ -91,9 +91,10 @@ def wildcard_members(peers: Iterable[PeerSpec], my_id: int, found: Mapping[str, 
 
 
 def _server(sid: int, entry: Entry) -> PeerSpec:
-    """``server.N``'s value: ``host:quorum:election[:role][;[host:]port][;[host:]port for TLS]``, IPv6 in brackets.
+    """Parse the value of ``server.N``: ``host:quorum:election[:role][;[host:]port][;[host:]TLS port]``.
 
-    ``host:quorum:election`` may come several times, with ``|`` between; the role may stand at each of them.
+    IPv6 hosts are in brackets. ``host:quorum:election`` may be repeated, separated by ``|``, each with an optional
+    role.
     """
     server, *clients = map(str.strip, entry.value.removesuffix(";").split(";"))
     found = [_SERVER.fullmatch(place.strip()) for place in server.split("|")]
@@ -124,30 +125,30 @@ def _server(sid: int, entry: Entry) -> PeerSpec:
 
 
 def _of_all(places: Sequence[re.Match[str]], kind: str, entry: Entry) -> Address:
-    """One port at all places of a server."""
+    """Combine the quorum or election addresses of a multi-address server into one ``Address``."""
     first, *others = (address(place["host"], place[kind], entry) for place in places)
     return msgspec.structs.replace(first, others=tuple((other.host, other.port) for other in others))
 
 
 def _observer_master(spec: PeerSpec, port: Entry | None) -> Address | None:
-    """One port for all servers, each on its quorum host; 0 or less is ZooKeeper's default, none."""
+    """Return the observer master address, on the peer's quorum host; ``None`` if the port is unset or not positive."""
     return None if port is None or integer(port) <= 0 else address(spec.quorum.host, port.value, port)
 
 
 def address(host: str, port: str, entry: Entry, scheme: str = "tcp") -> Address:
-    """``host``, in brackets if it is IPv6, with a port that exists."""
+    """Build an ``Address`` from ``host`` (IPv6 in brackets) and ``port``, and validate the port range."""
     if not 0 < int(port) < 1 << 16:
         raise ConfigError(f"{entry.where}: {port} is not a port; use 1 to 65535")
     return Address(scheme, host.strip("[]").lower(), int(port))
 
 
-# Keys of ``zoo.cfg`` about the admin server, and about the port that its provider for Prometheus opens (config §1).
+# The admin server, and the port of the Prometheus metrics provider (config §1)
 
 ADMIN: Final = frozenset(
     ("admin.enableServer", "admin.serverPort", "admin.serverAddress")
     + ("admin.snapshot.enabled", "admin.restore.enabled", "admin.rateLimiterIntervalInMS")
 )
-"""Those that are in effect."""
+"""The supported ``admin.*`` keys."""
 
 DEFAULT_PORT: Final = 8080
 METRICS_PORT: Final = "7000"
@@ -157,12 +158,12 @@ _METRICS: Final = "metricsProvider."
 
 
 def admin_port(found: Mapping[str, Entry], warnings: list[str]) -> tuple[str | None, str]:
-    """URL of the admin port, and where it listens if it is to be reached from elsewhere.
+    """Return the URL of the admin port, and its bind address if that is not loopback.
 
-    There is none unless a key asks for it, and it is on loopback unless one names an address.
+    The port is disabled unless a key enables it, and binds to loopback unless ``admin.serverAddress`` is set.
 
     Raises:
-        ConfigError: a value makes no sense.
+        ConfigError: a value is invalid.
     """
     enabled, port, host = (found.get(f"admin.{key}") for key in ("enableServer", "serverPort", "serverAddress"))
     if not (truth(enabled) if enabled is not None else port is not None):
@@ -178,10 +179,10 @@ def admin_port(found: Mapping[str, Entry], warnings: list[str]) -> tuple[str | N
 
 
 def pop_metrics_port(found: dict[str, Entry]) -> Address | None:
-    """Where metrics are served to Prometheus, if the provider for it is named; its entries are taken out.
+    """Return the Prometheus metrics address if that provider is configured, and remove its entries from ``found``.
 
     Raises:
-        ConfigError: there is no such port.
+        ConfigError: the port is invalid.
     """
     provider, port = found.get(f"{_METRICS}className"), found.get(f"{_METRICS}httpPort")
     if provider is None or not provider.value.endswith(_PROMETHEUS):
@@ -195,10 +196,10 @@ def pop_metrics_port(found: dict[str, Entry]) -> Address | None:
 
 
 def snapshot_rules(found: Mapping[str, Entry]) -> SnapshotRules:
-    """About the commands ``snapshot`` and ``restore``.
+    """Build the settings of the admin commands ``snapshot`` and ``restore``.
 
     Raises:
-        ConfigError: a value makes no sense.
+        ConfigError: a value is invalid.
     """
     enabled, restores = (found.get(f"admin.{command}.enabled") for command in ("snapshot", "restore"))
     interval = found.get("admin.rateLimiterIntervalInMS")

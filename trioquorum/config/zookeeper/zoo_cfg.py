@@ -1,9 +1,8 @@
-"""Reads ``zoo.cfg``, its dynamic file and ``myid`` into a ``ServerConfig`` (config §1–4).
+"""Loads ``zoo.cfg``, its dynamic file and ``myid`` into a ``ServerConfig``, like ``QuorumPeerConfig`` (config §1–4).
 
-``load_zoo_cfg`` gets the entries from ``entries.py``, maps them to settings by ``keys.py``, ``servers.py`` and
-``security.py``, and checks the result as for a ``peers.toml``. ``in_their_words`` translates the errors of that check
-back to ZooKeeper's keys and the file's lines. ``DynamicFile`` is the one part that writes: the members, after a
-reconfiguration.
+``load_zoo_cfg`` gets the entries from ``entries.py``, maps them to settings with ``keys.py``, ``servers.py`` and
+``security.py``, and validates the result like a ``peers.toml``. ``in_their_words`` translates validation errors back to
+ZooKeeper's keys and the file's lines. Only ``DynamicFile`` writes: it stores the membership after a reconfiguration.
 """
 
 import os
@@ -46,10 +45,10 @@ from trioquorum.limits import Limits, Throttles
 from trioquorum.transport import WILDCARD_HOSTS, Address
 from trioquorum.zab.quorum import QuorumConfig
 
-# What is wrong with a ``zoo.cfg``, in its own words: the line, and ZooKeeper's names in place of ours.
+# Translation of validation errors to ZooKeeper's key names and line numbers
 
 THEIRS: Final[Mapping[str, str]] = {**NAMES, **security.NAMES, **security.PEER_NAMES}
-"""Setting as ``peers.toml`` names it → key."""
+"""``peers.toml`` setting name → ``zoo.cfg`` key."""
 
 _INSTEAD: Final = {"auth.required_schemes": "sessionRequireClientSASLAuth"}
 """Keys that override those of ``THEIRS``."""
@@ -58,16 +57,16 @@ _NAME: Final = re.compile(r"[a-z]\w*(?:\.\w+)?")
 
 
 def in_their_words(error: ConfigError, source: str, found: Mapping[str, Entry]) -> ConfigError:
-    """An error about settings, which begins with ``source``, in the words of the file with the entries ``found``.
+    """Rewrite a validation error, which starts with ``source``, in terms of the ``zoo.cfg`` entries ``found``.
 
-    Values are quoted as they were written, and the line is that of the first setting which was.
+    Values are quoted as written, and the location is that of the first mentioned setting that the file sets.
     """
     said, where = str(error).removeprefix(f"{source}: "), source
     for name in dict.fromkeys(_NAME.findall(said)):
         key = _INSTEAD[name] if _INSTEAD.get(name) in found else THEIRS.get(name)
         entry = found.get(key or f"trioquorum.{name.removeprefix('limits.')}")
         if entry is None and key is None:
-            continue  # a word like any other
+            continue  # an ordinary word, not a setting
         if entry is not None:
             where = entry.where if where == source else where
             key = entry.key
@@ -76,10 +75,10 @@ def in_their_words(error: ConfigError, source: str, found: Mapping[str, Entry]) 
     return ConfigError(f"{where}: {said}")
 
 
-# The list of members that a ``zoo.cfg`` keeps in a file of its own: rewritten when the ensemble has changed it.
+# The dynamic configuration file, which is rewritten after each reconfiguration.
 #
-# As ZooKeeper does, each configuration gets a file that ends in its version, and ``dynamicConfigFile`` names the
-# newest.
+# As in ZooKeeper, each configuration gets a file whose name ends in its version, and ``dynamicConfigFile`` points to
+# the newest.
 
 KEY: Final = "dynamicConfigFile"
 _LINE: Final = re.compile(rf"^(\ufeff?\s*{KEY}[ \t]*[=: \t][ \t]*).*$", re.MULTILINE)
@@ -87,17 +86,17 @@ _VERSION: Final = re.compile(r"\.[0-9a-fA-F]+$")
 
 
 class DynamicFile:
-    """The file that ``zoo_cfg`` names at ``present``."""
+    """Writer of the dynamic configuration file of ``zoo_cfg``; ``present`` is the current one."""
 
     def __init__(self, zoo_cfg: Path, present: Path) -> None:
         self._zoo_cfg = zoo_cfg
         self._stem = present.with_name(_VERSION.sub("", present.name))
 
     def write(self, config: QuorumConfig) -> Path:
-        """Write the members and name their file in the ``zoo.cfg``.
+        """Write the membership to a new dynamic file, and point ``zoo.cfg`` to it.
 
         Raises:
-            OSError: one of both cannot be written; the other is as it was, or right.
+            OSError: one of the files cannot be written; the other is either unchanged or correct.
         """
         file = self._stem.with_name(f"{self._stem.name}.{config.version:x}")
         lines = [line for line in config.text().splitlines() if not line.startswith("version=")]
@@ -108,17 +107,17 @@ class DynamicFile:
 
 
 def dynamic_file_of(zoo_cfg: Path, overrides: Iterable[str] = ()) -> DynamicFile | None:
-    """The file of members, if the configuration keeps one.
+    """Return a writer for the dynamic configuration file, or ``None`` if ``zoo_cfg`` has none.
 
     Raises:
-        ConfigError: the configuration cannot be read.
+        ConfigError: the configuration is unreadable.
     """
     entry = read_entries(zoo_cfg, overrides, []).get(KEY)
     return None if entry is None or not entry.value else DynamicFile(zoo_cfg, Path(entry.value))
 
 
 def _replace(file: Path, text: str, folder: Path) -> None:
-    """Whole or not at all, and for the same users as before."""
+    """Replace ``file`` atomically, and preserve its permissions."""
     new = folder / f".{file.name}.new"
     new.write_text(text, encoding="utf-8", errors="surrogateescape")
     if file.exists():
@@ -128,7 +127,7 @@ def _replace(file: Path, text: str, folder: Path) -> None:
     new.replace(file)
 
 
-_TICK_TIME_MS: Final = 3000  # ZooKeeper's default, which a zoo.cfg without tickTime counts on
+_TICK_TIME_MS: Final = 3000  # ZooKeeper's default, on which a zoo.cfg without tickTime relies
 
 
 def load_zoo_cfg(
@@ -138,13 +137,13 @@ def load_zoo_cfg(
     my_id: int | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> tuple[ServerConfig, list[str]]:
-    """The configuration in ``path``, and one line for each key that has no effect here or another than it seems.
+    """Load the ``zoo.cfg`` at ``path``; return the configuration, and warnings about ignored or misleading keys.
 
-    ``overrides`` are ``name=value``, and override the file. ``my_id`` overrides the file ``myid``.
-    In ``environment``, that of the server, variables such as ``JVMFLAGS`` may have options of Java.
+    ``overrides`` are ``name=value`` strings that override the file. ``my_id`` overrides the file ``myid``.
+    ``environment`` is the server's environment, in which variables such as ``JVMFLAGS`` may hold JVM options.
 
     Raises:
-        ConfigError: the file, its dynamic file, an override or ``myid`` cannot be read or used.
+        ConfigError: the file, its dynamic file, an override or ``myid`` is unreadable or invalid.
     """
     path, warnings = Path(path), list[str]()
     written = read_entries(path, overrides, warnings, environment)
@@ -201,10 +200,10 @@ def load_zoo_cfg(
 def places_in_zoo_cfg(
     path: Path, overrides: Iterable[str] = (), environment: Mapping[str, str] | None = None
 ) -> dict[str, str]:
-    """Where the file says which setting, by the name that ``peers.toml`` has for it.
+    """Map each configured setting, by its ``peers.toml`` name, to its source location.
 
     Raises:
-        ConfigError: the file cannot be read.
+        ConfigError: the file is unreadable.
     """
     found = {key: entry for key, entry in read_entries(path, overrides, [], environment).items() if entry.value}
     names = {**THEIRS, "data_dir": "dataDir", "data_log_dir": "dataLogDir", "client_addresses": "clientPort"}
@@ -216,14 +215,14 @@ def places_in_zoo_cfg(
 
 
 class _Written:
-    """What the files have, for errors about keys that are missing."""
+    """The raw entries of the files, used to build errors about missing keys."""
 
     def __init__(self, path: Path, entries: Mapping[str, Entry]) -> None:
         self._path = path
         self._entries = entries
 
     def without(self, key: str, example: str) -> ConfigError:
-        """The error for a missing ``key``: at the line that leaves it empty or spells it otherwise, if there is one."""
+        """Build the error for a missing ``key``, pointing at the line that leaves it empty or misspells it, if any."""
         if any(found.startswith("[") for found in self._entries):
             return ConfigError(f"{self._path}: is no zoo.cfg; a peers.toml is named with --peers")
         for found, entry in self._entries.items():
@@ -237,7 +236,7 @@ class _Written:
 
 
 def _set_entries(written: Mapping[str, Entry], warnings: list[str]) -> dict[str, Entry]:
-    """The entries that count as set, as ZooKeeper takes them; what it does not know stays as it is."""
+    """Return the entries that ZooKeeper treats as set, normalized. Unknown keys are passed through unchanged."""
     found: dict[str, Entry] = {}
     for key, entry in written.items():
         checked_elsewhere = is_server_key(key) or key in _MAY_BE_EMPTY or not is_known(key, entry)
@@ -249,7 +248,7 @@ def _set_entries(written: Mapping[str, Entry], warnings: list[str]) -> dict[str,
 
 
 def _values(found: Mapping[str, Entry], warnings: list[str]) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:
-    """Settings, limits and throttles by our names; keys without effect get a warning."""
+    """Return the settings, limits and throttles under their ``peers.toml`` names, and warn about ignored keys."""
     settings: dict[str, Any] = {"tick_time_ms": _TICK_TIME_MS, "purge_enabled": False, "voters_min": 2}
     limits: dict[str, Any] = {}
     throttles: dict[str, Any] = {}
@@ -276,13 +275,15 @@ def _check(config: ServerConfig, path: Path, found: Mapping[str, Entry]) -> None
 
 
 def _always_asked(found: Mapping[str, Entry]) -> frozenset[str]:
-    """Words that no whitelist can leave out: ZooKeeper's own scripts and read-only clients need them."""
+    """Return the words that are allowed regardless of the whitelist: ZooKeeper's scripts and read-only clients need
+    them.
+    """
     read_only = "readonlymode.enabled" in found and truth(found["readonlymode.enabled"])
     return whitelist.ALWAYS | {"isro"} if read_only else whitelist.ALWAYS
 
 
 def _without_effect(key: str, entry: Entry) -> str:
-    """The warning for a key that changes nothing."""
+    """Return the warning for an ignored or unknown key."""
     if reason := reason_without_effect(key):
         return f"{entry.where}: {entry.key} has no effect here: {reason}"
     guess = nearest(key, (*KNOWN, *WITHOUT_EFFECT))
@@ -304,14 +305,14 @@ _MAY_BE_EMPTY: Final = frozenset(
         "oraclePath",
     )
 )
-"""Keys whose empty value says something, or nothing worth a warning."""
+"""Keys for which an empty value is meaningful, or harmless enough not to warn about."""
 
 
 # -- The ensemble ------------------------------------------------------------------------------------------------------
 
 
 def _is_alone(found: Mapping[str, Entry], peers: tuple[PeerSpec, ...], path: Path) -> bool:
-    """One participant is a standalone server, unless ``standaloneEnabled=false``."""
+    """Return whether the server runs standalone: it is the only participant, and ``standaloneEnabled`` is not false."""
     enabled = "standaloneEnabled" not in found or truth(found["standaloneEnabled"])
     voters = sum(spec.role == "participant" for spec in peers)
     if enabled and voters == 1 and len(peers) > 1:
@@ -320,7 +321,7 @@ def _is_alone(found: Mapping[str, Entry], peers: tuple[PeerSpec, ...], path: Pat
 
 
 def _own_client(found: Mapping[str, Entry], key: str, host_key: str, scheme: str) -> Address | None:
-    """The client address of one kind that the static part names."""
+    """Return the plaintext or TLS client address that the static keys configure."""
     host = found.get(host_key)
     if key not in found:
         if host:
@@ -332,14 +333,14 @@ def _own_client(found: Mapping[str, Entry], key: str, host_key: str, scheme: str
 
 
 def _clients(own: Iterable[Address | None], listed: PeerSpec | None, path: Path) -> tuple[Address, ...]:
-    """Where clients are served, plain and by TLS, by static part and server line together."""
+    """Return the plaintext and TLS client addresses, merged from the static keys and the server line."""
     lines = (None, None) if listed is None else (listed.client, listed.secure_client)
     merged = [_merge(mine, line, path) for mine, line in zip(own, lines, strict=True)]
     return tuple(each for each in merged if each is not None)
 
 
 def _merge(own: Address | None, listed: Address | None, path: Path) -> Address | None:
-    """The client address of static part and server line, which must not contradict each other."""
+    """Merge a client address from the static keys with that of the server line, which must not contradict it."""
     if own is None or listed is None:
         return own or listed
     if own == listed or (own.port == listed.port and own.host in WILDCARD_HOSTS):
@@ -357,7 +358,7 @@ def _data_dir(found: Mapping[str, Entry], in_files: _Written) -> Path:
 
 
 def _log_dir(found: Mapping[str, Entry], data_dir: Path) -> Path:
-    """The folder of logs; one that is the data directory under another name is the data directory."""
+    """Return the log directory; an alias of the data directory is replaced by ``data_dir``."""
     if "dataLogDir" not in found:
         return data_dir
     folder = _folder(found["dataLogDir"])
@@ -365,7 +366,7 @@ def _log_dir(found: Mapping[str, Entry], data_dir: Path) -> Path:
 
 
 def _mounted(folder: Path, found: Mapping[str, Entry]) -> Path:
-    """``folder``, unless it would have to be made first and must not be."""
+    """Return ``folder``; raise ``ConfigError`` if it is missing and ``datadir.autocreate`` is false."""
     made = found.get("datadir.autocreate")
     if made and not truth(made) and not (folder / DATA_FOLDER).is_dir():
         raise ConfigError(
@@ -376,7 +377,7 @@ def _mounted(folder: Path, found: Mapping[str, Entry]) -> Path:
 
 
 def _folder(entry: Entry) -> Path:
-    """A folder that is there is taken by whatever name; a new one is not made with quotes or a comment in its name."""
+    """Parse a directory path. Quotes, a comment or a placeholder in it are an error unless the directory exists."""
     folder = Path(entry.value)
     if re.search(r"^[\"']|\s#|\$\{", entry.value) and not folder.exists():
         raise wrong(entry, "the folder alone")
@@ -384,7 +385,7 @@ def _folder(entry: Entry) -> Path:
 
 
 def _me(peers: tuple[PeerSpec, ...], data_dir: Path, path: Path, my_id: int | None) -> PeerSpec:
-    """The peer that this server is, if no file ``myid`` says so."""
+    """Return this server's ``PeerSpec``, selected by ``my_id`` or else by the file ``myid``."""
     file = data_dir / "myid"
     if my_id is not None and all(spec.id != my_id for spec in peers):
         raise ConfigError(
@@ -400,7 +401,7 @@ def _me(peers: tuple[PeerSpec, ...], data_dir: Path, path: Path, my_id: int | No
 
 
 def _version(found: Mapping[str, Entry]) -> int:
-    """The version of the ensemble's configuration: what follows the last dot of the dynamic file's name, in hex."""
+    """Return the membership version: the hexadecimal suffix of the dynamic file's name, or 0."""
     if "dynamicConfigFile" not in found:
         return 0
     _, _, suffix = Path(found["dynamicConfigFile"].value).name.rpartition(".")
