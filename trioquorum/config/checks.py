@@ -54,20 +54,20 @@ def check(config: ServerConfig, source: str) -> None:
         raise ConfigError(f"{source}: snapshot_size_factor is {config.snapshot_size_factor}; it must be at most 1")
     if config.snapshot_compression == "snappy" and find_spec("cramjam") is None:
         raise ConfigError(
-            f"{source}: snapshot_compression is snappy, for which a library is needed that is not installed; run "
-            "pip install 'trioquorum[snappy]', or choose gz or nothing"
+            f"{source}: snapshot_compression is snappy, which requires a library that is not installed; run "
+            "pip install 'trioquorum[snappy]', or use gz or no compression"
         )
     if config.super_digest.count(":") != (1 if config.super_digest else 0):
         raise ConfigError(f"{source}: super_digest is not user:digest; make one from the password, or remove it")
     if config.emulate_353_ttl_nodes and any(spec.id & 0xFF > PEER_ID_353_MAX for spec in config.peers):
         raise ConfigError(
-            f"{source}: emulate_353_ttl_nodes takes sessions of peers above {PEER_ID_353_MAX} for times to live; give "
+            f"{source}: emulate_353_ttl_nodes mistakes session ids of peers above {PEER_ID_353_MAX} for TTLs; give "
             "the peers smaller ids, or remove it"
         )
     marked = [spec.id for spec in config.peers if spec.id & 0xFF == 0xFF]
     if config.extended_types_enabled and marked:
         raise ConfigError(
-            f"{source}: sessions of peer {marked[0]} would look like times to live, as in ZooKeeper; give it another "
+            f"{source}: sessions of peer {marked[0]} would be mistaken for TTLs, as in ZooKeeper; give it another "
             "id, or remove extended_types_enabled (zookeeper.extendedTypesEnabled)"
         )
     unknown = config.four_letter_words - FOUR_LETTER_WORDS
@@ -112,12 +112,14 @@ def check_peers(peers: Iterable[PeerSpec], source: str) -> None:
         }
         for kind, address in addresses.items():
             if address is not None and address.others and kind not in ("quorum", "election"):
-                raise ConfigError(f"{source}: {kind} of peer {spec.id} has several places; keep one")
+                raise ConfigError(f"{source}: {kind} of peer {spec.id} has several addresses; only one is allowed")
             for place in () if address is None else address.places:
                 _claim(used, place, spec.quorum.host, f"{kind} of peer {spec.id}", source)
         hosts = [[place.host for place in each.places] for each in (spec.quorum, spec.election)]
         if hosts[0] != hosts[1] and max(map(len, hosts)) > 1:
-            raise ConfigError(f"{source}: quorum and election of peer {spec.id} are at different hosts; list the same")
+            raise ConfigError(
+                f"{source}: quorum and election of peer {spec.id} are at different hosts; they must match"
+            )
     voters = [spec for spec in peers if spec.role == "participant"]
     if not voters:
         raise ConfigError(f"{source}: no peer is a participant; an ensemble needs at least one that votes")
@@ -135,7 +137,7 @@ def _claim(used: dict[str, str], address: Address, machine: str, use: str, sourc
     ``machine``, the host of the peer's quorum address.
     """
     if not use.startswith("client") and address.port == 0 and address.scheme != "memory":
-        raise ConfigError(f"{source}: {use} is {address} without a port; other peers could not find it")
+        raise ConfigError(f"{source}: {use} is {address} without a port; other peers could not connect to it")
     if address.host in WILDCARD_HOSTS:
         return
     place = f"{address} of {machine}" if is_loopback(address.host) and not is_loopback(machine) else str(address)

@@ -140,11 +140,11 @@ def read_by_all(secrets: Iterable[Path]) -> Iterator[str]:
 
 def _open_doors(config: ServerConfig) -> Iterator[str]:
     if config.auth.skip_acl:
-        yield "skip_acl (skipACL) is on: ACLs are not looked at, every client may read and change every znode"
+        yield "skip_acl (skipACL) is on: ACLs are not checked, every client may read and change every znode"
     algorithm = config.auth.digest_algorithm
     if config.super_digest and not _is_digest(config.super_digest.partition(":")[2], algorithm):
         yield (
-            "super_digest (DigestAuthenticationProvider.superDigest) holds no digest, so nobody can log in by it; if "
+            "super_digest (DigestAuthenticationProvider.superDigest) holds no digest, so nobody can log in with it; if "
             f"that is a password, write user:BASE64({algorithm}(user:password)) in its place"
         )
 
@@ -157,8 +157,8 @@ def _open_to_peers(config: ServerConfig) -> Iterator[str]:
     doors = [each for each in (me.quorum, me.election) if each.scheme == "tcp" and not is_loopback(each.host)]
     if doors:
         yield (
-            f"{' and '.join(map(str, doors))} take whatever reaches them for a server of the ensemble, listed or not: "
-            "keep them in a network of your own, or use [peer_tls] or [peer_sasl] (sslQuorum, quorum.auth.*)"
+            f"{' and '.join(map(str, doors))} accept any connection as a server of the ensemble, listed or not: "
+            "keep them on a private network, or use [peer_tls] or [peer_sasl] (sslQuorum, quorum.auth.*)"
         )
 
 
@@ -167,13 +167,13 @@ def _without_effect(config: ServerConfig) -> Iterator[str]:
     has_tls_port = any(address.scheme == "tls" for address in config.client_addresses)
     if tls is not None and not has_tls_port and not tls.port_unification:
         yield (
-            "there is a key for TLS, but no client port speaks it: clients are served in plain text; add secure_client "
+            "a TLS key is configured, but no client port uses it: clients are served in plain text; add secure_client "
             "(secureClientPort), or port_unification (client.portUnification)"
         )
     if config.local_sessions_upgrading and not config.local_sessions:
         yield "local_sessions_upgrading (localSessionsUpgradingEnabled) has no effect without local_sessions"
     if auth.x509_super_user and not config.asks_for_certificates:
-        yield "x509_super_user (X509AuthenticationProvider.superUser) has no effect where no certificates are asked for"
+        yield "x509_super_user (X509AuthenticationProvider.superUser) has no effect without client certificates"
     if auth.sasl_super_users and not (auth.sasl_users or auth.kerberos_keytab):
         yield "sasl_super_users (superUser) has no effect without sasl_users (a JAAS file)"
     if config.super_digest and not auth.digest_enabled:

@@ -206,7 +206,7 @@ def check_peer_sasl(settings: PeerSaslSettings | None, source: str) -> None:
         ConfigError: no two peers with these settings could connect to each other.
     """
     if settings is not None and settings.required and not settings.proves:
-        raise ConfigError(f"{source}: peer_sasl.required needs peer_sasl.proves, since the others ask for it too")
+        raise ConfigError(f"{source}: peer_sasl.required needs peer_sasl.proves, since the other peers require it too")
 
 
 def check_tls(settings: TlsSettings | None, source: str, *, wanted: bool) -> None:
@@ -221,11 +221,11 @@ def check_tls(settings: TlsSettings | None, source: str, *, wanted: bool) -> Non
         return
     if settings.client_auth != "none" and not settings.trust_file:
         raise ConfigError(
-            f"{source}: certificates of clients need an authority to verify them; name the authorities' file in "
+            f"{source}: client certificates need a CA to verify them; set the CA file in "
             f"tls.trust_file, or set tls.client_auth to none"
         )
     if not settings.protocols or settings.detection_timeout_ms < 1:
-        raise ConfigError(f"{source}: tls.protocols must name one, and tls.detection_timeout_ms be at least 1")
+        raise ConfigError(f"{source}: tls.protocols must not be empty, tls.detection_timeout_ms must be at least 1")
 
 
 def check_auth(settings: AuthSettings, source: str, *, certificates: bool = False) -> None:
@@ -252,6 +252,6 @@ def check_auth(settings: AuthSettings, source: str, *, certificates: bool = Fals
     for scheme in sorted(settings.required_schemes):
         if not offered.get(scheme):
             raise ConfigError(
-                f"{source}: clients must prove an identity of the scheme {scheme!r}, which is not offered here; "
+                f"{source}: clients must authenticate with the scheme {scheme!r}, which is not enabled; "
                 f"remove it from auth.required_schemes, or configure it"
             )

@@ -57,7 +57,7 @@ def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        raise ConfigError(f"{path}: there is no such file; create it or name another one") from None
+        raise ConfigError(f"{path}: there is no such file; create it or correct the path") from None
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
 

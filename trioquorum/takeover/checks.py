@@ -98,11 +98,11 @@ async def _ask_words(server: Server) -> None:
     address = server.member.client
     await trio.lowlevel.checkpoint()
     if address is None:
-        server.silent = "has no client port that is known"
+        server.silent = "has no known client port"
         return
     read_words(server, *[await four_letter_answer(address, word, tls=server.tls) for word in ("srvr", "mntr")])
     if server.is_down and address.scheme == "tls" and await _takes_connections(address):
-        server.silent = "refuses to speak TLS; if it wants certificates of clients, name one with --tls-certificate"
+        server.silent = "rejects the TLS handshake; if it requires a client certificate, pass --tls-certificate"
 
 
 async def _takes_connections(address: Address) -> bool:
@@ -279,13 +279,13 @@ def _not_in_step(servers: Sequence[Server]) -> Iterator[str]:
     leader = next((each for each in servers if each.role == "leader"), None)
     for each in servers:
         if each.refused:
-            yield f"{_name(each)} does not answer a client behind its leader: {each.refused}"
+            yield f"{_name(each)} cannot sync a client with its leader: {each.refused}"
         elif leader is not None and not each.silent and each.caught_up < leader.zxid:
             yield f"{_name(each)} is behind: it is at {each.caught_up:#x}, the leader was at {leader.zxid:#x} before"
     if leader is not None and leader.synced is not None:
         others = sum(each.member.votes for each in servers) - 1
         if leader.synced < others:
-            yield f"{_name(leader)} leads, and has {leader.synced} followers in step, not {others}"
+            yield f"{_name(leader)} leads, and has {leader.synced} followers in sync, not {others}"
 
 
 def followed_by_all(servers: Sequence[Server]) -> bool:
@@ -314,8 +314,8 @@ def _versions(servers: Sequence[Server], files: Sequence[File], to: Kind) -> Ite
         for file in files:
             if file.holds is not None and (file.holds.containers or file.holds.ttls):
                 yield (
-                    f"{_name(oldest)} runs {oldest.runs}, which does not start on containers and nodes that live for a "
-                    f"time, and {file.config.data_dir} has {file.holds.containers + file.holds.ttls}; delete them, or "
+                    f"{_name(oldest)} runs {oldest.runs}, which cannot load container or TTL znodes, "
+                    f"and {file.config.data_dir} has {file.holds.containers + file.holds.ttls}; delete them, or "
                     "upgrade it first"
                 )
     if to == "trioquorum" and any(file.config.peer_sasl is not None and file.fips is not False for file in files):
@@ -333,11 +333,11 @@ def _links(files: Sequence[File]) -> Iterator[str]:
             if caller is called:
                 continue
             if calls is not None and calls.dials and takes is None:
-                yield f"{caller.path} calls by TLS (sslQuorum), which {called.path} does not take"
+                yield f"{caller.path} connects with TLS (sslQuorum), which {called.path} does not accept"
             if not (calls is not None and calls.dials) and takes is not None and not takes.port_unification:
-                yield f"{caller.path} calls without TLS, and {called.path} takes nothing else (portUnification)"
+                yield f"{caller.path} connects without TLS, but {called.path} requires it (portUnification)"
             if asks is not None and asks.required and not (proves is not None and proves.proves):
-                yield f"{called.path} wants callers to prove who they are by SASL, which {caller.path} does not do"
+                yield f"{called.path} requires SASL from peers, which {caller.path} does not enable"
 
 
 def _quorum(servers: Sequence[Server], ensemble: QuorumConfig, to: Kind) -> Iterator[str]:
@@ -360,7 +360,7 @@ def remarks(servers: Sequence[Server], files: Iterable[File]) -> list[str]:
                 "can lose power together"
             )
         if version[:2] > NEWEST_TRIED:
-            found.append(f"{name} is newer than any that this version was tried with")
+            found.append(f"{name} is newer than any that this version was tested with")
     return found
 
 

@@ -93,7 +93,7 @@ class Move:
             if trio.current_time() >= began + DOWN_S and not is_followed:
                 return down[0]
             if trio.current_time() >= began + self._patience_s:
-                raise Stuck(f"server {down[0].member.id} does not answer here, and its leader has it in step")
+                raise Stuck(f"server {down[0].member.id} does not answer here, and its leader reports it in sync")
             await trio.sleep(POLL_S)
 
     async def _until_up(self, server: checks.Server) -> None:
@@ -112,7 +112,7 @@ class Move:
             if replaced is not None:
                 now = next(each for each in view.servers if each.member.id == replaced.member.id)
                 if now.kind == self._to and not problems:
-                    self._say(f"server {now.member.id} is {now.runs} now, {now.role}, and in step")
+                    self._say(f"server {now.member.id} is {now.runs} now, {now.role}, and in sync")
                 elif now.kind != self._to and not now.silent:
                     problems.append(f"server {now.member.id} still runs {now.runs}")
             if not problems:
@@ -144,7 +144,7 @@ class Move:
         with trio.move_on_after(self._patience_s) as patience:
             done = await trio.run_process(command, shell=True, check=False, stdin=subprocess.DEVNULL)
         if patience.cancelled_caught:
-            raise Stuck(f"{command!r} does not end; it must leave the server to a service manager")
+            raise Stuck(f"{command!r} did not exit; it must leave the server to a service manager")
         return f"{command!r} ended with exit code {done.returncode}" if done.returncode else ""
 
 

@@ -94,7 +94,7 @@ def as_zookeeper_reads(entry: Entry, key: str, warnings: list[str]) -> Entry | N
         raise wrong(entry, wanted) from None
     if value is None:
         said = str(wrong(entry, "gz or snappy" if reading is java.compression else wanted))
-        warnings.append(f"{said}; ZooKeeper takes its default, and so does this server")
+        warnings.append(f"{said}; ZooKeeper uses its default, and so does this server")
         return None
     if is_truth:
         meant = TRUTHS.get(entry.value.lower())
@@ -117,8 +117,8 @@ def _warn_other_meaning(entry: Entry, key: str, value: str, warnings: list[str])
     taken = on if value == "true" else off
     said = wrong(entry, f"{on} or {off}")
     if key in GUARDS and GUARDS[key] is not (value == "true"):
-        raise ConfigError(f"{said}; ZooKeeper takes it for {taken}, and then it protects nobody")
-    warnings.append(f"{said}; ZooKeeper takes it for {taken}, and so does this server")
+        raise ConfigError(f"{said}; ZooKeeper reads it as {taken}, which disables the protection")
+    warnings.append(f"{said}; ZooKeeper reads it as {taken}, and so does this server")
 
 
 # Key lookup: whether ZooKeeper reads a key from ``zoo.cfg``, from JVM options or both, and under which name.
@@ -168,12 +168,12 @@ def key_in_file(entry: Entry, warnings: list[str]) -> str | None:
         return key  # The caller warns that the key has no effect.
     if is_server_key(key) or key in STRUCTURE or _guards(key, entry):
         raise ConfigError(
-            f"{entry.where}: {entry.key} does nothing in ZooKeeper: the prefix belongs to Java's command line alone; "
+            f"{entry.where}: {entry.key} does nothing in ZooKeeper: the prefix is only for JVM options; "
             f"write {key}, or remove the line"
         )
     warnings.append(
-        f"{entry.where}: {entry.key} has no effect, as in ZooKeeper: the prefix belongs to Java's command line alone; "
-        f"write {key} if it is to count"
+        f"{entry.where}: {entry.key} has no effect, as in ZooKeeper: the prefix is only for JVM options; "
+        f"write {key} to apply it"
     )
     return None
 
@@ -190,7 +190,7 @@ def key_of_option(entry: Entry, warnings: list[str]) -> str | None:
     if not is_file_alone and has_prefix != (key in _WITHOUT_PREFIX):
         return key
     right = f"write {key} into zoo.cfg" if is_file_alone else f"write -D{'' if has_prefix else PREFIX}{key}"
-    warnings.append(f"{entry.where}: -D{entry.key} has no effect, as in ZooKeeper; {right} if it is to count")
+    warnings.append(f"{entry.where}: -D{entry.key} has no effect, as in ZooKeeper; {right} to apply it")
     return None
 
 
@@ -299,7 +299,7 @@ def eased(entry: Entry, key: str, warnings: list[str]) -> Entry | None:
     if number is None or least is None or number >= least:
         return entry
     if least:
-        warnings.append(f"{entry.where}: {entry.key} is {entry.value}; the least is {least}, which counts")
+        warnings.append(f"{entry.where}: {entry.key} is {entry.value}; using the minimum, {least}")
     return entry._replace(value=str(least))
 
 
@@ -308,7 +308,7 @@ def _file(path: Path, warnings: list[str]) -> list[Entry]:
     entries = list(read_properties(text, str(path)))
     if is_latin_1:
         warnings += [
-            f"{entry.where}: {entry.key} has letters in another encoding than UTF-8, read as Latin-1, as Java does; "
+            f"{entry.where}: {entry.key} has characters that are not UTF-8, read as Latin-1, as Java does; "
             "save the file as UTF-8"
             for entry in entries
             if not f"{entry.key}{entry.value}".isascii()
@@ -337,7 +337,7 @@ def _by_key(entries: Iterable[tuple[str | None, Entry]], warnings: list[str]) ->
                 f"{entry.where}: {entry.key} is {shown}, which counts, but {before.where} says {other}; remove one line"
             )
         elif before.where.rpartition(":")[0] == entry.where.rpartition(":")[0]:
-            warnings.append(f"{entry.where}: {entry.key} stands in {before.where} already; remove one line")
+            warnings.append(f"{entry.where}: {entry.key} is already set in {before.where}; remove one line")
     return found
 
 

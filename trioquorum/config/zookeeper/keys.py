@@ -25,16 +25,16 @@ from trioquorum.limits import Limits
 _NO_THREADS: Final = "one event loop serves all clients; trioquorum.client_processes gives their sockets more cores"
 _NO_SWITCH: Final = "it is always on"
 _NO_BATCHING: Final = "the requests that arrive during a flush are the next batch"
-_NO_CACHE: Final = "replies are made without a cache"
+_NO_CACHE: Final = "there is no response cache"
 _NO_WATCH_MANAGER: Final = "there is one kind of watch table, and it never has dead watchers to clean up"
-_NO_BLOCKING: Final = "sockets are never waited for"
+_NO_BLOCKING: Final = "socket I/O never blocks"
 _NO_SASL: Final = "between peers, SASL is DIGEST-MD5"
-_NO_BUFFER_SIZE: Final = "buffers grow as they need to"
+_NO_BUFFER_SIZE: Final = "buffers grow as needed"
 _NO_ADMIN_TLS: Final = "the admin port speaks HTTP on this machine alone; a proxy before it can speak TLS"
 _NO_ADMIN: Final = "the admin port has no such setting"
 
 WITHOUT_EFFECT: Final[Mapping[str, str]] = {
-    "jvm.pause.*": "there is no JVM whose pauses to watch",
+    "jvm.pause.*": "there are no JVM pauses to monitor",
     "nio.numSelectorThreads": _NO_THREADS,
     "nio.numWorkerThreads": _NO_THREADS,
     "nio.directBufferBytes": _NO_BUFFER_SIZE,
@@ -53,10 +53,10 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "follower.nodelay": _NO_SWITCH,
     "syncEnabled": "an observer always keeps a log and snapshots",
     "observer.syncEnabled": "an observer always keeps a log and snapshots",
-    "jute.maxbuffer.extrasize": "what a transaction may come to follows jute.maxbuffer",
+    "jute.maxbuffer.extrasize": "the maximum transaction size is derived from jute.maxbuffer",
     "maxResponseCacheSize": _NO_CACHE,
     "maxGetChildrenResponseCacheSize": _NO_CACHE,
-    "request_throttler.shutdownTimeout": "nothing waits in a queue when a server stops, clients ask the next one",
+    "request_throttler.shutdownTimeout": "no queue is drained at shutdown; clients reconnect to another server",
     "tcpKeepAlive": _NO_SWITCH,
     "watchManagerName": _NO_WATCH_MANAGER,
     "watcherCleanThreadsNum": _NO_WATCH_MANAGER,
@@ -64,8 +64,8 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "watcherCleanIntervalInSeconds": _NO_WATCH_MANAGER,
     "maxInProcessingDeadWatchers": _NO_WATCH_MANAGER,
     "bitHashCacheSize": _NO_WATCH_MANAGER,
-    "quorumCnxnTimeoutMs": "an election link that brings no answer to votes is replaced by a new one",
-    "leader.ackLoggingFrequency": "what is proposed and committed is logged at --log-level trace",
+    "quorumCnxnTimeoutMs": "an election link that does not respond to votes is reconnected",
+    "leader.ackLoggingFrequency": "proposals and commits are logged at --log-level trace",
     "leader.closeSocketAsync": _NO_BLOCKING,
     "learner.closeSocketAsync": _NO_BLOCKING,
     "learner.asyncSending": _NO_BLOCKING,
@@ -77,23 +77,23 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "metricsProvider.exportJvmInfo": "there is no JVM to report on",
     "metricsProvider.*": "metrics are served by HTTP, at the httpPort of PrometheusMetricsProvider",
     "ssl.quorum.*": "between peers TLS has no such setting",
-    "ssl.protocol": "ssl.enabledProtocols says which are spoken",
+    "ssl.protocol": "ssl.enabledProtocols selects the TLS versions",
     "ssl.authProvider": "the subject of a client's certificate is its identity",
-    "ssl.allowReverseDnsLookup": "the name of an address counts where it leads back to the address",
-    "fips-mode": "the system's OpenSSL has such a mode or not",
+    "ssl.allowReverseDnsLookup": "forward-confirmed reverse DNS is always used",
+    "fips-mode": "FIPS mode is a property of the system's OpenSSL",
     "quorum.auth.kerberos.*": _NO_SASL,
     "sasl.*": "SASL has no such setting",
-    "kerberos.*": "the system's krb5.conf says how Kerberos works",
-    "authProvider.*": "what is offered needs no provider, and others are not offered",
-    "IPAuthenticationProvider.usexforwardedfor": "an address that a client claims to have is not believed",
+    "kerberos.*": "the system's krb5.conf configures Kerberos",
+    "authProvider.*": "the built-in schemes need no provider, and custom providers are not supported",
+    "IPAuthenticationProvider.usexforwardedfor": "X-Forwarded-For is not trusted",
     "requireClientAuthScheme": "ZooKeeper has no such key; sessionRequireClientSASLAuth=true demands logins",
     "jaasLoginRenew": "ZooKeeper has no such key; the server's keytab needs no renewal",
-    "java.security.krb5.conf": "the system's krb5.conf says how Kerberos works, or the variable KRB5_CONFIG",
-    "requireKerberosConfig": "a keytab that cannot be used ends the server at its start",
+    "java.security.krb5.conf": "the system's krb5.conf configures Kerberos, or the variable KRB5_CONFIG",
+    "requireKerberosConfig": "an unusable keytab always stops the start",
     "security.auth_to_local": "clients of the server's own realm have names, by the rule DEFAULT",
     "SASLAuthenticationProvider.superPassword": "superUser names the SASL users that are super users",
-    "ssl.sslProvider": "the system's OpenSSL speaks TLS",
-    "ssl.trustStore.same": "ssl.trustStore.location names the authorities' file",
+    "ssl.sslProvider": "TLS is provided by the system's OpenSSL",
+    "ssl.trustStore.same": "ssl.trustStore.location sets the CA file",
     "pathStats.*": "requests are not counted by path",
     "jmx.*": "there is no JVM to manage",
     "controllerPort": "ZooKeeper has it for its own tests",
@@ -144,7 +144,7 @@ def remark(entry: Entry) -> str | None:
         return None
     named = ", ".join(repr(word) for word in sorted(unknown))
     meant = any(known in word.lower() for word in unknown for known in (*FOUR_LETTER_WORDS, "*"))
-    hint = "; write words in small letters, with commas between and without quotes" if meant else ""
+    hint = "; write words in lower case, separated by commas, without quotes" if meant else ""
     return f"{entry.where}: {entry.key} has {named}, which is not a four-letter word and allows nothing{hint}"
 
 
@@ -162,7 +162,7 @@ def refuse_protection(entry: Entry) -> None:
     """
     asks = truth(entry) if entry.value.lower() in TRUTHS else bool(entry.value)
     if asks:
-        raise ConfigError(f"{entry.where}: {entry.key} asks for a protection that is not offered; remove it")
+        raise ConfigError(f"{entry.where}: {entry.key} enables a protection that is not supported; remove it")
 
 
 def house_name(entry: Entry) -> str | None:

@@ -171,7 +171,7 @@ def admin_port(found: Mapping[str, Entry], warnings: list[str]) -> tuple[str | N
     place = "" if host is None or host.value in LOOPBACK_HOSTS else host.value.strip("[]")
     if host is not None and place:
         warnings.append(
-            f"{host.where}: {host.key} is {host.value}: other machines are answered numbers alone there, such as "
+            f"{host.where}: {host.key} is {host.value}: remote clients get only metrics there, such as "
             "/metrics; serve --admin-token-file opens the rest"
         )
     name = LOOPBACK if not place or place in WILDCARD_HOSTS else f"[{place}]" if ":" in place else place

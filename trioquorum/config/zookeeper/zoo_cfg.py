@@ -224,7 +224,7 @@ class _Written:
     def without(self, key: str, example: str) -> ConfigError:
         """Build the error for a missing ``key``, pointing at the line that leaves it empty or misspells it, if any."""
         if any(found.startswith("[") for found in self._entries):
-            return ConfigError(f"{self._path}: is no zoo.cfg; a peers.toml is named with --peers")
+            return ConfigError(f"{self._path}: is not a zoo.cfg; a peers.toml is named with --peers")
         for found, entry in self._entries.items():
             if found == key:
                 return ConfigError(f"{entry.where}: {key} is missing; write {key}={example}")
@@ -380,7 +380,7 @@ def _folder(entry: Entry) -> Path:
     """Parse a directory path. Quotes, a comment or a placeholder in it are an error unless the directory exists."""
     folder = Path(entry.value)
     if re.search(r"^[\"']|\s#|\$\{", entry.value) and not folder.exists():
-        raise wrong(entry, "the folder alone")
+        raise wrong(entry, "only the directory")
     return folder
 
 
