@@ -134,7 +134,7 @@ def test_a_digest_is_the_sum_of_all_nodes() -> None:
     tree = DataTree()
     check_digest(tree)
     tree.nodes._sum += 1
-    with pytest.raises(InvariantViolation, match="a digest is that of the tree"):
+    with pytest.raises(InvariantViolation, match="a digest matches its recomputation"):
         check_digest(tree)
 
 
@@ -145,7 +145,7 @@ async def test_who_is_not_understood_has_broken_the_protocol() -> None:
     protocol_rules.event(1, StateChanged(old="following", new="looking", reason="the link broke"))
     protocol_rules.check()
     protocol_rules.event(1, StateChanged(old="following", new="looking", reason=str(error)))
-    with pytest.raises(InvariantViolation, match=r"peers understand each other: .*proposal 0x3 after 0x1"):
+    with pytest.raises(InvariantViolation, match=r"no protocol errors between peers: .*proposal 0x3 after 0x1"):
         protocol_rules.check()
 
 
@@ -155,7 +155,7 @@ def test_who_lacks_nothing_gets_no_snapshot() -> None:
         protocol_rules.event(1, LearnerSyncing(learner=2, mode=mode, learner_zxid=zxid, target_zxid=5, proposals=0))
     protocol_rules.check()
     protocol_rules.event(1, LearnerSyncing(learner=3, mode="SNAP", learner_zxid=5, target_zxid=5, proposals=0))
-    with pytest.raises(InvariantViolation, match=r"who lacks nothing gets no snapshot: .*\[\(1, 3\)\]"):
+    with pytest.raises(InvariantViolation, match=r"an up-to-date learner gets no snapshot: .*\[\(1, 3\)\]"):
         protocol_rules.check()
     protocol_rules.check(forced=True)
 
@@ -165,7 +165,7 @@ async def test_links_of_peers_are_kept_and_one_is_enough(autojump_clock: MockClo
     up = LinkUp(kind="election", peer=2, address="")
     protocol_rules.event(1, up)
     protocol_rules.event(1, up)
-    with pytest.raises(InvariantViolation, match="two peers need one link"):
+    with pytest.raises(InvariantViolation, match="one link per pair of peers"):
         protocol_rules.check()
     await trio.sleep(5.0)
     protocol_rules.event(1, LinkDown(kind="election", peer=2, reason="replaced by a newer link"))

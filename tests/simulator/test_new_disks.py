@@ -47,7 +47,7 @@ async def _new_disks(*peers: int, told: bool) -> None:
 
 
 async def test_all_disks_are_new_and_a_client_was_told(autojump_clock: MockClock) -> None:
-    assert await _broken(partial(_new_disks, 1, 2, 3, told=True)) == "what was answered outlives every leader"
+    assert await _broken(partial(_new_disks, 1, 2, 3, told=True)) == "acknowledged writes survive every leader"
 
 
 @pytest.mark.parametrize("gone", [2, 3])

@@ -114,7 +114,7 @@ async def test_a_second_term_in_one_epoch() -> None:
 async def test_a_follower_of_somebody_else() -> None:
     _, (a, b, c) = await make_peers(3)
     a.lead(1)
-    with pytest.raises(InvariantViolation, match="one leads, all follow"):
+    with pytest.raises(InvariantViolation, match="learners follow the epoch's leader"):
         b.follow(c.number, 1)
 
 
@@ -125,14 +125,14 @@ async def test_an_observer_fed_in_an_epoch_that_its_master_never_followed_in() -
     fed = Established(role="observer", leader=2, epoch=1, zxid=EPOCH, master=1)
     c.tell(fed)  # it knows the next leader already
     c.lead(2)
-    with pytest.raises(InvariantViolation, match="one leads, all follow"):
+    with pytest.raises(InvariantViolation, match="learners follow the epoch's leader"):
         a.tell(msgspec.structs.replace(fed, epoch=2))
 
 
 async def test_another_transaction_in_the_same_place() -> None:
     _, (a, b) = await make_peers()
     a.commit(*zxids(1, 2))
-    with pytest.raises(InvariantViolation, match="all commit the same"):
+    with pytest.raises(InvariantViolation, match="all peers commit the same transactions"):
         b.commit(*zxids(1, 2), data=b"other")
 
 
@@ -140,7 +140,7 @@ async def test_a_transaction_that_others_skipped() -> None:
     _, (a, b) = await make_peers()
     a.commit(*zxids(1), *zxids(1, epoch=2))
     b.commit(*zxids(1))
-    with pytest.raises(InvariantViolation, match="all commit the same"):
+    with pytest.raises(InvariantViolation, match="all peers commit the same transactions"):
         b.commit(*zxids(2))
 
 
@@ -148,7 +148,7 @@ async def test_a_transaction_that_this_peer_skipped() -> None:
     _, (a, b) = await make_peers()
     a.commit(*zxids(1, 2), *zxids(1, epoch=2))
     b.commit(*zxids(1))
-    with pytest.raises(InvariantViolation, match="nobody skips a commit"):
+    with pytest.raises(InvariantViolation, match="no peer skips a commit"):
         b.commit(*zxids(1, epoch=2))
 
 
@@ -161,7 +161,7 @@ async def test_more_at_once_than_a_committed_log_holds() -> None:
         b.commit(*zxids(counter))
     assert safety.history == zxids(*range(1, 11))
     c.commit(*zxids(1, 2, 3))
-    with pytest.raises(InvariantViolation, match="all commit the same"):
+    with pytest.raises(InvariantViolation, match="all peers commit the same transactions"):
         c.commit(*zxids(4), data=b"other")
 
 
@@ -177,7 +177,7 @@ async def test_a_leader_that_lacks_the_last_commit() -> None:
 async def test_a_sync_that_takes_a_commit_back() -> None:
     _, (a, _) = await make_peers()
     a.commit(*zxids(1, 2))
-    with pytest.raises(InvariantViolation, match="a sync takes nothing back"):
+    with pytest.raises(InvariantViolation, match="a sync never reverts a commit"):
         a.tell(SyncReceived(mode="TRUNC", zxid=EPOCH | 1, proposals=0))
 
 
@@ -198,7 +198,7 @@ async def test_equal_histories_with_different_trees() -> None:
 
 async def test_a_digest_that_is_wrong_while_a_peer_loads() -> None:
     safety = Safety()
-    with pytest.raises(InvariantViolation, match="trees are what their digests say"):
+    with pytest.raises(InvariantViolation, match="trees match their recorded digests"):
         safety.check(1, None, DigestMismatch(zxid=1, expected=1, found=2))
 
 
@@ -268,7 +268,7 @@ async def test_a_log_that_is_written_between_roles() -> None:
     following = StateChanged(old="looking", new="following", reason="")
     roles.event(0, a.db, looking)
     a.apply(*zxids(1))
-    with pytest.raises(InvariantViolation, match="who looks for a leader logs nothing"):
+    with pytest.raises(InvariantViolation, match="a looking peer logs nothing"):
         roles.event(0, a.db, following)
     _, (a, _) = await make_peers()
     a.apply(*zxids(1))
@@ -316,7 +316,7 @@ def test_electors_know_no_more_than_whom_they_elect() -> None:
     look(stage, FOLLOWER, 7)
     look(stage, LATE, 8)
     elected(stage, LEADER, FOLLOWER)
-    with pytest.raises(InvariantViolation, match="whom a quorum elects knows as much as its electors"):
+    with pytest.raises(InvariantViolation, match="the leader is as up to date as its voters"):
         elected(stage, LEADER, LATE)
 
 
@@ -333,5 +333,5 @@ def test_a_round_that_was_joined_counts_like_one_begun() -> None:
     look(stage, LEADER, 7)
     look(stage, FOLLOWER, 8, number=0)
     stage.tell(FOLLOWER, VoteChanged(round=1, leader=LEADER, zxid=7, peer_epoch=4, because=""))
-    with pytest.raises(InvariantViolation, match="whom a quorum elects"):
+    with pytest.raises(InvariantViolation, match="the leader is as up to date"):
         elected(stage, LEADER, FOLLOWER)

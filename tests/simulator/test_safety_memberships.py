@@ -169,9 +169,9 @@ def _led_by_who_has_no_vote(stage: Stage) -> None:
 @pytest.mark.parametrize(
     ("rule", "story"),
     [
-        ("quorums of both, then a new membership", _an_old_quorum_alone),
-        ("quorums of both, then a new membership", _a_new_quorum_alone),
-        ("quorums of both, then a new membership", _a_follower_decides),
+        ("a reconfiguration needs both quorums", _an_old_quorum_alone),
+        ("a reconfiguration needs both quorums", _a_new_quorum_alone),
+        ("a reconfiguration needs both quorums", _a_follower_decides),
         ("one version, one membership", _two_of_one_version),
         ("a membership never goes back", _back_to_an_older_one),
         ("each membership follows the one in force", _beside_the_one_in_force),
@@ -179,7 +179,7 @@ def _led_by_who_has_no_vote(stage: Stage) -> None:
         ("a quorum's disks first, then COMMIT", _committed_by_the_new_quorum),
         ("a membership is on disk before it counts", _forgotten_at_a_start),
         ("a membership is on disk before it counts", _told_and_not_noted),
-        ("who has no vote any more commits nothing", _led_by_who_has_no_vote),
+        ("a demoted leader commits nothing", _led_by_who_has_no_vote),
     ],
 )
 def test_what_is_broken_is_found(rule: str, story: Story) -> None:

@@ -79,14 +79,14 @@ def test_a_follower_that_feeds() -> None:
 # Observer masters
 
 
-@breaks("observers are told what is committed")
+@breaks("observers receive only commits")
 def _master_that_tells_what_it_was_asked(stage: Stage) -> None:
     feeding(stage)
     stage.propose(1)
     stage.hear(OBSERVER, P.INFORM, START | 1, payload(START | 1))
 
 
-@breaks("observers are told what is committed")
+@breaks("observers receive only commits")
 def _master_whose_history_is_not_committed(stage: Stage) -> None:
     stage.join(FOLLOWER)
     stage.propose(1)
@@ -96,7 +96,7 @@ def _master_whose_history_is_not_committed(stage: Stage) -> None:
     stage.hear(OBSERVER, P.SNAP, START | 1)
 
 
-@breaks("a master feeds in the epoch it follows in")
+@breaks("an observer master serves its own epoch")
 def _master_that_follows_nobody_yet(stage: Stage) -> None:
     stage.meet(FOLLOWER)
     stage.promise(FOLLOWER)
@@ -113,7 +113,7 @@ def _master_that_skips(stage: Stage) -> None:
     stage.hear(OBSERVER, P.INFORM, START | 3, payload(START | 3))
 
 
-@breaks("observers are informed, followers asked")
+@breaks("observers get INFORM, followers PROPOSAL")
 def _master_that_asks(stage: Stage) -> None:
     feeding(stage)
     committed(stage, 1)
@@ -135,7 +135,7 @@ def _follower_at_a_master(stage: Stage) -> None:
     stage.say(LATE, P.FOLLOWERINFO)
 
 
-@breaks("nothing of a role leaves after its end")
+@breaks("a role sends nothing after it ends")
 def _master_that_follows_no_more(stage: Stage) -> None:
     feeding(stage)
     stage.tell(FOLLOWER, StateChanged(old="following", new="looking", reason=""))
@@ -236,20 +236,20 @@ def _membership_not_noted(stage: Stage) -> None:
     stage.say(FOLLOWER, P.ACK, START)
 
 
-@breaks("NEWLEADER comes behind the history")
+@breaks("NEWLEADER comes after the history")
 def _history_overtaken(stage: Stage) -> None:
     _syncing(stage)
     stage.hear(FOLLOWER, P.DIFF, OLD | 1)
     stage.hear(FOLLOWER, P.NEWLEADER, START)
 
 
-@breaks("a log is cut within itself")
+@breaks("TRUNC stays within the log")
 def _cut_behind_the_end(stage: Stage) -> None:
     _syncing(stage, OLD | 2)
     stage.hear(FOLLOWER, P.TRUNC, OLD | 3)
 
 
-@breaks("no sync cuts what is committed")
+@breaks("a sync never truncates a commit")
 def _cut_below_the_committed(stage: Stage) -> None:
     stage.safety.history.append(OLD | 2)
     _syncing(stage, OLD | 2)
@@ -321,14 +321,14 @@ def _acknowledges_too_early(stage: Stage) -> None:
     stage.say(FOLLOWER, P.ACK, START | 1)
 
 
-@breaks("acknowledgements are of what was sent")
+@breaks("acknowledgements match sent packets")
 def _acknowledges_what_never_came(stage: Stage) -> None:
     stage.join(FOLLOWER)
     stage.disk(FOLLOWER).logged = START | 1
     stage.say(FOLLOWER, P.ACK, START | 1)
 
 
-@breaks("acknowledgements are of what was sent")
+@breaks("acknowledgements match sent packets")
 def _acknowledges_again(stage: Stage) -> None:
     stage.join(FOLLOWER)
     stage.propose(1, 2)
@@ -337,7 +337,7 @@ def _acknowledges_again(stage: Stage) -> None:
     stage.say(FOLLOWER, P.ACK, START | 1)
 
 
-@breaks("acknowledgements are of what was sent")
+@breaks("acknowledgements match sent packets")
 def _acknowledges_another_epoch(stage: Stage) -> None:
     _syncing(stage)
     stage.hear(FOLLOWER, P.DIFF, 0)
@@ -353,7 +353,7 @@ def _observer_that_votes(stage: Stage) -> None:
     stage.say(OBSERVER, P.ACK, START | 1)
 
 
-@breaks("observers are informed, followers asked")
+@breaks("observers get INFORM, followers PROPOSAL")
 def _observer_that_is_asked(stage: Stage) -> None:
     stage.join(FOLLOWER, OBSERVER)
     stage.propose(1, to=(OBSERVER,))
@@ -387,14 +387,14 @@ def _counts_what_was_lost_before_a_learner_came_back(stage: Stage) -> None:
     stage.hear(FOLLOWER, P.COMMIT, START | 1)
 
 
-@breaks("a commit is of the next proposals")
+@breaks("commits follow proposal order")
 def _commits_what_it_did_not_propose(stage: Stage) -> None:
     stage.join(FOLLOWER)
     stage.propose(1)
     stage.hear(FOLLOWER, P.COMMIT, START | 2)
 
 
-@breaks("a commit is of the next proposals")
+@breaks("commits follow proposal order")
 def _commits_twice(stage: Stage) -> None:
     stage.join(FOLLOWER)
     stage.propose(1)
@@ -435,7 +435,7 @@ def _answers_nonsense(stage: Stage) -> None:
 # Roles, epochs, votes
 
 
-@breaks("nothing of a role leaves after its end")
+@breaks("a role sends nothing after it ends")
 def _old_follower_that_goes_on(stage: Stage) -> None:
     stage.join(FOLLOWER)
     stage.propose(1)
@@ -444,7 +444,7 @@ def _old_follower_that_goes_on(stage: Stage) -> None:
     stage.say(FOLLOWER, P.ACK, START | 1)
 
 
-@breaks("nothing of a role leaves after its end")
+@breaks("a role sends nothing after it ends")
 def _old_leader_that_goes_on_in_its_next_term(stage: Stage) -> None:
     stage.join(FOLLOWER)
     for old, new in (("leading", "looking"), ("looking", "leading")):
@@ -471,22 +471,22 @@ def _votes(stage: Stage, zxid: int, epoch: int) -> None:
     stage.tell(LATE, RoundStarted(round=1, leader=LATE, zxid=zxid, peer_epoch=epoch))
 
 
-@breaks("a vote says what the disk holds")
+@breaks("a vote matches the disk")
 def _votes_without_the_end_of_its_log(stage: Stage) -> None:
     _votes(stage, OLD | 2, EPOCH - 1)
 
 
-@breaks("a vote says what the disk holds")
+@breaks("a vote matches the disk")
 def _votes_with_more_than_its_log(stage: Stage) -> None:
     _votes(stage, OLD | 4, EPOCH - 1)
 
 
-@breaks("a vote says what the disk holds")
+@breaks("a vote matches the disk")
 def _votes_with_an_epoch_not_written(stage: Stage) -> None:
     _votes(stage, OLD | 3, EPOCH)
 
 
-@breaks("a quorum elects")
+@breaks("an election needs a quorum")
 def _elected_by_itself(stage: Stage) -> None:
     stage.tell(LEADER, Elected(leader=LEADER, round=1, voters=(LEADER, OBSERVER), duration_ms=1))
 
@@ -496,7 +496,7 @@ def _epoch_taken_before_its_history(stage: Stage) -> None:
     stage.tell(FOLLOWER, SyncReceived(mode="DIFF", zxid=OLD | 4, proposals=4))
 
 
-@breaks("a learner applies what is committed")
+@breaks("a learner applies only commits")
 def _applies_what_is_proposed(stage: Stage) -> None:
     stage.join(FOLLOWER)
     stage.propose(1)
@@ -510,7 +510,7 @@ def _reports_what_its_log_lacks(stage: Stage) -> None:
     stage.hear(FOLLOWER, P.LOGGED, START | 1)
 
 
-@breaks("a follower counts where two decide")
+@breaks("LOGGED needs a quorum of two")
 def _reports_to_one_of_five_voters(stage: Stage) -> None:
     stage.join(FOLLOWER)
     stage.peers[LEADER].configs = (QuorumConfig(Member(sid, "memory://x", "memory://x") for sid in range(1, 6)),)
@@ -519,7 +519,7 @@ def _reports_to_one_of_five_voters(stage: Stage) -> None:
     stage.hear(FOLLOWER, P.LOGGED, START | 1)
 
 
-@breaks("a learner applies what is committed")
+@breaks("a learner applies only commits")
 def _counts_before_its_own_flush(stage: Stage) -> None:
     reported(stage)
     stage.tell(FOLLOWER, Committed(zxid=START | 1))
@@ -556,12 +556,12 @@ def test_a_follower_answers_what_two_of_three_disks_hold() -> None:
     stage.hear(FOLLOWER, P.COMMIT, START | 1)
 
 
-@breaks("only a leader lets sessions expire")
+@breaks("only a leader expires sessions")
 def _follower_that_ends_a_session(stage: Stage) -> None:
     stage.tell(FOLLOWER, SessionExpired(session=1, timeout_ms=1))
 
 
-@breaks("what was answered outlives every leader")
+@breaks("acknowledged writes survive every leader")
 def _leader_without_what_was_answered(stage: Stage) -> None:
     stage.safety.answered(OLD | 9)
     stage.join(FOLLOWER)
@@ -590,7 +590,7 @@ def test_a_learner_that_has_taken_over_applied_no_more_than_was_committed_then()
     stage.disk(LEADER).logged = stage.disk(FOLLOWER).logged = START | 1
     stage.hear(LATE, P.COMMIT, START | 1)
     stage.safety._links.took_over(LATE, 0)
-    with pytest.raises(InvariantViolation, match="a learner applies what is committed"):
+    with pytest.raises(InvariantViolation, match="a learner applies only commits"):
         stage.safety._links.took_over(LATE, START | 1)
 
 

@@ -46,7 +46,9 @@ class Terms:
                     followed.append((i, event["epoch"], event["leader"]))
         for i, epoch, leader in followed:
             led = self.leaders.get(epoch)
-            invariant(led == leader, "one leads, all follow", epoch=epoch, peer=i, followed=leader, led=led)
+            invariant(
+                led == leader, "learners follow the epoch's leader", epoch=epoch, peer=i, followed=leader, led=led
+            )
         self._epochs = sorted(ends)
         self._ends = [ends[epoch] for epoch in self._epochs]
 

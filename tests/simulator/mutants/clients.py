@@ -96,7 +96,7 @@ def sync_answered_at_once(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LearnerService, "syncs_wait", False)
 
 
-@mutant("quorum-protocol §18", "a sync is answered behind", seeds=4)
+@mutant("quorum-protocol §18", "a sync is answered after", seeds=4)
 def sync_overtakes_what_is_gathered(patch: pytest.MonkeyPatch) -> None:
     def learner_sync(self: LeaderService, sid: int) -> None:
         if self.machine.sync(sid):

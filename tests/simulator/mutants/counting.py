@@ -13,8 +13,8 @@ from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
 
 ANSWER: Final = "a quorum's disks first, then the answer"
-APPLIED: Final = "a learner applies what is committed"
-TWO: Final = "a follower counts where two decide"
+APPLIED: Final = "a learner applies only commits"
+TWO: Final = "LOGGED needs a quorum of two"
 
 
 @mutant("quorum-protocol §27", ANSWER, APPLIED, kinds=("slow_disk",), seeds=6)
@@ -32,7 +32,7 @@ def counted_before_the_own_flush(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "quorum-protocol §27",
-    "nobody skips a commit",
+    "no peer skips a commit",
     "the committed log has no hole",
     "commits are applied in the order of the log",
     kinds=("slow_disk",),
@@ -69,8 +69,8 @@ def counted_by_a_report_of_an_earlier_epoch(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "quorum-protocol §27",
-    "no sync cuts what is committed",
-    "a sync takes nothing back",
+    "a sync never truncates a commit",
+    "a sync never reverts a commit",
     kinds=("void_promise",),
     seeds=20,
 )

@@ -156,7 +156,7 @@ def checksums_of_the_log_not_looked_at(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(log_format, "adler32", lambda _: 1)
 
 
-@mutant("disk-format §5", "a vote says what the disk holds", kinds=("crash", "stop", "crash_all"), seeds=6)
+@mutant("disk-format §5", "a vote matches the disk", kinds=("crash", "stop", "crash_all"), seeds=6)
 def log_not_replayed_at_start(patch: pytest.MonkeyPatch) -> None:
     async def nothing(self: TxnLog, zxid: int) -> LogReader:
         await trio.lowlevel.checkpoint()
@@ -246,9 +246,7 @@ def failed_write_of_an_epoch_ignored(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(Epochs, setter, careless)
 
 
-@mutant(
-    "Rebello et al., USENIX ATC 2020", "a vote says what the disk holds", ACK, COMMIT, kinds=("failed_flush",), seeds=6
-)
+@mutant("Rebello et al., USENIX ATC 2020", "a vote matches the disk", ACK, COMMIT, kinds=("failed_flush",), seeds=6)
 def what_a_failed_flush_left_is_trusted(patch: pytest.MonkeyPatch) -> None:
     """What is found at a start is flushed and not written once more."""
 

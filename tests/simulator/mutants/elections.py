@@ -11,13 +11,13 @@ from trioquorum.peer.following import Following
 from trioquorum.storage.database import Database
 from trioquorum.zab.election import Election, Vote
 
-KNOWS = "whom a quorum elects knows as much as its electors"
+KNOWS = "the leader is as up to date as its voters"
 NEVER = ("a healed ensemble serves", "every call of a client ends", "a session that fell silent ends", "writes go on")
 
 
 @mutant(
     "trap 12, ZOOKEEPER-2845",
-    "a vote says what the disk holds",
+    "a vote matches the disk",
     "a leader has applied",
     kinds=("crash", "stop", "cut"),
     seeds=8,
@@ -32,7 +32,7 @@ def vote_with_what_is_applied(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Database, "fast_forward", forget)
 
 
-@mutant("quorum-protocol §5.2.5", "a quorum elects", kinds=("partition", "cut"), seeds=3)
+@mutant("quorum-protocol §5.2.5", "an election needs a quorum", kinds=("partition", "cut"), seeds=3)
 def elected_by_one_vote(patch: pytest.MonkeyPatch) -> None:
     def any_will_do(self: Election, sids: Iterable[int]) -> bool:
         return bool(list(sids))

@@ -85,7 +85,7 @@ def logged_that_leaves_with_proposals_is_forgotten(patch: pytest.MonkeyPatch) ->
 
 @mutant(
     "quorum-protocol §16.4",
-    "what a follower holds it has acknowledged",
+    "a follower acknowledges all that it logs",
     seeds=6,
     kinds=("crash", "stop", "break_links"),
     delay_s=0.03,
@@ -117,7 +117,7 @@ def one_snapshot_is_enough(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "trioquorum",
-    "who has served votes with its history",
+    "a peer that has served votes with its history",
     safety_s=1.0,
     settings={"tick_time_ms": 500, "trust_empty_data": False},
 )

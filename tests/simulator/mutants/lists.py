@@ -9,7 +9,7 @@ from trioquorum.peer.members import Members
 from trioquorum.zab.handshake import EpochAgreement
 
 ONE_LEADER: Final = "one leader per epoch"
-OUTLIVES: Final = "what was answered outlives every leader"
+OUTLIVES: Final = "acknowledged writes survive every leader"
 DELIVERED: Final = "a leader has delivered all of earlier epochs"
 FIVE: Final[Any] = {"seeds": 4, "joiners": 2, "safety_s": 20.0}
 

@@ -94,7 +94,7 @@ def log_that_never_began_goes_on_without_a_header(patch: pytest.MonkeyPatch) -> 
     "history first, then currentEpoch",
     "history and currentEpoch first",
     "the log first, then ACK",
-    "a learner applies what is committed",
+    "a learner applies only commits",
     seeds=40,
     pause_s=1.0,  # A log file is begun once a second at most: it should hold few transactions.
     kinds=("overtaken", "overtaken", "void_promise"),

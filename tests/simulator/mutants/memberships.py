@@ -17,8 +17,8 @@ from trioquorum.zab.learner_effects import SetLastSeen
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import Outcome, outcome
 
-BOTH: Final = "quorums of both, then a new membership"
-NO_VOTE: Final = "who has no vote any more commits nothing"
+BOTH: Final = "a reconfiguration needs both quorums"
+NO_VOTE: Final = "a demoted leader commits nothing"
 COMMIT: Final = "a quorum's disks first, then COMMIT"
 STORM: Final[Any] = {"workloads": ("register", "storm"), "seeds": 6, "joiners": 3}
 SLOW: Final[Any] = {**STORM, "kinds": ("slow_disk",)}
@@ -30,7 +30,7 @@ def old_quorum_alone_commits_a_reconfiguration(patch: pytest.MonkeyPatch) -> Non
     patch.setattr(Leader, "_held", lambda self, configs, end: real(self, configs[:1], end))
 
 
-@mutant("quorum-protocol §19.3", BOTH, COMMIT, "who has no vote any more commits nothing", **SLOW)
+@mutant("quorum-protocol §19.3", BOTH, COMMIT, "a demoted leader commits nothing", **SLOW)
 def activated_when_it_is_proposed(patch: pytest.MonkeyPatch) -> None:
     real = Leader.propose
 
@@ -116,7 +116,7 @@ def learner_counted_once_for_each_link(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leader, "_held", held)
 
 
-@mutant("quorum-protocol §19.7", "a quorum elects", **STORM, kinds=("crash", "stop"))
+@mutant("quorum-protocol §19.7", "an election needs a quorum", **STORM, kinds=("crash", "stop"))
 def votes_of_removed_members_count(patch: pytest.MonkeyPatch) -> None:
     """Whoever was a voter once still is one to the election."""
     real = Election.set_configs

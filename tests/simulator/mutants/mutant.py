@@ -15,7 +15,7 @@ from trioquorum.wire.jute import Record
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
-DIGESTS: Final = "trees are what their digests say"
+DIGESTS: Final = "trees match their recorded digests"
 """Of what makes a tree another one the leader's digests tell first."""
 
 PACE_S: Final = 1.2

@@ -21,7 +21,7 @@ from trioquorum.zab.sync_plan import SyncPlan
 HISTORY: Final = "history and currentEpoch first, then the ACK of NEWLEADER"
 NEXT: Final = "a learner is sent the next proposal"
 AWAY: Final = ("crash", "stop")
-CUT_WRONG: Final = ("a learner applies what is committed", "history first, then currentEpoch", "equal histories")
+CUT_WRONG: Final = ("a learner applies only commits", "history first, then currentEpoch", "equal histories")
 CUT_BACK: Final[Any] = {
     "kinds": ("crash_all",),
     "delay_s": 0.1,
@@ -32,7 +32,7 @@ CUT_BACK: Final[Any] = {
 """Power goes off while proposals are on the leader's disk alone, and on their way."""
 
 
-@mutant("quorum-protocol §9", NEXT, "NEWLEADER comes behind the history", "nobody skips a commit", kinds=AWAY, seeds=8)
+@mutant("quorum-protocol §9", NEXT, "NEWLEADER comes after the history", "no peer skips a commit", kinds=AWAY, seeds=8)
 def sync_leaves_a_transaction_out(patch: pytest.MonkeyPatch) -> None:
     real = LearnerHandler._send_plan
 
@@ -43,7 +43,7 @@ def sync_leaves_a_transaction_out(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LearnerHandler, "_send_plan", leave_out)
 
 
-@mutant("quorum-protocol §10", NEXT, "a commit is of the next proposals", kinds=AWAY, seeds=6, flush_s=0.02)
+@mutant("quorum-protocol §10", NEXT, "commits follow proposal order", kinds=AWAY, seeds=6, flush_s=0.02)
 def outstanding_proposals_not_forwarded(patch: pytest.MonkeyPatch) -> None:
     real = Leader.start_forwarding
 
@@ -55,7 +55,7 @@ def outstanding_proposals_not_forwarded(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant(
-    "trap 14, ZOOKEEPER-3104", "NEWLEADER comes behind the history", "nobody skips a commit", NEXT, kinds=AWAY, seeds=8
+    "trap 14, ZOOKEEPER-3104", "NEWLEADER comes after the history", "no peer skips a commit", NEXT, kinds=AWAY, seeds=8
 )
 def newleader_overtakes_the_history(patch: pytest.MonkeyPatch) -> None:
     real = LearnerHandler._send_plan
@@ -179,7 +179,7 @@ def truncation_of_one_too_many(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "trap 2, ZOOKEEPER-1549",
-    "a learner applies what is committed",
+    "a learner applies only commits",
     kinds=AWAY,
     seeds=8,
     flush_s=0.02,

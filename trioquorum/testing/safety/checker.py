@@ -99,7 +99,7 @@ class Sessions:
         if isinstance(event, events.SessionExpired):
             state = roles.of(peer).state
             leads = state in LEADS or state == "standalone"
-            invariant(leads, "only a leader lets sessions expire", peer=peer, state=state, session=event.session)
+            invariant(leads, "only a leader expires sessions", peer=peer, state=state, session=event.session)
 
     def check(self, peer: int, tree: DataTree, event: events.Event, zxid: int) -> None:
         """Check the sessions and ephemerals of ``peer`` at ``zxid``: on ``Established``, and periodically on commits."""
@@ -193,10 +193,12 @@ class ProtocolRules:
                 several links of one kind.
         """
         sent = self._sent_for_nothing
-        invariant(forced or not sent, "who lacks nothing gets no snapshot", leader_and_learner=sent[:3])
-        invariant(oracle or not self._misunderstood, "peers understand each other", given_up=self._misunderstood[:3])
+        invariant(forced or not sent, "an up-to-date learner gets no snapshot", leader_and_learner=sent[:3])
+        invariant(
+            oracle or not self._misunderstood, "no protocol errors between peers", given_up=self._misunderstood[:3]
+        )
         more = {link: count for link, count in self._links.items() if count > 1}
-        invariant(not more, "two peers need one link", links=more)
+        invariant(not more, "one link per pair of peers", links=more)
 
     def check_calm(self, since: float, until: float) -> None:
         """Check that no link broke in a fault-free interval; it must start late enough for earlier faults to be
@@ -293,7 +295,7 @@ class Safety:
                 logged = self._view.logged(peer)
                 invariant(
                     logged >= self._answered or self._past.is_overtaken(peer, event.epoch),
-                    "what was answered outlives every leader",
+                    "acknowledged writes survive every leader",
                     leader=peer,
                     epoch=event.epoch,
                     answered=self._answered,

@@ -20,7 +20,7 @@ def check_digest(tree: DataTree) -> None:
         InvariantViolation: the digests differ.
     """
     told, is_so = tree.digest, sum(_checksum(path, node) for path, node in tree.nodes.items())
-    invariant(told == is_so, "a digest is that of the tree", zxid=tree.last_zxid, told=told, is_so=is_so)
+    invariant(told == is_so, "a digest matches its recomputation", zxid=tree.last_zxid, told=told, is_so=is_so)
 
 
 def _checksum(path: str, node: Node) -> int:

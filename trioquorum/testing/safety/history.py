@@ -86,7 +86,7 @@ class History:
                     # An observer behind an observer master may learn of the next leader before its master does.
                     holds = found is not None and (master, epoch) in self._followed
                 facts = {"epoch": epoch, "peer": peer, "followed": leader, "led": found, "fed_by": master}
-                invariant(holds, "one leads, all follow", **facts)
+                invariant(holds, "learners follow the epoch's leader", **facts)
                 self._compare(peer, db)
             case Committed() if db is not None:
                 self._compare(peer, db)
@@ -97,7 +97,7 @@ class History:
                 self._restored.pop(peer, None)
                 self._held[peer] = zxid
                 reached = self._reached.get(peer, 0)
-                invariant(zxid >= reached, "a sync takes nothing back", peer=peer, mode=mode, to=zxid, had=reached)
+                invariant(zxid >= reached, "a sync never reverts a commit", peer=peer, mode=mode, to=zxid, had=reached)
                 if mode == "SNAP" and counter_of(zxid):
                     self._reached[peer] = zxid
                     if zxid not in self._payloads:
@@ -111,7 +111,7 @@ class History:
                 # A learner may apply what a quorum holds before its own log does, and lose it in a crash.
                 self._reached[peer] = min(zxid, self._reached.get(peer, 0))
             case DigestMismatch(zxid=zxid):
-                invariant(False, "trees are what their digests say", peer=peer, zxid=zxid)
+                invariant(False, "trees match their recorded digests", peer=peer, zxid=zxid)
 
     def _new_leader(self, peer: int, db: Database, epoch: int) -> None:
         if peer in self._restored:
@@ -193,9 +193,9 @@ class History:
             self._unreported.discard(zxid)
             self._delivered(zxid, payload)
         same = history[at] == zxid and self._payloads[zxid] == hash(payload)
-        invariant(same, "all commit the same", peer=peer, zxid=zxid, committed=history[at])
+        invariant(same, "all peers commit the same transactions", peer=peer, zxid=zxid, committed=history[at])
         if previous is not None:
             invariant(follows(zxid, previous), "delivered in the order of zxids", peer=peer, zxid=zxid, after=previous)
             before = history[at - 1] if at else None
-            invariant(before == previous, "nobody skips a commit", peer=peer, zxid=zxid, had=previous, lacks=before)
+            invariant(before == previous, "no peer skips a commit", peer=peer, zxid=zxid, had=previous, lacks=before)
             self._behind_gaps.discard(zxid)

@@ -118,7 +118,7 @@ class Links:
         if talk.learner_role == self._roles.of(talk.learner).number:
             invariant(
                 zxid <= max(committed, talk.floor) or not counter_of(zxid),
-                "a learner applies what is committed",
+                "a learner applies only commits",
                 learner=talk.learner,
                 leader=talk.leader,
                 applied=zxid,
@@ -207,7 +207,7 @@ class Links:
         """Check the packet type against the learner's role: observers get PROPOSAL and COMMIT only during sync."""
         invariant(
             talk.observer == observer or (talk.phase is Phase.SYNCING and not observer),
-            "observers are informed, followers asked",
+            "observers get INFORM, followers PROPOSAL",
             learner=talk.learner,
             type=kind,
             phase=talk.phase.value,
@@ -223,7 +223,7 @@ class Links:
         if kind == PacketType.TRUNC:
             invariant(
                 zxid <= talk.learner_zxid,
-                "a log is cut within itself",
+                "TRUNC stays within the log",
                 learner=talk.learner,
                 last=talk.learner_zxid,
                 to=zxid,
@@ -260,7 +260,7 @@ class Links:
         session, cxid = _AUTHOR.unpack_from(payload)
         invariant(
             talk.fed or talk.writes.pop((session, cxid), talk.synced) >= talk.synced,
-            "a sync is answered behind the writes in front of it",
+            "a sync is answered after earlier writes",
             learner=talk.learner,
             leader=talk.leader,
             session=session,
@@ -276,7 +276,7 @@ class Links:
             last = pending.popleft()
         invariant(
             last == zxid,
-            "a commit is of the next proposals",
+            "commits follow proposal order",
             learner=talk.learner,
             zxid=zxid,
             committed=talk.committed,
@@ -292,7 +292,7 @@ class Links:
             committed = self._committed(own)
             invariant(
                 own.epoch == talk.epoch and zxid <= max(committed, own.floor),
-                "observers are told what is committed",
+                "observers receive only commits",
                 learner=talk.learner,
                 master=talk.leader,
                 zxid=zxid,
@@ -307,7 +307,7 @@ class Links:
         held = talk if itself else self._following[successor]
         invariant(
             held.leader == talk.leader and (itself or held.acked >= zxid or not counter_of(zxid)) and not talk.pending,
-            "a successor holds all, and nothing more is proposed",
+            "a successor has acknowledged every proposal",
             leader=talk.leader,
             learner=talk.learner,
             successor=successor,
@@ -318,7 +318,7 @@ class Links:
     def _new_leader(self, talk: Conversation, zxid: int) -> None:
         invariant(
             zxid == first_of(talk.epoch) and (talk.committed >= talk.target or not counter_of(talk.target)),
-            "NEWLEADER comes behind the history",
+            "NEWLEADER comes after the history",
             learner=talk.learner,
             zxid=zxid,
             epoch=talk.epoch,
@@ -344,7 +344,7 @@ class Links:
         elif kind == PacketType.PING:
             self._check_acknowledged(talk)
         elif kind == PacketType.HANDOVER:
-            invariant(zxid <= talk.acked, "acknowledgements are of what was sent", learner=talk.learner, zxid=zxid)
+            invariant(zxid <= talk.acked, "acknowledgements match sent packets", learner=talk.learner, zxid=zxid)
         elif kind == PacketType.ACKEPOCH:
             self._promise(talk, zxid, decode_ack_epoch(packet.data or b""))
         elif kind == PacketType.ACK:
@@ -365,7 +365,7 @@ class Links:
             return
         invariant(
             talk.held <= talk.acked,
-            "what a follower holds it has acknowledged",
+            "a follower acknowledges all that it logs",
             learner=talk.learner,
             leader=talk.leader,
             logged=talk.held,
@@ -384,7 +384,7 @@ class Links:
         talk.acks += 1
         invariant(
             zxid == first_of(talk.epoch) and (talk.acks == 1 or (talk.acks == 2 and talk.phase is Phase.SERVING)),
-            "acknowledgements are of what was sent",
+            "acknowledgements match sent packets",
             learner=talk.learner,
             zxid=zxid,
             epoch=talk.epoch,
@@ -398,7 +398,7 @@ class Links:
         invariant(not talk.observer, "observers acknowledge no proposal", learner=talk.learner, zxid=zxid)
         invariant(
             talk.acks == 2 and talk.acked < zxid <= talk.queued and zxid in self._fingerprints,
-            "acknowledgements are of what was sent",
+            "acknowledgements match sent packets",
             learner=talk.learner,
             zxid=zxid,
             acked=talk.acked,

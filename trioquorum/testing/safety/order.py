@@ -45,7 +45,7 @@ class Order:
         lost = self._history[at] if at < len(self._history) else None
         invariant(
             lost is None or lost > last_zxid,
-            "no sync cuts what is committed",
+            "a sync never truncates a commit",
             learner=learner,
             last=last_zxid,
             to=zxid,
@@ -84,7 +84,7 @@ class Order:
         two = self.view.is_quorum(leader, {leader, learner}, deciding)
         invariant(
             two and epoch_of(zxid) == epoch and self.terms.of(epoch, leader).established,
-            "a follower counts where two decide",
+            "LOGGED needs a quorum of two",
             leader=leader,
             learner=learner,
             epoch=epoch,
@@ -180,7 +180,7 @@ class HandingOn:
         established = self._order.terms.has_begun(epoch)
         invariant(
             current == epoch and established,
-            "a master feeds in the epoch it follows in",
+            "an observer master serves its own epoch",
             master=master,
             epoch=epoch,
             disk=current,

@@ -48,7 +48,7 @@ class Roles:
         role = self.of(peer)
         invariant(
             role.number == number and role.state in states,
-            "nothing of a role leaves after its end",
+            "a role sends nothing after it ends",
             peer=peer,
             role=number,
             present=role.number,
@@ -77,7 +77,7 @@ class Roles:
 def _check_log(peer: int, role: Role, log: LogQueue, state: str) -> None:
     """Check that no log writes are in flight between roles."""
     if role.state == "looking":
-        invariant(log.appended == role.appended, "who looks for a leader logs nothing", peer=peer, new=state)
+        invariant(log.appended == role.appended, "a looking peer logs nothing", peer=peer, new=state)
     else:
         invariant(
             log.last_flushed >= log.last_appended,
@@ -300,7 +300,9 @@ class Terms:
                     self.of(epoch, peer).configs = self._view.configs(peer)
                 self.check_promised(epoch, peer)
             case events.RoundStarted(round=number, zxid=zxid, peer_epoch=current):
-                invariant(zxid != -1 or peer not in self._served, "who has served votes with its history", peer=peer)
+                invariant(
+                    zxid != -1 or peer not in self._served, "a peer that has served votes with its history", peer=peer
+                )
                 self._knows[peer] = current, max(zxid, first_of(current)) if zxid >= 0 else zxid
                 self._takes_part(peer, number)
             case events.VoteChanged(round=number):
@@ -338,7 +340,7 @@ class Terms:
             any(self._view.is_quorum(peer, voters, each) for each in needed)
             or self._view.may_lead_alone(peer)
             or (peer != leader and all(config.oracle_may_decide for config in configs)),
-            "a quorum elects",
+            "an election needs a quorum",
             peer=peer,
             leader=leader,
             voters=voters,
@@ -357,7 +359,7 @@ class Terms:
         more = {voter: least for voter in weighty if (least := self._least.get((number, voter), knows)) > knows}
         invariant(
             not more,
-            "whom a quorum elects knows as much as its electors",
+            "the leader is as up to date as its voters",
             leader=leader,
             round=number,
             knows=knows,
@@ -437,7 +439,7 @@ class EpochsOnDisk:
                 self._view.holds(peer, event.zxid)
                 and (event.zxid >= logged or event.zxid == -1)  # it may not vote
                 and event.peer_epoch == current,
-                "a vote says what the disk holds",
+                "a vote matches the disk",
                 peer=peer,
                 vote=event.zxid,
                 logged=logged,
@@ -525,7 +527,7 @@ class Memberships:
         config = self._view.configs(peer)[0]
         invariant(
             self._roles.of(peer).state not in LEADS or peer in config.voters or zxid <= config.version,
-            "who has no vote any more commits nothing",
+            "a demoted leader commits nothing",
             peer=peer,
             zxid=zxid,
             config=config,
@@ -566,7 +568,7 @@ class Memberships:
             facts = {"peer": peer, "version": version, "old": old, "new": new, "held_by": sorted(held)}
             invariant(
                 decides and self._view.is_quorum(peer, held, (old, new)),
-                "quorums of both, then a new membership",
+                "a reconfiguration needs both quorums",
                 **facts,
             )
             invariant(
