@@ -1,1 +1,1 @@
-"""The admin port: the page, its live feed, a client session for it, metrics and commands, all on one HTTP port."""
+"""The admin port (ZooKeeper's AdminServer): web page, event feed, WebSocket client sessions, metrics and commands."""

@@ -79,7 +79,7 @@ def check_token(head: Head, settings: AdminSettings) -> None:
 
 
 def subprotocols(head: Head) -> list[str]:
-    """What a WebSocket's other end would speak."""
+    """Return the subprotocols that a WebSocket client offers."""
     return [name.strip() for name in head.headers.get("sec-websocket-protocol", "").split(",")]
 
 

@@ -1,7 +1,7 @@
-"""A ZooKeeper client over WebSocket: one frame is one binary message, without the length that precedes it on TCP.
+"""ZooKeeper client sessions over WebSocket: each frame is one binary message, without TCP's length prefix.
 
-The admin port hands each such connection to the peer through a listener inside this process. So it is a client like any
-other: sessions, ACLs, quotas, throttles and limits apply, and rules for addresses see the browser's address.
+The admin port passes each such connection to the peer through an in-process listener. It is then an ordinary client:
+sessions, ACLs, quotas, throttles and limits apply, and address-based rules see the browser's address.
 """
 
 from collections.abc import Callable
@@ -18,11 +18,11 @@ from trioquorum.transport import Address, Link, Transports
 
 SCHEME: Final = "admin"
 PLACE: Final = Address(SCHEME, "inside")
-"""An address where the peer listens, besides those that are configured."""
+"""The in-process address on which the peer listens in addition to its configured client addresses."""
 
 
 class InsideListener:
-    """Hands over what the admin port offers."""
+    """An in-process listener through which the admin port passes WebSocket clients to the peer."""
 
     def __init__(self, gone: Callable[["InsideListener"], None]) -> None:
         self._offers, self._links = trio.open_memory_channel[Link](0)
@@ -30,11 +30,11 @@ class InsideListener:
 
     @property
     def address(self) -> Address:
-        """``PLACE``."""
+        """The listener's fixed in-process address."""
         return PLACE
 
     async def offer(self, link: Link) -> None:
-        """Wait until the peer takes ``link``.
+        """Wait until the peer accepts ``link``.
 
         Raises:
             LinkClosed: the listener was closed.
@@ -45,7 +45,7 @@ class InsideListener:
             raise LinkClosed("the peer does not serve clients any more") from None
 
     async def accept(self) -> Link:
-        """The next link.
+        """Wait for the next link from the admin port.
 
         Raises:
             LinkClosed: the listener was closed.
@@ -64,20 +64,20 @@ class InsideListener:
 
 
 class AdminTransport:
-    """The transport of the scheme ``admin``, of which there is one listener."""
+    """The in-process transport for the ``admin`` scheme. It has at most one listener."""
 
     def __init__(self) -> None:
         self._listener: InsideListener | None = None
 
     async def listen(self, address: Address, *, frame_bytes_max: int) -> InsideListener:
-        """Begin to listen."""
+        """Create the in-process listener."""
         del address, frame_bytes_max
         await trio.lowlevel.checkpoint()
         self._listener = InsideListener(self._forget_listener)
         return self._listener
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> Link:
-        """No peer dials here.
+        """Reject outbound connections, which this transport does not support.
 
         Raises:
             ConnectFailed: always.
@@ -91,10 +91,10 @@ class AdminTransport:
             self._listener = None
 
     async def offer(self, link: Link, within_s: float) -> None:
-        """Wait until the peer serves ``link``.
+        """Wait until the peer accepts ``link`` as a client connection.
 
         Raises:
-            LinkClosed: it did not take it ``within_s``, or serves no clients.
+            LinkClosed: the peer is not listening, or did not accept the link within ``within_s``.
         """
         if self._listener is None:
             await trio.lowlevel.checkpoint()
@@ -105,7 +105,7 @@ class AdminTransport:
         raise LinkClosed("the peer does not accept new clients now")
 
     def added_to(self, others: Transports) -> Transports:
-        """``others``, and this one."""
+        """Return ``others`` extended with this transport."""
         return others.extended(**{SCHEME: self})
 
 
@@ -114,11 +114,11 @@ CLIENT_PROTOCOL: Final = "trioquorum.client"
 
 LENGTH_BYTES: Final = 4
 REPLY_BYTES_MAX: Final = 1 << 30
-"""Of one reply, which the server's own limits keep far smaller."""
+"""The maximum size of one reply; the server's own limits keep replies far smaller."""
 
 
 class WebSocketClientLink:
-    """``Link`` of a client's byte stream, made of the messages of a WebSocket."""
+    """Adapts a WebSocket to the byte-stream ``Link`` of a client connection."""
 
     def __init__(self, connection: WebSocketConnection, remote: str, limits: AdminLimits) -> None:
         self.closed = trio.Event()
@@ -129,14 +129,14 @@ class WebSocketClientLink:
 
     @property
     def remote(self) -> str:
-        """``admin://host:port`` of the browser."""
+        """The browser's address, as ``admin://host:port``."""
         return self._remote
 
     async def send(self, frame: bytes) -> None:
-        """Pass a piece of the server's stream on, as far as replies are whole.
+        """Buffer bytes from the server, and send each complete reply as one WebSocket message.
 
         Raises:
-            LinkClosed: the browser is gone, or does not take it.
+            LinkClosed: the browser disconnected or is not reading.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         for reply in self._replies.feed(frame):
@@ -145,11 +145,11 @@ class WebSocketClientLink:
         await trio.lowlevel.cancel_shielded_checkpoint()
 
     async def receive(self) -> bytes:
-        """The next request, with its length before it.
+        """Receive the next request, and prepend its length prefix.
 
         Raises:
-            LinkClosed: the browser is gone.
-            PeerProtocolError: it sent text.
+            LinkClosed: the browser disconnected.
+            PeerProtocolError: the browser sent a text message.
         """
         message = await websockets.receive(self._connection)
         if message is None:
@@ -159,7 +159,7 @@ class WebSocketClientLink:
         return len(message).to_bytes(LENGTH_BYTES, "big") + message
 
     async def aclose(self) -> None:
-        """Done with: the WebSocket is closed where it was opened."""
+        """Mark the link as closed. The code that opened the WebSocket closes it."""
         self.closed.set()
         await trio.lowlevel.checkpoint()
 
@@ -167,7 +167,7 @@ class WebSocketClientLink:
 async def serve_session(
     connection: WebSocketConnection, remote: str, inside: AdminTransport, limits: AdminLimits
 ) -> None:
-    """Hand a browser to the peer's own client handling, until that is done with it."""
+    """Pass a browser's WebSocket to the peer as a client connection, and wait until the peer closes it."""
     link = WebSocketClientLink(connection, remote, limits)
     try:
         await inside.offer(link, limits.offer_s)

@@ -1,9 +1,8 @@
-"""The page's controls of a local or simulated ensemble: kill, pause, restart and partition its peers.
+"""Fault injection from the web page into a local or simulated ensemble: kill, pause, restart and partition peers.
 
-Only ``trioquorum ensemble`` and the simulator serve them, at ``/ensemble``. A page sends an ``Order``;
-``ControlledPeers`` carries orders out one at a time and publishes the state of the peers; ``Controls`` is the admin
-port in front of it. ``local/ensemble.py`` implements the orders for processes, ``simulator/live.py`` for peers in
-memory.
+Only ``trioquorum ensemble`` and the simulator serve these controls, at ``/ensemble``. A page sends an ``Order``;
+``ControlledPeers`` executes orders one at a time and publishes the peers' state; ``Controls`` is the admin port in
+front of it. ``local/ensemble.py`` implements the orders for processes, ``simulator/live.py`` for in-memory peers.
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ from trioquorum.process.clocks import wall_clock_ms
 
 
 class ControlledPeers(ABC):
-    """The peers of ``specs``, struck as pages order, one order after the other.
+    """Base class for a set of peers into which pages inject faults, one order at a time.
 
-    ``changed`` is set, and replaced, whenever ``state`` is another; ``states`` are how it was, the oldest first.
+    ``changed`` is set and replaced whenever the state changes; ``states`` holds the earlier states, oldest first.
     """
 
     def __init__(self, specs: Sequence[PeerSpec]) -> None:
@@ -47,34 +46,34 @@ class ControlledPeers(ABC):
 
     @abstractmethod
     def is_running(self, peer: int) -> bool:
-        """Whether ``peer`` has not ended."""
+        """Return whether ``peer`` is alive, paused or not."""
 
     @abstractmethod
     def exit_code(self, peer: int) -> int | None:
-        """How ``peer`` ended."""
+        """Return the exit code of ``peer``, if known."""
 
     @abstractmethod
     def past_file(self, peer: int) -> Path:
-        """The file where ``peer`` keeps the events of elections."""
+        """Return the path of the election event file of ``peer``."""
 
     @abstractmethod
     async def _start(self, peer: int) -> None:
-        """Start a peer that does not run."""
+        """Start a peer that is not running."""
 
     @abstractmethod
     async def _kill(self, peer: int) -> None:
-        """End a peer that runs at once."""
+        """Kill a running peer immediately."""
 
     @abstractmethod
     def _pause_or_resume(self, peer: int, *, go: bool) -> None:
-        """Stop a peer that runs where it is, or let it go on."""
+        """Resume a running peer if ``go`` is true, else pause it."""
 
     @abstractmethod
     async def _partition(self, groups: list[list[int]], before: list[list[int]]) -> None:
-        """Let nothing pass between ``groups``, instead of between those ``before``."""
+        """Replace the network partition ``before`` with one between ``groups``."""
 
     def state(self) -> EnsembleState:
-        """The peers as they are."""
+        """Return the current state of all peers and of the partition."""
         return EnsembleState(
             peers=[self._describe(spec) for spec in self._specs.values()],
             groups=self._groups,
@@ -93,13 +92,13 @@ class ControlledPeers(ABC):
         )
 
     def _since_wall_ms(self, what: object, now: object) -> int:
-        """``what`` is ``now`` so: since when."""
+        """Return the wall-clock time since which the key ``what`` has had the value ``now``."""
         if what not in self._since or self._since[what][0] != now:
             self._since[what] = (now, wall_clock_ms())
         return self._since[what][1]
 
     async def past(self, peer: int) -> Sequence[EventFrame]:
-        """The events of elections of a peer that has ended."""
+        """Read the election events of a peer that has exited."""
         return await trio.to_thread.run_sync(read_past, self.past_file(peer), AdminLimits().election_bytes_max)
 
     def _publish_state(self) -> None:
@@ -108,10 +107,10 @@ class ControlledPeers(ABC):
         self.changed = trio.Event()
 
     async def carry_out(self, order: AnyOrder) -> None:
-        """Carry an order out.
+        """Execute an order, and publish the resulting state.
 
         Raises:
-            ConfigError: it makes no sense, or not now.
+            ConfigError: the order is invalid, or not possible in the current state.
         """
         async with self._orders:
             match order:
@@ -149,35 +148,35 @@ class ControlledPeers(ABC):
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True, tag_field="do", forbid_unknown_fields=True):
-    """What a page sends to ``/ensemble``: one msgpack map a message."""
+    """A control command that a page sends to ``/ensemble``, as one msgpack map per message."""
 
 
 class Kill(Order, frozen=True, tag="kill"):
-    """``kill -9``; a peer in memory loses its power."""
+    """Kill a peer with SIGKILL; for an in-memory peer, simulate a power failure."""
 
     peer: int
 
 
 class Pause(Order, frozen=True, tag="pause"):
-    """Stop the peer where it is (SIGSTOP)."""
+    """Pause a peer (SIGSTOP)."""
 
     peer: int
 
 
 class Resume(Order, frozen=True, tag="resume"):
-    """Let a paused peer go on."""
+    """Resume a paused peer (SIGCONT)."""
 
     peer: int
 
 
 class Restart(Order, frozen=True, tag="restart"):
-    """Start a peer that has ended; one that runs is killed before."""
+    """Start a peer; if it is running, kill it first."""
 
     peer: int
 
 
 class Partition(Order, frozen=True, tag="partition"):
-    """Let nothing pass between peers of different groups; a peer in no group keeps all its links. Replaces the last."""
+    """Block traffic between peers of different groups, replacing any earlier partition. Ungrouped peers keep all links."""
 
     groups: list[list[int]]
 
@@ -192,10 +191,10 @@ _orders: Final[msgspec.msgpack.Decoder[AnyOrder]] = msgspec.msgpack.Decoder(AnyO
 
 
 def check_groups(groups: list[list[int]], known: Collection[int]) -> None:
-    """Whether the peers that are ``known`` can be parted so.
+    """Validate a partition against the ``known`` peer ids.
 
     Raises:
-        ConfigError: they cannot.
+        ConfigError: a peer is unknown or in several groups.
     """
     members = [peer for group in groups for peer in group]
     for peer in members:
@@ -206,7 +205,7 @@ def check_groups(groups: list[list[int]], known: Collection[int]) -> None:
 
 
 def parted_from(peer: int, groups: list[list[int]]) -> list[int]:
-    """Every peer in another group than ``peer``, if that is in one."""
+    """Return the peers that the partition ``groups`` separates from ``peer``."""
     if not any(peer in group for group in groups):
         return []
     return sorted(other for group in groups if peer not in group for other in group)
@@ -216,15 +215,15 @@ CONTROL_PROTOCOL: Final = "trioquorum.ensemble"
 """The WebSocket subprotocol of the controls."""
 
 ENDED: Final = "ended"
-"""The state of a peer whose process is gone."""
+"""The state of a peer whose process has exited."""
 
 
 STATES_MAX: Final = 200
-"""How many earlier states a page gets when it is opened."""
+"""The number of earlier states sent to a newly opened page."""
 
 
 class Controls:
-    """The admin port of a whole ensemble: the same page, and ``/ensemble``."""
+    """The admin port of a whole ensemble: serves the web page and the ``/ensemble`` WebSocket."""
 
     def __init__(self, settings: AdminSettings, peers: ControlledPeers) -> None:
         self._settings = settings
@@ -251,7 +250,7 @@ class Controls:
         return json_answer({"self": None, "controls": True, "token": bool(self._settings.token), "peers": peers})
 
     async def _ruok(self, head: Head) -> Answer:
-        """What a page tries its token at, as at the port of a peer."""
+        """Handle ``/commands/ruok``, which a page uses to test its token, as on a peer's admin port."""
         del head
         await trio.lowlevel.checkpoint()
         return json_answer({"command": "ruok", "error": None})
@@ -269,7 +268,7 @@ class Controls:
             nursery.cancel_scope.cancel(reason="the page is gone")
 
     async def _send_past(self, connection: WebSocketConnection) -> None:
-        """Send a page that is opened now what it missed: the events of peers that have ended, and earlier states."""
+        """Send a newly opened page the events of exited peers, and the earlier states."""
         await trio.lowlevel.checkpoint()
         for peer in self._peers.state().peers:
             if peer.state == ENDED:

@@ -1,11 +1,11 @@
-"""Turns a peer's events into the feed: numbers them, keeps them for a while, and queues them for every open page.
+"""Turns a peer's events into the feed: numbers them, retains them for a while, and queues them for every open page.
 
-``Hub`` subscribes to the peer's events. ``Ring`` is the bounded history that a page can ask for, and ``Page`` the
-bounded queue of one page: a slow page loses frames and is told how many, but never holds up the peer.
+``Hub`` subscribes to the peer's events. ``Ring`` is the bounded history that a page can request, and ``Page`` is the
+bounded send queue of one page: a slow page loses frames and is told how many, but never blocks the peer.
 
-While no page is open, an event costs one dictionary look-up, and one encoding for the few that are kept (changes of
-state, elections, links). Events of sessions are encoded only while a page is open, and batches of transactions only
-while a page asks for them.
+While no page is open, an event costs one dictionary lookup, plus one encoding for the few that are retained (state
+changes, elections, links). Session events are encoded only while a page is open, and transaction batches only while a
+page traces them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from trioquorum.events import Event
 
 
 class Hub:
-    """The feed of one peer. ``read`` is the reader to subscribe; ``wall_ms`` is the time of day."""
+    """Broadcasts one peer's events to all open pages. Subscribe ``read`` to the events; ``wall_ms`` is the wall clock."""
 
     def __init__(self, limits: AdminLimits, wall_ms: Callable[[], int]) -> None:
         self.limits = limits
@@ -43,25 +43,25 @@ class Hub:
 
     @property
     def pages(self) -> int:
-        """How many feeds are open."""
+        """The number of open pages."""
         return len(self._pages)
 
     @property
     def dropped(self) -> int:
-        """Frames that pages missed because they were slow, since the beginning."""
+        """The total number of frames dropped for slow pages."""
         return self._dropped + sum(page.dropped for page in self._pages)
 
     @property
     def oldest_seq(self) -> int:
-        """From where on nothing is missing in the history."""
+        """The oldest sequence number from which the history is complete."""
         return max(self._elections.lost_seq, self._others.lost_seq) + 1
 
     def mono_us(self) -> int:
-        """Microseconds since the beginning."""
+        """Return the microseconds since the feed started."""
         return int((trio.current_time() - self._began) * US_PER_S)
 
     def read(self, event: Event) -> None:
-        """Take in one event."""
+        """Retain and broadcast one event, if the feed carries its kind."""
         wanted = _WANTED.get(type(event))
         if wanted is None:
             return
@@ -78,7 +78,7 @@ class Hub:
             page.queue(frame)
 
     def read_traced(self, event: Event) -> None:
-        """Take in one event of ``TRACED``."""
+        """Broadcast one ``TRACED`` event to the pages that are tracing."""
         if self._tracing:
             frame = self._framed(UNKEPT, event)
             for page in self._tracing:
@@ -88,7 +88,7 @@ class Hub:
         return encode(EventFrame(seq=seq, wall_ms=self.wall_ms(), mono_us=self.mono_us(), fact=event))
 
     def add_sample(self, sample: Sample) -> None:
-        """Keep a sample, and hand it to every page."""
+        """Retain a sample, and queue it for every page."""
         frame = encode(sample)
         self._samples.add(Kept(trio.current_time(), UNKEPT, frame))
         for page in self._pages:
@@ -96,7 +96,7 @@ class Hub:
 
     @contextmanager
     def open_page(self) -> Iterator[Page]:
-        """A page that is open during the block."""
+        """Register a page's send queue for the duration of the block."""
         page = Page(self.limits)
         self._pages[page] = None
         try:
@@ -107,7 +107,7 @@ class Hub:
             self._tracing.pop(page, None)
 
     def trace(self, page: Page, *, on: bool) -> bool:
-        """Send this page every batch of transactions, or stop that; false if too many pages get them already."""
+        """Turn transaction tracing on or off for ``page``; return false if too many pages are tracing already."""
         if not on:
             self._tracing.pop(page, None)
             return True
@@ -117,7 +117,7 @@ class Hub:
         return True
 
     def history(self, since_seq: int) -> Iterator[bytes]:
-        """Encoded ``History`` frames from event ``since_seq`` on; what is kept now, while this is read or not."""
+        """Return encoded ``History`` frames from event ``since_seq`` on, as retained at the time of the call."""
         now = trio.current_time()
         self._others.forget(now)
         self._samples.forget(now)
@@ -128,7 +128,7 @@ class Hub:
 
 
 class Kept(msgspec.Struct, frozen=True, gc=False):
-    """An encoded frame, its moment on the clock, and its number (-1 where they have none)."""
+    """A retained frame: its monotonic time, its sequence number (-1 if it has none) and its encoded bytes."""
 
     at_s: float
     seq: int
@@ -136,7 +136,7 @@ class Kept(msgspec.Struct, frozen=True, gc=False):
 
 
 class Ring:
-    """The newest frames: no more than ``items_max``, ``bytes_max`` together, and none older than ``kept_s``."""
+    """A ring buffer of frames, bounded by count (``items_max``), total size (``bytes_max``) and age (``kept_s``)."""
 
     def __init__(self, items_max: int, bytes_max: int, kept_s: float | None = None) -> None:
         self._items_max = items_max
@@ -145,18 +145,18 @@ class Ring:
         self._items: deque[Kept] = deque()
         self._bytes = 0
         self.lost_seq = -1
-        """The number of the last event that is not kept any more."""
+        """The sequence number of the last evicted event."""
 
     def __len__(self) -> int:
         return len(self._items)
 
     @property
     def size_bytes(self) -> int:
-        """What is kept."""
+        """The total size of the retained frames."""
         return self._bytes
 
     def add(self, item: Kept) -> None:
-        """Keep one more; the oldest give way."""
+        """Append a frame, and evict the oldest ones that exceed a bound."""
         self._items.append(item)
         self._bytes += len(item.data)
         while self._bytes > self._bytes_max or len(self._items) > self._items_max:
@@ -164,7 +164,7 @@ class Ring:
         self.forget(item.at_s)
 
     def forget(self, now: float) -> None:
-        """Drop what is too old."""
+        """Evict the frames that are older than ``kept_s``."""
         if self._kept_s is not None:
             while self._items and self._items[0].at_s < now - self._kept_s:
                 self._drop()
@@ -175,22 +175,22 @@ class Ring:
         self.lost_seq = gone.seq
 
     def since(self, seq: int) -> Iterator[Kept]:
-        """What is kept with this number or a higher one, oldest first."""
+        """Yield the frames with a sequence number of at least ``seq``, oldest first."""
         return (item for item in self._items if item.seq >= seq)
 
     def all(self) -> list[Kept]:
-        """Everything, oldest first."""
+        """Return all frames, oldest first."""
         return list(self._items)
 
 
 UNKEPT: Final = -1
 
 HISTORY_CHUNK_BYTES: Final = 256 << 10
-"""About what one frame of a history holds."""
+"""The approximate size of one ``History`` frame."""
 
 
 class Wanted(Enum):
-    """When an event goes over the feed."""
+    """The condition under which an event is sent on the feed."""
 
     ELECTION = "always, and kept whatever its age"
     ALWAYS = "always"
@@ -217,18 +217,18 @@ ELECTIONS: Final = frozenset(
         kinds.LearnerLeft,
     )
 )
-"""Events that are kept whatever their age."""
+"""Election events, which are retained regardless of their age."""
 _BY_LEVEL: Final = {"trace": Wanted.TRACED, "debug": Wanted.WATCHED}
 _WANTED: Final = {kind: _BY_LEVEL.get(kind.level, Wanted.ALWAYS) for kind in EVENT_KINDS} | dict.fromkeys(
     ELECTIONS, Wanted.ELECTION
 )
 
 TRACED: Final = frozenset(kind for kind, wanted in _WANTED.items() if wanted is Wanted.TRACED)
-"""Events of batches of transactions: all that a busy peer says."""
+"""Per-batch transaction events, which make up nearly all events of a busy peer."""
 
 
 class Page:
-    """One open feed: what waits to be sent to it. Bounded; what finds no room is dropped and counted."""
+    """The bounded send queue of one open page. Frames that do not fit are dropped and counted."""
 
     def __init__(self, limits: AdminLimits) -> None:
         self.dropped = 0
@@ -239,7 +239,7 @@ class Page:
         self._missing = 0
 
     def queue(self, frame: bytes) -> None:
-        """Queue an encoded frame, never waits."""
+        """Queue an encoded frame without blocking."""
         limits = self._limits
         if len(self._frames) >= limits.page_frames_max or self._bytes + len(frame) > limits.page_bytes_max:
             self._missing += 1
@@ -250,7 +250,7 @@ class Page:
         self.waiting.set()
 
     def next_message(self) -> bytes:
-        """The next message: as many frames as fit. Nothing when nothing waits."""
+        """Dequeue as many frames as fit into one message; return empty bytes if the queue is empty."""
         message: list[bytes] = []
         size = 0
         while self._frames and (not message or size + len(self._frames[0]) <= self._limits.message_bytes_max):
@@ -267,7 +267,7 @@ class Page:
 
 
 def _chunks(events: list[Kept], samples: list[Kept], *, complete: bool) -> Iterator[bytes]:
-    """Events before samples, cut into frames of about ``HISTORY_CHUNK_BYTES``."""
+    """Encode events, then samples, into ``History`` frames of about ``HISTORY_CHUNK_BYTES``."""
     parts: tuple[list[msgspec.Raw], list[msgspec.Raw]] = ([], [])
     size = 0
     for part, items in zip(parts, (events, samples), strict=True):

@@ -1,15 +1,14 @@
-"""The format of the live feed: frames to the page, what a page may ask for, and recordings.
+"""The wire format of the live feed: frames to the page, requests from the page, and recordings.
 
-A WebSocket message to the page is binary: one msgpack array of frames, at least one. Every frame is a map, ``frame``
-names its kind, and every field that is listed here is in every frame of that kind. Unknown kinds and unknown fields are
-for newer pages: leave them out.
+A WebSocket message to the page is binary: a non-empty msgpack array of frames. Every frame is a map whose ``frame`` key
+names its kind, and always has all the fields listed here. Readers must ignore unknown kinds and fields.
 
-Numbers named ``zxid`` and ``session`` use all 64 bits: read them as BigInt. A zxid is ``epoch << 32 | counter``, -1 is
-none. ``wall_ms`` are milliseconds since 1970 by the peer's own clock; ``mono_us`` are microseconds since the peer's
-admin port began, never set back, so that they order what one peer says and measure how long something took. Peers'
-clocks differ: two peers are compared by ``wall_ms``.
+Fields named ``zxid`` and ``session`` use all 64 bits: read them as BigInt. A zxid is ``epoch << 32 | counter``; -1
+means none. ``wall_ms`` is Unix time in milliseconds on the peer's clock. ``mono_us`` is monotonic time in microseconds
+since the peer's admin port started; use it to order one peer's frames and to measure durations. Use ``wall_ms`` to
+compare two peers, allowing for clock skew.
 
-What is never in here: data of znodes.
+The feed never contains znode data.
 
 A recording is the same frames in a file; ``Recorder`` writes one for a simulation. ``admin/event_broadcaster.py``
 produces the frames of a live peer.
@@ -24,27 +23,27 @@ from trioquorum import events as kinds
 from trioquorum.events import Event
 
 FEED_VERSION: Final = 1
-"""Grows when a page of before would be wrong about a frame."""
+"""Incremented for changes that an older page would misinterpret."""
 
 ARRAY_16: Final = b"\xdc"
-"""What a msgpack array with a 2-byte length begins with."""
+"""The msgpack type byte of an array with a 16-bit length."""
 
 FEED_PROTOCOL: Final = "trioquorum.feed"
 """The WebSocket subprotocol of the feed."""
 
 NOBODY: Final = -1
-"""In place of a peer's id: none, or not known."""
+"""The peer id that means none or unknown."""
 
 
 class Frame(msgspec.Struct, frozen=True, kw_only=True, tag_field="frame"):
-    """What a peer sends to a page."""
+    """Base class of the frames that a peer sends to a page."""
 
 
 class MemberInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A peer of the configuration in force.
+    """A member of the current configuration.
 
-    ``role`` is participant or observer; ``group`` is null where the quorum is a majority. Addresses are URLs;
-    ``admin`` is where its admin port should be, as this peer's file says, or null.
+    ``role`` is participant or observer; ``group`` is null with majority quorums. Addresses are URLs; ``admin`` is the
+    member's admin port according to this peer's configuration file, or null.
     """
 
     id: int
@@ -58,7 +57,7 @@ class MemberInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LinkInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A link that works. ``kind`` is election or quorum, ``address`` what was dialled or where the call came from."""
+    """An established link. ``kind`` is election or quorum; ``address`` is the remote address."""
 
     kind: str
     peer: int
@@ -66,7 +65,9 @@ class LinkInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LearnerInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """Of a leader: a learner. ``mode`` is how it is brought up to date (DIFF, TRUNC, SNAP), ``synced`` that it is."""
+    """A learner as seen by its leader. ``mode`` is the sync mode (DIFF, TRUNC, SNAP); ``synced`` is true once it is
+    done.
+    """
 
     id: int
     observer: bool
@@ -75,7 +76,7 @@ class LearnerInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VoteInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """What the peer votes for during an election, or voted for last."""
+    """The peer's current vote, or its last vote if no election is in progress."""
 
     round: int
     leader: int
@@ -84,9 +85,9 @@ class VoteInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A Trio task and what its nurseries hold, one list for each nursery, by name.
+    """A Trio task and its children: one list per nursery, sorted by name.
 
-    ``left_out`` counts children that are not listed, because there were too many tasks.
+    ``left_out`` counts the children omitted because of the size limit.
     """
 
     name: str
@@ -95,16 +96,16 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Snapshot(Frame, frozen=True, tag="snapshot"):
-    """What is known of the peer now. The first frame of every feed, and again when it is asked for.
+    """The peer's current state. Sent as the first frame of every feed, and in response to ``AskSnapshot``.
 
-    ``feed`` is FEED_VERSION, ``server`` the version of the program. ``role``: starting, looking, leading, following,
-    observing, standalone, stopped. ``phase`` inside the role: election, discovery, synchronization, broadcast, or
-    empty. ``serving`` says whether clients are served, ``since_wall_ms`` since when the role lasts and ``reason`` why
-    it began. ``leader`` and ``master`` (who feeds a learner) are NOBODY when there is none. ``epoch`` is the
-    established one, or the newest known. ``next_seq`` is the number of the next event: events from ``oldest_seq``
-    to there can be asked for. ``dropped`` counts frames that this page missed so far. ``controls`` says whether
-    ``/ensemble`` is served here. ``past`` says whether earlier lives of the peer left something that
-    ``AskPast`` asks for; a peer that does not send it does not know that question.
+    ``feed`` is FEED_VERSION and ``server`` the program version. ``role`` is starting, looking, leading, following,
+    observing, standalone or stopped. ``phase`` is election, discovery, synchronization, broadcast, or empty.
+    ``serving`` is whether clients are served; ``since_wall_ms`` and ``reason`` are when and why the role began.
+    ``leader`` and ``master`` (the peer that replicates to this learner) are NOBODY if there is none. ``epoch`` is the
+    established epoch, or the newest known. ``next_seq`` is the sequence number of the next event; events from
+    ``oldest_seq`` on can be requested. ``dropped`` counts the frames that this page has missed. ``controls`` is whether
+    ``/ensemble`` is served here. ``past`` is whether ``AskPast`` has events of earlier processes; older peers omit the
+    field and do not support that request.
     """
 
     feed: int
@@ -142,11 +143,11 @@ class Snapshot(Frame, frozen=True, tag="snapshot"):
 
 
 class EventFrame(Frame, frozen=True, tag="event"):
-    """Something happened. ``seq`` grows by one with each event of this feed that is kept; -1 for those that are not.
+    """One event of the peer. ``seq`` increases by one for each retained event, and is -1 for the others.
 
-    ``fact`` is an event of ``trioquorum/events.py`` as a map: ``event`` names its kind, the rest are its fields there.
-    Kept are all but those of level trace (``proposed``, ``committed``), which are sent only to pages that asked for
-    them, and sessions' comings and goings, which are noticed only while a page is open.
+    ``fact`` is an event of ``trioquorum/events.py`` as a map: ``event`` names its kind, the other keys are its fields.
+    Trace events (``proposed``, ``committed``) are not retained, and go only to pages that requested them. Session
+    events are recorded only while a page is open.
     """
 
     seq: int
@@ -156,17 +157,17 @@ class EventFrame(Frame, frozen=True, tag="event"):
 
 
 class Sample(Frame, frozen=True, tag="sample"):
-    """Numbers about the last ``period_ms``, about four times a second; less often with many pages.
+    """Metrics for the last ``period_ms``. Sent about four times a second, less often with many pages.
 
-    ``txns`` were committed in that time (so txns per second are ``txns * 1000 / period_ms``). ``commit_ms_p50`` and
-    ``commit_ms_p99`` are from proposal to commit; only a leader knows them, and only if there were any, else null.
-    ``fsync_ms`` is the mean of ``fsyncs`` flushes of the log and ``fsync_ms_last`` the last of them, null without one.
-    ``unflushed_txns`` wait for the disk, ``unapplied_txns`` were logged and are not committed here yet.
-    ``loop_lag_ms`` is how much later than due the event loop came round, at worst. ``zxid`` is the last one applied.
+    ``txns`` is the number of transactions committed in the period. ``commit_ms_p50`` and ``commit_ms_p99`` are the
+    proposal-to-commit latency; they are null except on a leader with commits. ``fsync_ms`` is the mean duration of the
+    ``fsyncs`` log flushes and ``fsync_ms_last`` that of the last, or null. ``unflushed_txns`` are waiting for the disk;
+    ``unapplied_txns`` are logged but not yet committed here. ``loop_lag_ms`` is the worst event loop lag. ``zxid`` is
+    the last applied zxid.
 
-    What is sick now: ``pending_flush_ms`` is the age of the flush under way, ``standstill_ms`` the length of
-    standstills that recur, ``unreached`` the voters that do not answer, ``slow`` those that answer late, the slowest
-    after ``slow_link_ms``.
+    Signs of degradation: ``pending_flush_ms`` is the age of the flush in flight, ``standstill_ms`` the length of
+    recurring process pauses, ``unreached`` the unreachable voters, ``slow`` the voters that respond late, and
+    ``slow_link_ms`` the delay of the slowest.
     """
 
     wall_ms: int
@@ -198,9 +199,9 @@ class Sample(Frame, frozen=True, tag="sample"):
 
 
 class History(Frame, frozen=True, tag="history"):
-    """Part of the answer to ``AskHistory``: ``event`` and ``sample`` frames of before, each list oldest first.
+    """Part of the response to ``AskHistory``: retained ``event`` and ``sample`` frames, each list oldest first.
 
-    ``last`` marks the end of the answer. ``complete`` is false when older events were asked for than are left.
+    ``last`` marks the end of the response. ``complete`` is false if some requested events were already evicted.
     """
 
     events: list[Any]
@@ -210,9 +211,9 @@ class History(Frame, frozen=True, tag="history"):
 
 
 class Past(Frame, frozen=True, tag="past"):
-    """Part of the answer to ``AskPast``: ``event`` frames of earlier lives of ``peer``, oldest first, without numbers.
+    """Part of the response to ``AskPast``: unnumbered ``event`` frames of earlier processes of ``peer``, oldest first.
 
-    ``last`` marks the end. At ``/ensemble`` these come unasked for peers that have ended and cannot send them.
+    ``last`` marks the end. ``/ensemble`` sends these unsolicited on behalf of peers that have exited.
     """
 
     peer: int
@@ -221,7 +222,7 @@ class Past(Frame, frozen=True, tag="past"):
 
 
 class Tasks(Frame, frozen=True, tag="tasks"):
-    """The answer to ``AskTasks``: the nursery tree now."""
+    """The response to ``AskTasks``: the current nursery tree."""
 
     wall_ms: int
     mono_us: int
@@ -229,23 +230,23 @@ class Tasks(Frame, frozen=True, tag="tasks"):
 
 
 class Dropped(Frame, frozen=True, tag="dropped"):
-    """The page was slower than the feed: ``frames`` are missing before this one, and ``total`` since it began."""
+    """Notice that the page was too slow: ``frames`` were dropped before this one, and ``total`` since the feed opened."""
 
     frames: int
     total: int
 
 
 class Problem(Frame, frozen=True, tag="problem"):
-    """Something that was asked for cannot be had, and why. The feed goes on."""
+    """An error response to a request. The feed stays open."""
 
     what: str
     reason: str
 
 
 class PeerProcess(msgspec.Struct, frozen=True, kw_only=True):
-    """A peer of an ensemble on this machine. ``state``: running, paused, ended; then ``code`` is how, if known.
+    """A peer of a local ensemble. ``state`` is running, paused or ended; ``code`` is the exit code, if known.
 
-    ``since_wall_ms`` is when that state began, 0 where it is not known.
+    ``since_wall_ms`` is when the state began, or 0 if unknown.
     """
 
     id: int
@@ -256,10 +257,10 @@ class PeerProcess(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EnsembleState(Frame, frozen=True, tag="ensemble"):
-    """The peers as what runs them sees them: the first frame of ``/ensemble``, and again after every change.
+    """The supervisor's view of the peers. Sent as the first frame of ``/ensemble``, and after every change.
 
-    ``groups`` are the sides of the partition in force; empty when there is none. ``parted_wall_ms`` is when it became
-    so, 0 where it is not known.
+    ``groups`` are the sides of the current partition, or empty. ``parted_wall_ms`` is when ``groups`` last changed, or
+    0 if unknown.
     """
 
     peers: list[PeerProcess]
@@ -268,7 +269,7 @@ class EnsembleState(Frame, frozen=True, tag="ensemble"):
 
 
 class ClientInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A client that is connected. ``paths`` are its ephemeral znodes, unless there are too many to list."""
+    """A connected client. ``paths`` are its ephemeral znodes, unless there are too many to list."""
 
     session: int
     address: str
@@ -279,7 +280,7 @@ class ClientInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Clients(Frame, frozen=True, tag="clients"):
-    """Who is connected to the peer now; ``left_out`` more are not listed."""
+    """The response to ``AskClients``: the connected clients. ``left_out`` counts those omitted."""
 
     clients: list[ClientInfo]
     left_out: int
@@ -289,38 +290,38 @@ AnyFrame = Clients | Snapshot | EventFrame | Sample | History | Past | Tasks | D
 
 
 class Ask(msgspec.Struct, frozen=True, kw_only=True, tag_field="ask"):
-    """What a page sends: one msgpack map a message, ``ask`` names its kind.
+    """Base class of the requests that a page sends: one msgpack map per message, whose ``ask`` key names its kind.
 
-    Fields that are not known are left out: a newer page may ask more than this peer knows.
+    Unknown fields are ignored, because the page may be newer than the peer.
     """
 
 
 class AskHistory(Ask, frozen=True, tag="history"):
-    """All kept events from ``since_seq`` on, and the samples of the last minutes: answered by ``History`` frames."""
+    """Request the retained events from ``since_seq`` on, and recent samples. Answered by ``History`` frames."""
 
     since_seq: int = 0
 
 
 class AskPast(Ask, frozen=True, tag="past"):
-    """Events of elections from before the peer was restarted: answered by ``Past`` frames."""
+    """Request the election events from before the peer's restart. Answered by ``Past`` frames."""
 
 
 class AskTasks(Ask, frozen=True, tag="tasks"):
-    """The nursery tree now: answered by ``Tasks``."""
+    """Request the current nursery tree. Answered by ``Tasks``."""
 
 
 class AskClients(Ask, frozen=True, tag="clients"):
-    """Who is connected now: answered by ``Clients``, or by a ``Problem`` where clients are not named."""
+    """Request the connected clients. Answered by ``Clients``, or by ``Problem`` if the page may not list them."""
 
 
 class AskSnapshot(Ask, frozen=True, tag="snapshot"):
-    """What is known of the peer now: answered by ``Snapshot``."""
+    """Request the peer's current state. Answered by ``Snapshot``."""
 
 
 class AskTrace(Ask, frozen=True, tag="trace"):
-    """From now on every batch of transactions as well (``proposed``, ``committed``), or no more.
+    """Turn per-batch transaction events (``proposed``, ``committed``) on or off.
 
-    Only a few pages may have them at a time; a further one gets a ``Problem``, and may ask again later.
+    Only a few pages may trace at a time; any further page gets a ``Problem`` and may retry later.
     """
 
     on: bool
@@ -334,7 +335,7 @@ EVENT_KINDS: Final[tuple[type[Event], ...]] = tuple(
     for kind in vars(kinds).values()
     if isinstance(kind, type) and issubclass(kind, Event) and kind is not Event and kind.for_pages
 )
-"""What may go over the feed."""
+"""The event types that may be sent on the feed."""
 
 _TAGS: Final = {kind.__struct_config__.tag: kind for kind in EVENT_KINDS}
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -343,26 +344,26 @@ WHAT_CHARS_MAX: Final = 64
 _asks: Final[msgspec.msgpack.Decoder[AnyAsk]] = msgspec.msgpack.Decoder(AnyAsk)
 
 encode: Final = _encoder.encode
-"""A frame, ask, order or recorded object as msgpack."""
+"""Encode a frame, request, order or recorded object as msgpack."""
 
 
 def message_of(frames: Sequence[bytes]) -> bytes:
-    """The message that holds these encoded frames, at most 65535."""
+    """Combine at most 65535 encoded frames into one message."""
     return ARRAY_16 + len(frames).to_bytes(2, "big") + b"".join(frames)
 
 
 def frames_of(message: bytes) -> list[AnyFrame]:
-    """The frames of a message; those of kinds that this version does not know are left out.
+    """Decode the frames of a message, skipping unknown kinds.
 
     Raises:
-        msgspec.DecodeError: it is no message of a feed.
+        msgspec.DecodeError: the message is malformed.
     """
     found = (frame_of(each) for each in msgspec.msgpack.decode(message, type=list[Any]))
     return [frame for frame in found if frame is not None]
 
 
 def frame_of(found: Any) -> AnyFrame | None:
-    """The frame that a decoded map is; ``None`` when this version does not know it."""
+    """Convert a decoded map to a frame; ``None`` if its kind is unknown."""
     try:
         frame: AnyFrame = msgspec.convert(found, AnyFrame)
     except msgspec.ValidationError:
@@ -371,10 +372,10 @@ def frame_of(found: Any) -> AnyFrame | None:
 
 
 def decode_ask(data: bytes) -> AnyAsk | Problem:
-    """What a page asks for, or what to answer when only a newer peer would know.
+    """Decode a request from a page. For an unknown kind of request, return the ``Problem`` to send back.
 
     Raises:
-        msgspec.DecodeError: it is no question at all.
+        msgspec.DecodeError: the request is malformed.
     """
     try:
         return _asks.decode(data)
@@ -387,7 +388,7 @@ def decode_ask(data: bytes) -> AnyAsk | Problem:
 
 
 def event_of(fact: Any) -> Event | None:
-    """The event that ``fact`` of an ``EventFrame`` is; ``None`` when this version does not know it."""
+    """Convert the ``fact`` of an ``EventFrame`` to an event; ``None`` if its kind is unknown."""
     kind = _TAGS.get(fact.get("event")) if isinstance(fact, dict) else None
     if kind is None:
         return None
@@ -401,17 +402,17 @@ def event_of(fact: Any) -> Event | None:
 
 RECORDING_VERSION: Final = 1
 EVENTS_MAX: Final = 2_000_000
-"""Events of one recording; what comes later is left out and counted."""
+"""The maximum number of events in a recording; later ones are dropped and counted."""
 
 US_PER_S: Final = 1_000_000
 MS_PER_S: Final = 1000
 
 
 class RecordingHead(msgspec.Struct, frozen=True, kw_only=True):
-    """The first object of a recording: a file of msgpack objects, one after the other.
+    """The header of a recording, which is a file of concatenated msgpack objects.
 
-    Then come ``RecordedFrame`` in the order of their time, for each peer first a ``Snapshot`` if there was one.
-    ``kind`` is live or simulation; in a simulation times are virtual, from 0, and peer 0 stands for the faults.
+    It is followed by ``RecordedFrame`` objects in time order, starting with each peer's ``Snapshot`` if there is one.
+    ``kind`` is live or simulation. In a simulation, time is virtual and starts at 0, and faults belong to peer 0.
     """
 
     recording: int
@@ -428,21 +429,21 @@ class RecordedFrame(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Recorder:
-    """Writes a recording of a simulation: ``add`` takes events as they come.
+    """Writes a recording of a simulation, including transaction batches. Pass each event to ``add``.
 
-    Times are virtual: ``wall_ms`` is from 0, and so is ``mono_us`` of every peer. Batches of transactions are in it.
+    Time is virtual: ``wall_ms`` and every peer's ``mono_us`` start at 0.
     """
 
     def __init__(self, file: BinaryIO, title: str, members: list[MemberInfo]) -> None:
         self.left_out = 0
-        """Events for which there was no room."""
+        """The number of events dropped because the recording was full."""
         self._file = file
         self._count = 0
         head = RecordingHead(recording=RECORDING_VERSION, kind="simulation", title=title, members=members)
         file.write(encode(head))
 
     def add(self, time_s: float, peer: int, event: Event) -> None:
-        """An event of ``peer``, or of no peer (0)."""
+        """Record an event of ``peer``; 0 means that it belongs to no peer."""
         if self._count >= EVENTS_MAX:
             self.left_out += 1
             return

@@ -1,8 +1,7 @@
-"""One open page: sends it the feed, and answers its questions.
+"""The feed WebSocket of one open page: sends frames and handles the page's requests.
 
-``PageTask`` runs two tasks on the page's WebSocket: one writes what ``admin/event_broadcaster.py`` has queued for the
-page, the other reads its questions. Two answers are computed on demand, and are here too: the list of clients, and the
-tree of tasks.
+``PageTask`` runs two tasks: one writes the frames that ``admin/event_broadcaster.py`` has queued for the page, the
+other reads requests. The two responses that are computed on demand are here too: the client list and the task tree.
 """
 
 from collections.abc import Callable, Iterator
@@ -31,10 +30,10 @@ from trioquorum.server.four_letter import names_clients
 
 CLIENTS_MAX: Final = 500
 PATHS_MAX: Final = 20
-"""Of one client."""
+"""The maximum number of ephemeral paths listed per client."""
 
 PATH_BYTES_MAX: Final = 100 << 10
-"""Of all together."""
+"""The maximum total size of the listed paths."""
 
 NOT_NAMED: Final = (
     "clients are named on the server's own machine, to callers with the token, or where four_letter_words "
@@ -43,7 +42,9 @@ NOT_NAMED: Final = (
 
 
 def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
-    """The answer to a page at ``ip``, by the rule for ``cons``; with a token ``ip`` is empty."""
+    """List the clients for a page at ``ip``, under the access rule of ``cons``. ``ip`` is empty if the page has the
+    token.
+    """
     if shared is None or shared.service is None:
         return Clients(clients=[], left_out=0)
     if not names_clients(shared.config, ip):
@@ -68,16 +69,17 @@ def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
     return Clients(clients=infos, left_out=len(found) - len(infos))
 
 
-# The tree of tasks, from Trio's introspection
+# The task tree, from Trio's introspection API
 
 ROOT: Final[ContextVar[trio.lowlevel.Task | None]] = ContextVar("ROOT", default=None)
-"""What all tasks of a peer are below that shares its process with others; inherited from task to task."""
+"""The root task of a peer that shares its process with other peers. Child tasks inherit the value."""
 
 
 def task_tree(tasks_max: int, depth_max: int) -> TaskInfo | None:
-    """Every task below ``ROOT``, else below Trio's own root, at most ``tasks_max`` and none deeper than ``depth_max``.
+    """Return the task tree below ``ROOT`` or else Trio's root task, limited to ``tasks_max`` tasks and ``depth_max``
+    levels.
 
-    ``None`` outside of a Trio program.
+    Returns ``None`` outside of a Trio program.
     """
     root = ROOT.get() or trio.lowlevel.current_root_task()
     if root is None:
@@ -108,7 +110,7 @@ class _Walk:
 
 
 class PageTask:
-    """Serves one feed from its first frame to its end."""
+    """Serves the feed on one page's WebSocket."""
 
     def __init__(
         self,
@@ -130,7 +132,7 @@ class PageTask:
         self._history_at = -limits.history_pause_s
 
     async def run(self) -> None:
-        """Until the page is closed, breaks the rules, or does not read."""
+        """Serve the feed until the page disconnects, violates the protocol or stops reading."""
         with self._hub.open_page() as page:
             page.queue(feed.encode(self._snapshot(page)))
             async with trio.open_nursery() as nursery:
@@ -161,11 +163,11 @@ class PageTask:
             message = page.next_message()
             if message and not await websockets.send(self._connection, message, self._limits):
                 return
-            # What comes meanwhile goes together: each message costs the peer a wake-up.
+            # Coalesce the frames that arrive meanwhile: each message costs the peer a wake-up.
             await trio.sleep(self._limits.coalesce_s)
 
     async def _send(self, frames: Iterator[bytes]) -> bool:
-        """Send an answer that is too much for the page's queue; false when the page is gone."""
+        """Send a response that is too large for the page's queue; return false if the page has disconnected."""
         for frame in frames:
             if not await websockets.send(self._connection, feed.message_of([frame]), self._limits):
                 return False

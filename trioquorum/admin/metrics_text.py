@@ -1,4 +1,4 @@
-"""Metrics as Prometheus reads them, under ZooKeeper's names."""
+"""Renders metrics in the Prometheus text format, with the names of ZooKeeper's PrometheusMetricsProvider."""
 
 import re
 import resource
@@ -11,14 +11,14 @@ from trioquorum.process.huge_pages import resident_bytes
 
 QUANTILE: Final = re.compile(r"p\d+_.+")
 QUANTILES: Final = {"p50": "0.5", "p90": "0.9", "p99": "0.99"}
-"""Those that ZooKeeper's provider has."""
+"""The quantiles that ZooKeeper's provider exports."""
 
 METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 COUNTERS: Final = re.compile(
     r"op_count_\w+|\w+_(count|exceed_count|expired|rejected|dropped|refused|requests_rejected|ops|waits|request_queued|commit_queued)|stale_requests|packets_(received|sent)|unsuccessful_handshake"
 )
-"""Numbers that only rise, until the server is started again or its numbers are reset."""
+"""Matches the names of counters: metrics that only increase until a restart or reset."""
 
 OWN_COUNTERS: Final = re.compile(r"process_\w+_total|trioquorum_(page_frames_dropped|feed_events|admin_failures)")
 
@@ -56,10 +56,10 @@ HELP: Final[Mapping[str, str]] = {
 
 
 def prometheus(numbers: Mapping[str, object], own: Mapping[str, float]) -> Answer:
-    """``numbers`` under ZooKeeper's names, ``own`` as they are.
+    """Render ZooKeeper's metrics ``numbers`` and trioquorum's metrics ``own`` as a Prometheus response.
 
-    Summaries have their count and sum as Prometheus names them; mean and bounds are gauges. Those of each peer come
-    last, and the label ``key`` names the peer, as with ZooKeeper's provider.
+    Summaries get Prometheus's ``_count`` and ``_sum``; their mean, minimum and maximum are gauges. Per-peer summaries
+    come last, with the peer id in the label ``key``, as in ZooKeeper's provider.
     """
     lines: list[str] = []
     summaries: list[str] = []
@@ -103,7 +103,7 @@ def _head(name: str, kind: str) -> list[str]:
 
 
 def of_this_process() -> dict[str, float]:
-    """What Prometheus' own clients report of their process, by their names."""
+    """Return the standard process metrics of Prometheus client libraries."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     return {
         "process_cpu_seconds_total": round(used.ru_utime + used.ru_stime, 2),

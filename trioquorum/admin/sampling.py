@@ -1,10 +1,9 @@
-"""Two periodic tasks that measure what no event reports, for the feed.
+"""Two periodic tasks that collect feed data which no event reports.
 
-``MemberProbe`` sends ``srvr`` to members without a known admin port, such as ZooKeeper's own servers, while a page is
-open.
+``Sampler`` measures this peer: transactions, flushes, commit latency and event loop lag. It samples once a second, so
+that a page opened later has a history, and more often while a page is open.
 
-``Sampler`` measures this peer: transactions, flushes, commit latency, and how late the event loop is. It takes a sample
-once a second, so that a page that opens later has a history, and more often while a page is open.
+``MemberProbe`` sends ``srvr`` to members without a known admin port, such as ZooKeeper servers, while a page is open.
 """
 
 import math
@@ -49,7 +48,7 @@ class MemberProbe:
             await self.probe()
 
     async def probe(self) -> None:
-        """Ask all of them once, if anybody wants to know."""
+        """Probe all such members once, if a page is open."""
         async with trio.open_nursery() as nursery:
             if not self._hub.pages:
                 self._seen.clear()
@@ -59,7 +58,7 @@ class MemberProbe:
             for member in members:
                 if member.admin is None and member.id != self._state.peer and member.client is not None:
                     client = Address.parse(member.client)
-                    # Several may have one address on loopback, each with a proxy in front: here it is this peer's.
+                    # Members behind proxies may share one loopback address; from here it reaches this peer.
                     if client.host in WILDCARD_HOSTS or member.client != own:
                         nursery.start_soon(self._ask, member, client, name="member probe")
 
@@ -84,21 +83,21 @@ class MemberProbe:
 # This peer
 
 PROBES: Final = 5
-"""Naps in the time of a sample; each measures how late the event loop wakes us."""
+"""The number of sleeps per sampling period; each measures the event loop lag."""
 
 MS_PER_S: Final = 1000
 BATCHES_MAX: Final = 10_000
-"""Batches of proposals that are not committed yet; with more the oldest are not timed."""
+"""The maximum number of uncommitted batches that are timed; beyond it the oldest are dropped."""
 
 BUSY_TXNS: Final = 2000
-"""Transactions of a sample. With more, and no page open, commits are timed in one nap only: that costs them time."""
+"""Above this many transactions per sample, with no page open, commits are timed during one sleep only, to save CPU."""
 
 LATENCIES_MAX: Final = 4096
-"""Batches whose latency counts in one sample."""
+"""The maximum number of batch latencies per sample."""
 
 
 class CommitTimer:
-    """From proposal to commit, on a leader. ``read`` is the reader to subscribe while a page is open."""
+    """Measures proposal-to-commit latency on a leader. Subscribe ``read`` to the peer's events."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -106,7 +105,7 @@ class CommitTimer:
         self._latencies: deque[tuple[float, int]] = deque(maxlen=LATENCIES_MAX)
 
     def read(self, event: Event) -> None:
-        """Take in one event."""
+        """Record a ``Proposed`` or ``Committed`` event."""
         if isinstance(event, Proposed):
             self._proposed.append((event.first_zxid, event.last_zxid, self._clock()))
         elif isinstance(event, Committed) and self._proposed:
@@ -123,14 +122,14 @@ class CommitTimer:
                 return
 
     def pop_percentiles(self) -> tuple[float | None, float | None]:
-        """The median and the 99th percentile, in milliseconds, of what was committed since the last time."""
+        """Return and reset the median and 99th percentile of the commit latency, in milliseconds."""
         latencies = sorted(self._latencies)
         self._latencies.clear()
         return percentile(latencies, 0.5), percentile(latencies, 0.99)
 
 
 def percentile(latencies: list[tuple[float, int]], share: float) -> float | None:
-    """What ``share`` of the transactions in sorted (latency, how many) took at most."""
+    """Return the ``share`` quantile of sorted (latency, transaction count) pairs, or ``None`` if there are none."""
     total = sum(count for _, count in latencies)
     left = math.ceil(total * share)
     for latency, count in latencies:
@@ -141,10 +140,10 @@ def percentile(latencies: list[tuple[float, int]], share: float) -> float | None
 
 
 class Sampler:
-    """The sampling of one peer."""
+    """Periodically samples the metrics of one peer for the feed."""
 
     def __init__(self, hub: Hub, state: PeerState, subscribe: Callable[[Callable[[Event], None]], Callable[[], None]]):
-        """``subscribe`` adds a reader of the peer's events and returns how to remove it."""
+        """``subscribe`` registers a listener for the peer's events, and returns a function that removes it."""
         self._hub = hub
         self._state = state
         self._subscribe = subscribe
@@ -177,9 +176,9 @@ class Sampler:
             self._unsubscribe = None
 
     async def _nap(self, *, sparing: bool) -> float:
-        """Sleep for the time of one sample; how late we were woken at worst, in seconds."""
+        """Sleep for one sampling period, and return the worst event loop lag in seconds."""
         limits, pages = self._hub.limits, self._hub.pages
-        # Every page costs a message a sample, so many pages get fewer.
+        # Each sample costs one message per page, so sample less often with many pages.
         period_s = limits.sample_s * math.ceil(pages / limits.pages_per_sample) if pages else limits.unwatched_sample_s
         worst_s = 0.0
         await trio.lowlevel.checkpoint()
@@ -237,7 +236,7 @@ class Sampler:
         )
 
     def _fsyncs(self) -> tuple[int, float | None, float | None]:
-        """How many flushes since the last sample, their mean and the last one, in milliseconds."""
+        """Return the number of flushes since the last sample, and their mean and last duration in milliseconds."""
         before, now = self._flushes, self._flushes_now()
         self._flushes = now
         count = now.count - before.count
@@ -248,7 +247,7 @@ class Sampler:
 
 
 def _between(before: int, after: int) -> int:
-    """How many transactions lie between two zxids; of an epoch that began meanwhile, those of the new one."""
+    """Count the transactions between two zxids. If the epoch changed, count only those of the new epoch."""
     if after <= before:
         return 0
     return after - before if epoch_of(after) == epoch_of(before) else counter_of(after)

@@ -1,4 +1,4 @@
-"""Where the admin port listens, who may use it, and its bounds."""
+"""Settings of the admin port: bind address, access control and limits."""
 
 import re
 from pathlib import Path
@@ -12,58 +12,59 @@ from trioquorum.errors import ConfigError
 from trioquorum.transport import LOOPBACK_HOSTS
 
 TOKEN_CHARS: Final = re.compile(r"[A-Za-z0-9._~-]{8,256}")
-"""What a token is made of: it travels in headers, and in a name of a subprotocol."""
+"""The allowed form of a token, which must be valid in a header and in a WebSocket subprotocol name."""
 
 
 class AdminLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Every bound of the admin port. Sizes are bytes, times are seconds."""
+    """Resource limits of the admin port. Sizes are in bytes, times in seconds."""
 
     connections_max: int = 512
     head_bytes_max: int = 16 << 10  # request line and headers
-    head_s: float = 5.0  # from the first byte of a request, or a connection's beginning, to the end of its head
-    idle_s: float = 30.0  # between two requests of a connection
-    send_s: float = 20.0  # one answer, or one message of the feed; a reader that takes longer is cut
+    head_s: float = 5.0  # timeout from the first byte of a request to the end of its headers
+    idle_s: float = 30.0  # keep-alive timeout between requests
+    send_s: float = 20.0  # timeout for sending one response or feed message; a slower reader is disconnected
     file_bytes_max: int = 8 << 20
 
-    pages_max: int = 256  # feeds at once
-    tracing_pages_max: int = 8  # that receive every batch of transactions; each costs the peer 20 messages a second
-    page_frames_max: int = 2048  # frames that wait for a slow page; further ones are dropped and counted
+    pages_max: int = 256  # concurrent feeds
+    tracing_pages_max: int = 8  # pages that trace transactions; each costs the peer 20 messages a second
+    page_frames_max: int = 2048  # frames queued for a slow page; further ones are dropped and counted
     page_bytes_max: int = 1 << 20
-    message_bytes_max: int = 64 << 10  # frames of the feed go together, up to about this size
-    coalesce_s: float = 0.05  # a page is written to no more often
+    message_bytes_max: int = 64 << 10  # feed frames are batched into messages of about this size
+    coalesce_s: float = 0.05  # minimum interval between messages to a page
     ask_bytes_max: int = 4096
     asks_per_s_max: int = 20
-    history_pause_s: float = 1.0  # between two histories for one page
-    goodbye_s: float = 0.5  # for the other end's part of a close
+    history_pause_s: float = 1.0  # minimum interval between history requests of one page
+    goodbye_s: float = 0.5  # timeout of the WebSocket closing handshake
 
-    election_events_max: int = 8192  # events of elections that are kept, however old
+    election_events_max: int = 8192  # election events retained, regardless of age
     election_bytes_max: int = 2 << 20
     other_events_max: int = 8192
     other_bytes_max: int = 2 << 20
     samples_max: int = 2400
     samples_bytes_max: int = 2 << 20
-    kept_s: float = 600.0  # other events and samples
+    kept_s: float = 600.0  # retention of other events and samples
 
-    sample_s: float = 0.25  # while a page is open
+    sample_s: float = 0.25  # sampling interval while a page is open
     unwatched_sample_s: float = 1.0
-    pages_per_sample: int = 16  # with more pages than these, samples come less often
+    pages_per_sample: int = 16  # with more pages than this, the sampling interval grows
     tasks_max: int = 2000
     task_depth_max: int = 64
 
-    sessions_max: int = 64  # client sessions over WebSocket at once
-    offer_s: float = 5.0  # for the peer to take one over
-    words_s: float = 2.0  # for the peer to begin to serve when a command comes
-    words_bytes_max: int = 4 << 20  # of the peer's answer to a command
+    sessions_max: int = 64  # concurrent client sessions over WebSocket
+    offer_s: float = 5.0  # timeout for the peer to accept such a session
+    words_s: float = 2.0  # how long a command waits for the peer to start serving
+    words_bytes_max: int = 4 << 20  # maximum output of a four-letter word behind a command
 
 
 class AdminSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Where to listen, and which callers are accepted.
+    """The bind address and access rules of an admin port.
 
-    ``token`` is a secret that everything but the page's files asks for, empty for none. ``origins`` are the pages of
-    other ports that may use this one: ``http://host:port``. ``hosts`` are more names this port is known by.
-    With ``others_get_numbers`` and no token, callers from other machines are answered ``guard.ANY_HOST`` alone.
-    The peer's election events are kept in ``past_file``, by default beside its data. Where the port is taken the
-    server serves its clients without it, and tries again, unless it is ``needed``.
+    ``token``, if not empty, is required for everything except static files and health probes. ``origins`` are the other
+    origins (``http://host:port``) whose pages may use this port. ``hosts`` are additional accepted values of the Host
+    header. With ``others_get_numbers`` and no token, remote clients may use only the paths in ``access.ANY_HOST``.
+
+    Election events are stored in ``past_file``, by default in the data directory. If the port is in use, the server
+    runs without it and retries, unless it is ``needed``.
     """
 
     host: str
@@ -85,13 +86,13 @@ def settings_of(
     origins: tuple[str, ...] = (),
     needed: bool = False,
 ) -> AdminSettings | None:
-    """The admin port of a peer: at ``url``, else where its file says; ``None`` if nowhere.
+    """Return the settings of a peer's admin port, at ``url`` or else as configured; ``None`` if it has none.
 
-    Pages of all peers of the file may use it, and those of ``origins``, which may be https:// where a proxy speaks TLS.
+    The pages of all configured peers may use the port, as may ``origins``, which can be https:// behind a TLS proxy.
     See ``AdminSettings`` for ``needed``.
 
     Raises:
-        ConfigError: no such address or token can be.
+        ConfigError: the address or token is invalid.
     """
     me = config.me
     place = config.admin_host if url is None else ""
@@ -107,7 +108,8 @@ def settings_of(
         )
     known = {origin_of(spec.admin) for spec in config.peers if spec.admin is not None}
     named = {page_origin(each) for each in origins}
-    proxies = {each for each in named if each.startswith("https:")}  # These may pass on the name they were called by.
+    # A proxy may forward its own name in the Host header.
+    proxies = {each for each in named if each.startswith("https:")}
     return AdminSettings(
         host=place or host,
         port=port,
@@ -120,10 +122,10 @@ def settings_of(
 
 
 def read_token(file: Path | None) -> str:
-    """The token in a file: all of it but the space around; empty without a file.
+    """Read the token from ``file``, and strip whitespace. Return an empty string if ``file`` is ``None``.
 
     Raises:
-        ConfigError: it cannot be read, or is empty.
+        ConfigError: the file is unreadable or empty.
     """
     if file is None:
         return ""
@@ -134,10 +136,10 @@ def read_token(file: Path | None) -> str:
 
 
 def origin_of(url: str) -> str:
-    """How a browser names the pages of ``url``.
+    """Return the origin of ``url``, as a browser sends it in the Origin header.
 
     Raises:
-        ConfigError: it is no http:// address.
+        ConfigError: ``url`` is not an http:// address.
     """
     host, port = _parse(url)
     shown = f"[{host}]" if ":" in host else host
@@ -145,10 +147,10 @@ def origin_of(url: str) -> str:
 
 
 def page_origin(url: str) -> str:
-    """How a browser names pages that others serve: as ``origin_of`` says, or those of a proxy that speaks TLS.
+    """Return the origin of ``url`` like ``origin_of``, but also accept default ports and https:// (a TLS proxy).
 
     Raises:
-        ConfigError: it is neither an http:// nor an https:// address.
+        ConfigError: ``url`` is neither an http:// nor an https:// address.
     """
     if not url.startswith("https://"):
         return origin_of(f"{url.removesuffix('/')}:80" if re.fullmatch(r"http://[^/:]+/?", url) else url)

@@ -1,4 +1,4 @@
-"""WebSockets of the admin port: from the head of a request to the close, with bounds on size, rate and time."""
+"""WebSocket handling for the admin port, from handshake to close, with limits on size, rate and time."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
@@ -29,9 +29,9 @@ TRY_LATER: Final = 1013
 
 
 class ReplayedStream(trio.abc.Stream):
-    """A stream of which some bytes were read already: they come again first.
+    """A stream wrapper that replays already consumed bytes before it reads from the underlying stream.
 
-    When a send was given up half-way nothing more is sent, since it would not be understood.
+    After a send is interrupted, further sends fail, because the peer could not parse them.
     """
 
     def __init__(self, read: bytes, below: trio.abc.Stream) -> None:
@@ -40,7 +40,7 @@ class ReplayedStream(trio.abc.Stream):
         self._torn = False
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        """What was read before, then what comes."""
+        """Return the replayed bytes first, then data from the underlying stream."""
         if self._read:
             await trio.lowlevel.checkpoint()
             size = len(self._read) if max_bytes is None else max_bytes
@@ -49,10 +49,10 @@ class ReplayedStream(trio.abc.Stream):
         return await self._below.receive_some(max_bytes)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Send all of it.
+        """Send ``data`` on the underlying stream.
 
         Raises:
-            trio.BrokenResourceError: the other end is gone, or a send before was given up.
+            trio.BrokenResourceError: the connection is broken, or an earlier send was interrupted.
         """
         if self._torn:
             await trio.lowlevel.checkpoint()
@@ -62,19 +62,19 @@ class ReplayedStream(trio.abc.Stream):
         self._torn = False
 
     async def wait_send_all_might_not_block(self) -> None:
-        """Straight on."""
+        """Delegate to the underlying stream."""
         await self._below.wait_send_all_might_not_block()
 
     async def aclose(self) -> None:
-        """Close the stream below."""
+        """Close the underlying stream."""
         await self._below.aclose()
 
 
 def check_handshake(head: Head, subprotocol: str) -> None:
-    """What trio-websocket would wait on for ever is refused before.
+    """Validate the handshake headers up front, because trio-websocket would hang on invalid ones.
 
     Raises:
-        Refused: no WebSocket of ours can come of this.
+        Refused: the version, key or subprotocol is wrong.
     """
     headers = head.headers
     if headers.get("sec-websocket-version") != VERSION or len(headers.get("sec-websocket-key", "")) != KEY_CHARS:
@@ -87,10 +87,10 @@ def check_handshake(head: Head, subprotocol: str) -> None:
 async def accepted(
     caller: Caller, head: Head, subprotocol: str, message_bytes_max: int, limits: AdminLimits
 ) -> AsyncIterator[WebSocketConnection]:
-    """The WebSocket that ``head`` asked for, open during the block; closed after it within ``goodbye_s``.
+    """Accept the WebSocket that ``head`` requests, and close it within ``goodbye_s`` when the block exits.
 
     Raises:
-        Refused: it did not come to be.
+        Refused: the handshake failed.
     """
     check_handshake(head, subprotocol)
     connection: WebSocketConnection | None = None
@@ -123,7 +123,7 @@ async def accepted(
 
 
 async def _drain(stream: trio.abc.Stream) -> None:
-    """Read the rest of a message that was refused, or the client would lose the answer that says why."""
+    """Discard the rest of an oversized message; otherwise the client would lose the close frame with the reason."""
     with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
         if isinstance(stream, trio.abc.HalfCloseableStream):
             await stream.send_eof()
@@ -133,13 +133,13 @@ async def _drain(stream: trio.abc.Stream) -> None:
 
 
 async def close(connection: WebSocketConnection, code: int, reason: str, limits: AdminLimits) -> None:
-    """Say why, and close within ``goodbye_s``."""
+    """Close the WebSocket with a code and reason, waiting at most ``goodbye_s``."""
     with trio.move_on_after(limits.goodbye_s):
         await connection.aclose(code=code, reason=reason)
 
 
 async def send(connection: WebSocketConnection, message: bytes, limits: AdminLimits) -> bool:
-    """Send one message; false when the other end is gone or does not take it within ``send_s``."""
+    """Send one message; return false if the connection is closed or the send takes longer than ``send_s``."""
     try:
         with trio.fail_after(limits.send_s):
             await connection.send_message(message)
@@ -150,7 +150,7 @@ async def send(connection: WebSocketConnection, message: bytes, limits: AdminLim
 
 
 async def receive(connection: WebSocketConnection) -> str | bytes | None:
-    """The next message; ``None`` when the other end is gone."""
+    """Receive the next message; ``None`` if the connection is closed."""
     try:
         return await connection.get_message()
     except ConnectionClosed:
@@ -165,7 +165,10 @@ async def read_each(
     decode: Callable[[bytes], T],
     on_message: Callable[[T], Awaitable[None]],
 ) -> None:
-    """Hand each ``what`` that a page sends to ``on_message``, until it leaves. One that breaks the rules is closed."""
+    """Decode each message and pass it to ``on_message`` until the page disconnects.
+
+    Text, malformed or too frequent messages close the connection. ``what`` names the message type in the close reason.
+    """
     since, count = trio.current_time(), 0
     while (message := await receive(connection)) is not None:
         if (now := trio.current_time()) - since >= RATE_S:

@@ -1,12 +1,12 @@
-"""SASL DIGEST-MD5 between peers, as ZooKeeper's ``quorum.auth.*`` configures it (quorum-protocol §23).
+"""SASL DIGEST-MD5 between peers, like ZooKeeper's SaslQuorumAuthLearner and SaslQuorumAuthServer (quorum-protocol §23).
 
-The exchange is the first bytes on a link, or on an election link the first ones after the introduction. The end that
-dialled calls ``Proofs.prove``, the other one ``Proofs.check``; each proves that it knows the password. ``peer/java.py``
-calls both, since it reads the first bytes of every link. ``wire/sasl.py`` has the packets.
+The exchange is the first traffic on a quorum link, and follows the initial message on an election link. The connecting
+peer calls ``Proofs.prove`` and the accepting peer ``Proofs.check``; authentication is mutual. ``peer/java.py`` calls
+both, since it reads the first bytes of every link. ``wire/sasl.py`` defines the packets.
 
-Proving and requiring are separate settings, so that a running ensemble can turn SASL on one peer at a time. A peer that
-does not require a proof therefore has to find out whether one comes: it peeks for the magic number, and on an election
-link, where a caller may have nothing to say, for no longer than ``UNPROVEN_S``.
+Authenticating and requiring authentication are separate settings, so that SASL can be enabled in a rolling restart. A
+peer that does not require it must detect whether the other side starts an exchange: it peeks for the magic number. On
+an election link, where the other side may stay silent, it waits at most ``UNPROVEN_S``.
 """
 
 from collections.abc import Callable
@@ -33,14 +33,14 @@ from trioquorum.wire.sasl import (
 ROUNDS_MAX: Final = 5
 
 UNPROVEN_S: Final = 0.5
-"""Where no peer has to prove anything, a caller that is silent for this long does not mean to."""
+"""If authentication is optional, an inbound connection that is silent for this long is treated as unauthenticated."""
 
 
 class Proofs:
-    """What this peer proves, and wants proved; ``nonce`` gives what cannot be guessed.
+    """SASL authentication of this peer's outbound and inbound links. ``nonce`` returns an unpredictable string.
 
-    ``votes`` is false for an observer: up to 3.8.4 and 3.9.3 Java proves nothing to observers (ZOOKEEPER-4886), which
-    learn no more than who leads; the leader has to prove itself to them when they dial it.
+    ``votes`` is false for an observer. Up to 3.8.4 and 3.9.3, ZooKeeper does not authenticate to observers on election
+    links (ZOOKEEPER-4886). Observers only learn the leader's id there, and authenticate the leader when they connect.
     """
 
     def __init__(self, settings: PeerSaslSettings | None, nonce: Callable[[], str], *, votes: bool) -> None:
@@ -50,14 +50,14 @@ class Proofs:
 
     @property
     def demands(self) -> bool:
-        """Whether no peer votes here without a proof."""
+        """Whether inbound election links must authenticate."""
         return self._settings is not None and self._settings.required and self._votes
 
     async def prove(self, link: ByteLink) -> None:
-        """On a link that we dialled: show who we are, and have the other end show that it knows us.
+        """Run mutual authentication on an outbound link.
 
         Raises:
-            LinkClosed, PeerProtocolError: one end does not trust the other.
+            LinkClosed, PeerProtocolError: authentication failed in either direction.
         """
         settings = self._settings
         await trio.lowlevel.checkpoint()
@@ -78,12 +78,12 @@ class Proofs:
         raise PeerProtocolError(f"{link.remote}: too many rounds of SASL")
 
     async def check(self, link: ByteLink, *, election: bool = False) -> None:
-        """On a link that was accepted: have the caller show who it is, if it wants to or must.
+        """Authenticate an inbound link, if the other peer starts an exchange or authentication is required.
 
-        At an ``election`` port it may have nothing to say; a learner speaks first in any case.
+        On an ``election`` link the other peer may stay silent; a learner always sends first.
 
         Raises:
-            LinkClosed, PeerProtocolError: it is not to be trusted.
+            LinkClosed, PeerProtocolError: required authentication failed.
         """
         settings = self._settings
         await trio.lowlevel.checkpoint()
@@ -119,7 +119,7 @@ class Proofs:
             try:
                 return await link.peek(len(MAGIC)) == MAGIC
             except LinkClosed:
-                await trio.lowlevel.checkpoint()  # It only wanted to be called.
+                await trio.lowlevel.checkpoint()  # The lower id only asked for a call-back.
         return False
 
 
@@ -129,10 +129,10 @@ async def _receive(link: ByteLink) -> tuple[int, bytes]:
 
 
 async def read_exactly(link: ByteLink, count: int) -> bytes:
-    """The next ``count`` bytes.
+    """Read exactly ``count`` bytes from ``link``.
 
     Raises:
-        LinkClosed: the link is gone, or the other end closed it before.
+        LinkClosed: the link closed first.
     """
     parts = []
     await trio.lowlevel.checkpoint()

@@ -1,6 +1,6 @@
-"""How peers at ``ws://`` and ``wss://`` addresses authenticate each other: by a shared token, or by certificates.
+"""Authentication between peers at ``ws://`` and ``wss://`` addresses, by shared token or by certificates.
 
-These are the options ``--link-...``. Peers at ``tcp://`` addresses use ``peer/tls.py`` and ``peer/sasl.py``.
+Configured by the ``--link-...`` options. Peers at ``tcp://`` addresses use ``peer/tls.py`` and ``peer/sasl.py``.
 """
 
 import ssl
@@ -19,15 +19,15 @@ SCHEMES: Final = ("ws", "wss")
 _WITH_TLS: Final = ("wss",)
 _WITH_TOKEN: Final = ("wss", "ws", "tcp+ws")
 EITHER_SCHEME: Final = "tcp+ws"
-"""Its WebSocket side is as safe as ``ws``; made of that transport."""
+"""The scheme that accepts both TCP and WebSocket. Its WebSocket side wraps the ``ws`` transport and its token."""
 
 
 class LinkSecurity(msgspec.Struct, frozen=True, kw_only=True):
-    """``token`` is a secret of the ensemble, empty for none.
+    """Credentials for WebSocket links between peers. ``token`` is a shared secret; empty disables it.
 
-    ``certificate`` and ``key`` are this peer's own, in PEM; both may be in one file. With ``authority``, a file of
-    certificates, only peers whose certificates it signed are accepted as peers; without it the system's
-    authorities are asked about those this peer dials, and callers need no certificate.
+    ``certificate`` and ``key`` are this peer's PEM files, and may be the same file. With ``authority``, a CA file, only
+    peers with a certificate signed by it are accepted. Without it, outbound connections are verified against the
+    system's CAs, and inbound connections need no certificate.
     """
 
     token: str = ""
@@ -37,10 +37,10 @@ class LinkSecurity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def transports_of(security: LinkSecurity) -> Transports:
-    """The installed transports, of which WebSocket's are configured with ``security``.
+    """Return the installed transports, with the WebSocket ones configured from ``security``.
 
     Raises:
-        ConfigError: a file cannot be used, or the options do not go together.
+        ConfigError: a file is unusable, or the options contradict each other.
     """
     if security == LinkSecurity():
         return Transports()
@@ -59,10 +59,10 @@ def transports_of(security: LinkSecurity) -> Transports:
 
 
 def check_use(security: LinkSecurity, peers: Iterable[PeerSpec]) -> Iterator[str]:
-    """One line for each protection that leaves a way open between ``peers``.
+    """Yield a warning for each way in which ``security`` leaves links between ``peers`` unprotected.
 
     Raises:
-        ConfigError: nothing is protected, while the options make believe that it is.
+        ConfigError: options are given, but none of them has any effect.
     """
     used = {address.scheme for spec in peers for address in (spec.quorum, spec.election)}
     given = {
@@ -111,7 +111,7 @@ def _server_tls(security: LinkSecurity) -> ssl.SSLContext | None:
 def _client_tls(security: LinkSecurity) -> ssl.SSLContext:
     context = ssl.create_default_context()
     if security.authority is not None:
-        # Only this one counts, not the system's as well.
+        # Trust only this CA, not the system's.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         _load_authority(context, security.authority)
     if security.certificate is not None:
@@ -130,6 +130,6 @@ def _load_own(context: ssl.SSLContext, security: LinkSecurity) -> None:
 def _load_authority(context: ssl.SSLContext, file: Path) -> None:
     try:
         context.load_verify_locations(file)
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority need not be a root, as with [peer_tls]
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA need not be a root, as with [peer_tls]
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(f"{file}: no certificates to check others by: {error}") from None

@@ -1,4 +1,4 @@
-"""The audit log: who changed what, logged by the client's peer when it applies the change (config §8)."""
+"""The audit log (ZooKeeper's ``AuditHelper``): the client's own peer logs each write when it applies it (config §8)."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -34,18 +34,18 @@ _PERMISSIONS: Final = ((Perm.CREATE, "c"), (Perm.DELETE, "d"), (Perm.READ, "r"),
 
 
 class Audit:
-    """Writes the audit log into the stream of events. ``server_user`` is the user that runs this server."""
+    """Emits audit log lines as events. ``server_user`` is the OS user that runs this server."""
 
     def __init__(self, events: Events, server_user: str) -> None:
         self._events = events
         self._server_user = server_user
 
     def server(self, operation: str, result: str) -> None:
-        """The server itself starts or stops."""
+        """Log the start or stop of the server."""
         self._emit(user=self._server_user, operation=operation, result=result)
 
     def session_ended(self, session: int, paths: Sequence[str]) -> None:
-        """These ephemerals went with their session."""
+        """Log the deletion of the ephemeral znodes of a closed or expired session."""
         for path in paths:
             self._emit(
                 session=_hexadecimal(session),
@@ -56,7 +56,7 @@ class Audit:
             )
 
     def applied(self, client: Client, op: int, payload: bytes, applied: Applied) -> None:
-        """A client's write was applied, or failed. ``payload`` is its request, header included."""
+        """Log a client's write, successful or not. ``payload`` is the request, including its header."""
         if op not in _NAMES:
             return
         try:
@@ -64,7 +64,7 @@ class Audit:
                 self._multi(client, payload, applied.parts)
             else:
                 self._one(client, op, _request(op, payload), applied)
-        except PeerProtocolError:  # it failed because it made no sense
+        except PeerProtocolError:  # the write failed because the request is malformed
             self._write(client, op, None, failed=True)
 
     def _multi(self, client: Client, payload: bytes, parts: Sequence[Applied]) -> None:
@@ -110,7 +110,7 @@ class Audit:
 
 
 def _request(op: int, payload: bytes) -> Record | None:
-    """What was asked for, as far as the audit log shows it."""
+    """Decode the part of a request that the audit log shows."""
     if op == Op.RECONFIG:
         return None
     kind = PathRequest if op not in _CREATES else CreateTtlRequest if op == Op.CREATE_TTL else CreateRequest
@@ -120,7 +120,7 @@ def _request(op: int, payload: bytes) -> Record | None:
 
 
 def _user(scheme: str, who: str) -> str:
-    """Of a digest id only the user: the rest proves the password."""
+    """Return the name to log for an identity; a digest id loses its password hash."""
     return who.partition(":")[0] if scheme == "digest" else who
 
 

@@ -1,15 +1,15 @@
-"""Authentication of clients: addauth and SASL (client-protocol §12).
+"""Client authentication: addauth and SASL (client-protocol §12; ZooKeeper's ``AuthenticationProvider`` classes).
 
-A connection has a list of identities, against which ``tree/acl.py`` checks ACLs. It starts with the client's address
-and certificate (``newcomer``), and grows by two kinds of request, which the service passes to ``prove``:
+A connection has a list of identities, against which ``tree/acl.py`` checks ACLs. The list starts with the client's
+address and certificate (``newcomer``), and grows through two kinds of request, which the service passes to ``prove``:
 
-- addauth is one step. A scheme is a function from the client's proof to identities; none waits or does I/O;
-- SASL takes several steps, by ``wire/sasl.py`` (DIGEST-MD5) or ``pipeline/kerberos.py``. A connection gets one
+- addauth takes one step. A scheme is a function from credentials to identities, and never blocks or does I/O;
+- SASL takes several steps, in ``wire/sasl.py`` (DIGEST-MD5) or ``pipeline/kerberos.py``. A connection gets one
   exchange.
 
-Identities belong to the connection, not to the session: they are not replicated, and a client proves them again when it
-reconnects. The list is replaced and never changed in place, since requests under way must keep the identities that they
-were sent with. If authentication is required, ``guard`` rejects every other request until it has succeeded.
+Identities belong to the connection, not the session: they are not replicated, and a client authenticates again when it
+reconnects. The list is replaced, never mutated, because requests in flight must keep the identities they were sent
+with. If authentication is required, ``guard`` rejects every other request until it has succeeded.
 """
 
 from __future__ import annotations
@@ -29,20 +29,22 @@ from trioquorum.wire.sasl import DigestServer, SaslFailed
 
 IDENTITIES_MAX = 100
 IDENTITY_BYTES_MAX = 4096
-"""Of one connection; each of its writes takes them all along to the leader."""
+"""Limits on the identities of one connection, all of which are forwarded to the leader with each write."""
 
 SASL_FAILURES_MAX: Final = 10
-"""Of one connection, where clients may fail and go on; some take the answer for a question, and try for ever."""
+"""The maximum SASL failures per connection if failures are allowed: some clients mistake the reply for a challenge and
+retry forever.
+"""
 
 REASON_CHARS_MAX: Final = 300
 
 BODY_AT: Final = REQUEST_HEADER.size
 PROVING: Final = frozenset({Op.AUTH, Op.SASL})
-"""Requests by which a client says who it is."""
+"""The opcodes of authentication requests."""
 
 
 class Authentication:
-    """The schemes of one server, and what it demands."""
+    """The authentication schemes of one server, and its policy on mandatory authentication."""
 
     def __init__(
         self,
@@ -53,9 +55,9 @@ class Authentication:
         x509: bool = False,
         data_dir: Path | None = None,
     ) -> None:
-        """``nonce`` gives text that cannot be guessed. With ``x509`` certificates of clients are looked at.
+        """``nonce`` returns an unpredictable string. ``x509`` enables identities from client certificates.
 
-        Kerberos may keep a file in ``data_dir``.
+        Kerberos may keep its replay cache in ``data_dir``.
         """
         self.required = settings.required_schemes
         self.schemes: dict[str, Scheme] = {"ip": _nothing_new, "ensemble": _ensemble(settings.ensemble_names)}
@@ -69,7 +71,7 @@ class Authentication:
 
     @property
     def acl_rules(self) -> AclRules:
-        """What ACLs may name."""
+        """The schemes that are valid in ACLs on this server."""
         schemes = self.schemes.keys() - {"ensemble"} | ({"sasl"} if self._has_sasl else set())
         return AclRules(schemes=frozenset(schemes), any_sasl_user=self._settings.sasl_any_user)
 
@@ -78,7 +80,9 @@ class Authentication:
         return bool(self._settings.sasl_users) or self._begin_kerberos is not None
 
     def newcomer(self, ip: str, subject: str = "") -> list[Identity]:
-        """What a client is before it says anything; ``subject`` is its certificate's, if it was verified."""
+        """Return the identities of a new connection, before any addauth. ``subject`` is that of its verified
+        certificate.
+        """
         known: list[Identity] = [("ip", ip)] if ip else []
         if subject:
             known.append(("x509", subject))
@@ -87,11 +91,11 @@ class Authentication:
         return known
 
     def admits(self, client: Client) -> bool:
-        """Whether the client has proved what this server demands."""
+        """Return whether the client has authenticated with a required scheme, or none is required."""
         return not self.required or any(scheme in self.required for scheme, _ in client.auth)
 
     def prove(self, client: Client, op: int, xid: int, payload: bytes) -> None:
-        """A request by which a client says who it is: answered at once, whatever else waits."""
+        """Handle an addauth or SASL request. The reply is sent immediately, ahead of any queued requests."""
         try:
             if op == Op.AUTH:
                 self._addauth(client, xid, payload)
@@ -101,9 +105,10 @@ class Authentication:
             client.send(reply(xid, 0, Code.MARSHALLINGERROR))
 
     def _addauth(self, client: Client, xid: int, payload: bytes) -> None:
-        """A scheme that is not known ends the connection, and so does one that is not convinced.
+        """Handle an addauth request.
 
-        So does one identity more than ``IDENTITIES_MAX``, and one of more than ``IDENTITY_BYTES_MAX``.
+        The connection is closed for an unknown scheme, for invalid credentials, and if ``IDENTITIES_MAX`` or
+        ``IDENTITY_BYTES_MAX`` is exceeded.
         """
         request, _ = AuthRequest.decode_from(payload, BODY_AT)
         scheme = self.schemes.get(request.scheme or "")
@@ -119,7 +124,7 @@ class Authentication:
         client.send(reply(xid, 0, Code.OK))
 
     def _sasl(self, client: Client, xid: int, payload: bytes) -> None:
-        """The next token of an exchange."""
+        """Handle the next token of a SASL exchange."""
         request, _ = SaslToken.decode_from(payload, BODY_AT)
         answer = None
         try:
@@ -140,10 +145,10 @@ class Authentication:
         client.send(reply(xid, 0, Code.OK, SaslToken(answer).encode()))
 
     def _begin_sasl(self) -> SaslServer:
-        """Our side of an exchange.
+        """Create the server side of a SASL exchange.
 
         Raises:
-            SaslFailed: logins are not configured here.
+            SaslFailed: SASL is not configured.
         """
         if self._begin_kerberos is not None:
             return self._begin_kerberos()
@@ -160,7 +165,7 @@ class Authentication:
         _add(client, proved)
 
     def guard(self, take: Callable[[Client, bytes], None], client: Client, payload: bytes) -> None:
-        """One frame of an open session, where clients have to prove who they are before anything is answered."""
+        """Pass a request to ``take`` if the client is authenticated or is authenticating; otherwise reject it."""
         if (
             self.admits(client)
             or len(payload) < REQUEST_HEADER.size
@@ -171,14 +176,16 @@ class Authentication:
             self.refuse(client, payload)
 
     def refuse(self, client: Client, payload: bytes) -> None:
-        """A request of a client that has not proved what is demanded: it gets an error, and the connection ends."""
+        """Reject a request of an unauthenticated client, and close its connection."""
         xid, _ = REQUEST_HEADER.unpack_from(payload)
         client.send(reply(xid, 0, Code.SESSIONCLOSEDREQUIRESASLAUTH))
         client.refuse("it asks for something and has not proved who it is")
 
 
 class AuthRefused(TrioquorumError):
-    """What a client sent proves nothing: answer AUTHFAILED, or nothing if it is to try another server at once."""
+    """Authentication failed. The client gets AUTHFAILED or, with ``elsewhere``, no reply, so that it tries another
+    server.
+    """
 
     def __init__(self, *, elsewhere: bool = False) -> None:
         super().__init__("the client proved nothing")
@@ -186,11 +193,11 @@ class AuthRefused(TrioquorumError):
 
 
 Scheme = Callable[[bytes | None, Sequence[Identity]], Sequence[Identity]]
-"""What a client sends with addauth, and who it is already → who it proved to be, or ``AuthRefused``."""
+"""An addauth scheme: (credentials, current identities) → new identities. Raises ``AuthRefused``."""
 
 
 class _FailedLogin:
-    """Stands for the exchange of a client that failed and goes on without an identity."""
+    """Replaces the SASL exchange of a client that failed to authenticate and stays connected."""
 
     def __init__(self, reason: str) -> None:
         self.user = ""
@@ -198,7 +205,7 @@ class _FailedLogin:
         self._reason = reason
 
     def step(self, token: bytes) -> bytes | None:
-        """Raises SaslFailed: there is one exchange for each connection."""
+        """Always raise ``SaslFailed``: a connection gets only one exchange."""
         del token
         self.times += 1
         raise SaslFailed(self._reason)
@@ -210,18 +217,20 @@ def _add(client: Client, proved: Sequence[Identity]) -> None:
         return
     if len(client.auth) >= IDENTITIES_MAX:
         raise AuthRefused
-    # A new list: requests under way keep the identities they were sent with.
+    # A new list: requests in flight keep the identities they were sent with.
     client.auth = [*client.auth, *fresh]
 
 
 def _nothing_new(proof: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
-    """Where a client comes from is known without its help."""
+    """The ``ip`` scheme: adds nothing, because the connection already has its address as an identity."""
     del proof, known
     return ()
 
 
 def _digest(algorithm: str, super_digest: str) -> Scheme:
-    """Name and password are an identity, wherever they come from; that of ``super_digest`` may do everything."""
+    """Return the ``digest`` scheme. Any ``user:password`` is an identity; the one matching ``super_digest`` is the
+    super user.
+    """
 
     def prove(proof: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
         if proof is None:
@@ -235,7 +244,7 @@ def _digest(algorithm: str, super_digest: str) -> Scheme:
 
 
 def _by_certificate(proof: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
-    """The handshake has shown the certificate, or there is none."""
+    """The ``x509`` scheme: succeeds only if the client presented a certificate in the TLS handshake."""
     del proof
     if not any(scheme == "x509" for scheme, _ in known):
         raise AuthRefused
@@ -243,7 +252,7 @@ def _by_certificate(proof: bytes | None, known: Sequence[Identity]) -> Sequence[
 
 
 def _ensemble(names: frozenset[str]) -> Scheme:
-    """No identity: a client says which ensemble it expects, and must not be let into another one."""
+    """Return the ``ensemble`` scheme, which adds no identity and rejects clients that expect a different ensemble."""
 
     def prove(proof: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
         del known

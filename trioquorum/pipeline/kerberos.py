@@ -1,7 +1,7 @@
-"""Clients that authenticate by a Kerberos ticket: SASL with the mechanism GSSAPI (RFC 4752).
+"""Kerberos authentication of clients: SASL with the GSSAPI mechanism (RFC 4752).
 
-The system's Kerberos library decides; ``gssapi``, which the extra ``trioquorum[kerberos]`` installs, is the binding. No
-key distribution centre is asked: the keytab is enough to read a ticket. ``pipeline/auth.py`` passes the tokens in.
+Tickets are verified by the system's Kerberos library through ``gssapi``, which ``trioquorum[kerberos]`` installs. The
+KDC is never contacted: the keytab suffices to decrypt a ticket. ``pipeline/auth.py`` passes the tokens in.
 """
 
 import os
@@ -15,20 +15,19 @@ from trioquorum.errors import ConfigError
 from trioquorum.wire.sasl import SaslFailed
 
 NO_LAYER: Final = b"\x01\x00\x00\x00"
-"""Nothing but the login is protected, so no frame has to fit anywhere."""
+"""The offer of no security layer: only authentication is protected, so the maximum buffer size is 0."""
 
 REPLAYS: Final = "kerberos.rcache2"
-"""The file of tickets that were used, in the data directory."""
+"""The name of the replay cache in the data directory."""
 
 
 def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[[], GssServer]":
-    """What begins an exchange with a client that has a ticket for the principal of ``settings``.
+    """Load the server's keytab, and return a factory for the server side of a GSSAPI exchange.
 
-    The library notes the tickets that were used, so that nobody can use them again. Where its own place for that
-    cannot be written to, as on a read-only root, it does so in ``data_dir``.
+    If the library's default replay cache is not writable, as on a read-only root, the cache is kept in ``data_dir``.
 
     Raises:
-        ConfigError: the keytab has no key for it, or the extra is not installed.
+        ConfigError: the keytab has no key for the principal, or the extra is not installed.
     """
     try:
         gssapi: Any = import_module("gssapi")
@@ -40,7 +39,7 @@ def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[
         if data_dir is not None and not _can_note_replays():
             store["rcache"] = f"file2:{data_dir.absolute() / REPLAYS}"
         credentials = gssapi.Credentials(name=name, usage="accept", store=store)
-        # A principal without a realm is one of the default realm.
+        # A principal without a realm belongs to the default realm.
         _, _, realm = str(credentials.name).rpartition("@")
     except gssapi.exceptions.GSSError as error:
         raise ConfigError(
@@ -49,7 +48,7 @@ def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[
 
     def begin() -> GssServer:
         context = gssapi.SecurityContext(creds=credentials, usage="accept")
-        # Otherwise a refusal looks like one more token, and its reason is never read.
+        # Otherwise a failure is returned as one more token, and its reason is lost.
         context.__DEFER_STEP_ERRORS__ = False
         return GssServer(context, gssapi.exceptions.GSSError, settings, realm)
 
@@ -57,7 +56,7 @@ def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[
 
 
 def _can_note_replays() -> bool:
-    """Whether the library's own place for used tickets can be written to (MIT krb5, "replay cache")."""
+    """Return whether MIT krb5's default replay cache location is writable."""
     if "KRB5RCACHENAME" in os.environ:
         return True
     folder = os.environ.get("KRB5RCACHEDIR") or os.environ.get("TMPDIR") or "/var/tmp"
@@ -65,10 +64,10 @@ def _can_note_replays() -> bool:
 
 
 class GssServer:
-    """The server's side of one exchange. ``user`` is set when the client has proved who it is."""
+    """The server side of one GSSAPI exchange. ``user`` is set once the client is authenticated."""
 
     def __init__(self, context: Any, failure: type[Exception], settings: AuthSettings, realm: str) -> None:
-        """``realm`` is the server's own."""
+        """``realm`` is the server's own realm."""
         self.user = ""
         self._realm = realm
         self._context = context
@@ -77,10 +76,10 @@ class GssServer:
         self._offered = False
 
     def step(self, token: bytes) -> bytes | None:
-        """The answer to a client's token; the last one is None, for which Java's client waits.
+        """Process a client token and return the reply. The last reply is ``None``, which Java's client waits for.
 
         Raises:
-            SaslFailed: it proves nothing.
+            SaslFailed: authentication failed.
         """
         try:
             return self._step(token)

@@ -1,4 +1,4 @@
-"""What is wrong with the files by which a server proves who it is, said before somebody refuses them."""
+"""Startup checks of the server's own keys and certificates, which report problems before a client or peer rejects them."""
 
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
@@ -18,20 +18,20 @@ from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certif
 SOON_S: Final = 14 * 86400
 NAMES_CHARS_MAX: Final = 200
 LOOK_UP_S: Final = 3.0
-"""For the names in one certificate."""
+"""Timeout for resolving the host names of one certificate."""
 
 _PURPOSES: Final = {SERVER_AUTH_OID: "serverAuth", CLIENT_AUTH_OID: "clientAuth"}
 
 
 class Finding(NamedTuple):
-    """A certificate that others refuse ``already``, or will soon."""
+    """A problem with a certificate. ``already`` is false if the certificate is still accepted but expires soon."""
 
     text: str
     already: bool = True
 
 
 class _Use(NamedTuple):
-    """What one certificate is for; ``others`` are those who look at it."""
+    """The required purposes and host names of one certificate; ``others`` names who verifies it."""
 
     settings: TlsSettings
     others: str
@@ -40,9 +40,9 @@ class _Use(NamedTuple):
 
 
 async def inspect_certificates(config: ServerConfig, now: float, links: Path | None = None) -> list[Finding]:
-    """What others have against this server's certificates; ``now`` is in seconds since 1970.
+    """Return the reasons why clients or peers would reject this server's certificates at Unix time ``now``.
 
-    ``links`` has the one for ``wss://`` links between peers.
+    ``links`` is the certificate file for ``wss://`` links between peers.
     """
     found = []
     await trio.lowlevel.checkpoint()
@@ -55,7 +55,7 @@ async def inspect_certificates(config: ServerConfig, now: float, links: Path | N
         try:
             own = own_certificate(use.settings)
         except ConfigError:
-            continue  # It is unusable, or of a form that OpenSSL alone reads.
+            continue  # The file is unusable, or in a format that only OpenSSL reads.
         file = f"{use.settings.key_file}: this server's certificate"
         ends = datetime.fromtimestamp(own.ends, UTC).strftime("%Y-%m-%d %H:%M UTC")
         if own.ends <= now:
@@ -91,7 +91,7 @@ def _uses(config: ServerConfig) -> Iterator[_Use]:
 
 
 def unusable_files(config: ServerConfig) -> Iterator[str]:
-    """Why the server would not start, by its keys and the certificates of others."""
+    """Yield the errors in key, trust and keytab files that would prevent the server from starting."""
     tries: list[Callable[[], object]] = []
     if (tls := config.tls) is not None:
         tries.append(lambda: server_context(tls))
@@ -110,7 +110,7 @@ def unusable_files(config: ServerConfig) -> Iterator[str]:
 
 
 async def _may_be_named(certificate: Certificate, host: str) -> bool:
-    """False where the others cannot find ``host`` in the certificate."""
+    """Return false only if host name verification of ``certificate`` for ``host`` would certainly fail."""
     with trio.move_on_after(LOOK_UP_S):
         return await names_host(certificate, host) or not await can_be_found(host)
     return True

@@ -1,7 +1,7 @@
-"""Java's key stores, PKCS12 and JKS, as PEM for Python's ``ssl``.
+"""Converts Java key stores, PKCS12 and JKS, to PEM for Python's ``ssl``.
 
-A library (``trioquorum[keystores]``) reads PKCS12, keys and certificates. None that is maintained reads JKS, which
-keytool wrote before Java 9: a list of entries, and keys under a protection of their own.
+``cryptography`` (``trioquorum[keystores]``) parses PKCS12, keys and certificates. No maintained library reads JKS,
+keytool's default before Java 9, so its entry list and proprietary key encryption are implemented here.
 """
 
 import hashlib
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
 _JKS: Final = b"\xfe\xed\xfe\xed"
-_DER_SEQUENCE: Final = 0x30  # what PKCS12 begins with
+_DER_SEQUENCE: Final = 0x30  # the first byte of a PKCS12 file
 _PRIVATE_KEY, _CERTIFICATE = 1, 2
 _SHA1_BYTES: Final = 20
 _PEPPER: Final = b"Mighty Aphrodite"
-"""Stands between password and content when JKS computes its checksum."""
+"""The constant that JKS hashes between the password and the content for its checksum."""
 
 
 class KeyStore(NamedTuple):
-    """``chain`` is the certificate of the key and those above it; ``trusted`` are the entries without a key.
+    """The content of a key store. ``chain`` is the key's certificate chain; ``trusted`` are the entries without a key.
 
-    Java trusts only the latter. A store that has none of them is trusted for its chain.
+    Java trusts only ``trusted``. If that is empty, we trust the chain.
     """
 
     key: "PrivateKeyTypes | None"
@@ -41,20 +41,20 @@ class KeyStore(NamedTuple):
 
     @property
     def certificates(self) -> "list[Certificate]":
-        """All of them, those of the key first."""
+        """All certificates, the key's chain first."""
         return [*self.chain, *self.trusted]
 
 
 def is_key_store(data: bytes) -> bool:
-    """Whether ``read`` may know it."""
+    """Return whether ``data`` looks like a JKS or PKCS12 store."""
     return data.startswith(_JKS) or data[:1] == bytes([_DER_SEQUENCE])
 
 
 def read(path: str, data: bytes, password: str) -> KeyStore:
-    """What the store ``path`` holds, whose content is ``data``.
+    """Parse the key store ``data``. ``path`` is used in error messages.
 
     Raises:
-        ConfigError: it is damaged, the password is wrong, or the library is not installed.
+        ConfigError: the store is corrupt, the password is wrong, or ``cryptography`` is not installed.
     """
     try:
         import cryptography  # noqa: F401
@@ -69,14 +69,14 @@ def read(path: str, data: bytes, password: str) -> KeyStore:
 
 
 def load_key(context: ssl.SSLContext, path: str, store: KeyStore) -> None:
-    """Have ``context`` show the certificate of ``store``.
+    """Load the key and certificate chain of ``store`` into ``context``.
 
-    Python takes keys from files alone. This one is in memory where the system can do that, so a read-only file system
-    will do; it is gone at once, and its key is under a password that nobody else has.
+    ``ssl`` loads keys only from files. The temporary file is in memory where possible, so a read-only file system
+    works. It is removed immediately, and the key in it is encrypted with a random password.
 
     Raises:
-        ConfigError: there is no key in it.
-        ssl.SSLError: key and certificate do not belong together.
+        ConfigError: the store has no private key.
+        ssl.SSLError: the key does not match the certificate.
     """
     from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 
@@ -91,7 +91,7 @@ def load_key(context: ssl.SSLContext, path: str, store: KeyStore) -> None:
 
 @contextmanager
 def _file_of(data: bytes) -> Iterator[str]:
-    """The path of a file with this content, as long as the block runs."""
+    """Yield the path of a temporary file that contains ``data``."""
     if hasattr(os, "memfd_create") and Path("/proc/self/fd").is_dir():
         with os.fdopen(os.memfd_create("trioquorum-key"), "wb") as file:
             file.write(data)
@@ -105,15 +105,15 @@ def _file_of(data: bytes) -> Iterator[str]:
 
 
 def certificates_pem(store: KeyStore) -> str:
-    """All certificates of a store in PEM, one after the other."""
+    """Return all certificates of a store as concatenated PEM."""
     return _pem(store.certificates)
 
 
 def own_der(store: KeyStore) -> bytes:
-    """The certificate of the key.
+    """Return the certificate of the store's private key, as DER.
 
     Raises:
-        ValueError: there is none.
+        ValueError: the store has no such certificate.
     """
     from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -123,7 +123,7 @@ def own_der(store: KeyStore) -> bytes:
 
 
 def trusted_pem(store: KeyStore) -> str:
-    """The certificates that a store vouches for others with, in PEM."""
+    """Return the trusted certificates of a store as concatenated PEM."""
     return _pem(store.trusted or store.chain)
 
 
@@ -134,7 +134,7 @@ def _pem(certificates: "Iterable[Certificate]") -> str:
 
 
 def _read_pkcs12(data: bytes, password: str) -> KeyStore:
-    """Java writes a certificate twice that is both trusted and above the key's, so one copy is the chain's."""
+    """Parse a PKCS12 store. Java writes a certificate twice if it is both trusted and in the key's chain."""
     from cryptography.hazmat.primitives.serialization import pkcs12
 
     store = pkcs12.load_pkcs12(data, password.encode() if password else None)
@@ -154,19 +154,19 @@ def _read_pkcs12(data: bytes, password: str) -> KeyStore:
 
 
 class _Fields:
-    """Reads big-endian fields one after the other."""
+    """A sequential reader of big-endian fields."""
 
     def __init__(self, data: bytes) -> None:
         self.data, self.at = data, 0
 
     def number(self, form: str) -> int:
-        """The next number, as ``struct`` writes its form."""
+        """Read one integer with the ``struct`` format character ``form``."""
         (value,) = struct.unpack_from(f">{form}", self.data, self.at)
         self.at += struct.calcsize(f">{form}")
         return int(value)
 
     def counted(self, form: str) -> bytes:
-        """Bytes with their length in front."""
+        """Read a length-prefixed byte string."""
         size = self.number(form)
         self.at += size
         if self.at > len(self.data):
@@ -175,12 +175,12 @@ class _Fields:
 
 
 def _read_jks(data: bytes, password: str) -> KeyStore:
-    """The first key with its chain, and the certificates that have an entry of their own."""
+    """Parse a JKS store: the first private key with its chain, and all trusted certificate entries."""
     from cryptography.hazmat.primitives.serialization import load_der_private_key
     from cryptography.x509 import load_der_x509_certificate
 
     secret = password.encode("utf-16-be")
-    # Certificates alone can be read without a password, as Java does it.
+    # As in Java, certificates can be read without a password.
     if password and hashlib.sha1(secret + _PEPPER + data[:-_SHA1_BYTES]).digest() != data[-_SHA1_BYTES:]:
         raise ValueError("its checksum is wrong")
     found, trusted = KeyStore(None, [], []), []
@@ -194,14 +194,14 @@ def _read_jks(data: bytes, password: str) -> KeyStore:
 
 
 def _jks_entries(data: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Each entry's protected key, empty where there is none, and its certificates."""
+    """Yield the encrypted key (empty for a trusted certificate) and the certificates of each JKS entry."""
     fields = _Fields(data)
     fields.at = len(_JKS)
     version, count = fields.number("I"), fields.number("I")
     for _ in range(count):
         kind = fields.number("I")
-        fields.counted("H")  # its name
-        fields.number("Q")  # when it was made
+        fields.counted("H")  # alias
+        fields.number("Q")  # creation time
         if kind not in (_PRIVATE_KEY, _CERTIFICATE):
             raise ValueError(f"an entry of kind {kind}")
         key = fields.counted("I") if kind == _PRIVATE_KEY else b""
@@ -214,7 +214,7 @@ def _jks_entries(data: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
 
 
 def _open_jks_key(protected: bytes, secret: bytes) -> bytes:
-    """PKCS #8 in DER. What protects it is the last field: salt, key under a stream of SHA-1 sums, checksum."""
+    """Decrypt a JKS key to PKCS #8 DER. The last field holds a salt, the key XORed with a SHA-1 stream, and a checksum."""
     at = _inside(protected, 0)[0]
     start, end = _inside(protected, _inside(protected, at)[1])
     salt, hidden, checksum = (
@@ -233,7 +233,7 @@ def _open_jks_key(protected: bytes, secret: bytes) -> bytes:
 
 
 def _inside(data: bytes, at: int) -> tuple[int, int]:
-    """Where the content of the DER field at ``at`` begins and ends."""
+    """Return the start and end offsets of the content of the DER field at ``at``."""
     size = data[at + 1]
     at += 2
     if size & 0x80:
