@@ -75,7 +75,7 @@ def check_token(head: Head, settings: AdminSettings) -> None:
     said += [name.removeprefix(TOKEN_PREFIX) for name in subprotocols(head) if name.startswith(TOKEN_PREFIX)]
     right = settings.token.encode()
     if not any(hmac.compare_digest(each.encode(), right) for each in said):
-        raise Refused(401, "a token is needed here")
+        raise Refused(401, "a token is required")
 
 
 def subprotocols(head: Head) -> list[str]:

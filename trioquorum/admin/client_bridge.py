@@ -84,7 +84,7 @@ class AdminTransport:
         """
         del frame_bytes_max
         await trio.lowlevel.checkpoint()
-        raise ConnectFailed(f"{address}: only the admin port itself calls there")
+        raise ConnectFailed(f"{address}: only the admin port can connect to this address")
 
     def _forget_listener(self, listener: InsideListener) -> None:
         if self._listener is listener:
@@ -141,7 +141,7 @@ class WebSocketClientLink:
         await trio.lowlevel.checkpoint_if_cancelled()
         for reply in self._replies.feed(frame):
             if not await websockets.send(self._connection, bytes(reply), self._limits):
-                raise LinkClosed(f"{self._remote}: gone, or does not read")
+                raise LinkClosed(f"{self._remote}: disconnected, or not reading")
         await trio.lowlevel.cancel_shielded_checkpoint()
 
     async def receive(self) -> bytes:

@@ -140,7 +140,7 @@ class ControlledPeers(ABC):
     def _check_running(self, peer: int) -> None:
         check_groups([[peer]], self._specs)
         if not self.is_running(peer):
-            raise ConfigError(f"peer {peer} does not run")
+            raise ConfigError(f"peer {peer} is not running")
 
     async def _change_partition(self, groups: list[list[int]]) -> None:
         before, self._groups = self._groups, groups
@@ -201,7 +201,7 @@ def check_groups(groups: list[list[int]], known: Collection[int]) -> None:
         if peer not in known:
             raise ConfigError(f"there is no peer {peer}")
     if len(set(members)) < len(members):
-        raise ConfigError("a peer is on one side of a partition only")
+        raise ConfigError("a peer can be on only one side of a partition")
 
 
 def parted_from(peer: int, groups: list[list[int]]) -> list[int]:

@@ -384,7 +384,7 @@ def decode_ask(data: bytes) -> AnyAsk | Problem:
         what = said.get("ask") if isinstance(said, dict) else None
         if not isinstance(what, str) or what in _ASKS:
             raise
-        return Problem(what=what[:WHAT_CHARS_MAX], reason="this peer does not know such a question")
+        return Problem(what=what[:WHAT_CHARS_MAX], reason="this peer does not support this request")
 
 
 def event_of(fact: Any) -> Event | None:

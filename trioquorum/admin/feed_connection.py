@@ -210,7 +210,7 @@ class PageTask:
     def _ask_history(self, page: Page, since_seq: int) -> None:
         now = trio.current_time()
         if self._history_since is not None or now - self._history_at < self._limits.history_pause_s:
-            page.queue(feed.encode(feed.Problem(what="history", reason="it was asked for a moment ago")))
+            page.queue(feed.encode(feed.Problem(what="history", reason="requested too often")))
             return
         self._history_at, self._history_since = now, since_seq
         page.waiting.set()

@@ -56,7 +56,7 @@ class ReplayedStream(trio.abc.Stream):
         """
         if self._torn:
             await trio.lowlevel.checkpoint()
-            raise trio.BrokenResourceError("a message was given up half-way")
+            raise trio.BrokenResourceError("an earlier send was interrupted")
         self._torn = True
         await self._below.send_all(data)
         self._torn = False
@@ -182,7 +182,7 @@ async def read_each(
             try:
                 found = decode(message)
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-                code, reason = MALFORMED, f"this is no {what}"
+                code, reason = MALFORMED, f"malformed {what}"
             else:
                 await on_message(found)
                 continue

@@ -92,7 +92,7 @@ class Proofs:
         required = self.demands if election else settings.required
         if not await self._begins(link, may_be_silent=election and not required):
             if required:
-                raise PeerProtocolError("it does not prove who it is")
+                raise PeerProtocolError("the peer did not authenticate, but SASL is required")
             return
         server = DigestServer(settings.users, self._nonce(), protocol=PEER_PROTOCOL, server_name=PEER_SERVER_NAME)
         for _ in range(ROUNDS_MAX):

@@ -75,10 +75,10 @@ def check_use(security: LinkSecurity, peers: Iterable[PeerSpec]) -> Iterator[str
     if not given:
         return
     if idle:
-        here = ", ".join(f"{scheme}://" for scheme in sorted(used)) or "none, as this server is alone"
+        here = ", ".join(f"{scheme}://" for scheme in sorted(used)) or "none, as this server is standalone"
         line = f"no effect of {', '.join(idle)}: the addresses of the peers are {here}; write wss:// there"
         if len(idle) == len(given):
-            raise ConfigError(f"{line}, or drop what protects nothing")
+            raise ConfigError(f"{line}, or remove the options")
         yield line
     if "wss" in used and not (security.authority or security.token):
         yield (
@@ -132,4 +132,4 @@ def _load_authority(context: ssl.SSLContext, file: Path) -> None:
         context.load_verify_locations(file)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA need not be a root, as with [peer_tls]
     except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"{file}: no certificates to check others by: {error}") from None
+        raise ConfigError(f"{file}: cannot load CA certificates: {error}") from None

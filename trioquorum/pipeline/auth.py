@@ -119,7 +119,7 @@ class Authentication:
         except AuthRefused as refusal:
             if not refusal.elsewhere:
                 client.send(reply(xid, 0, Code.AUTHFAILED))
-            client.refuse(f"its proof by {(request.scheme or 'no scheme')[:20]!r} is not accepted")
+            client.refuse(f"authentication with {(request.scheme or 'no scheme')[:20]!r} failed")
             return
         client.send(reply(xid, 0, Code.OK))
 
@@ -140,7 +140,7 @@ class Authentication:
             if required or not self._settings.sasl_failures_allowed or client.sasl.times > SASL_FAILURES_MAX:
                 code = Code.SESSIONCLOSEDREQUIRESASLAUTH if required else Code.AUTHFAILED
                 client.send(reply(xid, 0, code, SaslToken(None).encode()))
-                client.refuse(f"its SASL login fails: {str(error)[:REASON_CHARS_MAX]}")
+                client.refuse(f"SASL authentication failed: {str(error)[:REASON_CHARS_MAX]}")
                 return
         client.send(reply(xid, 0, Code.OK, SaslToken(answer).encode()))
 
@@ -179,7 +179,7 @@ class Authentication:
         """Reject a request of an unauthenticated client, and close its connection."""
         xid, _ = REQUEST_HEADER.unpack_from(payload)
         client.send(reply(xid, 0, Code.SESSIONCLOSEDREQUIRESASLAUTH))
-        client.refuse("it asks for something and has not proved who it is")
+        client.refuse("request sent before the required authentication")
 
 
 class AuthRefused(TrioquorumError):
@@ -188,7 +188,7 @@ class AuthRefused(TrioquorumError):
     """
 
     def __init__(self, *, elsewhere: bool = False) -> None:
-        super().__init__("the client proved nothing")
+        super().__init__("authentication failed")
         self.elsewhere = elsewhere
 
 

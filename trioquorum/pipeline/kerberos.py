@@ -98,7 +98,7 @@ class GssServer:
             return offer
         chosen = context.unwrap(token).message
         if chosen[:1] != NO_LAYER[:1]:
-            raise SaslFailed("a layer of protection that was not offered")
+            raise SaslFailed("the client chose a security layer that was not offered")
         self.user = self._name(str(context.initiator_name))
         return None
 

@@ -170,7 +170,7 @@ class _Fields:
         size = self.number(form)
         self.at += size
         if self.at > len(self.data):
-            raise ValueError("it ends too early")
+            raise ValueError("the file is truncated")
         return self.data[self.at - size : self.at]
 
 
@@ -228,7 +228,7 @@ def _open_jks_key(protected: bytes, secret: bytes) -> bytes:
         stream += last
     key = bytes(a ^ b for a, b in zip(hidden, stream, strict=False))
     if hashlib.sha1(secret + key).digest() != checksum:
-        raise ValueError("its key has another password")
+        raise ValueError("the key has a different password")
     return key
 
 
