@@ -243,7 +243,7 @@ async def test_a_connection_that_its_session_left_is_closed_when_it_was_silent_l
             await trio.testing.wait_all_tasks_blocked(0.01)
             await taking.assert_alive()
             await staying.assert_alive()
-            if "was silent for the timeout of its session" in first.reasons():
+            if "sent nothing within its session timeout" in first.reasons():
                 break
         assert 4 <= waited_s <= 6
         assert await left.rest() == b""

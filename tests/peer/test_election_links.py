@@ -599,7 +599,7 @@ async def test_whom_a_port_turns_away_is_told() -> None:
         refused = await told.receive()
     assert isinstance(refused, LinkRefused)
     assert refused.kind == "quorum"
-    assert "does not know the token" in refused.reason
+    assert "invalid or missing token" in refused.reason
     await listener.aclose()
 
 
@@ -736,7 +736,7 @@ async def test_a_wrong_token_is_named_by_both(dialler: int) -> None:
                 await trio.sleep(0.01)
     (refused,) = events[listener]
     assert isinstance(refused, LinkRefused)
-    assert refused.reason.endswith("it does not know the token")
+    assert refused.reason.endswith("invalid or missing token")
     (denied,) = events[dialler]
     assert isinstance(denied, LinkDenied)
     assert denied.reason.endswith("refused with status 401")

@@ -135,7 +135,7 @@ async def test_nobody_is_served_plainly_where_tls_is_expected() -> None:
     async with bind_client_ports(addresses, Transports(), shared, Settings()) as ports:
         ports.set_addresses(addresses)
         assert [address.scheme for address in ports.addresses] == ["tcp"]
-    assert [event.reason for event in seen if isinstance(event, PortBlocked)] == ["there is no key for TLS"] * 2
+    assert [event.reason for event in seen if isinstance(event, PortBlocked)] == ["no TLS key is configured"] * 2
 
 
 # A peer whose own name leads to its own machine alone is told so, unless all are on it.

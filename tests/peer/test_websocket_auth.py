@@ -248,7 +248,7 @@ async def test_who_does_not_speak_tls_is_hung_up_on(tmp_path: Path, said: list[b
 
 @pytest.mark.timeout(30)
 async def test_plain_text_is_refused_until_the_port_takes_both(tmp_path: Path) -> None:
-    with pytest.raises(LinkClosed, match="plain text, where peers speak TLS alone"):
+    with pytest.raises(LinkClosed, match="plain text, but peers require TLS"):
         async with linked(tls(tmp_path), None):
             pass
     both = tls(tmp_path, port_unification=True, dials=False)
@@ -399,7 +399,7 @@ async def test_both_ends_can_say_which_one_refuses_the_other(tmp_path: Path, ver
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(accept)
-        with pytest.raises(CallRefused, match="it refuses this server's certificate, whose authority it does not"):
+        with pytest.raises(CallRefused, match="it refuses this server's certificate, whose CA it does not"):
             await call()
     await listener.aclose()
     assert "its certificate is refused: " in reasons[0]

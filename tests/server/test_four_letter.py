@@ -206,7 +206,7 @@ async def test_who_stops_reading_is_cut_and_the_log_says_so() -> None:
         with trio.fail_after(20):
             while not any(isinstance(event, ClientsRefused) for event in server.seen):
                 await trio.sleep(0.1)
-        assert "takes no more of its last replies" in server.reasons()[-1]
+        assert "stopped reading its final replies" in server.reasons()[-1]
 
 
 async def test_an_answer_that_takes_long_to_make_is_not_cut(monkeypatch: pytest.MonkeyPatch) -> None:

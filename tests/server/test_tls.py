@@ -160,7 +160,7 @@ async def test_a_subject_may_be_the_super_user(ca: Authority) -> None:
 async def test_certificates_are_needed(ca: Authority, tmp_path: Path) -> None:
     stranger = Authority(tmp_path, "stranger")
     async with serving(settings(ca)) as server:
-        assert "it shows no certificate, and needs one" in await server.is_refused(ca.client())
+        assert "it presented no certificate, but one is required" in await server.is_refused(ca.client())
         foreign = await server.is_refused(ca.client(stranger.issue("foreign.pem")))
         assert "its certificate is refused" in foreign
         await (await server.client(ca.client(ca.issue("bob.pem")))).assert_alive()
@@ -475,7 +475,7 @@ def test_names_of_suites(ca: Authority, suite: str, name: str) -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"cipher_suites": ("TLS_NO_SUCH",)}, "tls.cipher_suites: TLS_NO_SUCH is not offered"),
+        ({"cipher_suites": ("TLS_NO_SUCH",)}, "tls.cipher_suites: TLS_NO_SUCH is not supported"),
         (
             {"cipher_suites": ("TLS_RSA_WITH_RC4_128_MD5",)},
             "tls.cipher_suites: TLS_RSA_WITH_RC4_128_MD5 is ",
@@ -491,7 +491,7 @@ def test_names_of_suites(ca: Authority, suite: str, name: str) -> None:
         ({"key_file": "{dir}/server.secret.pem", "key_password": "no"}, "{dir}/server.secret.pem: cannot be used: "),
         ({"key_file": "{dir}/a.p12"}, "{dir}/a.p12: cannot be used: "),
         ({"trust_file": "{dir}/a.jks"}, "{dir}/a.jks: cannot be used: "),
-        ({"key_file": "{dir}/a.jceks"}, "{dir}/a.jceks: is neither PEM nor a key store of the kinds PKCS12 and JKS"),
+        ({"key_file": "{dir}/a.jceks"}, "{dir}/a.jceks: is neither PEM nor a PKCS12 or JKS key store"),
         ({"trust_file": "{dir}/odd.pem"}, "{dir}/odd.pem: cannot be used: "),
     ],
 )

@@ -123,7 +123,7 @@ class MemoryNetwork:
         return not (self._path(a, b).cut or self._path(b, a).cut)
 
     def heal(self, a: str, b: str) -> None:
-        """Heal the partition between ``a`` and ``b``. Held frames arrive in order, unless their link broke meanwhile."""
+        """Heal the partition between ``a`` and ``b``. Held frames arrive in order, unless their link broke."""
         self._path(a, b).cut = self._path(b, a).cut = False
         for wire in self._between(a, b):
             wire.wake()

@@ -90,7 +90,7 @@ class Rounds:
             del self.due[call]
 
     def hand_on(self) -> None:
-        """Wake a parked task to become the driver, if there is none. A task woken earlier may have been stopped since."""
+        """Wake a parked task to become the driver, if there is none. One woken earlier may have been stopped."""
         if self.driver is None:
             for polled in self.tasks:
                 if polled.wake():

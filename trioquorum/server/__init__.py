@@ -1,1 +1,1 @@
-"""The client side on Trio: ports, connections, four-letter words."""
+"""The client-facing server: listening ports, connections and four-letter words."""

@@ -139,7 +139,7 @@ class ClientPorts:
                 nursery.cancel_scope.cancel(reason="the client address changed")
 
     async def _greeter(self, address: Address, service: Service | None, nursery: trio.Nursery) -> Greeter | None:
-        """Start the TLS handler for ``address`` in ``nursery`` and return its callback; ``None`` for a plain-only port."""
+        """Start the TLS handler for ``address`` and return its callback; ``None`` for a plain-only port."""
         await trio.lowlevel.checkpoint()
         certificates = self._certificates
         plain_too = address.scheme != TLS

@@ -607,7 +607,7 @@ def _session_sets(shared: ClientSide, deadlines: Mapping[int, list[int]]) -> Ite
 
 
 def _connections(shared: ClientSide) -> Iterator[str]:
-    """List the connections grouped by expiry: the session timeout, or the sessionless timeout if there is no session."""
+    """List the connections by expiry: the session timeout, or the sessionless timeout if there is no session."""
     sets: dict[int, list[str]] = {}
     for client in shared.clients():
         patience_ms = client.timeout_ms if client.session else shared.limits.client_sessionless_ms

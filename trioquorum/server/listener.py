@@ -33,7 +33,7 @@ CHECKED_AT_ONCE = 500
 
 
 class ServedSockets:
-    """Serves ``sockets`` for one role. Subclasses supply them: ``Port`` by accepting, ``WorkerPort`` from I/O workers."""
+    """Serves ``sockets`` for one role. ``Port`` gets them by accepting, ``WorkerPort`` from I/O workers."""
 
     sockets: Sockets
 
