@@ -103,7 +103,7 @@ class Load:
                 self._write(Op.CREATE, CreateTxn(path, bytes(VALUE_BYTES), None, False, -1))
                 self._write(Op.SET_DATA, SetDataTxn(f"{parent}/n{(7919 * round_ + name) % 1000}", b"new", 1))
                 self._write(Op.DELETE, DeleteTxn(f"{parent}/n{1000 + round_}" if len(self._paths) == 1 else path))
-            await self._db.log_writer.wait_room()
+            await self._db.log_writer.wait_for_capacity()
             await trio.sleep(BURST_S)
 
     def _write(self, kind: int, record: Record) -> None:

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 
 from tests.backup.kit import replayed, told
 from tests.simulator.kit import Writers, assert_all_equal, events_of
-from trioquorum.backup.create import GUEST_IDS, Copy, Guest, copy_tree
+from trioquorum.backup.create import BACKUP_OBSERVER_IDS, BackupObserver, Copy, copy_tree
 from trioquorum.client import Client
 from trioquorum.config import PEER_ID_MAX, Settings
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
@@ -87,7 +87,7 @@ async def test_a_copy_is_exact_at_its_zxid_while_everything_changes(seed: int, a
 
 
 async def test_a_guest_counts_for_nothing(autojump_clock: MockClock) -> None:
-    assert GUEST_IDS.start > PEER_ID_MAX
+    assert BACKUP_OBSERVER_IDS.start > PEER_ID_MAX
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3) as ensemble:
         leader = await ensemble.wait_serving()
@@ -97,12 +97,14 @@ async def test_a_guest_counts_for_nothing(autojump_clock: MockClock) -> None:
             for seed in (1, 2):
                 nursery.start_soon(lambda seed: copy(ensemble, network, seed=seed), seed)
         await ensemble.wait_until(lambda: len(events_of(ensemble, LearnerLeft, leader)) == 2)
-        assert all(it.event.observer for it in events_of(ensemble, LearnerSynced) if it.event.learner in GUEST_IDS)
+        assert all(
+            it.event.observer for it in events_of(ensemble, LearnerSynced) if it.event.learner in BACKUP_OBSERVER_IDS
+        )
         assert ensemble.leader() == leader
         # With a guest that stays there is still no quorum without the others.
         transport = network.transport(GUEST)
         link = await transport.connect(ensemble.addresses(leader)[0], frame_bytes_max=FRAME_BYTES_MAX)
-        await Guest(link, GUEST_IDS[0], 20.0).copy("here")
+        await BackupObserver(link, BACKUP_OBSERVER_IDS[0], 20.0).copy("here")
         await ensemble.crash(*(peer for peer in ensemble.peers if peer != leader))
         await ensemble.wait_until(lambda: ensemble.peers[leader].state == "looking")
         await link.aclose()
@@ -181,7 +183,7 @@ def packet(kind: PacketType, zxid: int, data: bytes | None = None) -> bytes:
 
 async def visit(*frames: bytes) -> tuple[Script, DataTree]:
     script: Link = Script(*frames)
-    copied = await Guest(script, GUEST_IDS[0], 20.0).copy("script")
+    copied = await BackupObserver(script, BACKUP_OBSERVER_IDS[0], 20.0).copy("script")
     assert isinstance(script, Script)
     return script, copied.tree
 

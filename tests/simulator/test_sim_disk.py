@@ -380,7 +380,7 @@ async def test_what_is_being_written_is_not_left_behind(autojump_clock: MockCloc
     await wait_all_tasks_blocked()
     assert "origin.tmp" in disk.files
     disk.files["currentEpoch.tmp"] = bytearray()
-    assert disk.left_behind(1) == ["currentEpoch.tmp"]
+    assert disk.leftover_files(1) == ["currentEpoch.tmp"]
 
 
 async def test_the_logged_zxid_is_what_the_files_hold(autojump_clock: MockClock) -> None:

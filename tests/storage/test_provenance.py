@@ -13,7 +13,7 @@ from trioquorum.limits import Limits
 from trioquorum.storage.database import Database
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.provenance import MARKER, ORIGIN, Origin, Trust, hand_in_marker
+from trioquorum.storage.provenance import MARKER, ORIGIN, Origin, Trust, move_initialize_marker
 from trioquorum.storage.snapshot_format import body_chunks
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.zab.quorum import Member, QuorumConfig
@@ -198,9 +198,9 @@ async def test_snapshots_that_are_damaged_are_not_missing_ones() -> None:
 def test_the_marker_lies_beside_the_folder_of_logs(tmp_path: Path) -> None:
     folder = tmp_path / "version-2"
     folder.mkdir()
-    hand_in_marker(tmp_path, folder)
+    move_initialize_marker(tmp_path, folder)
     assert list(folder.iterdir()) == []
     (tmp_path / MARKER).touch()
-    hand_in_marker(tmp_path, folder)
+    move_initialize_marker(tmp_path, folder)
     assert [path.name for path in folder.iterdir()] == [MARKER]
     assert not (tmp_path / MARKER).exists()

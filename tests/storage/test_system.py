@@ -6,20 +6,20 @@ import os
 
 import pytest
 
-from trioquorum.storage.system import RAISED, flag, flush_data, flush_file
+from trioquorum.storage.system import WAKEUP_VALUE, flush_data, flush_file, wakeup_fds
 
 
 @pytest.mark.parametrize("has_eventfd", [True, False])
 def test_a_flag_is_raised_once_and_never_waited_for(has_eventfd: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not has_eventfd:
         monkeypatch.delattr(os, "eventfd", raising=False)
-    look, tell = flag()
+    look, tell = wakeup_fds()
     try:
         for _ in range(2):
             with pytest.raises(BlockingIOError):
-                os.read(look, len(RAISED))
-            os.write(tell, RAISED)
-            assert len(os.read(look, len(RAISED))) == len(RAISED)
+                os.read(look, len(WAKEUP_VALUE))
+            os.write(tell, WAKEUP_VALUE)
+            assert len(os.read(look, len(WAKEUP_VALUE))) == len(WAKEUP_VALUE)
     finally:
         for end in {look, tell}:
             os.close(end)

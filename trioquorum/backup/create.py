@@ -44,7 +44,7 @@ from trioquorum.zab.quorum import QuorumConfig
 #
 # A deposed leader that has not noticed yet may still serve the copy, which is then slightly stale but consistent.
 
-GUEST_IDS: Final = range(1 << 32, (1 << 32) + (1 << 16))
+BACKUP_OBSERVER_IDS: Final = range(1 << 32, (1 << 32) + (1 << 16))
 """Above every valid member id. Chosen at random, because two clients with the same id would disconnect each other."""
 
 CONNECT_LIMIT_S: Final = 5.0
@@ -91,7 +91,9 @@ async def copy_tree(
     while True:
         for address in addresses:
             try:
-                return await _visit(address, transports, rng, frame_bytes_max, silence_s, received, new_tree, proofs)
+                return await _copy_from(
+                    address, transports, rng, frame_bytes_max, silence_s, received, new_tree, proofs
+                )
             except (LinkClosed, PeerProtocolError) as error:
                 reasons[address] = str(error)
         if trio.current_time() >= give_up_at:
@@ -100,7 +102,7 @@ async def copy_tree(
         await trio.sleep(RETRY_S)
 
 
-async def _visit(
+async def _copy_from(
     address: Address,
     transports: Transports,
     rng: random.Random,
@@ -117,12 +119,14 @@ async def _visit(
     try:
         if proofs is not None and isinstance(link, ByteLink):
             await proofs.prove(link)
-        return await Guest(link, rng.choice(GUEST_IDS), silence_s, received, new_tree).copy(str(address))
+        return await BackupObserver(link, rng.choice(BACKUP_OBSERVER_IDS), silence_s, received, new_tree).copy(
+            str(address)
+        )
     finally:
         await link.aclose()
 
 
-class Guest:
+class BackupObserver:
     """Copies the tree over one ``link`` as an unlisted observer. The caller closes the link."""
 
     def __init__(
@@ -156,7 +160,7 @@ class Guest:
             frame = await self._receive()
             self._received(len(frame))
             for effect in machine.receive_batch(decode_packets(frame)):
-                await self._carry_out(effect)
+                await self._execute(effect)
         return Copy(tree=self._tree, epoch=machine.epoch, source=source, txns=self._txns)
 
     async def _receive(self) -> bytes:
@@ -164,7 +168,7 @@ class Guest:
             return await self._link.receive()
         raise LinkClosed(f"no data received for {self._silence_s:.0f} s")
 
-    async def _carry_out(self, effect: effects.Effect) -> None:
+    async def _execute(self, effect: effects.Effect) -> None:
         """Execute a learner effect, ignoring those that concern the disk, the membership and clients."""
         match effect:
             case effects.SendPacket(packet):

@@ -71,9 +71,9 @@ class Overlay(Folder):
         self._written: dict[str, bytes] = {}
         self._sizes: dict[str, int] = {}
 
-    async def make_durable(self, appended: str, doubtful_bytes: int) -> None:
+    async def make_durable(self, appended: str, unflushed_bytes_max: int) -> None:
         """Do nothing: an overlay is never persisted."""
-        del appended, doubtful_bytes
+        del appended, unflushed_bytes_max
         await trio.lowlevel.checkpoint()
 
     async def list(self) -> list[str]:

@@ -85,7 +85,7 @@ async def _verify(file: Path, last: int, earlier: Sequence[Path], *, is_last: bo
     await trio.lowlevel.checkpoint()
     report = FileReport(file=file.name, bytes_total=file.stat().st_size)
     folder = Folder(file.parent)
-    if is_last and await TxnLog(folder, Events())._never_begun(file.name):  # type: ignore[arg-type]  # it reads only
+    if is_last and await TxnLog(folder, Events())._was_never_flushed(file.name):  # type: ignore[arg-type]  # it reads only
         return report  # A server removes such a file at startup.
     reader = FileReader(folder, file.name)  # type: ignore[arg-type]  # it reads only
     try:

@@ -12,7 +12,7 @@ One instance outlives all roles of a peer. The leader's role calls ``propose`` a
 these and ``adopt``; ``peer/electing.py`` passes on the configurations that come with votes (``on_vote_config``,
 ``on_vote_list``).
 
-Each change goes the same way: it is written to disk first (``storage/epochs.py``). Then ``_spread`` updates the
+Each change goes the same way: it is written to disk first (``storage/epochs.py``). Then ``_propagate`` updates the
 election links, the election itself and the client ports. Last, the caller learns whether its role ends. In another
 order, a crash could leave a peer that has voted by a configuration that it does not remember.
 
@@ -49,7 +49,7 @@ class Members:
         self._written = config
         self._stored = stored
         self._events = events
-        self._audience: tuple[Elections, ClientPorts] | None = None
+        self._listeners: tuple[Elections, ClientPorts] | None = None
         self._received: QuorumConfig | None = None
         self._name: str | None = None
         self._next_leader: int | None = None
@@ -89,7 +89,7 @@ class Members:
         """
         return tuple(each for each in self.written_under if not each.decides_like(self.committed))
 
-    async def joins(self, config: QuorumConfig | None) -> None:
+    async def record_joining(self, config: QuorumConfig | None) -> None:
         """Durably record the server list ``config`` of a leader that this peer is about to synchronise with.
 
         Raises:
@@ -129,8 +129,8 @@ class Members:
 
     def _follow_lists(self, before: tuple[QuorumConfig, ...]) -> None:
         # Lists of one version compare equal, whatever their members.
-        if self._audience is not None and [it.voters for it in before] != [it.voters for it in self.former]:
-            self._spread()
+        if self._listeners is not None and [it.voters for it in before] != [it.voters for it in self.former]:
+            self._propagate()
 
     def may_lead(self, sid: int) -> bool:
         """Return True if ``sid`` is a voter in the committed configuration or a former one."""
@@ -157,13 +157,13 @@ class Members:
         """Return this peer's election listen address. A non-member uses the one in its configuration file."""
         written = next(spec.election for spec in self._written.peers if spec.id == self._my_id)
         member = self.committed.members.get(self._my_id) or self.last_seen.members.get(self._my_id)
-        return written if member is None else _everywhere_if(written, Address.parse(member.election))
+        return written if member is None else _listen_address(written, Address.parse(member.election))
 
     def my_quorum_address(self) -> Address | None:
         """Return the address on which this peer accepts learners when leading, or None if it is not a member."""
         written = next(spec.quorum for spec in self._written.peers if spec.id == self._my_id)
         member = self.committed.members.get(self._my_id) or self.last_seen.members.get(self._my_id)
-        return None if member is None else _everywhere_if(written, Address.parse(member.quorum))
+        return None if member is None else _listen_address(written, Address.parse(member.quorum))
 
     def _named(self, sid: int, address: str) -> Address:
         """Parse the ``address`` of ``sid``, replacing a wildcard host with the one from the configuration file."""
@@ -194,12 +194,12 @@ class Members:
 
     def attach(self, elections: Elections, ports: ClientPorts) -> None:
         """Keep ``elections`` and ``ports`` updated with every membership change from now on."""
-        self._audience = elections, ports
-        self._spread()
+        self._listeners = elections, ports
+        self._propagate()
 
-    def _spread(self) -> None:
-        assert self._audience is not None
-        elections, ports = self._audience
+    def _propagate(self) -> None:
+        assert self._listeners is not None
+        elections, ports = self._listeners
         elections.mesh.set_members(self.election_addresses())
         elections.mesh.set_my_address(self.my_election_address())
         elections.set_configs(self.committed, self.last_seen, self.former)
@@ -245,7 +245,7 @@ class Members:
         if self.last_seen.version != known:
             if self.pending:
                 self._events.emit(_event_of(MembershipProposed, self.last_seen))
-            self._spread()
+            self._propagate()
 
     async def activate(self, config: QuorumConfig, leader: int, designated: int | None) -> bool:
         """Durably commit ``config``, and return True if that ends this peer's role under ``leader`` (§19.6).
@@ -264,7 +264,7 @@ class Members:
         if not newer:
             return False
         self._events.emit(_event_of(MembershipChanged, config))
-        self._spread()
+        self._propagate()
         means = outcome(self._my_id, leader, old, config, designated)
         self._next_leader = means.next_leader
         return means.ends_role
@@ -289,7 +289,7 @@ class Members:
     # This peer's advertised host name
 
     @property
-    def lacks_name(self) -> bool:
+    def has_wildcard_host(self) -> bool:
         """True if this peer's own entry in the server list has a wildcard host, which other peers cannot dial.
 
         This is common in container configurations.
@@ -309,7 +309,7 @@ class Members:
 
     def adopt_name(self) -> None:
         """Put the learned host name into this peer's entry. The listen address stays as configured."""
-        if self._name is None or not self.lacks_name:
+        if self._name is None or not self.has_wildcard_host:
             return
         members = dict(self.committed.members)
         mine = members[self._my_id]
@@ -319,7 +319,7 @@ class Members:
         )
         members[self._my_id] = msgspec.structs.replace(mine, quorum=quorum, election=election)
         self._stored.correct(QuorumConfig(members.values()))
-        self._spread()
+        self._propagate()
 
     # Between roles
 
@@ -351,7 +351,7 @@ class Members:
         if config.version or config.decides_like(self.committed):
             return False
         self.origin.lists = (config,)
-        self._spread()
+        self._propagate()
         return True
 
     async def adopt_received(self) -> None:
@@ -366,7 +366,7 @@ class Members:
             await self.activate(received, self._my_id, None)
 
 
-def _everywhere_if(written: Address, address: Address) -> Address:
+def _listen_address(written: Address, address: Address) -> Address:
     """Return ``address`` as a listen address, with the wildcard host of ``written`` if it has one."""
     if written.host not in WILDCARD_HOSTS:
         return address
@@ -385,7 +385,7 @@ def _event_of(
 # there: it can dial all others, and none of them can dial it.
 
 
-async def loopback_alone(config: ServerConfig) -> OwnNameIsLoopback | None:
+async def check_loopback_name(config: ServerConfig) -> OwnNameIsLoopback | None:
     """Return a warning if this peer's host name resolves only to loopback while another server's does not."""
     me = config.me
     await trio.lowlevel.checkpoint()
@@ -410,7 +410,7 @@ async def loopback_alone(config: ServerConfig) -> OwnNameIsLoopback | None:
 
 async def warn_of_loopback(config: ServerConfig, events: Events) -> None:
     """Emit the loopback warning, if it applies."""
-    found = await loopback_alone(config)
+    found = await check_loopback_name(config)
     if found is not None:
         events.emit(found)
 

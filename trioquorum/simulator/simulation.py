@@ -403,7 +403,7 @@ class Run:
         keep, disk = self.plan.limits["snapshots_kept"], peer.disk
         await peer.database.purge(keep)
         assert isinstance(disk, SimDisk)
-        left = [] if peer.id in self.nemesis.ever_damaged else disk.left_behind(keep)
+        left = [] if peer.id in self.nemesis.ever_damaged else disk.leftover_files(keep)
         invariant(not left, "what no start needs is removed", peer=peer.id, files=left)
 
     def _check_calm(self, silence_s: float) -> None:

@@ -130,13 +130,13 @@ class CommittedLog:
         self._records += records
         self._bytes += size
         if self._bytes > self._bytes_max:
-            self._make_room()
+            self._evict()
 
     def _forget(self, count: int) -> None:
         del self._records[:count]
         self._applied -= count
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         """Evict applied records down to the byte limit. For speed, ``_bytes`` overestimates between calls."""
         size = sum([len(payload) for _, payload in self._records])
         count = 0

@@ -22,7 +22,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from trioquorum.errors import DiskFailed, DiskFull
-from trioquorum.storage.system import RAISED, SYSTEM, System, flag
+from trioquorum.storage.system import SYSTEM, WAKEUP_VALUE, System, wakeup_fds
 
 PREALLOCATE_MARGIN_BYTES: Final = 4096
 
@@ -53,7 +53,7 @@ class NowaitFile:
     ) -> None:
         """``flushing_write`` is the ``pwritev`` flag for a synchronous write; 0 if unsupported or not wanted."""
         self.size = at
-        self.done, self._done_writer = flag()
+        self.done, self._done_writer = wakeup_fds()
         self._path = path
         self._fd = fd
         self._jobs = jobs
@@ -66,10 +66,10 @@ class NowaitFile:
         self._data = b""
         self._make: Callable[[], bytes] | None = None
         self._flushed = True
-        self._failure = failure(path, OSError(errno.EIO, "the log thread ended"), did_not_fit=False)
+        self._failure = failure(path, OSError(errno.EIO, "the log thread ended"), out_of_space=False)
 
     @property
-    def under_way(self) -> bytes:
+    def in_flight(self) -> bytes:
         """The data of the write in flight, encoded on demand."""
         if self._make is not None:
             self._data, self._make = self._make(), None
@@ -96,7 +96,7 @@ class NowaitFile:
         Raises:
             DiskFailed: the write or flush failed; the file accepts no more writes.
         """
-        os.read(self.done, len(RAISED))
+        os.read(self.done, len(WAKEUP_VALUE))
         if not self._flushed:
             raise self._failure
         self.size += len(self._data)
@@ -106,7 +106,7 @@ class NowaitFile:
         """Append the pending data and make it durable. Runs on the log thread."""
         flush_asked = False
         try:
-            data = self.under_way
+            data = self.in_flight
             end = self.size + len(data)
             self._reserve(end)
             # A synchronous write saves one system call and one GIL release, but its error may come from the flush. It
@@ -118,9 +118,9 @@ class NowaitFile:
                 self._system.flush(self._fd)
             self._flushed = True
         except OSError as error:
-            self._failure = failure(self._path, error, did_not_fit=not flush_asked and error.errno in NO_SPACE)
+            self._failure = failure(self._path, error, out_of_space=not flush_asked and error.errno in NO_SPACE)
         finally:
-            os.write(self._done_writer, RAISED)
+            os.write(self._done_writer, WAKEUP_VALUE)
 
     def _reserve(self, end: int) -> None:
         if self._preallocate <= 0 or end + PREALLOCATE_MARGIN_BYTES <= self._reserved:
@@ -173,8 +173,8 @@ def write(fd: int, data: bytes, at: int, flags: int = 0, system: System = SYSTEM
         at += written
 
 
-def failure(path: Path, error: OSError, *, did_not_fit: bool) -> DiskFailed:
-    """Build the exception for a failed write to ``path``. ``did_not_fit``: space ran out before any flush."""
-    if did_not_fit:
+def failure(path: Path, error: OSError, *, out_of_space: bool) -> DiskFailed:
+    """Build the exception for a failed write to ``path``. ``out_of_space``: space ran out before any flush."""
+    if out_of_space:
         return DiskFull(f"{path} cannot be written: {error.strerror}")
     return DiskFailed(f"{path} cannot be written: {error.strerror}; this peer stops, repair the disk")

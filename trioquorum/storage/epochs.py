@@ -17,7 +17,7 @@ changes something returns when it is durable, and nothing may be sent to other p
   let a peer win an election with a history that it does not have.
 
 To keep both numbers in one file would save a flush, but ZooKeeper has two, and a data directory has to work with both.
-Instead ``expect_next`` prepares the next files while nothing waits for them.
+Instead ``prepare_next`` prepares the next files while nothing waits for them.
 """
 
 from typing import Final, Self
@@ -43,8 +43,8 @@ class Epochs:
         self.accepted = accepted
         self.current = current
         self._disk = disk
-        self._noted = accepted  # the value on disk, which may be ahead of ``accepted``
-        self._noting = trio.Lock()
+        self._accepted_on_disk = accepted  # the value on disk, which may be ahead of ``accepted``
+        self._write_lock = trio.Lock()
         self._preparing = trio.Lock()
 
     @classmethod
@@ -72,7 +72,7 @@ class Epochs:
             await disk.write_atomic(CURRENT, b"%d" % current)
         return cls(disk, accepted, current)
 
-    async def expect_next(self) -> None:
+    async def prepare_next(self) -> None:
         """Pre-write the files for the next epoch, which is nearly always the accepted one plus one.
 
         This shortens failover: client writes pause while a new leader and its followers write these files in turn.
@@ -83,14 +83,14 @@ class Epochs:
                     await self._disk.prepare_write(name, b"%d" % (self.accepted + 1))
         await trio.lowlevel.checkpoint()
 
-    async def prove_disk(self) -> None:
+    async def probe_disk(self) -> None:
         """Probe the disk with a write and a flush that leave its contents unchanged.
 
         Raises:
             DiskFailed: the probe failed.
         """
         if isinstance(self._disk, PreparedDisk):
-            await self.expect_next()
+            await self.prepare_next()
         else:
             await self._disk.write_atomic(CURRENT, b"%d" % self.current)
 
@@ -107,10 +107,10 @@ class Epochs:
         await self._write_accepted(self.accepted + 1)
 
     async def _write_accepted(self, epoch: int) -> None:
-        async with self._noting:
-            if epoch > self._noted:
+        async with self._write_lock:
+            if epoch > self._accepted_on_disk:
                 await self._disk.write_atomic(ACCEPTED, b"%d" % epoch)
-                self._noted = epoch
+                self._accepted_on_disk = epoch
 
     async def set_accepted(self, epoch: int) -> None:
         """Durably promise to follow no leader of an epoch older than ``epoch``.

@@ -47,7 +47,7 @@ RECORD_OVERHEAD_BYTES: Final = _FRONT.size + 1
 _ENTRY_MIN: Final = 32  # TxnHeader
 _FRONT_TO_ZXID: Final = Struct(">qiqiq")
 
-DOUBT_BYTES: Final = 128 << 20
+TORN_LOOKAHEAD_BYTES: Final = 128 << 20
 """How far to read ahead before treating an unterminated record as a torn write."""
 
 
@@ -133,8 +133,8 @@ def parse_records(
         if not whole and end >= size:
             return Parsed(records, at, Stop.MORE, RECORD_OVERHEAD_BYTES + length)
         if not length or end >= size or data[end] != END_OF_RECORD:
-            if not whole and size - at < DOUBT_BYTES:
-                return Parsed(records, at, Stop.MORE, DOUBT_BYTES)
+            if not whole and size - at < TORN_LOOKAHEAD_BYTES:
+                return Parsed(records, at, Stop.MORE, TORN_LOOKAHEAD_BYTES)
             _check_torn(data, at, length, base)
             return Parsed(records, at, Stop.TORN)
         payload = data[behind:end]

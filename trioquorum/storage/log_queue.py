@@ -126,7 +126,7 @@ class LogQueue:
     def append(self, records: Sequence[tuple[int, bytes]]) -> int:
         """Queue (zxid, payload) records and return their total payload size.
 
-        Never blocks; see ``LogWriter.wait_room`` for backpressure.
+        Never blocks; see ``LogWriter.wait_for_capacity`` for backpressure.
         """
         last, size = self.last_appended, 0
         waiting = self._waiting
@@ -193,8 +193,8 @@ class NowaitWriter:
 
     def __init__(self, queue: LogQueue, log: TxnLog, file: NowaitFile, polled: PolledSockets) -> None:
         self.under_way = False
-        self._gives_way = False
-        self._overtakes: Callable[[], None] | None = None
+        self._stopping = False
+        self._deadline_callback: Callable[[], None] | None = None
         self._queue = queue
         self._log = log
         self._file = file
@@ -208,22 +208,22 @@ class NowaitWriter:
 
     def stop(self) -> None:
         """Unregister from the poller and start no more batches."""
-        self._gives_way = True
+        self._stopping = True
         self._queue.nowait = None
         self._polled.remove(self._file.done)
 
-    def give_way(self) -> None:
+    def request_stop(self) -> None:
         """Stop the poll loop once no batch is in flight, so that another task can roll or truncate the log."""
-        self._gives_way = True
+        self._stopping = True
         if not self.under_way:
             self._polled.stop()
 
-    def wait_no_longer_than(self, seconds: float, call: Callable[[], None]) -> None:
+    def set_flush_deadline(self, seconds: float, call: Callable[[], None]) -> None:
         """Invoke ``call`` after ``seconds`` unless the batch in flight is durable by then.
 
         A leader holds back small batches while its log is busy; this keeps a hung disk from delaying them forever.
         """
-        self._overtakes = call
+        self._deadline_callback = call
         self._polled.call_within(seconds, call)
 
     def queued(self) -> None:
@@ -232,7 +232,7 @@ class NowaitWriter:
             self._polled.at_end(self._write_next)
 
     def _write_next(self) -> None:
-        if len(self._queue) and not (self.under_way or self._gives_way):
+        if len(self._queue) and not (self.under_way or self._stopping):
             batch = self._queue.next_batch()
             if self._queue.batch_bytes < LONG_BYTES:
                 self._file.start_write(encode_records(batch))
@@ -248,13 +248,13 @@ class NowaitWriter:
         """
         del mask
         self.under_way = False
-        if self._overtakes is not None:
-            self._polled.forget(self._overtakes)
-            self._overtakes = None
+        if self._deadline_callback is not None:
+            self._polled.forget(self._deadline_callback)
+            self._deadline_callback = None
         self._file.finish_write()
         self._log.last_zxid = self._queue.batch_zxid
         self._queue.written()
-        if self._gives_way:
+        if self._stopping:
             self._polled.stop()
         else:
             self._write_next()

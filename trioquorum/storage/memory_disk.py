@@ -93,8 +93,8 @@ class MemoryDisk:
             files[name] += data[:torn_bytes]
         return MemoryDisk(files, flush_latency_s=self.flush_latency_s)
 
-    async def make_durable(self, appended: str, doubtful_bytes: int) -> None:
-        del doubtful_bytes
+    async def make_durable(self, appended: str, unflushed_bytes_max: int) -> None:
+        del unflushed_bytes_max
         await self.flush(appended, 0)
 
     async def list(self) -> list[str]:

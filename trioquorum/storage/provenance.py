@@ -148,7 +148,7 @@ class Trust(msgspec.Struct, frozen=True, kw_only=True):
     no_snapshot: bool = False
 
 
-def hand_in_marker(data_log_dir: Path, folder: Path) -> None:
+def move_initialize_marker(data_log_dir: Path, folder: Path) -> None:
     """Move the operator's ``initialize`` marker into the log directory, where ``Database.load`` consumes it.
 
     Raises:

@@ -36,7 +36,7 @@ from trioquorum.storage.compression import (
     suffix_of,
     unpacker,
 )
-from trioquorum.storage.disk import TEMPORARY, Disk, Shelf
+from trioquorum.storage.disk import TEMPORARY, Disk, PurgeableDisk
 from trioquorum.storage.log_format import HEADER
 from trioquorum.storage.snapshot_format import MAGIC, SnapshotDigest, SnapshotParser, snapshot_chunks
 from trioquorum.tree.data_tree import DataTree, NewTree
@@ -189,7 +189,7 @@ async def _load(disk: Disk, name: str, tree: DataTree) -> tuple[DataTree, Snapsh
     return tree, parser.digest
 
 
-async def looks_whole(disk: Shelf, name: str) -> bool:
+async def passes_quick_check(disk: PurgeableDisk, name: str) -> bool:
     """Check a snapshot's first and last bytes, like ZooKeeper's ``isValidSnapshot``."""
     size = await disk.size(name)
     if size < _SIZE_MIN:
@@ -230,7 +230,9 @@ class History(msgspec.Struct, frozen=True):
     bytes_max: int
 
 
-async def purge(snapshots: Shelf, logs: Shelf, keep: int, events: Events, history: History | None = None) -> None:
+async def purge(
+    snapshots: PurgeableDisk, logs: PurgeableDisk, keep: int, events: Events, history: History | None = None
+) -> None:
     """Delete all but the newest ``keep`` valid snapshots and the logs needed to replay from the oldest of them.
 
     Older files are also kept if ``history`` retains them.
@@ -242,15 +244,15 @@ async def purge(snapshots: Shelf, logs: Shelf, keep: int, events: Events, histor
     whole = 0
     oldest = -1
     for zxid, name in reversed(found):
-        if whole < keep and await looks_whole(snapshots, name):
+        if whole < keep and await passes_quick_check(snapshots, name):
             whole += 1
             oldest = zxid
     if not whole:
         return
     begun = sorted_by_zxid(await logs.list(), LOG)
     if history is not None:
-        oldest = await _oldest_wanted(snapshots, logs, found, begun, oldest, history)
-    first_kept = _leading_on(begun, oldest)
+        oldest = await _oldest_retained(snapshots, logs, found, begun, oldest, history)
+    first_kept = _first_log_for(begun, oldest)
     # Oldest first, so that a crash leaves no gap.
     old_logs = [name for zxid, name in begun if zxid < first_kept]
     old_snapshots = [name for zxid, name in found if zxid < oldest]
@@ -268,32 +270,32 @@ _TIME_AT: Final = len(HEADER) + 12 + 20
 _Named = Sequence[tuple[int, str]]
 
 
-def _leading_on(begun: _Named, snapshot: int) -> int:
+def _first_log_for(begun: _Named, snapshot: int) -> int:
     """Return the first zxid of the log in which replay from ``snapshot`` starts."""
     return max((zxid for zxid, _ in begun if zxid <= snapshot), default=0)
 
 
-async def _oldest_wanted(
-    snapshots: Shelf, logs: Shelf, found: _Named, begun: _Named, oldest: int, history: History
+async def _oldest_retained(
+    snapshots: PurgeableDisk, logs: PurgeableDisk, found: _Named, begun: _Named, oldest: int, history: History
 ) -> int:
     """Return the zxid of the oldest snapshot that ``history`` retains, at most ``oldest``."""
     await trio.lowlevel.checkpoint()
     size = 0
     for zxid, name in reversed([each for each in found if each[0] < oldest]):
         # The logs kept so far already reach back to ``since_ms``.
-        if await _made_ms(logs, [each for each in begun if each[0] > oldest]) <= history.since_ms:
+        if await _first_txn_time_ms(logs, [each for each in begun if each[0] > oldest]) <= history.since_ms:
             break
-        first, last = _leading_on(begun, zxid), _leading_on(begun, oldest)
+        first, last = _first_log_for(begun, zxid), _first_log_for(begun, oldest)
         size += await snapshots.size(name)
         size += sum([await logs.size(log) for begins, log in begun if first <= begins < last])
         if 0 < history.bytes_max < size:
             break
-        if await looks_whole(snapshots, name):
+        if await passes_quick_check(snapshots, name):
             oldest = zxid
     return oldest
 
 
-async def _made_ms(logs: Shelf, begun: _Named) -> int:
+async def _first_txn_time_ms(logs: PurgeableDisk, begun: _Named) -> int:
     """Return the timestamp of the first transaction in these logs, or a far-future value if there is none."""
     await trio.lowlevel.checkpoint()
     for _, name in begun:

@@ -238,7 +238,7 @@ class SnapshotParser:
             acl_id: int = read_i64_be(data, fixed_at)
             stat = data[fixed_at + _ACL_ID_BYTES : end]
             if self._zxid_max is not None:
-                stat = _not_after(stat, self._zxid_max)
+                stat = _clamp_zxids(stat, self._zxid_max)
             tree.restore_node(path, decode_buffer(data, data_at)[0], acl_id, stat)
             at = end
         self._at = at
@@ -303,7 +303,7 @@ def body_chunks(tree: DataTree, chunk_bytes: int) -> Iterator[bytes]:
     # Sessions and ACLs come first; replay restores any that are added later.
     sessions = list(tree.sessions.items())
     acls = list(tree.acls.by_id.items())
-    yield from _gathered(_front(sessions, acls), chunk_bytes)
+    yield from _join_chunks(_front(sessions, acls), chunk_bytes)
     yield from _nodes(tree, chunk_bytes)
     yield _END_OF_NODES
 
@@ -377,7 +377,7 @@ def _next_nodes(nodes: NodeTable, waiting: list[Iterator[str]], chunk_bytes: int
     return out.getvalue()
 
 
-def _gathered(parts: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
+def _join_chunks(parts: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
     chunk: list[bytes] = []
     size = 0
     for part in parts:
@@ -390,7 +390,7 @@ def _gathered(parts: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
         yield b"".join(chunk)
 
 
-def _not_after(stat: bytes, zxid_max: int) -> bytes:
+def _clamp_zxids(stat: bytes, zxid_max: int) -> bytes:
     """Clamp the zxids in a persisted stat to ``zxid_max``."""
     fields = list(PERSISTED.unpack(stat))
     for at in _ZXIDS:

@@ -159,7 +159,7 @@ class LogReader:
                 self._file = None
             elif wanted := self._select(batch):
                 if last is not None and last < self._file.before:
-                    raise _hole(last, batch[0][0])
+                    raise _gap_error(last, batch[0][0])
                 if new := self._in_order(wanted):
                     return new
         await trio.lowlevel.checkpoint()
@@ -191,12 +191,12 @@ class LogReader:
             elif zxid <= last:
                 again.add(at)
             else:
-                raise _hole(last, zxid)
+                raise _gap_error(last, zxid)
         self._last = last
         return [record for at, record in enumerate(records) if at not in again] if again else records
 
 
-def _hole(last: int, zxid: int) -> CorruptLog:
+def _gap_error(last: int, zxid: int) -> CorruptLog:
     return CorruptLog(
         f"the log has nothing between 0x{last:x} and 0x{zxid:x}; restore the missing file, or start this peer with "
         "--resync, which fetches all data from the leader"
@@ -240,7 +240,7 @@ class TxnLog:
         files = await self._files()
         # The peer will vote with this data and append after it, so it must be durable first.
         await self.disk.make_durable(files[-1][1] if files else "", self._append_bytes_max)
-        if files and await self._never_begun(files[-1][1]):
+        if files and await self._was_never_flushed(files[-1][1]):
             await self.disk.remove(files.pop()[1])
         if not files:
             return 0
@@ -263,7 +263,7 @@ class TxnLog:
             self.last_zxid = batch[-1][0]
         return reader
 
-    async def _never_begun(self, name: str) -> bool:
+    async def _was_never_flushed(self, name: str) -> bool:
         """Return True if a crash preceded the file's first flush: it holds at most a partial header and zeros."""
         size = await self.disk.size(name)
         start = await self.disk.read_at(name, 0, len(HEADER))

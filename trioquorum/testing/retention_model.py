@@ -14,7 +14,7 @@ from trioquorum.storage.log_format import FRONT, HEADER, MAGIC, last_record, par
 from trioquorum.storage.memory_disk import Files
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid, zxid_of
 
-_PASSING: Final = (NEXT, database.RESYNC_MARKER, provenance.MARKER)
+_TRANSIENT: Final = (NEXT, database.RESYNC_MARKER, provenance.MARKER)
 
 
 class Damage(msgspec.Struct, frozen=True):
@@ -33,9 +33,9 @@ def data_files(files: Files) -> list[str]:
     return [name for prefix in (SNAPSHOT, LOG) for _, name in sorted_by_zxid(files, prefix)]
 
 
-def is_needed(files: Files, name: str, rotten: Collection[str]) -> bool:
+def is_needed(files: Files, name: str, corrupted: Collection[str]) -> bool:
     """Return True if recovery reads the file, starting from the newest snapshot that is not corrupt."""
-    snapshots = [found for found in sorted_by_zxid(files, SNAPSHOT) if found[1] not in rotten]
+    snapshots = [found for found in sorted_by_zxid(files, SNAPSHOT) if found[1] not in corrupted]
     if not snapshots:
         return True
     newest = snapshots[-1]
@@ -46,15 +46,15 @@ def is_needed(files: Files, name: str, rotten: Collection[str]) -> bool:
     return name in [log for _, log in logs[first:]]
 
 
-def damage_of(files: Files, name: str, offset: int | None, rotten: Collection[str]) -> Damage:
+def damage_of(files: Files, name: str, offset: int | None, corrupted: Collection[str]) -> Damage:
     """Describe the corruption of ``name`` at ``offset``, given the files that are already corrupt."""
     unread = offset is not None and zxid_of(name, LOG) is not None and is_unread(bytes(files[name]), offset)
-    return Damage(name, offset, is_needed(files, name, rotten) and not unread)
+    return Damage(name, offset, is_needed(files, name, corrupted) and not unread)
 
 
 def superfluous(files: Files, keep: int) -> list[str]:
     """Return the temporary files, and those not needed for recovery from the newest ``keep`` snapshots."""
-    passing = [name for name in files if name in _PASSING or name.endswith(".tmp")]
+    passing = [name for name in files if name in _TRANSIENT or name.endswith(".tmp")]
     snapshots, logs = sorted_by_zxid(files, SNAPSHOT), sorted_by_zxid(files, LOG)
     old, kept = snapshots[:-keep], snapshots[-keep:]
     before = sum(1 for start, _ in logs[1:] if start <= kept[0][0])
@@ -76,12 +76,12 @@ def can_start(files: Files, hit: Collection[str]) -> bool:
         behind = [log for _, log in logs[first:]]
         newer = {other for other, _ in snapshots if other > zxid}
         sound = name in files and not any(file in hit for file in (name, *behind))
-        if sound and _leads_on(files, zxid, behind, newer):
+        if sound and _is_contiguous(files, zxid, behind, newer):
             return True
     return False
 
 
-def _leads_on(files: Files, zxid: int, logs: Iterable[str], newer: set[int]) -> bool:
+def _is_contiguous(files: Files, zxid: int, logs: Iterable[str], newer: set[int]) -> bool:
     """Return True if ``logs`` continue from ``zxid`` without a gap and include the zxids of all ``newer`` snapshots.
 
     They do not if the peer received a leader's snapshot, because it never logged the transactions before that.

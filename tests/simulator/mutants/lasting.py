@@ -11,7 +11,7 @@ from trioquorum.peer.learner_master import LearnerPort
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.storage import snapshot_files
 from trioquorum.storage.database import Database
-from trioquorum.storage.disk import Shelf
+from trioquorum.storage.disk import PurgeableDisk
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_queue import NowaitWriter
 from trioquorum.zab.election import Effect, Election, Send
@@ -108,7 +108,7 @@ def one_snapshot_is_enough(patch: pytest.MonkeyPatch) -> None:
     """Until it is damaged."""
     real = snapshot_files.purge
 
-    async def purge(files: Shelf, logs: Shelf, keep: int, events: Events, history: Any = None) -> None:
+    async def purge(files: PurgeableDisk, logs: PurgeableDisk, keep: int, events: Events, history: Any = None) -> None:
         del keep
         await real(files, logs, 1, events, history)
 

@@ -66,12 +66,12 @@ def log_that_never_began_is_damage(patch: pytest.MonkeyPatch) -> None:
         await trio.lowlevel.checkpoint()
         return False
 
-    patch.setattr(TxnLog, "_never_begun", begun)
+    patch.setattr(TxnLog, "_was_never_flushed", begun)
 
 
 @mutant("trap 33, ZOOKEEPER-2332", "CorruptLog", "the log first, then ACK", **ROLLS | {"seeds": 40})
 def log_that_never_began_goes_on_without_a_header(patch: pytest.MonkeyPatch) -> None:
-    recover, never_begun = TxnLog.recover, TxnLog._never_begun
+    recover, never_begun = TxnLog.recover, TxnLog._was_never_flushed
 
     async def noted(self: Any, name: str) -> bool:
         found = await never_begun(self, name)
@@ -85,7 +85,7 @@ def log_that_never_began_goes_on_without_a_header(patch: pytest.MonkeyPatch) -> 
             self._file, self._name, self._end = await self.disk.create(self.unbegun), self.unbegun, 0
         return zxid
 
-    patch.setattr(TxnLog, "_never_begun", noted)
+    patch.setattr(TxnLog, "_was_never_flushed", noted)
     patch.setattr(TxnLog, "recover", resumed)
 
 
