@@ -103,7 +103,7 @@ class Members:
             self._follow_lists(former)
 
     @property
-    def born(self) -> int:
+    def cluster_id(self) -> int:
         """The cluster id of the local history, or 0 if unknown."""
         return 0 if self.origin is None else self.origin.born
 
@@ -112,7 +112,7 @@ class Members:
         if self.origin is not None:
             self.origin.born = born
 
-    async def serves(self, epoch: int, committed: int, config: QuorumConfig | None, born: int = 0) -> None:
+    async def record_established(self, epoch: int, committed: int, config: QuorumConfig | None, born: int = 0) -> None:
         """Durably record that the leader of ``epoch`` is established and has committed everything up to ``committed``.
 
         ``born`` is the leader's cluster id.
@@ -205,7 +205,7 @@ class Members:
         elections.set_configs(self.committed, self.last_seen, self.former)
         ports.set_addresses(self.my_client_addresses())
 
-    def show(self, tree: DataTree) -> None:
+    def write_config_znode(self, tree: DataTree) -> None:
         """Write the committed configuration to ``/zookeeper/config``, unless the znode already has it.
 
         After a role ends, the znode may hold a configuration that was only proposed. That is kept, because it is
