@@ -11,7 +11,7 @@ import msgspec
 from trioquorum.config.security import AuthSettings, PeerSaslSettings, PeerTlsSettings, TlsSettings
 from trioquorum.config.settings import FOUR_LETTER_WORDS, Settings
 from trioquorum.config.zookeeper.keys import PROTECTIONS, WITHOUT_EFFECT
-from trioquorum.config.zookeeper.zoo_cfg import THEIRS
+from trioquorum.config.zookeeper.zoo_cfg import ZOOKEEPER_KEYS
 from trioquorum.limits import Limits, Throttles
 
 PAGE: Final = Path(__file__).parent / "docs/configuration.md"
@@ -62,7 +62,7 @@ def _table(table: str, kind: type[msgspec.Struct]) -> str:
         (
             f"`{field.name}`",
             _default(field),
-            f"`{key}`" if (key := THEIRS.get(prefix + field.name)) else "",
+            f"`{key}`" if (key := ZOOKEEPER_KEYS.get(prefix + field.name)) else "",
             about[field.name],
         )
         for field in msgspec.structs.fields(kind)

@@ -21,7 +21,7 @@ async def test_a_file_tells_until_when_a_life_lasted(tmp_path, monkeypatch):
         return file.stat().st_mtime == LONG_AGO_S
 
     async with trio.open_nursery() as nursery:
-        first = EventFile(file, 1000, 1, shows_life=True)
+        first = EventFile(file, 1000, 1, tracks_liveness=True)
         nursery.start_soon(first.run)
         first.add(5, STARTED)
         await until(file.is_file)
@@ -33,7 +33,7 @@ async def test_a_file_tells_until_when_a_life_lasted(tmp_path, monkeypatch):
     assert told == [(5, "peer_started"), (LONG_AGO_S * 1000, "was_alive")]  # as of a peer that has ended
 
     async with trio.open_nursery() as nursery:
-        second = EventFile(file, 1000, LONG_AGO_S * 1000 + 1, shows_life=True)
+        second = EventFile(file, 1000, LONG_AGO_S * 1000 + 1, tracks_liveness=True)
         nursery.start_soon(second.run)
         second.add(LONG_AGO_S * 1000 + 9, STARTED)
         await until(lambda: not touched_long_ago())

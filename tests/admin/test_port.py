@@ -333,18 +333,18 @@ def test_a_port_that_zookeepers_file_opens_shows_others_numbers(tmp_path: Path) 
         for name in ("ruok", "mntr", "dump")
     )
     for head in (ruok, stats, dump, msgspec.structs.replace(ruok, method="POST")):
-        access.check_place(head, port, "127.0.0.1")
-        access.check_place(head, port, "::1")
+        access.check_remote_access(head, port, "127.0.0.1")
+        access.check_remote_access(head, port, "::1")
     for ip in ("10.0.0.7", "fe80::7"):
-        access.check_place(ruok, port, ip)
-        access.check_place(stats, port, ip)
+        access.check_remote_access(ruok, port, ip)
+        access.check_remote_access(stats, port, ip)
         for head in (dump, msgspec.structs.replace(ruok, method="POST"), msgspec.structs.replace(ruok, path="/client")):
             with pytest.raises(Refused, match="more needs --admin-token-file"):
-                access.check_place(head, port, ip)
+                access.check_remote_access(head, port, ip)
     with_token = settings_of(server, token=TOKEN)
     assert with_token is not None
     assert (with_token.host, with_token.others_get_numbers) == ("0.0.0.0", False)
-    access.check_place(dump, with_token, "10.0.0.7")
+    access.check_remote_access(dump, with_token, "10.0.0.7")
 
 
 async def test_the_nursery_tree_is_bounded() -> None:

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from trioquorum.config import ServerConfig
-from trioquorum.config.zookeeper.entries import GUARDS, KNOWN, as_zookeeper_reads
+from trioquorum.config.zookeeper.entries import GUARDS, KNOWN, parse_like_zookeeper
 from trioquorum.config.zookeeper.keys import KEYS
 from trioquorum.config.zookeeper.properties import Entry, integer, truth
-from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg, places_in_zoo_cfg
+from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg, setting_sources_in_zoo_cfg
 from trioquorum.errors import ConfigError
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -155,7 +155,7 @@ def test_a_data_directory_that_must_be_there(load: Load) -> None:
 
 def test_check_names_the_place(load: Load, tmp_path: Path) -> None:
     load({"java.env": 'X=1\nJVMFLAGS="-Dzookeeper.forceSync=no"'})
-    assert places_in_zoo_cfg(tmp_path / "zoo.cfg")["force_sync"] == f"{tmp_path}/java.env:2 forceSync"
+    assert setting_sources_in_zoo_cfg(tmp_path / "zoo.cfg")["force_sync"] == f"{tmp_path}/java.env:2 forceSync"
 
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -191,9 +191,9 @@ def test_a_switch_stands_as_in_zookeeper(rule: str, text: str) -> None:
         plain = {"true": True, "yes": True, "false": False, "no": False}.get(text.lower())
         if plain is not expected(text) and expected(text) is not GUARDS.get(key, expected(text)):
             with pytest.raises(ConfigError, match="then it protects nobody"):
-                as_zookeeper_reads(entry, key, warnings)
+                parse_like_zookeeper(entry, key, warnings)
             continue
-        read = as_zookeeper_reads(entry, key, warnings)
+        read = parse_like_zookeeper(entry, key, warnings)
         assert read is not None
         assert truth(read) is expected(text)
         assert len(warnings) == (plain is not expected(text))
@@ -203,7 +203,7 @@ def test_a_switch_stands_as_in_zookeeper(rule: str, text: str) -> None:
 @pytest.mark.parametrize("key", ["standaloneEnabled", "reconfigEnabled", "sslQuorum", "quorum.auth.enableSasl"])
 def test_some_switches_take_true_and_false_alone(key: str, text: str) -> None:
     with pytest.raises(ConfigError, match=rf"{key} is '{text}'; write true or false"):
-        as_zookeeper_reads(Entry(key, text, "zoo.cfg:1"), key, [])
+        parse_like_zookeeper(Entry(key, text, "zoo.cfg:1"), key, [])
 
 
 @pytest.mark.parametrize(
@@ -227,12 +227,12 @@ def test_numbers_are_read_as_java_reads_them(text: str, parsed: int | None, gott
     entry = Entry("tickTime", text, "zoo.cfg:1")
     if parsed is None:
         with pytest.raises(ConfigError, match=r"tickTime is '.*'; write a whole number"):
-            as_zookeeper_reads(entry, "tickTime", [])
+            parse_like_zookeeper(entry, "tickTime", [])
     else:
-        read = as_zookeeper_reads(entry, "tickTime", [])
+        read = parse_like_zookeeper(entry, "tickTime", [])
         assert read is not None
         assert integer(read) == parsed
-    read = as_zookeeper_reads(entry, "snapCount", [])
+    read = parse_like_zookeeper(entry, "snapCount", [])
     assert (None if read is None else integer(read)) == gotten
 
 

@@ -8,7 +8,7 @@ import pytest
 from tests.config.test_peers_toml import THREE
 from trioquorum import config
 from trioquorum.config import AuthSettings, Limits, PeerSpec, ServerConfig, Settings, Throttles, TlsSettings, standalone
-from trioquorum.config.report import cautions
+from trioquorum.config.report import config_warnings
 from trioquorum.config.security import PeerSaslSettings, PeerTlsSettings
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.transport import Address
@@ -53,7 +53,7 @@ def test_a_configuration_is_written_with_one_import(tmp_path: Path) -> None:
     ],
 )
 def test_settings_that_protect_nothing(tmp_path: Path, changes: dict[str, object], told: list[str]) -> None:
-    found = list(cautions(written_config(tmp_path, **changes)))
+    found = list(config_warnings(written_config(tmp_path, **changes)))
     assert len(found) == len(told)
     assert all(line.startswith(start) for line, start in zip(found, told, strict=True))
 
@@ -67,7 +67,9 @@ def test_a_peer_that_would_begin_without_the_data_of_a_standalone_server(
 
     def told(data_dir: Path | None = None) -> list[str]:
         return [
-            line for line in cautions(config.load_peers_toml(file, 1, data_dir)) if "of a standalone server" in line
+            line
+            for line in config_warnings(config.load_peers_toml(file, 1, data_dir))
+            if "of a standalone server" in line
         ]
 
     assert told() == []
@@ -87,7 +89,7 @@ def test_an_ensemble_that_no_client_can_reach(tmp_path: Path) -> None:
     for more in ("", "clientPort=2181\n", "server.4=zoo4:2888:3888;2181\n"):
         (tmp_path / "zoo.cfg").write_text(f"dataDir={tmp_path}\ninitLimit=5\nsyncLimit=2\n{lines}{more}")
         told[more] = [
-            line for line in cautions(load_zoo_cfg(tmp_path / "zoo.cfg")[0]) if "no client can connect" in line
+            line for line in config_warnings(load_zoo_cfg(tmp_path / "zoo.cfg")[0]) if "no client can connect" in line
         ]
     assert [len(found) for found in told.values()] == [1, 0, 0]
     assert "add ;2181 to each server line, or clientPort=2181" in told[""][0]
@@ -107,19 +109,19 @@ def test_what_everybody_may_read(tmp_path: Path) -> None:
     (tmp_path / "data" / "version-2").mkdir(parents=True)
     for folder in (tmp_path / "data" / "version-2", tmp_path / "data"):
         folder.chmod(0o755)
-    found = list(cautions(server, tmp_path / "peers.toml", [tmp_path / "token"]))
+    found = list(config_warnings(server, tmp_path / "peers.toml", [tmp_path / "token"]))
     assert [line.partition(" can be read")[0] for line in found] == [
         str(tmp_path / name) for name in ("data", "key", "token")
     ]
     with_secret = msgspec.structs.replace(server, super_digest=DIGEST)
-    assert list(cautions(with_secret, tmp_path / "peers.toml"))[-1].endswith(f"chmod 600 {tmp_path}/peers.toml")
+    assert list(config_warnings(with_secret, tmp_path / "peers.toml"))[-1].endswith(f"chmod 600 {tmp_path}/peers.toml")
     peers = PeerTlsSettings(key_file=str(tmp_path / "a key"), trust_file="ca")
     (tmp_path / "a key").touch()
     (tmp_path / "a key").chmod(0o644)
-    assert f"chmod 600 '{tmp_path}/a key'" in "".join(cautions(msgspec.structs.replace(server, peer_tls=peers)))
+    assert f"chmod 600 '{tmp_path}/a key'" in "".join(config_warnings(msgspec.structs.replace(server, peer_tls=peers)))
     (tmp_path / "data").chmod(0o700)
     (tmp_path / "key").chmod(0o640)
-    assert list(cautions(server)) == []
+    assert list(config_warnings(server)) == []
 
 
 def test_passwords_for_sasl_count_where_they_stand(tmp_path: Path) -> None:
@@ -127,7 +129,7 @@ def test_passwords_for_sasl_count_where_they_stand(tmp_path: Path) -> None:
     for text, told in (('[auth.sasl_users]\nann = "a secret"\n', 1), ("clientPort=2181\n", 0)):
         (tmp_path / "file").write_text(text)
         (tmp_path / "file").chmod(0o644)
-        assert len(list(cautions(server, tmp_path / "file"))) == told
+        assert len(list(config_warnings(server, tmp_path / "file"))) == told
 
 
 @pytest.mark.parametrize(
@@ -142,5 +144,5 @@ def test_ports_that_take_anybody_for_a_peer(tmp_path: Path, host: str, changes: 
     peers = tuple(
         PeerSpec(id=i, quorum=Address("tcp", host, 2888 + i), election=Address("tcp", host, 3888 + i)) for i in (1, 2)
     )
-    found = list(cautions(written_config(tmp_path, my_id=1, peers=peers, **changes)))
+    found = list(config_warnings(written_config(tmp_path, my_id=1, peers=peers, **changes)))
     assert [line.startswith(f"tcp://{host}:2889 and tcp://{host}:3889 take") for line in found] == [True] * told

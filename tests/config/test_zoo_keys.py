@@ -11,7 +11,7 @@ import pytest
 
 from trioquorum.config import ServerConfig, load_peers_toml
 from trioquorum.config.settings import Settings
-from trioquorum.config.zookeeper.entries import STRUCTURE, counts_here_alone
+from trioquorum.config.zookeeper.entries import STRUCTURE, is_jvm_option_only
 from trioquorum.config.zookeeper.keys import KEYS, NAMES, PROTECTIONS, WITHOUT_EFFECT, reason_without_effect
 from trioquorum.config.zookeeper.security import PEER_SECURITY, SECURITY
 from trioquorum.config.zookeeper.servers import ADMIN as ADMIN_KEYS
@@ -269,7 +269,7 @@ def test_a_key_in_effect_changes_the_configuration(load: Load, line: str) -> Non
     config, warnings = load(line)
     key = line.partition("=")[0]
     here_alone = f"{key} counts here; ZooKeeper reads it from Java's command line alone, as -D{key}"
-    assert [each.partition(": ")[2] for each in warnings] == ([here_alone] if counts_here_alone(key) else [])
+    assert [each.partition(": ")[2] for each in warnings] == ([here_alone] if is_jvm_option_only(key) else [])
     assert config != without
 
 

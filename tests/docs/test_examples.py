@@ -50,7 +50,7 @@ def checkout(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def newcomer() -> dict[str, str]:
+def initial_identities() -> dict[str, str]:
     """The environment of somebody who has installed nothing: no virtual environment is active."""
     active = Path(sys.executable).parent
     path = [folder for folder in os.environ["PATH"].split(os.pathsep) if Path(folder) != active]
@@ -70,14 +70,16 @@ def is_free(port: int) -> bool:
 def python(program: str, checkout: Path) -> bytes:
     """What a shown program prints."""
     run = [*SHELL, f"{ACTIVATE}exec python -"]
-    ran = subprocess.run(run, cwd=checkout, env=newcomer(), input=program.encode(), check=True, stdout=subprocess.PIPE)
+    ran = subprocess.run(
+        run, cwd=checkout, env=initial_identities(), input=program.encode(), check=True, stdout=subprocess.PIPE
+    )
     return ran.stdout
 
 
 def serve_to(client: str, command: str, checkout: Path) -> None:
     """Start the server that the first screen shows, run the client that it shows, and stop the server."""
     command = f"{ACTIVATE}exec {command}"
-    with subprocess.Popen([*SHELL, command], cwd=checkout, env=newcomer(), stderr=subprocess.PIPE) as process:
+    with subprocess.Popen([*SHELL, command], cwd=checkout, env=initial_identities(), stderr=subprocess.PIPE) as process:
         assert process.stderr is not None
         assert any(b"established" in line for line in process.stderr), "the server ended"
         try:
@@ -92,7 +94,7 @@ def serve_to(client: str, command: str, checkout: Path) -> None:
 @pytest.mark.timeout(900)  # an index far away
 def test_the_first_screen_works_as_printed(checkout: Path) -> None:
     (_, install), (_, program), (_, serve), (_, client), (_, scripts) = first_screen()
-    subprocess.run([*SHELL, install], cwd=checkout, env=newcomer(), check=True)
+    subprocess.run([*SHELL, install], cwd=checkout, env=initial_identities(), check=True)
     assert python(program, checkout) == b"['leader-0000000000']\n"
     if is_free(2181):  # else this machine has a server, which is left alone
         serve_to(client, serve.strip(), checkout)

@@ -27,7 +27,7 @@ from trioquorum.config.security import AuthSettings
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.local.ensemble import free_ports
-from trioquorum.pipeline.kerberos import REPLAYS, acceptor
+from trioquorum.pipeline.kerberos import REPLAY_CACHE, acceptor
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.sasl import SaslFailed
 
@@ -336,7 +336,7 @@ def test_used_tickets_are_noted_in_the_data_directory_where_there_is_no_other_pl
     with pytest.raises(SaslFailed, match="No such file"):
         login(settings)
     assert login(settings, tmp_path) == CLIENT
-    assert (tmp_path / REPLAYS).stat().st_size
+    assert (tmp_path / REPLAY_CACHE).stat().st_size
 
 
 @needs_kdc

@@ -22,7 +22,7 @@ from trioquorum.config.security import PeerSaslSettings, PeerTlsSettings
 from trioquorum.errors import CallRefused, ConfigError, FrameRefused, LinkClosed, PeerProtocolError
 from trioquorum.events import Events
 from trioquorum.peer import sasl
-from trioquorum.peer.sasl import Proofs
+from trioquorum.peer.sasl import PeerAuthenticator
 from trioquorum.peer.tls import PeerTls, secured
 from trioquorum.peer.websocket_auth import LinkSecurity, check_use, transports_of
 from trioquorum.transport import Address, ByteLink, Link, Transports
@@ -258,14 +258,16 @@ async def test_plain_text_is_refused_until_the_port_takes_both(tmp_path: Path) -
             assert await accepted.receive() == b"hello"
 
 
-def proofs(password: str = "secret", *, proves: bool = True, required: bool = True, votes: bool = True) -> Proofs:
+def proofs(
+    password: str = "secret", *, proves: bool = True, required: bool = True, votes: bool = True
+) -> PeerAuthenticator:
     settings = PeerSaslSettings(
         users={"peer": "secret"}, user="peer", password=password, proves=proves, required=required
     )
-    return Proofs(settings, lambda: "nonce", votes=votes)
+    return PeerAuthenticator(settings, lambda: "nonce", votes=votes)
 
 
-async def proven(dialler: Proofs, acceptor: Proofs) -> list[str]:
+async def proven(dialler: PeerAuthenticator, acceptor: PeerAuthenticator) -> list[str]:
     """What either end had against the other."""
     found: list[str] = []
 

@@ -59,13 +59,13 @@ def test_a_killed_leader_is_followed_by_another_and_follows_when_it_is_back(seed
         async with ensemble.client() as client:
             await client.create("/kept", b"acknowledged")
             changed = peers.changed
-            await peers.carry_out(Kill(peer=leader))
+            await peers.execute(Kill(peer=leader))
             assert changed.is_set()
             assert states(peers)[leader - 1] == "ended"
             assert [peer.code for peer in peers.state().peers] == [None, None, None]
             assert disk.crashed
             assert await elected_instead(ensemble, leader) != leader
-            await peers.carry_out(Restart(peer=leader))
+            await peers.execute(Restart(peer=leader))
             assert states(peers) == ["running"] * 3
             assert await ensemble.wait_serving() != leader
             assert ensemble.peers[leader].state == "following"
@@ -77,7 +77,7 @@ def test_a_killed_leader_is_followed_by_another_and_follows_when_it_is_back(seed
 def test_a_peer_that_runs_is_killed_before_it_starts_again() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         life = ensemble.peers[2].life
-        await peers.carry_out(Restart(peer=2))
+        await peers.execute(Restart(peer=2))
         assert life.power_off
         assert ensemble.peers[2].life is not life
         await ensemble.wait_serving()
@@ -88,11 +88,11 @@ def test_a_peer_that_runs_is_killed_before_it_starts_again() -> None:
 def test_a_paused_leader_takes_no_step_and_others_elect() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         leader = await ensemble.wait_serving()
-        await peers.carry_out(Pause(peer=leader))
+        await peers.execute(Pause(peer=leader))
         assert states(peers)[leader - 1] == "paused"
         assert await elected_instead(ensemble, leader) != leader
         assert ensemble.peers[leader].state == "leading", "it has not noticed anything"
-        await peers.carry_out(Resume(peer=leader))
+        await peers.execute(Resume(peer=leader))
         assert states(peers) == ["running"] * 3
         assert await ensemble.wait_serving() != leader
 
@@ -101,10 +101,10 @@ def test_a_paused_leader_takes_no_step_and_others_elect() -> None:
 
 def test_a_paused_peer_can_be_killed_and_started() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
-        await peers.carry_out(Pause(peer=3))
-        await peers.carry_out(Kill(peer=3))
+        await peers.execute(Pause(peer=3))
+        await peers.execute(Kill(peer=3))
         assert states(peers) == ["running", "running", "ended"]
-        await peers.carry_out(Restart(peer=3))
+        await peers.execute(Restart(peer=3))
         await ensemble.wait_serving(1, 2, 3)
 
     play(scene)
@@ -114,7 +114,7 @@ def test_whoever_is_still_paused_at_the_end_ends_too() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         del ensemble
         for peer in (1, 2, 3):
-            await peers.carry_out(Pause(peer=peer))
+            await peers.execute(Pause(peer=peer))
 
     play(scene)
 
@@ -123,11 +123,11 @@ def test_the_smaller_side_of_a_partition_looks_and_comes_back() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         leader = await ensemble.wait_serving()
         others = [peer for peer in (1, 2, 3) if peer != leader]
-        await peers.carry_out(Partition(groups=[[leader], others]))
+        await peers.execute(Partition(groups=[[leader], others]))
         assert peers.state().groups == [[leader], others]
         assert await elected_instead(ensemble, leader) != leader
         await ensemble.wait_until(lambda: ensemble.peers[leader].state == "looking")
-        await peers.carry_out(Heal())
+        await peers.execute(Heal())
         assert peers.state().groups == []
         assert await ensemble.wait_serving(1, 2, 3) != leader
 
@@ -136,8 +136,8 @@ def test_the_smaller_side_of_a_partition_looks_and_comes_back() -> None:
 
 def test_a_partition_outlives_the_peers_in_it() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
-        await peers.carry_out(Partition(groups=[[1], [2, 3]]))
-        await peers.carry_out(Restart(peer=1))
+        await peers.execute(Partition(groups=[[1], [2, 3]]))
+        await peers.execute(Restart(peer=1))
         await elected_instead(ensemble, 1)
         await trio.sleep(60)
         assert ensemble.peers[1].state == "looking"
@@ -147,7 +147,7 @@ def test_a_partition_outlives_the_peers_in_it() -> None:
 
 def test_another_partition_lets_nothing_through_of_what_the_first_held_back() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
-        await peers.carry_out(Partition(groups=[[1], [2, 3]]))
+        await peers.execute(Partition(groups=[[1], [2, 3]]))
         await ensemble.wait_until(lambda: ensemble.peers[1].state == "looking")
         await trio.sleep(10)
         heard: list[tuple[int, int]] = []
@@ -157,11 +157,11 @@ def test_another_partition_lets_nothing_through_of_what_the_first_held_back() ->
                 heard.append((peer, event.sender))
 
         ensemble.subscribe(hear)
-        await peers.carry_out(Partition(groups=[[1], [2], [3]]))
+        await peers.execute(Partition(groups=[[1], [2], [3]]))
         await ensemble.wait_until(lambda: all(peer.state == "looking" for peer in ensemble.peers.values()))
         await trio.sleep(10)
         assert heard == []
-        await peers.carry_out(Heal())
+        await peers.execute(Heal())
         await ensemble.wait_serving(1, 2, 3)
         assert heard
 
@@ -183,9 +183,9 @@ def test_another_partition_lets_nothing_through_of_what_the_first_held_back() ->
 def test_orders_that_make_no_sense(order: AnyOrder, why: str) -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         del ensemble
-        await peers.carry_out(Kill(peer=2))
+        await peers.execute(Kill(peer=2))
         with pytest.raises(ConfigError, match=why):
-            await peers.carry_out(order)
+            await peers.execute(order)
         assert states(peers) == ["running", "ended", "running"]
 
     play(scene)
@@ -211,13 +211,13 @@ def test_the_client_at_work_goes_on_whatever_happens() -> None:
             nursery.start_soon(watched.write, ensemble, 5.0)
             async with ensemble.client() as client:
                 assert await written(client) >= 0
-                await peers.carry_out(Kill(peer=await ensemble.wait_serving()))
+                await peers.execute(Kill(peer=await ensemble.wait_serving()))
                 await goes_on(client)
                 for peer in ensemble.running():
-                    await peers.carry_out(Kill(peer=peer))
+                    await peers.execute(Kill(peer=peer))
                 await trio.sleep(60)  # Sessions are over.
                 for peer in (1, 2, 3):
-                    await peers.carry_out(Restart(peer=peer))
+                    await peers.execute(Restart(peer=peer))
             async with ensemble.client() as client:
                 await goes_on(client)
             nursery.cancel_scope.cancel()

@@ -46,7 +46,7 @@ def check_names(head: Head, settings: AdminSettings) -> None:
         raise Refused(403, "pages of that origin are not accepted")
 
 
-def check_place(head: Head, settings: AdminSettings, ip: str) -> None:
+def check_remote_access(head: Head, settings: AdminSettings, ip: str) -> None:
     """Where the caller is, on a port that shows other machines numbers alone.
 
     Raises:

@@ -21,10 +21,10 @@ PLACE: Final = Address(SCHEME, "inside")
 """The in-process address on which the peer listens in addition to its configured client addresses."""
 
 
-class InsideListener:
+class InProcessListener:
     """An in-process listener through which the admin port passes WebSocket clients to the peer."""
 
-    def __init__(self, gone: Callable[["InsideListener"], None]) -> None:
+    def __init__(self, gone: Callable[["InProcessListener"], None]) -> None:
         self._offers, self._links = trio.open_memory_channel[Link](0)
         self._gone = gone
 
@@ -67,13 +67,13 @@ class AdminTransport:
     """The in-process transport for the ``admin`` scheme. It has at most one listener."""
 
     def __init__(self) -> None:
-        self._listener: InsideListener | None = None
+        self._listener: InProcessListener | None = None
 
-    async def listen(self, address: Address, *, frame_bytes_max: int) -> InsideListener:
+    async def listen(self, address: Address, *, frame_bytes_max: int) -> InProcessListener:
         """Create the in-process listener."""
         del address, frame_bytes_max
         await trio.lowlevel.checkpoint()
-        self._listener = InsideListener(self._forget_listener)
+        self._listener = InProcessListener(self._forget_listener)
         return self._listener
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> Link:
@@ -86,7 +86,7 @@ class AdminTransport:
         await trio.lowlevel.checkpoint()
         raise ConnectFailed(f"{address}: only the admin port can connect to this address")
 
-    def _forget_listener(self, listener: InsideListener) -> None:
+    def _forget_listener(self, listener: InProcessListener) -> None:
         if self._listener is listener:
             self._listener = None
 

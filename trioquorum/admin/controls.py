@@ -106,7 +106,7 @@ class ControlledPeers(ABC):
         self.changed.set()
         self.changed = trio.Event()
 
-    async def carry_out(self, order: AnyOrder) -> None:
+    async def execute(self, order: AnyOrder) -> None:
         """Execute an order, and publish the resulting state.
 
         Raises:
@@ -204,7 +204,7 @@ def check_groups(groups: list[list[int]], known: Collection[int]) -> None:
         raise ConfigError("a peer can be on only one side of a partition")
 
 
-def parted_from(peer: int, groups: list[list[int]]) -> list[int]:
+def partitioned_from(peer: int, groups: list[list[int]]) -> list[int]:
     """Return the peers that the partition ``groups`` separates from ``peer``."""
     if not any(peer in group for group in groups):
         return []
@@ -278,13 +278,13 @@ class Controls:
             await self._send(connection, encode(state))
 
     async def _receive_orders(self, connection: WebSocketConnection, scope: trio.CancelScope) -> None:
-        carry_out = partial(self._carry_out, connection)
-        await websockets.read_each(connection, self._settings.limits, "order", _orders.decode, carry_out)
+        execute = partial(self._execute, connection)
+        await websockets.read_each(connection, self._settings.limits, "order", _orders.decode, execute)
         scope.cancel(reason="the page left")
 
-    async def _carry_out(self, connection: WebSocketConnection, order: AnyOrder) -> None:
+    async def _execute(self, connection: WebSocketConnection, order: AnyOrder) -> None:
         try:
-            await self._peers.carry_out(order)
+            await self._peers.execute(order)
         except (ConfigError, OSError) as error:
             what = order.__struct_config__.tag
             await self._send(connection, encode(Problem(what=str(what), reason=str(error))))

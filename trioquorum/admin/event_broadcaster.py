@@ -62,25 +62,25 @@ class Hub:
 
     def read(self, event: Event) -> None:
         """Retain and broadcast one event, if the feed carries its kind."""
-        wanted = _WANTED.get(type(event))
+        wanted = _POLICIES.get(type(event))
         if wanted is None:
             return
-        if wanted is Wanted.TRACED:
+        if wanted is FeedPolicy.TRACED:
             self.read_traced(event)
-        elif wanted is not Wanted.WATCHED or self._pages:
-            self._record(event, self._elections if wanted is Wanted.ELECTION else self._others)
+        elif wanted is not FeedPolicy.WATCHED or self._pages:
+            self._record(event, self._elections if wanted is FeedPolicy.ELECTION else self._others)
 
     def _record(self, event: Event, ring: Ring) -> None:
         seq, self.next_seq = self.next_seq, self.next_seq + 1
         frame = self._framed(seq, event)
-        ring.add(Kept(trio.current_time(), seq, frame))
+        ring.add(RetainedFrame(trio.current_time(), seq, frame))
         for page in self._pages:
             page.queue(frame)
 
     def read_traced(self, event: Event) -> None:
         """Broadcast one ``TRACED`` event to the pages that are tracing."""
         if self._tracing:
-            frame = self._framed(UNKEPT, event)
+            frame = self._framed(NO_SEQ, event)
             for page in self._tracing:
                 page.queue(frame)
 
@@ -90,7 +90,7 @@ class Hub:
     def add_sample(self, sample: Sample) -> None:
         """Retain a sample, and queue it for every page."""
         frame = encode(sample)
-        self._samples.add(Kept(trio.current_time(), UNKEPT, frame))
+        self._samples.add(RetainedFrame(trio.current_time(), NO_SEQ, frame))
         for page in self._pages:
             page.queue(frame)
 
@@ -127,7 +127,7 @@ class Hub:
         return _chunks(events, self._samples.all(), complete=complete)
 
 
-class Kept(msgspec.Struct, frozen=True, gc=False):
+class RetainedFrame(msgspec.Struct, frozen=True, gc=False):
     """A retained frame: its monotonic time, its sequence number (-1 if it has none) and its encoded bytes."""
 
     at_s: float
@@ -142,7 +142,7 @@ class Ring:
         self._items_max = items_max
         self._bytes_max = bytes_max
         self._kept_s = kept_s
-        self._items: deque[Kept] = deque()
+        self._items: deque[RetainedFrame] = deque()
         self._bytes = 0
         self.lost_seq = -1
         """The sequence number of the last evicted event."""
@@ -155,7 +155,7 @@ class Ring:
         """The total size of the retained frames."""
         return self._bytes
 
-    def add(self, item: Kept) -> None:
+    def add(self, item: RetainedFrame) -> None:
         """Append a frame, and evict the oldest ones that exceed a bound."""
         self._items.append(item)
         self._bytes += len(item.data)
@@ -174,22 +174,22 @@ class Ring:
         self._bytes -= len(gone.data)
         self.lost_seq = gone.seq
 
-    def since(self, seq: int) -> Iterator[Kept]:
+    def since(self, seq: int) -> Iterator[RetainedFrame]:
         """Yield the frames with a sequence number of at least ``seq``, oldest first."""
         return (item for item in self._items if item.seq >= seq)
 
-    def all(self) -> list[Kept]:
+    def all(self) -> list[RetainedFrame]:
         """Return all frames, oldest first."""
         return list(self._items)
 
 
-UNKEPT: Final = -1
+NO_SEQ: Final = -1
 
 HISTORY_CHUNK_BYTES: Final = 256 << 10
 """The approximate size of one ``History`` frame."""
 
 
-class Wanted(Enum):
+class FeedPolicy(Enum):
     """The condition under which an event is sent on the feed."""
 
     ELECTION = "always, and kept whatever its age"
@@ -218,12 +218,12 @@ ELECTIONS: Final = frozenset(
     )
 )
 """Election events, which are retained regardless of their age."""
-_BY_LEVEL: Final = {"trace": Wanted.TRACED, "debug": Wanted.WATCHED}
-_WANTED: Final = {kind: _BY_LEVEL.get(kind.level, Wanted.ALWAYS) for kind in EVENT_KINDS} | dict.fromkeys(
-    ELECTIONS, Wanted.ELECTION
+_BY_LEVEL: Final = {"trace": FeedPolicy.TRACED, "debug": FeedPolicy.WATCHED}
+_POLICIES: Final = {kind: _BY_LEVEL.get(kind.level, FeedPolicy.ALWAYS) for kind in EVENT_KINDS} | dict.fromkeys(
+    ELECTIONS, FeedPolicy.ELECTION
 )
 
-TRACED: Final = frozenset(kind for kind, wanted in _WANTED.items() if wanted is Wanted.TRACED)
+TRACED: Final = frozenset(kind for kind, wanted in _POLICIES.items() if wanted is FeedPolicy.TRACED)
 """Per-batch transaction events, which make up nearly all events of a busy peer."""
 
 
@@ -266,7 +266,7 @@ class Page:
         return message_of(message) if message else b""
 
 
-def _chunks(events: list[Kept], samples: list[Kept], *, complete: bool) -> Iterator[bytes]:
+def _chunks(events: list[RetainedFrame], samples: list[RetainedFrame], *, complete: bool) -> Iterator[bytes]:
     """Encode events, then samples, into ``History`` frames of about ``HISTORY_CHUNK_BYTES``."""
     parts: tuple[list[msgspec.Raw], list[msgspec.Raw]] = ([], [])
     size = 0

@@ -49,13 +49,13 @@ def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
         return Clients(clients=[], left_out=0)
     if not names_clients(shared.config, ip):
         return Problem(what="clients", reason=NOT_NAMED)
-    owned, room = shared.service.tree.ephemerals, PATH_BYTES_MAX
+    owned, bytes_left = shared.service.tree.ephemerals, PATH_BYTES_MAX
     found = [client for client in shared.clients() if client.session and not client.closing]
     infos = []
     for client in found[:CLIENTS_MAX]:
         paths = owned.get(client.session, ())
         shown = sorted(paths)[:PATHS_MAX] if len(paths) <= PATHS_MAX else []
-        room -= sum(map(len, shown))
+        bytes_left -= sum(map(len, shown))
         infos.append(
             ClientInfo(
                 session=client.session,
@@ -63,7 +63,7 @@ def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
                 timeout_ms=client.timeout_ms,
                 requests=client.traffic.received,
                 ephemerals=len(paths),
-                paths=shown if room > 0 else [],
+                paths=shown if bytes_left > 0 else [],
             )
         )
     return Clients(clients=infos, left_out=len(found) - len(infos))

@@ -29,7 +29,7 @@ from trioquorum.wire.zxid import counter_of, epoch_of
 
 # Other members
 
-ASK_S: Final = 2.0
+PROBE_INTERVAL_S: Final = 2.0
 
 
 class MemberProbe:
@@ -44,7 +44,7 @@ class MemberProbe:
     async def run(self) -> None:
         """Probe until cancelled."""
         while True:
-            await trio.sleep(ASK_S)
+            await trio.sleep(PROBE_INTERVAL_S)
             await self.probe()
 
     async def probe(self) -> None:
@@ -67,7 +67,9 @@ class MemberProbe:
         if client.scheme != "tcp":
             return
         host = Address.parse(member.quorum).host if client.host in WILDCARD_HOSTS else client.host
-        seen = self._read(member.id, await four_letter_word(host, client.port, "srvr", timeout_s=ASK_S) or "")
+        seen = self._read(
+            member.id, await four_letter_word(host, client.port, "srvr", timeout_s=PROBE_INTERVAL_S) or ""
+        )
         if self._seen.get(member.id) != seen:
             self._seen[member.id] = seen
             self._emit(seen)
@@ -160,7 +162,7 @@ class Sampler:
             while True:
                 began = trio.current_time()
                 self._time_commits(on=True)
-                lag_s = await self._nap(sparing=busy and not self._hub.pages)
+                lag_s = await self._sleep_period(save_cpu=busy and not self._hub.pages)
                 sample = self._sample(trio.current_time() - began, lag_s)
                 busy = sample.txns > BUSY_TXNS
                 self._hub.add_sample(sample)
@@ -175,7 +177,7 @@ class Sampler:
             self._unsubscribe()
             self._unsubscribe = None
 
-    async def _nap(self, *, sparing: bool) -> float:
+    async def _sleep_period(self, *, save_cpu: bool) -> float:
         """Sleep for one sampling period, and return the worst event loop lag in seconds."""
         limits, pages = self._hub.limits, self._hub.pages
         # Each sample costs one message per page, so sample less often with many pages.
@@ -186,7 +188,7 @@ class Sampler:
             due = trio.current_time() + period_s / PROBES
             await trio.sleep_until(due)
             worst_s = max(worst_s, trio.current_time() - due)
-            if sparing:
+            if save_cpu:
                 self._time_commits(on=False)
         return worst_s
 

@@ -34,7 +34,7 @@ class AdminLimits(msgspec.Struct, frozen=True, kw_only=True):
     ask_bytes_max: int = 4096
     asks_per_s_max: int = 20
     history_pause_s: float = 1.0  # minimum interval between history requests of one page
-    goodbye_s: float = 0.5  # timeout of the WebSocket closing handshake
+    close_timeout_s: float = 0.5  # timeout of the WebSocket closing handshake
 
     election_events_max: int = 8192  # election events retained, regardless of age
     election_bytes_max: int = 2 << 20

@@ -87,7 +87,7 @@ def check_handshake(head: Head, subprotocol: str) -> None:
 async def accepted(
     caller: Caller, head: Head, subprotocol: str, message_bytes_max: int, limits: AdminLimits
 ) -> AsyncIterator[WebSocketConnection]:
-    """Accept the WebSocket that ``head`` requests, and close it within ``goodbye_s`` when the block exits.
+    """Accept the WebSocket that ``head`` requests, and close it within ``close_timeout_s`` when the block exits.
 
     Raises:
         Refused: the handshake failed.
@@ -111,13 +111,13 @@ async def accepted(
                 yield connection
             finally:
                 if connection is not None:
-                    with trio.CancelScope(shield=True, deadline=trio.current_time() + limits.goodbye_s):
+                    with trio.CancelScope(shield=True, deadline=trio.current_time() + limits.close_timeout_s):
                         await connection.aclose(code=GOING_AWAY)
                 nursery.cancel_scope.cancel(reason="the WebSocket is closed")
     finally:
         if connection is not None:
             if connection.closed is not None and connection.closed.code == TOO_BIG:
-                with trio.CancelScope(shield=True, deadline=trio.current_time() + limits.goodbye_s):
+                with trio.CancelScope(shield=True, deadline=trio.current_time() + limits.close_timeout_s):
                     await _drain(caller.stream)
             await trio.aclose_forcefully(caller.stream)
 
@@ -133,8 +133,8 @@ async def _drain(stream: trio.abc.Stream) -> None:
 
 
 async def close(connection: WebSocketConnection, code: int, reason: str, limits: AdminLimits) -> None:
-    """Close the WebSocket with a code and reason, waiting at most ``goodbye_s``."""
-    with trio.move_on_after(limits.goodbye_s):
+    """Close the WebSocket with a code and reason, waiting at most ``close_timeout_s``."""
+    with trio.move_on_after(limits.close_timeout_s):
         await connection.aclose(code=code, reason=reason)
 
 

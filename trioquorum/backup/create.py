@@ -22,7 +22,7 @@ from trioquorum.errors import ConfigError, ConnectFailed, CorruptSnapshot, LinkC
 from trioquorum.events import Events
 from trioquorum.monitor.status import Target, ensemble_status, membership_of, targets_of
 from trioquorum.offline.folders import files_in
-from trioquorum.peer.sasl import Proofs
+from trioquorum.peer.sasl import PeerAuthenticator
 from trioquorum.peer.tls import PeerTls, secured
 from trioquorum.process.clocks import fresh_nonce, fresh_random, wall_clock_ms
 from trioquorum.storage.snapshot_format import SnapshotParser
@@ -75,7 +75,7 @@ async def copy_tree(
     silence_s: float,
     received: Callable[[int], object] = lambda _: None,
     new_tree: NewTree = DataTree,
-    proofs: Proofs | None = None,
+    proofs: PeerAuthenticator | None = None,
 ) -> Copy:
     """Copy the tree from whichever of the quorum ``addresses`` leads; only a leader listens on that port.
 
@@ -110,7 +110,7 @@ async def _copy_from(
     silence_s: float,
     received: Callable[[int], object],
     new_tree: NewTree,
-    proofs: Proofs | None,
+    proofs: PeerAuthenticator | None,
 ) -> Copy:
     with trio.move_on_after(CONNECT_LIMIT_S) as limit:
         link = await transports[address.scheme].connect(address, frame_bytes_max=frame_bytes_max)
@@ -248,7 +248,7 @@ async def back_up_ensemble(
         silence_s=patience_s,
         received=received,
         new_tree=partial(DataTree, emulates_353=server is not None and server.emulate_353_ttl_nodes),
-        proofs=None if server is None else Proofs(server.peer_sasl, fresh_nonce, votes=False),
+        proofs=None if server is None else PeerAuthenticator(server.peer_sasl, fresh_nonce, votes=False),
     )
     return archive.write(folder, copy.tree, source=copy.source, epoch=copy.epoch, now_ms=wall_clock_ms())
 

@@ -23,13 +23,13 @@ def check(config: ServerConfig, source: str) -> None:
     """
     for where, struct in (("", config), ("limits.", config.limits)):
         for name in struct.__struct_fields__:
-            value, least = getattr(struct, name), -1 if name in MAY_BE_OFF else 0 if name in MAY_BE_ZERO else 1
-            if type(value) is int and value < least:
-                raise ConfigError(f"{source}: {where}{name} is {value}; it must be at least {least}")
+            value, minimum = getattr(struct, name), -1 if name in MAY_BE_OFF else 0 if name in MAY_BE_ZERO else 1
+            if type(value) is int and value < minimum:
+                raise ConfigError(f"{source}: {where}{name} is {value}; it must be at least {minimum}")
     for name, default in msgspec.structs.asdict(Throttles()).items():
-        value, least = getattr(config.throttles, name), -1 if default == -1 else 1 if default >= 1 else 0
-        if type(value) is not bool and value < least:
-            raise ConfigError(f"{source}: throttles.{name} is {value}; it must be at least {least}")
+        value, minimum = getattr(config.throttles, name), -1 if default == -1 else 1 if default >= 1 else 0
+        if type(value) is not bool and value < minimum:
+            raise ConfigError(f"{source}: throttles.{name} is {value}; it must be at least {minimum}")
     if config.min_session_timeout_ms > config.max_session_timeout_ms:
         raise ConfigError(
             f"{source}: the smallest session timeout ({config.min_session_timeout_ms} ms) is above the largest "

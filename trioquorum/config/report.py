@@ -40,14 +40,14 @@ class Value(msgspec.Struct, frozen=True, kw_only=True):
     source: str
 
 
-def values_of(config: ServerConfig, places: Mapping[str, str]) -> Iterator[Value]:
+def effective_values(config: ServerConfig, places: Mapping[str, str]) -> Iterator[Value]:
     """Yield every setting under its ``peers.toml`` name, with secrets masked. ``places`` maps names to source lines."""
     for name, value in _flat(config):
-        shown = "(secret)" if name.rpartition(".")[2] in _SECRETS and value else _shown(value)
+        shown = "(secret)" if name.rpartition(".")[2] in _SECRETS and value else _format_value(value)
         yield Value(name=name, value=shown, source=places.get(name, DEFAULT))
 
 
-def places_in_toml(path: Path) -> dict[str, str]:
+def setting_sources_in_toml(path: Path) -> dict[str, str]:
     """Map each setting in a ``peers.toml`` to its ``file:line``.
 
     Raises:
@@ -72,7 +72,7 @@ def _flat(config: ServerConfig) -> Iterator[tuple[str, Any]]:
             yield field, value
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, frozenset | tuple | list):
         return ", ".join(sorted(map(str, value))) or "none"
     return str(value).lower() if isinstance(value, bool) else "none" if value in ("", None, {}) else str(value)
@@ -83,7 +83,7 @@ def _shown(value: Any) -> str:
 _OTHERS: Final = stat.S_IROTH | stat.S_IXOTH
 
 
-def cautions(config: ServerConfig, file: Path | None = None, secrets: Iterable[Path] = ()) -> Iterator[str]:
+def config_warnings(config: ServerConfig, file: Path | None = None, secrets: Iterable[Path] = ()) -> Iterator[str]:
     """Yield a warning for each risky or ineffective setting.
 
     ``file`` is the configuration file, and ``secrets`` are additional files that must not be world-readable. Warnings
@@ -98,10 +98,10 @@ def cautions(config: ServerConfig, file: Path | None = None, secrets: Iterable[P
             "no client can connect: nothing names a client port; add ;2181 to each server line, or clientPort=2181 (in "
             "peers.toml, client to each peer)"
         )
-    yield from _left_behind(config)
-    yield from _open_doors(config)
-    yield from _open_to_peers(config)
-    yield from _without_effect(config)
+    yield from _warn_standalone_data(config)
+    yield from _warn_access_control(config)
+    yield from _warn_unauthenticated_peers(config)
+    yield from _warn_ineffective(config)
     for folder in dict.fromkeys((config.data_dir, config.data_log_dir)):
         if _mode(folder) & _OTHERS == _mode(folder / DATA_FOLDER) & _OTHERS == _OTHERS:
             what = "can be read by every user of this machine, and holds all znodes"
@@ -110,10 +110,10 @@ def cautions(config: ServerConfig, file: Path | None = None, secrets: Iterable[P
     for tls in filter(None, (config.tls, config.peer_tls)):
         keys += (tls.key_file, tls.key_password_file)
     itself = (file,) if file is not None and _holds_secrets(file, config) else ()
-    yield from read_by_all((*map(Path, filter(None, keys)), *secrets, *itself))
+    yield from warn_world_readable((*map(Path, filter(None, keys)), *secrets, *itself))
 
 
-def _left_behind(config: ServerConfig) -> Iterator[str]:
+def _warn_standalone_data(config: ServerConfig) -> Iterator[str]:
     """Warn if a new peer would ignore the data of a former standalone server, whose default directory differs."""
     if config.peers and config.data_dir == default_dir(config.my_id) and not (config.data_dir / DATA_FOLDER).exists():
         alone = default_dir(None)
@@ -131,14 +131,14 @@ def _holds_secrets(file: Path, config: ServerConfig) -> bool:
     return bool(config.auth.sasl_users or config.peer_sasl) and has_tables(read_java_text(file)[0])
 
 
-def read_by_all(secrets: Iterable[Path]) -> Iterator[str]:
+def warn_world_readable(secrets: Iterable[Path]) -> Iterator[str]:
     """Yield a warning for each of the files that is world-readable."""
     for file in dict.fromkeys(secrets):
         if _mode(file) & stat.S_IROTH:
             yield f"{file} can be read by every user of this machine, and holds a secret; chmod 600 {quote(str(file))}"
 
 
-def _open_doors(config: ServerConfig) -> Iterator[str]:
+def _warn_access_control(config: ServerConfig) -> Iterator[str]:
     if config.auth.skip_acl:
         yield "skip_acl (skipACL) is on: ACLs are not checked, every client may read and change every znode"
     algorithm = config.auth.digest_algorithm
@@ -149,20 +149,20 @@ def _open_doors(config: ServerConfig) -> Iterator[str]:
         )
 
 
-def _open_to_peers(config: ServerConfig) -> Iterator[str]:
+def _warn_unauthenticated_peers(config: ServerConfig) -> Iterator[str]:
     """Warn about unauthenticated quorum and election ports: any process that reaches them can claim a listed id."""
     me = config.me
     if me is None or config.peer_tls is not None or config.peer_sasl is not None:
         return
-    doors = [each for each in (me.quorum, me.election) if each.scheme == "tcp" and not is_loopback(each.host)]
-    if doors:
+    exposed = [each for each in (me.quorum, me.election) if each.scheme == "tcp" and not is_loopback(each.host)]
+    if exposed:
         yield (
-            f"{' and '.join(map(str, doors))} accept any connection as a server of the ensemble, listed or not: "
+            f"{' and '.join(map(str, exposed))} accept any connection as a server of the ensemble, listed or not: "
             "keep them on a private network, or use [peer_tls] or [peer_sasl] (sslQuorum, quorum.auth.*)"
         )
 
 
-def _without_effect(config: ServerConfig) -> Iterator[str]:
+def _warn_ineffective(config: ServerConfig) -> Iterator[str]:
     auth, tls = config.auth, config.tls
     has_tls_port = any(address.scheme == "tls" for address in config.client_addresses)
     if tls is not None and not has_tls_port and not tls.port_unification:

@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 import trio
 
-from trioquorum.admin.controls import ControlledPeers, Controls, parted_from
+from trioquorum.admin.controls import ControlledPeers, Controls, partitioned_from
 from trioquorum.admin.event_file import PAST_FILE
 from trioquorum.admin.settings import AdminSettings, origin_of
 from trioquorum.config import PeerSpec
@@ -215,7 +215,7 @@ class PeerProcesses(ControlledPeers):
         await trio.lowlevel.checkpoint()
         try:
             with trio.move_on_after(ORDER_S):
-                await process.stdin.send_all(msgspec.json.encode(parted_from(peer, self._groups)) + b"\n")
+                await process.stdin.send_all(msgspec.json.encode(partitioned_from(peer, self._groups)) + b"\n")
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass  # The peer has exited, or is about to.
 

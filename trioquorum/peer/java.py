@@ -24,7 +24,7 @@ import trio
 
 from trioquorum.errors import CallRefused, LinkClosed, PeerProtocolError
 from trioquorum.limits import Limits
-from trioquorum.peer.sasl import Proofs, read_exactly
+from trioquorum.peer.sasl import PeerAuthenticator, read_exactly
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
 from trioquorum.transport import Address, ByteLink, Link
@@ -159,8 +159,8 @@ class PeerDialects:
     authenticates peers of either kind.
     """
 
-    def __init__(self, proofs: Proofs | None = None) -> None:
-        self.proofs = proofs or Proofs(None, str, votes=True)
+    def __init__(self, proofs: PeerAuthenticator | None = None) -> None:
+        self.proofs = proofs or PeerAuthenticator(None, str, votes=True)
         self._java: set[int] = set()
         self._ours: set[int] = set()
         self._greeted_in_ours: set[int] = set()

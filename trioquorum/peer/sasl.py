@@ -1,12 +1,12 @@
 """SASL DIGEST-MD5 between peers, like ZooKeeper's SaslQuorumAuthLearner and SaslQuorumAuthServer (quorum-protocol §23).
 
 The exchange is the first traffic on a quorum link, and follows the initial message on an election link. The connecting
-peer calls ``Proofs.prove`` and the accepting peer ``Proofs.check``; authentication is mutual. ``peer/java.py`` calls
+peer calls ``PeerAuthenticator.prove`` and the accepting peer ``PeerAuthenticator.check``; authentication is mutual. ``peer/java.py`` calls
 both, since it reads the first bytes of every link. ``wire/sasl.py`` defines the packets.
 
 Authenticating and requiring authentication are separate settings, so that SASL can be enabled in a rolling restart. A
 peer that does not require it must detect whether the other side starts an exchange: it peeks for the magic number. On
-an election link, where the other side may stay silent, it waits at most ``UNPROVEN_S``.
+an election link, where the other side may stay silent, it waits at most ``SASL_DETECT_TIMEOUT_S``.
 """
 
 from collections.abc import Callable
@@ -32,11 +32,11 @@ from trioquorum.wire.sasl import (
 
 ROUNDS_MAX: Final = 5
 
-UNPROVEN_S: Final = 0.5
+SASL_DETECT_TIMEOUT_S: Final = 0.5
 """If authentication is optional, an inbound connection that is silent for this long is treated as unauthenticated."""
 
 
-class Proofs:
+class PeerAuthenticator:
     """SASL authentication of this peer's outbound and inbound links. ``nonce`` returns an unpredictable string.
 
     ``votes`` is false for an observer. Up to 3.8.4 and 3.9.3, ZooKeeper does not authenticate to observers on election
@@ -90,7 +90,7 @@ class Proofs:
         if settings is None:
             return
         required = self.demands if election else settings.required
-        if not await self._begins(link, may_be_silent=election and not required):
+        if not await self._starts_sasl(link, may_be_silent=election and not required):
             if required:
                 raise PeerProtocolError("the peer did not authenticate, but SASL is required")
             return
@@ -112,10 +112,10 @@ class Proofs:
                 return
         raise PeerProtocolError("too many rounds of SASL")
 
-    async def _begins(self, link: ByteLink, *, may_be_silent: bool) -> bool:
+    async def _starts_sasl(self, link: ByteLink, *, may_be_silent: bool) -> bool:
         if not may_be_silent:
             return await link.peek(len(MAGIC)) == MAGIC
-        with trio.move_on_after(UNPROVEN_S):
+        with trio.move_on_after(SASL_DETECT_TIMEOUT_S):
             try:
                 return await link.peek(len(MAGIC)) == MAGIC
             except LinkClosed:

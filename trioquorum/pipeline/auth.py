@@ -1,7 +1,7 @@
 """Client authentication: addauth and SASL (client-protocol §12; ZooKeeper's ``AuthenticationProvider`` classes).
 
 A connection has a list of identities, against which ``tree/acl.py`` checks ACLs. The list starts with the client's
-address and certificate (``newcomer``), and grows through two kinds of request, which the service passes to ``prove``:
+address and certificate (``initial_identities``), and grows through two kinds of request, which the service passes to ``prove``:
 
 - addauth takes one step. A scheme is a function from credentials to identities, and never blocks or does I/O;
 - SASL takes several steps, in ``wire/sasl.py`` (DIGEST-MD5) or ``pipeline/kerberos.py``. A connection gets one
@@ -39,7 +39,7 @@ retry forever.
 REASON_CHARS_MAX: Final = 300
 
 BODY_AT: Final = REQUEST_HEADER.size
-PROVING: Final = frozenset({Op.AUTH, Op.SASL})
+AUTH_OPS: Final = frozenset({Op.AUTH, Op.SASL})
 """The opcodes of authentication requests."""
 
 
@@ -60,7 +60,7 @@ class Authentication:
         Kerberos may keep its replay cache in ``data_dir``.
         """
         self.required = settings.required_schemes
-        self.schemes: dict[str, Scheme] = {"ip": _nothing_new, "ensemble": _ensemble(settings.ensemble_names)}
+        self.schemes: dict[str, Scheme] = {"ip": _by_address, "ensemble": _ensemble(settings.ensemble_names)}
         if settings.digest_enabled:
             self.schemes["digest"] = _digest(DIGEST_ALGORITHMS[settings.digest_algorithm], super_digest)
         if x509:
@@ -79,7 +79,7 @@ class Authentication:
     def _has_sasl(self) -> bool:
         return bool(self._settings.sasl_users) or self._begin_kerberos is not None
 
-    def newcomer(self, ip: str, subject: str = "") -> list[Identity]:
+    def initial_identities(self, ip: str, subject: str = "") -> list[Identity]:
         """Return the identities of a new connection, before any addauth. ``subject`` is that of its verified
         certificate.
         """
@@ -169,7 +169,7 @@ class Authentication:
         if (
             self.admits(client)
             or len(payload) < REQUEST_HEADER.size
-            or REQUEST_HEADER.unpack_from(payload)[1] in PROVING
+            or REQUEST_HEADER.unpack_from(payload)[1] in AUTH_OPS
         ):
             take(client, payload)
         else:
@@ -221,9 +221,9 @@ def _add(client: Client, proved: Sequence[Identity]) -> None:
     client.auth = [*client.auth, *fresh]
 
 
-def _nothing_new(proof: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
+def _by_address(credentials: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
     """The ``ip`` scheme: adds nothing, because the connection already has its address as an identity."""
-    del proof, known
+    del credentials, known
     return ()
 
 
@@ -232,20 +232,20 @@ def _digest(algorithm: str, super_digest: str) -> Scheme:
     super user.
     """
 
-    def prove(proof: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
-        if proof is None:
+    def prove(credentials: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
+        if credentials is None:
             raise AuthRefused
-        identity = ("digest", digest_id(proof, algorithm))
-        if identity not in known and len(proof) > IDENTITY_BYTES_MAX:
+        identity = ("digest", digest_id(credentials, algorithm))
+        if identity not in known and len(credentials) > IDENTITY_BYTES_MAX:
             raise AuthRefused
         return [SUPER, identity] if identity[1] == super_digest else [identity]
 
     return prove
 
 
-def _by_certificate(proof: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
+def _by_certificate(credentials: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
     """The ``x509`` scheme: succeeds only if the client presented a certificate in the TLS handshake."""
-    del proof
+    del credentials
     if not any(scheme == "x509" for scheme, _ in known):
         raise AuthRefused
     return ()
@@ -254,9 +254,9 @@ def _by_certificate(proof: bytes | None, known: Sequence[Identity]) -> Sequence[
 def _ensemble(names: frozenset[str]) -> Scheme:
     """Return the ``ensemble`` scheme, which adds no identity and rejects clients that expect a different ensemble."""
 
-    def prove(proof: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
+    def prove(credentials: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
         del known
-        if proof and names and proof.decode("utf-8", "replace") not in names:
+        if credentials and names and credentials.decode("utf-8", "replace") not in names:
             raise AuthRefused(elsewhere=True)
         return ()
 

@@ -17,7 +17,7 @@ from trioquorum.wire.sasl import SaslFailed
 NO_LAYER: Final = b"\x01\x00\x00\x00"
 """The offer of no security layer: only authentication is protected, so the maximum buffer size is 0."""
 
-REPLAYS: Final = "kerberos.rcache2"
+REPLAY_CACHE: Final = "kerberos.rcache2"
 """The name of the replay cache in the data directory."""
 
 
@@ -36,8 +36,8 @@ def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[
     try:
         name = gssapi.Name(settings.kerberos_principal, gssapi.NameType.kerberos_principal)
         store = {"keytab": f"FILE:{settings.kerberos_keytab}"}
-        if data_dir is not None and not _can_note_replays():
-            store["rcache"] = f"file2:{data_dir.absolute() / REPLAYS}"
+        if data_dir is not None and not _has_writable_replay_cache():
+            store["rcache"] = f"file2:{data_dir.absolute() / REPLAY_CACHE}"
         credentials = gssapi.Credentials(name=name, usage="accept", store=store)
         # A principal without a realm belongs to the default realm.
         _, _, realm = str(credentials.name).rpartition("@")
@@ -55,7 +55,7 @@ def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[
     return begin
 
 
-def _can_note_replays() -> bool:
+def _has_writable_replay_cache() -> bool:
     """Return whether MIT krb5's default replay cache location is writable."""
     if "KRB5RCACHENAME" in os.environ:
         return True

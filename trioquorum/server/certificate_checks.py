@@ -17,7 +17,7 @@ from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certif
 
 SOON_S: Final = 14 * 86400
 NAMES_CHARS_MAX: Final = 200
-LOOK_UP_S: Final = 3.0
+DNS_TIMEOUT_S: Final = 3.0
 """Timeout for resolving the host names of one certificate."""
 
 _PURPOSES: Final = {SERVER_AUTH_OID: "serverAuth", CLIENT_AUTH_OID: "clientAuth"}
@@ -67,7 +67,7 @@ async def inspect_certificates(config: ServerConfig, now: float, links: Path | N
         if lacking := " and ".join(_PURPOSES[each] for each in use.purposes if not own.is_for(each)):
             found.append(Finding(f"{file} is not for {lacking} (extendedKeyUsage), so {use.others} refuse it"))
         for host in use.hosts:
-            if not await _may_be_named(own, host):
+            if not await _may_match_host(own, host):
                 names = (", ".join(filter(None, own.names)) or "nobody")[:NAMES_CHARS_MAX]
                 found.append(
                     Finding(
@@ -109,8 +109,8 @@ def unusable_files(config: ServerConfig) -> Iterator[str]:
                 yield str(error)
 
 
-async def _may_be_named(certificate: Certificate, host: str) -> bool:
+async def _may_match_host(certificate: Certificate, host: str) -> bool:
     """Return false only if host name verification of ``certificate`` for ``host`` would certainly fail."""
-    with trio.move_on_after(LOOK_UP_S):
+    with trio.move_on_after(DNS_TIMEOUT_S):
         return await names_host(certificate, host) or not await can_be_found(host)
     return True

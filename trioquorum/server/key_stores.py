@@ -189,7 +189,7 @@ def _read_jks(data: bytes, password: str) -> KeyStore:
         if not key:
             trusted += certificates
         elif found.key is None:
-            found = KeyStore(load_der_private_key(_open_jks_key(key, secret), None), certificates, [])
+            found = KeyStore(load_der_private_key(_decrypt_jks_key(key, secret), None), certificates, [])
     return found._replace(trusted=trusted)
 
 
@@ -213,10 +213,10 @@ def _jks_entries(data: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
         yield key, chain
 
 
-def _open_jks_key(protected: bytes, secret: bytes) -> bytes:
+def _decrypt_jks_key(protected: bytes, secret: bytes) -> bytes:
     """Decrypt a JKS key to PKCS #8 DER. The last field holds a salt, the key XORed with a SHA-1 stream, and a checksum."""
-    at = _inside(protected, 0)[0]
-    start, end = _inside(protected, _inside(protected, at)[1])
+    at = _der_content(protected, 0)[0]
+    start, end = _der_content(protected, _der_content(protected, at)[1])
     salt, hidden, checksum = (
         protected[start : start + _SHA1_BYTES],
         protected[start + _SHA1_BYTES : end - _SHA1_BYTES],
@@ -232,7 +232,7 @@ def _open_jks_key(protected: bytes, secret: bytes) -> bytes:
     return key
 
 
-def _inside(data: bytes, at: int) -> tuple[int, int]:
+def _der_content(data: bytes, at: int) -> tuple[int, int]:
     """Return the start and end offsets of the content of the DER field at ``at``."""
     size = data[at + 1]
     at += 2

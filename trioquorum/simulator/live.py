@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from trioquorum.admin import feed_connection, server as admin_server
-from trioquorum.admin.controls import ControlledPeers, Controls, parted_from
+from trioquorum.admin.controls import ControlledPeers, Controls, partitioned_from
 from trioquorum.admin.feed import MemberInfo, Recorder
 from trioquorum.admin.settings import AdminSettings, origin_of, settings_of
 from trioquorum.client import Client
@@ -123,7 +123,7 @@ class WatchedPeers(ControlledPeers):
         await trio.lowlevel.checkpoint()
         for peer, other in combinations(self._specs, 2):
             # What stays parted is not healed for a moment: all that is held back would arrive.
-            if (was := other in parted_from(peer, before)) != (other in parted_from(peer, groups)):
+            if (was := other in partitioned_from(peer, before)) != (other in partitioned_from(peer, groups)):
                 change = self._network.heal if was else self._network.cut
                 change(self.ensemble.peers[peer].node, self.ensemble.peers[other].node)
 

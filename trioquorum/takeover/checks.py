@@ -87,25 +87,25 @@ class Server(msgspec.Struct, kw_only=True):
 async def ask_all(members: Iterable[Member], tls: ssl.SSLContext | None = None) -> list[Server]:
     """Probe all members: read their zxids, have each sync with the leader, and read the zxids again."""
     servers = [Server(member=member, tls=tls) for member in members]
-    for question in (_ask_words, _ask_as_client):
+    for question in (_probe_four_letter_words, _probe_session):
         async with trio.open_nursery() as nursery:
             for server in servers:
                 nursery.start_soon(question, server)
     return servers
 
 
-async def _ask_words(server: Server) -> None:
+async def _probe_four_letter_words(server: Server) -> None:
     address = server.member.client
     await trio.lowlevel.checkpoint()
     if address is None:
         server.silent = "has no known client port"
         return
     read_words(server, *[await four_letter_answer(address, word, tls=server.tls) for word in ("srvr", "mntr")])
-    if server.is_down and address.scheme == "tls" and await _takes_connections(address):
+    if server.is_down and address.scheme == "tls" and await _accepts_connections(address):
         server.silent = "rejects the TLS handshake; if it requires a client certificate, pass --tls-certificate"
 
 
-async def _takes_connections(address: Address) -> bool:
+async def _accepts_connections(address: Address) -> bool:
     """Return whether ``address`` accepts TCP connections. A server that rejects TLS is up and must not be started
     twice.
     """
@@ -134,7 +134,7 @@ def read_words(server: Server, srvr: str | None, mntr: str | None) -> None:
     server.synced = read_mntr(mntr or "").get("synced_followers")
 
 
-async def _ask_as_client(server: Server) -> None:
+async def _probe_session(server: Server) -> None:
     """Open a session and call ``sync``, which waits for the leader, to check that the server is in sync."""
     address = server.member.client
     await trio.lowlevel.checkpoint()
@@ -239,7 +239,7 @@ def members_of(files: Sequence[File]) -> list[Member]:
 
 OLDEST: Final = (3, 4, 0)
 _KNOWS_CONTAINERS: Final = (3, 5, 0)
-NEWEST_TRIED: Final = (3, 9)
+NEWEST_TESTED: Final = (3, 9)
 
 
 def in_the_way(servers: Sequence[Server], ensemble: QuorumConfig, files: Iterable[File], to: Kind) -> list[str]:
@@ -247,14 +247,14 @@ def in_the_way(servers: Sequence[Server], ensemble: QuorumConfig, files: Iterabl
     files = list(files)
     return [
         *_not_serving(servers),
-        *_not_in_step(servers),
+        *_not_in_sync(servers),
         *_memberships(servers, files),
-        *why_unfit(servers, files, to),
+        *incompatibilities(servers, files, to),
         *_quorum(servers, ensemble, to),
     ]
 
 
-def why_unfit(servers: Sequence[Server], files: Sequence[File], to: Kind) -> list[str]:
+def incompatibilities(servers: Sequence[Server], files: Sequence[File], to: Kind) -> list[str]:
     """Return the reasons why a server of kind ``to`` would be incompatible with this ensemble, even a healthy one."""
     return [
         *_versions(servers, files, to),
@@ -275,7 +275,7 @@ def _not_serving(servers: Sequence[Server]) -> Iterator[str]:
         yield f"{' and '.join(leaders)} lead" if leaders else "nobody leads"
 
 
-def _not_in_step(servers: Sequence[Server]) -> Iterator[str]:
+def _not_in_sync(servers: Sequence[Server]) -> Iterator[str]:
     leader = next((each for each in servers if each.role == "leader"), None)
     for each in servers:
         if each.refused:
@@ -351,7 +351,7 @@ def remarks(servers: Sequence[Server], files: Iterable[File]) -> list[str]:
     """Return the warnings that do not block the migration."""
     files = list(files)
     found = [line for file in files for line in file.warnings]
-    found += _unseen_names(servers, files)
+    found += _unverified_host_names(servers, files)
     for version in sorted({each.version for each in servers if each.kind == "ZooKeeper"}):
         name = f"ZooKeeper {'.'.join(map(str, version))}"
         if version < (3, 8, 5) or (3, 9, 0) <= version < (3, 9, 2):
@@ -359,12 +359,12 @@ def remarks(servers: Sequence[Server], files: Iterable[File]) -> list[str]:
                 f"{name} acknowledges a new leader's history before it is on its disk: upgrade it first if all servers "
                 "can lose power together"
             )
-        if version[:2] > NEWEST_TRIED:
+        if version[:2] > NEWEST_TESTED:
             found.append(f"{name} is newer than any that this version was tested with")
     return found
 
 
-def _unseen_names(servers: Sequence[Server], files: Sequence[File]) -> Iterator[str]:
+def _unverified_host_names(servers: Sequence[Server], files: Sequence[File]) -> Iterator[str]:
     """Warn about host name verification, which ZooKeeper 3.9 skips, if the certificates cannot be inspected locally."""
     ignored = any(each.kind == "ZooKeeper" and each.version >= (3, 9, 0) for each in servers)
     for each in files:

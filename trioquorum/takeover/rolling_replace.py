@@ -33,14 +33,14 @@ class Move:
         files: Sequence[checks.File],
         to: checks.Kind,
         say: Callable[[str], object],
-        patience_s: float,
+        timeout_s: float,
         tls: ssl.SSLContext | None = None,
     ) -> None:
         """``tls`` is used for servers that have no plaintext client port."""
         self._files = files
         self._to = to
         self._say = say
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._tls = tls
         self._config: ServerConfig = files[0].config
 
@@ -65,10 +65,10 @@ class Move:
         done: checks.Server | None = None
         while down := await self._server_down(only):
             await self._replace(down, steps)
-            await self._until_up(down)
+            await self._wait_until_up(down)
             done = down
         while True:
-            view = await self._until_free(done)
+            view = await self._wait_until_ready(done)
             left = [each for each in view.left if not only or each.member.id in only]
             if not left:
                 return
@@ -86,26 +86,26 @@ class Move:
         while True:
             view = await self.view()
             down = [each for each in view.left if each.is_down and (not only or each.member.id in only)]
-            if not down or checks.why_unfit(view.servers, self._files, self._to):
+            if not down or checks.incompatibilities(view.servers, self._files, self._to):
                 return None
             # A running server that is merely unreachable from here may be needed for the quorum.
             is_followed = down[0].member.votes and checks.followed_by_all(view.servers)
             if trio.current_time() >= began + DOWN_S and not is_followed:
                 return down[0]
-            if trio.current_time() >= began + self._patience_s:
+            if trio.current_time() >= began + self._timeout_s:
                 raise Stuck(f"server {down[0].member.id} does not answer here, and its leader reports it in sync")
             await trio.sleep(POLL_S)
 
-    async def _until_up(self, server: checks.Server) -> None:
-        give_up_at = trio.current_time() + self._patience_s
+    async def _wait_until_up(self, server: checks.Server) -> None:
+        deadline = trio.current_time() + self._timeout_s
         while await _is_down(server):
-            if trio.current_time() >= give_up_at:
+            if trio.current_time() >= deadline:
                 raise Stuck(f"server {server.member.id} was started and {checks.NO_ANSWER}")
             await trio.sleep(POLL_S)
 
-    async def _until_free(self, replaced: checks.Server | None) -> View:
+    async def _wait_until_ready(self, replaced: checks.Server | None) -> View:
         """Wait until all preflight checks pass and ``replaced`` is serving as the target kind."""
-        give_up_at = trio.current_time() + self._patience_s
+        deadline = trio.current_time() + self._timeout_s
         while True:
             view = await self.view()
             problems = list(view.in_the_way)
@@ -117,15 +117,15 @@ class Move:
                     problems.append(f"server {now.member.id} still runs {now.runs}")
             if not problems:
                 return view
-            if trio.current_time() >= give_up_at:
+            if trio.current_time() >= deadline:
                 raise Stuck("; ".join(problems))
             await trio.sleep(POLL_S)
 
     async def _replace(self, server: checks.Server, steps: Steps) -> None:
         await trio.lowlevel.checkpoint()
         stop, start = steps.of(server)
-        how_it_is = "it is down" if server.is_down else f"{server.role}, {server.runs}"
-        self._say(f"server {server.member.id} at {server.member.host} is next, {how_it_is}:")
+        status = "it is down" if server.is_down else f"{server.role}, {server.runs}"
+        self._say(f"server {server.member.id} at {server.member.host} is next, {status}:")
         self._say(f"  {stop}")
         if steps.runs and (problem := await self._run(stop)) and not await _is_down(server):
             raise Stuck(problem)  # Otherwise it is stopped already.
@@ -141,9 +141,9 @@ class Move:
         Raises:
             Stuck: the command timed out.
         """
-        with trio.move_on_after(self._patience_s) as patience:
+        with trio.move_on_after(self._timeout_s) as scope:
             done = await trio.run_process(command, shell=True, check=False, stdin=subprocess.DEVNULL)
-        if patience.cancelled_caught:
+        if scope.cancelled_caught:
             raise Stuck(f"{command!r} did not exit; it must leave the server to a service manager")
         return f"{command!r} ended with exit code {done.returncode}" if done.returncode else ""
 

@@ -1,7 +1,7 @@
 """Collects the effective entries of a ``zoo.cfg`` with ZooKeeper's precedence rules (config §1).
 
 Entries come from the file, its dynamic file, JVM options and ``--set``. ``read_entries`` picks the effective entry of
-each key, and ``eased`` normalizes its value according to ``keys.KEYS``.
+each key, and ``normalize_entry`` normalizes its value according to ``keys.KEYS``.
 
 A line that ZooKeeper ignores must not weaken security here, and a line that protects must not be lost. A line whose
 meaning is surprising gives a warning. A security setting that would have no effect stops the start.
@@ -16,7 +16,7 @@ from trioquorum.config.text_file import read_java_text
 from trioquorum.config.zookeeper import java_values as java, keys
 from trioquorum.config.zookeeper.java_options import UNKNOWN, java_options
 from trioquorum.config.zookeeper.keys import KEYS, PROTECTIONS, reason_without_effect
-from trioquorum.config.zookeeper.properties import TRUTHS, Entry, number_of, read_properties, wrong
+from trioquorum.config.zookeeper.properties import BOOLEANS, Entry, invalid_value, number_of, read_properties
 from trioquorum.config.zookeeper.security import JAAS_FILE, PEER_SECURITY, SECURITY, is_security
 from trioquorum.config.zookeeper.servers import ADMIN, is_server_key
 from trioquorum.errors import ConfigError
@@ -26,7 +26,7 @@ OVERRIDE: Final = "--set"
 
 _ZERO_IS_UNSET: Final = frozenset(("clientPort", "secureClientPort", "cnxTimeout"))
 
-_LEAST: Final = {
+_MINIMUMS: Final = {
     "maxClientCnxns": 0,
     "maxCnxns": 0,
     "preAllocSize": 0,
@@ -34,7 +34,7 @@ _LEAST: Final = {
     "autopurge.snapRetainCount": 3,
 }
 """Minimum values; ZooKeeper raises smaller ones to these."""
-_LEAST_IN_FILES: Final = {
+_MINIMUMS_IN_FILES: Final = {
     "commitLogCount": 500,
     "snapCount": 2,
     "request_throttle_max_requests": 0,
@@ -71,7 +71,7 @@ _ON_BY_DEFAULT: Final = frozenset(
 """Boolean settings that default to true, and that an empty value turns off."""
 
 
-def as_zookeeper_reads(entry: Entry, key: str, warnings: list[str]) -> Entry | None:
+def parse_like_zookeeper(entry: Entry, key: str, warnings: list[str]) -> Entry | None:
     """Return ``entry`` with its value normalized as ZooKeeper parses it; ``None`` if ZooKeeper would use the default.
 
     Raises:
@@ -86,18 +86,18 @@ def as_zookeeper_reads(entry: Entry, key: str, warnings: list[str]) -> Entry | N
         return entry._replace(value="false")
     if reading is None:
         return entry
-    is_truth = reading in java.TRUTH_READINGS
-    wanted = "true or false" if is_truth else "a number" if reading in (java.real, java.share) else "a whole number"
+    is_boolean = reading in java.BOOLEAN_PARSERS
+    wanted = "true or false" if is_boolean else "a number" if reading in (java.real, java.share) else "a whole number"
     try:
         value = reading(entry.value)
     except ValueError:
-        raise wrong(entry, wanted) from None
+        raise invalid_value(entry, wanted) from None
     if value is None:
-        said = str(wrong(entry, "gz or snappy" if reading is java.compression else wanted))
-        warnings.append(f"{said}; ZooKeeper uses its default, and so does this server")
+        text = str(invalid_value(entry, "gz or snappy" if reading is java.compression else wanted))
+        warnings.append(f"{text}; ZooKeeper uses its default, and so does this server")
         return None
-    if is_truth:
-        meant = TRUTHS.get(entry.value.lower())
+    if is_boolean:
+        meant = BOOLEANS.get(entry.value.lower())
         if meant is not (value == "true"):
             _warn_other_meaning(entry, key, value, warnings)
     elif re.fullmatch(r"[+-]?0[0-7]+", entry.value) and int(entry.value) != int(value):
@@ -113,12 +113,12 @@ def _warn_other_meaning(entry: Entry, key: str, value: str, warnings: list[str])
     Raises:
         ConfigError: the value disables a protection.
     """
-    on, off = ("yes", "no") if KEYS[key].reading in (java.yes_alone, java.unless_no) else ("true", "false")
+    on, off = ("yes", "no") if KEYS[key].reading in (java.only_yes, java.unless_no) else ("true", "false")
     taken = on if value == "true" else off
-    said = wrong(entry, f"{on} or {off}")
+    text = invalid_value(entry, f"{on} or {off}")
     if key in GUARDS and GUARDS[key] is not (value == "true"):
-        raise ConfigError(f"{said}; ZooKeeper reads it as {taken}, which disables the protection")
-    warnings.append(f"{said}; ZooKeeper reads it as {taken}, and so does this server")
+        raise ConfigError(f"{text}; ZooKeeper reads it as {taken}, which disables the protection")
+    warnings.append(f"{text}; ZooKeeper reads it as {taken}, and so does this server")
 
 
 # Key lookup: whether ZooKeeper reads a key from ``zoo.cfg``, from JVM options or both, and under which name.
@@ -139,20 +139,20 @@ ELSEWHERE: Final = frozenset((*STRUCTURE, *ADMIN, *PEER_SECURITY))
 KNOWN: Final = frozenset((*keys.NAMES.values(), *PROTECTIONS, *SECURITY, *ELSEWHERE))
 """All supported keys."""
 
-_FILE_ALONE: Final = STRUCTURE - {"datadir.autocreate"} | frozenset(
+_FILE_ONLY: Final = STRUCTURE - {"datadir.autocreate"} | frozenset(
     ("tickTime", "maxClientCnxns", "minSessionTimeout", "maxSessionTimeout", "connectToLearnerMasterLimit")
     + ("localSessionsEnabled", "localSessionsUpgradingEnabled", "clientPortListenBacklog", "quorumListenOnAllIPs")
     + ("standaloneEnabled", "reconfigEnabled", "autopurge.snapRetainCount", "autopurge.purgeInterval", "oraclePath")
     + ("sslQuorum", "portUnification", "sslQuorumReloadCertFiles", "syncEnabled")
 )
-_FILE_ALONE_FAMILIES: Final = ("quorum.auth.", "quorum.cnxn.", "metricsProvider.", "jvm.pause.")
+_FILE_ONLY_PREFIXES: Final = ("quorum.auth.", "quorum.cnxn.", "metricsProvider.", "jvm.pause.")
 
 _WITHOUT_PREFIX: Final = frozenset(
     ("jute.maxbuffer", "readonlymode.enabled", "leader.nodelay", "follower.nodelay", JAAS_FILE)
     + ("java.security.krb5.conf",)
     + ("znode.container.checkIntervalMs", "znode.container.maxPerMinute", "znode.container.maxNeverUsedIntervalMs")
 )
-_EITHER_WAY: Final = frozenset(("fsync.warningthresholdms",))
+_PREFIX_OPTIONAL: Final = frozenset(("fsync.warningthresholdms",))
 
 
 def key_in_file(entry: Entry, warnings: list[str]) -> str | None:
@@ -183,18 +183,18 @@ def key_of_option(entry: Entry, warnings: list[str]) -> str | None:
     key = entry.key.removeprefix(PREFIX)
     if not is_known(key, entry):
         return None
-    if key in _EITHER_WAY:
+    if key in _PREFIX_OPTIONAL:
         return key
-    is_file_alone = key in _FILE_ALONE or key.startswith(_FILE_ALONE_FAMILIES)
+    is_file_only = key in _FILE_ONLY or key.startswith(_FILE_ONLY_PREFIXES)
     has_prefix = key != entry.key
-    if not is_file_alone and has_prefix != (key in _WITHOUT_PREFIX):
+    if not is_file_only and has_prefix != (key in _WITHOUT_PREFIX):
         return key
-    right = f"write {key} into zoo.cfg" if is_file_alone else f"write -D{'' if has_prefix else PREFIX}{key}"
+    right = f"write {key} into zoo.cfg" if is_file_only else f"write -D{'' if has_prefix else PREFIX}{key}"
     warnings.append(f"{entry.where}: -D{entry.key} has no effect, as in ZooKeeper; {right} to apply it")
     return None
 
 
-def counts_here_alone(key: str) -> bool:
+def is_jvm_option_only(key: str) -> bool:
     """Return whether ZooKeeper reads ``key`` only from JVM options, not from ``zoo.cfg``."""
     return key in _WITHOUT_PREFIX
 
@@ -212,11 +212,11 @@ def is_known(key: str, entry: Entry) -> bool:
 def _guards(key: str, entry: Entry) -> bool:
     """Return whether the entry is meant to restrict access or protect data."""
     if key in GUARDS:
-        return TRUTHS.get(entry.value.lower()) is GUARDS[key]
-    return bool(entry.value) and (key in _KEEPS_OUT or key.startswith("ssl."))
+        return BOOLEANS.get(entry.value.lower()) is GUARDS[key]
+    return bool(entry.value) and (key in _ACCESS_CONTROL_KEYS or key.startswith("ssl."))
 
 
-_KEEPS_OUT: Final = frozenset((JAAS_FILE, "enforce.auth.schemes", "ensembleAuthName", *PROTECTIONS))
+_ACCESS_CONTROL_KEYS: Final = frozenset((JAAS_FILE, "enforce.auth.schemes", "ensembleAuthName", *PROTECTIONS))
 
 
 # Merging the sources
@@ -235,8 +235,8 @@ def read_entries(
     options = [(key_of_option(entry, warnings), entry) for entry in java_options(path, environment or {})]
     lines = [(key_in_file(entry, warnings), entry) for entry in _file(path, warnings)]
     # The file overrides options, except for keys that ZooKeeper does not read from it.
-    options.sort(key=lambda each: each[0] is not None and counts_here_alone(each[0]))
-    first = sum(key is None or not counts_here_alone(key) for key, _ in options)
+    options.sort(key=lambda each: each[0] is not None and is_jvm_option_only(each[0]))
+    first = sum(key is None or not is_jvm_option_only(key) for key, _ in options)
     found = _by_key(
         (
             *options[:first],
@@ -246,7 +246,7 @@ def read_entries(
         ),
         warnings,
     )
-    _warn_own_ways(found, path, warnings)
+    _warn_differences(found, path, warnings)
     if "dynamicConfigFile" not in found or not found["dynamicConfigFile"].value:
         return found
     for key, entry in found.items():
@@ -260,7 +260,7 @@ def read_entries(
     return found | members
 
 
-def _warn_own_ways(found: dict[str, Entry], path: Path, warnings: list[str]) -> None:
+def _warn_differences(found: dict[str, Entry], path: Path, warnings: list[str]) -> None:
     """Warn about keys that take effect here but not in ZooKeeper.
 
     Raises:
@@ -274,16 +274,16 @@ def _warn_own_ways(found: dict[str, Entry], path: Path, warnings: list[str]) -> 
                 f"{entry.where}: only a shell could tell what -D{entry.key} is; write its value out there, or "
                 f"{key}=VALUE into {path}"
             )
-        if counts_here_alone(key) and entry.where.startswith(f"{path}:"):
+        if is_jvm_option_only(key) and entry.where.startswith(f"{path}:"):
             warnings.append(
                 f"{entry.where}: {key} counts here; ZooKeeper reads it from Java's command line alone, as -D{key}"
             )
 
 
-def eased(entry: Entry, key: str, warnings: list[str]) -> Entry | None:
+def normalize_entry(entry: Entry, key: str, warnings: list[str]) -> Entry | None:
     """Return ``entry`` normalized and clamped as in ZooKeeper, or ``None`` if ZooKeeper treats it as unset."""
     if entry.where != OVERRIDE:
-        read = as_zookeeper_reads(entry, key, warnings)
+        read = parse_like_zookeeper(entry, key, warnings)
         if read is None:
             return None
         entry = read
@@ -295,12 +295,12 @@ def eased(entry: Entry, key: str, warnings: list[str]) -> Entry | None:
     number = number_of(entry)
     if key in _ZERO_IS_UNSET and number == 0:
         return None
-    least = _LEAST.get(key) if key in _LEAST or entry.where == OVERRIDE else _LEAST_IN_FILES.get(key)
-    if number is None or least is None or number >= least:
+    minimum = _MINIMUMS.get(key) if key in _MINIMUMS or entry.where == OVERRIDE else _MINIMUMS_IN_FILES.get(key)
+    if number is None or minimum is None or number >= minimum:
         return entry
-    if least:
-        warnings.append(f"{entry.where}: {entry.key} is {entry.value}; using the minimum, {least}")
-    return entry._replace(value=str(least))
+    if minimum:
+        warnings.append(f"{entry.where}: {entry.key} is {entry.value}; using the minimum, {minimum}")
+    return entry._replace(value=str(minimum))
 
 
 def _file(path: Path, warnings: list[str]) -> list[Entry]:
@@ -332,7 +332,7 @@ def _by_key(entries: Iterable[tuple[str | None, Entry]], warnings: list[str]) ->
                 "number of its own, or remove one line"
             )
         if before.value != entry.value:
-            shown, other = (_shown(key, each) for each in (entry, before))
+            shown, other = (_format_value(key, each) for each in (entry, before))
             warnings.append(
                 f"{entry.where}: {entry.key} is {shown}, which counts, but {before.where} says {other}; remove one line"
             )
@@ -341,7 +341,7 @@ def _by_key(entries: Iterable[tuple[str | None, Entry]], warnings: list[str]) ->
     return found
 
 
-def _shown(key: str, entry: Entry) -> str:
+def _format_value(key: str, entry: Entry) -> str:
     """Return the entry's value for use in a warning, with secrets masked."""
     if "password" in key.lower() or key.endswith(".superDigest"):
         return "one secret" if entry.value else "nothing"

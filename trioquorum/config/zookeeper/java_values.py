@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-Reading = Callable[[str], str | None]
+ValueParser = Callable[[str], str | None]
 """A value parser: returns normalized text, or ``None`` if ZooKeeper falls back to its default.
 
 Raises:
@@ -19,7 +19,7 @@ Raises:
 """
 
 
-def yes_alone(text: str) -> str:
+def only_yes(text: str) -> str:
     """Parse a boolean that is true only for ``yes``."""
     return "true" if text == "yes" else "false"
 
@@ -34,7 +34,7 @@ def unless_false(text: str) -> str:
     return "false" if text == "false" else "true"
 
 
-def true_alone(text: str) -> str:
+def only_true(text: str) -> str:
     """Parse a boolean that is true only for lower-case ``true``."""
     return "true" if text == "true" else "false"
 
@@ -70,7 +70,7 @@ def _number(bits: int) -> Callable[[str], str]:
     return read
 
 
-def _lenient_number(bits: int) -> Reading:
+def _lenient_number(bits: int) -> ValueParser:
     """Return a parser like ``Integer.getInteger``: accepts hexadecimal and octal, and ignores invalid values."""
 
     def read(text: str) -> str | None:
@@ -92,7 +92,7 @@ def real(text: str) -> str:
     return number
 
 
-def _or_default(read: Reading) -> Reading:
+def _or_default(read: ValueParser) -> ValueParser:
     def read_or_default(text: str) -> str | None:
         try:
             return read(text)
@@ -145,4 +145,4 @@ lenient_int64: Final = _lenient_number(64)
 int64_or_default: Final = _or_default(_number(64))
 int32_or_default: Final = _or_default(_number(32))
 
-TRUTH_READINGS: Final = (yes_alone, unless_no, unless_false, true_alone, boolean, strict_boolean)
+BOOLEAN_PARSERS: Final = (only_yes, unless_no, unless_false, only_true, boolean, strict_boolean)

@@ -16,7 +16,7 @@ import msgspec
 
 from trioquorum.config.settings import FOUR_LETTER_WORDS, Settings
 from trioquorum.config.zookeeper import java_values as java
-from trioquorum.config.zookeeper.properties import TRUTHS, Entry, integer, real, text_of, truth, wrong
+from trioquorum.config.zookeeper.properties import BOOLEANS, Entry, integer, invalid_value, parse_bool, real, text_of
 from trioquorum.errors import ConfigError
 from trioquorum.limits import Limits
 
@@ -160,38 +160,40 @@ def refuse_protection(entry: Entry) -> None:
     """Raise ``ConfigError`` if the entry enables an unsupported protection: running without it is worse than not
     running.
     """
-    asks = truth(entry) if entry.value.lower() in TRUTHS else bool(entry.value)
+    asks = parse_bool(entry) if entry.value.lower() in BOOLEANS else bool(entry.value)
     if asks:
         raise ConfigError(f"{entry.where}: {entry.key} enables a protection that is not supported; remove it")
 
 
-def house_name(entry: Entry) -> str | None:
+def extension_name(entry: Entry) -> str | None:
     """Return the setting or limit named by a ``trioquorum.<name>`` key, or ``None`` for any other key.
 
     Raises:
         ConfigError: the setting does not exist, or ZooKeeper has its own key for it.
     """
-    if not entry.key.startswith(_HOUSE):
+    if not entry.key.startswith(_EXTENSION_PREFIX):
         return None
-    name = entry.key.removeprefix(_HOUSE)
-    if name not in _HOUSE_TYPES:
+    name = entry.key.removeprefix(_EXTENSION_PREFIX)
+    if name not in _EXTENSION_TYPES:
         raise ConfigError(f"{entry.where}: there is no setting {name!r}; remove {entry.key} or correct its spelling")
     if theirs := NAMES.get(name) or NAMES.get(f"limits.{name}"):
         raise ConfigError(f"{entry.where}: {entry.key} has a name in ZooKeeper; write {theirs}")
     return name
 
 
-def house_value(entry: Entry, name: str) -> object:
+def extension_value(entry: Entry, name: str) -> object:
     """Convert the value of ``entry`` to the type of the setting or limit ``name``."""
     try:
-        return msgspec.convert(entry.value, _HOUSE_TYPES[name], strict=False)
+        return msgspec.convert(entry.value, _EXTENSION_TYPES[name], strict=False)
     except msgspec.ValidationError:
-        kind = getattr(_HOUSE_TYPES[name], "__name__", str(_HOUSE_TYPES[name]))
+        kind = getattr(_EXTENSION_TYPES[name], "__name__", str(_EXTENSION_TYPES[name]))
         raise ConfigError(f"{entry.where}: {entry.key} is {entry.value!r}; write a value of type {kind}") from None
 
 
-_HOUSE: Final = "trioquorum."
-_HOUSE_TYPES: Final = {field.name: field.type for kind in (Settings, Limits) for field in msgspec.structs.fields(kind)}
+_EXTENSION_PREFIX: Final = "trioquorum."
+_EXTENSION_TYPES: Final = {
+    field.name: field.type for kind in (Settings, Limits) for field in msgspec.structs.fields(kind)
+}
 
 
 # The table of keys
@@ -208,7 +210,7 @@ def _kibibytes(entry: Entry) -> int:
 
 def _compression(entry: Entry) -> str:
     if entry.value not in ("", "gz", "snappy"):
-        raise wrong(entry, "gz or snappy, or leave it empty")
+        raise invalid_value(entry, "gz or snappy, or leave it empty")
     return entry.value
 
 
@@ -216,7 +218,7 @@ def _purges(entry: Entry) -> bool:
     """Return whether the purge interval, with or without a unit, is positive."""
     found = re.fullmatch(r"(-?\d+)\s*(?:ms|[dhms])?", entry.value.lower())
     if not found:
-        raise wrong(entry, "hours, or a number with d, h, m, s or ms")
+        raise invalid_value(entry, "hours, or a number with d, h, m, s or ms")
     return int(found[1]) > 0
 
 
@@ -225,13 +227,13 @@ def _kibibytes_or_off(entry: Entry) -> int:
 
 
 def _voters_min(entry: Entry) -> int:
-    return 2 if truth(entry) else 1
+    return 2 if parse_bool(entry) else 1
 
 
 class Key(NamedTuple):
     """The definition of one ``zoo.cfg`` key. Its text passes through ``reading``, then ``parse``, into ``setting``."""
 
-    reading: java.Reading | None
+    reading: java.ValueParser | None
     """ZooKeeper's parser for the value; ``None`` if the text is used verbatim."""
     setting: str = ""
     """The setting's name in ``peers.toml``; empty if the key does not map to a single setting."""
@@ -247,33 +249,33 @@ KEYS: Final[Mapping[str, Key]] = {
     "minSessionTimeout": Key(java.session_timeout, "min_session_timeout_ms", _timeout),
     "maxSessionTimeout": Key(java.session_timeout, "max_session_timeout_ms", _timeout),
     KEY: Key(None, "four_letter_words", words_of),
-    "leaderServes": Key(java.unless_no, "leader_serves", truth),
-    "quorumListenOnAllIPs": Key(java.strict_boolean, "quorum_listen_on_all_ips", truth),
-    "readonlymode.enabled": Key(java.boolean, "read_only_enabled", truth),
-    "localSessionsEnabled": Key(java.strict_boolean, "local_sessions", truth),
-    "localSessionsUpgradingEnabled": Key(java.strict_boolean, "local_sessions_upgrading", truth),
+    "leaderServes": Key(java.unless_no, "leader_serves", parse_bool),
+    "quorumListenOnAllIPs": Key(java.strict_boolean, "quorum_listen_on_all_ips", parse_bool),
+    "readonlymode.enabled": Key(java.boolean, "read_only_enabled", parse_bool),
+    "localSessionsEnabled": Key(java.strict_boolean, "local_sessions", parse_bool),
+    "localSessionsUpgradingEnabled": Key(java.strict_boolean, "local_sessions_upgrading", parse_bool),
     "clientPortListenBacklog": Key(java.int32, "client_listen_backlog"),
-    "clientTcpKeepAlive": Key(java.boolean, "client_keep_alive", truth),
-    "forceSync": Key(java.unless_no, "force_sync", truth),
+    "clientTcpKeepAlive": Key(java.boolean, "client_keep_alive", parse_bool),
+    "forceSync": Key(java.unless_no, "force_sync", parse_bool),
     "fsync.warningthresholdms": Key(java.lenient_int64, "slow_flush_ms"),
     "preAllocSize": Key(java.int64_or_default, "log_preallocate_bytes", _kibibytes),
     "snapSizeLimitInKb": Key(java.lenient_int64, "snapshot_log_bytes", _kibibytes_or_off),
     "snapshotSizeFactor": Key(java.share, "snapshot_size_factor", real),
     "snapshot.compression.method": Key(java.compression, "snapshot_compression", _compression),
-    "digest.enabled": Key(java.boolean, "tree_digests", truth),
-    "db.autocreate": Key(java.boolean, "trust_empty_data", truth),
-    "snapshot.trust.empty": Key(java.boolean, "trust_missing_snapshot", truth),
+    "digest.enabled": Key(java.boolean, "tree_digests", parse_bool),
+    "db.autocreate": Key(java.boolean, "trust_empty_data", parse_bool),
+    "snapshot.trust.empty": Key(java.boolean, "trust_missing_snapshot", parse_bool),
     "autopurge.purgeInterval": Key(None, "purge_enabled", _purges),
     "DigestAuthenticationProvider.superDigest": Key(None, "super_digest", text_of),
-    "enableEagerACLCheck": Key(java.boolean, "acls_checked_early", truth),
-    "enforceQuota": Key(java.boolean, "quotas_enforced", truth),
-    "audit.enable": Key(java.boolean, "audit_enabled", truth),
-    "extendedTypesEnabled": Key(java.boolean, "extended_types_enabled", truth),
-    "emulate353TTLNodes": Key(java.boolean, "emulate_353_ttl_nodes", truth),
+    "enableEagerACLCheck": Key(java.boolean, "acls_checked_early", parse_bool),
+    "enforceQuota": Key(java.boolean, "quotas_enforced", parse_bool),
+    "audit.enable": Key(java.boolean, "audit_enabled", parse_bool),
+    "extendedTypesEnabled": Key(java.boolean, "extended_types_enabled", parse_bool),
+    "emulate353TTLNodes": Key(java.boolean, "emulate_353_ttl_nodes", parse_bool),
     "znode.container.checkIntervalMs": Key(java.lenient_int32, "container_check_interval_ms"),
     "znode.container.maxPerMinute": Key(java.lenient_int32, "container_deletions_per_minute_max"),
     "znode.container.maxNeverUsedIntervalMs": Key(java.lenient_int64, "container_unused_ms_max"),
-    "reconfigEnabled": Key(java.strict_boolean, "reconfig_enabled", truth),
+    "reconfigEnabled": Key(java.strict_boolean, "reconfig_enabled", parse_bool),
     "standaloneEnabled": Key(java.strict_boolean, "voters_min", _voters_min),
     "cnxTimeout": Key(java.int32, "connect_timeout_ms"),
     "fastleader.minNotificationInterval": Key(java.lenient_int32, "election_resend_ms_min"),
@@ -285,7 +287,7 @@ KEYS: Final[Mapping[str, Key]] = {
     "observer.election.DelayMs": Key(java.lenient_int64, "observer_election_delay_ms"),
     "leader.maxConcurrentSnapSyncs": Key(java.lenient_int32, "snapshot_syncs_max"),
     "leader.maxConcurrentDiffSyncs": Key(java.lenient_int32, "diff_syncs_max"),
-    "forceSnapshotSync": Key(java.boolean, "force_snapshot_sync", truth),
+    "forceSnapshotSync": Key(java.boolean, "force_snapshot_sync", parse_bool),
     # [limits]
     "jute.maxbuffer": Key(java.lenient_int32, "limits.client_frame_bytes_max"),
     "globalOutstandingLimit": Key(java.lenient_int32, "limits.client_requests_inflight_max"),
@@ -306,15 +308,15 @@ KEYS: Final[Mapping[str, Key]] = {
     "connection_throttle_drop_increase": Key(java.real, "throttles.connect_drop_increase", real),
     "connection_throttle_drop_decrease": Key(java.real, "throttles.connect_drop_decrease", real),
     "connection_throttle_decrease_ratio": Key(java.real, "throttles.connect_decrease_ratio", real),
-    "connection_throttle_weight_enabled": Key(java.boolean, "throttles.connect_weights", truth),
+    "connection_throttle_weight_enabled": Key(java.boolean, "throttles.connect_weights", parse_bool),
     "connection_throttle_global_session_weight": Key(java.lenient_int32, "throttles.connect_weight_global"),
     "connection_throttle_renew_session_weight": Key(java.lenient_int32, "throttles.connect_weight_renew"),
     "connection_throttle_local_session_weight": Key(java.lenient_int32, "throttles.connect_weight_local"),
     "request_throttle_max_requests": Key(java.lenient_int32, "throttles.request_max"),
     "request_throttle_stall_time": Key(java.lenient_int32, "throttles.request_stall_time_ms"),
-    "request_throttle_drop_stale": Key(java.boolean, "throttles.request_drop_stale", truth),
-    "request_stale_connection_check": Key(java.boolean, "throttles.request_stale_connection_check", truth),
-    "request_stale_latency_check": Key(java.boolean, "throttles.request_stale_latency_check", truth),
+    "request_throttle_drop_stale": Key(java.boolean, "throttles.request_drop_stale", parse_bool),
+    "request_stale_connection_check": Key(java.boolean, "throttles.request_stale_connection_check", parse_bool),
+    "request_stale_latency_check": Key(java.boolean, "throttles.request_stale_latency_check", parse_bool),
     "throttled_op_wait_time": Key(java.lenient_int32, "throttles.throttled_op_wait_time_ms"),
     "largeRequestThreshold": Key(java.positive_or_off, "throttles.large_request_bytes_min"),
     "largeRequestMaxBytes": Key(java.positive, "throttles.large_requests_bytes_max"),
@@ -333,8 +335,8 @@ KEYS: Final[Mapping[str, Key]] = {
     "datadir.autocreate": Key(java.boolean),
     "electionAlg": Key(java.int32),
     "enforce.auth.enabled": Key(java.boolean),
-    "kerberos.removeHostFromPrincipal": Key(java.true_alone),
-    "kerberos.removeRealmFromPrincipal": Key(java.true_alone),
+    "kerberos.removeHostFromPrincipal": Key(java.only_true),
+    "kerberos.removeRealmFromPrincipal": Key(java.only_true),
     "observerMasterPort": Key(java.int32),
     "portUnification": Key(java.strict_boolean),
     "quorum.auth.enableSasl": Key(java.strict_boolean),
@@ -342,7 +344,7 @@ KEYS: Final[Mapping[str, Key]] = {
     "quorum.auth.serverRequireSasl": Key(java.strict_boolean),
     "secureClientPort": Key(java.int32),
     "sessionRequireClientSASLAuth": Key(java.boolean),
-    "skipACL": Key(java.yes_alone),
+    "skipACL": Key(java.only_yes),
     "ssl.clientHostnameVerification": Key(java.boolean),
     "ssl.crl": Key(java.boolean),
     "ssl.handshakeDetectionTimeoutMillis": Key(java.int32),

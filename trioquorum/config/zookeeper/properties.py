@@ -54,13 +54,13 @@ def _unescape(text: str, where: str) -> str:
     return re.sub(r"\\(u[0-9a-fA-F]{4}|.)", replace, text, flags=re.DOTALL)
 
 
-TRUTHS: Final = {"true": True, "yes": True, "false": False, "no": False}
+BOOLEANS: Final = {"true": True, "yes": True, "false": False, "no": False}
 
 
 _SIZES: Final = {"k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 
 
-def wrong(entry: Entry, wanted: str) -> ConfigError:
+def invalid_value(entry: Entry, wanted: str) -> ConfigError:
     """Build the error for an invalid value, with a hint for common mistakes such as quotes, units and comments."""
     value = entry.value
     if "#" in value:
@@ -98,7 +98,7 @@ def integer(entry: Entry) -> int:
     """
     number = number_of(entry)
     if number is None:
-        raise wrong(entry, "a whole number")
+        raise invalid_value(entry, "a whole number")
     return number
 
 
@@ -111,12 +111,12 @@ def real(entry: Entry) -> float:
     try:
         return float(entry.value)
     except ValueError:
-        raise wrong(entry, "a number") from None
+        raise invalid_value(entry, "a number") from None
 
 
-def truth(entry: Entry) -> bool:
+def parse_bool(entry: Entry) -> bool:
     """Parse the entry as a boolean. Accepts both ``true``/``false`` and ``yes``/``no``, since ZooKeeper uses both."""
-    found = TRUTHS.get(entry.value.lower())
+    found = BOOLEANS.get(entry.value.lower())
     if found is None:
-        raise wrong(entry, "true or false")
+        raise invalid_value(entry, "true or false")
     return found

@@ -10,7 +10,7 @@ from trioquorum.config.security import AuthSettings, PeerSaslSettings, PeerTlsSe
 from trioquorum.config.text_file import read_text
 from trioquorum.config.zookeeper.jaas import digest_login, digest_users, has_section, kerberos_login
 from trioquorum.config.zookeeper.keys import listed
-from trioquorum.config.zookeeper.properties import Entry, integer, truth
+from trioquorum.config.zookeeper.properties import Entry, integer, parse_bool
 from trioquorum.errors import ConfigError
 
 _JAAS_SECTION: Final = "Server"
@@ -27,7 +27,7 @@ _AUTH: Final = {
     "kerberos.removeHostFromPrincipal": "kerberos_without_host",
     "kerberos.removeRealmFromPrincipal": "kerberos_without_realm",
 }
-_TRUTHS: Final = frozenset(
+_BOOLEAN_SETTINGS: Final = frozenset(
     ("skip_acl", "digest_enabled", "sasl_failures_allowed", "kerberos_without_host", "kerberos_without_realm")
 )
 _SUPER_USER: Final = "superUser"
@@ -44,15 +44,15 @@ _TLS_TEXTS: Final = {
     "ssl.trustStore.password": "trust_password",
     "ssl.trustStore.passwordPath": "trust_password_file",
 }
-_FOR_CALLERS: Final = "ssl.server.trustStore."
+_SERVER_TRUST_STORE: Final = "ssl.server.trustStore."
 """Newer ZooKeeper versions have a separate trust store for inbound connections, which includes client connections."""
 
-_TLS_TRUTHS: Final = {"ssl.crl": "crl", "client.certReload": "reload", "client.portUnification": "port_unification"}
+_TLS_BOOLEANS: Final = {"ssl.crl": "crl", "client.certReload": "reload", "client.portUnification": "port_unification"}
 _TLS_KEYS: Final = frozenset(
-    (*_TLS_TEXTS, *_TLS_TRUTHS, "ssl.clientAuth", "ssl.enabledProtocols", "ssl.ciphersuites")
+    (*_TLS_TEXTS, *_TLS_BOOLEANS, "ssl.clientAuth", "ssl.enabledProtocols", "ssl.ciphersuites")
     + ("ssl.hostnameVerification", "ssl.clientHostnameVerification", "ssl.handshakeDetectionTimeoutMillis")
     + ("ssl.keyStore.type", "ssl.trustStore.type")
-    + tuple(f"{_FOR_CALLERS}{part}" for part in ("location", "password", "passwordPath", "type"))
+    + tuple(f"{_SERVER_TRUST_STORE}{part}" for part in ("location", "password", "passwordPath", "type"))
 )
 
 SECURITY: Final = frozenset((*_AUTH, *_MORE_KEYS, _SUPER_USER, *_TLS_KEYS))
@@ -60,7 +60,7 @@ SECURITY: Final = frozenset((*_AUTH, *_MORE_KEYS, _SUPER_USER, *_TLS_KEYS))
 
 NAMES: Final[Mapping[str, str]] = {
     **{f"auth.{name}": key for key, name in _AUTH.items()},
-    **{f"tls.{name}": key for key, name in (_TLS_TEXTS | _TLS_TRUTHS).items()},
+    **{f"tls.{name}": key for key, name in (_TLS_TEXTS | _TLS_BOOLEANS).items()},
     "auth.required_schemes": "enforce.auth.schemes",
     "auth.ensemble_names": "ensembleAuthName",
     "auth.sasl_users": JAAS_FILE,
@@ -101,7 +101,7 @@ def auth_settings(found: Mapping[str, Entry]) -> AuthSettings:
     settings: dict[str, Any] = {}
     for key, name in _AUTH.items():
         if entry := found.get(key):
-            settings[name] = truth(entry) if name in _TRUTHS else entry.value
+            settings[name] = parse_bool(entry) if name in _BOOLEAN_SETTINGS else entry.value
     if names := found.get("ensembleAuthName"):
         settings["ensemble_names"] = listed(names)
     settings |= _logins(found)
@@ -111,10 +111,10 @@ def auth_settings(found: Mapping[str, Entry]) -> AuthSettings:
 
 def _required(found: Mapping[str, Entry]) -> frozenset[str]:
     """Return the mandatory authentication schemes. ``sessionRequireClientSASLAuth`` overrides ``enforce.auth.*``."""
-    if (sasl := found.get("sessionRequireClientSASLAuth")) and truth(sasl):
+    if (sasl := found.get("sessionRequireClientSASLAuth")) and parse_bool(sasl):
         return frozenset(("sasl",))
     enabled = found.get("enforce.auth.enabled")
-    if enabled is None or not truth(enabled):
+    if enabled is None or not parse_bool(enabled):
         return frozenset()
     schemes = listed(found["enforce.auth.schemes"]) if "enforce.auth.schemes" in found else frozenset()
     if not schemes:
@@ -165,16 +165,16 @@ def tls_settings(found: Mapping[str, Entry]) -> TlsSettings | None:
     Raises:
         ConfigError: a value is invalid, or TLS is enabled without a key.
     """
-    truths = {name: truth(found[key]) for key, name in _TLS_TRUTHS.items() if key in found}
+    booleans = {name: parse_bool(found[key]) for key, name in _TLS_BOOLEANS.items() if key in found}
     if _KEY_FILE not in found:
-        if truths.get("port_unification"):
+        if booleans.get("port_unification"):
             entry = found["client.portUnification"]
             raise ConfigError(f"{entry.where}: {entry.key} needs a key for TLS; name its file in {_KEY_FILE}")
         return None
-    values: dict[str, Any] = {"reload": False, **truths}
-    if f"{_FOR_CALLERS}location" in found:
-        found = without_family(found, "ssl.trustStore.") | {
-            key.replace(_FOR_CALLERS, "ssl.trustStore."): entry for key, entry in found.items()
+    values: dict[str, Any] = {"reload": False, **booleans}
+    if f"{_SERVER_TRUST_STORE}location" in found:
+        found = without_prefix(found, "ssl.trustStore.") | {
+            key.replace(_SERVER_TRUST_STORE, "ssl.trustStore."): entry for key, entry in found.items()
         }
     values |= {name: found[key].value for key, name in _TLS_TEXTS.items() if key in found}
     if auth := found.get("ssl.clientAuth"):
@@ -186,11 +186,11 @@ def tls_settings(found: Mapping[str, Entry]) -> TlsSettings | None:
     if timeout := found.get("ssl.handshakeDetectionTimeoutMillis"):
         values["detection_timeout_ms"] = integer(timeout)
     names = [found[key] for key in ("ssl.hostnameVerification", "ssl.clientHostnameVerification") if key in found]
-    values["client_hostname_verification"] = "ssl.clientHostnameVerification" in found and all(map(truth, names))
+    values["client_hostname_verification"] = "ssl.clientHostnameVerification" in found and all(map(parse_bool, names))
     return TlsSettings(**values)
 
 
-def without_family(found: Mapping[str, Entry], prefix: str) -> dict[str, Entry]:
+def without_prefix(found: Mapping[str, Entry], prefix: str) -> dict[str, Entry]:
     """Return the entries whose keys do not start with ``prefix``."""
     return {key: entry for key, entry in found.items() if not key.startswith(prefix)}
 
@@ -204,18 +204,18 @@ def _one_of(entry: Entry, value: str, known: tuple[str, ...]) -> str:
 # TLS and SASL between peers (config §4)
 
 _TLS: Final = "sslQuorum"
-_BOTH: Final = "portUnification"
+_PORT_UNIFICATION: Final = "portUnification"
 _RELOAD: Final = "sslQuorumReloadCertFiles"
 _FILES: Final = "ssl.quorum."
-_NAMES: Final = "ssl.quorum.hostnameVerification"
-_CALLERS: Final = "ssl.quorum.clientHostnameVerification"
+_HOSTNAME_CHECK: Final = "ssl.quorum.hostnameVerification"
+_CLIENT_HOSTNAME_CHECK: Final = "ssl.quorum.clientHostnameVerification"
 _SASL: Final = "quorum.auth.enableSasl"
-_PROVES: Final = "quorum.auth.learnerRequireSasl"
+_LEARNER_REQUIRES: Final = "quorum.auth.learnerRequireSasl"
 _REQUIRED: Final = "quorum.auth.serverRequireSasl"
 _SERVER: Final = "quorum.auth.server.saslLoginContext"
 _LEARNER: Final = "quorum.auth.learner.saslLoginContext"
 
-_ONE_END: Final = {
+_DIRECTIONAL_STORES: Final = {
     "client.keyStore.location": "calls_key_file",
     "client.keyStore.password": "calls_key_password",
     "client.keyStore.passwordPath": "calls_key_password_file",
@@ -226,23 +226,33 @@ _ONE_END: Final = {
 """Keys of the separate stores for outbound and inbound connections, used with single-purpose certificates."""
 
 PEER_SECURITY: Final = frozenset(
-    (_TLS, _BOTH, _RELOAD, _SASL, _PROVES, _REQUIRED, _SERVER, _LEARNER, f"{_FILES}client.keyStore.type")
-    + tuple(f"{_FILES}{key}" for key in _ONE_END)
+    (
+        _TLS,
+        _PORT_UNIFICATION,
+        _RELOAD,
+        _SASL,
+        _LEARNER_REQUIRES,
+        _REQUIRED,
+        _SERVER,
+        _LEARNER,
+        f"{_FILES}client.keyStore.type",
+    )
+    + tuple(f"{_FILES}{key}" for key in _DIRECTIONAL_STORES)
     + tuple(f"{_FILES}{key.removeprefix('ssl.')}" for key in SECURITY if key.startswith("ssl."))
 )
 """The peer security keys that this module handles."""
 
 PEER_NAMES: Final[Mapping[str, str]] = {
     **{f"peer_{name}": f"{_FILES}{key[4:]}" for name, key in NAMES.items() if key.startswith("ssl.")},
-    **{f"peer_tls.{name}": f"{_FILES}{key}" for key, name in _ONE_END.items()},
+    **{f"peer_tls.{name}": f"{_FILES}{key}" for key, name in _DIRECTIONAL_STORES.items()},
     "peer_tls.dials": _TLS,
-    "peer_tls.port_unification": _BOTH,
+    "peer_tls.port_unification": _PORT_UNIFICATION,
     "peer_tls.reload": _RELOAD,
-    "peer_tls.hostname_verification": _NAMES,
+    "peer_tls.hostname_verification": _HOSTNAME_CHECK,
     "peer_sasl.users": JAAS_FILE,
     "peer_sasl.user": JAAS_FILE,
     "peer_sasl.password": JAAS_FILE,
-    "peer_sasl.proves": _PROVES,
+    "peer_sasl.proves": _LEARNER_REQUIRES,
     "peer_sasl.required": _REQUIRED,
 }
 """``peers.toml`` setting name → ``zoo.cfg`` key."""
@@ -254,24 +264,27 @@ def peer_tls_settings(found: Mapping[str, Entry]) -> PeerTlsSettings | None:
     Raises:
         ConfigError: a value is invalid, or the key store or trust store is missing.
     """
-    asking = [found[key] for key in (_TLS, _BOTH) if key in found and truth(found[key])]
+    asking = [found[key] for key in (_TLS, _PORT_UNIFICATION) if key in found and parse_bool(found[key])]
     if not asking:
         return None
     # The keys are those of the client port, with "quorum." inserted.
     files = {f"ssl.{key.removeprefix(_FILES)}": entry for key, entry in found.items() if key.startswith(_FILES)}
-    settings = tls_settings(without_family(files, "ssl.server."))
+    settings = tls_settings(without_prefix(files, "ssl.server."))
     missing = "keyStore" if settings is None else "" if settings.trust_file else "trustStore"
     if settings is None or missing:
         entry = asking[0]
         raise ConfigError(f"{entry.where}: {entry.key} needs a file; name it in {_FILES}{missing}.location")
     values: dict[str, Any] = msgspec.structs.asdict(settings)
-    values |= {name: found[f"{_FILES}{key}"].value for key, name in _ONE_END.items() if f"{_FILES}{key}" in found}
+    values |= {
+        name: found[f"{_FILES}{key}"].value for key, name in _DIRECTIONAL_STORES.items() if f"{_FILES}{key}" in found
+    }
     values |= {
         "dials": _is_true(found, _TLS),
-        "port_unification": _is_true(found, _BOTH),
+        "port_unification": _is_true(found, _PORT_UNIFICATION),
         "reload": _is_true(found, _RELOAD),
-        "hostname_verification": _NAMES not in found or truth(found[_NAMES]),
-        "client_hostname_verification": _CALLERS not in found or truth(found[_CALLERS]),
+        "hostname_verification": _HOSTNAME_CHECK not in found or parse_bool(found[_HOSTNAME_CHECK]),
+        "client_hostname_verification": _CLIENT_HOSTNAME_CHECK not in found
+        or parse_bool(found[_CLIENT_HOSTNAME_CHECK]),
     }
     return PeerTlsSettings(**values)
 
@@ -282,7 +295,7 @@ def peer_sasl_settings(found: Mapping[str, Entry]) -> PeerSaslSettings | None:
     Raises:
         ConfigError: the switches contradict each other, or the JAAS file is invalid.
     """
-    needs = {_SASL: "", _PROVES: _SASL, _REQUIRED: _PROVES}
+    needs = {_SASL: "", _LEARNER_REQUIRES: _SASL, _REQUIRED: _LEARNER_REQUIRES}
     for key, other in needs.items():
         if other and _is_true(found, key) and not _is_true(found, other):
             raise ConfigError(f"{found[key].where}: {key} needs {other}=true; add that")
@@ -302,10 +315,10 @@ def peer_sasl_settings(found: Mapping[str, Entry]) -> PeerSaslSettings | None:
         users=digest_users(text, server, str(path)),
         user=user,
         password=password,
-        proves=_is_true(found, _PROVES),
+        proves=_is_true(found, _LEARNER_REQUIRES),
         required=_is_true(found, _REQUIRED),
     )
 
 
 def _is_true(found: Mapping[str, Entry], key: str) -> bool:
-    return key in found and truth(found[key])
+    return key in found and parse_bool(found[key])

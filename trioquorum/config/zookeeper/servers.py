@@ -10,7 +10,7 @@ import msgspec
 from msgspec import structs
 
 from trioquorum.config.server import PeerSpec, SnapshotRules
-from trioquorum.config.zookeeper.properties import Entry, integer, truth, wrong
+from trioquorum.config.zookeeper.properties import Entry, integer, invalid_value, parse_bool
 from trioquorum.errors import ConfigError
 from trioquorum.transport import LOOPBACK, LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
 
@@ -106,7 +106,7 @@ def _server(sid: int, entry: Entry) -> PeerSpec:
     odd = [text for text, part in zip(clients, parts, strict=True) if text and part is None]
     if len(places) < len(found) or odd or len(clients) > len(_CLIENT_SCHEMES) or (clients and not clients[-1]):
         hint = "host:2888:3888[:observer][;2181[;2281]]"
-        raise wrong(entry, hint)
+        raise invalid_value(entry, hint)
     role = next(iter(roles), "participant")
     if role not in ("participant", "observer"):
         raise ConfigError(f"{entry.where}: {roles[role]!r} is not a role; write participant or observer")
@@ -116,15 +116,15 @@ def _server(sid: int, entry: Entry) -> PeerSpec:
     ]
     return PeerSpec(
         id=sid,
-        quorum=_of_all(places, "quorum", entry),
-        election=_of_all(places, "election", entry),
+        quorum=_combine_addresses(places, "quorum", entry),
+        election=_combine_addresses(places, "election", entry),
         client=listed[0],
         secure_client=listed[1],
         role="observer" if role == "observer" else "participant",
     )
 
 
-def _of_all(places: Sequence[re.Match[str]], kind: str, entry: Entry) -> Address:
+def _combine_addresses(places: Sequence[re.Match[str]], kind: str, entry: Entry) -> Address:
     """Combine the quorum or election addresses of a multi-address server into one ``Address``."""
     first, *others = (address(place["host"], place[kind], entry) for place in places)
     return msgspec.structs.replace(first, others=tuple((other.host, other.port) for other in others))
@@ -166,7 +166,7 @@ def admin_port(found: Mapping[str, Entry], warnings: list[str]) -> tuple[str | N
         ConfigError: a value is invalid.
     """
     enabled, port, host = (found.get(f"admin.{key}") for key in ("enableServer", "serverPort", "serverAddress"))
-    if not (truth(enabled) if enabled is not None else port is not None):
+    if not (parse_bool(enabled) if enabled is not None else port is not None):
         return None, ""
     place = "" if host is None or host.value in LOOPBACK_HOSTS else host.value.strip("[]")
     if host is not None and place:
@@ -203,5 +203,7 @@ def snapshot_rules(found: Mapping[str, Entry]) -> SnapshotRules:
     """
     enabled, restores = (found.get(f"admin.{command}.enabled") for command in ("snapshot", "restore"))
     interval = found.get("admin.rateLimiterIntervalInMS")
-    rules = SnapshotRules(enabled=enabled is None or truth(enabled), restores=restores is None or truth(restores))
+    rules = SnapshotRules(
+        enabled=enabled is None or parse_bool(enabled), restores=restores is None or parse_bool(restores)
+    )
     return rules if interval is None else structs.replace(rules, interval_ms=integer(interval))

@@ -1,7 +1,7 @@
 """Loads ``zoo.cfg``, its dynamic file and ``myid`` into a ``ServerConfig``, like ``QuorumPeerConfig`` (config §1–4).
 
 ``load_zoo_cfg`` gets the entries from ``entries.py``, maps them to settings with ``keys.py``, ``servers.py`` and
-``security.py``, and validates the result like a ``peers.toml``. ``in_their_words`` translates validation errors back to
+``security.py``, and validates the result like a ``peers.toml``. ``translate_error`` translates validation errors back to
 ZooKeeper's keys and the file's lines. Only ``DynamicFile`` writes: it stores the membership after a reconfiguration.
 """
 
@@ -14,23 +14,23 @@ from typing import Any, Final
 from msgspec import structs
 
 from trioquorum.config.checks import check
-from trioquorum.config.report import read_by_all
+from trioquorum.config.report import warn_world_readable
 from trioquorum.config.server import DATA_FOLDER, PeerSpec, ServerConfig
 from trioquorum.config.text_file import read_my_id
 from trioquorum.config.zookeeper import keys as whitelist, security
-from trioquorum.config.zookeeper.entries import ELSEWHERE, KNOWN, eased, is_known, read_entries
+from trioquorum.config.zookeeper.entries import ELSEWHERE, KNOWN, is_known, normalize_entry, read_entries
 from trioquorum.config.zookeeper.keys import (
     KEYS,
     NAMES,
     PROTECTIONS,
     WITHOUT_EFFECT,
-    house_name,
-    house_value,
+    extension_name,
+    extension_value,
     nearest,
     reason_without_effect,
     refuse_protection,
 )
-from trioquorum.config.zookeeper.properties import Entry, integer, truth, wrong
+from trioquorum.config.zookeeper.properties import Entry, integer, invalid_value, parse_bool
 from trioquorum.config.zookeeper.servers import (
     address,
     admin_port,
@@ -47,32 +47,32 @@ from trioquorum.zab.quorum import QuorumConfig
 
 # Translation of validation errors to ZooKeeper's key names and line numbers
 
-THEIRS: Final[Mapping[str, str]] = {**NAMES, **security.NAMES, **security.PEER_NAMES}
+ZOOKEEPER_KEYS: Final[Mapping[str, str]] = {**NAMES, **security.NAMES, **security.PEER_NAMES}
 """``peers.toml`` setting name → ``zoo.cfg`` key."""
 
-_INSTEAD: Final = {"auth.required_schemes": "sessionRequireClientSASLAuth"}
-"""Keys that override those of ``THEIRS``."""
+_OVERRIDING_KEYS: Final = {"auth.required_schemes": "sessionRequireClientSASLAuth"}
+"""Keys that override those of ``ZOOKEEPER_KEYS``."""
 
 _NAME: Final = re.compile(r"[a-z]\w*(?:\.\w+)?")
 
 
-def in_their_words(error: ConfigError, source: str, found: Mapping[str, Entry]) -> ConfigError:
+def translate_error(error: ConfigError, source: str, found: Mapping[str, Entry]) -> ConfigError:
     """Rewrite a validation error, which starts with ``source``, in terms of the ``zoo.cfg`` entries ``found``.
 
     Values are quoted as written, and the location is that of the first mentioned setting that the file sets.
     """
-    said, where = str(error).removeprefix(f"{source}: "), source
-    for name in dict.fromkeys(_NAME.findall(said)):
-        key = _INSTEAD[name] if _INSTEAD.get(name) in found else THEIRS.get(name)
+    message, where = str(error).removeprefix(f"{source}: "), source
+    for name in dict.fromkeys(_NAME.findall(message)):
+        key = _OVERRIDING_KEYS[name] if _OVERRIDING_KEYS.get(name) in found else ZOOKEEPER_KEYS.get(name)
         entry = found.get(key or f"trioquorum.{name.removeprefix('limits.')}")
         if entry is None and key is None:
             continue  # an ordinary word, not a setting
         if entry is not None:
             where = entry.where if where == source else where
             key = entry.key
-            said = re.sub(rf"\b{re.escape(name)} is [-\d.]+;", f"{name} is {entry.value};", said)
-        said = re.sub(rf"\b{re.escape(name)}\b", str(key), said)
-    return ConfigError(f"{where}: {said}")
+            message = re.sub(rf"\b{re.escape(name)} is [-\d.]+;", f"{name} is {entry.value};", message)
+        message = re.sub(rf"\b{re.escape(name)}\b", str(key), message)
+    return ConfigError(f"{where}: {message}")
 
 
 # The dynamic configuration file, which is rewritten after each reconfiguration.
@@ -148,13 +148,13 @@ def load_zoo_cfg(
     path, warnings = Path(path), list[str]()
     written = read_entries(path, overrides, warnings, environment)
     found = _set_entries(written, warnings)
-    in_files = _Written(path, written)
+    in_files = _RawEntries(path, written)
     metrics = pop_metrics_port(found)
     settings, limits, throttles = _values(found, warnings)
     data_dir = _data_dir(found, in_files)
     peers = peers_of(found, path)
     own = [_own_client(found, *keys) for keys in _CLIENT_KEYS]
-    if not peers or _is_alone(found, peers, path):
+    if not peers or _is_standalone(found, peers, path):
         clients = _clients(own, peers[0] if peers else None, path)
         if not clients:
             raise in_files.without("clientPort", "2181")
@@ -165,9 +165,9 @@ def load_zoo_cfg(
                 raise in_files.without(key, "10")
         me = _me(peers, data_dir, path, my_id)
         my_id, clients = me.id, _clients(own, me, path)
-        if (said := found.get("peerType")) and said.value.lower() != me.role:
+        if (message := found.get("peerType")) and message.value.lower() != me.role:
             warnings.append(
-                f"{said.where}: peerType says {said.value}, the server list says {me.role}; the list counts"
+                f"{message.where}: peerType says {message.value}, the server list says {me.role}; the list counts"
             )
         warnings += wildcard_members(peers, my_id, found)
     admin, admin_host = admin_port(found, warnings)
@@ -192,12 +192,12 @@ def load_zoo_cfg(
     )
     _check(config, path, found)
     if security.JAAS_FILE in found:
-        warnings += read_by_all((Path(found[security.JAAS_FILE].value),))
+        warnings += warn_world_readable((Path(found[security.JAAS_FILE].value),))
     warnings += security.sasl_warnings(found, config.auth)
     return config, warnings
 
 
-def places_in_zoo_cfg(
+def setting_sources_in_zoo_cfg(
     path: Path, overrides: Iterable[str] = (), environment: Mapping[str, str] | None = None
 ) -> dict[str, str]:
     """Map each configured setting, by its ``peers.toml`` name, to its source location.
@@ -206,7 +206,7 @@ def places_in_zoo_cfg(
         ConfigError: the file is unreadable.
     """
     found = {key: entry for key, entry in read_entries(path, overrides, [], environment).items() if entry.value}
-    names = {**THEIRS, "data_dir": "dataDir", "data_log_dir": "dataLogDir", "client_addresses": "clientPort"}
+    names = {**ZOOKEEPER_KEYS, "data_dir": "dataDir", "data_log_dir": "dataLogDir", "client_addresses": "clientPort"}
     ours = {key.removeprefix("trioquorum."): entry for key, entry in found.items() if key.startswith("trioquorum.")}
     limits = Limits.__struct_fields__
     return {name: f"{found[key].where} {key}" for name, key in names.items() if key in found} | {
@@ -214,7 +214,7 @@ def places_in_zoo_cfg(
     }
 
 
-class _Written:
+class _RawEntries:
     """The raw entries of the files, used to build errors about missing keys."""
 
     def __init__(self, path: Path, entries: Mapping[str, Entry]) -> None:
@@ -242,7 +242,7 @@ def _set_entries(written: Mapping[str, Entry], warnings: list[str]) -> dict[str,
         checked_elsewhere = is_server_key(key) or key in _MAY_BE_EMPTY or not is_known(key, entry)
         if not entry.value and checked_elsewhere:
             found[key] = entry
-        elif taken := eased(entry, key, warnings):
+        elif taken := normalize_entry(entry, key, warnings):
             found[key] = taken
     return found
 
@@ -258,12 +258,12 @@ def _values(found: Mapping[str, Entry], warnings: list[str]) -> tuple[dict[str, 
             {"": settings, "limits": limits, "throttles": throttles}[table][name] = KEYS[key].parse(entry)
         elif key in PROTECTIONS:
             refuse_protection(entry)
-        elif ours := house_name(entry):
-            (limits if ours in Limits.__struct_fields__ else settings)[ours] = house_value(entry, ours)
+        elif ours := extension_name(entry):
+            (limits if ours in Limits.__struct_fields__ else settings)[ours] = extension_value(entry, ours)
         elif key not in ELSEWHERE and not is_server_key(key) and not security.is_security(key, entry):
-            warnings.append(_without_effect(key, entry))
+            warnings.append(_ignored_key_warning(key, entry))
     if "four_letter_words" in settings:
-        settings["four_letter_words"] |= _always_asked(found)
+        settings["four_letter_words"] |= _always_allowed_words(found)
     return settings, limits, throttles
 
 
@@ -271,18 +271,18 @@ def _check(config: ServerConfig, path: Path, found: Mapping[str, Entry]) -> None
     try:
         check(config, str(path))
     except ConfigError as error:
-        raise in_their_words(error, str(path), found) from None
+        raise translate_error(error, str(path), found) from None
 
 
-def _always_asked(found: Mapping[str, Entry]) -> frozenset[str]:
+def _always_allowed_words(found: Mapping[str, Entry]) -> frozenset[str]:
     """Return the words that are allowed regardless of the whitelist: ZooKeeper's scripts and read-only clients need
     them.
     """
-    read_only = "readonlymode.enabled" in found and truth(found["readonlymode.enabled"])
+    read_only = "readonlymode.enabled" in found and parse_bool(found["readonlymode.enabled"])
     return whitelist.ALWAYS | {"isro"} if read_only else whitelist.ALWAYS
 
 
-def _without_effect(key: str, entry: Entry) -> str:
+def _ignored_key_warning(key: str, entry: Entry) -> str:
     """Return the warning for an ignored or unknown key."""
     if reason := reason_without_effect(key):
         return f"{entry.where}: {entry.key} has no effect here: {reason}"
@@ -311,9 +311,9 @@ _MAY_BE_EMPTY: Final = frozenset(
 # -- The ensemble ------------------------------------------------------------------------------------------------------
 
 
-def _is_alone(found: Mapping[str, Entry], peers: tuple[PeerSpec, ...], path: Path) -> bool:
+def _is_standalone(found: Mapping[str, Entry], peers: tuple[PeerSpec, ...], path: Path) -> bool:
     """Return whether the server runs standalone: it is the only participant, and ``standaloneEnabled`` is not false."""
-    enabled = "standaloneEnabled" not in found or truth(found["standaloneEnabled"])
+    enabled = "standaloneEnabled" not in found or parse_bool(found["standaloneEnabled"])
     voters = sum(spec.role == "participant" for spec in peers)
     if enabled and voters == 1 and len(peers) > 1:
         raise ConfigError(f"{path}: observers need an ensemble; add participants or set standaloneEnabled=false")
@@ -351,10 +351,10 @@ def _merge(own: Address | None, listed: Address | None, path: Path) -> Address |
     raise ConfigError(f"{path}: {key} says {own}, the server line says {listed}; keep one of them")
 
 
-def _data_dir(found: Mapping[str, Entry], in_files: _Written) -> Path:
+def _data_dir(found: Mapping[str, Entry], in_files: _RawEntries) -> Path:
     if "dataDir" not in found or not found["dataDir"].value:
         raise in_files.without("dataDir", "/var/lib/zookeeper")
-    return _mounted(_folder(found["dataDir"]), found)
+    return _require_existing(_folder(found["dataDir"]), found)
 
 
 def _log_dir(found: Mapping[str, Entry], data_dir: Path) -> Path:
@@ -362,13 +362,13 @@ def _log_dir(found: Mapping[str, Entry], data_dir: Path) -> Path:
     if "dataLogDir" not in found:
         return data_dir
     folder = _folder(found["dataLogDir"])
-    return data_dir if folder.resolve() == data_dir.resolve() else _mounted(folder, found)
+    return data_dir if folder.resolve() == data_dir.resolve() else _require_existing(folder, found)
 
 
-def _mounted(folder: Path, found: Mapping[str, Entry]) -> Path:
+def _require_existing(folder: Path, found: Mapping[str, Entry]) -> Path:
     """Return ``folder``; raise ``ConfigError`` if it is missing and ``datadir.autocreate`` is false."""
     made = found.get("datadir.autocreate")
-    if made and not truth(made) and not (folder / DATA_FOLDER).is_dir():
+    if made and not parse_bool(made) and not (folder / DATA_FOLDER).is_dir():
         raise ConfigError(
             f"{made.where}: there is no {folder / DATA_FOLDER}, and {made.key}={made.value} forbids creating it; mount "
             "its disk, or create it"
@@ -380,7 +380,7 @@ def _folder(entry: Entry) -> Path:
     """Parse a directory path. Quotes, a comment or a placeholder in it are an error unless the directory exists."""
     folder = Path(entry.value)
     if re.search(r"^[\"']|\s#|\$\{", entry.value) and not folder.exists():
-        raise wrong(entry, "only the directory")
+        raise invalid_value(entry, "only the directory")
     return folder
 
 
