@@ -7,7 +7,7 @@ import pytest
 
 from trioquorum import config
 from trioquorum.errors import ConfigError
-from trioquorum.peer.context import Masters
+from trioquorum.peer.context import ObserverMasters
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import Member, QuorumConfig
 
@@ -214,7 +214,7 @@ def test_observers_ask_the_masters_in_turn(tmp_path: Path) -> None:
     server = load(tmp_path, text)
     orders = set()
     for seed in range(20):
-        masters = Masters(server, random.Random(seed))
+        masters = ObserverMasters(server, random.Random(seed))
         order = [sid for sid, _ in masters.one_pass(voters(1, 2, 3, 4, 5), leader=0)]
         assert sorted(order) == [1, 2, 3, 4, 5]
         orders.add(tuple(order))
@@ -225,7 +225,7 @@ def test_observers_ask_the_masters_in_turn(tmp_path: Path) -> None:
     assert len(orders) > 10
     assert masters.any_of(voters(1), leader=2)
     assert not masters.any_of(voters(1), leader=1)
-    assert not Masters(load(tmp_path, THREE), random.Random(0)).any_of(voters(1, 3), leader=1)
+    assert not ObserverMasters(load(tmp_path, THREE), random.Random(0)).any_of(voters(1, 3), leader=1)
 
 
 @pytest.mark.parametrize(("ports", "joined"), [((9, 9), ("new", 9)), ((9, 8), None), ((9, None), None)])
@@ -238,7 +238,7 @@ def test_masters_are_looked_for_where_the_membership_has_them(
         + (f'observer_master = "tcp://h{i}:{port}"\n' if port is not None else "")
         for i, port in enumerate(ports, 1)
     )
-    masters = Masters(load(tmp_path, text), random.Random(1))
+    masters = ObserverMasters(load(tmp_path, text), random.Random(1))
     members = voters(1, 3, host="new")
     found = dict(masters.one_pass(members, leader=0))
     assert (found[1].host, found[1].port) == ("new", 9)

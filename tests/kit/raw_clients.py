@@ -301,8 +301,8 @@ async def start(
     """One peer with its data in memory."""
     seen: list[Event] = []
     disk = disk or MemoryDisk()
-    around = Surroundings(transports=transports, disks=(disk, disk), rng=Random(config.my_id))
-    addresses = await nursery.start(serve, config, Events(seen.append), around)
+    env = Surroundings(transports=transports, disks=(disk, disk), rng=Random(config.my_id))
+    addresses = await nursery.start(serve, config, Events(seen.append), env)
     return Server([address.port for address in addresses], seen)
 
 
@@ -386,7 +386,7 @@ async def quorum(client_processes: int = 0, **limits: int) -> AsyncIterator[Quor
         for sid in (1, 2, 3)
     )
     async with trio.open_nursery() as nursery:
-        around = Quorum(network)
+        env = Quorum(network)
         for spec in specs:
             config = ServerConfig(
                 my_id=spec.id,
@@ -401,14 +401,14 @@ async def quorum(client_processes: int = 0, **limits: int) -> AsyncIterator[Quor
                 client_processes=client_processes,
                 limits=Limits(**limits),
             )
-            await around.start(nursery, config)
+            await env.start(nursery, config)
         with trio.fail_after(PATIENCE_S):
-            while not around.all_serve():
+            while not env.all_serve():
                 await trio.sleep(0.01)
         try:
-            yield around
+            yield env
         finally:
-            for peer in around.peers.values():
+            for peer in env.peers.values():
                 peer.close()
         nursery.cancel_scope.cancel()
 

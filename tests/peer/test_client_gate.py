@@ -6,7 +6,7 @@ from typing import Any
 import trio
 import trio.testing
 
-from trioquorum.peer.client_gate import finished, run_slices
+from trioquorum.peer.client_gate import run_slices, wait_idle
 from trioquorum.pipeline.slices import Slices
 
 
@@ -29,7 +29,7 @@ async def test_there_is_an_end_though_there_is_always_more_to_do() -> None:
             while len(flushed) < 10:
                 await trio.lowlevel.checkpoint()
             assert all(flushed)
-            await finished(slices)
+            await wait_idle(slices)
             assert not slices.busy
             flushed.clear()
             while not flushed:

@@ -554,7 +554,7 @@ async def test_what_passes_is_waited_for(error: OSError, for_s: float, autojump_
     seen: list[Event] = []
     began = trio.current_time()
     transports = Transports(memory=late(error, for_s))
-    listener = await listen(transports, HERE, 1024, Events(seen.append), kind="election", patience_s=10.0)
+    listener = await listen(transports, HERE, 1024, Events(seen.append), kind="election", timeout_s=10.0)
     assert for_s <= trio.current_time() - began < for_s + 1
     said = [event for event in seen if isinstance(event, PortBlocked)]
     assert said[0] == PortBlocked(kind="election", address=str(HERE), reason=error.strerror or "")
@@ -566,16 +566,14 @@ async def test_what_passes_is_waited_for(error: OSError, for_s: float, autojump_
 async def test_what_does_not_pass_ends_the_start(error: OSError, after_s: float, autojump_clock: MockClock) -> None:
     began = trio.current_time()
     with pytest.raises(OSError, match=error.strerror or "") as ended:
-        await listen(Transports(memory=late(error, 1e6)), HERE, 1024, Events(), kind="election", patience_s=10.0)
+        await listen(Transports(memory=late(error, 1e6)), HERE, 1024, Events(), kind="election", timeout_s=10.0)
     assert (ended.value.errno, ended.value.filename) == (error.errno, str(HERE))
     assert trio.current_time() - began == pytest.approx(after_s, abs=0.2)
 
 
 @pytest.mark.parametrize(("patience_s", "bound"), [(0, True), (200, True), (50, False)])
-async def test_how_long_the_election_port_is_waited_for(
-    patience_s: int, bound: bool, autojump_clock: MockClock
-) -> None:
-    transports, limits = Transports(memory=late(TAKEN, 100)), Limits(election_port_patience_s=patience_s)
+async def test_how_long_the_election_port_is_waited_for(timeout_s: int, bound: bool, autojump_clock: MockClock) -> None:
+    transports, limits = Transports(memory=late(TAKEN, 100)), Limits(election_port_patience_s=timeout_s)
     mesh = ElectionMesh(1, {1: HERE}, HERE, transports, limits, Events(), 5000, random.Random(1))
     began = trio.current_time()
     async with trio.open_nursery() as nursery:
@@ -584,7 +582,7 @@ async def test_how_long_the_election_port_is_waited_for(
         else:
             with pytest.raises(OSError, match="in use"):
                 await mesh.run()
-        assert trio.current_time() - began == pytest.approx(min(100, patience_s or 100), abs=1)
+        assert trio.current_time() - began == pytest.approx(min(100, timeout_s or 100), abs=1)
         nursery.cancel_scope.cancel()
 
 
@@ -592,7 +590,7 @@ async def test_whom_a_port_turns_away_is_told() -> None:
     tell, told = trio.open_memory_channel[Event](1)
     peer, stranger = WebSocketTransport(token="ours"), WebSocketTransport(token="another")
     at = Address("ws", "127.0.0.1")
-    listener = await listen(Transports(ws=peer), at, 1024, Events(tell.send_nowait), kind="quorum", patience_s=1.0)
+    listener = await listen(Transports(ws=peer), at, 1024, Events(tell.send_nowait), kind="quorum", timeout_s=1.0)
     with pytest.raises(CallRefused):
         await stranger.connect(listener.address, frame_bytes_max=1024)
     with trio.fail_after(5):

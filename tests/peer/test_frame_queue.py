@@ -10,7 +10,7 @@ from trio.testing import wait_all_tasks_blocked
 from trioquorum.errors import LinkClosed
 from trioquorum.limits import Limits
 from trioquorum.peer.election_links import LinkOutbox
-from trioquorum.peer.frame_queue import FULL
+from trioquorum.peer.frame_queue import OVERFLOW_REASON
 from trioquorum.peer.java import JavaLink
 from trioquorum.transport import Address, Link, Transport
 from trioquorum.wire.java import FromMaster
@@ -107,4 +107,4 @@ async def test_who_takes_nothing_loses_its_link() -> None:
         for _ in range(40):
             outbox.put(bytes(1 << 20))
         await wait_all_tasks_blocked()
-        assert failed == [FULL]
+        assert failed == [OVERFLOW_REASON]

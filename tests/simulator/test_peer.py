@@ -12,7 +12,7 @@ from tests.simulator.kit import Writers, assert_all_equal, events_of
 from trioquorum.config import Settings
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.events import Elected, SyncReceived
-from trioquorum.peer.electing import ANSWER_S, Ask, Oracle, file_oracle
+from trioquorum.peer.electing import ORACLE_TIMEOUT_S, Oracle, OracleQuery, file_oracle
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 
@@ -29,7 +29,7 @@ class Says:
         for peer in ensemble.peers.values():
             peer.oracle = self._for(peer.id)
 
-    def _for(self, peer: int) -> Ask:
+    def _for(self, peer: int) -> OracleQuery:
         async def ask() -> bool:
             await trio.lowlevel.checkpoint()
             return self.lone == peer
@@ -156,4 +156,4 @@ async def test_no_answer_means_no(autojump_clock: MockClock) -> None:
 
     began = trio.current_time()
     assert not await Oracle(hangs).lets_lead_alone()
-    assert trio.current_time() - began == pytest.approx(ANSWER_S)
+    assert trio.current_time() - began == pytest.approx(ORACLE_TIMEOUT_S)

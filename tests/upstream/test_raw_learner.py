@@ -16,7 +16,7 @@ from trioquorum.client import Client
 from trioquorum.errors import LinkClosed, RequestFailed
 from trioquorum.events import LearnerLeft, LinkRefused, StateChanged
 from trioquorum.limits import Limits
-from trioquorum.peer.frame_queue import FULL
+from trioquorum.peer.frame_queue import OVERFLOW_REASON
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.wire.quorum import LearnerInfo, PacketType as P, QuorumPacket, encode_revalidate, encode_touched
@@ -293,4 +293,4 @@ async def test_a_follower_that_reads_nothing(autojump_clock: MockClock) -> None:
                 with trio.fail_after(SYNC_LIMIT_TICKS * TICK_S):
                     while not left(ensemble):
                         await trio.sleep(0.1)
-        assert left(ensemble) == [FULL]
+        assert left(ensemble) == [OVERFLOW_REASON]

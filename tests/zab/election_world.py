@@ -8,12 +8,12 @@ from trioquorum.zab.election import (
     Done,
     Effect,
     Election,
-    LendHistory,
+    FetchHistory,
     Send,
     SendAgain,
     SendAll,
+    SendHistory,
     Settle,
-    TakeHistory,
     Wait,
 )
 from trioquorum.zab.quorum import Member, QuorumConfig
@@ -98,12 +98,12 @@ class World:
     def timer_ends(self, sid: int, *, queue_idle: bool = True) -> None:
         machine = self.machines[sid]
         if isinstance(self.timers.pop(sid), Settle):
-            self._perform(sid, machine.settle_over())
+            self._perform(sid, machine.on_settle_timeout())
         else:
-            self._perform(sid, machine.silence(queue_idle))
+            self._perform(sid, machine.on_timeout(queue_idle))
 
     def answer_oracle(self, sid: int, *, lead: bool) -> None:
-        self._perform(sid, self.machines[sid].oracle_says(lead=lead))
+        self._perform(sid, self.machines[sid].on_oracle_reply(lead=lead))
 
     def looking(self) -> list[int]:
         return [sid for sid, machine in sorted(self.machines.items()) if machine.state is PeerState.LOOKING]
@@ -122,12 +122,12 @@ class World:
                 case Done():
                     self.timers.pop(sid, None)
                     self.done[sid] = effect
-                case TakeHistory(lender, epoch, zxid):
+                case FetchHistory(lender, epoch, zxid):
                     assert (epoch, zxid) == (self.epochs[lender], self.zxids[lender])
                     assert (epoch, zxid) > (self.epochs[sid], self.zxids[sid])
                     self.epochs[sid], self.zxids[sid] = epoch, zxid
                     self.look(sid)
-                case LendHistory():
+                case SendHistory():
                     self.look(sid, strict=True)
                 case ConnectAll():
                     pass

@@ -19,16 +19,16 @@ from trioquorum.zab.election import (
     Done,
     Effect,
     Election,
-    Farewell,
-    LendHistory,
+    FetchHistory,
     NewerConfigSeen,
     Observe,
+    PartingVote,
     ReportLooking,
     Send,
     SendAgain,
     SendAll,
+    SendHistory,
     Settle,
-    TakeHistory,
     Vote,
     Wait,
 )
@@ -158,7 +158,7 @@ class Stage:
         for sid in numbers(command.words[0]):
             assert sid not in self.world.timers
             machine = self.world.machines[sid]
-            assert machine.silence(queue_idle=True) == machine.settle_over() == []
+            assert machine.on_timeout(queue_idle=True) == machine.on_settle_timeout() == []
 
     def do_silence(self, command: Command) -> None:
         for sid in numbers(command.words[0]):
@@ -204,9 +204,9 @@ class Stage:
             case Done(vote, state, voters):
                 by = ",".join(map(str, sorted(voters)))
                 return f"done: {state.name.lower()} {show(vote.leader)} round {vote.round}, agreed: {by}"
-            case TakeHistory(sid):
+            case FetchHistory(sid):
                 return f"takes the history of {sid}"
-            case LendHistory(sid):
+            case SendHistory(sid):
                 return f"lends its history to {sid}"
             case Observe(VoteChanged() as event):
                 return f"votes {show(event.leader)} in round {event.round}: {event.because}"
@@ -272,7 +272,7 @@ def looking(leader: int, zxid: int, round_: int = 5, epoch: int = 1) -> Notifica
 
 
 def test_it_votes_for_whom_all_will_elect_once_all_look() -> None:
-    farewell = Farewell({1, 2, 4}, "version=0")
+    farewell = PartingVote({1, 2, 4}, "version=0")
     assert farewell.on_notification(1, looking(1, 9)) == []
     assert farewell.on_notification(2, Notification(PeerState.FOLLOWING, 5, 0, 4, 1)) == []
     assert farewell.on_notification(3, looking(3, 99)) == []  # No voter, or one that had no link.
@@ -285,7 +285,7 @@ def test_it_votes_for_whom_all_will_elect_once_all_look() -> None:
 
 
 def test_a_newer_epoch_beats_a_longer_log() -> None:
-    farewell = Farewell({1, 2}, "")
+    farewell = PartingVote({1, 2}, "")
     farewell.on_notification(1, looking(1, 500, epoch=1))
     (effect,) = farewell.on_notification(2, looking(2, 3, epoch=2))
     assert effect.note.leader == 2

@@ -53,7 +53,7 @@ class Stage:
         return f"{sid}: queue {show_all(proposal.zxid for proposal in queued)}"
 
     def report(self) -> str:
-        return "followers may count" if self.leader.two_logs_decide() else "followers wait for COMMIT"
+        return "followers may count" if self.leader.early_commit_allowed() else "followers wait for COMMIT"
 
     def reported(self, zxid: str) -> str:
         """Followers were told that the leader's log reaches ``zxid``."""
@@ -62,7 +62,7 @@ class Stage:
 
     def returns(self, sid: str, zxid: str) -> str:
         """A voter comes back whose log reaches ``zxid``."""
-        answered = self.leader.maybe_answered(self._zxid(zxid))
+        answered = self.leader.maybe_committed_early(self._zxid(zxid))
         return self.ack(sid, show(answered) if answered else "0.0")
 
     def forget(self, sid: str) -> str:
@@ -103,26 +103,28 @@ def test_a_proposal_comes_back_as_it_went_in() -> None:
 
 
 def test_followers_count_where_any_two_of_three_decide_and_nowhere_else() -> None:
-    assert Leader(1, config(1, 2, 3, observers=(4,)), epoch=1).two_logs_decide()
+    assert Leader(1, config(1, 2, 3, observers=(4,)), epoch=1).early_commit_allowed()
     for voters in ((1,), (1, 2), (1, 2, 3, 4), (1, 2, 3, 4, 5), (2, 3, 4)):
-        assert not Leader(1, config(*voters), epoch=1).two_logs_decide()
-    assert not Leader(1, QuorumConfig(member(sid, group=0, weight=sid) for sid in (1, 2, 3)), epoch=1).two_logs_decide()
+        assert not Leader(1, config(*voters), epoch=1).early_commit_allowed()
+    assert not Leader(
+        1, QuorumConfig(member(sid, group=0, weight=sid) for sid in (1, 2, 3)), epoch=1
+    ).early_commit_allowed()
     changing = Leader(1, config(1, 2, 3), config(1, 2, 4, version=9), epoch=1)
-    assert not changing.two_logs_decide()
+    assert not changing.early_commit_allowed()
     changing.complete()
-    assert changing.two_logs_decide()
+    assert changing.early_commit_allowed()
 
 
 def test_followers_do_not_count_while_members_change() -> None:
     leader = Leader(1, config(1, 2, 3), epoch=1)
     leader.propose(zx("1.1"), b"", None)
     leader.propose(zx("1.2"), b"", None, config(1, 2, 4, version=zx("1.2")))
-    assert not leader.two_logs_decide()
+    assert not leader.early_commit_allowed()
     for sid in (1, 2, 4):
         leader.ack(sid, zx("1.2"))
-    assert not leader.two_logs_decide()
+    assert not leader.early_commit_allowed()
     leader.activate()
-    assert leader.two_logs_decide()
+    assert leader.early_commit_allowed()
 
 
 def test_a_hierarchical_quorum_commits() -> None:

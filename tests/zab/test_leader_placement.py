@@ -3,7 +3,7 @@
 import pytest
 
 from tests.zab.election_world import members
-from trioquorum.zab.leader_placement import Slowness, Stalls, better_leader, time_to_quorum
+from trioquorum.zab.leader_placement import SlowTickCounter, Stalls, better_leader, time_to_quorum
 from trioquorum.zab.quorum import QuorumConfig
 
 FIVE = QuorumConfig(members([1, 2, 3, 4, 5]))
@@ -30,8 +30,8 @@ def test_groups_count_as_they_do_for_writes() -> None:
 
 
 def test_links_are_slow_only_when_they_stay_so() -> None:
-    slowness = Slowness(1.0)
-    assert [slowness.lasts(time) for time in (0.5, 0.4, 0.5, 1.5, 0.5, None, 3.0)] == [
+    slowness = SlowTickCounter(1.0)
+    assert [slowness.record(time) for time in (0.5, 0.4, 0.5, 1.5, 0.5, None, 3.0)] == [
         False,
         False,
         False,
@@ -44,8 +44,8 @@ def test_links_are_slow_only_when_they_stay_so() -> None:
 
 def test_each_handover_of_late_asks_for_more_patience() -> None:
     for handovers, ticks in enumerate((2, 8, 32)):
-        slowness = Slowness(2.0)
-        assert [slowness.lasts(5.0, handovers) for _ in range(ticks)] == [False] * (ticks - 1) + [True]
+        slowness = SlowTickCounter(2.0)
+        assert [slowness.record(5.0, handovers) for _ in range(ticks)] == [False] * (ticks - 1) + [True]
 
 
 @pytest.mark.parametrize(

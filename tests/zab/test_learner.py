@@ -149,7 +149,7 @@ class Stage:
 
     def counts(self) -> str:
         """What is committed by the leader's log and this one."""
-        return f"counts {show_all(zxid for zxid, _ in self.machine.commit_by_count())}"
+        return f"counts {show_all(zxid for zxid, _ in self.machine.commit_early())}"
 
     def phase(self) -> str:
         return self.machine.phase.value
@@ -231,7 +231,7 @@ def test_a_follower_commits_what_two_logs_hold(letters: list[str], data: st.Data
         for effect in machine.receive_batch(batch):
             if isinstance(effect, effects.Commit):
                 applied += [zxid & 0xFFFFFFFF for zxid, _ in effect.records]
-        applied += [zxid & 0xFFFFFFFF for zxid, _ in machine.commit_by_count()]
+        applied += [zxid & 0xFFFFFFFF for zxid, _ in machine.commit_early()]
         assert applied == list(range(1, max(told, min(reported, flushed)) + 1))
 
 

@@ -12,7 +12,7 @@ from trioquorum.config.settings import CLIENT_PROCESSES_MAX, FOUR_LETTER_WORDS, 
 from trioquorum.errors import ConfigError
 from trioquorum.limits import REQUEST_BYTES_MAX, Limits, Throttles
 from trioquorum.transport import WILDCARD_HOSTS, Address
-from trioquorum.zab.reconfig import is_loopback, like_session_ids
+from trioquorum.zab.reconfig import colliding_session_ids, is_loopback
 
 
 def check(config: ServerConfig, source: str) -> None:
@@ -88,7 +88,7 @@ def check_peers(peers: Iterable[PeerSpec], source: str) -> None:
         ConfigError: an id or address is duplicated, there is no participant, or a participant lacks a group.
     """
     peers = tuple(peers)
-    if alike := like_session_ids(spec.id for spec in peers):
+    if alike := colliding_session_ids(spec.id for spec in peers):
         raise ConfigError(
             f"{source}: peers {alike[0]} and {alike[1]} would give the same session ids, which begin with the lowest "
             "byte of the peer's id; change one of them"

@@ -48,8 +48,8 @@ from trioquorum.events import (
     PortBlocked,
 )
 from trioquorum.limits import Limits
-from trioquorum.peer.frame_queue import FULL, FrameQueue
-from trioquorum.peer.java import QUIET_AFTER, MeshPeer, PeerDialects, ask_to_be_called, called, calling
+from trioquorum.peer.frame_queue import OVERFLOW_REASON, FrameQueue
+from trioquorum.peer.java import QUIET_AFTER, MeshPeer, PeerDialects, request_call_back, wrap_inbound, wrap_outbound
 from trioquorum.transport import (
     WILDCARD_HOSTS,
     Address,
@@ -71,10 +71,10 @@ from trioquorum.wire.election import (
 from trioquorum.zab.link_tiebreak import Verdict, is_dead, judge_incoming, keeps_dialled
 from trioquorum.zab.reconfig import SID_MAX
 
-SAY_AGAIN_S_MAX: Final = 3600.0
-KEPT: Final = 256
+LOG_INTERVAL_S_MAX: Final = 3600.0
+LOG_KEYS_MAX: Final = 256
 
-CLAIMED_S: Final = 60.0
+DUPLICATE_ID_WINDOW_S: Final = 60.0
 """Connections that alternate between two addresses within this time mean a duplicate id rather than a moved peer."""
 
 
@@ -85,31 +85,31 @@ class Refusals:
         """``kind`` is the link type reported in the events."""
         self._events = events
         self._kind = kind
-        self._seldom = LogRateLimiter(trio.current_time, pause_s_max=SAY_AGAIN_S_MAX, cases_max=KEPT)
+        self._rate_limiter = LogRateLimiter(trio.current_time, pause_s_max=LOG_INTERVAL_S_MAX, cases_max=LOG_KEYS_MAX)
         self._claims: dict[int, list[tuple[float, str]]] = {}
 
     def caller(self, address: str, reason: str) -> None:
         """Log that an inbound link from ``address`` was rejected."""
         # Link errors start with the remote address, whose port differs each time.
         reason = reason.removeprefix(f"{address}: ")
-        if self._seldom.is_due(host_of(address), reason):
+        if self._rate_limiter.is_due(host_of(address), reason):
             self._events.emit(LinkRefused(kind=self._kind, address=address, reason=reason))
 
     def denied(self, peer: int, address: str, reason: str) -> None:
         """Log that an outbound link to ``peer`` at ``address`` was rejected by either end."""
         reason = reason.removeprefix(f"{address}: ")
-        if self._seldom.is_due(peer, address, reason):
+        if self._rate_limiter.is_due(peer, address, reason):
             self._events.emit(LinkDenied(kind=self._kind, peer=peer, address=address, reason=reason))
 
     def claims(self, peer: int, address: str) -> None:
         """Record that ``address`` claims the id ``peer``, and log if two addresses keep claiming it."""
         now = trio.current_time()
-        claims = [claim for claim in self._claims.get(peer, ()) if claim[0] > now - CLAIMED_S]
+        claims = [claim for claim in self._claims.get(peer, ()) if claim[0] > now - DUPLICATE_ID_WINDOW_S]
         if not claims or claims[-1][1] != address:
             claims.append((now, address))
         others = [claim[1] for claim in claims]
         self._claims[peer] = claims[-3:]
-        if others.count(address) > 1 and self._seldom.is_due(peer, "claimed twice"):
+        if others.count(address) > 1 and self._rate_limiter.is_due(peer, "claimed twice"):
             self._events.emit(IdClaimedTwice(peer=peer, addresses=tuple(sorted(set(others)))))
 
 
@@ -120,7 +120,7 @@ def host_of(address: str) -> str:
     return f"{scheme}{mark}{host}" if colon and port.isdecimal() else address
 
 
-TOGETHER_BYTES: Final = 64 << 10
+SEND_BATCH_BYTES: Final = 64 << 10
 """The maximum size of a batch of frames sent in one write."""
 
 
@@ -172,7 +172,7 @@ class LinkOutbox:
                         if gathering is None:
                             await send(link, queue.pop())
                         else:
-                            await gathering.send_together(queue.pop_batch(TOGETHER_BYTES))
+                            await gathering.send_together(queue.pop_batch(SEND_BATCH_BYTES))
                     queue.filled = trio.Event()
                     queue.send_nowait = None if nowait is None else nowait.send_nowait
                     await queue.filled.wait()
@@ -189,51 +189,53 @@ class LinkOutbox:
         queue = self._queue
         with trio.CancelScope() as queue.stuck:
             if queue.overflowed:
-                queue.stuck.cancel(reason=FULL)
+                queue.stuck.cancel(reason=OVERFLOW_REASON)
             yield
         if queue.overflowed:
-            raise LinkClosed(FULL)
+            raise LinkClosed(OVERFLOW_REASON)
 
 
 # Binding ports
 
 RETRY_S: Final = 0.1
-SAY_FIRST_S: Final = 1.0
-SAY_S_MAX: Final = 60.0
+FIRST_LOG_DELAY_S: Final = 1.0
+BLOCKED_LOG_INTERVAL_S_MAX: Final = 60.0
 """A blocked port is logged after ``FIRST_LOG_DELAY_S``, then at doubling intervals up to this limit."""
 
-_PASSES: Final = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL})
+_TRANSIENT_ERRNOS: Final = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL})
 
 
 T = TypeVar("T")
 
 
-async def patiently(
+async def bind_with_retries(
     bind: Callable[[], Awaitable[T]],
     events: Events,
     *,
     kind: str,
-    patience_s: float,
-    name_patience_s: float = math.inf,
+    timeout_s: float,
+    resolve_timeout_s: float = math.inf,
 ) -> T:
     """Call ``bind`` with retries and return its result. Its errors must carry the address as ``filename``.
 
     Raises:
-        OSError: the address stays in use or unavailable for ``patience_s``, its host name does not resolve for
-            ``name_patience_s``, or it cannot be bound at all.
+        OSError: the address stays in use or unavailable for ``timeout_s``, its host name does not resolve for
+            ``resolve_timeout_s``, or it cannot be bound at all.
     """
     began = trio.current_time()
-    seldom = LogRateLimiter(trio.current_time, 2 * SAY_FIRST_S, SAY_S_MAX)
+    rate_limiter = LogRateLimiter(trio.current_time, 2 * FIRST_LOG_DELAY_S, BLOCKED_LOG_INTERVAL_S_MAX)
     while True:
         try:
             return await bind()
         except OSError as error:
             reason = error.strerror or str(error)
             now = trio.current_time()
-            if now >= began + (name_patience_s if is_unresolved(error) else patience_s if _passes(error) else 0.0):
+            if now >= began + (
+                resolve_timeout_s if is_unresolved(error) else timeout_s if _is_transient(error) else 0.0
+            ):
                 raise
             address = str(error.filename)
-        if now >= began + SAY_FIRST_S and seldom.is_due():
+        if now >= began + FIRST_LOG_DELAY_S and rate_limiter.is_due():
             events.emit(PortBlocked(kind=kind, address=address, reason=reason))
         await trio.sleep(RETRY_S)
 
@@ -245,8 +247,8 @@ async def listen(
     events: Events,
     *,
     kind: str,
-    patience_s: float,
-    name_patience_s: float = math.inf,
+    timeout_s: float,
+    resolve_timeout_s: float = math.inf,
 ) -> Listener:
     """Listen on a peer port, retrying as ``bind_with_retries`` does."""
     transport = transports[address.scheme]
@@ -257,7 +259,9 @@ async def listen(
         except OSError as error:
             raise OSError(error.errno, error.strerror or str(error), str(address)) from None
 
-    listener = await patiently(bind, events, kind=kind, patience_s=patience_s, name_patience_s=name_patience_s)
+    listener = await bind_with_retries(
+        bind, events, kind=kind, timeout_s=timeout_s, resolve_timeout_s=resolve_timeout_s
+    )
     if isinstance(listener, GuardedListener):
         listener.on_refused = Refusals(events, kind).caller
     return listener
@@ -268,9 +272,9 @@ def is_unresolved(error: OSError) -> bool:
     return error.errno is not None and error.errno < 0
 
 
-def _passes(error: OSError) -> bool:
+def _is_transient(error: OSError) -> bool:
     """Return whether a bind error may go away without operator action."""
-    return error.errno in _PASSES
+    return error.errno in _TRANSIENT_ERRNOS
 
 
 # The election mesh
@@ -278,7 +282,7 @@ def _passes(error: OSError) -> bool:
 KIND: Final = "election"
 PROTOCOL: Final = 1
 HELLO_BYTES_MAX: Final = 2048
-DEAF: Final = (
+NO_REPLY_REASON: Final = (
     "it accepts connections and closes them without a reply: it does not know this peer's id, another server has "
     "that id, or only a proxy is running; see its log"
 )
@@ -317,18 +321,18 @@ class ElectionMesh:
         self._handshake_timeout_s = limits.handshake_timeout_ms / 1000
         self._rng = rng
         self.dialects = dialects or PeerDialects()
-        self._on_link_up = on_link_up or _unheeded
-        self._on_link_down = on_link_down or _unheeded
-        self._hello = self._introduce()
+        self._on_link_up = on_link_up or _ignore
+        self._on_link_down = on_link_down or _ignore
+        self._hello = self._build_hello()
         self._peers = {sid: MeshPeer(sid, address) for sid, address in addresses.items() if sid != my_id}
         self._inbox: deque[tuple[int, Notification]] = deque(maxlen=limits.election_inbox_max)
         self._arrived = trio.lowlevel.ParkingLot()
         self._announced: set[trio.CancelScope] = set()  # links whose LinkUp event was emitted
-        self._greeting: dict[trio.CancelScope, None] = {}
+        self._handshakes: dict[trio.CancelScope, None] = {}
         self._nursery: trio.Nursery | None = None
         self._listening = trio.CancelScope()
 
-    def _introduce(self) -> bytes:
+    def _build_hello(self) -> bytes:
         return encode_hello(Hello(sid=self._my_id, address=str(self._my_address), protocol=PROTOCOL))
 
     def set_members(self, addresses: Mapping[int, Address]) -> None:
@@ -347,7 +351,7 @@ class ElectionMesh:
         """Move the listener to ``address``; existing links stay open."""
         if address != self._my_address:
             self._my_address = address
-            self._hello = self._introduce()
+            self._hello = self._build_hello()
             self._listening.cancel(reason="the election address changed")
 
     def _add(self, peer: MeshPeer) -> None:
@@ -358,7 +362,7 @@ class ElectionMesh:
     def _remove(self, peer: MeshPeer, reason: str) -> None:
         del self._peers[peer.sid]
         peer.end_link(reason)
-        peer.life.cancel(reason=reason)
+        peer.dial_scope.cancel(reason=reason)
 
     def send(self, sid: int, note: Notification) -> None:
         """Queue ``note`` for ``sid``, replacing any unsent one, and dial if there is no link."""
@@ -428,37 +432,35 @@ class ElectionMesh:
                 # The membership may still change during shutdown, but no more peers are dialled.
                 self._nursery = None
 
-    async def _listen(self, patience_s: float) -> Listener:
+    async def _listen(self, timeout_s: float) -> Listener:
         frame_max = self._limits.election_frame_bytes_max
-        return await listen(
-            self._transports, self._my_address, frame_max, self._events, kind=KIND, patience_s=patience_s
-        )
+        return await listen(self._transports, self._my_address, frame_max, self._events, kind=KIND, timeout_s=timeout_s)
 
     async def _accept(self, listener: Listener, nursery: trio.Nursery) -> None:
         while True:
             link = await listener.accept()
-            if len(self._greeting) >= self._limits.handshake_links_max:
+            if len(self._handshakes) >= self._limits.handshake_links_max:
                 # A real peer identifies itself at once, so evict the connection that has been silent longest.
-                longest = next(iter(self._greeting))
-                del self._greeting[longest]
+                longest = next(iter(self._handshakes))
+                del self._handshakes[longest]
                 longest.cancel(reason="too many pending handshakes")
-            patience = trio.CancelScope(deadline=trio.current_time() + self._handshake_timeout_s)
-            self._greeting[patience] = None
-            nursery.start_soon(self._answer, link, patience, name=f"election link from {link.remote}")
+            timeout = trio.CancelScope(deadline=trio.current_time() + self._handshake_timeout_s)
+            self._handshakes[timeout] = None
+            nursery.start_soon(self._serve_inbound, link, timeout, name=f"election link from {link.remote}")
 
     # -- outbound links --------------------------------------------------------------------------------------------
 
     async def _keep_dialling(self, peer: MeshPeer) -> None:
-        with peer.life:
+        with peer.dial_scope:
             while True:
                 while not peer.wants_link:
                     await peer.changed.park()
-                peer.call_now = False
+                peer.dial_now = False
                 peer.failures += 1
                 await self._dial(peer)
                 with trio.move_on_after(self._pause_s(peer.failures)):
                     await trio.lowlevel.checkpoint()
-                    while not (peer.call_now and peer.wants_link):
+                    while not (peer.dial_now and peer.wants_link):
                         await peer.changed.park()
 
     def _pause_s(self, failures: int) -> float:
@@ -484,18 +486,18 @@ class ElectionMesh:
             return  # Normal: the peer may be down for days.
         async with aclosing(link):
             if keeps_dialled(self._my_id, peer.sid):
-                await self._serve(peer, calling(link, self.dialects, peer), self._hello)
+                await self._serve(peer, wrap_outbound(link, self.dialects, peer), self._hello)
             else:
-                await self._ask_to_be_called(peer, link)
-        if peer.is_deaf():
-            self._refusals.denied(peer.sid, str(address), DEAF)
+                await self._request_call_back(peer, link)
+        if peer.count_unanswered_dial():
+            self._refusals.denied(peer.sid, str(address), NO_REPLY_REASON)
 
-    async def _ask_to_be_called(self, peer: MeshPeer, link: Link) -> None:
+    async def _request_call_back(self, peer: MeshPeer, link: Link) -> None:
         """Identify ourselves to a peer with a higher id, which then dials back."""
         with trio.move_on_after(self._handshake_timeout_s):
             await trio.lowlevel.checkpoint()
             try:
-                await ask_to_be_called(link, self.dialects, peer, self._hello)
+                await request_call_back(link, self.dialects, peer, self._hello)
             except CallRefused as error:
                 self._denied(peer, str(error))
             except (LinkClosed, PeerProtocolError):
@@ -508,13 +510,13 @@ class ElectionMesh:
 
     # -- inbound links ---------------------------------------------------------------------------------------------
 
-    async def _answer(self, link: Link, patience: trio.CancelScope) -> None:
-        link = called(link, self.dialects, self._my_id)
+    async def _serve_inbound(self, link: Link, timeout: trio.CancelScope) -> None:
+        link = wrap_inbound(link, self.dialects, self._my_id)
         async with aclosing(link):
             try:
-                hello = await self._first_frame(link, patience)
+                hello = await self._first_frame(link, timeout)
             finally:
-                self._greeting.pop(patience, None)
+                self._handshakes.pop(timeout, None)
             if hello is None:
                 return
             if hello.sid in self._peers:
@@ -556,15 +558,15 @@ class ElectionMesh:
             return None
         return None if address.host in WILDCARD_HOSTS else address
 
-    async def _first_frame(self, link: Link, patience: trio.CancelScope) -> Hello | None:
-        with patience:
+    async def _first_frame(self, link: Link, timeout: trio.CancelScope) -> Hello | None:
+        with timeout:
             await trio.lowlevel.checkpoint()
             try:
-                return _introduction(await link.receive())
+                return _parse_hello(await link.receive())
             except (LinkClosed, PeerProtocolError) as error:
                 self._refuse(link, str(error))
                 return None
-        waits = patience in self._greeting
+        waits = timeout in self._handshakes
         self._refuse(link, "timed out waiting for the initial message" if waits else "too many pending handshakes")
         return None
 
@@ -583,7 +585,7 @@ class ElectionMesh:
             self._on_link_up(peer.sid)
             reason = "shutting down"
             try:
-                reason = await self._carry(peer, link, hello)
+                reason = await self._exchange(peer, link, hello)
             finally:
                 reason = peer.link_down(scope, reason)
                 if scope in self._announced:
@@ -598,7 +600,7 @@ class ElectionMesh:
             self._announced.add(peer.scope)
             self._events.emit(LinkUp(kind=KIND, peer=peer.sid, address=link.remote))
 
-    async def _carry(self, peer: MeshPeer, link: Link, hello: bytes | None) -> str:
+    async def _exchange(self, peer: MeshPeer, link: Link, hello: bytes | None) -> str:
         """Send and receive until either direction fails, and return the reason."""
         reasons: list[str] = []
 
@@ -646,12 +648,12 @@ class ElectionMesh:
             self._arrived.unpark_all()
 
 
-def _unheeded(sid: int) -> None:
+def _ignore(sid: int) -> None:
     """The default callback: does nothing."""
     del sid
 
 
-def _introduction(frame: bytes) -> Hello:
+def _parse_hello(frame: bytes) -> Hello:
     if len(frame) > HELLO_BYTES_MAX:
         raise PeerProtocolError(f"initial message too long: {len(frame)} bytes")
     hello = decode_hello(frame)

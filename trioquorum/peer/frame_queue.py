@@ -8,7 +8,7 @@ import trio
 
 from trioquorum.limits import Limits
 
-FULL: Final = "send queue overflow: the peer is not reading"
+OVERFLOW_REASON: Final = "send queue overflow: the peer is not reading"
 
 
 class FrameQueue:
@@ -44,7 +44,7 @@ class FrameQueue:
         if self._bytes + len(frame) > self._bytes_max or len(self.frames) >= self._frames_max:
             self.overflowed = True
             self.frames.clear()
-            self.stuck.cancel(reason=FULL)
+            self.stuck.cancel(reason=OVERFLOW_REASON)
         else:
             self.frames.append(frame)
             self._bytes += len(frame)

@@ -22,7 +22,7 @@ POLL_S: Final = 0.001
 """Polling interval while waiting for followers to reply and catch up."""
 
 
-class HandingOver:
+class HandoverDriver:
     """Ends one leader term by a handover or a restore, on request from ``Leadership``."""
 
     def __init__(self, context: PeerContext, port: LearnerPort, service: LeaderService) -> None:
@@ -30,22 +30,22 @@ class HandingOver:
         self._port = port
         self._service = service
         self._half_tick_s = context.config.tick_time_ms / 2000
-        self.way_s = 0.0
+        self.quorum_rtt_s = 0.0
         """Extra time allowed for followers' replies, when slow links are the reason for the handover."""
-        self._under_way = False
+        self._in_progress = False
         self._resigned = trio.Event()
         self._successor: int | None = None
         self._tree: DataTree | None = None
-        self._over = False
+        self._role_ended = False
 
     @property
-    def under_way(self) -> bool:
+    def in_progress(self) -> bool:
         """Whether a handover or restore is in progress."""
-        return self._under_way
+        return self._in_progress
 
     @property
-    def _patience_s(self) -> float:
-        return self._half_tick_s + self.way_s
+    def _timeout_s(self) -> float:
+        return self._half_tick_s + self.quorum_rtt_s
 
     async def run(self) -> None:
         """Wait until this leader has resigned, then end the role.
@@ -56,7 +56,7 @@ class HandingOver:
         try:
             await self._resigned.wait()
         finally:
-            self._over = True
+            self._role_ended = True
         if self._tree is not None:
             await self._replace(self._tree)
         if self._successor is None:
@@ -69,51 +69,51 @@ class HandingOver:
         await trio.lowlevel.checkpoint()
         if to == self._context.config.my_id:
             return to
-        if self._under_way:
+        if self._in_progress:
             raise NotHandedOver("the leadership is being handed over already")
-        self._under_way = True
+        self._in_progress = True
         try:
             return await self._hand_over(to, leaves=leaves)
         finally:
-            self._under_way = False
+            self._in_progress = False
 
     async def _hand_over(self, to: int | None, *, leaves: bool) -> int:
         handover = Handover(self._service.machine, wanted=to, leaves=leaves)
-        await self._ask(handover, lambda: handover.successor() is not None)
+        await self._query_followers(handover, lambda: handover.successor() is not None)
         successor = handover.successor()
-        if successor is None or self._over:
+        if successor is None or self._role_ended:
             whom = "no follower can" if to is None else f"peer {to} cannot"
             raise NotHandedOver(f"{whom} take the leadership over now: it must follow, be in sync, and have a quorum")
         handover.resign()
         try:
             # Wait until everything is committed and in the successor's log.
-            if not await self._soon(lambda: handover.complete(successor, self._service.last_proposed)):
+            if not await self._wait_until(lambda: handover.complete(successor, self._service.last_proposed)):
                 raise NotHandedOver(f"peer {successor} did not catch up in time; an election follows")
             self._successor = successor
-            await self._name(successor)
+            await self._announce(successor)
         finally:
             self._resigned.set()
         return successor
 
     async def restore(self, tree: DataTree) -> int:
         """See ``Leadership.restore``."""
-        if self._under_way:
+        if self._in_progress:
             raise NotRestored("the leadership is being handed over")
-        self._under_way = True
+        self._in_progress = True
         handover = Handover(self._service.machine)
         try:
-            await self._ask(handover, handover.keeps_quorum)
-            if self._over or self._service.exhausted or not handover.keeps_quorum():
+            await self._query_followers(handover, handover.keeps_quorum)
+            if self._role_ended or self._service.exhausted or not handover.keeps_quorum():
                 raise NotRestored("too few followers are in sync, or they are ZooKeeper servers")
             handover.resign()
             try:
-                if not await self._soon(lambda: handover.settled(self._service.last_proposed)):
+                if not await self._wait_until(lambda: handover.settled(self._service.last_proposed)):
                     raise NotRestored("outstanding writes were not committed in time; an election follows")
                 self._tree, self._successor = tree, self._context.config.my_id
             finally:
                 self._resigned.set()
         finally:
-            self._under_way = False
+            self._in_progress = False
         return self._service.last_proposed + 1
 
     def serves(self, tree: DataTree) -> bool:
@@ -124,9 +124,9 @@ class HandingOver:
         """Persist the restored tree, and make all learners rejoin to receive it."""
         await self._context.db.restore(tree, self._service.last_proposed + 1)
         self._port.close()  # Otherwise some would reconnect before this role has ended.
-        await self._name(self._context.config.my_id)
+        await self._announce(self._context.config.my_id)
 
-    async def _ask(self, handover: Handover, enough: Callable[[], bool]) -> None:
+    async def _query_followers(self, handover: Handover, enough: Callable[[], bool]) -> None:
         """Ask the followers whether they could lead, while writes continue.
 
         Each replies after a test write to its disks, so a follower with a hung disk stays silent. After half a tick the
@@ -136,37 +136,37 @@ class HandingOver:
         began = trio.current_time()
         await trio.lowlevel.checkpoint()
         while True:
-            there = [each for each in asked if self._port.handlers.get(each.sid) is each]
-            handover.answers({it.sid: it.could_lead_at for it in there if it.could_lead_at is not None})
+            connected = [each for each in asked if self._port.handlers.get(each.sid) is each]
+            handover.answers({it.sid: it.handover_zxid for it in connected if it.handover_zxid is not None})
             waited_s = trio.current_time() - began
             if (
-                all(it.could_lead_at is not None for it in there)
-                or waited_s >= 2 * self._patience_s
-                or (waited_s >= self._patience_s and enough())
+                all(it.handover_zxid is not None for it in connected)
+                or waited_s >= 2 * self._timeout_s
+                or (waited_s >= self._timeout_s and enough())
             ):
                 break
             await trio.sleep(POLL_S)
 
-    async def _soon(self, reached: Callable[[], bool]) -> bool:
+    async def _wait_until(self, reached: Callable[[], bool]) -> bool:
         """Return whether ``reached`` becomes true within half a tick."""
-        with trio.move_on_after(self._patience_s):
+        with trio.move_on_after(self._timeout_s):
             await trio.lowlevel.checkpoint()
-            while not self._over:
+            while not self._role_ended:
                 self._service.flush()
                 if reached():
                     return True
                 await trio.sleep(POLL_S)
         return False
 
-    async def _name(self, successor: int) -> None:
+    async def _announce(self, successor: int) -> None:
         """Announce the successor to all learners, and wait until they have disconnected."""
         announcement = QuorumPacket(PacketType.HANDOVER, self._service.last_proposed, encode_successor(successor))
         leaving = [
             each
             for each in self._port.handlers.values()
-            if each.send_own(announcement) and each.could_lead_at is not None
+            if each.send_extension(announcement) and each.handover_zxid is not None
         ]
-        with trio.move_on_after(self._patience_s):
+        with trio.move_on_after(self._timeout_s):
             await trio.lowlevel.checkpoint()
             while any(self._port.handlers.get(each.sid) is each for each in leaving):
                 await self._port.departures.park()

@@ -70,9 +70,9 @@ class MeshPeer:
         self.address = address
         self.guest = guest
         self.named: Address | None = None  # advertised address, used for the next dial only
-        self.life = trio.CancelScope()  # cancels the dialling task
+        self.dial_scope = trio.CancelScope()  # cancels the dialling task
         self.waiting: bytes | None = None
-        self.call_now = False
+        self.dial_now = False
         self.failures = 0  # dials since the last healthy link
         self.changed = trio.lowlevel.ParkingLot()
         self.scope: trio.CancelScope | None = None  # cancels the current link
@@ -84,14 +84,14 @@ class MeshPeer:
     @property
     def wants_link(self) -> bool:
         """Whether to dial: there is no link, and a frame is queued or a dial was requested."""
-        return self.scope is None and (self.call_now or self.waiting is not None)
+        return self.scope is None and (self.dial_now or self.waiting is not None)
 
     @property
     def link_is_young(self) -> bool:
         """Whether the link came up less than ``YOUNG_LINK_S`` ago."""
         return self.scope is not None and trio.current_time() - self.up_since < YOUNG_LINK_S
 
-    def is_deaf(self) -> bool:
+    def count_unanswered_dial(self) -> bool:
         """Count a finished outbound link, and return whether too many in a row received no data."""
         self.unanswered_dials += 1
         return self.unanswered_dials >= UNANSWERED_DIALS_MAX and self.scope is None
@@ -107,7 +107,7 @@ class MeshPeer:
         A peer may not know yet that its address changed, and could never learn it if only the new one were dialled.
         """
         self.named = named
-        self.call_now = True
+        self.dial_now = True
         self.failures = 0
         self.changed.unpark_all()
 
@@ -121,7 +121,7 @@ class MeshPeer:
         self.scope = scope
         self.up_since = trio.current_time()
         self.silent_resends = 0
-        self.call_now = False
+        self.dial_now = False
         self.named = None
 
     def end_link(self, reason: str) -> None:
@@ -162,34 +162,34 @@ class PeerDialects:
     def __init__(self, proofs: PeerAuthenticator | None = None) -> None:
         self.proofs = proofs or PeerAuthenticator(None, str, votes=True)
         self._java: set[int] = set()
-        self._ours: set[int] = set()
-        self._greeted_in_ours: set[int] = set()
+        self._native: set[int] = set()
+        self._native_hello: set[int] = set()
 
     def record(self, sid: int, *, java: bool) -> None:
         """Record the dialect of a vote received from ``sid``."""
-        known, other = (self._java, self._ours) if java else (self._ours, self._java)
+        known, other = (self._java, self._native) if java else (self._native, self._java)
         _remember(known, sid)
         other.discard(sid)
 
     def is_java(self, sid: int) -> bool:
         """Return whether to use the Java dialect with ``sid``; true for unknown peers, as both kinds know it."""
-        return sid not in self._ours
+        return sid not in self._native
 
     def speaks_java(self, sid: int) -> bool:
         """Return whether ``sid`` is known to be a ZooKeeper server."""
         return sid in self._java
 
-    def greets_in_ours(self, sid: int) -> bool:
+    def needs_native_hello(self, sid: int) -> bool:
         """Return whether ``sid`` needs the native initial message."""
-        return sid in self._greeted_in_ours
+        return sid in self._native_hello
 
     def greeted(self, sid: int) -> None:
         """Record that ``sid`` sent a native initial message, as the earliest versions do."""
-        _remember(self._greeted_in_ours, sid)
+        _remember(self._native_hello, sid)
 
-    def misunderstood(self, sid: int) -> None:
+    def switch_hello(self, sid: int) -> None:
         """Switch the initial message for ``sid`` to the other dialect, after it was not understood."""
-        self._greeted_in_ours ^= {sid}
+        self._native_hello ^= {sid}
 
 
 def _remember(known: set[int], sid: int) -> None:
@@ -214,17 +214,17 @@ _HEAD_BYTES: Final = 20
 _ADDRESS_BYTES_MAX: Final = 2048
 
 
-def called(link: Link, dialects: PeerDialects, my_id: int) -> Link:
+def wrap_inbound(link: Link, dialects: PeerDialects, my_id: int) -> Link:
     """Wrap an accepted election link; its first frame is the peer's initial message, in either dialect."""
     return _ElectionLink(link, dialects, my_id=my_id) if isinstance(link, ByteLink) else link
 
 
-def calling(link: Link, dialects: PeerDialects, peer: MeshPeer) -> Link:
+def wrap_outbound(link: Link, dialects: PeerDialects, peer: MeshPeer) -> Link:
     """Wrap an election link dialled to ``peer``; the first frame sent must be the initial message."""
     return _ElectionLink(link, dialects, peer) if isinstance(link, ByteLink) else link
 
 
-async def ask_to_be_called(link: Link, dialects: PeerDialects, peer: MeshPeer, hello: bytes) -> None:
+async def request_call_back(link: Link, dialects: PeerDialects, peer: MeshPeer, hello: bytes) -> None:
     """Request a call-back by sending the initial message on an outbound link that will not be kept.
 
     ``peer`` closes the link after reading the message, then dials. Java may be slow to close and dials only afterwards,
@@ -233,12 +233,12 @@ async def ask_to_be_called(link: Link, dialects: PeerDialects, peer: MeshPeer, h
     Raises:
         LinkClosed, PeerProtocolError: the link closed as expected; ``CallRefused`` if either end rejects the other.
     """
-    asking = calling(link, dialects, peer)
+    asking = wrap_outbound(link, dialects, peer)
     await asking.send(hello)
     if asking is link:
         await link.receive()
         return
-    if dialects.greets_in_ours(peer.sid):
+    if dialects.needs_native_hello(peer.sid):
         try:
             await link.receive()
         except CallRefused:
@@ -248,14 +248,14 @@ async def ask_to_be_called(link: Link, dialects: PeerDialects, peer: MeshPeer, h
     await link.aclose()
     await trio.sleep(CALL_BACK_S)
     if peer.scope is None:
-        _try_otherwise(dialects, peer)
+        _try_other_dialect(dialects, peer)
 
 
-def _try_otherwise(dialects: PeerDialects, peer: MeshPeer) -> None:
+def _try_other_dialect(dialects: PeerDialects, peer: MeshPeer) -> None:
     """Switch dialects after ``peer`` did not understand the initial message."""
-    dialects.misunderstood(peer.sid)
-    if dialects.greets_in_ours(peer.sid):
-        peer.call_now = True  # Switching back to Java is not urgent: the peer is probably just busy.
+    dialects.switch_hello(peer.sid)
+    if dialects.needs_native_hello(peer.sid):
+        peer.dial_now = True  # Switching back to Java is not urgent: the peer is probably just busy.
 
 
 class _ElectionLink:
@@ -268,7 +268,7 @@ class _ElectionLink:
         self._introduces = peer is not None
         self._introduced = trio.Event()
         self._java = True
-        self._dialect_judged = False
+        self._dialect_known = False
 
     @property
     def remote(self) -> str:
@@ -285,14 +285,14 @@ class _ElectionLink:
 
     def _ended(self) -> None:
         """Try the other dialect next time if the link closed before any reply."""
-        if self._peer is not None and not self._dialect_judged:
-            self._dialect_judged = True
-            _try_otherwise(self._dialects, self._peer)
+        if self._peer is not None and not self._dialect_known:
+            self._dialect_known = True
+            _try_other_dialect(self._dialects, self._peer)
 
     async def _send_frame(self, frame: bytes) -> None:
         if self._introduces and self._sid is not None:
             self._introduces = False
-            if self._dialects.greets_in_ours(self._sid):
+            if self._dialects.needs_native_hello(self._sid):
                 self._java = False
                 self._introduced.set()
             else:
@@ -319,7 +319,7 @@ class _ElectionLink:
         except LinkClosed:
             self._ended()
             raise
-        self._dialect_judged = True
+        self._dialect_known = True
         # Native votes are MessagePack arrays, whose first byte is above 0x80; Java votes start with a small integer.
         self._java = frame[:1] == b"\0" and not frame.endswith(MARK)
         self._dialects.record(self._sid, java=self._java)
@@ -340,7 +340,7 @@ class _ElectionLink:
             frame = await self._link.receive()
             self._sid = decode_hello(frame).sid
             self._java = False
-            self._dialect_judged = True
+            self._dialect_known = True
             self._dialects.greeted(self._sid)
             return frame
         head = await read_exactly(self._link, _SID_BYTES if first == _BARE_SID else _HEAD_BYTES)
@@ -352,7 +352,7 @@ class _ElectionLink:
         if proofs.demands or keeps_dialled(sid, self._my_id):  # Other links are closed and dialled back.
             await proofs.check(self._link, election=True)
         self._sid = sid
-        self._dialect_judged = True
+        self._dialect_known = True
         return encode_hello(Hello(sid, f"tcp://{addresses[0]}" if addresses else ""))
 
     async def aclose(self) -> None:
@@ -432,11 +432,11 @@ async def from_learner(
         return link
     await dialects.proofs.check(link)
     if await link.peek(len(_INTRODUCTIONS[0])) in _INTRODUCTIONS:
-        return JavaLink(link, FromLearner(packet_bytes_max, _Locals(service).has))
+        return JavaLink(link, FromLearner(packet_bytes_max, _LocalSessionFilter(service).has))
     return link
 
 
-def refuse_who_lacks_containers(link: Link, tree: DataTree) -> None:
+def refuse_without_container_support(link: Link, tree: DataTree) -> None:
     """Reject a ZooKeeper 3.4 learner if the tree has container or TTL znodes, which would crash it permanently.
 
     Raises:
@@ -446,7 +446,7 @@ def refuse_who_lacks_containers(link: Link, tree: DataTree) -> None:
         raise PeerProtocolError(CONTAINERS_UNSUPPORTED)
 
 
-class _Locals:
+class _LocalSessionFilter:
     """Identifies the requests of a Java learner's local sessions, when local sessions are enabled here too.
 
     A session that is being upgraded to a global one is not local: its first write follows immediately.
@@ -475,7 +475,7 @@ def java_packet_bytes_max(limits: Limits) -> int:
     return 2 * limits.client_frame_bytes_max
 
 
-def refuse_while_members_change(service: Service, *, proposed: bool = False) -> None:
+def refuse_during_reconfig(service: Service, *, proposed: bool = False) -> None:
     """Reject a Java learner during a reconfiguration: it treats the configuration in NEWLEADER as committed.
 
     If that is only proposed, two configurations could each have a leader, so the learner has to wait for the commit.
@@ -485,5 +485,5 @@ def refuse_while_members_change(service: Service, *, proposed: bool = False) -> 
     Raises:
         LinkClosed: a reconfiguration is pending; the learner will reconnect.
     """
-    if service.machine.changes_members if isinstance(service, LeaderService) else proposed:
+    if service.machine.reconfig_pending if isinstance(service, LeaderService) else proposed:
         raise LinkClosed("a reconfiguration is in progress; the learner must reconnect")

@@ -87,7 +87,7 @@ class Members:
         """The earlier configurations whose quorums differ from the current one's. They count until a leader is
         established.
         """
-        return tuple(each for each in self.written_under if not each.decides_like(self.committed))
+        return tuple(each for each in self.written_under if not each.has_same_quorums(self.committed))
 
     async def record_joining(self, config: QuorumConfig | None) -> None:
         """Durably record the server list ``config`` of a leader that this peer is about to synchronise with.
@@ -348,7 +348,7 @@ class Members:
             config = parse_config(text)
         except ConfigError:
             return False
-        if config.version or config.decides_like(self.committed):
+        if config.version or config.has_same_quorums(self.committed):
             return False
         self.origin.lists = (config,)
         self._propagate()

@@ -157,7 +157,7 @@ async def wait_or_kill(process: trio.Process, patience_s: float) -> None:
 # Running
 
 STOP_TIMEOUT_S: Final = 5.0
-FAREWELL_S: Final = 2.0
+PARTING_VOTE_TIMEOUT_S: Final = 2.0
 GC_THRESHOLDS: Final = (20_000, 20, 50)
 
 
@@ -205,7 +205,7 @@ async def until_signalled(
 
         async def leave(number: int) -> None:
             if farewell is not None and number != signal.SIGINT:
-                with trio.move_on_after(FAREWELL_S):
+                with trio.move_on_after(PARTING_VOTE_TIMEOUT_S):
                     await farewell()
             scope.cancel(reason="signal")
             await trio.lowlevel.checkpoint()

@@ -27,7 +27,7 @@ from trioquorum.events import Event
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.simulator.nemesis import FaultInjected, Nemesis
 from trioquorum.simulator.plan import CLIENTS
-from trioquorum.zab.leader_placement import MUCH, delay_limit
+from trioquorum.zab.leader_placement import IMPROVEMENT_FACTOR, delay_limit
 from trioquorum.zab.quorum import QuorumConfig
 
 RULE: Final = "a server reaches a quorum, so writes go on"
@@ -268,7 +268,7 @@ async def check_slow_leader_hands_over(nemesis: Nemesis) -> None:
     tick_s, others = config.tick_time_ms / 1000, members.voters - {leader}
     slowdown = random.Random(f"slow leader/{plan.seed}").choice((_slow_links, _slow_disk, _pause_repeatedly))
     slow_s = PAUSE_S if slowdown is _pause_repeatedly else 2 * delay_limit(tick_s)
-    clear = 4 * MUCH * (plan.delay_s + plan.flush_s) <= slow_s <= (config.sync_limit_ticks - 1) * tick_s
+    clear = 4 * IMPROVEMENT_FACTOR * (plan.delay_s + plan.flush_s) <= slow_s <= (config.sync_limit_ticks - 1) * tick_s
     harmless = not plan.reconfigures and all(fault.kind in HARMLESS for fault in plan.faults)
     if not (clear and harmless and members.contains_quorum(others)):
         return

@@ -209,9 +209,9 @@ def _show(peer: MemoryPeer, specs: Sequence[PeerSpec], page: str, past: Path) ->
     assert settings is not None, "every peer has an admin port here"
     settings = msgspec.structs.replace(settings, past_file=past)
 
-    async def serve(config: ServerConfig, events: Events, around: Surroundings) -> None:
+    async def serve(config: ServerConfig, events: Events, env: Surroundings) -> None:
         feed_connection.ROOT.set(trio.lowlevel.current_task())
-        await admin_server.serve(config, events, settings, msgspec.structs.replace(around, wall_ms=wall_clock_ms))
+        await admin_server.serve(config, events, settings, msgspec.structs.replace(env, wall_ms=wall_clock_ms))
 
     peer.serve = serve
 

@@ -88,7 +88,7 @@ class Origin:
             DiskFailed: the write failed, and the state on disk is unknown.
         """
         await trio.lowlevel.checkpoint()
-        known = any(config.decides_like(each) for each in written_under)
+        known = any(config.has_same_quorums(each) for each in written_under)
         if not config.version and not (known and self.lists):
             await self._write(self.epoch, self.committed, written_under if known else (*written_under, config))
 

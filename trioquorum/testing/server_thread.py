@@ -101,13 +101,13 @@ class ServerThread:
     def _main(self) -> Main[object]:
         network = self._network
         transports = Transports() if network is None else Transports(memory=ThreadTransport(network, self.name))
-        around = Surroundings(
+        env = Surroundings(
             transports=transports, disks=(self.disk, self.disk), on_database=self._loaded, on_service=self._leads
         )
         events = Events()
         events.subscribe(self._on_event, traces=False)
         log_events(events, self.name)
-        return partial(serve, self.config, events, around)
+        return partial(serve, self.config, events, env)
 
     def _loaded(self, database: Database) -> None:
         self.database = database

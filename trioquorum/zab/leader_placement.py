@@ -21,7 +21,7 @@ from typing import Final
 
 from trioquorum.zab.quorum import QuorumConfig
 
-MUCH: Final = 4
+IMPROVEMENT_FACTOR: Final = 4
 SLOW_TICKS: Final = 2
 """Consecutive ticks for which a leader must be slow before it queries followers, without a recent handover."""
 
@@ -77,28 +77,28 @@ class Stalls:
         return max((length for ended, length in self._last if now - ended <= RECENT_S), default=0.0)
 
 
-class Slowness:
+class SlowTickCounter:
     """Counts the consecutive ticks in which a leader is slow; ``tick`` and all delays are seconds."""
 
     def __init__(self, tick: float) -> None:
         self._limit = delay_limit(tick)
         self._ticks = 0
 
-    def lasts(self, delay: float | None, handovers: int = 0) -> bool:
+    def record(self, delay: float | None, handovers: int = 0) -> bool:
         """Record the leader's delay for one tick, and return whether it is time to query the followers.
 
         ``handovers`` is the number of recent handovers.
         """
         self._ticks = self._ticks + 1 if delay is not None and delay >= self._limit else 0
-        patience: int = SLOW_TICKS * MUCH**handovers
-        return self._ticks >= patience
+        ticks_needed: int = SLOW_TICKS * IMPROVEMENT_FACTOR**handovers
+        return self._ticks >= ticks_needed
 
 
-def much_quicker(own: float, others: Mapping[int, float]) -> set[int]:
+def much_faster(own: float, others: Mapping[int, float]) -> set[int]:
     """Return the voters whose delay is shorter than the leader's by ``IMPROVEMENT_FACTOR``."""
-    return {sid for sid, delay in others.items() if MUCH * delay <= own}
+    return {sid for sid, delay in others.items() if IMPROVEMENT_FACTOR * delay <= own}
 
 
 def better_leader(own: float, others: Mapping[int, float]) -> int | None:
     """Return the voter with the shortest delay, if that is much shorter than the leader's."""
-    return min(much_quicker(own, others), key=lambda sid: (others[sid], -sid), default=None)
+    return min(much_faster(own, others), key=lambda sid: (others[sid], -sid), default=None)

@@ -159,7 +159,7 @@ class AskedToLead(msgspec.Struct, frozen=True):
     """The leader is looking for a successor: reply with ``Learner.handover_reply`` after probing the disks."""
 
 
-class Succeeded(msgspec.Struct, frozen=True):
+class HandedOver(msgspec.Struct, frozen=True):
     """The leader has handed over to ``leader``: the role ends, and the next one begins without an election."""
 
     leader: int
@@ -186,5 +186,5 @@ Effect = (
     | AskedToLead
     | Revalidated
     | SyncDone
-    | Succeeded
+    | HandedOver
 )

@@ -31,7 +31,7 @@ class Verdict(Enum):
     CALL_BACK = "close both links and dial"
     CROSSED = "close it: our own dial crossed it"
     OURSELVES = "it claims this peer's own id"
-    STRANGER = "not in the configuration"
+    UNLISTED = "not in the configuration"
 
 
 def keeps_dialled(my_id: int, sid: int) -> bool:
@@ -53,7 +53,7 @@ def judge_incoming(my_id: int, sid: int, known: Container[int], *, link_is_young
     if sid == my_id:
         return Verdict.OURSELVES
     if sid not in known:
-        return Verdict.STRANGER
+        return Verdict.UNLISTED
     if sid > my_id:
         return Verdict.KEEP
     return Verdict.CROSSED if link_is_young else Verdict.CALL_BACK

@@ -81,7 +81,7 @@ class QuorumConfig:
             return 1
         return self.members[sid].weight if sid in self.voters else 0
 
-    def decides_like(self, other: QuorumConfig) -> bool:
+    def has_same_quorums(self, other: QuorumConfig) -> bool:
         """Return whether ``other`` has the same quorums, regardless of addresses."""
         same_groups = self._groups == other._groups and self._group_weights == other._group_weights
         return (
@@ -133,12 +133,12 @@ class Member(msgspec.Struct, frozen=True):
 def _server_line(member: Member) -> str:
     urls = (member.quorum, member.election, *([member.client] if member.client else []))
     quorum, election = (url.removeprefix(_TCP).split("|") for url in urls[:2])
-    hosts, other_hosts = ([place.rpartition(":")[0] for place in places] for places in (quorum, election))
+    hosts, other_hosts = ([endpoint.rpartition(":")[0] for endpoint in endpoints] for endpoints in (quorum, election))
     if not all(url.startswith(_TCP) for url in urls) or hosts != other_hosts:
         line = f"server.{member.id}={member.quorum}|{member.election}:{member.role}"
         return line + _client_parts(member.client or "", member.secure_client or "")
-    places = [f"{place}:{other.rpartition(':')[2]}" for place, other in zip(quorum, election, strict=True)]
-    line = f"server.{member.id}={'|'.join(places)}:{member.role}"
+    endpoints = [f"{endpoint}:{other.rpartition(':')[2]}" for endpoint, other in zip(quorum, election, strict=True)]
+    line = f"server.{member.id}={'|'.join(endpoints)}:{member.role}"
     client, secure = (member.client or "").removeprefix(_TCP), (member.secure_client or "").removeprefix(_TLS)
     return line + _client_parts(client, secure)
 

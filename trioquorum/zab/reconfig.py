@@ -70,7 +70,7 @@ def parse_config(text: str) -> QuorumConfig:
         if key == "version" and _VERSION.fullmatch(value):
             version = int(value, 16)
         elif kind == "server" and equals:
-            _once(members, parse_member(_number(number, line), value))
+            _add_unique(members, parse_member(_number(number, line), value))
         elif kind == "group" and equals:
             for word in value.split(":"):
                 sid = _number(word, line)
@@ -91,7 +91,7 @@ def parse_config(text: str) -> QuorumConfig:
     return QuorumConfig(grouped, version)
 
 
-def _once(members: dict[int, Member], member: Member) -> None:
+def _add_unique(members: dict[int, Member], member: Member) -> None:
     if member.id in members:
         raise ConfigError(f"server {member.id} is listed twice; give each its own id")
     members[member.id] = member
@@ -118,11 +118,11 @@ def parse_member(sid: int, value: str) -> Member:
     if len(clients) > len(_CLIENT_SCHEMES) or (clients and not clients[-1]):
         raise ConfigError(f"{value!r} is not a server address; {_HINT}")
     client, secure = (_client(text, scheme) for text, scheme in zip_longest(clients, _CLIENT_SCHEMES, fillvalue=""))
-    places = [_TCP_SERVER.fullmatch(place) for place in server.split("|")]
-    tcp = [place for place in places if place]
-    roles = {place["role"].lower() for place in tcp if place["role"]}
-    if len(tcp) == len(places) and len(roles) <= 1:
-        quorum, election = (_places(tcp, kind) for kind in ("quorum", "election"))
+    endpoints = [_TCP_SERVER.fullmatch(endpoint) for endpoint in server.split("|")]
+    tcp = [endpoint for endpoint in endpoints if endpoint]
+    roles = {endpoint["role"].lower() for endpoint in tcp if endpoint["role"]}
+    if len(tcp) == len(endpoints) and len(roles) <= 1:
+        quorum, election = (_port_url(tcp, kind) for kind in ("quorum", "election"))
         return Member(sid, quorum, election, client, _role(next(iter(roles), "participant")), secure_client=secure)
     found = _URL_SERVER.fullmatch(server)
     if found is None:
@@ -130,9 +130,9 @@ def parse_member(sid: int, value: str) -> Member:
     return Member(sid, found["quorum"], found["election"], client, _role(found["role"]), secure_client=secure)
 
 
-def _places(found: Sequence[re.Match[str]], kind: str) -> str:
+def _port_url(found: Sequence[re.Match[str]], kind: str) -> str:
     """Return the URL that lists the ``kind`` port at every address of a server."""
-    first, *others = (_tcp(place["host"], place[kind]) for place in found)
+    first, *others = (_tcp(endpoint["host"], endpoint[kind]) for endpoint in found)
     return "|".join([first, *(other.removeprefix(f"{_TCP}://") for other in others)])
 
 
@@ -165,7 +165,7 @@ def _role(text: str) -> Literal["participant", "observer"]:
 # From a request to the next configuration
 
 
-def like_session_ids(sids: Iterable[int]) -> tuple[int, int] | None:
+def colliding_session_ids(sids: Iterable[int]) -> tuple[int, int] | None:
     """Return two server ids with the same low byte, whose session ids would collide, or ``None``."""
     seen: dict[int, int] = {}
     for sid in sids:
@@ -200,11 +200,11 @@ def next_config(
     try:
         if request.new_members is not None:
             members = list(parse_config(request.new_members.replace(",", "\n")).members.values())
-            _refuse_shared(members)
+            _reject_duplicate_addresses(members)
         else:
-            members = _changed(request, last_seen)
+            members = _apply_incremental(request, last_seen)
         config = QuorumConfig(members, zxid)
-        if shared := like_session_ids(config.members):
+        if shared := colliding_session_ids(config.members):
             raise ConfigError(f"servers {shared} would give the same session ids")
     except ConfigError:
         raise RequestFailed(Code.BADARGUMENTS) from None
@@ -217,7 +217,7 @@ def next_config(
     return config
 
 
-def _changed(request: ReconfigRequest, old: QuorumConfig) -> list[Member]:
+def _apply_incremental(request: ReconfigRequest, old: QuorumConfig) -> list[Member]:
     """Apply an incremental request to ``old``: remove the leaving servers, then add or replace the joining ones.
 
     Raises:
@@ -237,7 +237,7 @@ def _changed(request: ReconfigRequest, old: QuorumConfig) -> list[Member]:
         if member.client is None and member.secure_client is None:
             raise ConfigError(f"server {member.id} has no client address")
         members[member.id] = member
-        _refuse_shared(members.values())
+        _reject_duplicate_addresses(members.values())
     return list(members.values())
 
 
@@ -251,17 +251,17 @@ def _sid(text: str) -> int:
     return int(text)
 
 
-def _refuse_shared(members: Iterable[Member]) -> None:
+def _reject_duplicate_addresses(members: Iterable[Member]) -> None:
     """Reject duplicate listen addresses; wildcard and loopback addresses are distinct on each machine."""
     used: set[tuple[str, str, str]] = set()
     for member in members:
         machine = _hosts_of(member.quorum)[0]
         for address in (member.quorum, member.election, member.client, member.secure_client):
-            scheme, _, places = (address or "").partition("://")
-            for place, host in zip(places.split("|"), _hosts_of(address or ""), strict=True):
-                if not place or host in _WILDCARDS:
+            scheme, _, endpoints = (address or "").partition("://")
+            for endpoint, host in zip(endpoints.split("|"), _hosts_of(address or ""), strict=True):
+                if not endpoint or host in _WILDCARDS:
                     continue
-                key = (scheme, place, machine if is_loopback(host) and not is_loopback(machine) else "")
+                key = (scheme, endpoint, machine if is_loopback(host) and not is_loopback(machine) else "")
                 if key in used:
                     raise ConfigError(f"{address} is used twice; give each its own port")
                 used.add(key)
@@ -273,7 +273,7 @@ def is_loopback(host: str) -> bool:
 
 
 def _hosts_of(address: str) -> list[str]:
-    return [place.rpartition(":")[0].strip("[]") for place in address.partition("://")[2].split("|")]
+    return [endpoint.rpartition(":")[0].strip("[]") for endpoint in address.partition("://")[2].split("|")]
 
 
 # The effect of an activated configuration on a peer

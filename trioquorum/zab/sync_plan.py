@@ -114,7 +114,7 @@ def _starts_epoch(zxid: int) -> bool:
     return counter_of(zxid) == 0
 
 
-def _behind(records: Sequence[Record], zxid: int) -> int:
+def _index_after(records: Sequence[Record], zxid: int) -> int:
     """Return the index of the first record after ``zxid``."""
     return bisect_left(records, (zxid + 1, b""))
 
@@ -133,26 +133,28 @@ class _Queue:
 
         There may be hundreds of thousands, and this blocks the event loop, so it uses bisection and slices.
         """
-        place = _behind(records, self._peer_zxid - 1)
-        end = len(records) if zxid_max is None else _behind(records, zxid_max)
-        if place >= end:
+        position = _index_after(records, self._peer_zxid - 1)
+        end = len(records) if zxid_max is None else _index_after(records, zxid_max)
+        if position >= end:
             return
-        plan = self.plan = self.plan or self._placed(records[place][0], records[place - 1][0] if place else -1)
-        first = _behind(records, self.reached)
+        plan = self.plan = self.plan or self._start_at(
+            records[position][0], records[position - 1][0] if position else -1
+        )
+        first = _index_after(records, self.reached)
         if plan is not None and first < end:
             plan.proposals += records[first:end]
             plan.current = self.reached = records[end - 1][0]
 
-    def _placed(self, zxid: int, before: int) -> SyncPlan | None:
+    def _start_at(self, zxid: int, before: int) -> SyncPlan | None:
         """Start the plan at ``zxid``, the first record not below the learner's last; ``None`` if no mode applies."""
         if zxid == self._peer_zxid or _starts_epoch(self._peer_zxid):
-            return self._begun("DIFF", self._target)
+            return self._new_plan("DIFF", self._target)
         if epoch_of(zxid) == epoch_of(self._peer_zxid) and before != -1:
-            return self._begun("TRUNC", before)
+            return self._new_plan("TRUNC", before)
         # The learner's last transaction may be from an epoch that is not in this history.
         return None
 
-    def _begun(self, mode: Literal["DIFF", "TRUNC"], zxid: int) -> SyncPlan:
+    def _new_plan(self, mode: Literal["DIFF", "TRUNC"], zxid: int) -> SyncPlan:
         return SyncPlan(mode=mode, zxid=zxid, current=self.reached)
 
 
@@ -164,15 +166,15 @@ class SyncThrottle:
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self.under_way = 0
+        self.in_progress = 0
 
     def begin(self, *, essential: bool) -> bool:
         """Try to start a sync; if this returns true, the caller must call ``end``."""
-        if self.under_way >= self.limit and not essential:
+        if self.in_progress >= self.limit and not essential:
             return False
-        self.under_way += 1
+        self.in_progress += 1
         return True
 
     def end(self) -> None:
         """Release the slot of a finished sync."""
-        self.under_way -= 1
+        self.in_progress -= 1

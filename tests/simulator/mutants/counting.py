@@ -19,7 +19,7 @@ TWO: Final = "LOGGED needs a quorum of two"
 
 @mutant("quorum-protocol §27", ANSWER, APPLIED, kinds=("slow_disk",), seeds=6)
 def counted_before_the_own_flush(patch: pytest.MonkeyPatch) -> None:
-    real = Learner.commit_by_count
+    real = Learner.commit_early
 
     def counted(self: Learner) -> list[tuple[int, bytes]]:
         flushed, self._acked = self._acked, self._last_queued
@@ -27,7 +27,7 @@ def counted_before_the_own_flush(patch: pytest.MonkeyPatch) -> None:
         self._acked = flushed
         return commit
 
-    patch.setattr(Learner, "commit_by_count", counted)
+    patch.setattr(Learner, "commit_early", counted)
 
 
 @mutant(
@@ -39,8 +39,8 @@ def counted_before_the_own_flush(patch: pytest.MonkeyPatch) -> None:
     seeds=6,
 )
 def counted_with_a_hole(patch: pytest.MonkeyPatch) -> None:
-    real = Learner.commit_by_count
-    patch.setattr(Learner, "commit_by_count", lambda self: real(self)[-1:])
+    real = Learner.commit_early
+    patch.setattr(Learner, "commit_early", lambda self: real(self)[-1:])
 
 
 @mutant("quorum-protocol §27", TWO, workloads=("register", "storm"), seeds=6, joiners=3, kinds=("slow_disk",))
@@ -52,7 +52,7 @@ def counted_by_the_old_members(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("quorum-protocol §27", ANSWER, APPLIED, kinds=("crash", "slow_disk"), seeds=6)
 def counted_by_a_report_of_an_earlier_epoch(patch: pytest.MonkeyPatch) -> None:
-    hear, establish = Learner._note_leaders_log, Learner._establish
+    hear, establish = Learner._on_logged, Learner._establish
     heard: dict[int, int] = {}
 
     def remember(self: Learner, zxid: int) -> None:
@@ -61,9 +61,9 @@ def counted_by_a_report_of_an_earlier_epoch(patch: pytest.MonkeyPatch) -> None:
 
     def begin(self: Learner, data: bytes | None, effects: list[object]) -> None:
         establish(self, data, effects)  # type: ignore[arg-type]
-        self._leaders_log = first_of(self.epoch) + heard.get(self._my_id, 0)
+        self._leader_logged = first_of(self.epoch) + heard.get(self._my_id, 0)
 
-    patch.setattr(Learner, "_note_leaders_log", remember)
+    patch.setattr(Learner, "_on_logged", remember)
     patch.setattr(Learner, "_establish", begin)
 
 

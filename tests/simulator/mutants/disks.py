@@ -85,14 +85,14 @@ def newleader_acknowledged_before_the_flush(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("quorum-protocol §11.3", HISTORY)
 def current_epoch_of_a_learner_only_in_memory(patch: pytest.MonkeyPatch) -> None:
-    real = Learner._take_over
+    real = Learner._on_new_leader
 
     def forgetful(self: Learner, packet: Any, effects: list[Any]) -> None:
         before = len(effects)
         real(self, packet, effects)
         effects[before:] = [effect for effect in effects[before:] if not isinstance(effect, SetCurrentEpoch)]
 
-    patch.setattr(Learner, "_take_over", forgetful)
+    patch.setattr(Learner, "_on_new_leader", forgetful)
 
 
 def _only_in_memory(patch: pytest.MonkeyPatch, setter: str, field: str) -> None:

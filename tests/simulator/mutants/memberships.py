@@ -26,8 +26,8 @@ SLOW: Final[Any] = {**STORM, "kinds": ("slow_disk",)}
 
 @mutant("quorum-protocol §19.3", BOTH, COMMIT, **SLOW)
 def old_quorum_alone_commits_a_reconfiguration(patch: pytest.MonkeyPatch) -> None:
-    real = Leader._held
-    patch.setattr(Leader, "_held", lambda self, configs, end: real(self, configs[:1], end))
+    real = Leader._quorum_zxid
+    patch.setattr(Leader, "_quorum_zxid", lambda self, configs, end: real(self, configs[:1], end))
 
 
 @mutant("quorum-protocol §19.3", BOTH, COMMIT, "a demoted leader commits nothing", **SLOW)
@@ -95,7 +95,7 @@ def _reaches(self: Leader, configs: tuple[QuorumConfig, ...], end: int, acked: C
 
 @mutant("quorum-protocol §19.7", COMMIT, BOTH, NO_VOTE, **SLOW)
 def acknowledgements_of_removed_members_count(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Leader, "_held", lambda self, configs, end: _reaches(self, configs, end, self._acked.items()))
+    patch.setattr(Leader, "_quorum_zxid", lambda self, configs, end: _reaches(self, configs, end, self._acked.items()))
 
 
 @mutant("quorum-protocol §16.4", COMMIT, peers=5, kinds=("slow_disk", "break_links"), seeds=8, flush_s=0.02)
@@ -113,7 +113,7 @@ def learner_counted_once_for_each_link(patch: pytest.MonkeyPatch) -> None:
         return _reaches(self, configs, end, acked + again)
 
     patch.setattr(Leader, "start_forwarding", forwards)
-    patch.setattr(Leader, "_held", held)
+    patch.setattr(Leader, "_quorum_zxid", held)
 
 
 @mutant("quorum-protocol §19.7", "an election needs a quorum", **STORM, kinds=("crash", "stop"))

@@ -76,13 +76,13 @@ def newleader_overtakes_the_history(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("trap 9, ZOOKEEPER-2355", HISTORY, "history first", "PrefixConsistency", kinds=AWAY, seeds=8)
 def diff_taken_as_processed(patch: pytest.MonkeyPatch) -> None:
-    real = Learner._choose
+    real = Learner._begin_sync
 
     def believe(self: Learner, mode: PacketType, zxid: int, effects: list[Any]) -> None:
         real(self, mode, zxid, effects)
         self._floor = self._last_queued = self._last_committed = zxid
 
-    patch.setattr(Learner, "_choose", believe)
+    patch.setattr(Learner, "_begin_sync", believe)
 
 
 @mutant("trap 23, ZOOKEEPER-4685", "packets come in their phase", "acknowledgements", kinds=AWAY, seeds=6, flush_s=0.02)
@@ -186,7 +186,7 @@ def truncation_of_one_too_many(patch: pytest.MonkeyPatch) -> None:
     delay_s=0.03,
 )
 def uncommitted_applied_at_newleader(patch: pytest.MonkeyPatch) -> None:
-    take_over, commit = Learner._take_over, Learner._commit
+    take_over, commit = Learner._on_new_leader, Learner._commit
 
     def early(self: Learner, packet: QuorumPacket, effects: list[Any]) -> None:
         if self._pending:
@@ -197,5 +197,5 @@ def uncommitted_applied_at_newleader(patch: pytest.MonkeyPatch) -> None:
         if zxid > self._last_committed:
             commit(self, zxid, committed)
 
-    patch.setattr(Learner, "_take_over", early)
+    patch.setattr(Learner, "_on_new_leader", early)
     patch.setattr(Learner, "_commit", unless_applied)

@@ -120,7 +120,7 @@ class _Finder:
     def __init__(self, file: str, source: bytes) -> None:
         self._file = file
         self._source = source
-        self._around = (0, 0)
+        self._env = (0, 0)
         self._starts = [0]
         for line in source.splitlines(keepends=True):
             self._starts.append(self._starts[-1] + len(line))
@@ -135,7 +135,7 @@ class _Finder:
                 yield from self._function(node)
 
     def _function(self, function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[Bug]:
-        self._around = function.lineno, function.end_lineno or function.lineno
+        self._env = function.lineno, function.end_lineno or function.lineno
         for_people: set[ast.AST] = set()
         for node in ast.walk(function):
             if isinstance(node, ast.If) and self._makes_equal(node):
@@ -258,7 +258,7 @@ class _Finder:
         return self._bug(node, kind, self._span(node)[0], self._text(node), after)
 
     def _bug(self, node: ast.expr | ast.stmt, kind: str, at: int, before: str, after: str) -> Bug:
-        return Bug(self._file, kind, node.lineno, node.end_lineno or node.lineno, at, before, after, self._around)
+        return Bug(self._file, kind, node.lineno, node.end_lineno or node.lineno, at, before, after, self._env)
 
     def _text(self, node: ast.expr | ast.stmt) -> str:
         begin, end = self._span(node)
