@@ -1,5 +1,5 @@
-"""Whole ensembles under faults in virtual time, each run repeated by its seed: ``trioquorum simulate``.
+"""Deterministic simulation of whole ensembles under faults, in virtual time: ``trioquorum simulate``.
 
-It runs the production code over links and disks in memory, breaks what can break, and compares all answers with a model
-of ZooKeeper. ``trioquorum.testing`` has what users put into tests of their own.
+The simulator runs the production code on in-memory links and disks, injects faults, and compares every reply with a
+model of ZooKeeper. A seed reproduces a run exactly. Helpers for users' own tests are in ``trioquorum.testing``.
 """

@@ -1,4 +1,4 @@
-"""Many seeds on all cores, and what they add up to."""
+"""Runs many seeds on all cores, aggregates their reports, and shrinks failing plans."""
 
 import os
 import signal
@@ -18,13 +18,13 @@ from trioquorum.simulator.simulation import Report, simulate
 from trioquorum.simulator.workloads import WORKLOADS
 
 QUEUED_PER_JOB: Final = 2
-"""Seeds handed to a process before it has finished the one it runs."""
+"""Number of seeds queued per worker process, so that no worker waits for its next seed."""
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
-    """What is fixed for all seeds; the rest is drawn. ``keep`` names the strikes to carry out, None is all.
+    """The parameters that are fixed for all seeds of a campaign; the rest is drawn from each seed.
 
-    ``plain``: see ``plan.draw``.
+    ``keep`` lists the indexes of the faults to inject, or is None for all. For ``plain`` see ``plan.draw``.
     """
 
     peers: int | None = None
@@ -35,7 +35,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     plain: bool = False
 
     def plan(self, seed: int) -> Plan:
-        """The plan of ``seed``."""
+        """Draw the plan of ``seed`` under these fixed parameters."""
         drawn = draw(
             seed, tuple(WORKLOADS), peers=self.peers, safety_s=self.safety_s, kinds=self.kinds, plain=self.plain
         )
@@ -44,7 +44,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Summary(msgspec.Struct, kw_only=True):
-    """Sums over the runs of a campaign. Times are seconds: virtual ones, and those of the wall clock."""
+    """Totals over the runs of a campaign. Times are in seconds: ``wall_s`` is wall-clock time, the others virtual."""
 
     seeds: int = 0
     failures: list[Report] = msgspec.field(default_factory=list)
@@ -59,7 +59,7 @@ class Summary(msgspec.Struct, kw_only=True):
     interrupted: bool = False
 
     def add(self, report: Report) -> None:
-        """Count one run in."""
+        """Add the report of one run to the totals."""
         self.seeds += 1
         if report.failure is not None:
             self.failures.append(report)
@@ -80,9 +80,9 @@ def campaign(
     limit_s: float | None = None,
     done: Callable[[Report], object] = lambda _: None,
 ) -> Summary:
-    """Run ``seeds``, or plans, on ``jobs`` processes (all cores if None); ``done`` is told of each run that ended.
+    """Run seeds or plans on ``jobs`` processes (all cores if None), and call ``done`` with each report.
 
-    After ``limit_s`` no new seed is begun. Ctrl-C ends it at once, with the sum of what was done.
+    No new seed is started after ``limit_s``. Ctrl-C stops the campaign immediately and returns the totals so far.
     """
     began = time.monotonic()
     summary = Summary()
@@ -116,7 +116,7 @@ def _reports(seeds: Iterator[int | Plan], choice: Choice, jobs: int) -> Generato
     with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
         try:
             yield from _from_pool(pool, seeds, choice, jobs * QUEUED_PER_JOB)
-        except (KeyboardInterrupt, GeneratorExit):  # what is under way is not waited for
+        except (KeyboardInterrupt, GeneratorExit):  # do not wait for the runs in progress
             for process in active_children():
                 process.kill()
             raise
@@ -141,7 +141,7 @@ def _from_pool(
 
 @contextmanager
 def _signal_blocked(number: signal.Signals) -> Iterator[None]:
-    """What is started here never hears a signal, which goes to all processes of a terminal; this one hears it later."""
+    """Block a signal in this block. Processes started here inherit the mask and so never receive the terminal's Ctrl-C."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, (number,))
     try:
         yield
@@ -154,11 +154,11 @@ def _one(run: int | Plan, choice: Choice) -> Report:
 
 
 def seeds_from(first: int, count: int) -> Sequence[int]:
-    """``count`` seeds from ``first`` on."""
+    """Return ``count`` consecutive seeds, starting at ``first``."""
     return range(first, first + count)
 
 
-# From a run that fails to the smallest part of its plan that still does.
+# Shrinking: reduce a failing plan to a minimal subset that still fails.
 
 T = TypeVar("T")
 
@@ -166,7 +166,7 @@ RUNS_MAX: Final = 200
 
 
 class Shrunk(msgspec.Struct, frozen=True):
-    """Which strikes (by number in the whole plan) and workloads are left, and how many runs it took."""
+    """The result of shrinking: the remaining faults (as indexes into the plan) and workloads, and the runs it took."""
 
     faults: tuple[int, ...]
     workloads: tuple[str, ...]
@@ -174,9 +174,9 @@ class Shrunk(msgspec.Struct, frozen=True):
 
 
 def shrink(plan: Plan, fails: Callable[[Plan], bool], *, runs_max: int = RUNS_MAX) -> Shrunk:
-    """Drop strikes and workloads from ``plan``, which fails, for as long as ``fails`` says that it still does.
+    """Remove faults and workloads from a failing ``plan`` for as long as ``fails`` reports that it still fails.
 
-    First halves, then quarters and so on, then single ones; at most ``runs_max`` runs.
+    Tries halves first, then quarters and so on down to single items, in at most ``runs_max`` runs.
     """
     runs = 0
 

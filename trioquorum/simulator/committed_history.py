@@ -1,4 +1,4 @@
-"""What an ensemble committed: the measure of what its clients saw."""
+"""The transactions that an ensemble committed: the reference against which client observations are checked."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from trioquorum.wire.txn import Txn, decode_txn
 from trioquorum.wire.zxid import epoch_of, first_of
 
 NEVER: Final = 1 << 63
-"""Behind every zxid."""
+"""A value greater than every zxid."""
 
 
 class CommittedHistory:
-    """Every committed transaction from the first one on, and the ``tree`` that all peers came to.
+    """Every committed transaction since the first, and the ``tree`` on which all peers converged.
 
-    ``by_request`` finds the transactions of a session's request, one unless its numbers begin anew; ``lifetimes`` are the
-    sessions. ``changes`` are what watches tell, each with its zxid in ``change_zxids``, and in ``change_acls`` what
-    decides who may hear of it: of one transaction in order, but for those of ``ends``, in which a session leaves.
-    ``local``: some sessions were known to one peer alone.
+    ``by_request`` maps (session, xid) to transactions: one, unless the session's xids restarted. ``lifetimes`` holds
+    the sessions. ``changes`` are the events that watches report, with their zxids in ``change_zxids`` and the ACLs that
+    govern their delivery in ``change_acls``. They are ordered within a transaction, except in the session closes listed
+    in ``ends``. ``local`` is true if some sessions were local to one peer.
 
     Raises:
         InvariantViolation: the transactions contradict each other.
@@ -58,15 +58,15 @@ class CommittedHistory:
 
     @property
     def last_zxid(self) -> int:
-        """Of the last transaction."""
+        """The zxid of the last committed transaction."""
         return self.model.zxid
 
     def is_committed(self, zxid: int) -> bool:
-        """Whether there is such a transaction."""
+        """Whether a transaction with this zxid was committed."""
         return zxid in self._zxids
 
     def replay(self) -> Iterator[tuple[Txn, Model]]:
-        """Each transaction with the one model in front of it; apply it, or the next step does."""
+        """Yield each transaction with the model state before it. The next step applies it if the caller has not."""
         model = Model(local=self.local)
         for zxid, txn in self.txns:
             yield txn, model
@@ -74,13 +74,13 @@ class CommittedHistory:
                 model.apply(txn)
 
     def next_change(self, path: str, after: int, *, of_children: bool) -> tuple[int, EventType]:
-        """The first change behind zxid ``after`` that a watch of this kind on ``path`` tells; ``NEVER`` if none."""
+        """Return the first change after zxid ``after`` that fires this kind of watch on ``path``; ``NEVER`` if none."""
         zxids, kinds = (self._children if of_children else self._data).get(path, _NO_CHANGES)
         at = bisect_right(zxids, after)
         return (zxids[at], kinds[at]) if at < len(zxids) else (NEVER, EventType.NODE_DELETED)
 
     def last_kind(self, path: str, zxid: int) -> EventType:
-        """How transaction ``zxid``, which changed ``path``, left it: one may make a node and delete it."""
+        """Return the last change that transaction ``zxid`` made to ``path``; a multi may create and delete a node."""
         zxids, kinds = self._data[path]
         return kinds[bisect_right(zxids, zxid) - 1]
 
@@ -116,9 +116,10 @@ class CommittedHistory:
 
 
 class SessionLifetime(msgspec.Struct):
-    """A session from its creation on. ``closed`` is a zxid, None while it lives; ``expired``: a leader closed it.
+    """The lifetime of a session. ``closed`` is a zxid, or None while it lives; ``expired`` means that a leader closed
+    it.
 
-    Times are the leaders' wall clocks; ``last_ms`` is that of its last write, which a leader heard of itself.
+    Times are from the leaders' wall clocks; ``last_ms`` is the time of its last write, which a leader saw directly.
     """
 
     session: int
@@ -143,20 +144,20 @@ def _append(index: dict[str, tuple[list[int], list[EventType]]], path: str, zxid
 async def read_logs(
     *disks: Disk, committed: Container[int] | None = None, proposed: Callable[[bytes], bytes] = bytes
 ) -> list[tuple[int, Txn]]:
-    """The transactions in the logs of peers that are down or idle, each once, in order.
+    """Return the transactions in the logs of stopped or idle peers, deduplicated and in zxid order.
 
-    A log may end in what was never committed, and hold it on below a later snapshot: ``committed`` says which zxids
-    count, all without it. Peers hold the whole history only if nothing was purged. ``proposed`` makes of what is logged
-    what was proposed, should that be something else.
+    A log may end in uncommitted transactions, and keep them below a later snapshot: ``committed`` selects the zxids to
+    include (all if None). Peers hold the whole history only if nothing was purged. ``proposed`` converts a logged
+    payload to the proposed one, where they differ.
 
     Raises:
-        InvariantViolation: two logs hold different transactions of one zxid.
-        CorruptLog: damage.
+        InvariantViolation: two logs hold different transactions with the same zxid.
+        CorruptLog: a log is damaged.
     """
     payloads: dict[int, bytes] = {}
     for number, disk in enumerate(disks):
         for _, name in sorted_by_zxid(await disk.list(), LOG):
-            reader = FileReader(disk, name)  # A log that a snapshot was taken over has a gap.
+            reader = FileReader(disk, name)  # The log of a peer that received a snapshot has a gap.
             while batch := await reader.next_batch():
                 for zxid, logged in batch:
                     if committed is None or zxid in committed:
@@ -168,7 +169,7 @@ async def read_logs(
 
 
 def committed(told: Iterable[int]) -> Iterator[int]:
-    """Every committed zxid, from those that were told of: of an epoch all up to the last one are, without a gap."""
+    """Yield every committed zxid, given those that were reported: an epoch has no gaps up to its last commit."""
     last: dict[int, int] = {}
     for zxid in told:
         last[epoch_of(zxid)] = max(zxid, last.get(epoch_of(zxid), 0))

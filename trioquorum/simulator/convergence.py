@@ -1,4 +1,4 @@
-"""An in-memory ensemble that came to rest: one tree everywhere, and the history that made it."""
+"""Checks that an idle in-memory ensemble has converged: one tree everywhere, produced by the committed history."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -23,17 +23,17 @@ from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.zxid import counter_of
 
 DISKS_S: Final = 300.0
-"""For a flush that began while disks were slow, and those that wait behind it."""
+"""Timeout for a flush that started while disks were slow, and for the flushes queued after it."""
 
 REST_S: Final = 1.0
-"""For the disks, when everything is applied."""
+"""Time allowed for disk writes to finish after everything has been applied."""
 
 SESSIONS_MAX: Final = 5
-"""How many are opened and closed to see every peer at one transaction."""
+"""Maximum number of sessions that are opened and closed to bring every peer to the same zxid."""
 
 
 async def on_disk(disk: MemoryDisk, *, keeps_digest: bool = True) -> DataTree:
-    """What a machine would find that starts from a copy of ``disk``."""
+    """Return the tree that a peer would recover from a copy of ``disk``."""
     copy = MemoryDisk({name: bytes(data) for name, data in disk.files.items()})
     return (await _load(copy, keeps_digest=keeps_digest)).tree
 
@@ -44,10 +44,10 @@ async def _load(disk: MemoryDisk, *, keeps_digest: bool) -> Database:
 
 
 async def _check_snapshots(peer: MemoryPeer) -> None:
-    """Each snapshot that stays, and the log behind it, make the same tree, whatever was applied while it was written.
+    """Check that each retained snapshot plus the log after it yields the same tree, although snapshots are fuzzy.
 
-    The newer ones are there, but damaged: a peer that took over a leader's snapshot since knows by them that its log
-    does not lead on from an older one, and refuses to start. Such a snapshot is left out.
+    Newer snapshots are left in place but damaged. A peer that has since received a leader's snapshot can tell from them
+    that its log does not continue an older snapshot, and refuses to start. Such a snapshot is skipped.
     """
     await trio.lowlevel.checkpoint()
     files = {name: bytes(data) for name, data in peer.disk.files.items()}
@@ -62,7 +62,7 @@ async def _check_snapshots(peer: MemoryPeer) -> None:
 
 
 async def converged_tree(ensemble: MemoryEnsemble) -> DataTree:
-    """The tree that every running peer holds, in memory and on disk, once all have caught up.
+    """Wait until all running peers have caught up, and return the tree that each holds in memory and on disk.
 
     Raises:
         InvariantViolation: a peer differs.
@@ -74,17 +74,17 @@ async def converged_tree(ensemble: MemoryEnsemble) -> DataTree:
     for _ in range(SESSIONS_MAX):
         with suppress(RequestFailed):  # The epoch ended just now: the next session is of the next one.
             async with ensemble.client(*ensemble.running()) as client:
-                # A local session makes no transaction.
+                # A local session alone creates no transaction.
                 await client.transaction().check("/", -1).commit()
         goal = max(peer.database.last_zxid for peer in peers)
         if not counter_of(goal):
-            continue  # A new epoch has just begun: no follower gets there without a write.
+            continue  # A new epoch has just begun: followers reach its zxid only with a write.
         await ensemble.wait_until(partial(_reached, peers, goal))
         with trio.fail_after(DISKS_S):
             await _flushed(peers)
         await trio.sleep(REST_S)
-        # The last transaction of an epoch that is full makes room for a new one, which only its leader has begun, and
-        # which no disk knows of.
+        # The last transaction of a full epoch triggers a new epoch, which only its leader has begun and which is not on
+        # any disk yet.
         zxids = {peer.database.last_zxid for peer in peers}
         if len(zxids) == 1 and counter_of(zxids.pop()):
             break
@@ -115,11 +115,11 @@ def _config_node(tree: DataTree) -> tuple[bytes | None, bytes]:
 
 
 async def converged_history(ensemble: MemoryEnsemble) -> CommittedHistory:
-    """What was committed, from the logs of all peers, and the tree they hold now.
+    """Return the committed history, read from the logs of all peers, with the tree that they now hold.
 
     Raises:
-        InvariantViolation: peers differ, or the history does not make the tree.
-        trio.TooSlowError, ConnectFailed, RequestFailed: it does not come to rest.
+        InvariantViolation: peers differ, or the history does not produce the tree.
+        trio.TooSlowError, ConnectFailed, RequestFailed: the ensemble does not converge.
     """
     tree = await converged_tree(ensemble)
     disks = [ensemble.peers[peer].disk for peer in ensemble.running()]

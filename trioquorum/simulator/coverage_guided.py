@@ -1,7 +1,7 @@
-"""A campaign that goes on from what it found: plans whose runs reached something new have children.
+"""Coverage-guided campaigns: plans whose runs reach new coverage are mutated to produce further plans.
 
-Something new is a protocol state, or a pair of events, that no run before had: two events of one peer in a row, or at
-two peers, with the role of the later one. Lines of code would say less: a bug is an order of steps.
+Coverage is a pair of consecutive events, on one peer or on two, together with the state of the peer that emitted the
+second. Line coverage would say less, because a protocol bug is an ordering of steps.
 """
 
 import random
@@ -16,13 +16,13 @@ from trioquorum.simulator.plan import Plan
 Reached = frozenset[str]
 
 FRESH_SHARE: Final = 0.4
-"""How many plans are drawn and not bred, or everything would descend from a few."""
+"""Fraction of plans that are drawn fresh instead of mutated; otherwise all would descend from a few."""
 
 PARENTS_MAX: Final = 200
 
 
 class Coverage:
-    """What one run reaches; ``heard`` is told every event."""
+    """Collects the event pairs that one run covers; ``heard`` must be called for every event."""
 
     def __init__(self) -> None:
         self._states: dict[int, str] = {}
@@ -31,7 +31,7 @@ class Coverage:
         self._found: set[tuple[type[Event], type[Event], bool, str]] = set()
 
     def heard(self, peer: int, event: Event) -> None:
-        """An event of ``peer``."""
+        """Record an event of ``peer``."""
         kind = type(event)
         if isinstance(event, StateChanged):
             self._states[peer] = event.new
@@ -46,7 +46,7 @@ class Coverage:
 
     @property
     def reached(self) -> Reached:
-        """By name."""
+        """The covered event pairs, as readable names."""
         return frozenset(
             f"{before.__name__} {'then' if same else 'elsewhere, then'} {kind.__name__} while {state}"
             for before, kind, same, state in self._found
@@ -54,7 +54,7 @@ class Coverage:
 
 
 class PlanPool:
-    """``count`` plans with the seeds from ``first`` on: drawn by ``draw``, or children of those that ``learn`` kept."""
+    """Yields ``count`` plans with seeds from ``first``: drawn by ``draw``, or mutated from those that ``learn`` kept."""
 
     def __init__(self, first: int, count: int, draw: Callable[[int], Plan]) -> None:
         self.reached: set[str] = set()
@@ -64,18 +64,18 @@ class PlanPool:
         self._rng = random.Random(f"herd/{first}")
 
     def __iter__(self) -> Iterator[Plan]:
-        """One after the other; what was learned meanwhile counts for the next."""
+        """Yield plans lazily, so that each one benefits from the coverage learned so far."""
         for seed in self._seeds:
             fresh = self._draw(seed)
             if self.parents and self._rng.random() >= FRESH_SHARE:
-                # Later ones needed more to be new.
+                # Prefer later parents: their coverage was harder to find.
                 weights = range(1, len(self.parents) + 1)
                 yield child(self._rng.choices(self.parents, weights)[0], fresh, self._rng)
             else:
                 yield fresh
 
     def learn(self, plan: Plan, reached: Reached) -> bool:
-        """Whether the run of ``plan`` reached something new; then it has children."""
+        """Record the coverage of a run; if any of it is new, keep ``plan`` as a parent and return True."""
         new = not reached <= self.reached
         self.reached |= reached
         if new:
@@ -84,7 +84,7 @@ class PlanPool:
 
 
 def child(parent: Plan, other: Plan, rng: random.Random) -> Plan:
-    """The ensemble and the faults of ``parent``, somewhat changed, on the schedule of ``other``, with some of its."""
+    """Mutate ``parent``: keep its ensemble, perturb its faults, and take the seed and some faults of ``other``."""
     faults = [
         msgspec.structs.replace(fault, at_s=round(max(fault.at_s + rng.gauss(0.0, 0.3), 0.0), 3))
         for fault in parent.faults

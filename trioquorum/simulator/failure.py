@@ -1,4 +1,4 @@
-"""What broke in a run: the rule and its facts, the peer, the line of the server, and the moment."""
+"""Describes the failure of a run: the violated rule and its facts, the peer, the source line and the time."""
 
 import re
 import traceback
@@ -16,10 +16,10 @@ _ZXID: Final = re.compile(r"\b(?:zxid|changed|seen|told|committed)=(\d{9,})")
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """What broke, in which phase, with the facts that contradict each other.
+    """The failure of a run: its phase, and the violated rule with the contradicting facts.
 
-    ``peer`` is who was at work then, 0 if that was no peer; ``line`` is the last one of a server that ran, if any;
-    ``at_s`` the virtual time, of the transaction or the call that the facts name if a whole history was judged.
+    ``peer`` is the peer whose task failed, or 0; ``line`` is the innermost server source line, if any. ``at_s`` is the
+    virtual time: for a check of the whole history, that of the transaction or call named in the facts.
     """
 
     phase: str
@@ -30,13 +30,13 @@ class Failure(msgspec.Struct, frozen=True):
 
     @property
     def where(self) -> str:
-        """Peer, line and moment, as far as they are known."""
+        """The peer, source line and time of the failure as text, omitting unknown parts."""
         peer = f"peer {self.peer}" if self.peer else ""
         return ", ".join(filter(None, (peer, self.line, f"{self.at_s:.3f} s")))
 
 
 def explain(phase: str, error: BaseException, peer: int, at_s: float) -> Failure:
-    """What ``error`` says, which was raised in ``phase`` while ``peer`` was at work."""
+    """Build a ``Failure`` from ``error``, which was raised in ``phase`` by a task of ``peer``."""
     frames = traceback.extract_tb(first_cause(error).__traceback__)
     files = [(Path(frame.filename), frame.lineno) for frame in frames]
     served = [
@@ -49,12 +49,12 @@ def explain(phase: str, error: BaseException, peer: int, at_s: float) -> Failure
 
 
 def first_zxid_in(what: str) -> int | None:
-    """The first transaction that the facts of a failure name."""
+    """Return the first zxid named in a failure message, or None."""
     found = _ZXID.search(what)
     return None if found is None else int(found[1])
 
 
 def moment(what: str) -> float | None:
-    """When that began what the facts of a failure name."""
+    """Return the first virtual time named in a failure message, or None."""
     found = _MOMENT.search(what)
     return None if found is None else float(found[1])

@@ -1,15 +1,15 @@
-"""While one server with a working disk reaches a quorum of such servers, writes go on.
+"""Checks liveness under gray failures: while one healthy server reaches a quorum of healthy servers, writes continue.
 
-Rules that wait for the end of all faults cannot see an ensemble that stops under a partial failure: it recovers with
-the network. So this rule is asked in two ways while the faults last.
+Rules that wait for the end of all faults cannot detect an ensemble that stalls under a partial failure, because it
+recovers with the network. So this rule is checked in two ways while the faults last.
 
-``ProgressMonitor`` watches every run. It only reads the state of the network and the peers, and changes nothing. Faults come
-and go there, and peers may be in any pause when the last one ends, so it is patient.
+``ProgressMonitor`` observes every run. It only reads the state of the network and the peers. Faults come and go there,
+and peers may be in any backoff when the last one ends, so its bound is generous.
 
-``check`` makes an ensemble at rest half sick, in a shape that the seed draws, and has real clients write. Only one
-timeout has to pass then, so it asks for more: an answer within syncLimit and a little.
+``check`` injects a gray failure, whose shape the seed draws, into an idle ensemble, and has real clients write. Only
+one timeout has to expire then, so its bound is tighter: a reply within little more than syncLimit.
 
-A leader that is only slow trips no timeout, and ``check_slow_leader_hands_over`` asks that it hands over all the same.
+A leader that is merely slow trips no timeout; ``check_slow_leader_hands_over`` requires it to hand over anyway.
 """
 
 import math
@@ -36,8 +36,10 @@ LEADER_SHARE: Final = 0.6
 
 
 class GrayFailure(msgspec.Struct, frozen=True):
-    """Nothing gets from the first to the second peer of each of ``cuts``; disks of ``hung`` peers hang, ``frozen`` ones
-    stand still. ``hub`` is spared, with a quorum and its links to that.
+    """The shape of a gray failure.
+
+    Traffic from the first to the second peer of each pair in ``cuts`` is blocked, the disks of ``hung`` peers hang, and
+    ``frozen`` peers are paused. ``hub`` stays healthy and connected to a healthy quorum.
     """
 
     hub: int
@@ -47,7 +49,7 @@ class GrayFailure(msgspec.Struct, frozen=True):
 
 
 def draw_gray_failure(rng: random.Random, config: QuorumConfig, leader: int | None) -> GrayFailure:
-    """Any shape in which one voter reaches a quorum. Mostly the ``leader`` is not spared."""
+    """Draw a gray failure in which one voter still reaches a quorum. The ``leader`` is usually affected."""
     voters = sorted(config.voters)
     rng.shuffle(voters)
     if rng.random() < LEADER_SHARE:
@@ -67,7 +69,7 @@ def draw_gray_failure(rng: random.Random, config: QuorumConfig, leader: int | No
 
 @contextmanager
 def gray_failure(nemesis: Nemesis, failure: GrayFailure) -> Iterator[None]:
-    """In this block the ensemble has this sickness."""
+    """Apply the gray failure to the ensemble for the duration of the block."""
     pairs = [(nemesis.node(a), nemesis.node(b)) for a, b in failure.cuts]
     frozen = [it for it in failure.frozen if nemesis.ensemble.peers[it].running and it not in nemesis.frozen]
     for pair in pairs:
@@ -87,29 +89,29 @@ def gray_failure(nemesis: Nemesis, failure: GrayFailure) -> Iterator[None]:
             nemesis.thaw(peer)
 
 
-# In every run
+# The monitor that runs in every simulation
 
 PLAIN: Final = frozenset(
     ("cut", "one_way", "partition", "half_sick", "hung_disk", "crash", "crash_all", "crash_at", "stop", "vanish")
     + ("pause", "stand_still", "dead_links", "hand_over", "clock_jump", "slow_reader", *CLIENTS)
 )
-"""Faults under which each link and each disk either works or does nothing. While others last, nothing is asked."""
+"""Faults under which each link and disk either works or is dead. Progress is not required during other faults."""
 
 LINGERING: Final = ("slow_disk", "narrow_link", "full_disk", "flipped_bit", "lost_file", "empty_disk", "at_moment")
-"""Faults that are felt long after their end: a flush or a frame is under way, or a voter has no data to vote with."""
+"""Faults with long aftereffects: a flush or a frame is still in flight, or a voter has no data to vote with."""
 
 LINGER_S: Final = 30.0
 
 CHECK_INTERVAL_S: Final = 0.1
 
 RESENDS: Final = 3
-"""A vote is sent again twice before its link counts as dead."""
+"""A vote is resent twice before its link counts as dead."""
 
 SPARE_S: Final = 2.0
 
 
 class ProgressMonitor:
-    """Is told every event of a run, and looks at the ensemble at some of them."""
+    """Receives every event of a run, and periodically checks that an ensemble that could make progress does."""
 
     def __init__(self, nemesis: Nemesis) -> None:
         plan = nemesis.plan
@@ -121,10 +123,10 @@ class ProgressMonitor:
         self._applied = -1
 
     def on_event(self, peer: int, event: Event) -> None:
-        """As ``MemoryEnsemble.subscribe`` wants it.
+        """Check progress if a check is due; a callback for ``MemoryEnsemble.subscribe``.
 
         Raises:
-            InvariantViolation: one server has reached a quorum for long, and nothing could be written.
+            InvariantViolation: a server has reached a quorum for a long time, but nothing could be written.
         """
         del peer
         now = trio.current_time()
@@ -155,13 +157,13 @@ class ProgressMonitor:
         return [it for it in running if it not in nemesis.frozen and not nemesis.disk_faults[it].hangs]
 
     def _has_quorum(self, peer: int, others: Collection[int]) -> bool:
-        """Whether those of ``others`` are one that ``peer`` reaches in both directions, itself included."""
+        """Whether the peers in ``others`` that ``peer`` reaches in both directions, itself included, are a quorum."""
         network, node = self._nemesis.network, self._nemesis.node
         linked = [it for it in others if it == peer or network.connected(node(peer), node(it))]
         return self._nemesis.ensemble.peers[peer].configs[0].contains_quorum(linked)
 
     def _hub(self, now: float) -> int | None:
-        """A voter that is well, and reaches a quorum of such; ``None`` also while other faults blur that."""
+        """Return a healthy voter that reaches a healthy quorum; None if there is none or other faults obscure it."""
         nemesis = self._nemesis
         lingers = any(now < nemesis.ended_at.get(kind, -LINGER_S) + LINGER_S for kind in LINGERING)
         if lingers or nemesis.damaged or any(fault.kind not in PLAIN for fault in nemesis.lasting):
@@ -170,7 +172,7 @@ class ProgressMonitor:
         return next((it for it in well if it <= nemesis.plan.peers and self._has_quorum(it, well)), None)
 
     def _writes(self) -> bool:
-        """Whether a leader has a quorum of good disks that follow it, and commits what it has proposed."""
+        """Whether a leader is followed by a quorum with working disks, and commits its proposals."""
         ensemble = self._nemesis.ensemble
         leader = ensemble.leader()
         if leader is None or leader in self._nemesis.frozen:
@@ -183,26 +185,26 @@ class ProgressMonitor:
         return commits and self._has_quorum(leader, serving)
 
 
-# At rest
+# Checks on an idle ensemble
 
 SHARE: Final = 0.4
-"""In how many runs it is asked."""
+"""Fraction of runs in which ``check`` injects a gray failure."""
 
 BEHIND_SHARE: Final = 0.4
-"""How often the one that reaches a quorum has missed writes."""
+"""Probability that the voter that reaches a quorum has missed writes."""
 
 HOPS: Final = 60
-"""Packets and flushes, one after the other: for an election, a history that is lent, a new term, a session, a write."""
+"""Sequential packets and flushes needed for an election, a history transfer, a new term, a session and a write."""
 
 ELECTION_S: Final = 1.5
-"""For the waits of three rounds."""
+"""Allowance for the waits of three election rounds."""
 
 
 async def check(nemesis: Nemesis) -> None:
-    """Make the ensemble half sick, where it has three voters or more, and have a client of each write.
+    """Inject a gray failure into an ensemble of at least three voters, and have a client of each voter write.
 
     Raises:
-        InvariantViolation: for too long none got an answer.
+        InvariantViolation: no client got a reply for too long.
     """
     ensemble, plan = nemesis.ensemble, nemesis.plan
     rng = random.Random(f"half sick/{plan.seed}")
@@ -212,9 +214,9 @@ async def check(nemesis: Nemesis) -> None:
         return
     failure, tick_s = draw_gray_failure(rng, members, leader), config.tick_time_ms / 1000
     hops_s = HOPS * (plan.delay_s + plan.flush_s)
-    # A tick until the next write shows the fault, and one until it is noticed that syncLimit is over.
+    # One tick until the next write exposes the fault, and one until the expiry of syncLimit is noticed.
     within_s = (config.sync_limit_ticks + 2) * tick_s + ELECTION_S + hops_s
-    await trio.sleep(1 + rng.random() * tick_s)  # What a new term begins with is over, and pings are at any point.
+    await trio.sleep(1 + rng.random() * tick_s)  # Let the new term settle, and randomize the phase of the pings.
     if (
         rng.random() < BEHIND_SHARE
         and failure.hub != leader
@@ -232,7 +234,7 @@ async def check(nemesis: Nemesis) -> None:
         nursery.cancel_scope.cancel(reason="the sickness is over")
     facts = {"peer": failure.hub, "asked_at": round(since, 3), "pause_s": round(pause_s, 3), "leader": leader}
     invariant(pause_s <= within_s, RULE, **facts, within_s=round(within_s, 3), failure=failure)
-    await trio.sleep(config.sync_limit_ticks * tick_s)  # Terms that only seem to go on are over then.
+    await trio.sleep(config.sync_limit_ticks * tick_s)  # Terms that only appear to be alive have timed out by then.
     try:
         await ensemble.wait_serving()
     except trio.TooSlowError as error:
@@ -240,7 +242,7 @@ async def check(nemesis: Nemesis) -> None:
 
 
 async def _leave_behind(nemesis: Nemesis, peer: int, leader: int, lasts_s: float) -> None:
-    """Cut ``peer`` off while a client of another one writes; the way is open again on return."""
+    """Cut ``peer`` off while a client of another peer writes, so that it lags; heal its links before returning."""
     others = [it for it in nemesis.ensemble.running() if it != peer]
     cuts = tuple(pair for other in others for pair in ((peer, other), (other, peer)))
     with gray_failure(nemesis, GrayFailure(leader, cuts, (), ())), trio.move_on_after(lasts_s):
@@ -248,19 +250,19 @@ async def _leave_behind(nemesis: Nemesis, peer: int, leader: int, lasts_s: float
 
 
 HARMLESS: Final = frozenset(("crash", "crash_all", "crash_at", "stop", "clock_jump", "slow_reader", *CLIENTS))
-"""After other faults a leader may have asked its followers in vain, or handed over: then it has more patience."""
+"""After other faults a leader may have tried or made a handover, and then waits longer before the next one."""
 
 PAUSE_S: Final = 1.0
 HANDOVER_TICKS: Final = 10
 HANDOVER_S: Final = 12.0
-"""Beside these ticks: three standstills, and one more in the middle of the handover."""
+"""In addition to ``HANDOVER_TICKS``: time for three pauses, and one more during the handover."""
 
 
 async def check_slow_leader_hands_over(nemesis: Nemesis) -> None:
-    """Make the links of the leader slow, or its disk, or let it stand still again and again.
+    """Slow down the leader's links or disk, or pause it repeatedly, and check that it hands over leadership.
 
     Raises:
-        InvariantViolation: it goes on leading, or the leadership does not stay with its successor.
+        InvariantViolation: it keeps leading, or leadership does not stay with its successor.
     """
     ensemble, plan = nemesis.ensemble, nemesis.plan
     leader = await ensemble.wait_serving()
@@ -314,7 +316,7 @@ async def _pause_repeatedly(nemesis: Nemesis, peer: int, slow_s: float) -> None:
 
 
 async def _write(nemesis: Nemesis, peer: int, answered: list[float], pause_s: float) -> None:
-    """Write at ``peer`` again and again, in a new session for each term, and note when each answer came."""
+    """Write through ``peer`` in a loop, with a new session for each term, and record the time of each reply."""
     ensemble, server = nemesis.ensemble, nemesis.ensemble.peers[peer]
 
     async def write() -> None:

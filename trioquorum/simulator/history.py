@@ -1,13 +1,13 @@
-"""What clients did and saw, in order: the material of ``trioquorum.simulator.checkers``.
+"""Records what clients did and saw, in order: the input of ``trioquorum.simulator.checkers``.
 
 A session's record is the ``observer`` of its connection, so a history holds what went over the wire, whichever task
-called::
+made the call::
 
     history = History()
     async with connect(*dials, observer=history.session("reader")) as client: ...
 
-Positions count what happened at all clients of a history, from 1 on: of two events at clients of one process the
-earlier one has the lower position. Times are seconds of Trio's clock.
+Positions number the events of all clients of a history from 1: of two events in one process, the earlier has the lower
+position. Times are seconds on Trio's clock.
 """
 
 import math
@@ -25,21 +25,21 @@ from trioquorum.invariants import invariant
 from trioquorum.wire.records import EventType, Op
 
 CALLS_MAX: Final = 250_000
-"""Calls a history takes; it is ``full`` a little earlier, for those on their way and for goodbyes."""
+"""Maximum number of calls in a history. It reports ``full`` earlier, to leave space for calls in flight and closes."""
 
 _HEADROOM: Final = 10_000
 
 LOST_S: Final = 5.0
-"""What was asked so shortly before a client was parted may not have had its answer."""
+"""A request sent this shortly before its client was isolated may have got no reply."""
 
 
 class Call(msgspec.Struct):
-    """One request. ``zxid`` is its reply's; None if there was none: what was asked for happened or not.
+    """One request. ``zxid`` is that of its reply, or None if there was no reply and the outcome is unknown.
 
-    ``error`` is the server's code and ``result`` what the reply held (a multi's list may hold codes). ``session``
-    and ``xid`` are what its transaction bears. ``watched``: it sets a watch, told to no task if it was ``given_up``.
-    ``read_only``: it was asked of a peer without a leader, which shows what it has. ``apart``: its peer refused it, or
-    did it, without a place in the order of all.
+    ``error`` is the server's code and ``result`` the content of the reply (a multi's list may hold codes). ``session``
+    and ``xid`` identify its transaction. ``watched``: it sets a watch, which notifies no task if the call was
+    ``given_up``. ``read_only``: it went to a peer in read-only mode. ``apart``: its peer handled or refused it locally,
+    outside the global order.
     """
 
     client: str
@@ -61,22 +61,22 @@ class Call(msgspec.Struct):
 
     @property
     def succeeded(self) -> bool:
-        """The server did it, and said so."""
+        """Whether the server replied with success."""
         return self.zxid is not None and self.error is None
 
     @property
     def failed(self) -> bool:
-        """The server refused it, and said so."""
+        """Whether the server replied with an error."""
         return self.zxid is not None and self.error is not None
 
     @property
     def unknown(self) -> bool:
-        """Its fate was not told."""
+        """Whether the call got no reply, so that its outcome is unknown."""
         return self.zxid is None
 
 
 class EventReceived(msgspec.Struct):
-    """A watch event that a server sent; ``zxid`` is the change's, −1 if it was made up for after a reconnect."""
+    """A watch event from a server; ``zxid`` is that of the change, or −1 for a missed event sent after a reconnect."""
 
     type: EventType
     path: str
@@ -86,10 +86,10 @@ class EventReceived(msgspec.Struct):
 
 
 class StateChange(msgspec.Struct):
-    """The session's state, as its client knew it from then on.
+    """A change of the session's state, as seen by its client.
 
-    ``watched`` is what the client then had watchers for: paths, and whether for their children. None: all it ever had.
-    ``lasting`` is the same for watches that last: paths, and whether recursively.
+    ``watched`` holds the client's one-shot watches at that time, as (path, is child watch); None means all that it ever
+    had. ``lasting`` holds its persistent watches, as (path, is recursive).
     """
 
     state: State
@@ -100,12 +100,12 @@ class StateChange(msgspec.Struct):
 
 
 class SessionRecord:
-    """All of one session, and the ``Observer`` that writes it down.
+    """The record of one session, and the client ``Observer`` that fills it.
 
-    ``calls`` are in the order of asking, ``seen`` in the order of arrival: each call at its end, events, states.
-    ``distrust`` says how servers broke the protocol. ``resumes_elsewhere``: when its connection breaks, another process
-    takes the session over, as clients can by its id and password, and numbers requests from 1 again.
-    ``proved``: it said who it is. ``forgets``: it may give up a lasting watch while it has no server to tell.
+    ``calls`` are in request order. ``seen`` is in arrival order: completed calls, watch events and state changes.
+    ``distrust`` lists protocol violations by servers. ``resumes_elsewhere``: when the connection breaks, another
+    process resumes the session by its id and password, and restarts the xids at 1. ``proved``: the client has
+    authenticated. ``forgets``: it may drop a persistent watch while it is disconnected.
     """
 
     def __init__(self, history: "History", client: str) -> None:
@@ -122,7 +122,7 @@ class SessionRecord:
         self._open: dict[int, Call] = {}
 
     def sent(self, core: Core, request: Request[Any]) -> None:
-        """A call begins; identities (auth) are no calls."""
+        """Record the start of a call. Auth packets are not recorded as calls."""
         if request.op is Op.AUTH:
             self.proved = True
             return
@@ -136,11 +136,11 @@ class SessionRecord:
         self.calls.append(call)
 
     def distrusted(self, error: PeerProtocolError) -> None:
-        """A connection ends because of its server."""
+        """Record a protocol violation by the server, which ends the connection."""
         self.distrust.append(str(error))
 
     def saw(self, core: Core, effect: Effect) -> None:
-        """A call ends, a watch fires or the state changes."""
+        """Record the end of a call, a watch event or a state change."""
         position, now = self._history.step()
         if isinstance(effect, Request):
             call = self._open.pop(effect.xid, None)
@@ -148,7 +148,7 @@ class SessionRecord:
                 call.ended, call.ended_at, call.zxid = position, now, effect.zxid
                 call.given_up = effect.abandoned
                 if effect.zxid is not None:
-                    # A late reply leaves the error of its deadline behind.
+                    # A late reply still carries the timeout error of its deadline.
                     call.result = getattr(effect, "result", None)
                     call.error = None if hasattr(effect, "result") else effect.error
                 self.seen.append(call)
@@ -172,7 +172,7 @@ def _lasting(core: Core) -> frozenset[tuple[str, bool]]:
 
 
 class History:
-    """All sessions of some clients. ``clock`` tells seconds; ``calls`` is how many there were."""
+    """The records of all sessions of a group of clients. ``clock`` returns seconds; ``calls`` is the total count."""
 
     def __init__(self, clock: Callable[[], float] = trio.current_time) -> None:
         self.sessions: list[SessionRecord] = []
@@ -183,13 +183,13 @@ class History:
         self._broken: dict[str, list[float]] = {}
 
     def session(self, client: str) -> SessionRecord:
-        """An observer for one new session of ``client``."""
+        """Create the record, which is also the observer, for a new session of ``client``."""
         record = SessionRecord(self, client)
         self.sessions.append(record)
         return record
 
     def latest(self, client: str) -> SessionRecord:
-        """The newest session of ``client``."""
+        """Return the record of the newest session of ``client``."""
         return next(record for record in reversed(self.sessions) if record.client == client)
 
     def step(self) -> tuple[int, float]:
@@ -203,30 +203,30 @@ class History:
         return self._position, self._clock()
 
     def part(self, client: str) -> None:
-        """From now on nothing of this client gets through, by its own doing, until ``rejoin``."""
+        """Record that the workload has deliberately isolated this client, until ``rejoin``."""
         self._apart.setdefault(client, []).append((self._clock(), math.inf))
 
     def rejoin(self, client: str) -> None:
-        """End ``part``."""
+        """Record the end of the isolation that ``part`` began."""
         if parted := self._apart.get(client):
             parted[-1] = (parted[-1][0], self._clock())
 
     def was_apart(self, client: str, at_s: float) -> bool:
-        """Whether a call of this moment may have been lost on the way: its client was parted, or soon after."""
+        """Whether a call made at ``at_s`` may have been lost because its client was isolated then or soon after."""
         return any(began - LOST_S <= at_s <= ended for began, ended in self._apart.get(client, ()))
 
     def breaks(self, client: str) -> None:
-        """This client breaks its connections now."""
+        """Record that the workload deliberately breaks this client's connections now."""
         self._broken.setdefault(client, []).append(self._clock())
 
     def parted(self, client: str, at_s: float) -> bool:
-        """Whether a connection that ended then ended by the client's own doing."""
+        """Whether a connection that ended at ``at_s`` was broken or isolated by the workload itself."""
         own = any(0.0 <= at_s - broken <= LOST_S for broken in self._broken.get(client, ()))
         return own or any(began <= at_s <= ended + LOST_S for began, ended in self._apart.get(client, ()))
 
     @property
     def full(self) -> bool:
-        """No new calls should be made: there is room only for the ends of those under way."""
+        """Whether new calls must stop, because the remaining capacity is reserved for calls in flight."""
         return self.calls >= CALLS_MAX - _HEADROOM
 
     def all_calls(self) -> Iterator[Call]:

@@ -1,4 +1,4 @@
-"""How ZooKeeper's servers time what they say between leader and learners, where that differs from ours."""
+"""Emulates ZooKeeper's Java servers in simulated ensembles: their wire format and their packet timing."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from random import Random
@@ -21,9 +21,9 @@ COUNTER_MASK: Final = 0xFFFFFFFF
 
 
 class History:
-    """The transactions that a learner gets as committed before NEWLEADER, read from what its leader says.
+    """Parses a leader's packets for the transactions that a learner receives as committed before NEWLEADER.
 
-    ``complete`` once that has come; a snapshot ends the reading.
+    ``complete`` is true once NEWLEADER or a snapshot has arrived.
     """
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class History:
         self._splitter = JuteSplitter(PACKET_BYTES_MAX)
 
     def read(self, data: bytes) -> None:
-        """The leader said this."""
+        """Parse the next bytes from the leader."""
         if self.complete:
             return
         for packet in self._splitter.feed(data):
@@ -43,26 +43,26 @@ class History:
 
 
 class JavaDialect:
-    """One end of a link that passes for Java's, of a version that ``rng`` draws.
+    """Rewrites the packets of one end of a link to match a ZooKeeper version drawn from ``rng``.
 
-    A leader of Java's pings learners that have not heard UPTODATE yet, and holds no commits back until then. Up to
-    3.9.2 its learners acknowledge each transaction of a difference by itself, behind UPTODATE.
+    A Java leader pings learners that have not yet received UPTODATE, and does not hold commits back until then. Up to
+    3.9.2 a Java learner acknowledges each transaction of a DIFF separately, after UPTODATE.
     """
 
     def __init__(self, rng: Random, *, learns: bool) -> None:
         self._learns = learns
-        self._over = rng.random() < 0.5  # Nothing is different from here on.
+        self._over = rng.random() < 0.5  # Once true, packets pass unchanged.
         self._history = History()
         self._acks = 0  # of NEWLEADER and UPTODATE
         self._last = 0
 
     def heard(self, data: bytes) -> None:
-        """The other end said this."""
+        """Observe bytes received from the other end."""
         if self._learns and not self._over:
             self._history.read(data)
 
     def outgoing(self, data: bytes) -> bytes:
-        """What leaves instead of ``data``, which is some whole packets, or a piece of a snapshot."""
+        """Return the bytes to send instead of ``data``, which holds whole packets or part of a snapshot."""
         if self._over:
             return data
         packets = JuteSplitter(PACKET_BYTES_MAX).feed(data)
@@ -71,7 +71,7 @@ class JavaDialect:
     def _from_leader(self, data: bytes, packets: list[QuorumPacket]) -> bytes:
         for at, packet in enumerate(packets):
             if packet.type == PacketType.SNAP:
-                self._over = True  # What follows are no packets.
+                self._over = True  # Snapshot bytes follow, not packets.
             elif packet.type in (PacketType.PROPOSAL, PacketType.NEWLEADER):
                 self._last = packet.zxid
             elif packet.type == PacketType.UPTODATE:
@@ -90,12 +90,12 @@ class JavaDialect:
         return data + b"".join(encode_jute(QuorumPacket(PacketType.ACK, zxid)) for zxid in self._history.zxids)
 
 
-# Peers that pass for ZooKeeper's own servers, in ensembles in memory.
+# Peers that emulate ZooKeeper's Java servers in in-memory ensembles.
 #
-# Such a peer is one of ours behind links on which it says and hears what Java would: its votes have no mark of ours, so
-# all others take it for one of ZooKeeper's, and it takes them for the same. Whatever goes between the two kinds then
-# passes the translators of both ends, and comes as Java's does: in other pieces, votes repeated, commits early,
-# acknowledgements late. Links between two peers of ours stay as they are.
+# Such a peer is a trioquorum peer behind links that speak Java's protocol. Its votes lack the trioquorum marker, so all
+# others treat it as a Java server, and it treats them likewise. Traffic between the two kinds then passes the
+# translators at both ends and arrives as Java's does: fragmented differently, with repeated votes, early commits and
+# late acknowledgements. Links between two ordinary peers are unchanged.
 
 LENGTH_BYTES: Final = 4
 PIECE_BYTES_MAX: Final = 64 << 10
@@ -104,10 +104,10 @@ _JAVA_GREETS: Final = (b"\xff\xff\xff\xff", b"\0\0\0\0")
 
 
 class Stream:
-    """A ``ByteLink`` over a link of frames, cut anywhere.
+    """A ``ByteLink`` over a link of frames, fragmented at arbitrary offsets.
 
-    ``java`` says that this end passes for one of ZooKeeper's, ``greets`` that whoever dialled introduces itself as Java
-    does between voters, ``dialect`` how this end speaks between leader and learner.
+    ``java``: this end emulates a Java server. ``greets``: the connecting side sends Java's election handshake.
+    ``dialect`` rewrites this end's packets between leader and learner.
     """
 
     def __init__(
@@ -133,7 +133,7 @@ class Stream:
 
     @property
     def remote(self) -> str:
-        """Who is at the other end."""
+        """The address of the other end."""
         return self._link.remote
 
     async def _more(self) -> None:
@@ -143,7 +143,7 @@ class Stream:
         self._unread += data
 
     async def peek(self, count: int) -> bytes:
-        """The next ``count`` bytes; they stay. Java closes where it is greeted as we greet each other."""
+        """Return the next ``count`` bytes without consuming them. A Java end closes on a trioquorum handshake."""
         await trio.lowlevel.checkpoint()
         while len(self._unread) < count:
             await self._more()
@@ -152,7 +152,7 @@ class Stream:
         return self._unread[:count]
 
     async def read(self, bytes_max: int) -> bytes:
-        """The next bytes, as many as there are."""
+        """Return the available bytes, at least one and at most ``bytes_max``."""
         await trio.lowlevel.checkpoint()
         while not self._unread:
             await self._more()
@@ -160,7 +160,7 @@ class Stream:
         return data
 
     async def write(self, data: bytes) -> None:
-        """Hand over bytes; who passes for Java cuts them as it likes, but for the greeting."""
+        """Send bytes. A Java end fragments them at random, except for the handshake."""
         await trio.lowlevel.checkpoint()
         if self._dialect is not None:
             data = self._dialect.outgoing(data)
@@ -172,7 +172,7 @@ class Stream:
         self._greeted = True
 
     async def send(self, frame: bytes) -> None:
-        """One frame behind its length."""
+        """Send one length-prefixed frame."""
         if self._java:
             if self._greets and self._dialled and not self._greeted:
                 raise LinkClosed("Java greets in its own way only")
@@ -180,7 +180,7 @@ class Stream:
         await self.write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)
 
     async def receive(self) -> bytes:
-        """The next frame."""
+        """Receive one length-prefixed frame."""
         await trio.lowlevel.checkpoint()
         while len(self._unread) < LENGTH_BYTES:
             await self._more()
@@ -199,7 +199,7 @@ class Stream:
 
 
 class MixedTransport:
-    """The transport of one ``node``, where the nodes of ``java`` pass for ZooKeeper's servers."""
+    """The transport of one ``node`` in an ensemble where the nodes in ``java`` emulate ZooKeeper servers."""
 
     def __init__(self, inner: Transport, node: str, java: Collection[str], rng: Random) -> None:
         self._inner = inner
@@ -215,7 +215,7 @@ class MixedTransport:
         return _Accepting(listener, lambda link: self._of_kind(link, address.port, frame_bytes_max, dialled=False))
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> Link:
-        """Dial ``address``; Java names itself by host and port alone."""
+        """Connect to ``address``, ignoring its scheme: Java identifies itself by host and port only."""
         address = _in_memory(address)
         link = await self._inner.connect(address, frame_bytes_max=frame_bytes_max)
         return self._of_kind(link, address.port, frame_bytes_max, dialled=True)
@@ -250,7 +250,7 @@ def _in_memory(address: Address) -> Address:
 
 
 class _LinkDecoder:
-    """Both directions of one link between leader and learner, as frames of ours."""
+    """Decodes both directions of one leader-learner link into trioquorum frames."""
 
     def __init__(self) -> None:
         self.learner = FromLearner(PACKET_BYTES_MAX, lambda _: False)
@@ -258,7 +258,7 @@ class _LinkDecoder:
         self.history = History()
 
     def frames(self, data: bytes, *, learner_sends: bool) -> Iterator[bytes]:
-        """What ``data`` completes; without what is acknowledged twice, by NEWLEADER's acknowledgement and by itself."""
+        """Yield the frames that ``data`` completes, without ACKs that the ACK of NEWLEADER already covers."""
         if not learner_sends:
             self.history.read(data)
             yield from self.master.incoming(data)
@@ -271,7 +271,7 @@ class _LinkDecoder:
 
 
 class Interpreter:
-    """Tells ``safety`` in frames of ours what goes between peers of both kinds."""
+    """Translates traffic to and from Java peers into trioquorum frames for the safety checker."""
 
     def __init__(self, java: Collection[str]) -> None:
         self._java = frozenset(java)
@@ -287,7 +287,7 @@ class Interpreter:
 
 
 def emulate_java(ensemble: MemoryEnsemble, ids: Iterable[int], seed: int) -> None:
-    """Let these peers pass for ZooKeeper's from their next start on; nobody may have been started yet."""
+    """Make these peers emulate ZooKeeper servers. Must be called before any peer is started."""
     java = frozenset(ensemble.peers[peer].node for peer in ids)
     ensemble.translate_frame = Interpreter(java).frames
     for peer in ensemble.peers.values():

@@ -1,8 +1,7 @@
-"""What an ensemble owes its clients while something is broken, and is asked for before that is mended.
+"""Checks of the guarantees that must hold during a fault, before it is repaired.
 
-Rules that look at the end of a run miss whatever heals by itself: a write that waits for a hanging disk is answered
-when the disk works again. So these are asked of an ensemble at rest, with one fault that lasts until there is an
-answer.
+Checks at the end of a run miss anything that heals by itself: a write that waits for a hung disk is answered once the
+disk works again. So these checks run on an idle ensemble, with one fault that lasts until the reply arrives.
 """
 
 from collections.abc import Collection, Iterator
@@ -19,31 +18,33 @@ from trioquorum.testing.network import SimulatedNetwork
 from trioquorum.testing.sim_disk import SimDisk
 
 WRITES: Final = 3
-"""The first one is proposed before the flush that hangs has begun."""
+"""Number of writes per check; the first is proposed before the hanging flush has begun."""
 
 HOPS: Final = 10
-"""A packet's way, there or back, between client, peer and leader, for all of these writes; and as many flushes."""
+"""Allowance per write: one-way trips between client, peer and leader, and as many flushes."""
 
 DISK_PROBE_TICK_SHARE: Final = 0.4
-"""Of a tick: a peer that is to lead has half a tick to prove that its disk works, by two flushes."""
+"""Fraction of a tick: a designated leader has half a tick to probe its disk with two flushes."""
 
 INIT_LIMIT_S_MIN: Final = 4.0
-"""With less, a peer that waits for followers in vain cannot be told from one that starts."""
+"""Below this initLimit, a peer that waits for followers that never come is indistinguishable from one that starts."""
 
 OVERLAPPING_WRITES: Final = 10
-"""Of each follower, half a flush apart: some wait for the leader's log, and leave when it has the ones before."""
+"""Writes per follower, half a flush apart: some wait for the leader's log and are sent once it has the earlier ones."""
 
 SLOW_TICK_SHARE: Final = 0.1
-"""How late acknowledgements are: too little for any peer to be called slow."""
+"""Delay of acknowledgements as a fraction of a tick; too small for any peer to count as slow."""
 
 
 async def check(
     ensemble: MemoryEnsemble, network: SimulatedNetwork, *, one_way_s: float, flush_s: float, throttled: bool
 ) -> None:
-    """All of them, where a quorum is well without any one voter. Packets take ``one_way_s``, and flushes ``flush_s``.
+    """Run all checks if the ensemble tolerates the loss of any one voter.
+
+    Packets take ``one_way_s``, and flushes ``flush_s``.
 
     Raises:
-        InvariantViolation: one is broken.
+        InvariantViolation: a check fails.
     """
     leader = await ensemble.wait_serving()
     voters = ensemble.peers[leader].configs[0].voters
@@ -64,7 +65,7 @@ def _is_quorum(ensemble: MemoryEnsemble, sids: Collection[int]) -> bool:
 
 @contextmanager
 def _hanging(ensemble: MemoryEnsemble, peer: int) -> Iterator[None]:
-    """In this block no flush of the peer's disk ends."""
+    """Make all flushes of the peer's disk hang for the duration of the block."""
     disk = ensemble.peers[peer].life.disk
     assert isinstance(disk, SimDisk)
     disk.faults.hangs = True
@@ -75,15 +76,15 @@ def _hanging(ensemble: MemoryEnsemble, peer: int) -> Iterator[None]:
 
 
 async def check_writes_survive_hung_disk(ensemble: MemoryEnsemble, usual_s: float) -> None:
-    """A disk that hangs stops nobody, be it the leader's. A write usually takes ``usual_s`` at most.
+    """Check that one hung disk, even the leader's, does not block writes, which normally take at most ``usual_s``.
 
     Raises:
-        InvariantViolation: a write waits for it.
+        InvariantViolation: a write waits for the hung disk.
     """
     leader = await ensemble.wait_serving()
     voters = ensemble.peers[leader].configs[0].voters
     config = ensemble.peers[leader].config
-    # Later another peer leads, which would hide that writes waited.
+    # After a longer wait another peer would lead, which would hide that the writes were blocked.
     soon_s = config.sync_limit_ticks * config.tick_time_ms / 2000
     if usual_s >= soon_s:
         return
@@ -99,10 +100,10 @@ async def check_writes_survive_hung_disk(ensemble: MemoryEnsemble, usual_s: floa
 
 
 async def check_successor_has_working_disk(ensemble: MemoryEnsemble) -> None:
-    """Nobody is handed the leadership whose disk hangs, though no write has told so.
+    """Check that leadership is not handed to a peer with a hung disk, even if no write has revealed the hang.
 
     Raises:
-        InvariantViolation: it was, or nobody was.
+        InvariantViolation: that peer became the successor, or the handover failed.
     """
     leader = await ensemble.wait_serving()
     hung = max(ensemble.peers[leader].configs[0].voters - {leader})
@@ -116,12 +117,12 @@ async def check_successor_has_working_disk(ensemble: MemoryEnsemble) -> None:
 
 
 async def check_restarts_are_quick(ensemble: MemoryEnsemble) -> None:
-    """Each voter is stopped and started again, first the leader, which hands its leadership over.
+    """Restart each voter, starting with the leader, which hands over first, and check that each rejoins quickly.
 
-    By then the others' last votes may still be for it.
+    When a peer is back, the others' last votes may still be for it.
 
     Raises:
-        InvariantViolation: one waits for something that never comes, such as followers of its own.
+        InvariantViolation: a peer waits for something that never comes, such as followers of its own.
     """
     leader = await ensemble.wait_serving()
     config = ensemble.peers[leader].config
@@ -142,10 +143,12 @@ async def check_restarts_are_quick(ensemble: MemoryEnsemble) -> None:
 async def check_sync_sees_acknowledged_writes(
     ensemble: MemoryEnsemble, network: SimulatedNetwork, one_way_s: float, flush_s: float
 ) -> None:
-    """Of three voters, followers answer writes before the leader has their ACK. After a sync it has to show them.
+    """Check that a sync at the leader covers the writes that followers have already acknowledged to their clients.
+
+    With three voters, a follower replies to a write before the leader has its ACK.
 
     Raises:
-        InvariantViolation: it does not.
+        InvariantViolation: a read after the sync misses such a write.
     """
     leader = await ensemble.wait_serving()
     master = ensemble.peers[leader]
@@ -173,10 +176,10 @@ async def check_sync_sees_acknowledged_writes(
 
 
 async def check_new_link_replaces_old(ensemble: MemoryEnsemble, network: SimulatedNetwork) -> None:
-    """A follower loses power without a word, and is back while the leader still has its old link.
+    """Restart a follower silently while the leader still holds its old link, and check that it stays connected.
 
     Raises:
-        InvariantViolation: the end of the old link costs it the new one.
+        InvariantViolation: the timeout of the old link also closes the new one.
     """
     leader = await ensemble.wait_serving()
     master = ensemble.peers[leader]

@@ -1,8 +1,8 @@
-"""A simulation to watch: an ensemble in memory and in real time, with the page and its controls, and a client at work.
+"""A live simulation: an in-memory ensemble in real time, with the web page, its controls and a writing client.
 
-Peers are those of ``trioquorum.testing``, on its network and disks: one that is killed loses what was not flushed, one
-that is paused takes no step, and all safety rules are checked. Clients reach them by TCP as well. What the checker
-remembers grows with every transaction: this is made for hours.
+The peers, network and disks are those of ``trioquorum.testing``: a killed peer loses unflushed data, a paused peer
+takes no step, and all safety rules are checked. Clients can also connect over TCP. The checker's memory grows with
+every transaction, so a live simulation is meant to run for hours, not days.
 """
 
 import random
@@ -38,7 +38,7 @@ from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum.transport import LOOPBACK, Address
 
 DELAY_S: Final = 0.002
-"""Between two peers, and up to as much more."""
+"""Base latency between two peers; jitter adds up to the same again."""
 
 FLUSH_S: Final = 0.002
 POWER_CUTS: Final = DiskFaults(torn_rate=0.5, garbage_rate=0.5, done_rate=0.5, unfinished_rate=0.5, zeros_rate=0.5)
@@ -50,10 +50,10 @@ START_TIMEOUT_S: Final = 30.0
 
 
 class WatchedPeers(ControlledPeers):
-    """The peers of an ensemble in memory to the page's controls; ``say`` is told which of them end by themselves.
+    """Adapts an in-memory ensemble to the page's controls; ``say`` reports peers that exit on their own.
 
-    ``failed`` is for ``open_ensemble``, ``ensemble`` what it made, and ``served`` is set once all peers serve. What
-    peers tell of elections is kept in ``folder``. Needs a run of ``testing.seeded``.
+    ``failed`` is the callback for ``open_ensemble``, ``ensemble`` is its result, and ``served`` is set once all peers
+    serve. The peers' election events are stored in ``folder``. Must run under ``testing.seeded``.
     """
 
     def __init__(self, specs: Sequence[PeerSpec], network: SimulatedNetwork, say: Callable[[str], None]) -> None:
@@ -66,7 +66,7 @@ class WatchedPeers(ControlledPeers):
         self._codes: dict[int, int] = {}
 
     def failed(self, life: Life, error: Exception) -> bool:
-        """A peer that stops by itself once all have served may be started again; but not if a rule broke."""
+        """Return whether a peer's exit is tolerated: only after all peers have served, and never for a violated rule."""
         if not self.served or any(isinstance(leaf, InvariantViolation) for leaf in leaves(error)):
             return False
         code, why = explain(error)
@@ -77,24 +77,24 @@ class WatchedPeers(ControlledPeers):
         self._publish_state()
         return True
 
-    # Orders
+    # Commands from the page
 
     def is_running(self, peer: int) -> bool:
-        """Whether it has power, and did not fail."""
+        """Whether the peer is powered on and has not failed."""
         return self.ensemble.peers[peer].running
 
     def exit_code(self, peer: int) -> int | None:
-        """That of a process; none after a power cut."""
+        """Return the exit code that the peer's process would have had; None after a power cut."""
         return self._codes.get(peer)
 
     def past_file(self, peer: int) -> Path:
-        """On a real disk: its own is only in memory."""
+        """Return the path of the peer's event file, on the real disk because its own disk is in memory."""
         return self.folder / f"peer{peer}.jsonl"
 
     async def _kill(self, peer: int) -> None:
         self.ensemble.power_off(peer)
         self._codes.pop(peer, None)
-        # A machine without power is not paused either: its tasks must take their last steps.
+        # Unpause the peer, so that its cancelled tasks can finish.
         self._thaw(peer)
         self._publish_state()
         await self.ensemble.wait_down(peer)
@@ -104,7 +104,7 @@ class WatchedPeers(ControlledPeers):
         try:
             await self.ensemble.start(peer)
         finally:
-            self._publish_state()  # The page that ordered it may be gone meanwhile.
+            self._publish_state()  # The page that sent the command may have disconnected.
 
     def _pause_or_resume(self, peer: int, *, go: bool) -> None:
         change = schedule().thaw if go else schedule().freeze
@@ -115,14 +115,14 @@ class WatchedPeers(ControlledPeers):
         self._pause_or_resume(peer, go=True)
 
     def thaw_all(self) -> None:
-        """Let every paused peer go on: without that it never ends."""
+        """Resume every paused peer; a paused peer could never shut down."""
         for peer in self._specs:
             self._thaw(peer)
 
     async def _partition(self, groups: list[list[int]], before: list[list[int]]) -> None:
         await trio.lowlevel.checkpoint()
         for peer, other in combinations(self._specs, 2):
-            # What stays parted is not healed for a moment: all that is held back would arrive.
+            # Do not briefly heal links that stay cut: all held-back traffic would arrive.
             if (was := other in partitioned_from(peer, before)) != (other in partitioned_from(peer, groups)):
                 change = self._network.heal if was else self._network.cut
                 change(self.ensemble.peers[peer].node, self.ensemble.peers[other].node)
@@ -136,14 +136,14 @@ async def run(
     serving: Callable[[str], None],
     page_port: int = 0,
 ) -> None:
-    """Run an ensemble whose client and admin ports are those of ``specs`` until cancelled, and write to it.
+    """Run an ensemble on the client and admin ports of ``specs`` and write to it, until cancelled.
 
-    ``serving`` is called with the page's URL when all peers serve; ``say`` is told what befalls one later. ``seed`` is
-    what peers, network and disks draw their chance from. To be run by ``testing.seeded.run_in_real_time``.
+    ``serving`` is called with the page's URL once all peers serve; ``say`` reports later peer exits. ``seed`` seeds the
+    randomness of peers, network and disks. Must be run by ``testing.seeded.run_in_real_time``.
 
     Raises:
         OSError: a port of the page cannot be bound; ``filename`` holds its URL.
-        InvariantViolation: a rule of ``testing.safety`` was broken.
+        InvariantViolation: a rule of ``testing.safety`` was violated.
     """
     network = new_network()
     peers = WatchedPeers(specs, network, say)
@@ -191,12 +191,12 @@ def _delay(ensemble: MemoryEnsemble, network: SimulatedNetwork, seed: int) -> No
 
 
 def disk(peer: int, seed: int) -> SimDisk:
-    """A peer's first disk: power cuts leave on it what they leave on real ones."""
+    """Create a peer's initial disk, which simulates the damage of real power cuts."""
     return SimDisk(random.Random(f"disk/{seed}/{peer}"), POWER_CUTS, Counter(), flush_latency_s=FLUSH_S)
 
 
 def _show(peer: MemoryPeer, specs: Sequence[PeerSpec], page: str, past: Path) -> None:
-    """Give a peer its client port and its admin port, whose origins are the others' and ``page``."""
+    """Configure a peer's client port and admin port; the latter accepts the other peers and ``page`` as origins."""
     ports = {spec.id: spec for spec in specs}
     here = peer.config
     known = tuple(
@@ -216,11 +216,11 @@ def _show(peer: MemoryPeer, specs: Sequence[PeerSpec], page: str, past: Path) ->
     peer.serve = serve
 
 
-# The client at work
+# The background client
 
 
 async def write(ensemble: MemoryEnsemble, writes_per_s: float) -> None:
-    """Write to one node, to whichever peer answers, until cancelled; what fails is tried again."""
+    """Write to one znode through any available peer until cancelled, retrying on failure."""
     if not writes_per_s:
         await trio.sleep_forever()
     pause_s = 1 / writes_per_s
@@ -233,7 +233,7 @@ async def write(ensemble: MemoryEnsemble, writes_per_s: float) -> None:
 
 
 async def _write(client: Client, pause_s: float) -> None:
-    """As long as the session lasts."""
+    """Write in a loop until the session ends."""
     await trio.lowlevel.checkpoint()
     number = 0
     while not client.state.ended:
@@ -250,36 +250,36 @@ async def _create(client: Client) -> None:
     try:
         await client.create(WRITTEN)
     except RequestFailed:
-        await trio.lowlevel.checkpoint()  # The next write finds out.
+        await trio.lowlevel.checkpoint()  # The next write retries.
 
 
-# A simulation that is recorded for the page: the same run, with one more reader of its events.
+# Recording a simulation for the page: the same run, with one more subscriber to its events.
 
 
 class RecordedTrace(Trace):
-    """A trace whose events are written down as well."""
+    """A trace that also writes its events to a recording."""
 
     def __init__(self, recorder: Recorder, tell: LineSink | None) -> None:
         super().__init__(tell)
         self._recorder = recorder
 
     def add(self, time_s: float, peer: int, event: Event) -> None:
-        """One event of ``peer``, or of no peer (0)."""
+        """Add an event of ``peer`` (0 for the nemesis) to the trace and the recording."""
         super().add(time_s, peer, event)
         self._recorder.add(time_s, peer, event)
 
 
 def simulate_recorded(plan: Plan, file: BinaryIO, tell: LineSink | None = None) -> tuple[Report, int]:
-    """Carry ``plan`` out as ``testing.simulation.simulate`` does, and write a recording of it to ``file``.
+    """Run ``plan`` like ``simulation.simulate``, and write a recording of it to ``file``.
 
-    Returns the report, and how many events at the end found no room.
+    Returns the report and the number of final events that exceeded the recording's size limit.
     """
     recorder = Recorder(file, f"seed {plan.seed}", members_of(plan))
     return simulate(plan, trace=RecordedTrace(recorder, tell)), recorder.left_out
 
 
 def members_of(plan: Plan) -> list[MemberInfo]:
-    """The ensemble of a plan as it begins."""
+    """Return the initial members of a plan's ensemble."""
 
     def member(peer: int) -> MemberInfo:
         voter = peer <= plan.peers

@@ -1,6 +1,6 @@
-"""ZooKeeper's tree once more, as plain as can be: what ``trioquorum.tree`` is measured against.
+"""A minimal reference model of ZooKeeper's tree, against which ``trioquorum.tree`` is checked.
 
-Written from the specification (client-protocol §8.3, disk-format §3) and sharing no code with the tree. It refuses
+It is written from the specification (client-protocol §8.3, disk-format §3) and shares no code with the tree. It rejects
 transactions that no leader should have proposed.
 """
 
@@ -31,14 +31,14 @@ from trioquorum.wire.txn import (
 )
 
 OWN_PATHS: Final = ("/zookeeper",)
-"""Written by each peer by itself, at times of its own: no model says what is below."""
+"""Subtrees that each peer writes locally, at its own times; the model does not cover them."""
 
 
 class Model:
-    """Nodes by path, ephemerals by session, sessions that live; ``zxid`` is that of the last transaction.
+    """The model state: nodes by path, ephemerals by session, live sessions, and the ``zxid`` of the last transaction.
 
-    ``local``: there are sessions that no transaction began. ``acls`` are those that decide who may hear of each change
-    of the last transaction: the node's and its parent's.
+    ``local``: some sessions are local, so no transaction created them. ``acls`` holds, for each change of the last
+    transaction, the ACLs of the node and its parent, which govern the delivery of watch events.
     """
 
     def __init__(self, *, local: bool = False) -> None:
@@ -51,10 +51,10 @@ class Model:
         self.acls: list[tuple[list[Acl] | None, list[Acl] | None]] = []
 
     def apply(self, txn: Txn) -> list[Change]:
-        """What a committed transaction changed, in order.
+        """Apply a committed transaction and return its changes, in order.
 
         Raises:
-            InvariantViolation: it contradicts those before it.
+            InvariantViolation: it contradicts the earlier transactions.
         """
         header = txn.header
         invariant(header.zxid > self.zxid, "zxids rise", zxid=header.zxid, previous=self.zxid)
@@ -64,7 +64,7 @@ class Model:
         for kind, record in parts_of(txn):
             self._sessions_allow(header, kind)
             changes += self._apply(header, record)
-            self.acls += [(None, None)] * (len(changes) - len(self.acls))  # of nodes that are not looked at
+            self.acls += [(None, None)] * (len(changes) - len(self.acls))  # for nodes outside the model
         return changes
 
     def _sessions_allow(self, header: TxnHeader, kind: int) -> None:
@@ -165,7 +165,7 @@ class Model:
         self._ended.add(session)
         owned = list(self.ephemerals.get(session, ()))
         if paths:
-            # A list too long for one transaction is left out.
+            # A list too long for one transaction is omitted.
             differ = sorted(set(owned) ^ set(paths))
             invariant(
                 not differ, "a session's end names all its ephemerals", session=session, zxid=zxid, differ=differ[:3]
@@ -177,9 +177,9 @@ class Model:
 
 
 class Znode(msgspec.Struct):
-    """A node. ``owner`` is the session of an ephemeral, ``made`` how many children it ever got.
+    """A node of the model. ``owner`` is the session of an ephemeral; ``made`` counts the children ever created.
 
-    ``ttl_ms`` is None where it stays until somebody deletes it, 0 for a container.
+    ``ttl_ms`` is None for a node that stays until it is deleted, and 0 for a container.
     """
 
     data: bytes | None = b""
@@ -197,7 +197,7 @@ class Znode(msgspec.Struct):
     children: dict[str, None] = msgspec.field(default_factory=dict)
 
     def stat(self) -> Stat:
-        """What clients are shown. A cversion counts children that came and that went."""
+        """Return the stat that clients see; its cversion counts child creations plus deletions."""
         return Stat(
             self.czxid,
             self.mzxid,
@@ -214,7 +214,7 @@ class Znode(msgspec.Struct):
 
 
 Change = tuple[EventType, str]
-"""What happened to which node."""
+"""A change to a node: the event type and the path."""
 
 
 def parent(path: str) -> str:
@@ -223,7 +223,7 @@ def parent(path: str) -> str:
 
 
 def parts_of(txn: Txn) -> Iterator[tuple[int, Record]]:
-    """What a transaction does, one after the other: types and records, nothing for one that failed."""
+    """Yield the type and record of each operation of a transaction; nothing if it failed."""
     if not isinstance(txn.record, MultiTxn):
         if txn.header.type != Op.ERROR:
             yield txn.header.type, txn.record

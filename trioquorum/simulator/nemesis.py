@@ -1,4 +1,4 @@
-"""Carries out the faults of a plan, each by its function of ``trioquorum.simulator.faults``, and takes them back."""
+"""Injects the faults of a plan, using the functions of ``trioquorum.simulator.faults``, and heals them afterwards."""
 
 import math
 import random
@@ -24,33 +24,37 @@ from trioquorum.zab.leader_placement import STALLS
 T = TypeVar("T")
 
 NON_DISCONNECTING: Final = ("stand_still", "clock_jump")
-"""Faults by which no peer that is at work loses a client, or another peer."""
+"""Faults that never disconnect a running peer from its clients or from other peers."""
 
 AFTEREFFECT_S: Final = 15.0
-"""So long after a fault between peers a leader may still take a client for silent whose server it did not hear."""
+"""For this long after a fault between peers, a leader may expire a session whose heartbeats did not reach it."""
 
 HANDOVER_POLL_S: Final = 2.0
-"""For a leader that steps aside to ask its followers."""
+"""Time for a slow leader to query its followers before a handover."""
 
 FAULTS_PEER: Final = 0
-"""A fault's peer in the trace: none."""
+"""The peer id under which faults appear in the trace."""
 
 REVIVE_S: Final = 1.0
 LEADER_SHARE: Final = 0.4
 POWER_CUT_SHARE: Final = 0.3
-"""How often a peer that its disk made stop is without power as well before it starts again."""
+"""Probability that a peer stopped by a disk error also loses power before it restarts."""
 
 
 class Nemesis:
-    """Strikes an ensemble as ``plan`` says.
+    """Injects the faults of ``plan`` into an ensemble.
 
-    ``disk_faults`` are those of each peer's disks, which ``new_disk`` makes; ``counts`` is what was done. ``failed`` is
-    for ``open_ensemble``: peers stop by themselves when a disk fails them, and are started again.
+    ``disk_faults`` holds the fault settings of each peer's disks, which ``new_disk`` creates; ``counts`` tallies the
+    injected faults. ``failed`` is the callback for ``open_ensemble``: it restarts peers that stop on a disk error.
 
-    ``first_fault_at`` is when the first strike began, ``first_disconnecting_fault_at`` the first that may keep a client from being heard;
-    ``still`` is when the leader did nothing, from when to when. By ``detected_by`` peers have found every link dead that
-    is. Until ``peer_faults_felt_until`` a leader may not have heard of clients what their servers did. ``lasting`` are the
-    strikes that have begun and not ended, ``ended_at`` is when the last one of each kind ended.
+    The checkers read these times:
+
+    - ``first_fault_at``: the start of the first fault.
+    - ``first_disconnecting_fault_at``: the start of the first fault that may block a client's heartbeats.
+    - ``still``: the intervals in which the leader was paused.
+    - ``detected_by``: when peers will have detected every dead link.
+    - ``peer_faults_felt_until``: until then, client activity at a follower may not have reached the leader.
+    - ``ended_at``: when the last fault of each kind ended; ``lasting`` holds the faults that are still active.
     """
 
     def __init__(
@@ -73,21 +77,21 @@ class Nemesis:
         self._powers = random.Random(f"powers/{plan.seed}")
         self.ensemble: MemoryEnsemble
         self._nursery: trio.Nursery
-        self.failing: set[int] = set()  # their disks may fail them
-        self.damaged: set[int] = set()  # they lost data, and others have all of it
+        self.failing: set[int] = set()  # peers whose disks may return errors
+        self.damaged: set[int] = set()  # peers that lost data that the others still have
         self.ever_damaged: set[int] = set()
-        self.changing = False  # the servers in the operators' files
+        self.changing = False  # a change of the server lists is in progress
         self.frozen: set[int] = set()
-        self.clocks_differ_ms = 0  # at most, by what they were set to
+        self.clocks_differ_ms = 0  # upper bound on the skew caused by clock jumps
         self.first_fault_at = self.first_disconnecting_fault_at = math.inf
         self.detected_by = self.peer_faults_felt_until = 0.0
         self.still: list[tuple[float, float]] = []
         self.lasting: set[Fault] = set()
         self.ended_at: dict[str, float] = {}
-        self._freezes: dict[int, list[float]] = {}  # when each began, by peer
+        self._freezes: dict[int, list[float]] = {}  # start times of each peer's pauses
 
     async def run(self, ensemble: MemoryEnsemble) -> None:
-        """Carry out every strike at its time, until cancelled."""
+        """Inject every fault at its planned time, until cancelled."""
         self.ensemble = ensemble
         began = trio.current_time()
         async with trio.open_nursery() as nursery:
@@ -97,9 +101,9 @@ class Nemesis:
             await trio.sleep_forever()
 
     async def calm(self, late: trio.Nursery) -> None:
-        """Take everything back, once ``run`` was cancelled: every peer runs, every link works, every disk is sound.
+        """Heal all faults after ``run`` was cancelled: start every peer, and repair every link and disk.
 
-        A peer that only now finds its data damaged is started again in ``late``.
+        A peer that only now detects damaged data is restarted in the nursery ``late``.
         """
         plan = self.plan
         self.network.heal_all()
@@ -122,11 +126,11 @@ class Nemesis:
         self._nursery = late
 
     def failed(self, life: Life, error: Exception) -> bool:
-        """Whether a peer may stop for this reason; it is started again later."""
+        """Return whether a peer was allowed to stop with ``error``; if so, schedule its restart."""
         peer = life.peer
         causes = list(leaves(error))
         if peer.id in self.damaged:
-            # Who could have started must: an operator would wipe data that were all there.
+            # A peer that could start must start: otherwise an operator would wipe intact data.
             excused = peer.id in self.failing or not _disk_of(life).can_start()
             expected = excused and all(isinstance(cause, StorageError) for cause in causes)
         else:
@@ -137,30 +141,30 @@ class Nemesis:
         self.counts["peers stopped by their disks"] += 1
         if peer.running:
             peer.end()
-        # Most often the process alone ended, and the next one finds what the machine has in memory.
+        # Usually only the process exits, and its successor still sees the unflushed page cache.
         if self._powers.random() < POWER_CUT_SHARE:
             peer.disk = life.disk.crash(0)
         if peer.id in self.damaged:
-            # What an operator does with a peer that refuses to start: its data goes, the others have everything.
+            # Like an operator, wipe a peer that refuses to start: the others have all the data.
             peer.disk = self.new_disk(peer.id)
             self.vouch_for_empty(peer.id)
             self.ensemble.safety.wiped(peer.id)
             self.counts["disks wiped"] += 1
-        dying = NODE.set("")  # A task that the peer's own task starts would be frozen with the peer.
+        dying = NODE.set("")  # A task started from the peer's own task would be frozen with the peer.
         self._nursery.start_soon(self.revive, peer.id, REVIVE_S)
         NODE.reset(dying)
         return True
 
     def vouch_for_empty(self, peer: int) -> None:
-        """What an operator does with a disk without data: the peer may vote if the others have no quorum without it."""
+        """Like an operator, let a peer with an empty disk vote if the others have no quorum without it."""
         disk, configs = self.disk(peer), self.ensemble.peers[peer].configs
         if not data_files(disk.files) and not all(it.contains_quorum(it.voters - {peer}) for it in configs):
             disk.files[MARKER] = bytearray()
 
-    # Choosing
+    # Choosing targets
 
     def peer(self, draw: float) -> int:
-        """A peer; often the leader, where faults hurt most."""
+        """Map a random number to a peer, with a bias towards the leader, where faults hurt most."""
         ids = self.begun()
         leader = self.ensemble.leader()
         if leader is not None and draw < LEADER_SHARE:
@@ -168,33 +172,33 @@ class Nemesis:
         return ids[int((draw - LEADER_SHARE) / (1 - LEADER_SHARE) * len(ids)) % len(ids)]
 
     def pair(self, fault: Fault) -> tuple[int, int] | None:
-        """Two peers, the first like ``peer``; None if there is only one."""
+        """Choose two peers for a fault, the first like ``peer``; None if there is only one."""
         one = self.peer(fault.a)
         others = [peer for peer in self.begun() if peer != one]
         return (one, chosen(others, fault.b)) if others else None
 
     def begun(self) -> list[int]:
-        """Every peer that was ever started: what is not yet part of anything is left alone."""
+        """Return the peers that were ever started; faults spare those that have not joined yet."""
         return [peer.id for peer in self.ensemble.peers.values() if peer.begun]
 
     def node(self, peer: int) -> str:
-        """A peer's name in the network."""
+        """Return a peer's node name in the simulated network."""
         return self.ensemble.peers[peer].node
 
     def _nodes(self) -> list[str]:
         return [peer.node for peer in self.ensemble.peers.values()] + self.client_nodes
 
     def disk(self, peer: int) -> SimDisk:
-        """A peer's disk."""
+        """Return a peer's simulated disk."""
         disk = self.ensemble.peers[peer].disk
         assert isinstance(disk, SimDisk)
         return disk
 
     def tell(self, fault: str, what: str) -> None:
-        """Put a line into the trace."""
+        """Add a fault event to the trace."""
         self.ensemble.tell(FAULTS_PEER, FaultInjected(fault=fault, what=what))
 
-    # Carrying out
+    # Injecting
 
     async def _carry_out(self, fault: Fault, began: float) -> None:
         await trio.sleep_until(began + fault.at_s)
@@ -206,7 +210,7 @@ class Nemesis:
                 self.ended_at[fault.kind] = trio.current_time()
 
     def begin(self, fault: Fault, what: str) -> None:
-        """Count a strike and tell of it."""
+        """Record the start of a fault in the counters and the trace."""
         now = trio.current_time()
         self.first_fault_at = min(self.first_fault_at, now)
         if fault.kind not in NON_DISCONNECTING:
@@ -218,28 +222,28 @@ class Nemesis:
         self.tell(fault.kind, what)
 
     async def last(self, fault: Fault) -> None:
-        """Wait while a strike lasts."""
+        """Wait for the duration of a fault, then trace its end."""
         await trio.sleep(fault.lasts_s)
         self.tell(fault.kind, "is over")
 
     def freeze(self, peer: int) -> None:
-        """Let a peer take no step, as SIGSTOP does."""
+        """Pause all tasks of a peer, like SIGSTOP."""
         self.frozen.add(peer)
         self._freezes.setdefault(peer, []).append(trio.current_time())
         schedule().freeze(self.node(peer))
 
     def thaw(self, peer: int) -> None:
-        """Let a frozen peer go on."""
+        """Resume a paused peer."""
         if peer in self.frozen:
             self.frozen.discard(peer)
             schedule().thaw(self.node(peer))
             began, now = self._freezes[peer], trio.current_time()
             if len(began) >= STALLS:
-                # It expects the next standstill for as long again, and may give its leadership away meanwhile.
+                # The peer expects further pauses for as long again, and may hand over leadership meanwhile.
                 self.detected_by = max(self.detected_by, 2 * now - began[0] + HANDOVER_POLL_S)
 
     async def hold(self, peer: int, lasts_s: float) -> None:
-        """Let a peer stand still for this long, unless it is down or does so already."""
+        """Pause a peer for ``lasts_s``, unless it is down or already paused."""
         stops = self.ensemble.peers[peer].running and peer not in self.frozen
         try:
             if stops:
@@ -250,14 +254,14 @@ class Nemesis:
                 self.thaw(peer)
 
     def power_off(self, peer: int) -> None:
-        """Cut a peer's power, if it runs."""
+        """Cut a peer's power, if it is running."""
         if self.ensemble.peers[peer].running:
             self.ensemble.power_off(peer)
-            # A machine without power is not frozen either: its tasks must take their last steps.
+            # Unpause the peer, so that its cancelled tasks can finish.
             self.thaw(peer)
 
     async def revive(self, peer: int, after_s: float) -> None:
-        """Start a peer that is down, unless another fault does."""
+        """Restart a stopped peer after ``after_s``, unless another fault has already done so."""
         await trio.sleep(after_s)
         if not self.ensemble.peers[peer].running and self.ensemble.peers[peer].begun:
             await self.ensemble.wait_down(peer)
@@ -267,7 +271,7 @@ class Nemesis:
 
 
 class FaultInjected(Event, frozen=True, tag="struck"):
-    """A fault begins, or ends."""
+    """A fault began or ended."""
 
     level = "warning"
     fault: str
@@ -275,7 +279,7 @@ class FaultInjected(Event, frozen=True, tag="struck"):
 
 
 def chosen(items: Sequence[T], share: float) -> T:
-    """The item that ``share`` of the way, 0 to 1, falls on; both ends are drawn."""
+    """Return the item at the fraction ``share`` of the sequence; both 0 and 1 are valid."""
     return items[min(int(share * len(items)), len(items) - 1)]
 
 

@@ -1,7 +1,7 @@
-"""What operators may configure beyond the usual: each seed draws some of it.
+"""Draws the plan of a run from its seed: the ensemble, its configuration, its workloads and its faults.
 
-So every way through a server is gone in some runs: compressed snapshots, logs that grow in steps, queues that are full,
-clients that are held back, sessions that only one peer knows.
+Each seed also draws some unusual options, so that every code path of a server runs in some seeds: compressed snapshots,
+preallocated logs, full queues, throttled clients and local sessions.
 """
 
 import random
@@ -19,10 +19,10 @@ Setting = bool | int | float | str
 """A value of ``config.Settings``."""
 
 SHARE: Final = 0.2
-"""How many seeds have each of these."""
+"""Fraction of seeds that get each unusual option."""
 
 LOCAL_SHARE: Final = 0.1
-"""How many have sessions that one peer alone knows: of those the history says less."""
+"""Fraction of seeds with local sessions, for which the history allows fewer checks."""
 
 STANDALONE_SHARE: Final = 0.7
 
@@ -60,9 +60,10 @@ THROTTLES: Final[Mapping[str, Sequence[int | bool]]] = {
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """Those of one seed, as the fields of a plan; ``log_apart``: the log has a folder of its own.
+    """The unusual options of one seed, named like the fields of ``Plan``.
 
-    ``restores``: in the end the leader is given its tree as a snapshot. ``alone``: a single peer has no ensemble.
+    ``log_apart``: the log has its own directory. ``restores``: at the end the leader restores a snapshot of its own
+    tree. ``alone``: a single peer runs standalone.
     """
 
     settings: dict[str, Setting] = {}
@@ -74,7 +75,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def draw_options(seed: int) -> Options:
-    """Each by itself, so that all of them meet."""
+    """Draw each option independently, so that all combinations occur."""
     rng = random.Random(f"options/{seed}")
     settings = some_of(rng, SETTINGS, SHARE)
     limits = some_of(rng, LIMITS, SHARE)
@@ -95,16 +96,16 @@ def draw_options(seed: int) -> Options:
 
 
 def some_of(rng: random.Random, choices: Mapping[str, Sequence[T]], share: float) -> dict[str, T]:
-    """One of the choices for a ``share`` of the names."""
+    """Select each name with probability ``share``, and draw one of its choices."""
     drawn = [(name, rng.choice(values), rng.random() < share) for name, values in choices.items()]
     return {name: value for name, value, wanted in drawn if wanted}
 
 
-# What a seed stands for: an ensemble, its settings, its workloads, and every fault with its moment.
+# The plan of a seed: an ensemble, its settings, its workloads, and every fault with its time.
 #
-# Swarm: each seed draws which kinds of faults exist at all and how strong they are, so that over many seeds every mix
-# is tried, those without a fault too. A plan is drawn before the run and never looks at it: the same seed is the same
-# plan, and any part of its strikes or workloads is again a plan, which is what shrinking needs.
+# Swarm testing: each seed draws which kinds of faults occur at all and how strong they are, so that over many seeds
+# every mix is tried, including none. A plan is drawn before the run and does not depend on it: the same seed gives the
+# same plan, and any subset of its faults or workloads is again a plan, which shrinking relies on.
 
 NETWORK: Final = (
     ("cut", "one_way", "partition", "slow_link", "slow_way", "narrow_link")
@@ -114,32 +115,33 @@ DISK: Final = ("slow_disk", "failed_flush", "full_disk", "flipped_bit", "lost_fi
 PROCESS: Final = ("crash", "crash_all", "crash_at", "stop", "pause", "clock_jump")
 NEW_LIST: Final = "new_list"
 RARE_KINDS: Final = ("dead_links", "overtaken", "void_promise", "hand_over", "vanish", NEW_LIST, "empty_disk")
-"""Drawn beside the others, and in few plans."""
+"""Fault kinds that are drawn separately, for few plans."""
 CLIENTS: Final = ("far_clients", "cut_client", "torn_events")
-"""Between clients and servers, for long: drawn beside the others."""
+"""Long-lasting faults between clients and servers, which are drawn separately."""
 CLIENTS_SHARE: Final = 0.3
-"""How many plans have such clients."""
+"""Fraction of plans with faults between clients and servers."""
 GRAY_FAILURES: Final = ("half_sick", "hung_disk", "far_peer", "in_turns")
-"""They last long, and leave some server that reaches a quorum: in few plans, in place of other faults between peers."""
+"""Long faults that leave some server connected to a quorum. In a few plans they replace the other faults between peers.
+"""
 GRAY_FAILURE_SHARE: Final = 0.12
 CORNER_SHARE: Final = 0.15
-"""How many plans have a great deal of one thing, and nothing else."""
+"""Fraction of plans that concentrate on one of ``CORNERS`` and have no other faults."""
 CORNERS: Final[Mapping[str, Sequence[str]]] = {
     "truncations": ("overtaken",) * 6 + ("void_promise",) * 3,
     "empty disks": ("empty_disk",) * 4 + ("crash",) * 2,
     "standstills": ("stand_still",) * 3,
 }
-"""Rare moments that bugs wait for, each by what brings it about."""
+"""Rare situations that expose bugs, each with the faults that cause it."""
 
 ROLLS: Final[Mapping[str, int]] = {"snap_count": 2, "committed_log_txns_max": 500}
-"""Limits where logs are cut: a file of one or two transactions is cut at its begin, too."""
+"""Limits for the truncation corner: with one or two transactions per file, files are also truncated at their start."""
 
 STAND_STILL: Final = "stand_still"
 STAND_STILL_SHARE: Final = 0.05
-"""In how many plans the leader stands still now and then, and nothing else happens."""
+"""Fraction of plans whose only faults are pauses of the leader."""
 AT_MOMENT: Final = "at_moment"
 AT_MOMENT_SHARE: Final = 0.4
-"""How many plans strike at moments that matter, beside or in place of what strikes by the clock."""
+"""Fraction of plans with event-triggered faults, in addition to the timed ones."""
 
 KINDS: Final = (*NETWORK, *RARE_KINDS, *DISK, *PROCESS, AT_MOMENT, STAND_STILL, *CLIENTS, *GRAY_FAILURES)
 GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
@@ -154,24 +156,24 @@ GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
 READ_ONLY: Final = "read_only_enabled"
 
 RARE: Final = 0.08
-"""How many plans have each of what most do without."""
+"""Fraction of plans that get each rare fault or setting."""
 
 VOID_PROMISE_SHARE: Final = 0.2
-"""How many plans have ``void_promise``: nothing else makes acknowledgements void that are still needed."""
+"""Fraction of plans with ``void_promise``, the only fault that invalidates acknowledgements that are still needed."""
 
 SOCKETS_SHARE: Final = 0.5
-"""In how many plans clients come over sockets."""
+"""Fraction of plans whose clients connect over simulated sockets."""
 
 MIXED: Final = "mixed"
 MIXED_SHARE: Final = 0.5
-"""How many plans have clients that ask for whatever the protocol has."""
+"""Fraction of plans with the mixed workload, which uses every kind of request."""
 
 ALONE_SHARE: Final = 0.5
-"""How many of these have no other clients."""
+"""Fraction of those plans that have no other workload."""
 
 RECIPES: Final = "recipes"
 RECIPES_SHARE: Final = 0.15
-"""How many plans have clients with recipes of ours, beside the others."""
+"""Fraction of plans that also run the client's recipes."""
 
 RARE_WORKLOADS: Final[Mapping[str, float]] = {
     "quotas": 0.25,
@@ -182,21 +184,21 @@ RARE_WORKLOADS: Final[Mapping[str, float]] = {
     "sharing": 0.12,
     "rush": 0.25,
 }
-"""Others beside them, and how many plans have each."""
+"""Additional workloads, with the fraction of plans that run each."""
 
 RECONFIG_WORKLOAD: Final = "storm"
 RECONFIG_SHARE: Final = 0.09
-"""How many plans change the membership beside what else their clients do."""
+"""Fraction of plans that also reconfigure the membership."""
 
 JAVA_SHARE: Final = 0.1
-"""How many plans have peers that pass for ZooKeeper's servers."""
+"""Fraction of plans with peers that emulate ZooKeeper servers."""
 
 SAFETY_S: Final = (5.0, 25.0)
-"""How long a run is under faults, unless it is said: drawn between these."""
+"""The range from which the duration of the fault phase is drawn, unless it is given."""
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True):
-    """One fault. ``a`` and ``b`` are draws from 0 to 1 that choose the peers; ``size`` from 0 to 1 how hard."""
+    """One planned fault. The random numbers ``a`` and ``b`` (0 to 1) choose the peers, and ``size`` the severity."""
 
     at_s: float
     kind: str
@@ -207,14 +209,13 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """One run. ``settings`` and ``limits`` are what peers are configured with beyond the defaults,
-    ``disk_rates`` those of ``DiskFaults`` that power loss brings.
+    """The complete description of one run, which is also the format of saved plans.
 
-    ``groups`` gives each voter a group of a hierarchical quorum; empty for majorities. ``masters`` are the voters that
-    feed observers while they follow. ``joiners`` more peers exist where the membership changes. Peers of ``java`` pass
-    for ZooKeeper's own servers. A single peer may be ``alone``: then it is a standalone server. ``throttles``,
-    ``log_apart`` and ``restores`` are as in ``options``. ``sockets``: clients come over sockets whose kernel takes what
-    it likes, and not over links.
+    ``settings`` and ``limits`` override the peers' defaults; ``disk_rates`` are the power-loss rates of ``DiskFaults``.
+    ``groups`` gives each voter's group in a hierarchical quorum, and is empty for majority quorums. ``masters`` are the
+    voters that act as observer masters. ``joiners`` is the number of extra peers for membership changes. The peers in
+    ``java`` emulate ZooKeeper servers. ``alone``, ``throttles``, ``log_apart`` and ``restores`` are as in ``Options``.
+    ``sockets``: clients connect over simulated sockets with partial writes, instead of links.
     """
 
     seed: int
@@ -241,26 +242,26 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def reconfigures(self) -> bool:
-        """Whether the membership changes."""
+        """Whether the run reconfigures the membership."""
         return RECONFIG_WORKLOAD in self.workloads
 
     @property
     def relists(self) -> bool:
-        """Whether the lists of servers in the files change; quorums are majorities then, and no oracle decides."""
+        """Whether the run edits the server lists in the files, which requires majority quorums and no oracle."""
         simple = not (self.reconfigures or self.groups or self.alone or "oracle_path" in self.settings)
         return simple and any(fault.kind == NEW_LIST for fault in self.faults)
 
     def keeping(self, faults: Collection[int], workloads: Sequence[str]) -> "Plan":
-        """The same run with only these strikes (by number) and workloads."""
+        """Return a copy of this plan with only these faults (by index) and workloads."""
         kept = tuple(fault for number, fault in enumerate(self.faults) if number in faults)
         return msgspec.structs.replace(self, faults=kept, workloads=tuple(workloads))
 
 
 def kinds_of(faults: str) -> tuple[str, ...]:
-    """Kinds of faults from names of kinds and of groups, separated by commas.
+    """Parse a comma-separated list of fault kinds and groups into fault kinds.
 
     Raises:
-        ConfigError: there is no such kind.
+        ConfigError: a name is unknown.
     """
     found: list[str] = []
     for name in faults.split(","):
@@ -281,9 +282,9 @@ def draw(
     kinds: Sequence[str] = KINDS,
     plain: bool = False,
 ) -> Plan:
-    """The plan of ``seed``. What is given is not drawn; ``workloads`` are to choose from, others come on top.
+    """Draw the plan of ``seed``. Given arguments replace their draws.
 
-    ``plain`` leaves out what few operators configure.
+    The base workloads are chosen from ``workloads``; others may be added. ``plain`` omits the unusual options.
     """
     more = Options() if plain else draw_options(seed)
     rng = random.Random(f"plan/{seed}")
@@ -301,7 +302,7 @@ def draw(
     chosen = [name for number, name in enumerate(workloads) if number in drawn]
     settings = _settings(rng) | _rare_settings(rare) | _oracle(rare, voters) | _read_only(rare, chosen)
     if voters + observers == 1:
-        settings.pop("leader_serves", None)  # Then none would.
+        settings.pop("leader_serves", None)  # Otherwise no peer would serve clients.
     if mixed.random() < MIXED_SHARE:
         chosen = [MIXED] if mixed.random() < ALONE_SHARE else [*chosen, MIXED]
         settings["extended_types_enabled"] = mixed.random() < 0.7
@@ -312,7 +313,7 @@ def draw(
     others = random.Random(f"workloads/{seed}")
     chosen += [name for name, share in RARE_WORKLOADS.items() if others.random() < share and not plain]
     if "quotas" in chosen:
-        # Of a session that the leader does not know a write may come when its client has long gone on.
+        # A write from a local session may reach the leader long after its client has moved on.
         settings |= {"quotas_enforced": others.random() < 0.7, "local_sessions": False}
     if storm.random() < RECONFIG_SHARE:
         chosen.append(RECONFIG_WORKLOAD)
@@ -343,7 +344,7 @@ def draw(
 
 
 def _with_gray_failures(plan: Plan, kinds: Sequence[str]) -> Plan:
-    """Mostly as it was; else with a few faults of ``GRAY_FAILURES``, and its own crashes and faults of clients."""
+    """In a few plans, replace the faults with gray failures, keeping only the crashes and client faults."""
     rng = random.Random(f"half sick plan/{plan.seed}")
     if rng.random() >= GRAY_FAILURE_SHARE or plan.peers < 3 or plan.settings.get(READ_ONLY):
         return plan
@@ -364,7 +365,7 @@ def _with_gray_failures(plan: Plan, kinds: Sequence[str]) -> Plan:
 
 
 def _with_corner_case(plan: Plan, kinds: Sequence[str]) -> Plan:
-    """Mostly as it was; else one of ``CORNERS``, where three voters or more can have it."""
+    """In a few plans with at least three voters, replace the faults with one of ``CORNERS``."""
     rng = random.Random(f"corner/{plan.seed}")
     corner = rng.choice(list(CORNERS))
     if rng.random() >= CORNER_SHARE or plan.peers < 3 or plan.reconfigures or plan.settings.get(READ_ONLY):
@@ -386,7 +387,7 @@ def _with_corner_case(plan: Plan, kinds: Sequence[str]) -> Plan:
 
 
 def _with_options(plan: Plan, more: Options) -> Plan:
-    """Settings and limits are in ``plan`` already: they are drawn with others."""
+    """Add the remaining options to ``plan``, which already has their settings and limits."""
     storm = RECONFIG_WORKLOAD in plan.workloads
     return msgspec.structs.replace(
         plan,
@@ -399,33 +400,33 @@ def _with_options(plan: Plan, more: Options) -> Plan:
 
 
 def _groups(rng: random.Random, voters: int) -> tuple[int, ...]:
-    """Each voter's group: two or three groups of voters next to each other."""
+    """Assign consecutive voters to two or three quorum groups, and return each voter's group."""
     count = rng.choice((2, 3)) if voters >= 5 else 3
     return tuple(1 + number * count // voters for number in range(voters))
 
 
 def _java(seed: int, members: int) -> tuple[int, ...]:
-    """Who passes for ZooKeeper's, in few plans."""
+    """Draw the peers that emulate ZooKeeper servers; none in most plans."""
     rng = random.Random(f"java/{seed}")
     mixed = rng.random() < JAVA_SHARE
     return tuple(peer for peer in range(1, members + 1) if rng.random() < 0.5 and mixed)
 
 
 def _disk_rates(rng: random.Random) -> dict[str, float]:
-    """How likely what power loss may do to a disk is done."""
+    """Draw the probability of each kind of disk damage on power loss."""
     names = ("torn_rate", "garbage_rate", "done_rate", "unfinished_rate", "zeros_rate")
     return {name: rng.choice((0.0, 0.5, 0.9)) for name in names}
 
 
 def _masters(rng: random.Random, voters: int) -> tuple[int, ...]:
-    """Mostly none; else some voters, one of which may lead and feed no observer."""
+    """Draw the observer masters: usually none, else some voters, one of which may lead and so serve no observer."""
     if rng.random() >= 0.4:
         return ()
     return tuple(peer for peer in range(1, voters + 1) if rng.random() < 0.7)
 
 
 def _rare_settings(rng: random.Random) -> dict[str, Setting]:
-    """What few ensembles are told."""
+    """Draw settings that few ensembles use."""
     choices: dict[str, tuple[Setting, ...]] = {
         "leader_serves": (False,),
         "force_snapshot_sync": (True,),
@@ -440,26 +441,26 @@ def _rare_settings(rng: random.Random) -> dict[str, Setting]:
 
 
 def _oracle(rng: random.Random, voters: int) -> dict[str, Setting]:
-    """Most pairs of voters have an oracle; larger ensembles would not ask it."""
+    """Give most two-voter ensembles an oracle; larger ones would never consult it."""
     asked = rng.random() < 0.7
     return {"oracle_path": "oracle"} if asked and voters == 2 else {}
 
 
 def _read_only(rng: random.Random, workloads: Sequence[str]) -> dict[str, Setting]:
-    """Where there are readers without a leader they are mostly served."""
+    """Enable read-only mode in most plans with the readers workload, and rarely in others."""
     enabled = rng.random() < (0.8 if "readers" in workloads else RARE)
     return {READ_ONLY: True} if enabled else {}
 
 
 def _full_partition(rng: random.Random, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
-    """Every peer alone, long enough for all of them to notice: else hardly anybody would do without a leader."""
+    """Isolate every peer long enough for all to notice; otherwise read-only mode would hardly ever be entered."""
     at_s, lasts_s = rng.uniform(0.1, 0.6) * length_s, rng.uniform(6.0, 15.0)
     apart = Fault(at_s=round(at_s, 3), kind="partition", lasts_s=round(lasts_s, 3), a=1.0, b=0.0, size=1.0)
     return (apart,) if apart.kind in kinds else ()
 
 
 def _rare_faults(kind: str, seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
-    """Strikes of a kind that most plans do without."""
+    """Draw the faults of one rare kind; none in most plans."""
     rng = random.Random(f"{kind.replace('_', ' ')}/{seed}")
     share = VOID_PROMISE_SHARE if kind == "void_promise" else RARE
     count = rng.choice((1, 2, 4)) if rng.random() < share else 0
@@ -473,7 +474,7 @@ def _rare_faults(kind: str, seed: int, length_s: float, kinds: Sequence[str]) ->
 
 
 def _at_moments(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
-    """Strikes that each wait for their moment."""
+    """Draw the event-triggered faults."""
     rng = random.Random(f"moments/{seed}")
     count = rng.choice((1, 3, 8)) if rng.random() < AT_MOMENT_SHARE else 0
     faults = [
@@ -491,9 +492,9 @@ def _at_moments(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault
 
 
 def _client_faults(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
-    """Mostly none; else the way to all clients is long, one of them is cut off, and links break between two events.
+    """Draw the client faults, in some plans: high latency, one isolated client, and resets between two watch events.
 
-    All of it lasts: what a client believes of its session is put to the test when that is about to end.
+    They last long, because a client's view of its session matters most when the session is about to expire.
     """
     rng = random.Random(f"clients/{seed}")
     if rng.random() >= CLIENTS_SHARE:
@@ -515,7 +516,7 @@ def _client_faults(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fa
 
 
 def _stand_still(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
-    """The leader alone, some times; mostly none."""
+    """Draw a few pauses of the leader; none in most plans."""
     rng = random.Random(f"stand still/{seed}")
     count = rng.choice((1, 2, 4)) if rng.random() < STAND_STILL_SHARE else 0
     faults = [
@@ -533,7 +534,7 @@ def _stand_still(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Faul
 
 
 def _rare_limits(rng: random.Random) -> dict[str, int]:
-    """Bounds that are hardly ever met: epochs that run out, observers that are left behind."""
+    """Draw limits that are rarely reached in practice, so that epochs run out and observers fall behind."""
     return some_of(rng, {"epoch_txns_max": (20, 60, 200), "observer_master_bytes_max": (1000,)}, RARE)
 
 
@@ -548,7 +549,7 @@ def _settings(rng: random.Random) -> dict[str, Setting]:
 
 
 def _limits(rng: random.Random) -> dict[str, int]:
-    """Small ones, so that logs roll, snapshots are due and learners fall behind within seconds."""
+    """Draw small limits, so that logs roll, snapshots are due and learners fall behind within seconds."""
     return {
         "snap_count": rng.choice((20, 100, 1000)),
         "committed_log_txns_max": rng.choice((2, 20, 500)),
@@ -559,7 +560,7 @@ def _limits(rng: random.Random) -> dict[str, int]:
 
 def _random_faults(rng: random.Random, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
     usual = [kind for kind in KINDS if kind not in (*RARE_KINDS, *CLIENTS, *GRAY_FAILURES, AT_MOMENT, STAND_STILL)]
-    # Drawn for every kind, wanted or not: leaving some out leaves the others as they were.
+    # Draw for every kind, enabled or not, so that disabling some kinds leaves the other faults unchanged.
     present = {kind: rng.random() < 0.35 for kind in usual}
     quiet = rng.random() < 0.05
     pace_s = rng.choice((2.0, 5.0, 15.0))

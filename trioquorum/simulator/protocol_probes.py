@@ -1,4 +1,4 @@
-"""What a server answers to a whole conversation that comes in one go, most of which no workload says."""
+"""Probes servers with raw protocol conversations, four-letter words and misbehaving clients, which no workload covers."""
 
 from collections import Counter
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
@@ -44,10 +44,10 @@ from trioquorum.wire.zxid import hexadecimal
 PROBE_NODE: Final = "questioner"
 REPLY_TIMEOUT_S: Final = 10.0
 CONNECT_INTERVAL_S: Final = 0.2
-"""Servers may take few callers at once."""
+"""Pause between two connections, because servers may throttle new connections."""
 
 NO_SESSION: Final = ConnectResponse(0, 0, 0, bytes(16))
-"""Who has no session yet."""
+"""The credentials of a client that has no session yet."""
 
 _SESSION_TIMEOUT_MS: Final = 5_000
 _FRAME_BYTES_MAX: Final = 1 << 20
@@ -58,10 +58,10 @@ DATA: Final = b"much" * 17_000
 _ME: Final = b"asker:secret"
 _OPEN: Final = [Acl(Perm.ALL, "world", "anyone")]
 _MANY: Final = [*(Acl(Perm.ALL, "digest", f"other:{number}") for number in range(40)), Acl(Perm.ALL, "auth", "")]
-"""An ACL so long that it is looked up, not walked."""
+"""An ACL long enough to be checked by set lookup instead of a linear scan."""
 
 _READS: Final = 12
-"""So many reads wait behind a write that servers look how much they will tell."""
+"""With this many reads queued after a write, servers estimate the size of their replies."""
 
 
 def _part(op: Op, path: str) -> bytes:
@@ -92,21 +92,21 @@ CONVERSATION: Final[Sequence[tuple[int, int, bytes, Code]]] = (
     (27, Op.GET_EPHEMERALS, PathRequest("/").encode(), Code.OK),
     (28, Op.CLOSE_SESSION, b"", Code.OK),
 )
-"""Numbers, types and bodies of requests, and what becomes of each."""
+"""The xid, opcode, body and expected result code of each request."""
 
 _EVENTS: Final = (
     (EventType.NODE_DELETED, GONE),
     (EventType.NODE_CREATED, CONVERSATION_PATH),
     (EventType.NODE_DELETED, GONE),
 )
-"""What those are told at once who watched before they were away: first of data, then of nodes, then of children."""
+"""The missed events that setWatches must send at once: for data watches, exists watches, then child watches."""
 
 
 async def answer(ensemble: MemoryEnsemble, peer: int, asked: bytes) -> bytes:
-    """Everything that comes until the server hangs up.
+    """Send ``asked`` to a peer's client port, and return everything received until the server closes the connection.
 
     Raises:
-        InvariantViolation: it does not.
+        InvariantViolation: the server does not close it.
     """
     address = Address("memory", node_name(peer), CLIENT_PORT)
     told = b""
@@ -126,7 +126,9 @@ async def answer(ensemble: MemoryEnsemble, peer: int, asked: bytes) -> bytes:
 async def replies(
     ensemble: MemoryEnsemble, peer: int, held: ConnectResponse, asked: Iterable[tuple[int, int, bytes]]
 ) -> tuple[ConnectResponse, list[bytes]]:
-    """The session that a peer gives to whom has ``held``, and each frame that it answers to ``asked``, all at once."""
+    """Connect with the session ``held`` and pipeline the requests ``asked``; return the granted session and the
+    replies.
+    """
     greeting = ConnectRequest(0, 0, _SESSION_TIMEOUT_MS, held.session, held.password).encode() + b"\0"
     requests = [frame(RequestHeader(xid, op).encode() + body) for xid, op, body in asked]
     told = await answer(ensemble, peer, frame(greeting) + b"".join(requests))
@@ -139,10 +141,10 @@ async def replies(
 
 
 async def check_conversation(ensemble: MemoryEnsemble, peer: int) -> None:
-    """Say all of ``CONVERSATION`` to a peer.
+    """Pipeline all of ``CONVERSATION`` to a peer and check the replies.
 
     Raises:
-        InvariantViolation: it answers something else, or in another order.
+        InvariantViolation: a reply is wrong or out of order.
     """
     _, frames = await replies(ensemble, peer, NO_SESSION, [asked[:3] for asked in CONVERSATION])
     heads = [ReplyHeader.decode_from(told, 0) for told in frames]
@@ -163,12 +165,12 @@ def _same_reply(peer: int, about: str, told: bytes, expected: Record) -> None:
     invariant(told == expected.encode(), "a server says what is so", peer=peer, about=about, told=told)
 
 
-# Callers that no server likes: one that says nothing, one that asks for much and hardly reads.
+# Misbehaving clients: one that sends nothing, and one that requests much and hardly reads.
 
 STRANGER: Final = "stranger"
 LASTS_S: Final = 60.0
 SLOW_READER_REQUESTS: Final = 1000
-"""How often the slow reader asks before it reads."""
+"""Number of requests that the slow reader sends."""
 
 SESSION_TIMEOUT_MS: Final = 10_000
 
@@ -176,7 +178,7 @@ SESSION_TIMEOUT_MS: Final = 10_000
 async def stay_silent(
     network: Network, addresses: Sequence[Address], *, lasts_s: float = LASTS_S, node: str = STRANGER
 ) -> int:
-    """Connect to these addresses of any port and say nothing for ``lasts_s``; how many servers hung up meanwhile."""
+    """Connect to these addresses and send nothing for ``lasts_s``; return how many connections the servers closed."""
     hung_up = 0
 
     async def call(address: Address) -> None:
@@ -210,9 +212,9 @@ async def read_slowly(
     lasts_s: float = LASTS_S,
     node: str = STRANGER,
 ) -> int:
-    """Open a session at a client port, ask ``SLOW_READER_REQUESTS`` times for the data of ``path``, and read a few bytes a second.
+    """Open a session, send many getData requests for ``path``, and read the replies at a few bytes per second.
 
-    Ends after ``lasts_s``, or when the server hangs up; how many bytes were read.
+    Stops after ``lasts_s`` or when the server closes the connection, and returns the number of bytes read.
     """
     read = 0
     with trio.move_on_after(lasts_s):
@@ -233,7 +235,7 @@ async def read_slowly(
 
 
 async def _ask(stream: LinkStream, path: str) -> None:
-    """Ask for a session and then for ``path``, for as long as the server takes it."""
+    """Request a session and then the data of ``path`` repeatedly, for as long as the server accepts requests."""
     asked = PathWatchRequest(path, False).encode()
     try:
         await stream.send(frame(ConnectRequest(0, 0, SESSION_TIMEOUT_MS, 0, bytes(16)).encode() + b"\0"))
@@ -243,33 +245,33 @@ async def _ask(stream: LinkStream, path: str) -> None:
         await trio.lowlevel.checkpoint()
 
 
-# What servers at rest say to questions that no workload asks: by four-letter words, and by strange requests.
+# Probes of an idle ensemble: four-letter words and unusual requests.
 
 USERS: Final = MappingProxyType({"questioner": "has a password"})
-"""Of SASL."""
+"""The SASL users and their passwords."""
 
 PATH: Final = "/questioned"
 REFUSED: Final = (
     (1, 77, b"", Code.UNIMPLEMENTED),
     (Xid.AUTH, Op.AUTH, AuthRequest(0, "x509", b"").encode(), Code.AUTHFAILED),
 )
-"""Requests that end a connection: of no type there is, and with a proof that is none."""
+"""Requests that end a connection: an unknown opcode, and invalid credentials."""
 
 ALL_WORDS_TICK_MS: Final = 2000
-"""Only ensembles with this tick are asked every word: the others would ping a great deal meanwhile."""
+"""Only ensembles with this tick time get every four-letter word; shorter ticks would cost many pings meanwhile."""
 
 AHEAD: Final = 1000
-"""Transactions, or versions: more than there will be."""
+"""More transactions or versions than any run produces."""
 _CLOSE_TWICE: Final = (Op.CLOSE_SESSION, Op.CLOSE_SESSION)
 
 
 async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = False) -> None:
-    """Ask every peer; all serve, and no client has a session. ``alone``: it is a standalone server.
+    """Probe every peer of an idle ensemble that has no sessions. ``alone``: the peer is a standalone server.
 
-    Where requests are ``throttled`` none is sent before the last one is answered.
+    If requests are ``throttled``, none are pipelined.
 
     Raises:
-        InvariantViolation: an answer is not what it should be.
+        InvariantViolation: a reply is wrong.
     """
     leader = await ensemble.wait_serving()
     terms = {peer: term for peer in ensemble.running() if (term := ensemble.peers[peer].established) is not None}
@@ -279,7 +281,7 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
     fed = 0
     for peer, term in terms.items():
         said = read_srvr(await _word(ensemble, peer, "srvr"))
-        told = read_mntr(await _word(ensemble, peer, "mntr"))  # Last: a container may go at any time.
+        told = read_mntr(await _word(ensemble, peer, "mntr"))  # Last: a container may be deleted at any time.
         tree = ensemble.peers[peer].database.tree
         expected: dict[str, object] = dict.fromkeys(_IDLE_METRICS, 0)
         expected |= {"znode_count": len(tree.nodes) + 1, "last_zxid": tree.last_zxid}
@@ -306,7 +308,7 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
 
 
 def _check_same_config(ensemble: MemoryEnsemble, peers: Iterable[int]) -> None:
-    """However each came by them: by a commit, in a history that it was sent, or when it joined."""
+    """Check that all peers have the same configuration, whether from a commit, a synchronization or joining."""
     known = {f"peer_{peer}": [config.text() for config in ensemble.peers[peer].configs] for peer in peers}
     invariant(len({tuple(texts) for texts in known.values()}) == 1, "all peers go by one configuration", **known)
 
@@ -331,7 +333,7 @@ async def _word(ensemble: MemoryEnsemble, peer: int, word: str) -> str:
 
 
 async def _check_four_letter_words(ensemble: MemoryEnsemble, peer: int) -> None:
-    """Each word shows the one client of ``peer`` with its watch, also after counters were reset."""
+    """Check that each four-letter word shows the one client of ``peer`` and its watch, also after a counter reset."""
     async with ensemble.client(peer) as client:
         await client.create(PATH)
         await client.get(PATH, watch=lambda _: None)
@@ -358,9 +360,9 @@ async def _check_four_letter_words(ensemble: MemoryEnsemble, peer: int) -> None:
 
 
 async def _check_refused_requests(ensemble: MemoryEnsemble, peer: int, other: int, *, local: bool) -> None:
-    """What is ``REFUSED`` is answered once, and the connection is over; its session goes on at the ``other`` peer.
+    """Check that each ``REFUSED`` request gets one reply and ends the connection, but not the session.
 
-    So it is behind a goodbye, and at once where no other peer has to hear of that. Nobody else gets it meanwhile.
+    The session must resume at the ``other`` peer, only with its password, until it is closed.
     """
     await trio.lowlevel.checkpoint()
     for xid, op, body, code in REFUSED:
@@ -373,7 +375,7 @@ async def _check_refused_requests(ensemble: MemoryEnsemble, peer: int, other: in
         rule = "a session is given to nobody without its password"
         invariant(stolen.session == 0, rule, peer=other, session=given.session, told=stolen.session)
         again, codes = await _codes(ensemble, other, given, _CLOSE_TWICE)
-        # A socket may hand over the second goodbye only after the first has ended the connection.
+        # A socket may deliver the second closeSession only after the first has ended the connection.
         both = not local and codes == [Code.OK, Code.SESSIONEXPIRED]
         back = again.session == given.session and (both or codes == [Code.OK])
         rule = "a session goes on at any peer, until its goodbye"
@@ -383,20 +385,20 @@ async def _check_refused_requests(ensemble: MemoryEnsemble, peer: int, other: in
 async def _codes(
     ensemble: MemoryEnsemble, peer: int, held: ConnectResponse, ops: Iterable[int]
 ) -> tuple[ConnectResponse, list[int]]:
-    """The session that a peer gives to whom has ``held``, and what it says to ``ops``, none of which takes anything."""
+    """Connect with the session ``held`` and send ``ops`` without bodies; return the session and the result codes."""
     given, frames = await replies(ensemble, peer, held, [(xid, op, b"") for xid, op in enumerate(ops, 1)])
     return given, [ReplyHeader.decode_from(told, 0)[0].err for told in frames]
 
 
 async def _check_client_ahead_is_refused(ensemble: MemoryEnsemble, peer: int) -> None:
-    """Who has seen what a peer does not have yet must not be told of the past: it asks another one."""
+    """Check that a peer refuses a client that has seen a later zxid, so that the client never reads older state."""
     ahead = ensemble.peers[peer].database.last_zxid + AHEAD
     told = await answer(ensemble, peer, frame(ConnectRequest(0, ahead, 5_000, 0, bytes(16)).encode() + b"\0"))
     invariant(not told, "who has seen more than a server has is sent away", peer=peer, seen=ahead, told=told)
 
 
 async def _check_sasl_login(ensemble: MemoryEnsemble) -> None:
-    """By SASL, and nobody else as them."""
+    """Check that a SASL user can log in and access its node, and that nobody else can."""
     name, password = next(iter(USERS.items()))
     transport = ensemble.network.transport(PROBE_NODE)
     dials = [dial_over(transport, Address("memory", node_name(peer), CLIENT_PORT)) for peer in ensemble.running()]
@@ -413,7 +415,7 @@ async def _check_sasl_login(ensemble: MemoryEnsemble) -> None:
 
 
 def _bad_version_writes(client: Client) -> Sequence[Awaitable[object]]:
-    """Writes for another version of the node than there is."""
+    """Return writes that expect a version which the node does not have."""
     return client.set(PATH, b"", AHEAD), client.set_acl(PATH, (Acl(Perm.ALL, "world", "anyone"),), AHEAD)
 
 
@@ -432,12 +434,12 @@ async def _code_of(call: Awaitable[object]) -> Code:
 
 
 async def _check_reconfig_needs_auth(ensemble: MemoryEnsemble) -> None:
-    """Nobody changes the membership who was not allowed to."""
+    """Check that an unauthorized client cannot change the membership."""
     async with ensemble.client() as client:
         try:
             await client.reconfig(leaving=[1])
         except RequestFailed as failure:
-            # One voter is never let go of, whoever asks.
+            # The only voter cannot be removed, whoever requests it.
             if failure.code in (Code.NOAUTH, Code.RECONFIGDISABLED, Code.BADARGUMENTS):
                 return
             raise

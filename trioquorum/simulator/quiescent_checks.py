@@ -1,7 +1,8 @@
-"""Rules for an ensemble at rest: all faults are over and all clients have gone.
+"""Checks of an idle ensemble, after all faults have ended and all clients have left.
 
-Sessions and containers must end, snapshots must be written, and peers must be nearly silent. The leader must be able to
-hand its leadership over and to restore a snapshot. ``simulation.Run`` calls these in its last phases.
+Sessions must expire, containers must be deleted, snapshots must be written, and peers must be nearly silent. The leader
+must be able to hand over leadership and to restore a snapshot. ``simulation.Run`` calls these checks in its last
+phases.
 """
 
 from collections.abc import AsyncGenerator, Container, Iterator, Mapping
@@ -29,23 +30,23 @@ from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import COUNTER_MAX
 
 EXPIRY_S_MAX: Final = 60.0
-"""Virtual time in which a session ends whose client is gone: its timeout, and a tick or two."""
+"""Virtual time within which an abandoned session must expire: its timeout plus a tick or two."""
 
 SWEEP_S_MAX: Final = 30.0
-"""Virtual time in which the leader removes what may go by itself, where it looks for that often."""
+"""Virtual time within which the leader must delete empty containers and expired TTL nodes, if it checks often."""
 
 SNAPSHOTS_LATE: Final = 2
-"""So many times ``snap_count`` may be logged behind a snapshot: what is written meanwhile comes on top."""
+"""The log after a snapshot may hold this many times ``snap_count`` transactions, since writes continue meanwhile."""
 
 IN_FLIGHT_MAX: Final = 40
-"""And so many in any case: a peer counts from the end of its log, a snapshot holds only what was committed."""
+"""This many are always allowed: a peer counts from the end of its log, but a snapshot holds only commits."""
 
 SNAPSHOTS_WITHIN_S: Final = 10.0
-"""Virtual time to look whether one is due, and to write it."""
+"""Virtual time allowed for noticing that a snapshot is due and for writing it."""
 
 QUIET_TICKS: Final = 10
 FRAMES_PER_TICK_MAX: Final = 6
-"""Between a learner and whom it learns from: two questions and two answers, and what goes by itself meanwhile."""
+"""Frames per tick between a learner and its master: two pings, two replies, and background deletions."""
 
 RESTORED_S_MAX: Final = 60.0
 _CHUNK_BYTES: Final = 4096
@@ -53,13 +54,13 @@ _CONTAINER: Final = "/passing"
 
 
 async def check_sessions_expire(ensemble: MemoryEnsemble, epoch_txns_max: int = COUNTER_MAX) -> None:
-    """Every client has said goodbye or is gone: in time none of their sessions is left.
+    """Check that all sessions end in time after every client has closed its session or disappeared.
 
-    Where an epoch has room for few transactions it may end before all sessions have, and each new leader gives those
-    that are left their whole timeout again.
+    An epoch with a small transaction limit may end before all sessions have expired, and each new leader gives the
+    remaining ones their full timeout again.
 
     Raises:
-        InvariantViolation: one is.
+        InvariantViolation: a session remains.
     """
 
     def left() -> list[object]:
@@ -74,10 +75,12 @@ async def check_sessions_expire(ensemble: MemoryEnsemble, epoch_txns_max: int = 
 
 
 async def check_containers_are_swept(ensemble: MemoryEnsemble, *, clocks_agree: bool) -> None:
-    """Containers go behind their last child, one at least, and nodes with a time to live when that is over.
+    """Check that containers are deleted after their last child, and TTL nodes after their TTL.
+
+    Creates one such container first.
 
     Raises:
-        InvariantViolation: one stays.
+        InvariantViolation: a node remains.
     """
     async with ensemble.client() as client:
         await client.create(_CONTAINER, container=True)
@@ -92,18 +95,18 @@ async def check_containers_are_swept(ensemble: MemoryEnsemble, *, clocks_agree: 
 
 
 def _sweepable(tree: DataTree, *, ttls: bool) -> list[str]:
-    """Containers that had children and have none, and nodes with a time to live, which here is short."""
+    """Return the emptied containers and the childless TTL nodes, whose TTL is short in the simulator."""
     containers = [path for path in tree.containers if tree.nodes[path].cversion]
     return sorted(path for path in (*containers, *(tree.ttls if ttls else ())) if not tree.nodes[path].children)
 
 
 async def check_snapshots_are_taken(ensemble: MemoryEnsemble, since: Mapping[int, int], snap_count: float) -> None:
-    """Who serves for long has snapshots, so that a start is quick and old logs can go.
+    """Check that long-running peers take snapshots, so that starts are quick and old logs can be purged.
 
-    ``since`` is what each peer had when it began to serve, by its id.
+    ``since`` maps each peer to its zxid when it began to serve.
 
     Raises:
-        InvariantViolation: none comes.
+        InvariantViolation: a snapshot is overdue.
     """
 
     def late() -> dict[int, int]:
@@ -118,12 +121,12 @@ async def check_snapshots_are_taken(ensemble: MemoryEnsemble, since: Mapping[int
 
 
 def check_snapshots_are_retained(ensemble: MemoryEnsemble, damaged: Container[int], peer: int, event: Event) -> None:
-    """At each event: what ``peer`` removed for its age leaves as many snapshots as its operator wants.
+    """On each purge event, check that ``peer`` keeps the configured number of snapshots.
 
-    Peers whose files were ``damaged`` may also remove a snapshot that is of no use.
+    Peers whose files were ``damaged`` are exempt, because they may also remove an unusable snapshot.
 
     Raises:
-        InvariantViolation: fewer are left.
+        InvariantViolation: fewer snapshots are left.
     """
     if isinstance(event, FilesPurged) and peer in ensemble.peers and peer not in damaged:
         it = ensemble.peers[peer]
@@ -132,10 +135,10 @@ def check_snapshots_are_retained(ensemble: MemoryEnsemble, damaged: Container[in
 
 @contextmanager
 def no_request_may_fail(ensemble: MemoryEnsemble) -> Iterator[None]:
-    """In this block nothing is wrong with any peer or link, so no client may be refused what it may ask for.
+    """Report a failed request or connection in this block as a violation, because all peers and links are healthy.
 
     Raises:
-        InvariantViolation: one was: the code alone would not say by whom.
+        InvariantViolation: a request failed; includes the peers' states, which the error code alone lacks.
     """
     try:
         yield
@@ -146,10 +149,10 @@ def no_request_may_fail(ensemble: MemoryEnsemble) -> Iterator[None]:
 
 
 async def check_idle_traffic(ensemble: MemoryEnsemble) -> None:
-    """Peers that have nothing to do ask twice a tick whether the other is there, and are silent otherwise.
+    """Check that idle peers exchange only heartbeats, twice per tick.
 
     Raises:
-        InvariantViolation: they say more.
+        InvariantViolation: they send more frames.
     """
     before, learners = ensemble.frames, len(ensemble.running()) - 1
     await trio.sleep(QUIET_TICKS * ensemble.peers[1].config.tick_time_ms / 1000)
@@ -158,12 +161,12 @@ async def check_idle_traffic(ensemble: MemoryEnsemble) -> None:
 
 
 async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float) -> None:
-    """The leader gives its leadership away, and no voter has to look for another one.
+    """Check that the leader can hand over leadership without an election.
 
-    Followers answer after ``answer_s``, when their disks have written something: half a tick is enough to see it.
+    Followers reply after ``answer_s``, once they have probed their disks; the check is skipped from half a tick on.
 
     Raises:
-        InvariantViolation: it cannot, there was an election, or another peer leads.
+        InvariantViolation: the handover failed, an election took place, or the wrong peer leads.
     """
     leader = await ensemble.wait_serving()
     if answer_s >= ensemble.peers[leader].config.tick_time_ms / 2000:
@@ -184,10 +187,10 @@ async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float) -> None:
 
 
 async def restores(ensemble: MemoryEnsemble) -> None:
-    """The leader puts its own tree in the place of everything: all have it then, and go on.
+    """Check that the leader can restore a snapshot of its own tree, and that all peers then have it and continue.
 
     Raises:
-        InvariantViolation: it cannot, or something else came of it.
+        InvariantViolation: the restore failed or produced a different tree.
     """
     leader = await ensemble.wait_serving()
     peer = ensemble.peers[leader]
@@ -216,10 +219,10 @@ async def _pieces(tree: DataTree) -> AsyncGenerator[bytes, None]:
 
 
 def check_no_leaks(network: SimulatedNetwork) -> None:
-    """Every peer has stopped, and every client.
+    """Check that nothing has leaked after all peers and clients have stopped.
 
     Raises:
-        InvariantViolation: a link, a listener or a task is still there.
+        InvariantViolation: a link, a listener or a task still exists.
     """
     links, listeners = network.left()
     invariant(not links and not listeners, "nothing is left after shutdown", links=links, listeners=listeners)

@@ -1,18 +1,18 @@
-"""One simulated run: the ensemble, clients and faults of a plan, in virtual time, with every checker on.
+"""One simulated run: the ensemble, clients and faults of a plan, in virtual time, with every checker enabled.
 
 ``simulate`` takes a ``Plan`` and returns a ``Report``. ``Run`` goes through these phases, which failures name:
 
-- **safety**: the ``Nemesis`` strikes while the workloads run. Nothing wrong may happen: ``testing.safety`` checks every
-  event and every frame.
+- **safety**: the ``Nemesis`` injects faults while the workloads run. ``testing.safety`` checks every event and frame.
 - **liveness**: all faults end. Within a bound all peers must serve under one leader, and every call must return.
-- **checks**: what clients saw is compared with what the servers committed (``checkers``), and the peers' trees and
-  disks with each other (``settled``).
-- **questions**, **lasting faults**, **handing over**, **half sick**, **replacing**, **restoring**: the ensemble at rest
-  gets requests and faults that no workload brings (``questions``, ``lasting_faults``, ``at_rest``, ``half_sick``).
+- **checks**: client observations are compared with the committed history (``checkers``), and the peers' trees and disks
+  with each other (``convergence``).
+- **probes**, **lasting faults**, **handing over**, **gray failure**, **replacing**, **restoring**: the idle ensemble
+  gets requests and faults that no workload produces (``protocol_probes``, ``lasting_faults``, ``quiescent_checks``,
+  ``gray_failures``).
 - **shutdown**: no link, listener or task may be left.
 
-A run must depend on nothing but its plan, or a failure could not be repeated. So every part draws from a ``Random`` of
-its own, named after the seed, and tasks are scheduled by ``testing.seeded``.
+A run must depend only on its plan, or a failure could not be reproduced. So every component has its own ``Random``,
+derived from the seed, and tasks are scheduled by ``testing.seeded``.
 """
 
 import gc
@@ -68,26 +68,26 @@ from trioquorum.wire.txn import decode_txn
 from trioquorum.wire.zxid import COUNTER_MAX, counter_of
 
 SERVING_WITHIN_S: Final = 30.0
-"""Virtual time from the end of all faults to an ensemble whose every peer serves, beside ``ATTEMPTS``."""
+"""Virtual time from the end of all faults until every peer must serve, in addition to ``ATTEMPTS``."""
 
 ATTEMPTS: Final = 7.5
-"""So often each may wait in vain, as long as ``init_limit_ticks`` are, for one that does not lead."""
+"""Allowed number of initLimit timeouts spent waiting for a peer that does not lead."""
 
 ENDING_WITHIN_S: Final = 120.0
-"""Virtual time in which every call of a client ends once it makes no new ones."""
+"""Virtual time within which all calls in flight must end once clients stop making new ones."""
 
 OVER_WITHIN_S: Final = 3600.0
-"""Virtual time for all phases after the faults, which take a minute or two: a run that needs more never ends."""
+"""Virtual time limit for all phases after the faults. They take a minute or two; a run that exceeds this is stuck."""
 
 AFTERMATH_S: Final = 0.5
-"""What a fault has already ended may take so long to say so."""
+"""Time allowed for the errors caused by a finished fault to surface."""
 
 CALM_S: Final = 5.0
-"""How long clients go on when all is well again."""
+"""Time for which clients keep running after all faults are healed."""
 
 
 class Run:
-    """One run and its report."""
+    """Executes one plan and builds its report."""
 
     def __init__(self, plan: Plan, trace: Trace) -> None:
         self.plan = plan
@@ -119,10 +119,10 @@ class Run:
         self._archive: dict[int, bytes] = {}
 
     async def main(self) -> None:
-        """All of it.
+        """Run all phases.
 
         Raises:
-            Exception: whatever broke.
+            Exception: any error or violated rule that ends the run.
         """
         self.history = History()
         try:
@@ -148,7 +148,7 @@ class Run:
         plan = self.plan
         told = dict(plan.settings)
         if plan.reconfigures:
-            # Of two voters that are others tomorrow an oracle knows nothing.
+            # An oracle cannot decide for a pair of voters that reconfiguration will change.
             told = {name: value for name, value in told.items() if name != "oracle_path"} | dict(reconfig.SETTINGS)
         settings = msgspec.convert(told, Settings)
         async with open_ensemble(
@@ -191,12 +191,12 @@ class Run:
             yield ensemble
 
     def _masters(self) -> tuple[int, ...]:
-        """Where every voter is a master, observers take every peer that joins for one too."""
+        """Return the observer masters. If every voter is one, observers treat every joining peer as one too."""
         joiners = range(len(self._members) + 1, len(self._members) + self._joiners + 1)
         return (*self.plan.masters, *(joiners if len(self.plan.masters) == self.plan.peers else ()))
 
     def _failed(self, life: Life, error: Exception) -> bool:
-        """As ``peer.Failed``; the first peer that must not have stopped ends the trace."""
+        """Return whether a peer's exit was expected (``peer.Failed``); the first unexpected exit ends the trace."""
         expected = self.nemesis.failed(life, error)
         if not (expected or self._broken):
             self._broken = life.peer.id, trio.current_time()
@@ -204,7 +204,7 @@ class Run:
         return expected
 
     def broke(self, error: Exception) -> None:
-        """Report what ended the run."""
+        """Record the error that ended the run in the report."""
         peer, at_s = self._broken or (0, self.report.virtual_s)
         failure = explain(self.phase, error, peer, at_s)
         zxid = None if peer else first_zxid_in(failure.what)
@@ -215,7 +215,7 @@ class Run:
         self.report.tail = self.trace.page(zxid, at_s=named_s)
 
     def _first_disk(self, peer: int) -> SimDisk:
-        """As the operator of a new peer leaves it."""
+        """Create a peer's initial disk, with the initialization marker if empty disks may not vote."""
         disk = self._disk(peer)
         if not self.plan.settings.get("trust_empty_data", True):
             disk.files[MARKER] = bytearray()
@@ -230,7 +230,7 @@ class Run:
         return disk
 
     def join(self, node: str) -> None:
-        """A client's node takes part."""
+        """Register a client's network node as a target for faults."""
         if node not in self.nemesis.client_nodes:
             self.nemesis.client_nodes.append(node)
 
@@ -240,7 +240,7 @@ class Run:
             self.steps.heard(peer, event)
             self.protocol_rules.event(peer, event)
         if isinstance(event, DatabaseLoaded) and self.plan.alone:
-            # What its disk lost nobody else has, and no epoch begins: the same zxids come again.
+            # A standalone server starts no new epoch, so it reuses the zxids that its disk lost.
             for zxid in [it for it in self._archive if it > event.last_zxid]:
                 del self._archive[zxid]
         if isinstance(event, SessionExpired) and event.session in self.clients and self.leader_sees_client_activity():
@@ -249,13 +249,15 @@ class Run:
             self.serves_since[peer] = event.zxid
             self.report.elections += event.role == "leader"
         elif isinstance(event, StateChanged) and event.new == "looking" and event.old != "starting":
-            # An observer goes on for a while when its master has gone.
+            # An observer reports the loss of its master only after its election delay.
             waited_s = self._observers_wait_s if event.old == "observing" else 0.0
             now = trio.current_time()
             self.lost_roles.append((now - waited_s, now, peer, event.reason))
 
     def leader_sees_client_activity(self) -> bool:
-        """Whether a leader knows of clients what their servers know; else it may end what was just proven there."""
+        """Whether the leader sees all client activity; otherwise it may expire a session that has just sent a
+        heartbeat.
+        """
         return trio.current_time() > self.nemesis.peer_faults_felt_until and not self.plan.reconfigures
 
     async def _live(self, ensemble: MemoryEnsemble) -> None:
@@ -281,7 +283,7 @@ class Run:
             late = [workload.name for workload, end in zip(workloads, ended, strict=True) if not end.is_set()]
             invariant(not late, f"every call of a client ends within {ENDING_WITHIN_S:g} s", late=late)
         if self.plan.reconfigures:
-            await trio.sleep(CALM_S)  # The last change may have had an election behind it.
+            await trio.sleep(CALM_S)  # The last reconfig may have triggered an election.
             await self._serving(ensemble)
         await quiescent_checks.check_sessions_expire(ensemble, self.plan.limits.get("epoch_txns_max", COUNTER_MAX))
         if "container_check_interval_ms" in self.plan.settings and "epoch_txns_max" not in self.plan.limits:
@@ -295,9 +297,9 @@ class Run:
             await self._check_quiescent(ensemble)
 
     async def _check_quiescent(self, ensemble: MemoryEnsemble) -> None:
-        """What an ensemble at rest owes to those who ask."""
+        """Run the probes and fault checks that need an idle ensemble."""
         await trio.lowlevel.checkpoint()
-        if "epoch_txns_max" not in self.plan.limits:  # Else a leader may leave at any question.
+        if "epoch_txns_max" not in self.plan.limits:  # Otherwise the epoch could end during any probe.
             self.phase = "questions"
             throttled = bool(self.plan.throttles)
             await protocol_probes.check(ensemble, alone=self.plan.alone, throttled=throttled)
@@ -330,10 +332,10 @@ class Run:
         await self.nemesis.calm(nursery)
         busy_until = max(self.nemesis.disk(peer).busy_until for peer in self.nemesis.begun())
         if busy_until > trio.current_time() + self.plan.flush_s:
-            # A learner that waits for its disk in a synchronisation finds its link dead only afterwards.
+            # A learner that waits for its disk during synchronization detects a dead link only afterwards.
             self.nemesis.detected_by = max(self.nemesis.detected_by, busy_until + heartbeat_timeout_s(self.plan))
         if self.plan.relists:
-            # This may restart peers, also in a run whose strikes all found nothing to do.
+            # This may restart peers, even in a run in which every fault was skipped.
             self.nemesis.first_fault_at = min(self.nemesis.first_fault_at, began)
             self.nemesis.first_disconnecting_fault_at = min(self.nemesis.first_disconnecting_fault_at, began)
             await list_all(self.nemesis)
@@ -341,20 +343,19 @@ class Run:
         await self._serving(ensemble)
         self.report.healed_s = trio.current_time() - began
         if self.plan.settings.get(READ_ONLY):
-            await self._calm_down(ensemble)  # Readers must have the time to find a leader that lasts.
+            await self._calm_down(ensemble)  # Read-only clients need time to find a stable leader.
         else:
             nursery.start_soon(self._calm_down, ensemble)
 
     async def _calm_down(self, ensemble: MemoryEnsemble) -> None:
-        """From now on calls are answered soon: no flush lasts any more that began while its disk was slow.
-
-        Links that died are found dead.
+        """Wait until slow flushes have finished and dead links are detected; from then on calls must be answered
+        quickly.
         """
         for peer in ensemble.running():
             life = ensemble.peers[peer].life
             try:
                 await ensemble.peers[peer].database.log_writer.drained()
-            except DiskFailed:  # A slow flush was doomed before the calm: its peer stops, and is started again.
+            except DiskFailed:  # A slow flush begun during the faults has failed: its peer stops and is restarted.
                 await life.ended.wait()
                 await trio.sleep(REVIVE_S + AFTERMATH_S)
         await trio.sleep_until(max(self.nemesis.detected_by, trio.current_time() + AFTERMATH_S))
@@ -375,7 +376,7 @@ class Run:
         self.protocol_rules.check(oracle="oracle_path" in settings, forced="force_snapshot_sync" in settings)
         self._check_counters(ensemble.safety.history)
         if "epoch_txns_max" in self.plan.limits:
-            await trio.sleep(CALM_S)  # The clients' last writes may have filled the epoch: the next one begins.
+            await trio.sleep(CALM_S)  # The clients' last writes may have filled the epoch; wait for the next one.
         await self._serving(ensemble)
         for peer in ensemble.running():
             await self._purge(ensemble.peers[peer])
@@ -399,7 +400,7 @@ class Run:
         trees.check(truth.txns, random.Random(f"snapshots/{self.plan.seed}"))
 
     async def _purge(self, peer: MemoryPeer) -> None:
-        """Nothing stays that no start needs, unless something was damaged, and nothing else goes."""
+        """Purge a peer's files, and check that it keeps none that recovery does not need, unless its disk was damaged."""
         keep, disk = self.plan.limits["snapshots_kept"], peer.disk
         await peer.database.purge(keep)
         assert isinstance(disk, SimDisk)
@@ -407,7 +408,7 @@ class Run:
         invariant(not left, "what no start needs is removed", peer=peer.id, files=left)
 
     def _check_calm(self, silence_s: float) -> None:
-        """Before the first fault and behind the last one all is well."""
+        """Check liveness and stability before the first fault and after the last one."""
         nemesis, healed_at = self.nemesis, self.calm_since or self.served_since
         calm = ((self.served_since, min(nemesis.first_fault_at, healed_at)), (healed_at, math.inf))
         one_way_s = self.plan.delay_s + self.plan.flush_s
@@ -415,30 +416,32 @@ class Run:
         request_max = min(filter(None, bounds), default=None)
         check = partial(liveness.check, one_way_s=one_way_s, request_max=request_max)
         short_epochs = "epoch_txns_max" in self.plan.limits
-        if not (self.plan.alone and short_epochs):  # A lone server ends an epoch with a tick.
+        if not (self.plan.alone and short_epochs):  # A standalone server takes a tick to end an epoch.
             for since, until in calm:
                 check(self.history, calm_since=since, calm_until=until, short_epochs=short_epochs)
         quiet = ((0.0, min(nemesis.first_disconnecting_fault_at, healed_at)), (healed_at, math.inf))
-        if not self.plan.settings.get("local_sessions"):  # Those end with their peer.
+        if not self.plan.settings.get("local_sessions"):  # Local sessions end with their peer.
             sessions.check_lives(self.history, quiet=quiet, still=nemesis.still)
         if "epoch_txns_max" in self.plan.limits or self.plan.settings.keys() & {"snapshot_syncs_max", "diff_syncs_max"}:
-            return  # Leaders leave when their epoch is full, and learners are sent away where few may be synchronised.
-        calm = (calm[0], (healed_at + silence_s, math.inf))  # Who was silent before is missed so much later.
-        if "large_requests_bytes_max" not in self.plan.throttles:  # Else clients are sent away for what others ask.
+            return  # Leaders step down when their epoch is full, and learners are rejected when syncs are throttled.
+        # A peer that fell silent earlier times out this much later.
+        calm = (calm[0], (healed_at + silence_s, math.inf))
+        # Otherwise other clients' requests cause disconnects.
+        if "large_requests_bytes_max" not in self.plan.throttles:
             liveness.check_steady(self.history, calm=calm)
         lost = [it for it in self.lost_roles if any(since <= it[0] and it[1] < until for since, until in calm)]
         invariant(not lost, "a sound ensemble keeps its leader", lost=lost[:3])
         self.protocol_rules.check_calm(*calm[0])
 
     def _check_counters(self, history: Sequence[int]) -> None:
-        """No epoch was used longer than it may be (ZOOKEEPER-1277)."""
+        """Check that no epoch exceeded its transaction limit (ZOOKEEPER-1277)."""
         limit = self.plan.limits.get("epoch_txns_max", COUNTER_MAX)
         over = [hex(zxid) for zxid in history if counter_of(zxid) > limit]
         invariant(not over, "an epoch ends before its counter does", limit=limit, zxids=over[:3])
 
 
 class Report(msgspec.Struct, kw_only=True):
-    """How a run went. Times are virtual seconds; ``counts`` are faults by kind, calls and outcomes."""
+    """The outcome of a run. Times are virtual seconds; ``counts`` tallies faults by kind, calls and outcomes."""
 
     plan: Plan
     failure: Failure | None = None
@@ -455,13 +458,13 @@ class Report(msgspec.Struct, kw_only=True):
 
 
 def simulate(plan: Plan, *, tell: LineSink | None = None, hashed: bool = False, trace: Trace | None = None) -> Report:
-    """Carry ``plan`` out. ``tell`` is handed every line of the trace; ``hashed`` asks for its digest.
+    """Run ``plan`` and return its report. ``tell`` receives every trace line; ``hashed`` requests the trace's digest.
 
-    Or all of that is up to a ``trace`` of the caller's own.
+    A ``trace`` passed by the caller replaces both.
     """
     run = Run(plan, trace or Trace(tell, hashed=hashed))
     collects = gc.isenabled()
-    gc.disable()  # A run makes little that only it can find, and looking took a tenth of the time.
+    gc.disable()  # A run creates little cyclic garbage, and collecting took a tenth of the time.
     try:
         seeded.run(plan.seed, run.main, until_s=plan.safety_s + OVER_WITHIN_S)
     except (Exception, BaseExceptionGroup) as error:

@@ -1,4 +1,4 @@
-"""The events of a run as lines of text, which are the same whenever the run is."""
+"""Renders the events of a run as lines of text, which are identical whenever the run is repeated."""
 
 import hashlib
 from bisect import bisect_left
@@ -16,7 +16,7 @@ from trioquorum.events import (
 )
 
 PAGE_LINES: Final = 40
-"""So many are shown of a failure."""
+"""Number of trace lines shown for a failure."""
 
 KEPT_EVENTS: Final = 20_000
 
@@ -24,9 +24,9 @@ LineSink = Callable[[str], object]
 
 
 class Trace:
-    """Takes the events of a run; the last ``KEPT_EVENTS`` are kept. ``digest`` is of every line so far.
+    """Collects the events of a run and keeps the last ``KEPT_EVENTS``. ``digest`` covers every line so far.
 
-    Lines are made only where they are read: ``tell`` is handed each, ``hashed`` says that the digest is wanted.
+    Lines are only rendered when needed: ``tell`` receives each line, and ``hashed`` enables the digest.
     """
 
     def __init__(self, tell: LineSink | None = None, *, hashed: bool = False) -> None:
@@ -36,7 +36,7 @@ class Trace:
         self._hash = hashlib.sha256() if hashed else None
 
     def add(self, time_s: float, peer: int, event: Event) -> None:
-        """One event of ``peer``, or of no peer (0)."""
+        """Add an event of ``peer``, or of the nemesis (0)."""
         if not self._ended:
             self._tail.append((time_s, peer, event))
         if self._tell is None and self._hash is None:
@@ -48,11 +48,11 @@ class Trace:
             self._hash.update(line.encode() + b"\n")
 
     def end(self) -> None:
-        """Something broke: what follows is the shutdown, which explains nothing."""
+        """Stop keeping events after a failure: the shutdown that follows explains nothing."""
         self._ended = True
 
     def page(self, zxid: int | None = None, *, at_s: float | None = None) -> list[str]:
-        """The last lines, or those around the first that tells of transaction ``zxid``, or around ``at_s``."""
+        """Return the last lines, or those around the first event about ``zxid``, or those around the time ``at_s``."""
         events = list(self._tail)
         end = len(events)
         if zxid is not None:
@@ -64,17 +64,17 @@ class Trace:
         return [render(*entry) for entry in events[max(min(end, len(events)) - PAGE_LINES, 0) : end]]
 
     def time_of(self, zxid: int) -> float | None:
-        """When transaction ``zxid`` was first told of."""
+        """Return the time of the first kept event about transaction ``zxid``, or None."""
         return next((time_s for time_s, _, event in self._tail if concerns_zxid(event, zxid)), None)
 
     @property
     def digest(self) -> str:
-        """SHA-256 of all lines, if it was asked for."""
+        """The SHA-256 of all lines; empty unless ``hashed`` was set."""
         return self._hash.hexdigest() if self._hash is not None else ""
 
 
 def render(time_s: float, peer: int, event: Event) -> str:
-    """One line: when, who, what."""
+    """Format an event as one line: time, peer, event name and fields."""
     who = f"peer {peer}" if peer else "faults"
     tag = event.__struct_config__.tag
     fields = " ".join(f"{name}={_show(name, getattr(event, name))}" for name in event.__struct_fields__)

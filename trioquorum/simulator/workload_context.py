@@ -1,4 +1,4 @@
-"""What the workloads of a simulated run are given of it."""
+"""The interface through which workloads access a simulated run."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from trioquorum.transport import Address
 
 
 class SimulatedWorkloadContext:
-    """What a workload is given of the run; see ``workloads.scene.Scene``, and those of ``storm`` and ``quotas``."""
+    """Implements ``workloads.base.WorkloadContext``, and its extensions for single workloads, on a simulated run."""
 
     def __init__(self, name: str, run: Running, ensemble: MemoryEnsemble) -> None:
         self.rng = random.Random(f"workload/{run.plan.seed}/{name}")
@@ -33,14 +33,14 @@ class SimulatedWorkloadContext:
 
     @property
     def over(self) -> bool:
-        """Whether the run winds down."""
+        """Whether the run is ending, so that no new calls may start."""
         return self._run.over
 
     @asynccontextmanager
     async def client(
         self, name: str, *, session_timeout_ms: int = 10_000, read_only: bool = False
     ) -> AsyncIterator[Client]:
-        """A session of a client called ``name``, which comes from a node of the same name."""
+        """Open a session for the client ``name``, on a network node of its own."""
         node = f"client-{name}"
         self._run.join(node)
         order = list(self._ensemble.peers)
@@ -62,30 +62,30 @@ class SimulatedWorkloadContext:
             self._run.network.break_links(f"client-{name}", peer.node)
 
     def isolate(self, name: str) -> None:
-        """Let nothing of this client through, until ``rejoin``."""
+        """Block all traffic of this client, until ``rejoin``."""
         for peer in self._ensemble.peers.values():
             self._run.network.cut(f"client-{name}", peer.node)
         self.history.part(name)
 
     def rejoin(self, name: str) -> None:
-        """End ``isolate``."""
+        """End the isolation of this client."""
         for peer in self._ensemble.peers.values():
             self._run.network.heal(f"client-{name}", peer.node)
         self.history.rejoin(name)
 
     @property
     def quotas_enforced(self) -> bool:
-        """Whether servers refuse what a quota has no room for."""
+        """Whether servers refuse writes that exceed a hard quota."""
         return self._run.plan.settings.get("quotas_enforced") is True
 
     @property
     def leader_sees_clients(self) -> bool:
-        """Whether the leader has known for a while what every server knows of its clients."""
+        """Whether the leader has been receiving all client activity for a while."""
         return self._run.leader_sees_client_activity()
 
     @property
     def has_java(self) -> bool:
-        """Whether some peers pass for ZooKeeper's."""
+        """Whether some peers emulate ZooKeeper servers."""
         return bool(self._run.plan.java)
 
     # Membership
@@ -107,9 +107,12 @@ class SimulatedWorkloadContext:
     def line(
         self, peer: int, role: reconfig.Role | None = None, ports: Mapping[str, int] = MappingProxyType({})
     ) -> str:
-        """The server line of ``peer``. A member stays at its address but for one that moves by ``ports``, or when all
-        is calm and all go back, and then only while all know of each other: one that is away meanwhile must find
-        those it knew where they were."""
+        """Return the server line of ``peer``.
+
+        A member keeps its address unless it moves to ``ports`` or returns to its default after the faults. It only
+        moves while all peers are up and agree on the membership: a peer that is down must later find the others at the
+        addresses it knew.
+        """
         me = self._ensemble.peers[peer].config.me
         assert me is not None
         newest = max((other.configs[0] for other in self._ensemble.peers.values()), key=lambda config: config.version)
@@ -126,20 +129,20 @@ class SimulatedWorkloadContext:
         return all(peer.running and peer.id not in frozen and peer.configs[0].version == version for peer in peers)
 
     async def start(self, peer: int) -> None:
-        """Start a peer that is down."""
+        """Start a peer if it is stopped."""
         await self._run.nemesis.revive(peer, 0.0)
 
     async def stop(self, peer: int) -> None:
-        """Stop a peer that runs."""
+        """Stop a peer if it is running and not paused."""
         await trio.lowlevel.checkpoint()
         if self._ensemble.peers[peer].running and peer not in self._run.nemesis.frozen:
             await self._ensemble.stop(peer)
 
 
 class Running(Protocol):
-    """As much of ``simulation.Run`` as workloads need; ``calm``: all faults are over, ``over``: it winds down.
+    """The part of ``simulation.Run`` that workloads need. ``calm``: all faults are over; ``over``: the run is ending.
 
-    ``clients`` are those of all sessions that ever began here.
+    ``clients`` holds the client of every session that was ever opened.
     """
 
     plan: Plan
@@ -151,7 +154,7 @@ class Running(Protocol):
     over: bool
 
     def leader_sees_client_activity(self) -> bool:
-        """Whether a leader knows of clients what their servers know."""
+        """Whether the leader sees all client activity."""
 
     def join(self, node: str) -> None:
-        """A client's node takes part."""
+        """Register a client's network node as a target for faults."""

@@ -1,4 +1,4 @@
-"""What each kind of strike does; the names are those of ``trioquorum.simulator.plan.KINDS``."""
+"""The fault injectors, one function for each kind in ``trioquorum.simulator.plan.KINDS``."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
@@ -49,4 +49,4 @@ INJECTORS: Final[Mapping[str, Callable[[Nemesis, Fault], Awaitable[None]]]] = Ma
         "at_moment": processes.at_moment,
     }
 )
-"""By kind."""
+"""Maps each fault kind to the function that injects it."""

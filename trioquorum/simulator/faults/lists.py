@@ -1,7 +1,7 @@
-"""What operators do to an ensemble without reconfiguration: other lists of servers in the files, and empty disks.
+"""Operator actions without dynamic reconfiguration: editing the server lists in the files, and replacing disks.
 
-Nothing that was acknowledged may be lost, and no two leaders may take writes, whatever the order of restarts is. There
-is one such change at a time, as operators have been told; other faults meet it.
+No acknowledged write may be lost, and no two leaders may accept writes, in any order of restarts. Only one such change
+runs at a time, as the runbook requires; other faults may overlap with it.
 """
 
 import random
@@ -18,19 +18,19 @@ from trioquorum.storage.epochs import CURRENT
 from trioquorum.storage.provenance import MARKER
 
 RESTART_WAIT_S: Final = 5.0
-"""So long, at most, an operator waits for a server before the next one gets its new file."""
+"""Maximum time that the operator waits for a restarted server before moving on to the next."""
 
 CRASH_SHARE: Final = 0.3
-"""How often a server is killed instead of stopped before it gets it."""
+"""Probability that a server is killed instead of stopped before it gets the new list."""
 
 REPLACED_SHARE: Final = 0.2
-"""In how many runs a machine is replaced at rest."""
+"""Fraction of runs in which a machine of the idle ensemble is replaced."""
 
 
 async def new_list(nemesis: Nemesis, fault: Fault) -> None:
-    """The files get another list: servers that are new start first, then the others with it, one after the other.
+    """Roll out a new server list: start the new servers first, then restart the others one by one.
 
-    Servers that it leaves out go on with the list that they have.
+    Servers that the new list omits keep running with their old list.
     """
     ensemble, rng = nemesis.ensemble, random.Random(f"{fault.a}/{fault.b}/{fault.at_s}")
     all_peers = _voters(nemesis)
@@ -41,7 +41,7 @@ async def new_list(nemesis: Nemesis, fault: Fault) -> None:
 
     fresh = [peer for peer in chosen if not ensemble.peers[peer].begun]
     if 2 * sum((nemesis.disk(peer).epoch(CURRENT) or 0) == 0 for peer in chosen) >= len(chosen):
-        nemesis.changing = False  # Servers that have nothing could begin an ensemble of their own.
+        nemesis.changing = False  # Empty servers could form a quorum and start a separate ensemble.
         return
     nemesis.begin(fault, f"the servers are to be {chosen}")
     known = [peer for peer in chosen if peer not in fresh]
@@ -56,7 +56,7 @@ async def new_list(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def list_all(nemesis: Nemesis) -> None:
-    """All is well again, and so are the files: one after the other every server that was ever started gets them."""
+    """After the faults, restart every peer that was ever started with the full server list, one by one."""
     for peer in nemesis.begun():
         await _restart(nemesis, peer, [it for it in _voters(nemesis) if nemesis.ensemble.peers[it].begun])
 
@@ -79,15 +79,15 @@ async def _restart(nemesis: Nemesis, peer: int, voters: Iterable[int], *, crashe
 
 
 def _voters(nemesis: Nemesis) -> list[int]:
-    """All that vote, or may come to vote."""
+    """Return the ids of all current and potential voters."""
     peers = nemesis.ensemble.peers.values()
     return [peer.id for peer in peers if peer.config.me is not None and peer.config.me.role == "participant"]
 
 
 async def empty_disk(nemesis: Nemesis, fault: Fault) -> None:
-    """A machine is replaced, or its volume is missing: the peer comes back with nothing, whoever is away meanwhile.
+    """Restart a peer with an empty disk (a replaced machine, a missing volume), even while other peers are down.
 
-    No other is without data, or as many as are a quorum might have forgotten the same.
+    Skipped if another peer has no data, because a whole quorum could then have lost the same transactions.
     """
     ensemble, peer = nemesis.ensemble, nemesis.peer(fault.a)
     others = [it for it in _voters(nemesis) if it != peer and ensemble.peers[it].begun]
@@ -98,11 +98,11 @@ async def empty_disk(nemesis: Nemesis, fault: Fault) -> None:
     known = [config for it in nemesis.begun() for config in ensemble.peers[it].configs]
     needed = not all(config.contains_quorum(config.voters - {peer}) for config in known)
     if needed and (nemesis.plan.reconfigures or nemesis.plan.groups):
-        return  # Every quorum has it: the members have become few, or its group is small.
+        return  # Every quorum needs this peer: few members are left, or its group is small.
     nemesis.damaged.add(peer)
     await _empty(nemesis, peer)
     if needed and not nemesis.plan.settings.get("trust_empty_data", True):
-        nemesis.disk(peer).files[MARKER] = bytearray()  # No quorum lacks it: its operator has to let it vote.
+        nemesis.disk(peer).files[MARKER] = bytearray()  # Every quorum needs it, so the operator must let it vote.
     nemesis.begin(fault, f"peer {peer}")
     await nemesis.revive(peer, fault.lasts_s)
     while ensemble.peers[peer].established is None:
@@ -111,12 +111,12 @@ async def empty_disk(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def check_replaced_machine_votes(nemesis: Nemesis) -> None:
-    """At rest: a follower comes back with an empty disk, and then the leader dies. The others must elect one.
+    """Restart a follower of the idle ensemble with an empty disk, then crash the leader; the rest must elect one.
 
-    Most runs end before a replaced machine is needed. Where empty disks may not vote, this is always asked.
+    Most runs end before a replaced machine's vote is needed. Where empty disks may not vote, this check always runs.
 
     Raises:
-        InvariantViolation: it does not come back, or nobody leads afterwards.
+        InvariantViolation: the follower does not rejoin, or no leader is elected afterwards.
     """
     ensemble, plan = nemesis.ensemble, nemesis.plan
     rng = random.Random(f"replaced/{plan.seed}")

@@ -1,4 +1,4 @@
-"""Faults on the way between peers, and unwelcome callers."""
+"""Network faults between peers and between clients and peers, and misbehaving clients."""
 
 import random
 from collections.abc import Awaitable, Callable, Iterator
@@ -22,7 +22,7 @@ from trioquorum.wire.records import Xid
 def between_peers(
     inject: Callable[[Nemesis, Fault, str, str], Awaitable[None]],
 ) -> Callable[[Nemesis, Fault], Awaitable[None]]:
-    """A fault between the nodes of two peers, if there are two."""
+    """Decorate an injector that takes the nodes of two peers; the fault is skipped if there is only one peer."""
 
     async def inject_between_peers(nemesis: Nemesis, fault: Fault) -> None:
         pair = nemesis.pair(fault)
@@ -34,7 +34,7 @@ def between_peers(
 
 @between_peers
 async def cut(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
-    """Nothing between two peers."""
+    """Block all traffic between two peers."""
     nemesis.begin(fault, f"{a} | {b}")
     nemesis.network.cut(a, b)
     await nemesis.last(fault)
@@ -43,7 +43,7 @@ async def cut(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
 
 @between_peers
 async def one_way(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
-    """Nothing from one peer to another."""
+    """Block traffic from one peer to another, in one direction only."""
     a, b = (a, b) if fault.size < 0.5 else (b, a)
     nemesis.begin(fault, f"nothing from {a} to {b}")
     nemesis.network.cut_one_way(a, b)
@@ -52,7 +52,7 @@ async def one_way(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
 
 
 async def partition(nemesis: Nemesis, fault: Fault) -> None:
-    """Groups that do not reach each other."""
+    """Partition the peers into groups that cannot reach each other."""
     ids = list(nemesis.ensemble.peers)
     if len(ids) < 2:
         return
@@ -78,7 +78,7 @@ async def partition(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def half_sick(nemesis: Nemesis, fault: Fault) -> None:
-    """Links are cut in any shape, disks hang and peers stand still, but one voter reaches a quorum."""
+    """Inject a gray failure: cut links, hung disks and paused peers, while one voter still reaches a quorum."""
     members = nemesis.ensemble.peers[nemesis.peer(fault.a)].configs[0]
     failure = draw_gray_failure(random.Random(fault.b), members, nemesis.ensemble.leader())
     nemesis.begin(fault, str(failure))
@@ -87,7 +87,7 @@ async def half_sick(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def far_peer(nemesis: Nemesis, fault: Fault) -> None:
-    """All links of one peer are slow."""
+    """Add latency to all links of one peer."""
     peer, delay_s = nemesis.peer(fault.a), 0.05 + fault.size
     pairs = [(nemesis.node(peer), nemesis.node(other)) for other in nemesis.ensemble.peers if other != peer]
     nemesis.begin(fault, f"peer {peer}: {delay_s:.3f} s")
@@ -101,7 +101,7 @@ async def far_peer(nemesis: Nemesis, fault: Fault) -> None:
 
 @between_peers
 async def slow_link(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
-    """Delay and jitter between two peers."""
+    """Add latency and jitter between two peers."""
     delay_s = fault.size**3
     nemesis.begin(fault, f"{a} - {b}: {delay_s:.3f} s and jitter")
     nemesis.network.delay(a, b, delay_s, jitter_s=delay_s, random=nemesis.rng)
@@ -111,7 +111,7 @@ async def slow_link(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
 
 @between_peers
 async def slow_way(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
-    """Delay from one peer to another; the way back is as it was."""
+    """Add latency from one peer to another, in one direction only."""
     a, b = (a, b) if fault.size < 0.5 else (b, a)
     delay_s = 2 * fault.b**3
     nemesis.begin(fault, f"{a} to {b}: {delay_s:.3f} s")
@@ -122,7 +122,7 @@ async def slow_way(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
 
 @between_peers
 async def narrow_link(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
-    """Little bandwidth between two peers."""
+    """Limit the bandwidth between two peers."""
     bytes_per_s = int(200 * 10 ** (3 * fault.size))
     nemesis.begin(fault, f"{a} - {b}: {bytes_per_s} bytes/s")
     nemesis.network.bandwidth(a, b, bytes_per_s)
@@ -132,7 +132,7 @@ async def narrow_link(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
 
 @between_peers
 async def break_links(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
-    """Now, again and again while it lasts: between two peers, or between clients and a peer."""
+    """Repeatedly reset the connections between two peers, or between the clients and a peer."""
     others = [b] if fault.size < 0.5 else nemesis.client_nodes
     nemesis.begin(fault, f"{a} - {' '.join(others)}")
     ends_at = trio.current_time() + fault.lasts_s
@@ -144,7 +144,7 @@ async def break_links(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
 
 @between_peers
 async def dead_links(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
-    """Links between two peers that stand for both, and through which nothing ever comes again; new ones are well."""
+    """Blackhole the existing connections between two peers, without a reset; new connections work."""
     nemesis.begin(fault, f"{a} - {b}")
     nemesis.network.stall_links(a, b)
     nemesis.detected_by = max(nemesis.detected_by, trio.current_time() + heartbeat_timeout_s(nemesis.plan))
@@ -152,14 +152,14 @@ async def dead_links(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
 
 
 def heartbeat_timeout_s(plan: Plan) -> float:
-    """How long a peer waits for a sign of life from another, and a tick for each to look."""
+    """Return the time within which peers detect a dead link: syncLimit, plus one tick on each side."""
     settings = msgspec.convert(plan.settings, Settings)
     return (settings.sync_limit_ticks + 2) * settings.tick_time_ms / 1000
 
 
 @between_peers
 async def torn_link(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
-    """Links break in the middle of a frame: between two peers, or between clients and a peer, where a part arrives."""
+    """Reset connections in the middle of a frame: between two peers, or between clients and a peer (partial delivery)."""
     others = [b] if fault.size < 0.5 else list(nemesis.client_nodes)
     rate = 0.1 * fault.b**2
     nemesis.begin(fault, f"{a} - {' '.join(others)}: {rate:.4f} a frame")
@@ -171,14 +171,14 @@ async def torn_link(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
 
 
 async def silence(nemesis: Nemesis, fault: Fault) -> None:
-    """Strangers call every port of a peer and say nothing."""
+    """Open a connection to every port of a peer and send nothing."""
     peer = nemesis.peer(fault.a)
     nemesis.begin(fault, f"a caller of every port of peer {peer} says nothing")
     await stay_silent(nemesis.network, nemesis.ensemble.addresses(peer), lasts_s=fault.lasts_s)
 
 
 async def slow_reader(nemesis: Nemesis, fault: Fault) -> None:
-    """A client that asks for much and hardly reads."""
+    """Connect a client that sends many requests and hardly reads the replies."""
     peer = nemesis.peer(fault.a)
     nemesis.begin(fault, f"a client of peer {peer} reads too slowly")
     address = nemesis.ensemble.addresses(peer)[-1]
@@ -189,18 +189,18 @@ async def slow_reader(nemesis: Nemesis, fault: Fault) -> None:
 
 FAR_S_MAX: Final = 2.5
 RECONNECT_S: Final = 3.0
-"""A client that was cut off finds a server again in this time."""
+"""Time within which a client that was cut off reconnects to a server."""
 
 _EVENT: Final = int(Xid.NOTIFICATION).to_bytes(4, signed=True)
-"""Behind its length an event begins so."""
+"""The first bytes of a watch event, after the length prefix."""
 
 SPLIT_EVENTS_SHARE: Final = 0.3
-"""How many pieces with several events are torn between two of them."""
+"""Probability that a chunk with several events is cut between two of them."""
 
 
 @contextmanager
 def _extend_detection_time(nemesis: Nemesis, lasts_s: float) -> Iterator[None]:
-    """What happens in this block is felt for so much longer, also if it is ended by the calm."""
+    """Record that the effects of this block last ``lasts_s`` beyond its end, even if it is cancelled."""
     try:
         yield
     finally:
@@ -208,7 +208,7 @@ def _extend_detection_time(nemesis: Nemesis, lasts_s: float) -> Iterator[None]:
 
 
 async def far_clients(nemesis: Nemesis, fault: Fault) -> None:
-    """All clients are far away: what a server says is old when they hear it."""
+    """Add latency to all clients, so that replies are stale when they arrive."""
     one_way_s = FAR_S_MAX * fault.b
     pairs = list(product(nemesis.client_nodes, map(nemesis.node, nemesis.ensemble.peers)))
     nemesis.begin(fault, f"to all clients it takes {one_way_s:.3f} s")
@@ -221,7 +221,7 @@ async def far_clients(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def cut_client(nemesis: Nemesis, fault: Fault) -> None:
-    """One client reaches nobody, most often until its session is over."""
+    """Cut one client off from all peers, usually until its session expires."""
     if not nemesis.client_nodes:
         return
     client = chosen(nemesis.client_nodes, fault.a)
@@ -236,7 +236,7 @@ async def cut_client(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def torn_events(nemesis: Nemesis, fault: Fault) -> None:
-    """Links to clients break between two events that were sent together: the client has seen one of them."""
+    """Reset client connections between two watch events that were sent together, so that only the first arrives."""
     pairs = list(product(nemesis.client_nodes, map(nemesis.node, nemesis.ensemble.peers)))
     nemesis.begin(fault, "between two events")
     break_at = partial(nemesis.network.break_at, random=nemesis.rng, stream_ports=(CLIENT_PORT,))
@@ -248,7 +248,7 @@ async def torn_events(nemesis: Nemesis, fault: Fault) -> None:
 
 
 def _between_events(rng: random.Random, piece: bytes) -> int:
-    """Where the second of two events begins that a piece of a client's stream begins with; mostly 0."""
+    """Return the offset at which to cut a chunk that starts with two watch events, or 0 (most often) for no cut."""
     second = 4 + int.from_bytes(piece[:4])
     two = piece.startswith(_EVENT, 4) and piece.startswith(_EVENT, second + 4)
     return second if two and rng.random() < SPLIT_EVENTS_SHARE else 0

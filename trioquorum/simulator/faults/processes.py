@@ -1,7 +1,7 @@
-"""Faults at the moments that matter: right when, or right after, something happened that others do not know of yet.
+"""Process and machine faults, and faults triggered by a protocol event that other peers have not seen yet.
 
-Drawn by the clock they hardly ever meet: an epoch is promised, a vote changes or a snapshot is half sent for
-milliseconds.
+Faults at random times hardly ever hit those windows: an epoch is promised, a vote changes or a snapshot is half sent
+for only milliseconds.
 """
 
 from collections.abc import Awaitable, Callable
@@ -53,13 +53,13 @@ MOMENTS: Final[tuple[type[Event], ...]] = (
 )
 
 SOON_S: Final = 0.05
-"""A fault comes at once, or so much later at most: a step further, or in the middle of what began."""
+"""Maximum delay between the triggering event and the fault."""
 
 LASTS_S: Final = (0.05, 0.5, 5.0)
 
 
 async def at_moment(nemesis: Nemesis, fault: Fault) -> None:
-    """Wait for an event, and hit the peer that told of it."""
+    """Wait for a protocol event, and inject a fault into the peer that emitted it."""
     moment = chosen(MOMENTS, fault.size)
     fired = trio.Event()
     hit: list[int] = []
@@ -83,7 +83,7 @@ async def at_moment(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def _cut_off(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
-    """No peer reaches it; clients do."""
+    """Cut ``peer`` off from all other peers, but not from clients."""
     others = [nemesis.node(other) for other in nemesis.begun() if other != peer]
     for other in others:
         nemesis.network.cut(nemesis.node(peer), other)
@@ -93,7 +93,7 @@ async def _cut_off(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
 
 
 async def _disconnect(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
-    """Every link of it breaks, and can be made anew."""
+    """Reset all connections of ``peer``; new connections work."""
     del lasts_s
     for other in (*map(nemesis.node, nemesis.begun()), *nemesis.client_nodes):
         if other != nemesis.node(peer):
@@ -102,7 +102,7 @@ async def _disconnect(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
 
 
 async def _pause(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
-    """It stands still."""
+    """Pause ``peer`` for ``lasts_s``."""
     if nemesis.ensemble.peers[peer].running and peer not in nemesis.frozen:
         nemesis.freeze(peer)
         await trio.sleep(lasts_s)
@@ -110,7 +110,7 @@ async def _pause(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
 
 
 async def _stall(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
-    """Its disk takes its time."""
+    """Slow down the flushes of ``peer`` for ``lasts_s``."""
     faults = nemesis.disk_faults[peer]
     faults.flush_extra_s = lasts_s
     await trio.sleep(lasts_s)
@@ -118,7 +118,7 @@ async def _stall(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
 
 
 async def _crash(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
-    """Its power goes off."""
+    """Cut the power of ``peer`` and restart it."""
     nemesis.power_off(peer)
     await nemesis.revive(peer, min(lasts_s, REVIVE_S))
 
@@ -135,16 +135,16 @@ ACTIONS: Final[tuple[Callable[[Nemesis, int, float], Awaitable[None]], ...]] = (
 # Faults of whole processes and machines.
 
 LEADER_DELAY_S: Final = 1.0
-"""What a leader about to be overtaken says takes so long to arrive."""
+"""Latency of the outgoing links of a leader that is about to be overtaken."""
 
 EPOCH_FLUSH_S: Final = 1.0
-"""The promises to its successor take so long to be written."""
+"""Flush latency of the other peers while they promise its successor's epoch."""
 
 SUCCESSOR_S: Final = 5.0
-"""So long a peer is waited for that takes over."""
+"""Timeout for the election of that successor."""
 
 LEAVES_SHARE: Final = 0.5
-"""How often a leader that gives its leadership away says that it will not follow."""
+"""Probability that a leader that hands over announces that it will not follow."""
 
 CRASH_POINTS: Final[tuple[type[Event], ...]] = (
     PeerStarted,
@@ -161,12 +161,13 @@ CRASH_POINTS: Final[tuple[type[Event], ...]] = (
     MembershipProposed,
     MembershipChanged,
 )
-"""Events at which power is cut: at start-up, in elections, in every phase of a synchronisation, in broadcast, and
-when a new membership is on disk and not told yet."""
+"""Events at which power is cut: at start-up, in elections, in every phase of synchronization, in broadcast, and when a
+new membership is on disk but not yet announced.
+"""
 
 
 async def crash(nemesis: Nemesis, fault: Fault) -> None:
-    """Power off, and on again later."""
+    """Cut a peer's power, and restart it later."""
     peer = nemesis.peer(fault.a)
     nemesis.begin(fault, f"peer {peer}")
     nemesis.power_off(peer)
@@ -174,7 +175,7 @@ async def crash(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def vanish(nemesis: Nemesis, fault: Fault) -> None:
-    """Power off without a word: others take the peer for alive, and it may be back before they miss it."""
+    """Cut a peer's power without resetting its connections; it may be back before the others time out."""
     peer = nemesis.peer(fault.a)
     if not nemesis.ensemble.peers[peer].running or peer in nemesis.frozen:
         return
@@ -188,7 +189,7 @@ async def vanish(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def crash_all(nemesis: Nemesis, fault: Fault) -> None:
-    """Power off for every peer at once."""
+    """Cut the power of all peers at once, and restart them."""
     nemesis.begin(fault, "every peer")
     peers = nemesis.begun()
     for peer in peers:
@@ -199,7 +200,7 @@ async def crash_all(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def crash_at(nemesis: Nemesis, fault: Fault) -> None:
-    """Power off in the very moment of an event."""
+    """Cut a peer's power at the instant at which it emits one of ``CRASH_POINTS``."""
     point = chosen(CRASH_POINTS, fault.size)
     victim = nemesis.peer(fault.a) if fault.b < 0.5 else None
     hit: list[int] = []
@@ -220,7 +221,7 @@ async def crash_at(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def overtaken(nemesis: Nemesis, fault: Fault) -> None:
-    """A leader dies with transactions that it alone has, and is back before its successor is sure of a quorum."""
+    """Crash a leader with transactions that only it has, and restart it before its successor has a quorum."""
     ahead, ensemble = nemesis.ensemble.leader(), nemesis.ensemble
     if ahead is None or ahead in nemesis.frozen:
         return
@@ -252,7 +253,7 @@ async def overtaken(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def stop(nemesis: Nemesis, fault: Fault) -> None:
-    """An ordered stop, and a start later."""
+    """Stop a peer gracefully, and restart it later."""
     peer = nemesis.peer(fault.a)
     if nemesis.ensemble.peers[peer].running and peer not in nemesis.frozen:
         nemesis.begin(fault, f"peer {peer}, in order")
@@ -261,7 +262,7 @@ async def stop(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def pause(nemesis: Nemesis, fault: Fault) -> None:
-    """SIGSTOP, then SIGCONT."""
+    """Pause a peer and resume it later, like SIGSTOP and SIGCONT."""
     peer = nemesis.peer(fault.a)
     if not nemesis.ensemble.peers[peer].running or peer in nemesis.frozen:
         return
@@ -272,7 +273,7 @@ async def pause(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def stand_still(nemesis: Nemesis, fault: Fault) -> None:
-    """The leader alone does nothing for a while: what clients said meanwhile, to it or to others, must count."""
+    """Pause only the leader. Heartbeats that clients send meanwhile, to any peer, must still count."""
     leader = nemesis.ensemble.leader()
     if leader is None or leader in nemesis.frozen:
         return
@@ -287,7 +288,7 @@ async def stand_still(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def in_turns(nemesis: Nemesis, fault: Fault) -> None:
-    """One peer stands still for a third of the time, again and again; or all do, one after the other."""
+    """Repeatedly pause one peer for a third of the time, or all peers in turn."""
     peers = [nemesis.peer(fault.a)] if fault.b < 0.6 else nemesis.begun()
     pause_s = 0.2 + fault.size
     nemesis.begin(fault, f"peers {peers}: {pause_s:.3f} s each")
@@ -300,7 +301,7 @@ async def in_turns(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def hand_over(nemesis: Nemesis, fault: Fault) -> None:
-    """A leader gives its leadership away, as before it is restarted."""
+    """Make the leader hand over leadership, as before a restart."""
     leader = nemesis.ensemble.leader()
     if leader is None or leader in nemesis.frozen:
         return
@@ -312,7 +313,7 @@ async def hand_over(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def clock_jump(nemesis: Nemesis, fault: Fault) -> None:
-    """The wall clock of a peer is set."""
+    """Step a peer's wall clock forwards or backwards by up to an hour."""
     peer = nemesis.peer(fault.a)
     jump_ms = int((fault.size - 0.5) * 7_200_000)
     nemesis.begin(fault, f"peer {peer}: {jump_ms} ms")

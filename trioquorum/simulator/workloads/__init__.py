@@ -1,4 +1,4 @@
-"""What clients do in a run: each workload some clients with one aim, which know what must have come of it."""
+"""The workloads: groups of clients with one purpose, each with a check of its expected outcome."""
 
 from collections.abc import Mapping
 from types import MappingProxyType
@@ -17,14 +17,14 @@ from trioquorum.simulator.workloads.sharing import Sharing
 WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
     {workload.name: workload for workload in (Register, Ephemerals, Lock, Bank, Watching, Readers)}
 )
-"""By name, those that any ensemble bears."""
+"""The base workloads by name, which run on any ensemble."""
 
 _ON_TOP: Final = (Mixed, Narrow, Recipes, Quotas, Secrets, LargeMulti, Reconfig, Resuming, Sharing, Contention)
 
 ALL_WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
     {**WORKLOADS, **{workload.name: workload for workload in _ON_TOP}}
 )
-"""By name, those that a plan draws on top of the others, too. The storm needs a ``ReconfigContext``."""
+"""All workloads by name, including those that a plan adds to the base ones."""
 
 __all__ = [
     "ALL_WORKLOADS",

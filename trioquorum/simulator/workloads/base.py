@@ -1,4 +1,4 @@
-"""What all workloads share: clients that never give up, and setting the stage."""
+"""The base class of workloads: clients that reconnect forever, and the setup of their znodes."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from trioquorum.errors import Code, ConnectFailed, RequestFailed
 from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import History
 
-# What a workload is given: clients, chance and a history, whatever the servers run on.
+# A workload gets its clients, randomness and history from a context, independent of how the servers run.
 
 SESSION_TIMEOUT_MS = 10_000
 
 
 class Workload(ABC):
-    """Some clients at work. ``run`` ends soon after the scene is over; ``check`` then knows what must hold.
+    """A group of clients. ``run`` returns soon after the run starts to end; ``check`` then verifies the outcome.
 
-    What holds for every history (``checkers.check_history``) need not be checked again.
+    ``check`` need not repeat the rules that hold for every history (``checkers.check_history``).
     """
 
     name: ClassVar[str]
     paths: ClassVar[tuple[str, ...]]
-    """Nodes that must be there before work begins, parents first."""
+    """Znodes that must exist before the clients start, parents first."""
 
     def __init__(self, context: WorkloadContext) -> None:
         self.context = context
@@ -36,7 +36,7 @@ class Workload(ABC):
         self._number = 0
 
     async def run(self) -> None:
-        """Let the clients work; survives whatever servers and links do."""
+        """Run the clients until the run ends, tolerating any server or link failure."""
         async with trio.open_nursery() as nursery:
             for number in range(CLIENTS):
                 nursery.start_soon(self._client, f"{self.name}-{number}")
@@ -45,12 +45,12 @@ class Workload(ABC):
         await self.work(name, self._step)
 
     async def _step(self, client: Client) -> None:
-        """What each client does again and again."""
+        """Perform one iteration of a client's loop."""
         await trio.lowlevel.checkpoint()
 
     @abstractmethod
     def check(self, truth: CommittedHistory) -> None:
-        """Hold what this workload knows against what was committed.
+        """Compare this workload's observations with the committed history.
 
         Raises:
             InvariantViolation: they contradict each other.
@@ -62,19 +62,19 @@ class Workload(ABC):
         return self.context.over or self.context.history.full
 
     def unique(self) -> bytes:
-        """A value that was never written before."""
+        """Return a value that was never written before."""
         self._number += 1
         return f"{self.name}-{self._number}".encode()
 
     async def pause(self, times: float = 1.0) -> None:
-        """Wait as clients do between calls; ``times`` as long in the mean, ``PAUSE_S_MAX`` at most."""
+        """Sleep for a random think time: ``times`` the usual mean, at most ``PAUSE_S_MAX``."""
         await trio.sleep(min(self.rng.expovariate(1 / (self.context.pause_s * times)), PAUSE_S_MAX))
 
     async def prepare(self, client: Client) -> None:
-        """Make ``paths``; what is there already stays.
+        """Create ``paths`` unless they exist.
 
         Raises:
-            RequestFailed: it could not be done now.
+            RequestFailed: a create failed; the caller retries.
         """
         await trio.lowlevel.checkpoint()
         for path in self.paths:
@@ -83,7 +83,7 @@ class Workload(ABC):
     async def work(
         self, name: str, step: Work, *, session_timeout_ms: int = SESSION_TIMEOUT_MS, read_only: bool = False
     ) -> None:
-        """Be one client: ``step`` after step with pauses between them, in a new session whenever one is over."""
+        """Run one client: call ``step`` in a loop with pauses, and open a new session whenever the old one ends."""
         await trio.lowlevel.checkpoint()
         while not self.over:
             try:
@@ -104,16 +104,16 @@ class Workload(ABC):
                     await self.prepare(client)
                     prepared = True
             except RequestFailed:
-                # What became of it, the history knows.
+                # The history has recorded the outcome.
                 await trio.lowlevel.checkpoint()
             await self.pause()
 
 
 class WorkloadContext(Protocol):
-    """One workload's place in a run.
+    """The interface of a run to one workload.
 
-    ``rng`` is its own, ``history`` that of all workloads, ``pause_s`` the mean time its clients wait between calls.
-    Once the run is ``over`` it makes no new calls; those under way end by themselves.
+    ``rng`` is private to the workload, ``history`` is shared by all, and ``pause_s`` is the mean think time between
+    calls. Once the run is ``over`` the workload makes no new calls; those in flight finish normally.
     """
 
     rng: random.Random
@@ -122,27 +122,27 @@ class WorkloadContext(Protocol):
 
     @property
     def over(self) -> bool:
-        """Whether the run winds down."""
+        """Whether the run is ending, so that no new calls may start."""
 
     def client(
         self, name: str, *, session_timeout_ms: int = SESSION_TIMEOUT_MS, read_only: bool = False
     ) -> AbstractAsyncContextManager[Client]:
-        """A new session, recorded in ``history`` under this name, of a client that knows all peers in random order.
+        """Open a session, recorded in ``history`` under ``name``, that tries all peers in random order.
 
-        With ``read_only`` a peer without a leader will do.
+        With ``read_only``, a peer without a leader is acceptable.
 
         Raises:
             ConnectFailed: no peer serves within the client's connect timeout.
         """
 
     def disconnect(self, name: str) -> None:
-        """Break every connection of this client now; it looks for another peer."""
+        """Break every connection of this client now, so that it reconnects to another peer."""
 
     def isolate(self, name: str) -> None:
-        """Let nothing of this client through any more, its connections included; until ``rejoin``."""
+        """Block all traffic of this client, including existing connections, until ``rejoin``."""
 
     def rejoin(self, name: str) -> None:
-        """End ``isolate``."""
+        """End the isolation of this client."""
 
 
 CLIENTS: Final = 3
@@ -150,17 +150,17 @@ CLIENTS: Final = 3
 Work = Callable[[Client], Awaitable[None]]
 
 PAUSE_S_MAX: Final = 20.0
-"""A workload looks at least this often whether the scene is over."""
+"""Maximum think time, so that a workload notices the end of the run."""
 
 RETRY_S: Final = 0.5
-"""Pause of a client that found no peer that serves."""
+"""Delay before a client that found no serving peer tries again."""
 
 
 async def unless(call: Awaitable[object], *expected: Code) -> bool:
-    """Await ``call``; false if it failed with one of these codes.
+    """Await ``call``; return True on success, and False if it failed with one of the ``expected`` codes.
 
     Raises:
-        RequestFailed: it failed with another one.
+        RequestFailed: it failed with another code.
     """
     await trio.lowlevel.checkpoint()
     try:

@@ -1,9 +1,9 @@
-"""Clients of different peers that all want the same two names in the same moment.
+"""The contention workload: clients of different peers race for the same two znodes at the same instant.
 
-Clients that pause at random hardly ever have two requests under way that touch one znode. Yet that is where a leader
-decides by changes which are not committed, where packets share a frame, and where one transaction fires several watches
-of one connection. So these clients wait for a common start. Some write, some end their session, and some are witnesses:
-the moment that any write is answered they ask their own peer, which has to show it after a sync.
+Clients with random think times hardly ever have two requests for one znode in flight. Yet that is when a leader
+validates against uncommitted changes, packets share a frame, and one transaction fires several watches of one
+connection. So these clients wait for a common start signal. Some write, some close their session, and some are
+witnesses: as soon as any write is answered they sync with their own peer, which must then show it.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ NAMES: Final = (f"{BASE}/a", f"{BASE}/b")
 CLIENTS: Final = 5
 
 PAUSE_S_MAX: Final = 1.5
-"""Between two starts. These clients are few enough to keep their own pace."""
+"""Maximum pause between two start signals, independent of the plan's think time."""
 
 STEPS_S: Final = (0.0, 0.0005, 0.005, 0.02)
-"""Clients start a few steps apart. A step is about what a packet or a flush takes in some run."""
+"""Clients start a few steps apart. A step is about the latency of a packet or a flush in some plans."""
 
 WRITES: Final = (1, 2, 3)
-"""Of one client at one start."""
+"""Possible numbers of writes per client and start signal."""
 
 WITNESS_S: Final = 0.5
-"""How long a witness follows the answers to others."""
+"""How long a witness keeps syncing after other clients' replies."""
 
 
 class Contention(Workload):
-    """What holds for every history is enough: a model predicts each answer and each event."""
+    """Races writes, session closes and watches; the general checkers predict each reply and event."""
 
     name = "rush"
     paths: ClassVar[tuple[str, ...]] = (BASE,)
@@ -47,7 +47,7 @@ class Contention(Workload):
         self._owners: dict[str, int] = {}  # The session that last got each name.
 
     async def run(self) -> None:
-        """The clients, and one task that starts them."""
+        """Run the clients, and give the start signals."""
         async with trio.open_nursery() as nursery:
             for number in range(CLIENTS):
                 nursery.start_soon(self.work, f"rush-{number}", self._step)
@@ -61,7 +61,7 @@ class Contention(Workload):
         return Start(self.rng.choice(NAMES), self.rng.choice(STEPS_S))
 
     async def pause(self, times: float = 1.0) -> None:
-        """The next start is the pause. Only a client that fails before it gets there needs this one."""
+        """Sleep briefly. The wait for the start signal is the real pause; this only paces clients that fail early."""
         await trio.sleep(times * STEPS_S[-1])
 
     async def _step(self, client: Client) -> None:
@@ -110,18 +110,18 @@ class Contention(Workload):
                 await client.set(BASE, self.unique())
 
     async def _watch_all(self, client: Client) -> None:
-        """Nearly every write fires two of these watches."""
+        """Watch all contended znodes; nearly every write fires two of these watches."""
         calls = (client.exists(name, watch=_ignore) for name in (BASE, *NAMES))
         await _together(*calls, client.get_children2(BASE, watch=_ignore))
 
     def check(self, truth: CommittedHistory) -> None:
-        """What holds for every history is enough."""
+        """Do nothing: the general checkers cover this workload."""
 
 
 class Start:
-    """One common start: its writes all want ``name``, and leave up to three times ``step_s`` after ``go``.
+    """One start signal: its writes all target ``name`` and are sent up to three times ``step_s`` after ``go``.
 
-    ``answered`` is set, and replaced, at the end of each.
+    ``answered`` is set, and replaced, whenever one of them ends.
     """
 
     def __init__(self, name: str, step_s: float) -> None:
@@ -132,11 +132,11 @@ class Start:
 
 
 def _ignore(_: object) -> None:
-    """The history has every event."""
+    """Ignore a watch event, which the history has already recorded."""
 
 
 async def _together(*calls: Awaitable[object]) -> None:
-    """Have all of these under way at once. What became of them, the history knows."""
+    """Run the calls concurrently and ignore their failures, which the history records."""
 
     async def one(call: Awaitable[object]) -> None:
         try:

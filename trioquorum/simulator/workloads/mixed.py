@@ -1,8 +1,8 @@
-"""Whatever the protocol has, many requests of a client on their way at once, on few nodes that all of them want.
+"""The mixed workloads: pipelined bursts of every kind of request on a few contended znodes.
 
-Nothing is avoided: requests that must fail, transactions that fail in the middle after they touched a node twice, ACLs
-that shut others out, empty and large data, clients that go on in another process. Each answer is foreseen by a model:
-see ``checkers.answers`` and ``checkers.refusals``.
+They include requests that must fail, multis that fail after touching a node twice, ACLs that lock others out, empty and
+large data, and sessions resumed by another process. A model predicts each reply: see ``checkers.replies`` and
+``checkers.requests``.
 """
 
 from collections.abc import Callable
@@ -40,7 +40,7 @@ NAMES: Final = ("a", "b", "c")
 BURST_MAX: Final = 8
 PARTS_MAX: Final = 5
 REST: Final = 2
-"""Pauses between two bursts, besides the usual one."""
+"""Extra think times between two bursts."""
 
 LARGE_BYTES: Final = 40_000
 _LIMITS: Final = quotas.render({quotas.COUNT: 100_000, quotas.COUNT_HARD: 100_000})
@@ -49,14 +49,14 @@ TTL_MS: Final = 500
 _MODES: Final = (0, 0, 0, CreateFlag.EPHEMERAL, CreateFlag.PERSISTENT_SEQUENTIAL, CreateFlag.EPHEMERAL_SEQUENTIAL)
 OPEN: Final = Acl(Perm.ALL, "world", "anyone")
 _USER: Final = b"mixed:secret"
-"""Whom all clients prove to be; others have no business here."""
+"""The credentials with which all clients of this workload authenticate."""
 
 ACL_IDS: Final = (("world", "anyone"), ("auth", ""))
 _RESTRICTED_PERMS: Final = tuple(Perm.ALL & ~perm for perm in (Perm.READ, Perm.WRITE, Perm.CREATE, Perm.DELETE))
 
 
 class Mixed(Workload):
-    """It knows how many nodes a quota must count; the rest is foreseen for every history."""
+    """Sends random requests and checks the quota counters; the general checkers predict all replies."""
 
     name = "mixed"
     base: ClassVar[str] = BASE
@@ -64,7 +64,7 @@ class Mixed(Workload):
     paths: ClassVar[tuple[str, ...]] = (BASE, *(f"{BASE}/{name}" for name in NAMES))
 
     async def prepare(self, client: Client) -> None:
-        """Below ``base`` everything is counted, and nothing refused for it."""
+        """Authenticate, create the znodes, and set a quota on ``base`` that is too large to refuse anything."""
         await client.add_auth("digest", _USER)
         await super().prepare(client)
         quota = f"/zookeeper/quota{self.base}"
@@ -86,7 +86,7 @@ class Mixed(Workload):
         await self.work(name, step)
 
     def _resume_elsewhere(self, name: str) -> None:
-        """Another process takes the session over."""
+        """Simulate another process resuming the session."""
         self.context.history.latest(name).resumes_elsewhere = True
         self.context.disconnect(name)
 
@@ -96,26 +96,26 @@ class Mixed(Workload):
         try:
             await ask(self, client)
         except RequestFailed:
-            await trio.lowlevel.checkpoint()  # whether that was right, the checkers say
+            await trio.lowlevel.checkpoint()  # the checkers decide whether the failure was correct
 
-    # What is drawn
+    # Random arguments
 
     def path(self) -> str:
-        """One of few nodes, or a child of one."""
+        """Draw one of the few znodes, or a child of one."""
         path = f"{self.base}/{self.rng.choice(self.names)}"
         return path if self.rng.random() < 0.6 else f"{path}/{self.rng.choice(self.names)}"
 
     def data(self) -> bytes | None:
-        """Mostly short, sometimes nothing at all, rarely long."""
+        """Draw znode data: usually short, sometimes empty or null, rarely large."""
         size = self.rng.choice((None, 0, 1, 10, 10, 10, 300, 2_000, LARGE_BYTES if self.rng.random() < 0.2 else 3))
         return None if size is None else self.unique().ljust(size, b".")[:size]
 
     def version(self) -> int:
-        """Mostly any."""
+        """Draw an expected version, half of the time −1 (any)."""
         return self.rng.choice((-1, -1, -1, 0, 1, 2))
 
     def acl(self) -> list[Acl]:
-        """Mostly open; never so that nobody could open it again."""
+        """Draw an ACL: usually open, and always with ADMIN so that it can be opened again."""
         if self.rng.random() < 0.8:
             return [OPEN]
         return [Acl(self.rng.choice(_RESTRICTED_PERMS), *self.rng.choice(ACL_IDS))]
@@ -127,7 +127,7 @@ class Mixed(Workload):
         await client.call(Op.CREATE2, record.encode(), PathStatResponse.decode_from)
 
     async def _create_container_or_ttl(self, client: Client) -> None:
-        """What goes by itself: a container, or a node with a time to live, where that is allowed."""
+        """Create a container or a TTL node; the server may have TTL nodes disabled."""
         record: Record
         if self.rng.randrange(2):
             op = Op.CREATE_CONTAINER
@@ -147,7 +147,7 @@ class Mixed(Workload):
         await client.set_acl(self.path(), self.acl(), self.version())
 
     async def _multi(self, client: Client) -> None:
-        """Some parts on two nodes at most, so that many a node is touched twice, and often one that fails."""
+        """Send a multi on at most two znodes, so that nodes are often touched twice; it often contains a failing check."""
         transaction = client.transaction()
         paths = [self.path(), self.path()]
         for _ in range(self.rng.randint(1, PARTS_MAX)):
@@ -174,7 +174,7 @@ class Mixed(Workload):
         await read(self.path())
 
     async def _multi_read(self, client: Client) -> None:
-        """Several nodes in one request."""
+        """Read several znodes in one multiRead."""
         parts = b"".join(
             MultiHeader(op, False, -1).encode() + PathWatchRequest(self.path(), False).encode()
             for op in self.rng.choices((Op.GET_DATA, Op.GET_CHILDREN), k=3)
@@ -192,7 +192,7 @@ class Mixed(Workload):
         await client.sync(self.path())
 
     def check(self, truth: CommittedHistory) -> None:
-        """The quota counts what there is, and has room for all of it."""
+        """Check that the quota counters match the tree, and that no write was refused for the quota."""
         check_counted(truth, self.base)
         calls = [call for call in self.context.history.all_calls() if call.client.startswith(f"{self.name}-")]
         refused = [call.xid for call in calls if call.error is Code.QUOTAEXCEEDED]
@@ -219,7 +219,7 @@ _CALLS: Final[tuple[Callable[[Mixed, Client], Any], ...]] = (
 )
 
 
-# Nodes that some may not read: who watches everything hears of the others alone.
+# Znodes that some clients may not read: a recursive watcher must only get events for the others.
 
 SECRETS: Final = "/secrets"
 SECRET_NAMES: Final = ("a", "b")
@@ -229,13 +229,13 @@ _OWNER: Final = b"owner:secret"
 
 
 class Secrets(Workload):
-    """Who may hear of what is foreseen for every history."""
+    """Exercises ACL filtering of watch events; the general checkers predict who receives which event."""
 
     name = "secrets"
     paths: ClassVar[tuple[str, ...]] = (SECRETS,)
 
     async def run(self) -> None:
-        """Two that write and prove who they are, and two that watch: only one of them may read everything."""
+        """Run two authenticated writers and two watchers, of which only one may read everything."""
         async with trio.open_nursery() as nursery:
             for number in range(2):
                 nursery.start_soon(self.work, f"secrets-owner-{number}", self._write)
@@ -262,20 +262,20 @@ class Secrets(Workload):
         await self._listen(client)
 
     async def _listen(self, client: Client) -> None:
-        """Whatever was told before a sync has to be there with its answer."""
+        """Add persistent watches and sync; events for earlier changes must arrive before the sync's reply."""
         await client.add_watch(SECRETS, _ignore, recursive=True)
         await client.add_watch(f"{SECRETS}/{SECRET_NAMES[0]}", _ignore)
         await client.sync(SECRETS)
 
     def check(self, truth: CommittedHistory) -> None:
-        """What holds for every history is enough."""
+        """Do nothing: the general checkers cover this workload."""
 
 
 def _ignore(_: WatchEvent) -> None:
-    """The history has it."""
+    """Ignore a watch event, which the history has already recorded."""
 
 
-# As ``mixed``, on two nodes and their children alone, which come and go, and of which most are shut to somebody.
+# Like ``mixed``, on only two znodes and their children, which come and go and often have restrictive ACLs.
 
 NARROW: Final = "/narrow"
 NARROW_NAMES: Final = ("a", "b")
@@ -283,7 +283,7 @@ PERMS: Final = (Perm.READ, Perm.WRITE, Perm.CREATE, Perm.DELETE)
 
 
 class Narrow(Mixed):
-    """What was shut is opened again, or removed: who may do that is never left out."""
+    """The mixed workload with many restrictive ACLs. ADMIN is always granted, so that they can be lifted again."""
 
     name = "narrow"
     base: ClassVar[str] = NARROW
@@ -291,7 +291,7 @@ class Narrow(Mixed):
     paths: ClassVar[tuple[str, ...]] = (NARROW,)
 
     def acl(self) -> list[Acl]:
-        """One permission is missing, or several."""
+        """Draw an ACL that is open half of the time, and otherwise lacks one or several permissions."""
         if self.rng.randrange(2):
             return [OPEN]
         missing = self.rng.choices(PERMS, k=self.rng.choice((1, 1, 3)))

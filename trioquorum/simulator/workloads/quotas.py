@@ -1,4 +1,4 @@
-"""Quotas that refuse: each client fills a subtree of its own, one write after the other, and knows what fits."""
+"""The quota workload: each client fills its own subtree with sequential writes and predicts which ones fit."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ SIZE_MAX: Final = 30
 _LIMITS: Final = quotas.render(
     {quotas.COUNT: 2, quotas.BYTES: 20, quotas.COUNT_HARD: NODES_MAX, quotas.BYTES_HARD: BYTES_MAX}
 )
-"""The soft ones refuse nothing."""
+"""The soft limits never refuse a write."""
 _NOTHING: Final = quotas.render({quotas.COUNT: 0, quotas.BYTES: 0})
 
 
 class Quotas(Workload):
-    """What fits is taken. What does not is refused, where limits are not only told of."""
+    """Checks that writes within the quota succeed, and that others are refused if quotas are enforced."""
 
     context: QuotasContext
 
@@ -36,13 +36,13 @@ class Quotas(Workload):
     paths: ClassVar[tuple[str, ...]] = (BASE, *(f"{BASE}/{number}" for number in range(CLIENTS)))
 
     async def run(self) -> None:
-        """Nobody else writes to a client's subtree."""
+        """Run the clients, each as the only writer of its subtree."""
         async with trio.open_nursery() as nursery:
             for number in range(CLIENTS):
                 nursery.start_soon(self._fill, number)
 
     async def prepare(self, client: Client) -> None:
-        """Each subtree has its limits before anything is in it."""
+        """Create the subtrees and set their quotas while they are still empty."""
         await super().prepare(client)
         await unless(client.create(_quota(BASE)), Code.NODEEXISTS)
         for path in self.paths[1:]:
@@ -58,7 +58,7 @@ class Quotas(Workload):
         async def step(client: Client) -> None:
             nonlocal sure
             if not sure:
-                # Behind a write, what was asked for before and not answered is done, or never will be.
+                # After this write, earlier unanswered requests have been applied or never will be.
                 await client.set(top, b"")
                 sizes.clear()
                 for child in await client.get_children(top):
@@ -70,7 +70,7 @@ class Quotas(Workload):
         await self.work(f"quotas-{number}", step)
 
     async def _write(self, client: Client, top: str, sizes: dict[str, int]) -> None:
-        """One write; ``sizes`` of the children are what they are behind it."""
+        """Make one random write, and update ``sizes``, the expected data length of each child."""
         name, size = str(self.rng.randrange(2 * NODES_MAX)), self.rng.randrange(SIZE_MAX)
         nodes, used = 1 + len(sizes), sum(sizes.values())
         if not self.rng.randrange(8):
@@ -103,17 +103,17 @@ class Quotas(Workload):
         return not refused
 
     def check(self, truth: CommittedHistory) -> None:
-        """Each quota counts what there is."""
+        """Check that each quota's counters match the tree."""
         for path in self.paths[1:]:
             check_counted(truth, path)
 
 
 class QuotasContext(WorkloadContext, Protocol):
-    """What this workload is given besides."""
+    """The additional context that the quota workload needs."""
 
     @property
     def quotas_enforced(self) -> bool:
-        """Whether servers refuse what a quota has no room for; else they only tell of it."""
+        """Whether servers refuse writes that exceed a hard quota, instead of only logging them."""
 
 
 def _quota(path: str) -> str:
@@ -121,16 +121,16 @@ def _quota(path: str) -> str:
 
 
 async def _renew(client: Client, quota: str) -> None:
-    """Take the quota away, and set it again: what is there is counted."""
+    """Delete and recreate a quota in one multi, which forces a recount."""
     limits, stats = f"{quota}/{quotas.LIMITS}", f"{quota}/{quotas.STATS}"
     await client.transaction().delete(limits).delete(stats).create(limits, _LIMITS).create(stats, _NOTHING).commit()
 
 
 def check_counted(truth: CommittedHistory, path: str) -> None:
-    """The quota of ``path``, if it has one, counts what there is below it and itself.
+    """Check that the quota of ``path``, if any, counts exactly the nodes and bytes of its subtree.
 
     Raises:
-        InvariantViolation: it counts something else.
+        InvariantViolation: the counters are wrong.
     """
     tree = truth.tree
     stats = None if tree is None else tree.nodes.get(f"{_quota(path)}/{quotas.STATS}")

@@ -1,4 +1,4 @@
-"""Sessions and their ephemerals: clients that move, fall silent until they expire, or say goodbye."""
+"""Workloads for ephemerals, locks, the client's recipes and watches."""
 
 from collections import Counter
 from functools import partial
@@ -24,7 +24,7 @@ BASE: Final = "/ephemerals"
 
 
 class Ephemerals(Workload):
-    """Each session makes nodes that no other removes: they go by its own hand or with it."""
+    """Clients create ephemerals and then move, expire or close; only a node's own session may remove it."""
 
     name = "ephemerals"
     paths: ClassVar[tuple[str, ...]] = (BASE,)
@@ -40,7 +40,7 @@ class Ephemerals(Workload):
                 self.context.isolate(name)
                 await trio.sleep(self.rng.uniform(0, SILENCE_S))
                 if self.rng.random() < CLOSE_RATE:
-                    await client.close()  # no server hears it: the session must come to its end without
+                    await client.close()  # the close is lost, so the session must expire
                 self.context.rejoin(name)
             case 1:
                 await client.close()
@@ -56,7 +56,7 @@ class Ephemerals(Workload):
                 await client.get_children(BASE)
 
     def check(self, truth: CommittedHistory) -> None:
-        """No other session removed a node of a session."""
+        """Check that no ephemeral was removed by another session."""
         owners: dict[str, int] = {}
         for txn, model in truth.replay():
             session = txn.header.session
@@ -80,19 +80,19 @@ class Ephemerals(Workload):
 LOCK: Final = "/lock"
 FENCE: Final = "/fence"
 TURN_S_MAX: Final = 30.0
-"""How long a client waits for the one in front; what keeps a session alive for longer is not its lock."""
+"""Timeout for waiting on the predecessor, whose session may outlive its use of the lock."""
 
 
 class Lock(Workload):
-    """The holder of the lock, as it believes, writes to a node, in one transaction with a check of its place."""
+    """A client that believes it holds the lock writes to a znode, in a multi that checks its lock node."""
 
     name = "lock"
     paths: ClassVar[tuple[str, ...]] = (LOCK, FENCE)
 
     async def _step(self, client: Client) -> None:
-        """One place in the queue from its beginning to its end."""
+        """Queue for the lock, write while holding it, and release it."""
         prefix = f"{LOCK}/{client.session:x}-"
-        await self._leave(client, prefix)  # an earlier create whose answer was lost may stand in the queue
+        await self._leave(client, prefix)  # an earlier create whose reply was lost may still be queued
         mine = await client.create(prefix, ephemeral=True, sequence=True)
         if await self._wait(client, mine):
             for _ in range(self.rng.randrange(1, 4)):
@@ -107,7 +107,7 @@ class Lock(Workload):
                 await unless(client.delete(f"{LOCK}/{child}"), Code.NONODE)
 
     async def _wait(self, client: Client, mine: str) -> bool:
-        """Whether our turn came in time."""
+        """Wait until ``mine`` is first in the queue; return False on timeout."""
         with trio.move_on_after(TURN_S_MAX):
             while True:
                 queue = sorted(await client.get_children(LOCK), key=lambda name: name[-10:])
@@ -123,7 +123,7 @@ class Lock(Workload):
         return False
 
     def check(self, truth: CommittedHistory) -> None:
-        """One held it at a time."""
+        """Check that the lock had one holder at a time."""
         order.check_locks(truth, LOCK, FENCE)
 
 
@@ -131,15 +131,15 @@ def _set(gone: trio.Event, _: WatchEvent) -> None:
     gone.set()
 
 
-# The recipes of our own client: a lock, a counter and a queue that several share.
+# The recipes of trioquorum's client: a shared lock, counter and queue.
 
 RECIPES: Final = "/recipes"
 STEP_TIMEOUT_S: Final = 10.0
-"""A client that waits for its turn gives up after so long, and does something else."""
+"""Timeout for one step, after which the client tries something else."""
 
 
 class Recipes(Workload):
-    """It knows who holds the lock, what was counted, and what was put into the queue and taken."""
+    """Exercises the lock, counter and queue recipes, tracking holders, increments and queue entries."""
 
     name = "recipes"
     paths: ClassVar[tuple[str, ...]] = (RECIPES,)
@@ -191,7 +191,7 @@ class Recipes(Workload):
         self.put.update(entries)
 
     async def _consume(self, client: Client) -> None:
-        """For a while; the last entry is mostly given back."""
+        """Consume queue entries for a random time; the last entry is usually returned to the queue."""
 
         async def work(entry: bytes) -> None:
             await self.pause()
@@ -207,7 +207,7 @@ class Recipes(Workload):
             await self.pause()
 
     def check(self, truth: CommittedHistory) -> None:
-        """What was counted is in the counter, and what was put and not taken is in the queue."""
+        """Check that the counter has every acknowledged increment, and that no queue entry was lost."""
         nodes = truth.model.nodes
         counter = nodes.get(f"{RECIPES}/counter")
         value = int((counter.data if counter is not None else None) or b"0")
@@ -218,19 +218,19 @@ class Recipes(Workload):
         invariant(not lost, "what is put into a queue is taken or there", lost=lost[:3])
 
 
-# Watches: some clients watch, others change; connections break, so that servers must make up for what was missed.
+# Watches: some clients watch, others write; connections break, so that servers must send missed events.
 #
-# Most watches are told once, some last; a one-time watch and a lasting one often meet on one node.
+# Most watches are one-shot, some persistent; both kinds are often set on the same znode.
 
 WATCHERS: Final = 2
 KEYS: Final = ("/watching/a", "/watching/b", "/watching/c")
 CHILDREN: Final = 3
 CHECK_WATCHES_EVERY: Final = 8
-"""After so many steps a client asks whether its server knows a watch."""
+"""A client sends checkWatches once in this many steps."""
 
 COPIER: Final = "copier"
 LAST_CHANGES_S: Final = 4.0
-"""Changes whose client did not wait for an answer are made by then."""
+"""Time within which writes whose client did not wait for the reply are applied."""
 
 AWAY_S_MAX: Final = 4.0
 
@@ -238,9 +238,9 @@ WATCH_KINDS: Final = (2, 1, 4, 5, 3)
 
 
 class Watching(Workload):
-    """It counts how often each watcher was told: once at most. The rest is ``checkers.watches``.
+    """Checks that each one-shot watcher fires at most once; ``checkers.watches`` checks the rest.
 
-    ``copied`` are the nodes that a client with a copy of them knows in the end.
+    ``copied`` holds the paths in a client's ``TreeCache`` at the end of the run.
     """
 
     name = "watching"
@@ -254,7 +254,7 @@ class Watching(Workload):
         self._changed = trio.Event()
 
     async def run(self) -> None:
-        """Watchers, one of whose connections breaks now and then, and one that changes what they watch."""
+        """Run the watchers, one writer, a client with a cache, and a task that breaks their connections."""
         async with trio.open_nursery() as others:
             others.start_soon(self._keep_copy)
             async with trio.open_nursery() as nursery:
@@ -269,14 +269,14 @@ class Watching(Workload):
         while not self.over:
             await self.pause(20)
             self.context.disconnect(f"watcher-{self.rng.randrange(WATCHERS)}")
-            # Who keeps a copy misses something now and then.
+            # Make the client with the cache miss some events.
             self.context.isolate(COPIER)
             self.context.disconnect(COPIER)
             await trio.sleep(self.rng.uniform(0.0, AWAY_S_MAX))
             self.context.rejoin(COPIER)
 
     async def _keep_copy(self) -> None:
-        """One client keeps a copy of all of it, by the client's own cache."""
+        """Mirror the watched subtree in a ``TreeCache``, and record its final content."""
         await trio.lowlevel.checkpoint()
         while not self.over:
             try:
@@ -347,7 +347,7 @@ class Watching(Workload):
                 await client.transaction().set(key, self.unique()).create(child).delete(child).commit()
 
     def check(self, truth: CommittedHistory) -> None:
-        """No watcher was told twice, no event told a lasting one more than once, and the copy is what there is."""
+        """Check that no watcher fired twice for one event, and that the cache matches the tree."""
         if self.copied is not None:
             top = self.paths[0]
             there = frozenset(path for path in truth.model.nodes if path == top or path.startswith(f"{top}/"))

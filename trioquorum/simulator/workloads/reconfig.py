@@ -1,4 +1,4 @@
-"""Changes of the membership: peers join, leave, swap roles and move while everything else goes on."""
+"""The reconfiguration workload: peers join, leave, swap roles and move while other workloads and faults continue."""
 
 from __future__ import annotations
 
@@ -22,32 +22,32 @@ from trioquorum.zab.reconfig import ANY_VERSION, parse_config
 
 CLIENTS: Final = 2
 PACES_S: Final = (0.2, 1.0, 3.0)
-"""Mean times between two changes of an operator: not those of other clients."""
+"""Possible mean times between two changes by an operator, independent of the plan's think time."""
 
 PASSWORD: Final = b"super:storm"
 VOTERS_MIN: Final = 2
 SETTINGS: Final[Mapping[str, bool | int | float | str]] = MappingProxyType(
     {"reconfig_enabled": True, "super_digest": digest_id(PASSWORD), "voters_min": VOTERS_MIN}
 )
-"""What peers must be configured with: those of ``config.Settings``."""
+"""The ``config.Settings`` that this workload requires on the peers."""
 
 NO_VERSION: Final = 1
-"""No configuration has it: versions are zxids, or 0."""
+"""A version that no configuration has: versions are zxids, or 0."""
 
 MOVED: Final = {"quorum": (7001, 7002), "election": (7101, 7102)}
 """Ports a peer may move to."""
 
 WEIGHTS: Final = (5, 2, 2, 3, 2, 3, 2, 3, 2)
-"""How often each kind of change is tried."""
+"""The relative frequency of each kind of change."""
 
 Role = Literal["participant", "observer"]
 
 
 class Reconfig(Workload):
-    """It knows what was answered: each change that succeeded is in the history, none that had to fail.
+    """Changes the membership at random; every acknowledged change must be committed, and no invalid one.
 
-    When all is calm it brings back a membership of all that were ever started, and of others where these are too few
-    to be one; its end is that it succeeded.
+    After the faults it restores a membership of all peers that were ever started, plus others if these are too few, and
+    ends once that has succeeded.
     """
 
     name = "storm"
@@ -63,28 +63,28 @@ class Reconfig(Workload):
 
     @property
     def over(self) -> bool:
-        """Whether all are members again; the end of the run alone leaves work to do."""
+        """Whether the full membership has been restored; this workload continues past the end of the run until then."""
         return self._restored or self.context.history.full
 
     async def run(self) -> None:
-        """Two operators that do not know of each other."""
+        """Run two operators that do not coordinate with each other."""
         async with trio.open_nursery() as nursery:
             for number in range(CLIENTS):
                 nursery.start_soon(self.work, f"storm-{number}", self._step)
 
     async def pause(self, times: float = 1.0) -> None:
-        """Wait as operators do."""
+        """Sleep for an operator's random think time."""
         await trio.sleep(self.rng.expovariate(1 / (self._pace_s * times)))
 
     async def prepare(self, client: Client) -> None:
-        """Log in as a user that may."""
+        """Authenticate as the superuser, who may reconfigure."""
         await client.add_auth("digest", PASSWORD)
 
     async def _step(self, client: Client) -> None:
         await trio.lowlevel.checkpoint()
         config = parse_config((await client.get_config())[0])
         if not config.members:
-            self._restored = True  # A lone server has none to change.
+            self._restored = True  # A standalone server has no membership to change.
         elif self.members.calm:
             await self._restore(client)
         else:
@@ -99,7 +99,7 @@ class Reconfig(Workload):
     # Changes
 
     async def _change(self, client: Client, config: QuorumConfig) -> None:
-        """One of everything that operators do; what the ensemble finds wrong it refuses."""
+        """Attempt one random membership change; the ensemble refuses those that are invalid."""
         await trio.lowlevel.checkpoint()
         kind = self.rng.choices(
             ("join", "leave", "depose", "swap", "move", "exchange", "all", "wrong", "stop"), WEIGHTS
@@ -141,7 +141,7 @@ class Reconfig(Workload):
         await self._reconfigure(client, Change(joining=[self.members.line(joiner, role)], leaving=leaving))
 
     async def _any_members(self) -> list[str]:
-        """Lines of a few voters, and of some observers beside them."""
+        """Start a random set of voters and observers, and return their server lines."""
         await trio.lowlevel.checkpoint()
         peers = list(self.members.all_peers)
         self.rng.shuffle(peers)
@@ -152,14 +152,14 @@ class Reconfig(Workload):
         return [self.members.line(it, "participant" if at < voters else "observer") for at, it in enumerate(listed)]
 
     async def _stop(self, outside: list[int]) -> None:
-        """A peer that is no member as far as we know is not needed; another fault may want it in this moment."""
+        """Stop a peer that is believed not to be a member; a concurrent change may be adding it."""
         await trio.lowlevel.checkpoint()
         running = [peer for peer in outside if peer in self.members.begun]
         if running:
             await self.members.stop(self.rng.choice(running))
 
     async def _wrong(self, client: Client, inside: list[int]) -> None:
-        """Something that must not succeed, whatever the membership is now."""
+        """Attempt a change that must fail for any current membership."""
         peer = self.rng.choice(inside)
         change = self.rng.choice(
             (
@@ -174,7 +174,7 @@ class Reconfig(Workload):
         self.wrong.append(str(change))
 
     async def _restore(self, client: Client) -> None:
-        """All at once if that may be, else one by one: an observer is no part of a quorum that is needed at once."""
+        """Restore the full membership in one change, or one peer at a time if the new configuration has no quorum yet."""
         begun = self._enough()
         for peer in begun:
             await self.members.start(peer)
@@ -184,7 +184,7 @@ class Reconfig(Workload):
         there = parse_config(text).members
         differ = [peer for peer in sorted(wanted | there) if wanted.get(peer) != there.get(peer)]
         if not differ:
-            # All at once is no proof that one can be changed by itself.
+            # Also check that an incremental change works.
             await self._reconfigure(client, Change(joining=[self.members.line(begun[0])]))
             self._restored = True
         elif await unless(
@@ -200,7 +200,7 @@ class Reconfig(Workload):
             await self._reconfigure(client, change)
 
     def _enough(self) -> list[int]:
-        """All that were ever started, and as many others as it takes for ``VOTERS_MIN``."""
+        """Return the peers that were ever started, plus as many others as ``VOTERS_MIN`` requires."""
         chosen = list(self.members.begun)
         others = [peer for peer in self.members.all_peers if peer not in chosen]
         while others and len(self._default_membership(chosen).voters) < VOTERS_MIN:
@@ -208,11 +208,11 @@ class Reconfig(Workload):
         return chosen
 
     def _default_membership(self, peers: Sequence[int]) -> QuorumConfig:
-        """A membership of ``peers``, each in the role it was made for."""
+        """Return a membership of ``peers``, each in its original role."""
         return parse_config("\n".join(map(self.members.line, peers)))
 
     def check(self, truth: CommittedHistory) -> None:
-        """Whatever was answered is in the history."""
+        """Check that every acknowledged change was committed, and that no invalid one succeeded."""
         invariant(not self.wrong, "what is wrong is refused", made=self.wrong)
         done = {txn.header.zxid: txn.record for txn in _reconfigurations(truth)}
         for zxid, text in self.made.items():
@@ -222,7 +222,7 @@ class Reconfig(Workload):
 
 
 class Change(msgspec.Struct, frozen=True):
-    """What ``Client.reconfig`` takes; ``version`` is the one that must be in force."""
+    """The arguments of ``Client.reconfig``; ``version`` is the required current version."""
 
     joining: Sequence[str] = ()
     leaving: Sequence[int] = ()
@@ -231,33 +231,33 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class ReconfigContext(WorkloadContext, Protocol):
-    """A scene whose ensemble can be changed.
+    """A workload context whose ensemble can be reconfigured.
 
-    ``all_peers`` are the ids of all peers that exist, members or not, and ``begun`` those that were ever started.
-    Once it is ``calm`` nothing is struck any more, and every peer that was ever started runs or is being started.
+    ``all_peers`` holds the ids of all peers, members or not, and ``begun`` those that were ever started. Once it is
+    ``calm`` no more faults are injected, and every peer that was ever started is running or starting.
     """
 
     all_peers: tuple[int, ...]
 
     @property
     def begun(self) -> tuple[int, ...]:
-        """Peers with a history."""
+        """The peers that were ever started."""
 
     @property
     def calm(self) -> bool:
         """Whether all faults are over."""
 
     def leader(self) -> int | None:
-        """The leader, as far as any peer knows."""
+        """Return the id of the current leader, or None."""
 
     def line(self, peer: int, role: Role | None = None, ports: Mapping[str, int] = MappingProxyType({})) -> str:
-        """The server line of ``peer``, in the role it was made for unless one is given."""
+        """Return the server line of ``peer``, in its original role unless one is given."""
 
     async def start(self, peer: int) -> None:
-        """Start a peer; no effect if it runs."""
+        """Start a peer; no effect if it is running."""
 
     async def stop(self, peer: int) -> None:
-        """Stop a peer in order; no effect if it does not run."""
+        """Stop a peer gracefully; no effect if it is not running."""
 
 
 def _reconfigurations(truth: CommittedHistory) -> Iterator[Txn]:

@@ -1,4 +1,4 @@
-"""Multi: money that moves between accounts in transactions of two writes is never made or lost."""
+"""Workloads for atomicity and linearizability: bank transfers, large multis, read-only readers and registers."""
 
 from typing import ClassVar, Final
 
@@ -15,7 +15,7 @@ ACCOUNTS: Final = ("/bank/a", "/bank/b", "/bank/c", "/bank/d")
 
 
 class Bank(Workload):
-    """All accounts begin with nothing, may owe, and come to nothing at every zxid."""
+    """Transfers money between accounts with multis. Balances may be negative, and must sum to zero at every zxid."""
 
     name = "bank"
     paths: ClassVar[tuple[str, ...]] = ("/bank", *ACCOUNTS)
@@ -28,13 +28,13 @@ class Bank(Workload):
         transaction = client.transaction()
         transaction.set(source, str(_balance(had) - amount).encode(), first.version)
         if not self.rng.randrange(3):
-            transaction.create("/bank/receipt", ephemeral=True)  # mostly there already: then nothing may have moved
+            transaction.create("/bank/receipt", ephemeral=True)  # usually exists, so the whole multi must fail
         transaction.set(target, str(_balance(has) + amount).encode(), second.version)
         if not await unless(transaction.commit(), Code.NODEEXISTS):
             await client.delete("/bank/receipt")
 
     def check(self, truth: CommittedHistory) -> None:
-        """Nothing was made or lost, at any zxid."""
+        """Check that the balances sum to zero at every zxid."""
         balances = dict.fromkeys(ACCOUNTS, 0)
         for txn, model in truth.replay():
             moved = {path for _, path in model.apply(txn)} & balances.keys()
@@ -47,25 +47,25 @@ def _balance(data: bytes | None) -> int:
     return int(data or b"0")
 
 
-# Transactions of so many parts that they are checked and applied bit by bit, while other clients go on.
+# Multis with so many operations that they are prepared and applied in slices, while other clients continue.
 
 BASE: Final = "/crowd"
 TOP: Final = f"{BASE}/all"
 PARTS: Final = (501, 1100)
-"""Servers do up to 500 of them in one go."""
+"""Range of operations per multi; servers process up to 500 in one slice."""
 
 REST: Final = 10
-"""Pauses between two such transactions, in the mean."""
+"""Mean number of think times between two large multis."""
 
 
 class LargeMulti(Workload):
-    """Nobody may see half of one: that is foreseen for every history."""
+    """Sends large multis; the general checkers verify that no client sees one partially applied."""
 
     name = "crowd"
     paths: ClassVar[tuple[str, ...]] = (BASE, TOP)
 
     async def run(self) -> None:
-        """One that makes many nodes and has them removed again, two that look and write meanwhile."""
+        """Run one client that creates and deletes many znodes, and two that read and write concurrently."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.work, "crowd-maker", self._make)
             for number in range(2):
@@ -81,7 +81,7 @@ class LargeMulti(Workload):
             await many.commit()
             await self.pause()
         if goes and not left:
-            await client.close()  # They go with their session.
+            await client.close()  # The ephemerals are deleted with their session.
         else:
             await self._remove(client)
         await self.pause(REST)
@@ -111,10 +111,10 @@ class LargeMulti(Workload):
                 await client.get(BASE)
 
     def check(self, truth: CommittedHistory) -> None:
-        """What holds for every history is enough."""
+        """Do nothing: the general checkers cover this workload."""
 
 
-# Readers that take old data over none: they read from peers without a leader, until they find one with a leader.
+# Read-only clients, which prefer stale data to none: they read from leaderless peers until they find a leader.
 
 READERS: Final = 3
 TIMEOUT_MS: Final = 4_000
@@ -123,13 +123,13 @@ KEYS: Final = ("/readers/a", "/readers/b")
 
 
 class Readers(Workload):
-    """Where all is well again no client is left with old data. The rest is ``checkers.read_only``."""
+    """Checks that read-only clients return to a read-write session after the faults; the checkers cover their reads."""
 
     name = "readers"
     paths: ClassVar[tuple[str, ...]] = ("/readers", *KEYS)
 
     async def run(self) -> None:
-        """Some that read, and one that writes what they read."""
+        """Run several read-only readers and one writer."""
         async with trio.open_nursery() as nursery:
             for number in range(READERS):
                 nursery.start_soon(self._reader, f"{READER}{number}")
@@ -139,7 +139,7 @@ class Readers(Workload):
         await self.work(name, self._step, session_timeout_ms=TIMEOUT_MS, read_only=True)
 
     async def _step(self, client: Client) -> None:
-        """A session of the ensemble stays away from peers without a leader: one that finds no other begins anew."""
+        """Read once. After a connection loss close the session: a global session cannot use a leaderless peer."""
         await trio.lowlevel.checkpoint()
         lost = False
         try:
@@ -150,7 +150,7 @@ class Readers(Workload):
             await client.close()
 
     async def prepare(self, client: Client) -> None:
-        """Make ``paths`` where that can be done; what is there already stays."""
+        """Create ``paths`` unless they exist or the connection is read-only."""
         await trio.lowlevel.checkpoint()
         if client.state is not State.CONNECTED_READ_ONLY:
             await super().prepare(client)
@@ -184,10 +184,10 @@ class Readers(Workload):
                 await client.set(key, self.unique())
 
     def check(self, truth: CommittedHistory) -> None:
-        """No client was left with a peer that has no leader, when all of them had one: then the run ends.
+        """Check that no client was still in read-only mode at the end of the run, when all peers had a leader.
 
         Only a reader's last session lasts until then. It closes earlier ones itself when a connection is lost, and
-        while all peers are apart it may reach another one without a leader first.
+        while all peers are partitioned it may reach another leaderless peer first.
         """
         last = {it.client: it for it in self.context.history.sessions if it.client.startswith(READER)}
         for record in last.values():
@@ -196,14 +196,14 @@ class Readers(Workload):
             invariant(not left_behind, "sessions become proper ones", client=record.client, last=truth.last_zxid)
 
 
-# Registers: reads, reads behind a sync, blind writes and compare-and-set on a few keys that all fight over.
+# Registers: reads, reads after a sync, blind writes and compare-and-set on a few contended keys.
 
 REGISTERS: Final = ("/register/a", "/register/b", "/register/c")
 PIPELINED: Final = 4
 
 
 class Register(Workload):
-    """What it found out by compare-and-set: each version was won by one client at most."""
+    """Uses znodes as registers, and checks that at most one compare-and-set wins each version."""
 
     name = "register"
     paths: ClassVar[tuple[str, ...]] = ("/register", *REGISTERS)
@@ -236,11 +236,11 @@ class Register(Workload):
         value = self.unique()
         await self.pause()
         made = await client.set(key, value, stat.version)
-        # A node that was deleted and made again counts from 0: its czxid tells the two apart.
+        # A recreated node restarts its versions at 0; the czxid distinguishes the two.
         self.won[made.czxid, key, made.version] = value
 
     async def _pipeline(self, client: Client) -> None:
-        """Writes, reads and a sync of one session that are all on their way at once."""
+        """Pipeline writes, reads and a sync on one session."""
 
         async def call(number: int, key: str) -> None:
             try:
@@ -257,7 +257,7 @@ class Register(Workload):
             nursery.start_soon(call, PIPELINED, REGISTERS[0])
 
     def check(self, truth: CommittedHistory) -> None:
-        """Every version that a compare-and-set made has the value of the client that won it."""
+        """Check that every version written by a compare-and-set holds the winning client's value."""
         for txn, model in truth.replay():
             changed = [path for _, path in model.apply(txn) if path in REGISTERS]
             for path in changed:

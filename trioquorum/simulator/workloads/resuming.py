@@ -1,8 +1,8 @@
-"""Sessions that continue in another process while a write of the previous one is still on its way.
+"""The resuming workload: another process resumes a session while a write of the previous one is still in flight.
 
-The new process numbers its requests from 1 again. So the transaction of the old write has the session and the xid of
-the new one, and a server that matches by those alone sends the wrong answer. ZooKeeper does, and its
-leader does not say which transactions came before a session was back. So with peers that pass for Java the xids go on.
+The new process restarts its xids at 1. So the transaction of the old write has the same session and xid as the new
+write, and a server that matches on those alone sends the wrong reply. ZooKeeper does, and its leader does not report
+which transactions preceded the resumption. So with emulated Java peers the xids are not restarted.
 """
 
 from functools import partial
@@ -22,19 +22,19 @@ BREAK_S_MAX: Final = 0.002
 
 BACK_S_MAX: Final = 10.0
 REST: Final = 4
-"""Pauses between two steps, besides the usual one."""
+"""Extra think times between two steps."""
 
 
 class ResumingContext(WorkloadContext, Protocol):
-    """What this workload needs besides."""
+    """The additional context that the resuming workload needs."""
 
     @property
     def has_java(self) -> bool:
-        """Whether some peers pass for ZooKeeper's."""
+        """Whether some peers emulate ZooKeeper servers."""
 
 
 class Resuming(Workload):
-    """Each write creates a znode with a name of its own, and the answer must have that name."""
+    """Each write creates a uniquely named znode, and its reply must contain that name."""
 
     name = "resuming"
     paths: ClassVar[tuple[str, ...]] = (BASE,)
@@ -43,7 +43,7 @@ class Resuming(Workload):
         await self.work(name, partial(self._resume_twice, name))
 
     async def _resume_twice(self, name: str, client: Client) -> None:
-        """After the first break the xids start at 1, so the second and the third write have the same one."""
+        """Resume the session twice. The xids restart each time, so the second and third write share one."""
         await trio.lowlevel.checkpoint()
         for _ in range(2):
             async with trio.open_nursery() as nursery:
@@ -78,4 +78,4 @@ class Resuming(Workload):
             invariant(made == path, "an answer belongs to its request", session=client.session, asked=path, made=made)
 
     def check(self, truth: CommittedHistory) -> None:
-        """What holds for every history is enough."""
+        """Do nothing: the general checkers cover this workload."""

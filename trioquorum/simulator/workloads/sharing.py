@@ -1,12 +1,12 @@
-"""Clients that share things outside ZooKeeper, and take turns by the recipes of our client.
+"""The sharing workload: clients guard external resources with the recipes of trioquorum's client.
 
 While a client believes that it holds a lock, a lease or the leadership, it uses a resource that only this workload
-knows. Some holders are cut off from all servers meanwhile, and go on until their recipe stops them. That must happen
-before the next one begins.
+tracks. Some holders are cut off from all servers meanwhile, and continue until their recipe cancels them. That must
+happen before the next holder starts.
 
-One overlap is no bug. A follower that cannot reach its leader still answers pings for a while, so the leader may end a
-session whose client has no reason for doubt. Overlaps are therefore excused if a holder's session expired, and peers
-were struck shortly before.
+One kind of overlap is not a bug. A follower that cannot reach its leader still answers pings for a while, so the leader
+may expire a session whose client has no reason to suspect it. Overlaps are therefore excused if a holder's session
+expired shortly after a fault between peers.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ from trioquorum.simulator.workloads.base import Workload, WorkloadContext
 BASE: Final = "/sharing"
 TIMEOUT_MS: Final = 4_000
 STEP_TIMEOUT_S: Final = 10.0
-"""A step ends after this time. It is enough for a session to expire, and for the next holder to begin."""
+"""Timeout for one step; long enough for a session to expire and the next holder to start."""
 
 TURN_S: Final = 4.0
-"""For this long all clients begin the same recipe, so that they meet."""
+"""For this long all clients choose the same recipe, so that they contend."""
 
 CUT_OFF_SHARE: Final = 0.35
 TIMEOUTS_S: Final = (None, None, None, 0.0, 0.5)
 LEASES: Final = 2
 LEASE_S: Final = 1_000_000.0
-"""Longer than any run, however its clocks are set."""
+"""Longer than any run, even with clock jumps."""
 
 ITEMS: Final = ("a", "b")
 
 
 class Sharing(Workload):
-    """It knows who uses each resource."""
+    """Tracks the users of each resource to check the mutual exclusion of the recipes."""
 
     name = "sharing"
     paths: ClassVar[tuple[str, ...]] = (BASE,)
@@ -78,7 +78,7 @@ class Sharing(Workload):
 
     @contextmanager
     def _using(self, client: Client, resource: str, share: float = 1.0) -> Iterator[None]:
-        """In this block the client takes up ``share`` of the resource."""
+        """Record that the client occupies the fraction ``share`` of the resource during the block."""
         users, mine = self._users[resource], (client.session, share)
         users.append(mine)
         if sum(share for _, share in users) > 1.0:
@@ -90,7 +90,7 @@ class Sharing(Workload):
             users.remove(mine)
 
     async def _use(self, name: str, client: Client, resource: str, share: float = 1.0) -> None:
-        """For a moment; or without a connection, until cancelled."""
+        """Use a resource briefly; or isolate the client and keep using it until the recipe cancels the block."""
         with self._using(client, resource, share):
             if self.rng.random() >= CUT_OFF_SHARE:
                 await self.pause()
@@ -127,7 +127,7 @@ class Sharing(Workload):
         await election.leader()
 
     async def _stand(self, name: str, client: Client) -> None:
-        """The same office, by a candidate that looks whether it leads."""
+        """Compete in the same election as ``_lead``, through the polling ``standing`` API."""
         async with recipes.Election(client, f"{BASE}/office").standing(name.encode()) as candidacy:
             while not candidacy.leads:
                 await candidacy.changed()
@@ -160,7 +160,7 @@ class Sharing(Workload):
         await trio.lowlevel.checkpoint()
 
     async def _lease(self, name: str, client: Client) -> None:
-        """It outlives sessions, so no overlap is excused."""
+        """Take a timed lease. It outlives sessions, so no overlap is excused."""
         lease = recipes.TimedLease(client, f"{BASE}/lease")
         if await lease.take(name, LEASE_S):
             invariant(not self._lessee, "a lease has one holder", holder=self._lessee, too=name)
@@ -191,7 +191,7 @@ class Sharing(Workload):
             invariant(kept.value <= self._added, "a counter counts", client=name, tried=self._added, value=kept.value)
 
     def check(self, truth: CommittedHistory) -> None:
-        """No resource had more users than it has room for."""
+        """Check that no resource ever had more users than its capacity, except for excused overlaps."""
         expired = {session for session, lifetime in truth.lifetimes.items() if lifetime.expired}
         for overlap in self.overlaps:
             invariant(
@@ -204,15 +204,15 @@ class Sharing(Workload):
 
 
 class SharingContext(WorkloadContext, Protocol):
-    """What this workload needs besides."""
+    """The additional context that the sharing workload needs."""
 
     @property
     def leader_sees_clients(self) -> bool:
-        """Whether the leader has known for a while what every server knows of its clients."""
+        """Whether the leader has been receiving all client activity for a while."""
 
 
 class Overlap(msgspec.Struct, frozen=True):
-    """More ``sessions`` used a ``resource`` at once than it has room for."""
+    """A moment at which more ``sessions`` used a ``resource`` than its capacity allows."""
 
     resource: str
     sessions: list[int]
