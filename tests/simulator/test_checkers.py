@@ -779,14 +779,14 @@ def test_a_reader_that_gives_up_while_no_peer_has_a_leader() -> None:
         (State.CONNECTED, State.CLOSED),
     )
     for states in lives:
-        record = readers.scene.history.session("reader-0")
+        record = readers.context.history.session("reader-0")
         record.seen.extend(StateChange(state, 1, 0.0) for state in states)
     readers.check(two_sessions().truth())
 
 
 def test_a_reader_that_is_left_behind() -> None:
     readers = workload(Readers)
-    record = readers.scene.history.session("reader-0")
+    record = readers.context.history.session("reader-0")
     for state in (State.CONNECTED_READ_ONLY, State.CONNECTING, State.CONNECTED, State.CLOSED):
         record.seen.append(StateChange(state, 1, 0.0))
     readers.check(two_sessions().truth())

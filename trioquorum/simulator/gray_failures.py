@@ -231,7 +231,7 @@ async def check(nemesis: Nemesis) -> None:
                 nursery.start_soon(_write, nemesis, peer, answered, tick_s)
             await trio.sleep(2 * within_s)
         pause_s, since = max((b - a, a) for a, b in pairwise([*answered, trio.current_time()]))
-        nursery.cancel_scope.cancel(reason="the sickness is over")
+        nursery.cancel_scope.cancel(reason="the gray failure is over")
     facts = {"peer": failure.hub, "asked_at": round(since, 3), "pause_s": round(pause_s, 3), "leader": leader}
     invariant(pause_s <= within_s, RULE, **facts, within_s=round(within_s, 3), failure=failure)
     await trio.sleep(config.sync_limit_ticks * tick_s)  # Terms that only appear to be alive have timed out by then.
@@ -283,8 +283,8 @@ async def check_slow_leader_hands_over(nemesis: Nemesis) -> None:
             await ensemble.wait_until(lambda: ensemble.leader() in others, within_s)
         successor = ensemble.leader()
         await trio.sleep(HANDOVER_TICKS * tick_s)
-        nursery.cancel_scope.cancel(reason="the leader is well again")
-    facts = {"peer": leader, "asked_at": round(began, 3), "ailment": slowdown.__name__.strip("_")}
+        nursery.cancel_scope.cancel(reason="the leader is healthy again")
+    facts = {"peer": leader, "asked_at": round(began, 3), "slowdown": slowdown.__name__.strip("_")}
     invariant(successor in others, "a leader that alone is slow gives way", **facts, within_s=within_s)
     invariant(ensemble.leader() == successor, "leadership does not swing", **facts, successor=successor)
     await trio.sleep(config.sync_limit_ticks * tick_s)

@@ -193,10 +193,10 @@ class History:
         return next(record for record in reversed(self.sessions) if record.client == client)
 
     def step(self) -> tuple[int, float]:
-        """The next position, and the time.
+        """Return the next position and the current time.
 
         Raises:
-            InvariantViolation: the run went on though the history was ``full``.
+            InvariantViolation: the run continued although the history was ``full``.
         """
         invariant(self.calls < CALLS_MAX, "a history has a bound", calls=self.calls, bound=CALLS_MAX)
         self._position += 1

@@ -175,7 +175,7 @@ class Stream:
         """Send one length-prefixed frame."""
         if self._java:
             if self._greets and self._dialled and not self._greeted:
-                raise LinkClosed("Java greets in its own way only")
+                raise LinkClosed("a Java peer only sends its own handshake")
             frame = frame.removesuffix(MARK)
         await self.write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)
 
@@ -187,7 +187,7 @@ class Stream:
         size = int.from_bytes(self._unread[:LENGTH_BYTES], "big")
         if size > self._frame_bytes_max:
             await self.aclose()
-            raise PeerProtocolError(f"frame of {size} bytes, at most {self._frame_bytes_max} are taken")
+            raise PeerProtocolError(f"frame of {size} bytes exceeds the limit of {self._frame_bytes_max}")
         while len(self._unread) < LENGTH_BYTES + size:
             await self._more()
         frame, self._unread = self._unread[LENGTH_BYTES:][:size], self._unread[LENGTH_BYTES + size :]

@@ -300,7 +300,7 @@ class Run:
         """Run the probes and fault checks that need an idle ensemble."""
         await trio.lowlevel.checkpoint()
         if "epoch_txns_max" not in self.plan.limits:  # Otherwise the epoch could end during any probe.
-            self.phase = "questions"
+            self.phase = "probes"
             throttled = bool(self.plan.throttles)
             await protocol_probes.check(ensemble, alone=self.plan.alone, throttled=throttled)
             if not self.plan.java and self.plan.peers > 1:
@@ -313,7 +313,7 @@ class Run:
                 )
                 self.phase = "handing over"
                 await quiescent_checks.check_handover(ensemble, answer_s=2 * one_way_s + flush_s)
-                self.phase = "half sick"
+                self.phase = "gray failure"
                 await gray_failures.check(self.nemesis)
                 self.phase = "replacing"
                 await check_replaced_machine_votes(self.nemesis)

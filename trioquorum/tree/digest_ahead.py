@@ -10,7 +10,8 @@ simpler, but by then the transaction is on every disk. So ``predict_digest`` sim
 nodes, so only changed nodes matter.
 
 ``DigestStamps`` in ``pipeline/leader.py`` calls it, and does so rarely while many proposals are in flight, because each
-call simulates all of them. If ``is_cheap_to_predict`` reports that this would be slow, the digest is omitted; it is always optional.
+call simulates all of them. If ``is_cheap_to_predict`` reports that this would be slow, the digest is omitted; it is
+always optional.
 
 ``_Overlay`` must update a stat exactly as ``tree/apply.py`` does. Otherwise every replica reports a false mismatch.
 """

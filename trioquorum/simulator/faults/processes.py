@@ -256,7 +256,7 @@ async def stop(nemesis: Nemesis, fault: Fault) -> None:
     """Stop a peer gracefully, and restart it later."""
     peer = nemesis.peer(fault.a)
     if nemesis.ensemble.peers[peer].running and peer not in nemesis.frozen:
-        nemesis.begin(fault, f"peer {peer}, in order")
+        nemesis.begin(fault, f"peer {peer}, gracefully")
         await nemesis.ensemble.stop(peer)
         await nemesis.revive(peer, fault.lasts_s)
 

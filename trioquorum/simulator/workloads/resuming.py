@@ -63,7 +63,7 @@ class Resuming(Workload):
 
         await trio.lowlevel.checkpoint()
         if client.state is State.CONNECTED:
-            self.context.history.latest(name).resumes_elsewhere = not cast(ResumingContext, self.context).has_java
+            self.context.history.latest(name).resumes_elsewhere = not cast("ResumingContext", self.context).has_java
             with client.listen(changed), trio.move_on_after(BACK_S_MAX):
                 self.context.disconnect(name)
                 await back.wait()

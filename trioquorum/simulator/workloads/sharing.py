@@ -82,7 +82,7 @@ class Sharing(Workload):
         users, mine = self._users[resource], (client.session, share)
         users.append(mine)
         if sum(share for _, share in users) > 1.0:
-            heard = cast(SharingContext, self.context).leader_sees_clients
+            heard = cast("SharingContext", self.context).leader_sees_clients
             self.overlaps.append(Overlap(resource, [session for session, _ in users], trio.current_time(), heard))
         try:
             yield
