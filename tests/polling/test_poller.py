@@ -383,7 +383,7 @@ async def test_a_release_of_trio_that_does_not_show_its_epoll(
     owner = Owner(pipes[0], said, "a")
     nursery.start_soon(owner.run)
     await wait_all_tasks_blocked()
-    assert not isinstance(owner.polled.rounds.epoll, backends.EpollBesideTrio)
+    assert not isinstance(owner.polled.rounds.epoll, backends.NestedEpoll)
     pipes[0].send()
     await wait_all_tasks_blocked(0.01)
     assert said == ["a", "a flushes"]

@@ -37,16 +37,16 @@ LARGE = 1_000_000
 """More than is on its way to a front at a time."""
 
 
-def fronts(peer: int) -> list[int]:
+def io_workers(peer: int) -> list[int]:
     """The processes that a peer has beside it, as far as they run."""
     children = [pid for file in Path(f"/proc/{peer}/task").glob("*/children") for pid in file.read_text().split()]
     return [int(pid) for pid in children if b"io_workers.process" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
 
 @asynccontextmanager
-async def served_by_fronts(count: int, **settings: object) -> AsyncIterator[Server]:
+async def served_by_workers(count: int, **settings: object) -> AsyncIterator[Server]:
     async with running_as(standalone(client_processes=count, **settings)) as server:
-        assert len(fronts(os.getpid())) == count
+        assert len(io_workers(os.getpid())) == count
         yield server
 
 
@@ -59,7 +59,7 @@ def test_records_come_out_as_they_went_in_however_the_stream_is_cut() -> None:
 
 
 async def test_requests_are_answered_in_their_order() -> None:
-    async with served_by_fronts(2) as server:
+    async with served_by_workers(2) as server:
         first, second = await server.client(), await server.client()
         await first.send(
             create(1, "/a", b"1") + set_data(2, "/a", b"2") + get_data(3, "/a") + exists(4, "/none") + PING
@@ -74,7 +74,7 @@ async def test_requests_are_answered_in_their_order() -> None:
 
 
 async def test_an_event_comes_before_the_answer_that_shows_the_change() -> None:
-    async with served_by_fronts(2) as server:
+    async with served_by_workers(2) as server:
         watching, changing = await server.client(), await server.client()
         await changing.send(create(1, "/a", b"1"))
         assert await changing.reply() == (1, 0)
@@ -96,7 +96,7 @@ async def with_large_node(server: Server) -> AsyncRaw:
 
 
 async def test_much_goes_both_ways_and_a_slow_reader_holds_up_nobody() -> None:
-    async with served_by_fronts(1, limits=Limits(client_outbox_bytes_max=1 << 20)) as server:
+    async with served_by_workers(1, limits=Limits(client_outbox_bytes_max=1 << 20)) as server:
         slow = await with_large_node(server)
         await slow.send(b"".join(get_data(xid, "/large") for xid in range(30)))
         other = await server.client()
@@ -110,7 +110,7 @@ async def test_much_goes_both_ways_and_a_slow_reader_holds_up_nobody() -> None:
 
 
 async def test_words_count_limit_and_tell_of_these_clients_too() -> None:
-    async with served_by_fronts(1, limits=Limits(connections_per_ip_max=3)) as server:
+    async with served_by_workers(1, limits=Limits(connections_per_ip_max=3)) as server:
         clients = [await server.client(), await server.client()]
         assert await server.word("ruok") == "imok"
         assert await server.figure("num_alive_connections") == 3  # with who asks
@@ -126,7 +126,7 @@ async def test_words_count_limit_and_tell_of_these_clients_too() -> None:
 
 
 async def test_a_word_is_answered_to_who_has_nothing_more_to_say() -> None:
-    async with served_by_fronts(1) as server:
+    async with served_by_workers(1) as server:
         asking = await server.stranger()
         await asking.send(b"ruok")
         await asking.stream.send_eof()
@@ -135,9 +135,9 @@ async def test_a_word_is_answered_to_who_has_nothing_more_to_say() -> None:
 
 async def test_who_takes_no_last_replies_is_cut_as_soon_as_configured() -> None:
     limits = Limits(client_stuck_ms=300, client_outbox_bytes_max=1 << 26, client_outbox_bytes_cut=1 << 27)
-    async with served_by_fronts(1, limits=limits) as server:
+    async with served_by_workers(1, limits=limits) as server:
         slow = await with_large_node(server)
-        [front] = fronts(os.getpid())
+        [front] = io_workers(os.getpid())
         files = Path(f"/proc/{front}/fd")
         holds = len(list(files.iterdir()))
         await slow.send(b"".join(get_data(xid, "/large") for xid in range(20)) + request(20, -11))
@@ -147,11 +147,11 @@ async def test_who_takes_no_last_replies_is_cut_as_soon_as_configured() -> None:
 
 
 async def test_a_killed_front_costs_its_connections_and_no_session() -> None:
-    async with served_by_fronts(1) as server:
+    async with served_by_workers(1) as server:
         client = await server.client()
         await client.send(request(1, 1, _ephemeral("/mine")))
         assert await client.reply() == (1, 0)
-        [front] = fronts(os.getpid())
+        [front] = io_workers(os.getpid())
         os.kill(front, signal.SIGKILL)
         assert await client.rest() == b""
         again = await server.stranger()
@@ -160,7 +160,7 @@ async def test_a_killed_front_costs_its_connections_and_no_session() -> None:
         await again.send(exists(1, "/mine"))
         assert await again.reply() == (1, 0)
         with trio.fail_after(10):
-            while fronts(os.getpid()) in ([], [front]):
+            while io_workers(os.getpid()) in ([], [front]):
                 await trio.sleep(0.05)
         assert [event.reason for event in server.seen if isinstance(event, FrontEnded)] == ["exit code -9"]
         await (await server.client()).assert_alive()
@@ -168,14 +168,14 @@ async def test_a_killed_front_costs_its_connections_and_no_session() -> None:
 
 async def test_a_killed_front_takes_along_who_left_replies_unread() -> None:
     """Requests that had come and were kept back are lost with the connection."""
-    async with served_by_fronts(1, limits=Limits(client_outbox_bytes_max=1 << 16)) as server:
+    async with served_by_workers(1, limits=Limits(client_outbox_bytes_max=1 << 16)) as server:
         slow = await with_large_node(server)
         [connection] = await server.connections()
         with trio.fail_after(10):
             while not connection.sock.came:
                 await slow.send(get_data(3, "/large"))
                 await trio.sleep(0.01)
-            [front] = fronts(os.getpid())
+            [front] = io_workers(os.getpid())
             os.kill(front, signal.SIGKILL)
             while connection.fd >= 0:
                 await trio.sleep(0.01)
@@ -187,7 +187,7 @@ async def test_fronts_stay_when_their_peer_gets_another_role() -> None:
         client = await home.client()
         await client.send(create(1, "/a"))
         assert await client.reply() == (1, 0)
-        before = set(fronts(os.getpid()))
+        before = set(io_workers(os.getpid()))
         await around.end(leader)
         assert await client.rest() == b""
         with trio.fail_after(20):
@@ -199,13 +199,13 @@ async def test_fronts_stay_when_their_peer_gets_another_role() -> None:
         assert (again.session, await again.reply()) == (client.session, (1, 0))
         assert len(before) == 3
         with trio.fail_after(10):
-            while len(before & set(fronts(os.getpid()))) > 2:  # The one of the leader ends by itself.
+            while len(before & set(io_workers(os.getpid()))) > 2:  # The one of the leader ends by itself.
                 await trio.sleep(0.01)
-        assert len(before & set(fronts(os.getpid()))) == 2
+        assert len(before & set(io_workers(os.getpid()))) == 2
 
 
 async def test_a_silent_session_expires_and_one_that_pings_does_not() -> None:
-    async with served_by_fronts(1, tick_time_ms=100) as server:
+    async with served_by_workers(1, tick_time_ms=100) as server:
         silent, pinging = await server.stranger(), await server.client()
         await silent.handshake(connect_frame(200))
         await silent.send(request(1, 1, _ephemeral("/silent")))
@@ -237,7 +237,7 @@ def process_with_fronts(folder: Path, count: int, *before: str) -> Iterator[tupl
     with subprocess.Popen([*before, sys.executable, "-m", "trioquorum", "serve", "--config", str(config)]) as peer:
         try:
             wait_until("it serves", lambda: four_letter(port, "ruok") == "imok")
-            assert len(fronts(peer.pid)) == count
+            assert len(io_workers(peer.pid)) == count
             yield peer, port
         finally:
             peer.kill()
@@ -246,7 +246,7 @@ def process_with_fronts(folder: Path, count: int, *before: str) -> Iterator[tupl
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_fronts_end_with_their_peer(tmp_path: Path, number: signal.Signals) -> None:
     with process_with_fronts(tmp_path, 2) as (peer, port):
-        beside = fronts(peer.pid)
+        beside = io_workers(peer.pid)
         with Raw(port) as client:
             client.handshake()
             peer.send_signal(number)

@@ -20,7 +20,7 @@ from trioquorum.config.security import AuthSettings, TlsSettings
 from trioquorum.errors import ConfigError
 from trioquorum.events import CertificatesKept, CertificatesReloaded, ClientRefused, ClientsListening, ClientsRefused
 from trioquorum.limits import Limits
-from trioquorum.server.tls import names_host, server_context
+from trioquorum.server.tls import server_context, verify_host_name
 from trioquorum.transport import Address, Transports
 from trioquorum.wire.certificate import Certificate
 from trioquorum.wire.records import Op
@@ -567,4 +567,4 @@ class Names(trio.abc.HostnameResolver):
 async def test_a_certificate_names_a_host(listed: str, host: str, expected: bool) -> None:
     trio.socket.set_custom_hostname_resolver(Names())  # type: ignore[arg-type]  # until the end of the run
     certificate = Certificate(subject="", names=(listed,), begins=0, ends=0, purposes=frozenset())
-    assert await names_host(certificate, host) == expected
+    assert await verify_host_name(certificate, host) == expected

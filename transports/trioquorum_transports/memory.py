@@ -77,7 +77,7 @@ class MemoryNetwork:
         if bytes_per_s is None:
             for wire in self._wires:
                 if wire.joins(a, b):
-                    wire.hurry()
+                    wire.skip_transmission()
 
     def break_at(
         self,
@@ -145,7 +145,7 @@ class MemoryNetwork:
     def break_links(self, a: str, b: str) -> None:
         """Reset every link between ``a`` and ``b`` at both ends. Frames in flight are lost."""
         for wire in self._between(a, b):
-            wire.break_off("the link broke")
+            wire.reset("the link broke")
 
     def node_down(self, node: str) -> None:
         """Break all links and listeners of ``node``, as a crash would. It may listen again later.
@@ -157,7 +157,7 @@ class MemoryNetwork:
                 listener.close()
         for wire in list(self._wires):
             if node in wire.nodes and not wire.stalled:
-                wire.break_off(f"{node} went down")
+                wire.reset(f"{node} went down")
 
     def _between(self, a: str, b: str) -> list[Wire]:
         return [wire for wire in self._wires if wire.joins(a, b)]
@@ -267,11 +267,11 @@ class MemoryLink:
         inbox = self._inbox
         if inbox.receiver.waiting:
             raise broken("one task receives on a link at a time", remote=self._remote)
-        if self._has_news():
+        if self._is_readable():
             await trio.lowlevel.checkpoint()
         else:
             await inbox.receiver.wait(inbox.deliver_due())
-        while not self._has_news():
+        while not self._is_readable():
             await inbox.receiver.wait(inbox.deliver_due())
         return self._pop_frame()
 
@@ -280,15 +280,15 @@ class MemoryLink:
         while True:
             frame = await self.receive()
             try:
-                goes_on = take(frame)
-                while goes_on and self._inbox.arrived and not self._closed:
-                    goes_on = take(self._pop_frame())
+                keep_going = take(frame)
+                while keep_going and self._inbox.arrived and not self._closed:
+                    keep_going = take(self._pop_frame())
             finally:
                 flush()
-            if not goes_on:
+            if not keep_going:
                 return
 
-    def _has_news(self) -> bool:
+    def _is_readable(self) -> bool:
         """Return whether a frame has arrived or the link has ended."""
         inbox = self._inbox
         inbox.deliver_due()
@@ -375,7 +375,7 @@ class MemoryListener:
             self._closed = True
             self._network.unbind(self._address)
             while self._backlog:
-                self._backlog.popleft()[0].break_off("the listener was closed")
+                self._backlog.popleft()[0].reset("the listener was closed")
             self._arrival.unpark_all()
             self._network.dial_again()
 

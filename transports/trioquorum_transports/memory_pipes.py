@@ -42,7 +42,7 @@ class ScopedSleeper:
 
     def __init__(self) -> None:
         self._lot = trio.lowlevel.ParkingLot()
-        self._patience = trio.CancelScope()
+        self._timeout_scope = trio.CancelScope()
 
     @property
     def waiting(self) -> bool:
@@ -51,12 +51,12 @@ class ScopedSleeper:
 
     async def wait(self, deadline: float) -> None:
         """Sleep until ``wake`` is called or ``deadline`` passes."""
-        with trio.CancelScope(deadline=deadline) as self._patience:
+        with trio.CancelScope(deadline=deadline) as self._timeout_scope:
             await self._lot.park()
 
     def wake_at(self, deadline: float) -> None:
         """Change the deadline of the waiting task."""
-        self._patience.deadline = deadline
+        self._timeout_scope.deadline = deadline
 
     def wake(self) -> None:
         """Wake the waiting task, if any."""
@@ -99,7 +99,7 @@ class Pipe:
         self.receiver = receiver
         self.stalled = False
         self._path = path
-        self._last_words = "closed by the other end"
+        self._close_reason = "closed by the other end"
         self._flight: deque[tuple[float, bytes | None]] = deque()  # arrival time and frame; None is a close
         self._bytes = 0  # in flight and arrived
 
@@ -140,7 +140,7 @@ class Pipe:
             kept = path.breaks.randrange(len(frame) or 1)
         if kept:
             self.put(frame[:kept])
-        self._last_words = "the link broke"
+        self._close_reason = "the link broke"
         self.put(None)
 
     def pop_frame(self) -> bytes:
@@ -162,12 +162,12 @@ class Pipe:
                 return due
             self._flight.popleft()
             if frame is None:
-                self.ended = self.ended or self._last_words
+                self.ended = self.ended or self._close_reason
             else:
                 self.arrived.append(frame)
         return math.inf
 
-    def hurry(self) -> None:
+    def skip_transmission(self) -> None:
         """Treat all frames that wait for bandwidth as transmitted."""
         path = self._path
         path.free_at_s = 0.0
@@ -229,10 +229,10 @@ class Wire:
         self.deliver_due()
         self.there.stalled = self.back.stalled = True
 
-    def hurry(self) -> None:
+    def skip_transmission(self) -> None:
         """Treat all frames that wait for bandwidth as transmitted, in both directions."""
-        self.there.hurry()
-        self.back.hurry()
+        self.there.skip_transmission()
+        self.back.skip_transmission()
         self.wake()
 
     def wake(self) -> None:
@@ -258,7 +258,7 @@ class Wire:
             self._wires.pop(self, None)
         self.wake()
 
-    def break_off(self, reason: str) -> None:
+    def reset(self, reason: str) -> None:
         """Reset the link at both ends."""
         self.there.end(reason)
         self.back.end(reason)

@@ -22,7 +22,7 @@ ATTEMPT_S: Final = 2.0  # connect timeout per address, if a name has several
 _ADDRESS_NOT_HERE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 _OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 # accept(2): no connection is pending, or the pending one was aborted; the listening socket is still usable.
-_NOBODY: Final = frozenset(
+_NO_CONNECTION: Final = frozenset(
     {
         *(errno.EAGAIN, errno.ECONNABORTED, errno.EPERM, errno.EPROTO, errno.ENOPROTOOPT, errno.EOPNOTSUPP),
         *(errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ETIMEDOUT),
@@ -80,7 +80,7 @@ class TcpListener:
             try:
                 return listening.accept()
             except OSError as error:
-                if error.errno not in _NOBODY:
+                if error.errno not in _NO_CONNECTION:
                     raise
         return None
 

@@ -57,7 +57,7 @@ class TcpLink:
         framed, size = self._framed, len(frame)
         if size > framed.frame_bytes_max:
             raise LocalProtocolError(f"a frame of {size} bytes for a link that carries {framed.frame_bytes_max}")
-        await self._take_turn(size)
+        await self._charge_burst(size)
         if framed.rest:
             await self.send_rest()
         invariant(not framed.sending, "one task sends on a link at a time", remote=framed.remote)
@@ -66,7 +66,7 @@ class TcpLink:
         if sent < HEADER.size + size:
             await self._send_last(header, memoryview(frame), sent)
 
-    async def _take_turn(self, size: int) -> None:
+    async def _charge_burst(self, size: int) -> None:
         """Charge ``size`` to the burst budget, and yield to other tasks once it is used up."""
         if self._send_credit > 0:
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -158,10 +158,10 @@ class TcpLink:
         while framed.frames or framed.violation or framed.receive_ended:
             frame = await self.receive()
             try:
-                goes_on = take(frame)
+                keep_going = take(frame)
             finally:
                 flush()
-            if not goes_on:
+            if not keep_going:
                 return
         with polled_sockets(flush) as self._polled:
             fd = framed.socket.fileno()
@@ -223,7 +223,7 @@ class TcpLink:
             LinkClosed: the link is closed or broken.
         """
         framed = self._framed
-        await self._take_turn(len(data))
+        await self._charge_burst(len(data))
         invariant(not framed.sending, "one task sends on a link at a time", remote=framed.remote)
         sent = framed.send_some((data,))
         if sent < len(data):

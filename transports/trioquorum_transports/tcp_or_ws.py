@@ -16,7 +16,7 @@ from trioquorum.transport import Address, Link
 from trioquorum_transports.tcp import TcpLink, TcpTransport
 from trioquorum_transports.websocket import WebSocketListener, WebSocketTransport, bind
 
-SILENCE_S: Final = 0.5
+DETECTION_TIMEOUT_S: Final = 0.5
 """Protocol detection timeout. A WebSocket client sends immediately, so a silent connection is plain TCP."""
 
 _GET: Final = b"G"
@@ -25,7 +25,7 @@ _GET: Final = b"G"
 class EitherListener(WebSocketListener):
     """A listener that detects TCP or WebSocket from the first byte of each connection, concurrently."""
 
-    async def _shake_hands(self, accepted: trio.SocketStream) -> None:
+    async def _handshake(self, accepted: trio.SocketStream) -> None:
         by_websocket: bool | None = None
         try:
             by_websocket = await _begins_with_get(accepted.socket)
@@ -33,7 +33,7 @@ class EitherListener(WebSocketListener):
             if by_websocket is None:
                 accepted.socket.close()
         if by_websocket:
-            await super()._shake_hands(accepted)
+            await super()._handshake(accepted)
         else:
             await self._hand_over(accepted.socket)
 
@@ -62,7 +62,7 @@ class EitherListener(WebSocketListener):
 async def _begins_with_get(caller: trio.socket.SocketType) -> bool:
     first = b""
     try:
-        with trio.move_on_after(SILENCE_S):
+        with trio.move_on_after(DETECTION_TIMEOUT_S):
             first = await caller.recv(1, socket.MSG_PEEK)
     except OSError:
         await trio.lowlevel.checkpoint()  # Already broken; the link's reader will notice.

@@ -41,7 +41,7 @@ _TOO_BIG: Final = 1009
 _UNAUTHORIZED: Final = 401
 _FORBIDDEN: Final = 403
 _NOT_FOUND: Final = 404
-_OBJECTIONS: Final = {
+_REJECTION_REASONS: Final = {
     _UNAUTHORIZED: "invalid or missing token",
     _FORBIDDEN: "origin not allowed",
     _NOT_FOUND: "wrong path or subprotocol",
@@ -76,7 +76,7 @@ class WebSocketLink:
         try:
             await self._connection.send_message(frame)
         except ConnectionClosed as ended:
-            raise LinkClosed(self._why(ended)) from None
+            raise LinkClosed(self._close_reason(ended)) from None
 
     async def receive(self) -> bytes:
         """Receive the next frame. Cancellation loses no data.
@@ -92,7 +92,7 @@ class WebSocketLink:
             message = await self._connection.get_message()
         except ConnectionClosed as ended:
             if not self._is_our_refusal(ended):
-                raise LinkClosed(self._why(ended)) from None
+                raise LinkClosed(self._close_reason(ended)) from None
             wrong = f"a frame over {self._frame_bytes_max} bytes"
         else:
             if isinstance(message, bytes):
@@ -113,7 +113,7 @@ class WebSocketLink:
         reason = ended.reason
         return reason is not None and reason.code == _TOO_BIG and f" {self._frame_bytes_max} " in f"{reason.reason} "
 
-    def _why(self, ended: ConnectionClosed) -> str:
+    def _close_reason(self, ended: ConnectionClosed) -> str:
         reason = ended.reason
         said = f" ({reason.name.lower()} {reason.reason or ''}".rstrip() + ")" if reason is not None else ""
         return self._closed or f"{self._remote}: closed by the other end{said}"
@@ -192,9 +192,9 @@ class WebSocketListener:
                     raise
                 await trio.sleep(ACCEPT_BACKOFF_S)
             else:
-                nursery.start_soon(self._meet, accepted, name="WebSocket handshake")
+                nursery.start_soon(self._start_link, accepted, name="WebSocket handshake")
 
-    async def _meet(self, accepted: trio.SocketStream) -> None:
+    async def _start_link(self, accepted: trio.SocketStream) -> None:
         """Run the handshake of a new connection, or close it if too many are pending."""
         if self._waiting >= HANDSHAKES_MAX:
             accepted.socket.close()
@@ -202,11 +202,11 @@ class WebSocketListener:
             return
         self._waiting += 1
         try:
-            await self._shake_hands(accepted)
+            await self._handshake(accepted)
         finally:
             self._waiting -= 1
 
-    async def _shake_hands(self, accepted: trio.SocketStream) -> None:
+    async def _handshake(self, accepted: trio.SocketStream) -> None:
         stream = WatchedStream(self._transport.secured(accepted) if self._address.scheme == "wss" else accepted)
         reader = Reader(stream)
         reader.start(lambda nursery: self._transport.admit(nursery, stream, self._frame_bytes_max))
@@ -321,13 +321,13 @@ class WebSocketTransport:
             max_message_size=frame_bytes_max,
             receive_buffer_size=RECEIVE_BYTES,
         )
-        status = self._objection(request)
+        status = self._rejection_status(request)
         if status:
             await request.reject(status)
-            raise Refused(_OBJECTIONS[status])
+            raise Refused(_REJECTION_REASONS[status])
         return await request.accept(subprotocol=SUBPROTOCOL)
 
-    def _objection(self, request: WebSocketRequest) -> int:
+    def _rejection_status(self, request: WebSocketRequest) -> int:
         """Return the HTTP status with which to reject a request, or 0 to accept it."""
         headers = {name.lower(): value for name, value in request.headers}
         origin = headers.get(b"origin")

@@ -7,7 +7,7 @@ from typing import Final
 import trio
 from trio_websocket import ConnectionRejected, WebSocketConnection
 
-GOODBYE_S: Final = 0.2  # timeout for the WebSocket closing handshake
+CLOSE_TIMEOUT_S: Final = 0.2  # timeout for the WebSocket closing handshake
 
 Stream = trio.SocketStream | trio.SSLStream[trio.SocketStream]
 Wrap = Callable[[trio.Nursery], Awaitable[WebSocketConnection]]
@@ -99,7 +99,7 @@ class Reader:
                     self.connection = await wrap(nursery)
                     self.opened.set()
                     await self._over.wait()
-                    with trio.move_on_after(GOODBYE_S):
+                    with trio.move_on_after(CLOSE_TIMEOUT_S):
                         await self.connection.aclose()
                     nursery.cancel_scope.cancel(reason="the link is closed")
         except* Exception as errors:  # noqa: BLE001  # A library error or bad input ends only this link.

@@ -21,8 +21,8 @@ from trioquorum.config.security import PeerTlsSettings
 from trioquorum.errors import CallRefused, FrameRefused, LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.events import Events
 from trioquorum.framing import FrameSplitter
-from trioquorum.server.tls import Certificates, client_context, names_host
-from trioquorum.server.tls_handshake import is_refusal, reason_of, shake_hands
+from trioquorum.server.tls import Certificates, client_context, verify_host_name
+from trioquorum.server.tls_handshake import is_refusal, reason_of, tls_handshake
 from trioquorum.transport import Address, ByteLink, Link, Listener, Transport, Transports
 from trioquorum.wire.certificate import read_certificate
 
@@ -59,7 +59,7 @@ class PeerTls:
         with trio.move_on_after(self.settings.detection_timeout_ms / 1000):
             first = await link.peek(len(_HANDSHAKE))
         if first == _HANDSHAKE:
-            return await self._shake_hands(link, frame_bytes_max, self._accepting.context(), dialled=False)
+            return await self._handshake(link, frame_bytes_max, self._accepting.context(), dialled=False)
         if self.settings.port_unification:
             return link
         await link.aclose()
@@ -71,14 +71,14 @@ class PeerTls:
         Raises:
             LinkClosed: the handshake failed.
         """
-        return await self._shake_hands(link, frame_bytes_max, self._dialling.context(), dialled=True)
+        return await self._handshake(link, frame_bytes_max, self._dialling.context(), dialled=True)
 
-    async def _shake_hands(
+    async def _handshake(
         self, link: ByteLink, frame_bytes_max: int, context: ssl.SSLContext, *, dialled: bool
     ) -> ByteLink:
         trusted = False
         try:
-            stream = await shake_hands(_Stream(link), context, server_side=not dialled, https_compatible=True)
+            stream = await tls_handshake(_Stream(link), context, server_side=not dialled, https_compatible=True)
             await self._check_name(stream, link.remote, dialled=dialled)
             trusted = True
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
@@ -96,7 +96,7 @@ class PeerTls:
         await trio.lowlevel.checkpoint()
         if data and settings.hostname_verification and (dialled or settings.client_hostname_verification):
             certificate, host = read_certificate(data), Address.parse(remote).host
-            if not await names_host(certificate, host):
+            if not await verify_host_name(certificate, host):
                 names = (", ".join(filter(None, certificate.names)) or "nobody")[:NAMES_CHARS_MAX]
                 raise (CallRefused if dialled else LinkClosed)(
                     f"{remote}: its certificate is for {names}, and does not name its address, {host}"
@@ -164,7 +164,7 @@ class _TlsLink:
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise _closed(self._remote, error, dialled=self._dialled) from None
 
-    async def _arrived(self) -> bytes:
+    async def _receive_chunk(self) -> bytes:
         try:
             data = await self._stream.receive_some(READ_BYTES)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
@@ -177,7 +177,7 @@ class _TlsLink:
         """Return the next ``count`` bytes without consuming them."""
         await trio.lowlevel.checkpoint()
         while len(self._data) < count:
-            self._data += await self._arrived()
+            self._data += await self._receive_chunk()
         return self._data[:count]
 
     async def read(self, bytes_max: int) -> bytes:

@@ -106,7 +106,7 @@ class Client:
         self.outbox.append(frame)
         self.outbox_bytes += len(frame)
 
-    def send_apart(self, head: bytes, data: bytes, tail: bytes) -> None:
+    def send_parts(self, head: bytes, data: bytes, tail: bytes) -> None:
         """Append one large frame in three pieces, to avoid copying ``data``."""
         self.send(head)
         self.send(data)

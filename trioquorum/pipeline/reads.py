@@ -73,13 +73,13 @@ def path_of(payload: bytes) -> str | None:
         return None
 
 
-def asked_path(payload: bytes) -> str | None:
+def decode_path(payload: bytes) -> str | None:
     """Decode a request whose body is only a path."""
     return PathRequest.decode_from(payload, BODY_AT)[0].path
 
 
 def _get_acl(tree: DataTree, client: Client, payload: bytes) -> bytes:
-    return reads.get_acl(tree, asked_path(payload), client.auth)
+    return reads.get_acl(tree, decode_path(payload), client.auth)
 
 
 def _in_slices(tree: DataTree, client: Client, payload: bytes) -> bytes:
@@ -112,7 +112,7 @@ def _who_am_i(tree: DataTree, client: Client, payload: bytes) -> bytes:
 def _sync(tree: DataTree, client: Client, payload: bytes) -> bytes:
     """Answer a sync. On the leader it waits only for the session's earlier requests (§20.4)."""
     del tree, client
-    return encode_text(asked_path(payload))
+    return encode_text(decode_path(payload))
 
 
 def _ping(tree: DataTree, client: Client, payload: bytes) -> bytes:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     Epoll = select.epoll
 
 
-PASSED_OVER_MAX: Final = 8
+SKIPPED_ROUNDS_MAX: Final = 8
 """Maximum number of consecutive rounds that may start while a Trio task has pending I/O."""
 
 _TRIOS_EPOLL: Final = attrgetter("_core._run.GLOBAL_RUN_CONTEXT.runner.io_manager._epoll")
@@ -110,7 +110,7 @@ async def wait_any(*waits: tuple[Callable[[int], Awaitable[None]], int]) -> None
             nursery.start_soon(wait, call, fd, name="poll")
 
 
-class EpollBesideTrio:
+class NestedEpoll:
     """An epoll that also watches Trio's own epoll, so that the dispatcher can block without delaying Trio's tasks.
 
     Trio's epoll is nested in this one, so one call waits for both. Between rounds Trio waits for ``fileno``, which must
@@ -123,7 +123,7 @@ class EpollBesideTrio:
         self._between_rounds = select.epoll()
         self._tasks_fd = tasks.fileno()
         self._epoll.register(self._tasks_fd, select.EPOLLIN)
-        self._passed_over = 0
+        self._skipped_rounds = 0
         self.fileno = self._between_rounds.fileno
 
     def register(self, fd: int, mask: int) -> None:
@@ -154,12 +154,12 @@ class EpollBesideTrio:
                 del ready[at]
                 if timeout == 0:
                     return ready
-                if ready and self._passed_over < PASSED_OVER_MAX:
-                    self._passed_over += 1
+                if ready and self._skipped_rounds < SKIPPED_ROUNDS_MAX:
+                    self._skipped_rounds += 1
                     return ready
-                self._passed_over = 0
+                self._skipped_rounds = 0
                 return []
-        self._passed_over = 0
+        self._skipped_rounds = 0
         return ready
 
 
@@ -174,7 +174,7 @@ def new_epoll() -> "Epoll":
     if not hasattr(select, "epoll"):
         return cast("Epoll", TrioPoll())
     try:
-        return cast("Epoll", EpollBesideTrio(_TRIOS_EPOLL(trio)))
+        return cast("Epoll", NestedEpoll(_TRIOS_EPOLL(trio)))
     except AttributeError:  # This Trio release has different internals.
         return select.epoll()
 

@@ -42,7 +42,7 @@ Ready = Callable[[int], None]
 """Callback that receives the epoll event mask of a ready descriptor. It must not block."""
 
 
-class Rounds:
+class Dispatcher:
     """The epoll and callback tables shared by all polled sockets of one Trio run.
 
     ``run_rounds`` may run for ``hold_loop_s`` at a time. If no task is runnable and no timer is due, it may run for
@@ -89,7 +89,7 @@ class Rounds:
         for call in [call for call, entry in self.due.items() if entry[1] is polled]:
             del self.due[call]
 
-    def hand_on(self) -> None:
+    def wake_next_driver(self) -> None:
         """Wake a parked task to become the driver, if there is none. One woken earlier may have been stopped."""
         if self.driver is None:
             for polled in self.tasks:
@@ -122,12 +122,12 @@ class Rounds:
                 return
             now = perf_counter()
             # Only a blocking poll notices Trio's pending I/O, and rescheduled callbacks poll without blocking.
-            may_wait = not self.again and self._is_free(now)
+            may_wait = not self.again and self._is_trio_idle(now)
             if now >= began + (self.stay_s if may_wait else self.hold_loop_s):
                 return
             wait_s = self.linger_s if may_wait else 0.0
 
-    def _is_free(self, now: float) -> bool:
+    def _is_trio_idle(self, now: float) -> bool:
         """Return whether Trio has no runnable task and no imminent timer, so that lingering here is cheaper.
 
         Querying Trio's next deadline is expensive, so it is cached: tasks that do not run set no timers.
@@ -153,7 +153,7 @@ class Rounds:
 
     def _round(self, ready: list[tuple[int, int]]) -> bool:
         """Run the callbacks of the ready descriptors, then flush. Return false if Trio's tasks must run next."""
-        goes_on = True
+        keep_going = True
         by_fd, ends = self._by_fd, self.ends
         last: PolledSockets | None = None
         self.in_round = True
@@ -163,7 +163,7 @@ class Rounds:
                 continue
             polled, call = entry
             if not polled.active:
-                goes_on = False
+                keep_going = False
                 continue
             if polled is not last:
                 last = polled
@@ -175,7 +175,7 @@ class Rounds:
         self.end_round()
         driver = self.driver
         # A callback may have cancelled the driver task.
-        return goes_on and driver is not None and driver.active and not self._is_cancelled()
+        return keep_going and driver is not None and driver.active and not self._is_cancelled()
 
     def _is_cancelled(self) -> bool:
         """Return whether the driver task is cancelled. The public API walks all enclosing scopes, which is slower."""
@@ -203,7 +203,7 @@ class PolledSockets:
     Callbacks must not block. An exception from a callback or from ``flush`` is raised by ``run`` in the owning task.
     """
 
-    def __init__(self, rounds: Rounds, flush: Callable[[], None]) -> None:
+    def __init__(self, rounds: Dispatcher, flush: Callable[[], None]) -> None:
         self.flush = flush
         self.active = False
         self.rounds = rounds

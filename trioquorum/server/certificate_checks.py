@@ -11,7 +11,7 @@ from trioquorum.config import ServerConfig
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
 from trioquorum.pipeline.kerberos import acceptor
-from trioquorum.server.tls import can_be_found, client_context, names_host, own_certificate, server_context
+from trioquorum.server.tls import client_context, is_resolvable, own_certificate, server_context, verify_host_name
 from trioquorum.transport import WILDCARD_HOSTS
 from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certificate
 
@@ -112,5 +112,5 @@ def unusable_files(config: ServerConfig) -> Iterator[str]:
 async def _may_match_host(certificate: Certificate, host: str) -> bool:
     """Return false only if host name verification of ``certificate`` for ``host`` would certainly fail."""
     with trio.move_on_after(DNS_TIMEOUT_S):
-        return await names_host(certificate, host) or not await can_be_found(host)
+        return await verify_host_name(certificate, host) or not await is_resolvable(host)
     return True

@@ -18,7 +18,7 @@ from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.throttling import RequestThrottle
 from trioquorum.server.addresses import bind_socket
 from trioquorum.server.admission import ClientSide
-from trioquorum.server.io_workers.processes import FrontPort, Fronts
+from trioquorum.server.io_workers.processes import IoWorkerPool, WorkerPort
 from trioquorum.server.listener import Greeter, Port
 from trioquorum.server.stream_clients import LinkPort, PortListener, TlsClients
 from trioquorum.server.tls import Certificates
@@ -44,7 +44,7 @@ class ClientPorts:
     ) -> None:
         plain = any(address.scheme == TCP for address in addresses)
         count = settings.client_processes if plain else 0
-        self.fronts = Fronts(count, shared.limits.client_stuck_ms, shared.events)
+        self.io_workers = IoWorkerPool(count, shared.limits.client_stuck_ms, shared.events)
         self._certificates = certificates
         self._events = shared.events
         self._wanted = self._servable(addresses)
@@ -121,15 +121,15 @@ class ClientPorts:
                     nursery.start_soon(drop_leftover_watches, service, name="watch cleanup")
                 if service is not None and service.throttle is not None:
                     nursery.start_soon(drop_stale_requests, service, service.throttle, name="request throttle")
-                hand_on = None
-                if self.fronts.count:
-                    front_port = FrontPort(service, self._shared, self.fronts)
-                    await nursery.start(front_port.run, name="clients of I/O workers")
-                    hand_on = front_port.serve_connection
+                offload = None
+                if self.io_workers.count:
+                    worker_port = WorkerPort(service, self._shared, self.io_workers)
+                    await nursery.start(worker_port.run, name="clients of I/O workers")
+                    offload = worker_port.serve_connection
                 for address, bound in self._bound.items():
                     if isinstance(bound, socket.socket):
                         greet = await self._greeter(address, service, nursery)
-                        port = Port(bound, service, self._shared, greet, hand_on)
+                        port = Port(bound, service, self._shared, greet, offload)
                         nursery.start_soon(port.run, name=f"clients {bound.getsockname()[1]}")
                     else:
                         port_of = bound.port if isinstance(bound, PortListener) else partial(LinkPort, bound)
@@ -177,9 +177,9 @@ async def drop_leftover_watches(service: Service) -> None:
     watches = service.tree.watches
     while True:
         if not watches.leaving:
-            there_are = trio.Event()
-            service.on_leftovers = there_are.set
-            await there_are.wait()
+            pending = trio.Event()
+            service.on_leftovers = pending.set
+            await pending.wait()
         watches.remove_stale_slice()
         await trio.lowlevel.checkpoint()
 
@@ -188,7 +188,7 @@ async def drop_stale_requests(service: Service, throttle: RequestThrottle) -> No
     """Flush the service periodically, so that the throttle drops stale requests even when there is no traffic."""
     while True:
         await trio.sleep(throttle.stall_time_ms / 1000)
-        if service.under_way.queued:
+        if service.in_flight.queued:
             service.flush()
 
 

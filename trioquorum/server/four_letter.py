@@ -59,7 +59,7 @@ def refusal(settings: Settings, word: str, ip: str) -> str:
     An empty ``ip`` stands for an in-process caller. The admin port passes its client's address, unless the client
     authenticated with a token.
     """
-    if word in settings.four_letter_words or _is_home(settings, ip):
+    if word in settings.four_letter_words or _is_local_default(settings, ip):
         return ""
     listed = settings.four_letter_words != OPEN_WORDS
     return NOT_ALLOWED.format(word) + ("" if listed else HOW_TO_ALLOW)
@@ -67,10 +67,10 @@ def refusal(settings: Settings, word: str, ip: str) -> str:
 
 def names_clients(settings: Settings, ip: str) -> bool:
     """Return whether ``stat`` may list the connected clients for a request from ``ip``."""
-    return settings.four_letter_words != OPEN_WORDS or _is_home(settings, ip)
+    return settings.four_letter_words != OPEN_WORDS or _is_local_default(settings, ip)
 
 
-def _is_home(settings: Settings, ip: str) -> bool:
+def _is_local_default(settings: Settings, ip: str) -> bool:
     """Return whether no whitelist is configured and the request comes from this machine."""
     return settings.four_letter_words == OPEN_WORDS and (not ip or ip_address(ip.partition("%")[0]).is_loopback)
 
@@ -107,7 +107,7 @@ _QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p95": 0.95, "p99": 0.99, "p999": 0
 def operations(stats: ServerStats) -> dict[str, object]:
     """Return the ``op_count_*`` metrics: requests of this peer's clients, including those forwarded to the leader."""
     counts = {name: sum(stats.ops[op & OPS_MASK] for op in ops) for name, ops in _NAMES.items()}
-    counts["create_session"] = stats.sessions_asked - stats.sessions_brought
+    counts["create_session"] = stats.session_requests - stats.session_renewals
     counts["total"] = sum(counts.values())
     return {f"op_count_{name}": count for name, count in counts.items()}
 
@@ -204,7 +204,7 @@ def _state(shared: ClientSide, service: Service, traffic: Traffic) -> str:
         f"Received: {traffic.received}",
         f"Sent: {traffic.sent}",
         f"Connections: {len(shared.clients())}",
-        f"Outstanding: {service.under_way.requests}",
+        f"Outstanding: {service.in_flight.requests}",
         f"Zxid: {service.tree.last_zxid:#x}",
         f"Mode: {service.mode}",
         f"Node count: {node_count(service.tree)}",
@@ -250,7 +250,7 @@ def _states(service: Service) -> dict[str, object]:
 def _gauges(shared: ClientSide, service: Service) -> dict[str, object]:
     tree, led_since = service.tree, shared.metrics.led_since
     values: dict[str, object] = {
-        "outstanding_requests": service.under_way.requests,
+        "outstanding_requests": service.in_flight.requests,
         "znode_count": node_count(tree),
         "watch_count": tree.watches.count,
         "ephemerals_count": sum(map(len, tree.ephemerals.values())),
@@ -300,8 +300,8 @@ def _files() -> dict[str, object]:
 def _counters(shared: ClientSide) -> dict[str, object]:
     stats = shared.stats
     return {
-        "connection_request_count": stats.sessions_asked,
-        "connection_revalidate_count": stats.sessions_brought,
+        "connection_request_count": stats.session_requests,
+        "connection_revalidate_count": stats.session_renewals,
         "revalidate_count": stats.revalidations,
         "connection_rejected": stats.connections_refused,
         "connection_drop_count": stats.connections_dropped,
@@ -610,10 +610,10 @@ def _connections(shared: ClientSide) -> Iterator[str]:
     """List the connections by expiry: the session timeout, or the sessionless timeout if there is no session."""
     sets: dict[int, list[str]] = {}
     for client in shared.clients():
-        patience_ms = client.timeout_ms if client.session else shared.limits.client_sessionless_ms
+        timeout_after_ms = client.timeout_ms if client.session else shared.limits.client_sessionless_ms
         last_s = max(client.since, client.responded)
         line = f"ip: /{client.address} sessionId: {hexadecimal(client.session)}"
-        sets.setdefault(int(last_s * 1000) + patience_ms, []).append(line)
+        sets.setdefault(int(last_s * 1000) + timeout_after_ms, []).append(line)
         yield ""
     yield from _sets(shared, "Connections", sets)
 

@@ -29,7 +29,7 @@ from trioquorum.server.sockets import Polled, Sockets
 # whole batch, then sends once per connection. Cancelling the task closes all its connections.
 
 SWEEP_S = 1.0
-CHECKED_AT_ONCE = 500
+SWEEP_BATCH = 500
 
 
 class ServedSockets:
@@ -79,7 +79,7 @@ class ServedSockets:
     async def _drop_all(self) -> None:
         for index, client in enumerate(list(self.sockets.by_fd.values()), 1):
             self.sockets.drop(client)
-            if not index % CHECKED_AT_ONCE:
+            if not index % SWEEP_BATCH:
                 await trio.lowlevel.checkpoint()
         self.send()
         await trio.lowlevel.checkpoint()
@@ -95,24 +95,24 @@ class ServedSockets:
             if now - swept_at > 2 * SWEEP_S:
                 awake_since = now  # the process was paused: data sent meanwhile is still in the socket buffers
             if now // sessionless_s != swept_at // sessionless_s:
-                await self._drop_silent(now, awake_since)
+                await self._drop_idle(now, awake_since)
             swept_at = now
             self.after_sweep()
             self.send()
 
-    async def _drop_silent(self, now: float, awake_since: float) -> None:
+    async def _drop_idle(self, now: float, awake_since: float) -> None:
         """Drop connections that were idle for their session timeout, yielding between batches."""
         await trio.lowlevel.checkpoint()
         for index, client in enumerate(list(self.sockets.by_fd.values()), 1):
-            if client.patience_ends(awake_since) <= now and client.fd >= 0:
+            if client.idle_deadline(awake_since) <= now and client.fd >= 0:
                 client.report_timeout()
                 self.sockets.drop(client)
-            if not index % CHECKED_AT_ONCE:
+            if not index % SWEEP_BATCH:
                 await trio.lowlevel.checkpoint()
 
 
 ACCEPTS_PER_WAKE_UP: Final = 64
-FILES_KEPT: Final = 64  # descriptors reserved for logs, snapshots and peer links
+RESERVED_FILES: Final = 64  # descriptors reserved for logs, snapshots and peer links
 _GONE = frozenset({errno.EAGAIN, errno.EINTR, errno.ECONNABORTED, errno.EPROTO})
 
 
@@ -122,7 +122,7 @@ Plain = Callable[[socket.socket, str, str], None]
 Greeter = Callable[[socket.socket, str, str, Plain], None]
 """Callback that takes any admitted connection, and passes it to the ``Plain`` callback if it does not use TLS."""
 
-HandOn = Callable[[socket.socket, str, str], bool]
+Offload = Callable[[socket.socket, str, str], bool]
 """Callback that offers an admitted plain connection to an I/O worker; returns false if none takes it."""
 
 
@@ -135,16 +135,16 @@ class Port(ServedSockets):
         service: Service | None,
         shared: ClientSide,
         greet: Greeter | None = None,
-        hand_on: HandOn | None = None,
+        offload: Offload | None = None,
     ) -> None:
         """Admitted connections go to ``greet`` first, if given; plain ones are then offered to ``offload``."""
         super().__init__(service, shared)
         self._polled: PolledSockets
         self._listener = listener
         self._greet = greet
-        self._hand_on = hand_on
+        self._offload = offload
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        kept = min(FILES_KEPT + 2 * shared.limits.handshake_links_max, soft // 4)
+        kept = min(RESERVED_FILES + 2 * shared.limits.handshake_links_max, soft // 4)
         self._descriptor_max = soft - kept if soft != resource.RLIM_INFINITY else math.inf
 
     def attach(self, polled: PolledSockets) -> PolledSockets:
@@ -155,7 +155,7 @@ class Port(ServedSockets):
 
     def after_sweep(self) -> None:
         """Resume accepting if it was paused for lack of descriptors or memory."""
-        self._wait_for_callers(select.POLLIN)
+        self._set_accept_mask(select.POLLIN)
 
     def _accept(self, mask: int) -> None:
         del mask
@@ -166,7 +166,7 @@ class Port(ServedSockets):
                 if error.errno not in _GONE:
                     # Out of descriptors or memory: let the backlog wait until the next sweep.
                     self._shared.events.emit(ClientRefused(address="?", reason=os.strerror(error.errno or 0)))
-                    self._wait_for_callers(0)
+                    self._set_accept_mask(0)
                 return
             self._admit(sock, address)
 
@@ -191,8 +191,8 @@ class Port(ServedSockets):
 
     def _serve(self, sock: socket.socket, name: str, ip: str) -> None:
         """Serve an admitted plain connection, in an I/O worker if possible."""
-        if self._hand_on is None or not self._hand_on(sock, name, ip):
+        if self._offload is None or not self._offload(sock, name, ip):
             self.sockets.add(sock, name, ip, trio.current_time())
 
-    def _wait_for_callers(self, mask: int) -> None:
+    def _set_accept_mask(self, mask: int) -> None:
         self._polled.modify(self._listener.fileno(), mask)

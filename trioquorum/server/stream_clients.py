@@ -21,8 +21,8 @@ from trioquorum.pipeline.service import Service
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.connection import Connection
 from trioquorum.server.listener import Plain
-from trioquorum.server.tls import Certificates, names_host
-from trioquorum.server.tls_handshake import reason_of, shake_hands
+from trioquorum.server.tls import Certificates, verify_host_name
+from trioquorum.server.tls_handshake import reason_of, tls_handshake
 from trioquorum.transport import Address, Link, Listener
 from trioquorum.wire.certificate import read_certificate, subject_of
 
@@ -96,7 +96,7 @@ class LinkClients:
                 await self._read(client, link)
                 nursery.cancel_scope.cancel(reason="the client left")
             if client.scope.deadline <= trio.current_time():
-                self._shared.admission.log_cut(client.address, STUCK, client.ip)
+                self._shared.admission.log_disconnect(client.address, STUCK, client.ip)
         finally:
             del self._clients[id(client)]
             self._shared.admission.release(client.ip)
@@ -105,7 +105,7 @@ class LinkClients:
 
     async def _read(self, client: LinkClient, link: Link) -> None:
         while True:
-            with trio.CancelScope(deadline=client.patience_ends()) as client.patience:
+            with trio.CancelScope(deadline=client.idle_deadline()) as client.patience:
                 data = await self._receive(link)
             if client.patience.cancelled_caught:
                 client.report_timeout()
@@ -119,7 +119,7 @@ class LinkClients:
             if client.held or client.stalled:
                 client.readable = trio.Event()
             self._flush()
-            while client.stalled and not client.held and not client.behind:
+            while client.stalled and not client.held and not client.backlogged:
                 await trio.lowlevel.checkpoint()
                 self.resume(client)
                 self._flush()
@@ -150,7 +150,7 @@ class LinkClients:
             except LinkClosed:
                 break
             client.outbox_bytes = sum(map(len, client.outbox))
-            if client.stalled and not client.held and not client.behind:
+            if client.stalled and not client.held and not client.backlogged:
                 self.resume(client)
                 self._flush()
             if client.closing and not client.outbox and not client.stalled:
@@ -177,7 +177,7 @@ class LinkClients:
         assert isinstance(client, LinkClient)
         client.resume()
         if not client.held and not client.stalled:
-            client.patience.deadline = client.patience_ends()
+            client.patience.deadline = client.idle_deadline()
             client.readable.set()
 
 
@@ -299,7 +299,7 @@ class TlsClients(LinkClients):
         found: tuple[TlsLink | None, str] | None = None
         reason = ""
         try:
-            found = await self._find_out(sock, name, ip)
+            found = await self._detect(sock, name, ip)
         except PeerProtocolError as failure:
             reason = str(failure)
             self._shared.stats.handshakes_failed += 1
@@ -322,7 +322,7 @@ class TlsClients(LinkClients):
         if reason:
             self._shared.admission.report_refused(name, reason, ip)
 
-    async def _find_out(self, sock: socket.socket, name: str, ip: str) -> tuple[TlsLink | None, str]:
+    async def _detect(self, sock: socket.socket, name: str, ip: str) -> tuple[TlsLink | None, str]:
         """Return the TLS link (``None`` for a plain client) and the subject of the client's certificate.
 
         Raises:
@@ -336,7 +336,7 @@ class TlsClients(LinkClients):
             if certificate is None:
                 return TlsLink(stream, name), ""
             verifies_name = self._certificates.settings.client_hostname_verification
-            if verifies_name and not await names_host(read_certificate(certificate), ip):
+            if verifies_name and not await verify_host_name(read_certificate(certificate), ip):
                 raise HandshakeFailed("the client's certificate does not name its address")
             return TlsLink(stream, name), subject_of(certificate)
         raise HandshakeFailed("no TLS handshake in time")
@@ -362,6 +362,6 @@ class TlsClients(LinkClients):
         """
         transport = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
         try:
-            return await shake_hands(transport, self._certificates.context(), server_side=True)
+            return await tls_handshake(transport, self._certificates.context(), server_side=True)
         except trio.BrokenResourceError as error:
             raise HandshakeFailed(f"no TLS handshake: {reason_of(error)}") from None

@@ -255,13 +255,13 @@ def _signature(files: Iterable[str]) -> _Signature:
 # certificate; for a wildcard such as ``*.example.org`` it uses a forward-confirmed reverse lookup. ZooKeeper 3.8 does
 # the reverse lookup for every certificate.
 
-LOOKED_UP_MAX: Final = 50
+LOOKUPS_MAX: Final = 50
 """Maximum number of host names resolved for one certificate."""
 
 _Ip = IPv4Address | IPv6Address
 
 
-async def names_host(certificate: Certificate, host: str) -> bool:
+async def verify_host_name(certificate: Certificate, host: str) -> bool:
     """Return whether ``certificate`` is valid for ``host``, a host name or an IP address."""
     names = [name.lower().rstrip(".") for name in certificate.names if name]
     if _matches(names, host):
@@ -272,7 +272,7 @@ async def names_host(certificate: Certificate, host: str) -> bool:
     if not ips.isdisjoint(filter(None, listed)):
         return True
     hosts = [name for name, ip in zip(names, listed, strict=True) if ip is None and "*" not in name]
-    for name in hosts[:LOOKED_UP_MAX]:
+    for name in hosts[:LOOKUPS_MAX]:
         if not ips.isdisjoint(await _ips(name)):
             return True
     if _ip(host) is None or all("*" not in name for name in names):
@@ -281,7 +281,7 @@ async def names_host(certificate: Certificate, host: str) -> bool:
     return _matches(names, back) and not ips.isdisjoint(await _ips(back))
 
 
-async def can_be_found(host: str) -> bool:
+async def is_resolvable(host: str) -> bool:
     """Return whether ``host`` resolves on this machine."""
     return bool(await _ips(host))
 

@@ -15,7 +15,7 @@ ALERT_S: Final = 0.5
 T = TypeVar("T", bound=trio.abc.Stream)
 
 
-async def shake_hands(
+async def tls_handshake(
     transport: T, context: ssl.SSLContext, *, server_side: bool, https_compatible: bool = False
 ) -> "trio.SSLStream[T]":
     """Run the TLS handshake over ``transport`` and return the stream. The options are those of ``trio.SSLStream``.
@@ -86,15 +86,15 @@ def _alert(cause: BaseException | None) -> str | None:
     return name if found else None
 
 
-_NOBODY_VOUCHES: Final = "; if it is one of yours, add it or its CA to the trust store"
+_UNTRUSTED_HINT: Final = "; if it is one of yours, add it or its CA to the trust store"
 _HINTS: Final = {
     9: "; renew it there, or synchronize the clocks",  # X509_V_ERR_CERT_NOT_YET_VALID
     10: "; renew it there",  # X509_V_ERR_CERT_HAS_EXPIRED
     12: "; append a newer one to tls.trust_file",  # X509_V_ERR_CRL_HAS_EXPIRED
-    18: _NOBODY_VOUCHES,  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT
-    19: _NOBODY_VOUCHES,  # X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN
-    20: _NOBODY_VOUCHES,  # X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY
-    21: _NOBODY_VOUCHES,  # X509_V_ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE
+    18: _UNTRUSTED_HINT,  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT
+    19: _UNTRUSTED_HINT,  # X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN
+    20: _UNTRUSTED_HINT,  # X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY
+    21: _UNTRUSTED_HINT,  # X509_V_ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE
     26: "; its extendedKeyUsage is for the other end of a connection",  # X509_V_ERR_INVALID_PURPOSE
 }
 """Remediation hints by OpenSSL verification error code."""

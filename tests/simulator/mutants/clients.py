@@ -119,7 +119,7 @@ def reply_before_the_commit(patch: pytest.MonkeyPatch) -> None:
         real(self, client, payload)
         if client.waiting and client.waiting[0][0] == Op.SET_DATA and len(client.waiting) == 1:
             _, xid, _, _ = client.waiting.popleft()
-            self.under_way.requests -= 1
+            self.in_flight.requests -= 1
             node = next(iter(self.tree.nodes.values()))
             client.send(reply(xid, self.tree.last_zxid + 1, 0, node.stat))
 

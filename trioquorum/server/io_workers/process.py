@@ -18,7 +18,7 @@ from trioquorum.server.io_workers import records
 _BROKEN: Final = select.EPOLLHUP | select.EPOLLERR
 
 
-class Front:
+class IoWorker:
     """Relays bytes until the peer exits. Client sockets arrive on ``intake``, all records on ``peer``.
 
     A connection closed by the peer is dropped if its client reads none of the remaining bytes for ``stuck_ms``.
@@ -31,8 +31,8 @@ class Front:
         intake.setblocking(False)
         self._splitter = records.RecordSplitter()
         self._epoll = select.epoll()
-        self._by_fd: dict[int, HeldSocket] = {}
-        self._by_number: dict[int, HeldSocket] = {}
+        self._by_fd: dict[int, ClientSocket] = {}
+        self._by_number: dict[int, ClientSocket] = {}
         self._out: list[bytes] = []
 
     def run(self) -> None:
@@ -57,7 +57,7 @@ class Front:
             with contextlib.suppress(OSError):  # If the peer is gone, ``_receive_records`` notices.
                 self._peer.sendall(b"".join(out))
 
-    def _queue_record(self, held: HeldSocket, kind: int, size: int) -> None:
+    def _queue_record(self, held: ClientSocket, kind: int, size: int) -> None:
         self._out.append(records.HEADER.pack(held.number, kind, size))
 
     # From the peer
@@ -79,7 +79,7 @@ class Front:
                 continue
             sock = socket.socket(fileno=files[0])
             sock.setblocking(False)
-            held = HeldSocket(number, sock)
+            held = ClientSocket(number, sock)
             self._by_fd[held.fd] = self._by_number[number] = held
             self._epoll.register(held.fd, select.EPOLLIN)
 
@@ -106,7 +106,7 @@ class Front:
                 if len(held.unsent) == 1:
                     self._send(held)
             elif kind == records.TAKEN:
-                held.room += size
+                held.window += size
                 self._set_interest(held)
             elif kind == records.CLOSE:
                 if held.unsent:
@@ -119,7 +119,7 @@ class Front:
 
     # To and from clients
 
-    def _send(self, held: HeldSocket) -> None:
+    def _send(self, held: ClientSocket) -> None:
         """Send as much buffered output as the kernel accepts."""
         unsent, waited = held.unsent, bool(held.interest & select.EPOLLOUT)
         while unsent:
@@ -144,7 +144,7 @@ class Front:
         elif waited or unsent:
             self._set_interest(held)
 
-    def _ready(self, held: HeldSocket, mask: int) -> None:
+    def _ready(self, held: ClientSocket, mask: int) -> None:
         if mask & select.EPOLLOUT:
             self._send(held)
         if mask & _BROKEN:
@@ -156,7 +156,7 @@ class Front:
         elif mask & select.EPOLLIN and held.fd >= 0:
             self._receive(held)
 
-    def _receive(self, held: HeldSocket) -> bool:
+    def _receive(self, held: ClientSocket) -> bool:
         """Forward data from the client to the peer. Return false if there is nothing more to read."""
         try:
             data = held.sock.recv(records.DATA_BYTES)
@@ -172,26 +172,26 @@ class Front:
             return False
         self._queue_record(held, records.DATA, len(data))
         self._out.append(data)
-        held.room -= len(data)
-        if held.room <= 0:
+        held.window -= len(data)
+        if held.window <= 0:
             self._set_interest(held)
         return True
 
-    def _set_interest(self, held: HeldSocket) -> None:
-        interest: int = 0 if held.room <= 0 or held.ended or held.closing else select.EPOLLIN
+    def _set_interest(self, held: ClientSocket) -> None:
+        interest: int = 0 if held.window <= 0 or held.ended or held.closing else select.EPOLLIN
         if held.unsent:
             interest |= select.EPOLLOUT
         if interest != held.interest:
             held.interest = interest
             self._epoll.modify(held.fd, interest)
 
-    def _lose(self, held: HeldSocket) -> None:
+    def _lose(self, held: ClientSocket) -> None:
         """Report a broken connection to the peer and close it. Idempotent."""
         if held.fd >= 0:
             self._queue_record(held, records.LOST, 0)
             self._close(held)
 
-    def _close(self, held: HeldSocket) -> None:
+    def _close(self, held: ClientSocket) -> None:
         fd, held.fd = held.fd, -1
         self._epoll.unregister(fd)
         del self._by_fd[fd], self._by_number[held.number]
@@ -202,10 +202,10 @@ class Front:
         held.sock.close()
 
 
-class HeldSocket:
+class ClientSocket:
     """A client socket owned by the worker, with its flow-control state."""
 
-    __slots__ = ("closing", "ended", "fd", "interest", "number", "room", "sock", "taken", "unsent")
+    __slots__ = ("closing", "ended", "fd", "interest", "number", "sock", "taken", "unsent", "window")
 
     def __init__(self, number: int, sock: socket.socket) -> None:
         self.number = number
@@ -213,7 +213,7 @@ class HeldSocket:
         self.fd = sock.fileno()  # −1 once it is closed
         self.ended = False
         self.interest: int = select.EPOLLIN
-        self.room = records.WINDOW_BYTES  # remaining flow-control window for data from the client
+        self.window = records.WINDOW_BYTES  # remaining flow-control window for data from the client
         self.unsent: deque[bytes] = deque()
         self.taken = 0  # bytes sent to the client and not yet acknowledged to the peer
         self.closing = False
@@ -224,4 +224,4 @@ def main(peer: int, intake: int, stuck_ms: int) -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     gc.disable()  # the worker creates no reference cycles
-    Front(socket.socket(fileno=peer), socket.socket(fileno=intake), stuck_ms).run()
+    IoWorker(socket.socket(fileno=peer), socket.socket(fileno=intake), stuck_ms).run()

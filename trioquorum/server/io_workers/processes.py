@@ -15,51 +15,51 @@ from trioquorum.pipeline.service import Service
 from trioquorum.polling.dispatch import PolledSockets, Ready
 from trioquorum.process.lifecycle import start_python, wait_or_kill
 from trioquorum.server.admission import ClientSide
-from trioquorum.server.io_workers.sockets import FrontLink, FrontSocket
+from trioquorum.server.io_workers.sockets import WorkerLink, WorkerSocket
 from trioquorum.server.listener import ServedSockets
 
-PAUSE_S: Final = 1.0
+RESTART_DELAY_S: Final = 1.0
 """Delay before a worker that has exited is restarted."""
 BUFFER_BYTES: Final = 1 << 20
-FILES_KEPT: Final = 32
+RESERVED_FILES: Final = 32
 """Descriptors that a worker reserves for itself and for closed connections that still have replies to send."""
 START_S: Final = 10.0
 END_S: Final = 2.0
 _COMMAND: Final = "from trioquorum.server.io_workers.process import main; main({}, {}, {})"
 
 
-class Fronts:
+class IoWorkerPool:
     """The I/O workers of a peer. ``links`` has one entry per running worker; the current role polls them."""
 
     def __init__(self, count: int, stuck_ms: int, events: Events) -> None:
         """``stuck_ms`` is the ``client_stuck_ms`` limit."""
-        self.links: list[FrontLink] = []
+        self.links: list[WorkerLink] = []
         self.count = count
         self._stuck_ms = stuck_ms
         self._events = events
         self._numbers = itertools.count(1)
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # inherited by the workers
-        self._sockets_max = math.inf if soft == resource.RLIM_INFINITY else soft - FILES_KEPT
+        self._sockets_max = math.inf if soft == resource.RLIM_INFINITY else soft - RESERVED_FILES
         self._polled: PolledSockets | None = None
 
     def poll(self, polled: PolledSockets) -> None:
         """Register the current and future worker links with a role's poller."""
         self._polled = polled
-        for front in self.links:
-            front.poll(polled)
+        for worker in self.links:
+            worker.poll(polled)
 
     def stop_polling(self) -> None:
         """Unregister the worker links when the role ends."""
         self._polled = None
-        for front in self.links:
-            front.stop_polling()
+        for worker in self.links:
+            worker.stop_polling()
 
-    def send_socket(self, sock: socket.socket) -> FrontSocket | None:
+    def send_socket(self, sock: socket.socket) -> WorkerSocket | None:
         """Pass a socket to the least loaded worker. Return ``None`` if no worker can take it."""
-        front = min(self.links, key=lambda it: len(it.sockets), default=None)
-        if front is None or len(front.sockets) >= self._sockets_max:
+        worker = min(self.links, key=lambda it: len(it.sockets), default=None)
+        if worker is None or len(worker.sockets) >= self._sockets_max:
             return None
-        return front.send_socket(next(self._numbers), sock)
+        return worker.send_socket(next(self._numbers), sock)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Supervise the workers until cancelled. Reports started once each worker has started or failed to."""
@@ -80,30 +80,30 @@ class Fronts:
                 reason = f"it cannot be started: {error.strerror}"
             tried.set()
             self._events.emit(FrontEnded(reason=reason))
-            await trio.sleep(PAUSE_S)
+            await trio.sleep(RESTART_DELAY_S)
 
     async def _run_one(self, tried: trio.Event) -> str:
         """Run one worker process and return the reason it ended."""
-        front, process = await _start(self._stuck_ms)
+        worker, process = await _start(self._stuck_ms)
         try:
-            with trio.move_on_after(START_S) as patience:
-                await trio.lowlevel.wait_readable(front.link)  # Readable once the worker is ready, or has exited.
-            if patience.cancelled_caught:
+            with trio.move_on_after(START_S) as start_scope:
+                await trio.lowlevel.wait_readable(worker.link)  # Readable once the worker is ready, or has exited.
+            if start_scope.cancelled_caught:
                 return f"it did not start within {START_S:g} s"
-            self.links.append(front)
+            self.links.append(worker)
             if self._polled is not None:
-                front.poll(self._polled)
+                worker.poll(self._polled)
             tried.set()
             return f"exit code {await process.wait()}"
         finally:
-            if front in self.links:
-                self.links.remove(front)
-            front.shut_down()
+            if worker in self.links:
+                self.links.remove(worker)
+            worker.shut_down()
             with trio.CancelScope(shield=True):
                 await wait_or_kill(process, END_S)  # It exits after processing its pending records.
 
 
-async def _start(stuck_ms: int) -> tuple[FrontLink, trio.Process]:
+async def _start(stuck_ms: int) -> tuple[WorkerLink, trio.Process]:
     """Start a worker process and return the link to it.
 
     Raises:
@@ -122,54 +122,54 @@ async def _start(stuck_ms: int) -> tuple[FrontLink, trio.Process]:
             command = _COMMAND.format(*files, stuck_ms)
             process = await start_python("-c", command, stdin=subprocess.DEVNULL, pass_fds=files)
         stack.pop_all()
-        return FrontLink(link, intake), process
+        return WorkerLink(link, intake), process
 
 
 # The connections of all I/O workers, for one role.
 
 
-class FrontPort(ServedSockets):
+class WorkerPort(ServedSockets):
     """Serves the connections offloaded to I/O workers, and acts as their poller for ``Sockets``."""
 
-    def __init__(self, service: Service | None, shared: ClientSide, fronts: Fronts) -> None:
+    def __init__(self, service: Service | None, shared: ClientSide, io_workers: IoWorkerPool) -> None:
         super().__init__(service, shared)
-        self._fronts = fronts
-        self._taken: dict[int, FrontSocket] = {}
+        self._workers = io_workers
+        self._proxies: dict[int, WorkerSocket] = {}
 
-    def attach(self, polled: PolledSockets) -> "FrontPort":
+    def attach(self, polled: PolledSockets) -> "WorkerPort":
         """Poll the worker links, which report the events of their sockets."""
-        self._fronts.poll(polled)
+        self._workers.poll(polled)
         return self
 
     def detach(self) -> None:
         """Stop polling the worker links; the workers keep running for the next role."""
-        self._fronts.stop_polling()
+        self._workers.stop_polling()
 
     def serve_connection(self, sock: socket.socket, name: str, ip: str) -> bool:
         """Offload a connection to an I/O worker. Return false if none takes it."""
-        taken = self._fronts.send_socket(sock)
-        if taken is None:
+        proxy = self._workers.send_socket(sock)
+        if proxy is None:
             return False
-        self._taken[taken.fileno()] = taken
-        self.sockets.add(taken, name, ip, trio.current_time())
+        self._proxies[proxy.fileno()] = proxy
+        self.sockets.add(proxy, name, ip, trio.current_time())
         return True
 
     def send(self) -> None:
         """Send the output of the current batch, with one system call per worker."""
         super().send()
-        for front in self._fronts.links:
-            front.flush()
+        for worker in self._workers.links:
+            worker.flush()
 
     def add(self, fd: int, mask: int, ready: Ready) -> None:
         """Call ``ready`` for the events in ``mask`` of a worker's socket."""
-        sock = self._taken[fd]
+        sock = self._proxies[fd]
         sock.ready = ready
         sock.wait_for(mask)
 
     def modify(self, fd: int, mask: int) -> None:
         """Change the event mask of a worker's socket."""
-        self._taken[fd].wait_for(mask)
+        self._proxies[fd].wait_for(mask)
 
     def remove(self, fd: int) -> None:
         """Stop reporting events of a worker's socket."""
-        self._taken.pop(fd).ready = None
+        self._proxies.pop(fd).ready = None

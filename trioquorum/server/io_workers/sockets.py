@@ -12,12 +12,12 @@ from trioquorum.server.io_workers import records
 _BROKEN: Final = POLLIN | POLLHUP | POLLERR
 
 
-class FrontLink:
+class WorkerLink:
     """The peer's connection to one I/O worker. It outlives roles; each role polls it in turn."""
 
     def __init__(self, link: socket.socket, intake: socket.socket) -> None:
         self.link = link
-        self.sockets: dict[int, FrontSocket] = {}
+        self.sockets: dict[int, WorkerSocket] = {}
         self.gone = False
         self._polled: PolledSockets | None = None
         self._interest: int = POLLIN
@@ -25,7 +25,7 @@ class FrontLink:
         self._splitter = records.RecordSplitter()
         self._out: list[bytes | memoryview] = []
         self._rest = memoryview(b"")
-        self._due: dict[int, FrontSocket] = {}
+        self._due: dict[int, WorkerSocket] = {}
 
     def poll(self, polled: PolledSockets) -> None:
         """Register the link with a role's poller."""
@@ -38,7 +38,7 @@ class FrontLink:
         if polled is not None:
             polled.remove(self.link.fileno())
 
-    def send_socket(self, number: int, sock: socket.socket) -> FrontSocket | None:
+    def send_socket(self, number: int, sock: socket.socket) -> WorkerSocket | None:
         """Pass a socket to the worker and close the local copy. Return ``None`` if the worker cannot take it now."""
         if self.gone:
             return None
@@ -47,8 +47,8 @@ class FrontLink:
         except OSError:
             return None
         sock.close()
-        self.sockets[number] = taken = FrontSocket(self, number)
-        return taken
+        self.sockets[number] = proxy = WorkerSocket(self, number)
+        return proxy
 
     def queue_record(self, number: int, kind: int, size: int) -> None:
         """Queue a record without payload for the worker."""
@@ -116,22 +116,22 @@ class FrontLink:
             if sock is None:
                 continue  # It was closed locally meanwhile.
             if kind == records.DATA:
-                sock.came.append(payload)
+                sock.received.append(payload)
             elif kind == records.TAKEN:
-                sock.room += size
+                sock.window += size
             elif kind == records.ENDED:
                 sock.ended = True
             elif kind == records.LOST:
                 sock.lost = True
             due[number] = sock
 
-    def _call(self, sock: FrontSocket) -> None:
+    def _call(self, sock: WorkerSocket) -> None:
         mask = sock.mask()
         if mask and sock.ready is not None:
             sock.ready(mask)
             self.recheck(sock)
 
-    def recheck(self, sock: FrontSocket) -> None:
+    def recheck(self, sock: WorkerSocket) -> None:
         """Schedule the socket's callback for the next round if it has pending events."""
         number = sock.fileno()
         if sock.mask() and number in self.sockets:
@@ -144,7 +144,7 @@ class FrontLink:
         self.stop_polling()
         for sock in list(self.sockets.values()):
             sock.lost = True
-            sock.came.clear()  # There is no further callback to read it.
+            sock.received.clear()  # There is no further callback to read it.
             self._call(sock)
 
     def shut_down(self) -> None:
@@ -154,17 +154,17 @@ class FrontLink:
         self._intake.close()
 
 
-class FrontSocket:
+class WorkerSocket:
     """A ``ByteSocket`` proxy for a client socket owned by an I/O worker."""
 
-    def __init__(self, front: FrontLink, number: int) -> None:
+    def __init__(self, worker: WorkerLink, number: int) -> None:
         self.ready: Ready | None = None
         self.interest = 0
-        self.room = records.WINDOW_BYTES  # remaining flow-control window for data to the client
-        self.came: list[bytes] = []
+        self.window = records.WINDOW_BYTES  # remaining flow-control window for data to the client
+        self.received: list[bytes] = []
         self.ended = False
         self.lost = False
-        self._front = front
+        self._worker = worker
         self._number = number
         self._read = 0  # bytes read and not yet acknowledged to the worker
 
@@ -175,7 +175,7 @@ class FrontSocket:
     def wait_for(self, mask: int) -> None:
         """Set the events for which ``ready`` is called, like ``epoll.modify``."""
         self.interest = mask
-        self._front.recheck(self)
+        self._worker.recheck(self)
 
     def shutdown(self, how: int, /) -> None:
         """Do nothing: a worker does not fork, so ``close`` is sufficient."""
@@ -184,12 +184,12 @@ class FrontSocket:
     def recv(self, size: int, /) -> bytes:
         """Return all buffered data, regardless of ``size``. The flow-control window bounds it."""
         del size
-        if self.came:
-            data = self.came[0] if len(self.came) == 1 else b"".join(self.came)
-            self.came.clear()
+        if self.received:
+            data = self.received[0] if len(self.received) == 1 else b"".join(self.received)
+            self.received.clear()
             self._read += len(data)
             if self._read >= records.ACK_BYTES:
-                self._front.queue_record(self._number, records.TAKEN, self._read)
+                self._worker.queue_record(self._number, records.TAKEN, self._read)
                 self._read = 0
             return data
         if self.ended or self.lost:
@@ -200,22 +200,22 @@ class FrontSocket:
         """Queue as much of ``data`` as the flow-control window allows, and return that number of bytes."""
         if self.lost:
             raise ConnectionResetError
-        size = min(len(data), self.room)
+        size = min(len(data), self.window)
         if not size:
             raise BlockingIOError
-        self.room -= size
-        self._front.send(self._number, data if size == len(data) else data[:size])
+        self.window -= size
+        self._worker.send(self._number, data if size == len(data) else data[:size])
         return size
 
     def close(self) -> None:
         """Close the connection. Data already sent is still delivered."""
-        self._front.close(self._number)
+        self._worker.close(self._number)
 
     def mask(self) -> int:
         """Return the pending events as an epoll mask."""
         if self.lost:
             return _BROKEN
-        found: int = POLLIN if self.came or self.ended else 0
-        if self.room > 0:
+        found: int = POLLIN if self.received or self.ended else 0
+        if self.window > 0:
             found |= POLLOUT
         return found & self.interest

@@ -98,10 +98,10 @@ def _of_tree(tree: DataTree) -> Iterator[tuple[str, object]]:
 def _of_service(service: Any) -> Iterator[tuple[str, object]]:
     held = service.held
     yield "clients", len(service.clients) + len(service.connecting)
-    yield "requests", (service.under_way.requests or 0) + service.under_way.queued
+    yield "requests", (service.in_flight.requests or 0) + service.in_flight.queued
     yield "clients_held_back", len(held._held) + len(held._idle) + len(held._kept)
     yield "local_sessions", 0 if service.local is None else len(service.local)
-    yield "long_work", service.long.busy or service.slow_answers.busy
+    yield "long_work", service.sliced_apply.busy or service.slow_answers.busy
 
 
 def _of_role(service: Any, role: Any) -> Iterator[tuple[str, object]]:
@@ -112,7 +112,7 @@ def _of_role(service: Any, role: Any) -> Iterator[tuple[str, object]]:
         yield "proposals", len(service.machine.outstanding) + service.machine.pending_syncs
         yield "tracked_sessions", sorted(service.tracker._sessions.keys() ^ service.tree.sessions.keys())
         turns = [getattr(role, name, None) for name in ("_snapshot_syncs", "_diff_syncs")]
-        yield "learners_being_synchronised", sum(turn.under_way for turn in turns if turn is not None)
+        yield "learners_being_synchronised", sum(turn.in_flight for turn in turns if turn is not None)
     else:
         yield "questions_to_the_leader", len(service._syncs) + len(service._validating) + len(service._forward)
         if service.feed is not None:
