@@ -571,7 +571,7 @@ async def test_what_does_not_pass_ends_the_start(error: OSError, after_s: float,
     assert trio.current_time() - began == pytest.approx(after_s, abs=0.2)
 
 
-@pytest.mark.parametrize(("patience_s", "bound"), [(0, True), (200, True), (50, False)])
+@pytest.mark.parametrize(("timeout_s", "bound"), [(0, True), (200, True), (50, False)])
 async def test_how_long_the_election_port_is_waited_for(timeout_s: int, bound: bool, autojump_clock: MockClock) -> None:
     transports, limits = Transports(memory=late(TAKEN, 100)), Limits(election_port_patience_s=timeout_s)
     mesh = ElectionMesh(1, {1: HERE}, HERE, transports, limits, Events(), 5000, random.Random(1))

@@ -43,7 +43,7 @@ async def write(client: Client, count: int) -> None:
 
 async def test_nobody_waits_for_a_long_history_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (following, learner_master):
-        monkeypatch.setattr(module, "TXNS_AT_ONCE", AT_ONCE)
+        monkeypatch.setattr(module, "TXNS_PER_CHECKPOINT", AT_ONCE)
     limits = Limits(committed_log_txns_max=2 * MISSED)
     frames: list[int] = []
     steps: list[int] = []

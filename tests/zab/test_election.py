@@ -277,11 +277,11 @@ def test_it_votes_for_whom_all_will_elect_once_all_look() -> None:
     assert farewell.on_notification(2, Notification(PeerState.FOLLOWING, 5, 0, 4, 1)) == []
     assert farewell.on_notification(3, looking(3, 99)) == []  # No voter, or one that had no link.
     assert farewell.on_notification(2, looking(2, 10)) == []
-    assert not farewell.said
+    assert not farewell.sent
     (effect,) = farewell.on_notification(4, looking(4, 9, round_=6))
     best = Notification(PeerState.LOOKING, 2, 10, 6, 1, config="version=0")
     assert effect == SendAll((1, 2, 4), best)
-    assert farewell.said
+    assert farewell.sent
 
 
 def test_a_newer_epoch_beats_a_longer_log() -> None:

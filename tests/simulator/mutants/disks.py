@@ -75,12 +75,12 @@ def accepted_epoch_behind_ackepoch(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("trap 22, ZOOKEEPER-4643", "history first, then currentEpoch", kinds=("crash", "stop"), seeds=6, flush_s=0.005)
 def current_epoch_before_the_history(patch: pytest.MonkeyPatch) -> None:
-    _reordered(patch, "_take_over", SetCurrentEpoch)
+    _reordered(patch, "_on_new_leader", SetCurrentEpoch)
 
 
 @mutant("trap 21, ZOOKEEPER-3911 and -4646", HISTORY, flush_s=0.02)
 def newleader_acknowledged_before_the_flush(patch: pytest.MonkeyPatch) -> None:
-    _reordered(patch, "_take_over", SendPacket)
+    _reordered(patch, "_on_new_leader", SendPacket)
 
 
 @mutant("quorum-protocol §11.3", HISTORY)

@@ -42,12 +42,12 @@ def links_begin_with_what_was_said_last(patch: pytest.MonkeyPatch) -> None:
 
     def finished(self: Any, *args: Any) -> list[Effect]:
         effects = finish(self, *args)
-        self.said_last = self._note()
+        self.said_last = self._notification()
         return effects
 
     def link_up(self: Any, sid: int) -> list[Effect]:
-        self._gone.discard(sid)
-        return [Send(sid, getattr(self, "said_last", None) or self._note())]
+        self._disconnected.discard(sid)
+        return [Send(sid, getattr(self, "said_last", None) or self._notification())]
 
     patch.setattr(Election, "_finish", finished)
     patch.setattr(Election, "link_up", link_up)
