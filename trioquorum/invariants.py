@@ -18,6 +18,6 @@ def invariant(holds: bool, rule: str, **facts: object) -> None:
 
 
 def broken(rule: str, **facts: object) -> InvariantViolation:
-    """Build an ``InvariantViolation``. Per-transaction checks use it, as calling ``invariant`` costs as much as a read."""
+    """Build an ``InvariantViolation``. For per-transaction checks: calling ``invariant`` costs as much as a read."""
     shown = ", ".join(f"{name}={value!r}" for name, value in facts.items())
     return InvariantViolation(f"{rule}: {shown}")

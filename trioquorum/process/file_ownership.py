@@ -48,7 +48,7 @@ def _owner(folder: Path) -> tuple[int, int]:
 
 
 def _of_others(folder: Path, owner: tuple[int, int]) -> Iterator[tuple[tuple[int, int], Path]]:
-    """Yield (device, inode) and the path of each entry under ``folder``, itself included, that ``owner`` does not own."""
+    """Yield (device, inode) and path of each entry under ``folder``, itself included, that ``owner`` does not own."""
     for path in (folder, *folder.rglob("*")):
         with suppress(OSError):
             found = path.lstat()

@@ -106,7 +106,7 @@ class SimulatedNetwork(Network, Protocol):
         stream_ports: Iterable[int] = (),
         seam: Callable[[bytes], int] | None = None,
     ) -> None:
-        """Break links between two nodes mid-frame, with probability ``rate`` per frame, or at the offset from ``seam``."""
+        """Break two nodes' links mid-frame, with probability ``rate`` per frame, or at the offset from ``seam``."""
 
     def left(self) -> tuple[list[str], list[str]]:
         """Return the links and listeners that are still open."""

@@ -36,7 +36,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker, and exempt the server from the assertion rewriting that pytest applies to plugin packages."""
+    """Register the marker, and exempt the server from pytest's assertion rewriting of plugin packages."""
     marked = getattr(config.pluginmanager.rewrite_hook, "_must_rewrite", None)
     if isinstance(marked, set):
         marked.discard("trioquorum")
@@ -144,7 +144,7 @@ def _zookeeper_hosts(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def zookeeper_client(_zookeeper_hosts: str) -> Iterator[KazooClient]:
-    """A started ``KazooClient``, connected to the ZooKeeper fixture that the test requests, by default ``zookeeper``."""
+    """A started ``KazooClient`` for the ZooKeeper fixture that the test requests, by default ``zookeeper``."""
     kazoo = pytest.importorskip("kazoo.client", reason="zookeeper_client needs kazoo: pip install kazoo")
     client = kazoo.KazooClient(_zookeeper_hosts)
     try:

@@ -147,7 +147,7 @@ class ServerThread:
             port.reserve()
 
     def crash(self) -> None:
-        """Crash the server as in a power failure: its disk keeps only flushed data. Does nothing if it is not running."""
+        """Crash the server as in a power failure: only flushed data survives. Does nothing if it is not running."""
         thread = self._thread
         if thread is None:
             return
@@ -234,7 +234,7 @@ class _Sleeper:
 
 
 class _ThreadLink:
-    """One end of a ``NowaitLink``, used by the Trio run that owns ``token``. Each counter has a single writer thread."""
+    """One end of a ``NowaitLink``, used by the Trio run that owns ``token``. Each counter has one writer thread."""
 
     other: _ThreadLink
 

@@ -124,7 +124,7 @@ def failed_flush_of_the_log_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(NowaitFile, "flush", flush)
 
 
-@mutant("design §2.6", ACK, COMMIT, "what was answered", kinds=("failed_flush",), seeds=6)
+@mutant("design §2.6", ACK, COMMIT, "acknowledged writes survive", kinds=("failed_flush",), seeds=6)
 def failed_flush_tried_again(patch: pytest.MonkeyPatch) -> None:
     real = NowaitFile.flush
 

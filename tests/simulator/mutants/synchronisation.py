@@ -102,7 +102,7 @@ def uncommitted_acknowledged_before_newleader(patch: pytest.MonkeyPatch) -> None
     "the committed log has no hole",
     "the log has nothing between",
     "equal histories make equal trees",
-    "nobody skips",
+    "no peer skips",
     DIGESTS,
     kinds=AWAY,
     seeds=6,

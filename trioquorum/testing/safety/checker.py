@@ -102,7 +102,7 @@ class Sessions:
             invariant(leads, "only a leader expires sessions", peer=peer, state=state, session=event.session)
 
     def check(self, peer: int, tree: DataTree, event: events.Event, zxid: int) -> None:
-        """Check the sessions and ephemerals of ``peer`` at ``zxid``: on ``Established``, and periodically on commits."""
+        """Check the sessions and ephemerals of ``peer`` at ``zxid``: on ``Established``, and on some commits."""
         if isinstance(event, events.Established):
             self._compare(peer, tree, zxid)
         else:
@@ -143,7 +143,7 @@ _GIVEN_UP: Final = (events.FrameDropped, events.LearnerLeft, events.LinkDown, ev
 
 
 class ProtocolRules:
-    """Checks the protocol conformance of all peers. ``listening`` records every protocol error, those of clients too."""
+    """Checks the protocol conformance of all peers. ``listening`` records every protocol error, clients' too."""
 
     def __init__(self) -> None:
         self._accusations: set[str] = set()

@@ -154,7 +154,7 @@ class Order:
         )
 
     def acknowledges_reconfig(self, learner: int, version: int) -> None:
-        """Check the ACK of a reconfiguration: it is durable, so that the learner requires its quorum after a restart."""
+        """Check the ACK of a reconfiguration: it is durable, so the learner requires its quorum after a restart."""
         disk = self.view.membership(learner)
         invariant(disk >= version, "a proposed membership first, then its ACK", peer=learner, disk=disk, told=version)
 

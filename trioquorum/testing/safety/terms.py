@@ -260,7 +260,7 @@ class Terms:
         self.of(epoch, leader).synced.add(learner)
 
     def check_promised(self, epoch: int, leader: int) -> None:
-        """Check that a quorum promised to follow ``leader``; skipped once established, as the members may have changed."""
+        """Check that a quorum promised to follow ``leader``; skipped once established, as members may change."""
         term = self.of(epoch, leader)
         promised = term.promised
         invariant(
@@ -272,7 +272,7 @@ class Terms:
         )
 
     def check_synced(self, epoch: int, leader: int) -> None:
-        """Check that a quorum synchronized with ``leader``; skipped once established, as the members may have changed."""
+        """Check that a quorum synchronized with ``leader``; skipped once established, as members may change."""
         term = self.of(epoch, leader)
         synced = term.synced
         invariant(
@@ -534,7 +534,7 @@ class Memberships:
         )
 
     def _check_ends(self, peer: int, leader: int) -> None:
-        """Check that a reconfiguration ends only the roles that it affects; otherwise each would be an outage (§19.6)."""
+        """Check that a reconfiguration ends only the roles that it affects; else each would be an outage (§19.6)."""
         old, new = self._changed.get(peer), self._known[peer]
         if old is None or leader not in old.voters or leader not in new.voters:
             return
