@@ -42,7 +42,7 @@ def _parts() -> Iterator[str]:
     )
     refused = ", ".join(f"`{key}`" for key in sorted(PROTECTIONS))
     yield (
-        "## Keys of `zoo.cfg` that are refused\n\nThey ask for a protection that is not offered. With one of them a "
+        "## Keys of `zoo.cfg` that are refused\n\nThey enable a protection that is not supported. With one of them a "
         f"server does not start, unless its\nvalue is `false` or empty: {refused}."
     )
 

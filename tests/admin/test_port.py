@@ -175,8 +175,8 @@ async def test_behind_the_token_stands_who_asks(tmp_path: Path) -> None:
         for said, reason in (
             (f"Bearer {TOKEN}, digest super:secret", b"not currently serving"),
             (f"Bearer {TOKEN}", b"Auth info is missing"),
-            ("Bearer nonsense, digest super:secret", b"a token is needed"),
-            ("digest super:secret", b"a token is needed"),
+            ("Bearer nonsense, digest super:secret", b"a token is required"),
+            ("digest super:secret", b"a token is required"),
         ):
             assert reason in (await scene.get("/commands/snapshot", f"Authorization: {said}"))[2]
         nursery.cancel_scope.cancel()
@@ -324,7 +324,7 @@ def test_a_port_that_zookeepers_file_opens_shows_others_numbers(tmp_path: Path) 
         f"dataDir={tmp_path}\nclientPort=1\nadmin.serverPort=8080\nadmin.serverAddress=0.0.0.0\n"
     )
     server, (warning,) = load_zoo_cfg(tmp_path / "zoo.cfg")
-    assert "other machines are answered numbers alone there" in warning
+    assert "remote clients get only metrics there" in warning
     port = settings_of(server)
     assert port is not None
     assert (port.host, port.port, port.others_get_numbers) == ("0.0.0.0", 8080, True)

@@ -246,7 +246,7 @@ def test_with_log_json_every_line_is_json(tmp_path: Path) -> None:
     assert ran.returncode == 2
     assert [line["level"] for line in lines] == ["warning", "warning", "error"]
     assert lines[0]["event"].endswith("zoo.cfg:3: nonsense is not a ZooKeeper key; it has no effect")
-    assert lines[1]["event"].startswith("skip_acl (skipACL) is on: ACLs are not looked at")
+    assert lines[1]["event"].startswith("skip_acl (skipACL) is on: ACLs are not checked")
     assert lines[2]["event"].startswith("--resync takes the data from a leader")
 
 
@@ -298,7 +298,7 @@ def test_a_zoo_cfg_is_explained(zoo_cfg: Path) -> None:
     assert result.exit_code == 0, result.stderr
     empty, unguarded = result.stderr.splitlines()
     assert empty == f"warning: {zoo_cfg}:3: maxCnxns is empty; it counts as not set"
-    assert unguarded.startswith("warning: tcp://h2:1 and tcp://h2:2 take whatever reaches them")
+    assert unguarded.startswith("warning: tcp://h2:1 and tcp://h2:2 accept any connection as")
     first, *rows = result.stdout.splitlines()
     assert first.startswith(
         f"{zoo_cfg} can be used: server 2 of 3; clients connect to tcp://0.0.0.0:2181; data is kept"
@@ -316,7 +316,7 @@ def test_a_peers_toml_is_explained(tmp_path: Path) -> None:
     file.chmod(0o600)
     told = json.loads(check(file, "--json").stdout)
     assert told["server"] == 1
-    starts = ("no client can connect: nothing names a client port", "tcp://h1:1 and tcp://h1:2 take whatever reaches")
+    starts = ("no client can connect: nothing names a client port", "tcp://h1:1 and tcp://h1:2 accept any connection")
     assert [line.startswith(start) for line, start in zip(told["warnings"], starts, strict=True)] == [True, True]
     settings = {row["name"]: (row["value"], row["source"]) for row in told["settings"]}
     assert settings["tick_time_ms"] == ("500", f"{file}:3")

@@ -80,7 +80,7 @@ def test_a_value_in_an_old_encoding_is_told(load: Load) -> None:
     assert server.oracle_path == "/für"
     assert warnings == [
         (
-            "zoo.cfg:3: oraclePath has letters in another encoding than UTF-8, read as Latin-1, as Java does; "
+            "zoo.cfg:3: oraclePath has characters that are not UTF-8, read as Latin-1, as Java does; "
             "save the file as UTF-8"
         )
     ]
@@ -183,7 +183,7 @@ def test_a_number_that_is_raised_is_told(load: Load, line: str, least: int) -> N
     key = line.partition("=")[0]
     server, warnings = load(f"{line}\n")
     assert server == load(f"{key}={least}\n")[0]
-    assert warnings == [f"zoo.cfg:3: {key} is 0; the least is {least}, which counts"]
+    assert warnings == [f"zoo.cfg:3: {key} is 0; using the minimum, {least}"]
 
 
 @pytest.mark.parametrize(
@@ -195,9 +195,9 @@ def test_a_number_that_is_raised_is_told(load: Load, line: str, least: int) -> N
         ("server.1=h:1:2 # me", "server.1 is 'h:1:2 # me'; write host:2888:3888[:observer][;2181[;2281]]; a comment"),
         (
             "dataLogDir=/nowhere # logs",
-            "dataLogDir is '/nowhere # logs'; write the folder alone; a comment needs a line",
+            "dataLogDir is '/nowhere # logs'; write only the directory; a comment needs a line",
         ),
-        ("dataLogDir='/nowhere'", "dataLogDir is \"'/nowhere'\"; write the folder alone, without quotes"),
+        ("dataLogDir='/nowhere'", "dataLogDir is \"'/nowhere'\"; write only the directory, without quotes"),
     ],
 )
 def test_what_stands_beside_a_value_is_named(load: Load, tmp_path: Path, line: str, message: str) -> None:
@@ -207,14 +207,14 @@ def test_what_stands_beside_a_value_is_named(load: Load, tmp_path: Path, line: s
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ('admin.enableServer="false"', "'\"false\"'; write true or false, without quotes; ZooKeeper takes it for true"),
-        ("leaderServes=on", "'on'; write yes or no; ZooKeeper takes it for yes"),
-        ("forceSync=0", "'0'; write yes or no; ZooKeeper takes it for yes"),
+        ('admin.enableServer="false"', "'\"false\"'; write true or false, without quotes; ZooKeeper reads it as true"),
+        ("leaderServes=on", "'on'; write yes or no; ZooKeeper reads it as yes"),
+        ("forceSync=0", "'0'; write yes or no; ZooKeeper reads it as yes"),
         (
             "snapCount=10k",
-            "'10k'; write a whole number without a unit, as in 10240 for bytes; ZooKeeper takes its default",
+            "'10k'; write a whole number without a unit, as in 10240 for bytes; ZooKeeper uses its default",
         ),
-        ("snapshotSizeFactor=half", "'half'; write a number; ZooKeeper takes its default"),
+        ("snapshotSizeFactor=half", "'half'; write a number; ZooKeeper uses its default"),
     ],
 )
 def test_what_zookeeper_passes_over_is_named(load: Load, line: str, message: str) -> None:
@@ -241,7 +241,7 @@ def test_a_server_that_two_lines_describe_is_refused(load: Load, tmp_path: Path)
 
 def test_a_line_that_stands_there_twice_is_told(load: Load) -> None:
     assert load("server.1=h:1:2\nserver.1=h:1:2\n")[1] == [
-        "zoo.cfg:4: server.1 stands in zoo.cfg:3 already; remove one line"
+        "zoo.cfg:4: server.1 is already set in zoo.cfg:3; remove one line"
     ]
     server, warnings = load("tickTime=1000\ntickTime=3000\n")
     assert server.tick_time_ms == 3000

@@ -105,7 +105,7 @@ def test_an_option_that_does_nothing_in_zookeeper_does_nothing_here(load: Load, 
     without, _ = load({})
     config, (warning,) = load({}, JVMFLAGS=f"-D{option}")
     assert config == without
-    assert warning == f"JVMFLAGS: -D{option.partition('=')[0]} has no effect, as in ZooKeeper; {hint} if it is to count"
+    assert warning == f"JVMFLAGS: -D{option.partition('=')[0]} has no effect, as in ZooKeeper; {hint} to apply it"
 
 
 def test_options_for_others_are_passed_over(load: Load) -> None:
@@ -190,7 +190,7 @@ def test_a_switch_stands_as_in_zookeeper(rule: str, text: str) -> None:
         entry = Entry(key, text, "zoo.cfg:1")
         plain = {"true": True, "yes": True, "false": False, "no": False}.get(text.lower())
         if plain is not expected(text) and expected(text) is not GUARDS.get(key, expected(text)):
-            with pytest.raises(ConfigError, match="then it protects nobody"):
+            with pytest.raises(ConfigError, match="which disables the protection"):
                 parse_like_zookeeper(entry, key, warnings)
             continue
         read = parse_like_zookeeper(entry, key, warnings)

@@ -252,7 +252,7 @@ def test_owners_of_353_leave_no_room_for_high_ids(tmp_path: Path) -> None:
     assert load(tmp_path, text).emulate_353_ttl_nodes
     high = text.replace("id = 2\n", "id = 128\n")
     assert high != text
-    assert "takes sessions of peers above 127 for times to live" in refusal(tmp_path, high)
+    assert "mistakes session ids of peers above 127 for TTLs" in refusal(tmp_path, high)
 
 
 def test_paths_may_be_text(tmp_path: Path) -> None:

@@ -44,7 +44,7 @@ def test_a_configuration_is_written_with_one_import(tmp_path: Path) -> None:
         ),
         (
             {"tls": TlsSettings(key_file="k", client_auth="none")},
-            ["there is a key for TLS, but no client port speaks it"],
+            ["a TLS key is configured, but no client port uses it"],
         ),
         ({"tls": TlsSettings(key_file="k", client_auth="none", port_unification=True)}, []),
         ({"local_sessions_upgrading": True}, ["local_sessions_upgrading"]),

@@ -85,12 +85,12 @@ def test_peers_toml(tmp_path: Path) -> None:
     [
         (
             'required_schemes = ["sasl"]',
-            "clients must prove an identity of the scheme 'sasl', which is not offered here",
+            "clients must authenticate with the scheme 'sasl', which is not enabled",
         ),
-        ('required_schemes = ["dijest"]', "clients must prove an identity of the scheme 'dijest'"),
+        ('required_schemes = ["dijest"]', "clients must authenticate with the scheme 'dijest'"),
         (
             'required_schemes = ["digest"]\ndigest_enabled = false',
-            "clients must prove an identity of the scheme 'digest'",
+            "clients must authenticate with the scheme 'digest'",
         ),
         ('digest_algorithm = "CRC"', "auth.digest_algorithm is 'CRC'; use one of MD5, SHA1"),
         ("skip_acls = true", "unknown key auth.skip_acls; remove it or correct its spelling"),
@@ -155,7 +155,7 @@ def test_sasl_is_demanded(zoo: Zoo, tmp_path: Path) -> None:
     [
         ("enforce.auth.enabled=true", "zoo.cfg:3: enforce.auth.enabled needs enforce.auth.schemes; add"),
         ("enforce.auth.enabled=maybe", "zoo.cfg:3: enforce.auth.enabled is 'maybe'; write true or false"),
-        ("sessionRequireClientSASLAuth=true", "zoo.cfg:3: clients must prove an identity of the scheme 'sasl'"),
+        ("sessionRequireClientSASLAuth=true", "zoo.cfg:3: clients must authenticate with the scheme 'sasl'"),
         ("java.security.auth.login.config={dir}/none", "none: there is no such file"),
         (
             "sasl.serverconfig=Zk\njava.security.auth.login.config={dir}/jaas",
@@ -163,7 +163,7 @@ def test_sasl_is_demanded(zoo: Zoo, tmp_path: Path) -> None:
         ),
         (
             "sessionRequireClientSASLAuth=true\njava.security.auth.login.config={dir}/jaas",
-            "zoo.cfg:3: clients must prove an identity of the scheme 'sasl'",
+            "zoo.cfg:3: clients must authenticate with the scheme 'sasl'",
         ),
         ("java.security.auth.login.config={dir}/ldap", "ldap: section Server logs in by a.LdapModule, which is not"),
         ("java.security.auth.login.config={dir}/krb", "krb: section Server needs keyTab="),
@@ -238,13 +238,16 @@ def test_a_port_for_tls(tmp_path: Path) -> None:
         ),
         (f"{TLS}client_auth = 'maybe'", "tls.client_auth: 'maybe'; write need, none or want"),
         (f"{TLS}protocols = ['TLSv1.1']", "tls.protocols[0]: 'TLSv1.1'; write TLSv1.2 or TLSv1.3"),
-        (f"{TLS}protocols = []", "tls.protocols must name one, and tls.detection_timeout_ms be at least 1"),
-        (f"{TLS}detection_timeout_ms = 0", "tls.protocols must name one, and tls.detection_timeout_ms be at least 1"),
-        ('[tls]\nkey_file = "/k"', "certificates of clients need an authority to verify them; name the authorities'"),
+        (f"{TLS}protocols = []", "tls.protocols must not be empty, tls.detection_timeout_ms must be at least 1"),
+        (
+            f"{TLS}detection_timeout_ms = 0",
+            "tls.protocols must not be empty, tls.detection_timeout_ms must be at least 1",
+        ),
+        ('[tls]\nkey_file = "/k"', "client certificates need a CA to verify them; set the CA file"),
         ('[tls]\ntrust_file = "/k"', "tls.key_file is missing; add it"),
         (
             f'{TLS}client_auth = "none"\n[auth]\nrequired_schemes = ["x509"]',
-            "clients must prove an identity of the scheme",
+            "clients must authenticate with the scheme",
         ),
     ],
 )
@@ -318,7 +321,7 @@ def test_zookeepers_defaults_of_tls(zoo: Zoo) -> None:
             f"{ZOO_TLS}ssl.enabledProtocols=TLSv1",
             "zoo.cfg:5: ssl.enabledProtocols is 'TLSv1'; write TLSv1.2 or TLSv1.3",
         ),
-        (f"{ZOO_TLS}ssl.ocsp=true", "zoo.cfg:5: ssl.ocsp asks for a protection that is not offered"),
+        (f"{ZOO_TLS}ssl.ocsp=true", "zoo.cfg:5: ssl.ocsp enables a protection that is not supported"),
         (f"{ZOO_TLS}secureClientPort=x", "zoo.cfg:5: secureClientPort is 'x'; write a whole number"),
     ],
 )

@@ -323,7 +323,7 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
         ("tickTime=2s", "zoo.cfg:11: tickTime is '2s'; write a whole number"),
         ("autopurge.purgeInterval=often", "zoo.cfg:11: autopurge.purgeInterval is 'often'; write hours"),
         ("electionAlg=1", "zoo.cfg:11: electionAlg is 1; only 3 exists any more"),
-        ("ssl.ocsp=true", "zoo.cfg:11: ssl.ocsp asks for a protection that is not offered; remove it"),
+        ("ssl.ocsp=true", "zoo.cfg:11: ssl.ocsp enables a protection that is not supported; remove it"),
         (
             "server.four=zoo4:2888:3888",
             "zoo.cfg:11: server.four names no server or group; write a number after the dot",
@@ -346,7 +346,7 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
             "zoo.cfg:11: server.4 is 'a:1:2;x:y;4'; write host:2888:3888[:observer][;2181[;2281]]",
         ),
         ("secureClientPort=2281", "zoo.cfg: a client port for TLS needs a key; name its file in ssl.keyStore.location"),
-        ("ssl.keyStore.location=k", "zoo.cfg: certificates of clients need an authority to verify them; name the"),
+        ("ssl.keyStore.location=k", "zoo.cfg: client certificates need a CA to verify them; set the"),
         ("secureClientPortAddress=h", "zoo.cfg:11: secureClientPortAddress needs a secureClientPort; add"),
         ("server.4=zoo1:2888:3889", "zoo.cfg: tcp://zoo1:2888 is both quorum of peer 1 and quorum of peer 4"),
         ("server.4294967296=a:1:2", "zoo.cfg: peer id 4294967296 is out of range; use 0 to 2147483647"),
@@ -505,7 +505,7 @@ def test_ids_of_real_ensembles(load: Loader) -> None:
     """Made from addresses or names of machines. ZooKeeper has no ids like 255 with extended types either."""
     text = "dataDir={data}\ninitLimit=10\nsyncLimit=5\n" + "".join(f"server.{i}=a{i}:1:2\n" for i in (1, 255, 1003))
     assert [spec.id for spec in load(text)[0].peers] == [1, 255, 1003]
-    with pytest.raises(ConfigError, match="sessions of peer 255 would look like times to live"):
+    with pytest.raises(ConfigError, match="sessions of peer 255 would be mistaken for TTLs"):
         load(text + "extendedTypesEnabled=true\n")
 
 

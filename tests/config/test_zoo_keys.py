@@ -303,7 +303,7 @@ def test_a_key_without_effect_is_warned_of_with_the_reason(load: Load, line: str
 @pytest.mark.parametrize("line", lines(REFUSED))
 def test_a_protection_that_is_not_offered_is_refused(load: Load, line: str) -> None:
     name = line.partition("=")[0]
-    with pytest.raises(ConfigError, match=r"zoo.cfg:7: .* asks for a protection that is not offered; remove it"):
+    with pytest.raises(ConfigError, match=r"zoo.cfg:7: .* enables a protection that is not supported; remove it"):
         load(line)
     with pytest.raises(ConfigError, match=r"zoo.cfg:7: .* does nothing in ZooKeeper"):
         load(f"zookeeper.{line}")
@@ -413,7 +413,7 @@ def test_snapshots_are_compressed_by_what_is_known_and_installed(load: Load, mon
     assert load(f"{line}=GZ")[0].snapshot_compression == "gz"
     config, (warning,) = load(f"{line}=zip")
     assert config.snapshot_compression == ""
-    assert f"zoo.cfg:7: {line} is 'zip'; write gz or snappy; ZooKeeper takes its default" in warning
+    assert f"zoo.cfg:7: {line} is 'zip'; write gz or snappy; ZooKeeper uses its default" in warning
     monkeypatch.setitem(sys.modules, "cramjam", None)  # as if it were not there
     with pytest.raises(ConfigError, match=rf"zoo.cfg.*{line} is snappy.*pip install 'trioquorum\[snappy\]'"):
         load(f"{line}=snappy")

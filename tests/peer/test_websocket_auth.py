@@ -50,7 +50,7 @@ def at(*schemes: str) -> list[PeerSpec]:
     ],
 )
 def test_who_protects_nothing_is_refused(security: LinkSecurity, schemes: list[str], options: str) -> None:
-    with pytest.raises(ConfigError, match=f"no effect of {options}: .*, or drop what protects nothing"):
+    with pytest.raises(ConfigError, match=f"no effect of {options}: .*, or remove the options"):
         list(check_use(security, at(*schemes)))
 
 
@@ -312,7 +312,9 @@ async def test_a_wrong_password_is_refused_by_both_ends() -> None:
 
 @pytest.mark.timeout(30)
 async def test_who_proves_nothing_is_refused_where_that_is_asked_for() -> None:
-    assert await proven(proofs(proves=False, required=False), proofs()) == ["it does not prove who it is"]
+    assert await proven(proofs(proves=False, required=False), proofs()) == [
+        "the peer did not authenticate, but SASL is required"
+    ]
     assert await proven(proofs(proves=False, required=False), proofs(required=False)) == []
     assert await proven(proofs("guess"), proofs(required=False)) != []
 

@@ -98,7 +98,7 @@ def test_options_of_java_in_the_folder_of_the_configuration_count(tmp_path):
     (tmp_path / "conf/java.env").write_text("JVMFLAGS=-Dzookeeper.sessionRequireClientSASLAuth=true\n")
     done = subprocess.run([ENTRYPOINT], env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 2
-    assert f"{tmp_path}/conf/java.env:1: clients must prove an identity" in done.stderr
+    assert f"{tmp_path}/conf/java.env:1: clients must authenticate with" in done.stderr
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="needs root and setpriv")

@@ -51,7 +51,7 @@ def test_certificates_of_a_jks_need_no_password() -> None:
     ("changes", "message"),
     [
         ({"key_password": "other"}, "key.jks: cannot be used: its checksum is wrong; is the password right?"),
-        ({"key_password": ""}, "key.jks: cannot be used: its key has another password; is the password right?"),
+        ({"key_password": ""}, "key.jks: cannot be used: the key has a different password; is the password right?"),
         ({"key_file": str(STORES / "trust.jks")}, "trust.jks: holds no private key"),
         ({"trust_file": str(STORES / "trust.p12"), "trust_password": "other"}, "trust.p12: cannot be used: "),
     ],

@@ -173,11 +173,11 @@ def test_another_partition_lets_nothing_through_of_what_the_first_held_back() ->
     [
         (Kill(peer=9), "there is no peer 9"),
         (Restart(peer=9), "there is no peer 9"),
-        (Resume(peer=2), "peer 2 does not run"),
-        (Pause(peer=2), "peer 2 does not run"),
-        (Kill(peer=2), "peer 2 does not run"),
+        (Resume(peer=2), "peer 2 is not running"),
+        (Pause(peer=2), "peer 2 is not running"),
+        (Kill(peer=2), "peer 2 is not running"),
         (Partition(groups=[[1], [7]]), "there is no peer 7"),
-        (Partition(groups=[[1], [1, 2]]), "a peer is on one side of a partition only"),
+        (Partition(groups=[[1], [1, 2]]), "a peer can be on only one side of a partition"),
     ],
 )
 def test_orders_that_make_no_sense(order: AnyOrder, why: str) -> None:

@@ -67,7 +67,7 @@ def test_nothing_is_in_the_way_of_a_healthy_ensemble() -> None:
         ({"silent": "does not answer", "kind": None, "role": ""}, "server 2 does not answer"),
         ({"role": "leader"}, "server 2 and server 3 lead"),
         ({"caught_up": 0x100000004}, "server 2 is behind: it is at 0x100000004, the leader was at 0x100000005 before"),
-        ({"refused": "CONNECTIONLOSS"}, "server 2 does not answer a client behind its leader: CONNECTIONLOSS"),
+        ({"refused": "CONNECTIONLOSS"}, "server 2 cannot sync a client with its leader: CONNECTIONLOSS"),
         ({"version": (3, 3, 6)}, "server 2 runs ZooKeeper 3.3.6; upgrade it to 3.8 first"),
     ],
 )
@@ -77,7 +77,7 @@ def test_a_server_that_is_not_well_is_in_the_way(of_two: dict[str, Any], reason:
 
 def test_followers_that_the_leader_misses_are_in_the_way() -> None:
     servers = [server(1), server(2), server(3, "leader", synced=1)]
-    assert in_the_way(servers, ENSEMBLE, [], "trioquorum") == ["server 3 leads, and has 1 followers in step, not 2"]
+    assert in_the_way(servers, ENSEMBLE, [], "trioquorum") == ["server 3 leads, and has 1 followers in sync, not 2"]
 
 
 def test_lists_of_members_must_agree_in_any_order() -> None:
@@ -100,7 +100,7 @@ async def test_containers_keep_an_ensemble_with_3_4_as_it_is(tmp_path: Path) -> 
     assert in_the_way(three(version=(3, 4, 14)), ENSEMBLE, [found], "trioquorum") == []
     found.holds = structs.replace(EMPTY, containers=2, ttls=1)
     (reason,) = in_the_way(three(version=(3, 4, 14)), ENSEMBLE, [found], "trioquorum")
-    assert "server 2 runs ZooKeeper 3.4.14, which does not start on containers" in reason
+    assert "server 2 runs ZooKeeper 3.4.14, which cannot load container or TTL znodes" in reason
     assert "has 3; delete them" in reason
     assert in_the_way(three(), ENSEMBLE, [found], "trioquorum") == []
 
@@ -126,7 +126,7 @@ async def test_files_must_agree_about_sasl(tmp_path: Path) -> None:
     required = [*proves, "quorum.auth.serverRequireSasl=true"]
     assert await both(tmp_path, proves, required) == []
     (reason,) = await both(tmp_path, [], required)
-    assert "wants callers to prove who they are by SASL" in reason
+    assert "requires SASL from peers" in reason
 
 
 async def test_later_versions_refuse_digest_md5(tmp_path: Path) -> None:

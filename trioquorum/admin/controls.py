@@ -176,7 +176,7 @@ class Restart(Order, frozen=True, tag="restart"):
 
 
 class Partition(Order, frozen=True, tag="partition"):
-    """Block traffic between peers of different groups, replacing any earlier partition. Ungrouped peers keep all links."""
+    """Block traffic between the groups, replacing any earlier partition. Ungrouped peers keep all links."""
 
     groups: list[list[int]]
 

@@ -26,7 +26,7 @@ from trioquorum.events import Event
 
 
 class Hub:
-    """Broadcasts one peer's events to all open pages. Subscribe ``read`` to the events; ``wall_ms`` is the wall clock."""
+    """Broadcasts one peer's events to all open pages. Subscribe ``read`` to the events."""
 
     def __init__(self, limits: AdminLimits, wall_ms: Callable[[], int]) -> None:
         self.limits = limits

@@ -230,7 +230,7 @@ class Tasks(Frame, frozen=True, tag="tasks"):
 
 
 class Dropped(Frame, frozen=True, tag="dropped"):
-    """Notice that the page was too slow: ``frames`` were dropped before this one, and ``total`` since the feed opened."""
+    """The page was too slow: ``frames`` were dropped before this one, and ``total`` since the feed opened."""
 
     frames: int
     total: int

@@ -1,7 +1,7 @@
 """Client authentication: addauth and SASL (client-protocol §12; ZooKeeper's ``AuthenticationProvider`` classes).
 
 A connection has a list of identities, against which ``tree/acl.py`` checks ACLs. The list starts with the client's
-address and certificate (``initial_identities``), and grows through two kinds of request, which the service passes to ``prove``:
+address and certificate, and grows through two kinds of request, which the service passes to ``prove``:
 
 - addauth takes one step. A scheme is a function from credentials to identities, and never blocks or does I/O;
 - SASL takes several steps, in ``wire/sasl.py`` (DIGEST-MD5) or ``pipeline/kerberos.py``. A connection gets one

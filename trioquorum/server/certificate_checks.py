@@ -1,4 +1,4 @@
-"""Startup checks of the server's own keys and certificates, which report problems before a client or peer rejects them."""
+"""Startup checks of the server's own keys and certificates, to report problems before others reject them."""
 
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime

@@ -214,7 +214,7 @@ def _jks_entries(data: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
 
 
 def _decrypt_jks_key(protected: bytes, secret: bytes) -> bytes:
-    """Decrypt a JKS key to PKCS #8 DER. The last field holds a salt, the key XORed with a SHA-1 stream, and a checksum."""
+    """Decrypt a JKS key to PKCS #8 DER. The last field is: salt, key XOR a SHA-1 stream, checksum."""
     at = _der_content(protected, 0)[0]
     start, end = _der_content(protected, _der_content(protected, at)[1])
     salt, hidden, checksum = (

@@ -377,6 +377,6 @@ def _unverified_host_names(servers: Sequence[Server], files: Sequence[File]) -> 
 
 
 def replacement_order(servers: Iterable[Server], to: Kind) -> list[Server]:
-    """Return the servers still to be replaced, in order: down servers, observers, followers by id, and the leader last."""
+    """Return the servers still to be replaced, in order: down servers, observers, followers by id, the leader."""
     left = [each for each in servers if each.kind != to]
     return sorted(left, key=lambda each: (not each.is_down, each.role == "leader", each.member.votes, each.member.id))

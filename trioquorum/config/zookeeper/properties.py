@@ -16,7 +16,7 @@ class Entry(NamedTuple):
 
 
 def read_properties(text: str, name: str) -> Iterator[Entry]:
-    """Parse Java's properties format: comments, line continuations, escapes; ``=``, ``:`` or whitespace ends the key."""
+    """Parse Java's properties format: comments, continuations, escapes; ``=``, ``:`` or whitespace ends the key."""
     lines = enumerate(re.split("\r\n|\r|\n", text), 1)
     for number, line in lines:
         whole = line.lstrip(_BLANKS)
