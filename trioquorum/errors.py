@@ -160,10 +160,10 @@ class RequestFailed(TrioquorumError):
 
     def __reduce__(self) -> tuple[object, ...]:
         """Support pickling with all attributes, whatever the subclass's constructor takes."""
-        return _again, (type(self), self.args, self.__dict__)
+        return _unpickle, (type(self), self.args, self.__dict__)
 
 
-def _again(kind: type[RequestFailed], args: tuple[object, ...], known: dict[str, object]) -> RequestFailed:
+def _unpickle(kind: type[RequestFailed], args: tuple[object, ...], known: dict[str, object]) -> RequestFailed:
     error = Exception.__new__(kind, *args)
     error.__dict__.update(known)
     return error
@@ -247,7 +247,7 @@ class RequestTooLong(RequestFailed):
     """A request would exceed a size limit (tree/): the caller logs it together with the limit."""
 
 
-class TakesLong(TrioquorumError):
+class NeedsSlicing(TrioquorumError):
     """A response is too expensive for one step and must be built incrementally (pipeline/)."""
 
 

@@ -14,10 +14,10 @@ from typing import Any, Final, TypeVar, cast
 
 import trio
 
-PATIENCE_S: Final = 0.2
+REFRESH_TIMEOUT_S: Final = 0.2
 """How long to wait for a fresh result when a cached one exists."""
 
-KNOWN_MAX: Final = 1000
+CACHE_ENTRIES_MAX: Final = 1000
 """Maximum number of cached results; the oldest is evicted."""
 
 Place = tuple[AddressFamily, tuple[Any, ...]]
@@ -26,68 +26,68 @@ Place = tuple[AddressFamily, tuple[Any, ...]]
 _T = TypeVar("_T")
 
 
-class _LookUp:
+class _Lookup:
     """One DNS lookup in flight."""
 
     def __init__(self) -> None:
         self.began = trio.current_time()
-        self.over = trio.Event()
+        self.done = trio.Event()
         self.error: Exception | None = None
 
 
-class _Names:
+class _DnsCache:
     """The DNS cache of one Trio run."""
 
     def __init__(self) -> None:
-        self._known: dict[Hashable, object] = {}
-        self._under_way: dict[Hashable, _LookUp] = {}
+        self._results: dict[Hashable, object] = {}
+        self._in_flight: dict[Hashable, _Lookup] = {}
 
-    async def answer(self, question: Hashable, ask: Callable[[], Awaitable[_T]]) -> _T:
+    async def resolve(self, key: Hashable, query: Callable[[], Awaitable[_T]]) -> _T:
         """Return the result of the lookup, or the cached result if the lookup is slow or fails."""
-        look_up = self._under_way.get(question)
+        look_up = self._in_flight.get(key)
         if look_up is None:
-            look_up = self._under_way[question] = _LookUp()
+            look_up = self._in_flight[key] = _Lookup()
             # A system task, because no caller may cancel it. It ends when the resolver returns or fails.
             trio.lowlevel.spawn_system_task(  # noqa: TID251
-                self._look_up, look_up, question, ask, name=f"look-up of {question}", context=copy_context()
+                self._look_up, look_up, key, query, name=f"look-up of {key}", context=copy_context()
             )
-        if question not in self._known:
-            await look_up.over.wait()
+        if key not in self._results:
+            await look_up.done.wait()
             if look_up.error is not None:
                 raise look_up.error
         else:
-            with trio.move_on_at(look_up.began + PATIENCE_S):
-                await look_up.over.wait()
-        return cast("_T", self._known[question])
+            with trio.move_on_at(look_up.began + REFRESH_TIMEOUT_S):
+                await look_up.done.wait()
+        return cast("_T", self._results[key])
 
-    async def _look_up(self, look_up: _LookUp, question: Hashable, ask: Callable[[], Awaitable[object]]) -> None:
+    async def _look_up(self, look_up: _Lookup, key: Hashable, query: Callable[[], Awaitable[object]]) -> None:
         await trio.lowlevel.checkpoint()
         try:
-            found = await ask()
+            found = await query()
         except Exception as error:  # noqa: BLE001  (re-raised in the caller)
             look_up.error = error
         else:
-            self._known.pop(question, None)
-            self._known[question] = found
-            if len(self._known) > KNOWN_MAX:
-                del self._known[next(iter(self._known))]
+            self._results.pop(key, None)
+            self._results[key] = found
+            if len(self._results) > CACHE_ENTRIES_MAX:
+                del self._results[next(iter(self._results))]
         finally:
-            del self._under_way[question]
-            look_up.over.set()
+            del self._in_flight[key]
+            look_up.done.set()
 
 
-_NAMES: trio.lowlevel.RunVar[_Names | None] = trio.lowlevel.RunVar("trioquorum host names", None)
+_CACHE: trio.lowlevel.RunVar[_DnsCache | None] = trio.lowlevel.RunVar("trioquorum host names", None)
 
 
-def _names() -> _Names:
-    names = _NAMES.get()
+def _dns_cache() -> _DnsCache:
+    names = _CACHE.get()
     if names is None:
-        names = _Names()
-        _NAMES.set(names)
+        names = _DnsCache()
+        _CACHE.set(names)
     return names
 
 
-async def places_of(host: str, port: int) -> list[Place]:
+async def resolve_host(host: str, port: int) -> list[Place]:
     """Resolve ``host`` to socket addresses, in the system's order of preference.
 
     Raises:
@@ -95,29 +95,29 @@ async def places_of(host: str, port: int) -> list[Place]:
         UnicodeError: ``host`` is not a valid host name.
     """
 
-    async def ask() -> list[Place]:
+    async def query() -> list[Place]:
         found = await trio.socket.getaddrinfo(host, port, type=SOCK_STREAM, proto=IPPROTO_TCP)
         return [(family, name) for family, _, _, _, name in found]
 
     if is_ip(host):
-        return await ask()  # A literal address needs no DNS query.
+        return await query()  # A literal address needs no DNS query.
     # The result is cached per host and reused for all of its ports.
-    found = await _names().answer(host, ask)
+    found = await _dns_cache().resolve(host, query)
     return [(family, (name[0], port, *name[2:])) for family, name in found]
 
 
-async def name_of(ip: str) -> str:
+async def reverse_lookup(ip: str) -> str:
     """Return the host name of ``ip`` by reverse lookup.
 
     Raises:
         OSError: the address has no name.
     """
 
-    async def ask() -> str:
+    async def query() -> str:
         name, _ = await trio.socket.getnameinfo((ip, 0), NI_NAMEREQD)
         return name
 
-    return await _names().answer((ip, "name"), ask)
+    return await _dns_cache().resolve((ip, "name"), query)
 
 
 def is_ip(host: str) -> bool:

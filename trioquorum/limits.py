@@ -6,7 +6,7 @@ import msgspec
 
 REQUEST_BYTES_MAX: Final = 512 << 20
 """Upper bound of ``client_frame_bytes_max``, so that every accepted request can be read back from the log."""
-REQUEST_BYTES_USUAL: Final = 0xFFFFF
+REQUEST_BYTES_DEFAULT: Final = 0xFFFFF
 """ZooKeeper's default for ``jute.maxbuffer``; the other defaults assume requests of at most this size."""
 
 TXN_BYTES_MIN: Final = 4 << 20
@@ -16,7 +16,7 @@ MULTI_READ_BYTES_MIN: Final = 8 << 20
 class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Resource limits of a server. Sizes are in bytes, times in milliseconds."""
 
-    client_frame_bytes_max: int = REQUEST_BYTES_USUAL
+    client_frame_bytes_max: int = REQUEST_BYTES_DEFAULT
     """Maximum request size; it must be the same on clients and servers."""
 
     client_outbox_bytes_max: int = 8 << 20
@@ -115,9 +115,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """
         return max(self.peer_frame_bytes_max, 2 * self.client_frame_bytes_max + (8 << 20))
 
-    def with_room_for_longest(self, queue_bytes_max: int) -> int:
+    def queue_limit_for_max_frames(self, queue_bytes_max: int) -> int:
         """Return a peer queue's limit, enlarged to fit two maximum frames if ``client_frame_bytes_max`` was raised."""
-        if self.client_frame_bytes_max <= REQUEST_BYTES_USUAL:
+        if self.client_frame_bytes_max <= REQUEST_BYTES_DEFAULT:
             return queue_bytes_max
         return max(queue_bytes_max, 2 * self.link_frame_bytes_max)
 

@@ -39,7 +39,7 @@ class Metrics:
         self.led_since: float | None = None
         """When this peer became the leader; ``None`` if it is not the leader."""
         self._electing_since: float | None = None
-        self._joins_since: float | None = None
+        self._syncing_since: float | None = None
         self._flush_since: float | None = None
         self.reset()
 
@@ -79,7 +79,7 @@ class Metrics:
         if event.new == "looking":
             self._counters["looking_count"] += 1
             self._electing_since = now if self._electing_since is None else self._electing_since
-        self._joins_since = now if event.new in ("following", "observing") else None
+        self._syncing_since = now if event.new in ("following", "observing") else None
 
     def _elected(self, event: Elected) -> None:
         self._summaries["election_time"].add(event.duration_ms)
@@ -88,14 +88,14 @@ class Metrics:
         now = self._clock()
         if event.role == "leader":
             self.led_since = now
-        elif self._joins_since is not None:
-            self._summaries[f"{event.role}_sync_time"].add((now - self._joins_since) * 1000)
+        elif self._syncing_since is not None:
+            self._summaries[f"{event.role}_sync_time"].add((now - self._syncing_since) * 1000)
         if self._electing_since is not None:
             unavailable_ms = (now - self._electing_since) * 1000
             self._summaries["unavailable_time"].add(unavailable_ms)
             if event.role == "leader":
                 self._summaries["leader_unavailable_time"].add(unavailable_ms)
-        self._electing_since = self._joins_since = None
+        self._electing_since = self._syncing_since = None
 
     def _learner_syncing(self, event: LearnerSyncing) -> None:
         if event.mode in ("DIFF", "SNAP"):

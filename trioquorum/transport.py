@@ -212,10 +212,10 @@ async def deliver(link: Link, take: Take, flush: Callable[[], None]) -> None:
     while True:
         frame = await link.receive()
         try:
-            goes_on = take(frame)
+            keep_delivering = take(frame)
         finally:
             flush()
-        if not goes_on:
+        if not keep_delivering:
             return
 
 
@@ -295,7 +295,7 @@ class Transports:
 
     def on_all_addresses(self) -> "Transports":
         """Return a copy of the registry whose listeners bind the wildcard address, on the requested port."""
-        return self.wrapped(_ListensEverywhere)
+        return self.wrapped(_WildcardTransport)
 
 
 class _Derived(Transports):
@@ -310,7 +310,7 @@ class _Derived(Transports):
         return self._by_scheme[scheme]
 
 
-class _ListensEverywhere:
+class _WildcardTransport:
     def __init__(self, inner: Transport) -> None:
         self._inner = inner
 

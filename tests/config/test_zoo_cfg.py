@@ -608,9 +608,9 @@ def test_whatever_a_client_may_send_fits_everywhere(longest: int) -> None:
     assert limits.txn_bytes_max > longest
     assert limits.link_frame_bytes_max > limits.txn_bytes_max
     for queue in (limits.learner_queue_bytes_max, limits.observer_master_bytes_max):
-        assert limits.with_room_for_longest(queue) >= 2 * limits.link_frame_bytes_max
+        assert limits.queue_limit_for_max_frames(queue) >= 2 * limits.link_frame_bytes_max
 
 
 def test_with_usual_requests_a_bound_is_what_it_says() -> None:
-    assert Limits().with_room_for_longest(1000) == 1000
-    assert Limits(client_frame_bytes_max=1000).with_room_for_longest(1000) == 1000
+    assert Limits().queue_limit_for_max_frames(1000) == 1000
+    assert Limits(client_frame_bytes_max=1000).queue_limit_for_max_frames(1000) == 1000

@@ -15,7 +15,7 @@ from trioquorum.local import ensemble
 def test_free_ports_are_many_different_ones_that_nobody_gets_by_chance() -> None:
     found = ensemble.free_ports(40)
     assert len(set(found)) == 40
-    lowest_dynamic = int(ensemble._DYNAMIC.read_text().split()[0])
+    lowest_dynamic = int(ensemble._EPHEMERAL_RANGE.read_text().split()[0])
     if lowest_dynamic > ensemble.LOWEST:  # else the whole range is the system's
         assert all(ensemble.LOWEST <= port < lowest_dynamic for port in found)
     with socket.create_server((ensemble.LOOPBACK, found[0])):
@@ -28,7 +28,7 @@ def test_a_port_in_use_is_not_among_them(monkeypatch: pytest.MonkeyPatch) -> Non
         monkeypatch.setattr(ensemble, "LOWEST", port)
         draws = iter([0, 0, 1, 2, 3, 4, 5, 6])
         monkeypatch.setattr(secrets, "randbelow", lambda _: next(draws))
-        monkeypatch.setattr(ensemble, "_DYNAMIC", Path("/nowhere"))
+        monkeypatch.setattr(ensemble, "_EPHEMERAL_RANGE", Path("/nowhere"))
         monkeypatch.setattr(ensemble, "_DYNAMIC_FROM", port + 10)
         found = ensemble.free_ports(1)
         assert port not in found
@@ -38,7 +38,7 @@ def test_a_port_in_use_is_not_among_them(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_nothing_free_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server((ensemble.LOOPBACK, 0)) as taken:
         monkeypatch.setattr(ensemble, "LOWEST", taken.getsockname()[1])
-        monkeypatch.setattr(ensemble, "_DYNAMIC", Path("/nowhere"))
+        monkeypatch.setattr(ensemble, "_EPHEMERAL_RANGE", Path("/nowhere"))
         monkeypatch.setattr(ensemble, "_DYNAMIC_FROM", taken.getsockname()[1] + 1)
         with pytest.raises(OSError, match="no 1 ports are free"):
             ensemble.free_ports(1)

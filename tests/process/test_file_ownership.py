@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from trioquorum.process.file_ownership import keeping_owners, remarks_on_root
+from trioquorum.process.file_ownership import preserve_ownership, root_warnings
 
 NOBODY = 65534
 
@@ -35,7 +35,7 @@ def test_what_is_made_belongs_to_the_owner_of_the_folder(folder: Path) -> None:
         (folder / "link").symlink_to("/etc/passwd")
         raise OSError("full")
 
-    with pytest.raises(OSError, match="full"), keeping_owners(folder, None, folder / "not/there"):
+    with pytest.raises(OSError, match="full"), preserve_ownership(folder, None, folder / "not/there"):
         fill()
     made = ("version-2", "version-2/log.1", "not", "not/there", "not/there/file", "link")
     assert owners(folder) == {"roots": 0, **dict.fromkeys(made, NOBODY)}
@@ -43,5 +43,5 @@ def test_what_is_made_belongs_to_the_owner_of_the_folder(folder: Path) -> None:
 
 
 def test_a_server_of_root_in_anothers_directory_is_warned_of(folder: Path, tmp_path: Path) -> None:
-    assert f"{folder} belongs to user {NOBODY}" in remarks_on_root(folder)[0]
-    assert remarks_on_root(tmp_path) == []
+    assert f"{folder} belongs to user {NOBODY}" in root_warnings(folder)[0]
+    assert root_warnings(tmp_path) == []

@@ -33,7 +33,7 @@ def _collapses() -> bool:
     """Whether this kernel knows how (6.1), and its operator wants it."""
     release = re.match(r"(\d+)\.(\d+)", Path("/proc/sys/kernel/osrelease").read_text())
     assert release is not None
-    given = huge_pages.SWITCH.exists() and "[madvise]" in huge_pages.SWITCH.read_text()
+    given = huge_pages.THP_SETTING.exists() and "[madvise]" in huge_pages.THP_SETTING.read_text()
     return given and (int(release[1]), int(release[2])) >= (6, 1)
 
 
@@ -49,8 +49,8 @@ def test_many_objects_come_to_lie_on_huge_pages(objects: int, huge: bool) -> Non
 async def test_a_server_does_without_where_there_are_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, switch: str | None
 ) -> None:
-    monkeypatch.setattr(huge_pages, "SWITCH", tmp_path / "enabled")
+    monkeypatch.setattr(huge_pages, "THP_SETTING", tmp_path / "enabled")
     if switch is not None:
-        huge_pages.SWITCH.write_text(switch)
+        huge_pages.THP_SETTING.write_text(switch)
     with trio.fail_after(1):
         await huge_pages.collapse_memory()

@@ -44,9 +44,9 @@ async def test_a_long_start_gets_more_time_and_a_hanging_one_does_not(tmp_path, 
         manager = readiness.ServiceManager(str(tmp_path / "notify"))
         more = b"EXTEND_TIMEOUT_USEC=60000000\nSTATUS=reading the data directory"
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(manager.ask_for_time)
+            nursery.start_soon(manager.extend_startup_timeout)
             for expected in ([more], [more], [more], [], [more]):
-                await trio.sleep(2.5 if trio.current_time() < 1 else readiness.BEAT_S)
+                await trio.sleep(2.5 if trio.current_time() < 1 else readiness.EXTEND_INTERVAL_S)
                 assert told() == expected
             manager.read(PeerStarted(peer=1, last_zxid=0, accepted_epoch=0, current_epoch=0))
         assert told() == [b"READY=1\nSTATUS=starting"]

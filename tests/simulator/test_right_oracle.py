@@ -10,7 +10,7 @@ from trioquorum.config import Settings
 from trioquorum.events import Established
 from trioquorum.invariants import InvariantViolation
 from trioquorum.testing import MemoryEnsemble, Safety, open_ensemble
-from trioquorum.testing.peer import RightOracle
+from trioquorum.testing.peer import PerfectOracle
 from trioquorum_transports.memory import MemoryNetwork
 
 
@@ -18,7 +18,7 @@ from trioquorum_transports.memory import MemoryNetwork
 async def two(frozen: set[int]) -> AsyncIterator[MemoryEnsemble]:
     settings = Settings(oracle_path="oracle")
     async with open_ensemble(MemoryNetwork(), peers=2, settings=settings, start=False) as ensemble:
-        RightOracle(ensemble.peers[1], ensemble.peers[2], frozen)
+        PerfectOracle(ensemble.peers[1], ensemble.peers[2], frozen)
         yield ensemble
 
 

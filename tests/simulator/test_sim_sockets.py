@@ -46,7 +46,7 @@ async def test_a_socket_takes_and_gives_pieces(autojump_clock: MockClock) -> Non
         left = left[size:]
     assert link.sent == DATA
     assert len(pieces) > 2
-    sock.came(DATA)
+    sock.feed(DATA)
     got = [sock.recv(100)]
     while not sock.taken.is_set():
         got.append(sock.recv(100))
@@ -98,7 +98,7 @@ async def test_a_socket_may_take_bytes_before_it_is_reported_as_writable(autojum
 async def test_the_length_of_the_answer_to_a_word_draws_nothing(autojump_clock: MockClock) -> None:
     rng = Random(1)
     sock, before = SimSocket(7, Link(1000), rng, lambda: None), rng.getstate()  # type: ignore[arg-type]
-    sock.came(b"mntr")
+    sock.feed(b"mntr")
     assert sock.recv(100) == b"mntr"
     assert [sock.send(DATA[:100]) for _ in range(50)] == [100] * 50
     assert rng.getstate() == before

@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from trioquorum import host_names
-from trioquorum.host_names import KNOWN_MAX, PATIENCE_S, name_of, places_of
+from trioquorum.host_names import CACHE_ENTRIES_MAX, REFRESH_TIMEOUT_S, resolve_host, reverse_lookup
 
 
 class NameServer(trio.abc.HostnameResolver):
@@ -41,7 +41,7 @@ class NameServer(trio.abc.HostnameResolver):
 
 
 async def ip_of(name: str) -> str:
-    ((family, place),) = await places_of(name, 2181)
+    ((family, place),) = await resolve_host(name, 2181)
     assert (family, place[1]) == (socket.AF_INET, 2181)
     return str(place[0])
 
@@ -54,7 +54,7 @@ async def test_a_new_answer_counts_at_once(autojump_clock: MockClock) -> None:
     assert trio.current_time() == 0
 
 
-@pytest.mark.parametrize("ask", [ip_of, name_of], ids=["address", "name"])
+@pytest.mark.parametrize("ask", [ip_of, reverse_lookup], ids=["address", "name"])
 async def test_the_last_answer_counts_while_no_other_comes(
     ask: Callable[[str], object], autojump_clock: MockClock
 ) -> None:
@@ -66,7 +66,7 @@ async def test_the_last_answer_counts_while_no_other_comes(
     for _ in range(100):
         assert await ask("zk1") == known  # type: ignore[misc]
     # The patience is that with one look-up, however many ask meanwhile.
-    assert trio.current_time() == PATIENCE_S
+    assert trio.current_time() == REFRESH_TIMEOUT_S
     assert (server.asked, server.at_once) == (3, 1)
     await trio.sleep(30)
     assert await ask("zk1") != known  # type: ignore[misc]
@@ -94,6 +94,6 @@ async def test_an_address_needs_no_name_server(autojump_clock: MockClock) -> Non
 
 async def test_answers_are_bounded(autojump_clock: MockClock) -> None:
     NameServer()
-    for number in range(KNOWN_MAX + 10):
+    for number in range(CACHE_ENTRIES_MAX + 10):
         await ip_of(f"zk{number}")
-    assert len(host_names._names()._known) == KNOWN_MAX
+    assert len(host_names._dns_cache()._results) == CACHE_ENTRIES_MAX

@@ -10,7 +10,7 @@ from typing import Any, Final
 import trio
 
 from trioquorum.errors import ConnectFailed, LinkClosed
-from trioquorum.host_names import Place, places_of
+from trioquorum.host_names import Place, resolve_host
 from trioquorum.polling.backends import wait_any
 from trioquorum.transport import Address
 from trioquorum_transports.tcp_link import TcpLink as TcpLink
@@ -182,7 +182,7 @@ async def _wait_readable(sockets: list[socket.socket]) -> None:
 async def _resolve(address: Address) -> list[Place]:
     """Resolve ``address``, falling back to the last known result if DNS is unavailable."""
     try:
-        return await places_of(address.host, address.port)
+        return await resolve_host(address.host, address.port)
     except UnicodeError as error:
         raise socket.gaierror(socket.EAI_NONAME, f"not a host name: {error}") from error
 

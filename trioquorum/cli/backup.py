@@ -12,7 +12,7 @@ from trioquorum.cli.shared import LogDir, counted, counting, hosts_of, print_jso
 from trioquorum.config import ServerConfig, load_peers_toml, read_peers
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
-from trioquorum.process.file_ownership import keeping_owners
+from trioquorum.process.file_ownership import preserve_ownership
 from trioquorum.process.lifecycle import Exit
 
 LEADER_TIMEOUT_S: Final = 30.0
@@ -73,7 +73,7 @@ def backup(
         backups_dir = folder
         if keep is not None:
             folder = backups_dir / name_by_time(wall_clock_ms())
-        with keeping_owners(backups_dir), counting("copying") as received:
+        with preserve_ownership(backups_dir), counting("copying") as received:
             if data_dir is not None:
                 manifest = trio.run(back_up_directory, folder, data_dir, log_dir)
             else:
@@ -121,7 +121,7 @@ def restore(
 
     with reporting_errors():
         total = sum(file.stat().st_size for file in folder.glob("snapshot.*")) * (1 + len(data_dirs))
-        with keeping_owners(*data_dirs, *(log_dirs or ())), progress("restoring", total_bytes=total) as done:
+        with preserve_ownership(*data_dirs, *(log_dirs or ())), progress("restoring", total_bytes=total) as done:
             manifest = fill(folder, data_dirs, log_dirs or (), epoch, done)
     if as_json:
         print_json(manifest)
@@ -163,7 +163,7 @@ def import_(
         if report.refused:
             raise typer.Exit(Exit.STORAGE)
         if to is not None:
-            with keeping_owners(to), progress("copying", total_bytes=size_of(data_dir, log_dir)) as done:
+            with preserve_ownership(to), progress("copying", total_bytes=size_of(data_dir, log_dir)) as done:
                 trio.run(take_over, report, data_dir, to, done)
             typer.echo(f"{to} holds a copy that loads; serve it with --data-dir, or as dataDir", err=as_json)
 
@@ -233,7 +233,7 @@ def recover(
             return
         if not yes:
             typer.confirm("Are the other peers permanently lost, and should these form a new ensemble?", abort=True)
-        with keeping_owners(*data_dirs, log_dir):
+        with preserve_ownership(*data_dirs, log_dir):
             for kept in trio.run(start_over, plan):
                 typer.echo(f"the old data is in {kept}")
     typer.echo(

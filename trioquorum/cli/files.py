@@ -10,7 +10,7 @@ import typer
 
 from trioquorum.cli.prompt import Commands
 from trioquorum.cli.shared import LogDir, counted, print_json, progress, reporting_errors, zxid
-from trioquorum.process.file_ownership import keeping_owners
+from trioquorum.process.file_ownership import preserve_ownership
 from trioquorum.process.lifecycle import Exit
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT
 
@@ -83,7 +83,7 @@ def truncate_log(
     """Remove all transactions after a zxid, and the snapshots that contain them. A copy of the old data is kept."""
     from trioquorum.offline.logs import size_of, truncate
 
-    with reporting_errors(), keeping_owners(data_dir), progress("copying", total_bytes=size_of(data_dir)) as copied:
+    with reporting_errors(), preserve_ownership(data_dir), progress("copying", total_bytes=size_of(data_dir)) as copied:
         kept = trio.run(truncate, data_dir, to, copied)
     typer.echo(f"{data_dir} ends at {to:#x} now; the old data is in {kept}")
 
@@ -212,6 +212,6 @@ def purge(
     """Remove old snapshots and transaction logs."""
     from trioquorum.offline.logs import purge as remove_old
 
-    with reporting_errors(), keeping_owners(data_dir, log_dir):
+    with reporting_errors(), preserve_ownership(data_dir, log_dir):
         removed = trio.run(remove_old, data_dir, log_dir, keep)
     typer.echo("\n".join(["removed:", *removed]) if removed else "nothing to remove")

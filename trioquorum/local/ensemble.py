@@ -30,8 +30,8 @@ from trioquorum.transport import LOOPBACK, Address
 # Port allocation on loopback.
 
 LOWEST: Final = 15_000
-_DYNAMIC: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_DYNAMIC_FROM: Final = 32_768
+_EPHEMERAL_RANGE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
+_EPHEMERAL_START: Final = 32_768
 
 
 def free_ports(count: int) -> list[int]:
@@ -44,9 +44,9 @@ def free_ports(count: int) -> list[int]:
         OSError: not enough ports can be bound.
     """
     try:
-        above = int(_DYNAMIC.read_text().split()[0])
+        above = int(_EPHEMERAL_RANGE.read_text().split()[0])
     except (OSError, ValueError):
-        above = _DYNAMIC_FROM
+        above = _EPHEMERAL_START
     below = max(above - LOWEST, 0)
     found: list[int] = []
     with ExitStack() as stack:  # Keep all of them bound until the end, so that no port is picked twice.
@@ -69,7 +69,7 @@ def free_ports(count: int) -> list[int]:
 # The peer processes, and the faults that the control page injects.
 
 STOP_TIMEOUT_S: Final = 6.0  # a peer stops itself within 5 s
-ORDER_S: Final = 2.0
+COMMAND_TIMEOUT_S: Final = 2.0
 """Timeout for sending a partition command to a peer; a paused peer reads it from the pipe later."""
 
 
@@ -96,9 +96,9 @@ class PeerProcesses(ControlledPeers):
         self._say = say
         self.origins: Sequence[str] = ()
         self._processes: dict[int, trio.Process] = {}
-        self._struck: set[trio.Process] = set()
+        self._killed: set[trio.Process] = set()
         self._code = 0
-        self._over = trio.Event()
+        self._all_exited = trio.Event()
 
     # Lifecycle
 
@@ -130,7 +130,7 @@ class PeerProcesses(ControlledPeers):
         async with trio.open_nursery() as nursery:
             for peer in self._specs:
                 nursery.start_soon(self._watch, peer, name=f"peer {peer}")
-            await self._over.wait()
+            await self._all_exited.wait()
             nursery.cancel_scope.cancel(reason="every peer has ended")
         return self._code
 
@@ -138,15 +138,15 @@ class PeerProcesses(ControlledPeers):
         while True:
             process = self._processes[peer]
             code = await process.wait()
-            if process not in self._struck:
+            if process not in self._killed:
                 self._code = self._code or code
                 self._say(await self.describe_end(peer))
             self._publish_state()
-            if len(self.ended()) == len(self._specs) and self._struck.isdisjoint(self._processes.values()):
-                self._over.set()
+            if len(self.ended()) == len(self._specs) and self._killed.isdisjoint(self._processes.values()):
+                self._all_exited.set()
             while self._processes[peer] is process:
                 await self.changed.wait()
-            self._struck.discard(process)
+            self._killed.discard(process)
 
     async def describe_end(self, peer: int) -> str:
         """Describe a peer's exit: its exit code and its last log line."""
@@ -167,7 +167,7 @@ class PeerProcesses(ControlledPeers):
             )
         self._paused.discard(peer)
         self._processes[peer] = process
-        await self._send_parted(peer)
+        await self._send_partition(peer)
         self._publish_state()
 
     async def _stop(self, peer: int) -> None:
@@ -199,7 +199,7 @@ class PeerProcesses(ControlledPeers):
 
     async def _kill(self, peer: int) -> None:
         process = self._processes[peer]
-        self._struck.add(process)
+        self._killed.add(process)
         process.kill()
         await process.wait()
 
@@ -207,14 +207,14 @@ class PeerProcesses(ControlledPeers):
         del groups, before
         await trio.lowlevel.checkpoint()
         for peer in self._specs:
-            await self._send_parted(peer)
+            await self._send_partition(peer)
 
-    async def _send_parted(self, peer: int) -> None:
+    async def _send_partition(self, peer: int) -> None:
         process = self._processes[peer]
         assert process.stdin is not None
         await trio.lowlevel.checkpoint()
         try:
-            with trio.move_on_after(ORDER_S):
+            with trio.move_on_after(COMMAND_TIMEOUT_S):
                 await process.stdin.send_all(msgspec.json.encode(partitioned_from(peer, self._groups)) + b"\n")
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass  # The peer has exited, or is about to.

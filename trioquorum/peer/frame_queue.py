@@ -25,7 +25,7 @@ class FrameQueue:
         self.filled = trio.Event()
         self.stuck = trio.CancelScope()
         self._bytes = 0
-        self._bytes_max = limits.with_room_for_longest(limits.learner_queue_bytes_max)
+        self._bytes_max = limits.queue_limit_for_max_frames(limits.learner_queue_bytes_max)
         self._frames_max = limits.learner_queue_packets_max
 
     def put(self, frame: bytes) -> None:

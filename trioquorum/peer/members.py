@@ -28,7 +28,7 @@ import trio
 from trioquorum.config import ServerConfig
 from trioquorum.errors import ConfigError
 from trioquorum.events import Events, MembershipChanged, MembershipKept, MembershipProposed, OwnNameIsLoopback
-from trioquorum.host_names import places_of
+from trioquorum.host_names import resolve_host
 from trioquorum.peer.electing import Elections
 from trioquorum.server.client_ports import ClientPorts
 from trioquorum.storage.epochs import Membership
@@ -420,7 +420,7 @@ async def _ips(address: Address) -> list[str]:
     await trio.lowlevel.checkpoint()
     for place in address.places:
         try:
-            found += [str(name[0]).partition("%")[0] for _, name in await places_of(place.host, place.port)]
+            found += [str(name[0]).partition("%")[0] for _, name in await resolve_host(place.host, place.port)]
         except (OSError, UnicodeError):
             await trio.lowlevel.checkpoint()
     return list(dict.fromkeys(found))

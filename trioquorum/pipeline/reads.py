@@ -1,7 +1,7 @@
 """Requests that a peer handles without the leader: reads, watches, pings (client-protocol §5), and eager ACL checks.
 
 ``ANSWERS`` maps an opcode to a handler that decodes the request and calls ``tree/reads.py``. ``pipeline/service.py``
-runs it once the session's earlier writes are answered. A handler raises ``TakesLong`` for an expensive request, which
+runs it once the session's earlier writes are answered. A handler raises ``NeedsSlicing`` for an expensive request, which
 ``pipeline/slices.py`` then answers in slices.
 """
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from struct import error as struct_error
 from typing import Final
 
-from trioquorum.errors import Code, PeerProtocolError, RequestFailed, TakesLong
+from trioquorum.errors import Code, NeedsSlicing, PeerProtocolError, RequestFailed
 from trioquorum.pipeline.connection_state import Client
 from trioquorum.tree import reads
 from trioquorum.tree.acl import AclRules, check_acl, fixup_acl
@@ -84,7 +84,7 @@ def _get_acl(tree: DataTree, client: Client, payload: bytes) -> bytes:
 
 def _in_slices(tree: DataTree, client: Client, payload: bytes) -> bytes:
     """Defer the request to ``SlowAnswers``."""
-    raise TakesLong
+    raise NeedsSlicing
 
 
 def _add_watch(tree: DataTree, client: Client, payload: bytes) -> bytes:

@@ -19,7 +19,7 @@ def why_plain() -> str | None:
         return None
 
 
-def in_words() -> str:
+def describe_build() -> str:
     """The build as the log names it: its version, and if it is plain Python, what was missing."""
     if __version__ != BUILD:
         return BUILD

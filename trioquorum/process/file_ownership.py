@@ -10,7 +10,7 @@ from pathlib import Path
 
 
 @contextmanager
-def keeping_owners(*folders: Path | None) -> Iterator[None]:
+def preserve_ownership(*folders: Path | None) -> Iterator[None]:
     """Give files created in ``folders`` during the block the owner of their directory, even if the block fails.
 
     A directory that does not exist yet gets the owner of its nearest existing ancestor.
@@ -19,18 +19,18 @@ def keeping_owners(*folders: Path | None) -> Iterator[None]:
         yield
         return
     owners = {folder: _owner(folder) for folder in folders if folder is not None}
-    foreign = {entry for folder, owner in owners.items() for entry, _ in _of_others(folder, owner)}
+    foreign = {entry for folder, owner in owners.items() for entry, _ in _foreign_entries(folder, owner)}
     try:
         yield
     finally:
         for folder, owner in owners.items():
-            for entry, path in _of_others(folder, owner):
+            for entry, path in _foreign_entries(folder, owner):
                 if entry not in foreign:
                     with suppress(OSError):  # removed in the meantime, or root lacks the capability
                         os.chown(path, *owner, follow_symlinks=False)
 
 
-def remarks_on_root(folder: Path) -> list[str]:
+def root_warnings(folder: Path) -> list[str]:
     """Return a warning if this process runs as root on a data directory that another user owns."""
     uid, _ = _owner(folder)
     if os.geteuid() != 0 or uid == 0:
@@ -47,7 +47,7 @@ def _owner(folder: Path) -> tuple[int, int]:
     return found.st_uid, found.st_gid
 
 
-def _of_others(folder: Path, owner: tuple[int, int]) -> Iterator[tuple[tuple[int, int], Path]]:
+def _foreign_entries(folder: Path, owner: tuple[int, int]) -> Iterator[tuple[tuple[int, int], Path]]:
     """Yield (device, inode) and path of each entry under ``folder``, itself included, that ``owner`` does not own."""
     for path in (folder, *folder.rglob("*")):
         with suppress(OSError):

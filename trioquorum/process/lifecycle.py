@@ -43,10 +43,10 @@ def explain(error: BaseException) -> tuple[Exit, str]:
     In an exception group the most severe error wins: an invariant violation, then a storage error, then the rest in
     order.
     """
-    return _explain(min(leaves(error), key=_rank))
+    return _explain(min(leaves(error), key=_severity))
 
 
-def _rank(error: BaseException) -> int:
+def _severity(error: BaseException) -> int:
     match error:
         case InvariantViolation():
             return 0
@@ -101,7 +101,7 @@ def _line(error: BaseException) -> str:
 # Signals. SIGHUP stops a server only if it has a terminal; it never reloads the configuration.
 
 
-def signals_that_end() -> tuple[signal.Signals, ...]:
+def shutdown_signals() -> tuple[signal.Signals, ...]:
     """Return the signals that stop a server; SIGHUP is excluded under ``nohup``."""
     ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     return (signal.SIGINT, signal.SIGTERM) if ignored else (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -116,7 +116,7 @@ def has_terminal() -> bool:
     return True
 
 
-async def next_end(signals: AsyncIterator[int], *, terminal: bool) -> int:
+async def next_shutdown_signal(signals: AsyncIterator[int], *, terminal: bool) -> int:
     """Wait for the next shutdown signal and return it. SIGHUP is ignored without a ``terminal``."""
     while True:
         number = await anext(signals)
@@ -145,9 +145,9 @@ async def start_python(*arguments: str, **options: Any) -> trio.Process:
     return await trio.lowlevel.open_process([sys.executable, *arguments], env=environment(), **options)
 
 
-async def wait_or_kill(process: trio.Process, patience_s: float) -> None:
+async def wait_or_kill(process: trio.Process, timeout_s: float) -> None:
     """Wait for ``process`` to exit, and kill it when the timeout expires."""
-    with trio.move_on_after(patience_s):
+    with trio.move_on_after(timeout_s):
         await process.wait()
         return
     process.kill()
@@ -161,7 +161,7 @@ PARTING_VOTE_TIMEOUT_S: Final = 2.0
 GC_THRESHOLDS: Final = (20_000, 20, 50)
 
 
-def collect_seldom() -> None:
+def tune_gc() -> None:
     """Tune the garbage collector for a server, which creates few cycles; the defaults cost a sixth of its CPU time.
 
     A batch of writes has thousands of live objects, so a collection would run in the middle of each batch.
@@ -170,7 +170,7 @@ def collect_seldom() -> None:
     gc.set_threshold(*GC_THRESHOLDS)
 
 
-def allow_many_files() -> None:
+def raise_open_file_limit() -> None:
     """Raise the soft limit on open files, which includes connections, as far as the system allows.
 
     Services start with a low soft limit for the sake of old programs, and are expected to raise it.
@@ -185,7 +185,7 @@ def allow_many_files() -> None:
 async def until_signalled(
     run: Callable[[], Awaitable[object]],
     stop_timeout_s: float = STOP_TIMEOUT_S,
-    farewell: Callable[[], Awaitable[object]] | None = None,
+    shutdown_hook: Callable[[], Awaitable[object]] | None = None,
     meanwhile: Callable[[], Awaitable[object]] | None = None,
 ) -> None:
     """Call ``run`` and cancel it on SIGINT or SIGTERM, or on SIGHUP if the process has a terminal.
@@ -203,23 +203,23 @@ async def until_signalled(
                 await run()
             nursery.cancel_scope.cancel(reason="the server ended")
 
-        async def leave(number: int) -> None:
-            if farewell is not None and number != signal.SIGINT:
+        async def shut_down(number: int) -> None:
+            if shutdown_hook is not None and number != signal.SIGINT:
                 with trio.move_on_after(PARTING_VOTE_TIMEOUT_S):
-                    await farewell()
+                    await shutdown_hook()
             scope.cancel(reason="signal")
             await trio.lowlevel.checkpoint()
 
         terminal = has_terminal()
-        with trio.open_signal_receiver(*signals_that_end()) as signals:
+        with trio.open_signal_receiver(*shutdown_signals()) as signals:
             nursery.start_soon(work, name="peer")
             nursery.start_soon(collapse_memory, name="huge pages")
             if meanwhile is not None:
                 nursery.start_soon(meanwhile, name="background")
-            number = await next_end(signals, terminal=terminal)
-            nursery.start_soon(leave, number, name="shutdown")
+            number = await next_shutdown_signal(signals, terminal=terminal)
+            nursery.start_soon(shut_down, number, name="shutdown")
             with trio.move_on_after(stop_timeout_s):
-                await next_end(signals, terminal=terminal)
+                await next_shutdown_signal(signals, terminal=terminal)
             # The server is still running, or this task would have been cancelled. Exiting is safe: every acknowledged
             # write is on disk.
             notice("did not stop in time; exiting anyway")

@@ -10,7 +10,7 @@ from trioquorum.process.printable import json_line
 
 
 @contextmanager
-def _without(*names: str) -> Iterator[None]:
+def _hiding_modules(*names: str) -> Iterator[None]:
     """Hide modules while structlog is imported, since it eagerly imports optional dependencies that we do not use.
 
     rich and greenlet would add a fifth to a peer's startup time and 6 MiB to its memory. Modules that are already
@@ -22,7 +22,7 @@ def _without(*names: str) -> Iterator[None]:
         del sys.modules[name]
 
 
-with _without("greenlet", "rich"):
+with _hiding_modules("greenlet", "rich"):
     import structlog
 
 LEVELS: Final = {"trace": 5, "debug": 10, "info": 20, "warning": 30, "error": 40}
@@ -82,7 +82,7 @@ def log_events(server: int, level: str = "info") -> EventSink:
     def read(event: Event) -> None:
         if LEVELS[event.level] < threshold:
             return
-        fields = {name: _shown(name, getattr(event, name)) for name in event.__struct_fields__}
+        fields = {name: _format_field(name, getattr(event, name)) for name in event.__struct_fields__}
         if event.level == "trace":
             fields["level"] = "trace"
         try:
@@ -100,7 +100,7 @@ def logged_events(server: int, level: str) -> Events:
     return events
 
 
-def _shown(name: str, value: object) -> object:
+def _format_field(name: str, value: object) -> object:
     if isinstance(value, int) and (name == "session" or name.endswith("zxid")):
         return f"{value & (1 << 64) - 1:#x}"
     return value

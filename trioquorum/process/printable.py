@@ -19,10 +19,10 @@ UNSAFE: Final = re.compile(
 
 def printable(text: str) -> str:
     r"""Return ``text`` with unsafe characters escaped, as in ``\\x1b`` or ``\\u202e``."""
-    return text if text.isprintable() else UNSAFE.sub(_written_out, text)
+    return text if text.isprintable() else UNSAFE.sub(_escape, text)
 
 
-def _written_out(found: re.Match[str]) -> str:
+def _escape(found: re.Match[str]) -> str:
     return found[0].encode("unicode_escape", "surrogatepass").decode()
 
 

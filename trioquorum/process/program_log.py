@@ -15,13 +15,15 @@ def log_events(events: Events, name: str) -> None:
     def read(event: Event) -> None:
         level = LEVELS[event.level]
         if LOGGER.isEnabledFor(level):
-            fields = " ".join(f"{field}={_shown(field, getattr(event, field))}" for field in event.__struct_fields__)
+            fields = " ".join(
+                f"{field}={_format_field(field, getattr(event, field))}" for field in event.__struct_fields__
+            )
             LOGGER.log(level, "%s: %s %s", name, event.__struct_config__.tag, fields)
 
     events.subscribe(read, traces=LOGGER.isEnabledFor(LEVELS["trace"]))
 
 
-def _shown(field: str, value: object) -> str:
+def _format_field(field: str, value: object) -> str:
     if isinstance(value, int) and (field == "session" or field.endswith("zxid")):
         return f"{value & (1 << 64) - 1:#x}"
     return repr(value)

@@ -10,17 +10,17 @@ from typing import Final
 import trio
 
 from trioquorum.events import ClientsListening, Established, Event, EventSink, PeerStarted, ReadOnlyBegan, StateChanged
-from trioquorum.process.build import in_words
+from trioquorum.process.build import describe_build
 from trioquorum.transport import WILDCARD_HOSTS, Address
 
 VARIABLE = "NOTIFY_SOCKET"
 
-BEAT_S: Final = 5.0
-MORE_TIME_S: Final = 60
-WORK_S: Final = 0.05
+EXTEND_INTERVAL_S: Final = 5.0
+EXTENSION_S: Final = 60
+PROGRESS_CPU_S: Final = 0.05
 """Minimum CPU time per interval that counts as progress; a hung process uses less."""
 
-_MORE_TIME: Final = f"EXTEND_TIMEOUT_USEC={MORE_TIME_S * 1_000_000}\nSTATUS=reading the data directory"
+_EXTEND_MESSAGE: Final = f"EXTEND_TIMEOUT_USEC={EXTENSION_S * 1_000_000}\nSTATUS=reading the data directory"
 
 
 class ServiceManager:
@@ -54,23 +54,23 @@ class ServiceManager:
             case ReadOnlyBegan():
                 self._send("STATUS=read-only, there is no leader")
 
-    async def ask_for_time(self) -> None:
+    async def extend_startup_timeout(self) -> None:
         """Extend the startup timeout for as long as loading the data makes progress.
 
         Otherwise systemd kills a unit that is not ready after ``TimeoutStartSec`` (90 seconds by default) and restarts
         it in an endless loop.
         """
         await trio.lowlevel.checkpoint()
-        before = _work_done()
+        before = _resource_usage()
         if not self._started.is_set():
-            self._send(_MORE_TIME)  # The unit's own timeout may be shorter than the first interval.
+            self._send(_EXTEND_MESSAGE)  # The unit's own timeout may be shorter than the first interval.
         while not self._started.is_set():
-            with trio.move_on_after(BEAT_S):
+            with trio.move_on_after(EXTEND_INTERVAL_S):
                 await self._started.wait()
                 return
-            now = _work_done()
-            if now[0] - before[0] > WORK_S or now[1] > before[1]:
-                self._send(_MORE_TIME)
+            now = _resource_usage()
+            if now[0] - before[0] > PROGRESS_CPU_S or now[1] > before[1]:
+                self._send(_EXTEND_MESSAGE)
             before = now
 
     def _send(self, message: str) -> None:
@@ -81,7 +81,7 @@ class ServiceManager:
                 return  # The service manager is gone or busy; keep serving.
 
 
-def _work_done() -> tuple[float, int]:
+def _resource_usage() -> tuple[float, int]:
     """Return the CPU time used and the number of blocks read from disk."""
     return time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_inblock
 
@@ -105,15 +105,15 @@ def log_when_ready(server: int, data_dir: Path) -> EventSink:
             addresses[event.address] = None
         elif isinstance(event, Established) and not logged:
             logged = True
-            places = [place for place in map(_place, addresses) if place]
+            places = [place for place in map(_client_address, addresses) if place]
             if places:
                 ready = f"ready, clients connect to {' and '.join(places)}"
-                log_line("info", ready, server=server, data_dir=str(data_dir.absolute()), build=in_words())
+                log_line("info", ready, server=server, data_dir=str(data_dir.absolute()), build=describe_build())
 
     return read
 
 
-def _place(address: str) -> str:
+def _client_address(address: str) -> str:
     """Format an address as a client would write it; empty for in-process addresses."""
     scheme, _, place = address.partition("://")
     if scheme not in _KINDS:

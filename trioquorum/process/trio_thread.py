@@ -131,13 +131,13 @@ class TrioThread(Generic[StartedT]):
         if self._thread is None or self._hold is not None:
             return
 
-        async def go_round() -> None:
+        async def yield_to_tasks() -> None:
             await trio.lowlevel.checkpoint()
             for _ in range(SETTLING_ROUNDS):
                 await trio.lowlevel.checkpoint()
 
         try:
-            self.run(go_round)
+            self.run(yield_to_tasks)
         except ThreadEnded:
             self._thread.join()
 
@@ -160,15 +160,15 @@ class TrioThread(Generic[StartedT]):
         """Pause the loop, as SIGSTOP pauses a process; returns once it is paused."""
         still, hold = threading.Event(), threading.Event()
 
-        def stand_still() -> None:
+        def block_loop() -> None:
             still.set()
             hold.wait()
 
-        self.call_soon(stand_still)
+        self.call_soon(block_loop)
         self._hold = hold
         still.wait(CALL_TIMEOUT_S)
 
-    def let_go(self) -> None:
+    def resume(self) -> None:
         """Resume the loop if it is paused."""
         hold, self._hold = self._hold, None
         if hold is not None:
@@ -177,7 +177,7 @@ class TrioThread(Generic[StartedT]):
     def stop(self) -> None:
         """Cancel all tasks and wait for the thread to exit. Idempotent."""
         self._stopping = True
-        self.let_go()
+        self.resume()
         if self._thread is None:
             return
         if self._token is not None:

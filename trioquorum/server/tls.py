@@ -18,7 +18,7 @@ import trio
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError, PeerProtocolError
 from trioquorum.events import CertificatesKept, CertificatesReloaded, CertificateUsed, Events
-from trioquorum.host_names import name_of, places_of
+from trioquorum.host_names import resolve_host, reverse_lookup
 from trioquorum.server import key_stores
 from trioquorum.wire.certificate import Certificate, read_certificate
 
@@ -302,7 +302,7 @@ def _ip(text: str) -> _Ip | None:
 
 async def _ips(host: str) -> set[_Ip]:
     try:
-        found = await places_of(host, 0)
+        found = await resolve_host(host, 0)
     except (OSError, UnicodeError):
         await trio.lowlevel.checkpoint()
         return set()
@@ -312,7 +312,7 @@ async def _ips(host: str) -> set[_Ip]:
 async def _name_of(ip: str) -> str:
     """Return the reverse DNS name of ``ip``, or an empty string."""
     try:
-        return await name_of(ip)
+        return await reverse_lookup(ip)
     except OSError:
         await trio.lowlevel.checkpoint()
         return ""

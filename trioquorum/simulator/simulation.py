@@ -60,7 +60,7 @@ from trioquorum.storage.provenance import MARKER
 from trioquorum.testing import seeded
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
 from trioquorum.testing.network import new_network
-from trioquorum.testing.peer import Life, MemoryPeer, RightOracle
+from trioquorum.testing.peer import Life, MemoryPeer, PerfectOracle
 from trioquorum.testing.safety.checker import ProtocolRules
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum.testing.sim_sockets import with_sockets
@@ -177,7 +177,7 @@ class Run:
             if plan.java:
                 emulate_java(ensemble, plan.java, plan.seed)
             if settings.oracle_path:
-                RightOracle(ensemble.peers[1], ensemble.peers[2], self.nemesis.frozen)
+                PerfectOracle(ensemble.peers[1], ensemble.peers[2], self.nemesis.frozen)
             for peer in ensemble.peers.values():
                 peer.log_apart = plan.log_apart
                 if plan.sockets:

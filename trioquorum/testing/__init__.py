@@ -36,7 +36,7 @@ __all__ = [
     "server_line",
 ]
 
-_HOMES: Final = {
+_MODULE_OF: Final = {
     "Happening": "ensemble",
     "LinkStream": "network",
     "MemoryEnsemble": "ensemble",
@@ -55,9 +55,9 @@ _MODULES: Final = frozenset(("ensemble", "network", "peer", "safety", "seeded"))
 def __getattr__(name: str) -> object:
     if name in _MODULES:
         return import_module(f"{__name__}.{name}")
-    if name not in _HOMES:
+    if name not in _MODULE_OF:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value: object = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+    value: object = getattr(import_module(f"{__name__}.{_MODULE_OF[name]}"), name)
     globals()[name] = value
     return value
 

@@ -36,7 +36,7 @@ QUORUM_PORT: Final = 2888
 ELECTION_PORT: Final = 3888
 
 
-def speaks_tls(given: Given) -> bool:
+def has_tls(given: Given) -> bool:
     """Return whether the settings enable a TLS client port."""
     return isinstance(given, Mapping) and given.get("tls") is not None
 

@@ -76,7 +76,7 @@ class MemoryEnsemble:
         """
         self._ids = {peer.node: peer.id for peer in self.peers.values()}
         self._tap = network.tap
-        network.tap = self._frame_left
+        network.tap = self._on_frame_sent
         self.trace: deque[Happening] = deque(maxlen=TRACE_EVENTS_MAX)
         self._nursery = nursery
         self._failed = failed
@@ -204,7 +204,7 @@ class MemoryEnsemble:
         self.tell(peer.id, event)
         self._changed.unpark_all()
 
-    def _frame_left(self, nodes: tuple[str, str], port: int, dialler_sends: bool, frame: bytes, link: int) -> None:
+    def _on_frame_sent(self, nodes: tuple[str, str], port: int, dialler_sends: bool, frame: bytes, link: int) -> None:
         dialler, listener = nodes
         self.frames += 1
         ids = self._ids

@@ -33,7 +33,7 @@ SASL_USERS: Final = {"super": "super_secret", "jaasuser": "jaas_password"}
 PEERS: Final = 3
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class ClusterSpec(msgspec.Struct, frozen=True):
     """The cluster configuration that the environment variables request."""
 
     peers: int
@@ -42,7 +42,7 @@ class Wanted(msgspec.Struct, frozen=True):
     sasl: bool
 
     @classmethod
-    def now(cls) -> "Wanted":
+    def now(cls) -> "ClusterSpec":
         """Read the current environment; kazoo's SASL tests change it."""
         get = os.environ.get
         size, first_observer = int(get("ZOOKEEPER_CLUSTER_SIZE", PEERS)), int(get("ZOOKEEPER_OBSERVER_START_ID", -1))
@@ -87,7 +87,7 @@ class Server:
     @property
     def secure_address(self) -> str:
         """The server's ``host:port`` for TLS."""
-        self._cluster.speak_tls()
+        self._cluster.enable_tls()
         return self._zookeeper.secure_hosts.split(",")[self._number - 1]
 
     @property
@@ -125,7 +125,7 @@ class Server:
 class Cluster:
     """An ensemble with the interface of kazoo's ``ZookeeperCluster``; its servers are indexed from 0."""
 
-    def __init__(self, wanted: Wanted) -> None:
+    def __init__(self, wanted: ClusterSpec) -> None:
         self.wanted = wanted
         self._folder: tempfile.TemporaryDirectory[str] | None = None
         self._client_keys: dict[str, bytes] = {}
@@ -178,19 +178,19 @@ class Cluster:
         """See ``Server.get_logs``."""
         return []
 
-    def speak_tls(self) -> None:
+    def enable_tls(self) -> None:
         """Give every server a TLS port; done on demand, so that other tests do not pay for creating certificates."""
         if self._folder is not None:
             return
         import trustme  # Lighter than the dependencies that kazoo.testing uses for this.
 
-        authority = trustme.CA()
-        pair = authority.issue_cert("localhost", "127.0.0.1")
+        ca = trustme.CA()
+        pair = ca.issue_cert("localhost", "127.0.0.1")
         self._folder = tempfile.TemporaryDirectory(prefix="trioquorum-tls-")
         key, trust = Path(self._folder.name, "server.pem"), Path(self._folder.name, "trust.pem")
         key.write_bytes(pair.private_key_and_cert_chain_pem.bytes())
-        trust.write_bytes(authority.cert_pem.bytes())
-        client = authority.issue_cert("client@localhost", common_name="client")
+        trust.write_bytes(ca.cert_pem.bytes())
+        client = ca.issue_cert("client@localhost", common_name="client")
         self._client_keys = {
             "client_key": client.private_key_pem.bytes(),
             "client_cert": b"".join(each.bytes() for each in client.cert_chain_pems),
@@ -205,7 +205,7 @@ class Cluster:
 
     def get_ssl_client_configuration(self) -> dict[str, bytes]:
         """PEM texts that a client needs for TLS: ``client_key``, ``client_cert`` and ``ca_cert``."""
-        self.speak_tls()
+        self.enable_tls()
         return self._client_keys
 
 
@@ -214,7 +214,7 @@ _clusters: Final[list[Cluster]] = []
 
 def cluster_of_environment() -> Cluster:
     """Return this process's cluster, replacing it if the environment variables have changed."""
-    wanted = Wanted.now()
+    wanted = ClusterSpec.now()
     if not _clusters or _clusters[-1].wanted != wanted:
         _close()
         _clusters.append(Cluster(wanted))

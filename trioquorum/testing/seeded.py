@@ -40,7 +40,7 @@ def _clock(own: "Schedule") -> MockClock:
         deadlines = scheduler.GLOBAL_RUN_CONTEXT.runner.deadlines
         jump = deadlines.next_deadline() - clock._virtual_base
         if clock._virtual_base + jump > own.until_s:
-            own.time_is_up()
+            own.on_time_limit()
         elif 0 < jump < math.inf:
             clock._virtual_base += jump
             deadlines.expire(clock._virtual_base)  # Saves one iteration of Trio's loop.
@@ -157,7 +157,7 @@ class Schedule(random.Random):
                 (self._held if task.context.get(NODE) in self._frozen else runs).append(task)
             x[:] = runs
 
-    def time_is_up(self) -> None:
+    def on_time_limit(self) -> None:
         """Cancel all tasks after the time limit, and double the limit so that they can unwind.
 
         Raises:

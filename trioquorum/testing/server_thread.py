@@ -50,7 +50,7 @@ class ServerThread:
         self.number = number
         self.name = f"peer{number}"
         self.config = config
-        self.disk: MemoryDisk = _ReadyDisk()
+        self.disk: MemoryDisk = _FastMemoryDisk()
         self.established: Established | None = None
         self.failure: BaseException | None = None
         self.database: Database
@@ -95,14 +95,14 @@ class ServerThread:
                 port.lend()
             thread.start(self._main())
         except BaseException:
-            self._over()
+            self._mark_stopped()
             raise
 
     def _main(self) -> Main[object]:
         network = self._network
         transports = Transports() if network is None else Transports(memory=ThreadTransport(network, self.name))
         env = Surroundings(
-            transports=transports, disks=(self.disk, self.disk), on_database=self._loaded, on_service=self._leads
+            transports=transports, disks=(self.disk, self.disk), on_database=self._loaded, on_service=self._on_service
         )
         events = Events()
         events.subscribe(self._on_event, traces=False)
@@ -112,7 +112,7 @@ class ServerThread:
     def _loaded(self, database: Database) -> None:
         self.database = database
 
-    def _leads(self, service: LeaderService) -> None:
+    def _on_service(self, service: LeaderService) -> None:
         self.service = service
 
     def _on_event(self, event: Event) -> None:
@@ -135,13 +135,13 @@ class ServerThread:
         thread = self._thread
         if thread is not None:
             thread.stop()
-            self._over()
+            self._mark_stopped()
 
     def forget(self) -> None:
         """Detach from the server's thread after a fork; it exists only in the parent process."""
         self._inherited, self._thread = self._thread, None
 
-    def _over(self) -> None:
+    def _mark_stopped(self) -> None:
         self._thread = None
         for port in self._ports:
             port.reserve()
@@ -179,7 +179,7 @@ class ServerThread:
         """
         if self.running:
             raise ValueError(f"{self.name} is running; stop it first")
-        self.disk = _ReadyDisk()
+        self.disk = _FastMemoryDisk()
 
     def pause(self) -> None:
         """Pause the server, as SIGSTOP pauses a process, until it is resumed or stopped.
@@ -192,7 +192,7 @@ class ServerThread:
     def resume(self) -> None:
         """Resume the server. Does nothing if it is not paused."""
         if self._thread is not None:
-            self._thread.let_go()
+            self._thread.resume()
 
     def call(self, function: Callable[[], T]) -> T:
         """Call ``function`` in the server's thread and return its result.
@@ -402,7 +402,7 @@ class ThreadTransport:
 T = TypeVar("T")
 
 
-class _ReadyDisk(MemoryDisk):
+class _FastMemoryDisk(MemoryDisk):
     """A memory disk whose metadata operations do not yield; yielding would add a quarter to a server's startup time.
 
     Appends still yield, so that transactions are batched.

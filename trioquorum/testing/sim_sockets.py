@@ -109,7 +109,7 @@ class SocketPort(ServedSockets):
     async def _receive(self, sock: SimSocket) -> None:
         try:
             while True:
-                sock.came(await sock.link.receive())
+                sock.feed(await sock.link.receive())
                 await sock.taken.wait()
         except (LinkClosed, PeerProtocolError):
             sock.ended()
@@ -137,11 +137,11 @@ class SocketPort(ServedSockets):
     async def _poll(self) -> None:
         """Dispatch the callbacks of ready sockets in rounds; each round ends with one flush."""
         while True:
-            room_at = self._room_at()
-            if room_at == math.inf:
+            writable_at = self._next_writable_at()
+            if writable_at == math.inf:
                 await self._woken.wait()
             else:
-                with trio.move_on_at(room_at):
+                with trio.move_on_at(writable_at):
                     await self._woken.wait()
             self._woken = trio.Event()
             ready = list(self._ready())
@@ -160,7 +160,7 @@ class SocketPort(ServedSockets):
             if mask:
                 yield fd, mask, call
 
-    def _room_at(self) -> float:
+    def _next_writable_at(self) -> float:
         """Return the earliest time at which a socket with write interest becomes writable."""
         waiting = [self._sockets[fd].full_until for fd, (interest, _) in self._polls.items() if interest & POLLOUT]
         return min(waiting, default=math.inf)
@@ -185,7 +185,7 @@ class SimSocket:
         """Return the fake file descriptor."""
         return self._fd
 
-    def came(self, data: bytes) -> None:
+    def feed(self, data: bytes) -> None:
         """Buffer received bytes; reading from the link resumes once ``taken`` is set."""
         self._inbox = data
         if self._word is None:
@@ -213,7 +213,7 @@ class SimSocket:
         """
         if not (self._inbox or self.gone):
             raise BlockingIOError(errno.EAGAIN, "nothing has arrived")
-        size = self._some(min(size, len(self._inbox)))
+        size = self._maybe_shorten(min(size, len(self._inbox)))
         data, self._inbox = self._inbox[:size], self._inbox[size:]
         if not self._inbox:
             self.taken.set()
@@ -229,7 +229,7 @@ class SimSocket:
         if self.gone:
             raise BrokenPipeError(errno.EPIPE, "the client has gone")
         now = trio.current_time()
-        size = self._some(min(len(data), CHUNK_BYTES_MAX))
+        size = self._maybe_shorten(min(len(data), CHUNK_BYTES_MAX))
         full = now < self.full_until and self._rng.random() >= EARLY_SHARE
         if full or self.link.send_nowait(bytes(data[:size])) is None:
             self.full_until = max(self.full_until, now + UNREAD_S)
@@ -238,7 +238,7 @@ class SimSocket:
             self.full_until = now + self._rng.uniform(0.0, FULL_S_MAX)
         return size
 
-    def _some(self, size: int) -> int:
+    def _maybe_shorten(self, size: int) -> int:
         if self._word:
             return size  # A four-letter response has data of the real process: no random draw may depend on its length.
         return self._rng.randint(1, size) if size > 1 and self._rng.random() < SHORT_SHARE else size

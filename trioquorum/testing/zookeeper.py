@@ -30,7 +30,7 @@ from trioquorum.events import Event, SessionClosed, SessionExpired
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.process.lifecycle import explain
 from trioquorum.process.trio_thread import TrioThread
-from trioquorum.testing.configuration import Given, ReservedPort, configs_of, speaks_tls
+from trioquorum.testing.configuration import Given, ReservedPort, configs_of, has_tls
 from trioquorum.testing.server_thread import ServerThread, ThreadNetwork
 from trioquorum.transport import LOOPBACK
 from trioquorum.tree.data_tree import DataTree
@@ -160,7 +160,7 @@ async def end_session(service: LeaderService, session: int) -> None:
 T = TypeVar("T")
 
 NAME_LENGTH_MAX: Final = 60
-_UNWANTED: Final = re.compile(r"[^\w.=-]+")
+_UNSAFE_IN_NAME: Final = re.compile(r"[^\w.=-]+")
 
 
 class Chroot:
@@ -219,7 +219,7 @@ class Connection:
 
     def make(self, name: str) -> Chroot:
         """Create a uniquely named chroot that starts with ``name``; other test runs may share the servers."""
-        path = f"/{_UNWANTED.sub('-', name)[:NAME_LENGTH_MAX]}-{uuid.uuid4().hex[:12]}"
+        path = f"/{_UNSAFE_IN_NAME.sub('-', name)[:NAME_LENGTH_MAX]}-{uuid.uuid4().hex[:12]}"
         self.run(lambda client: client.create(path))
         return Chroot(self, path)
 
@@ -256,7 +256,7 @@ class ZooKeeper:
             raise ValueError(f"{peers} peers and {observers} observers; at least one peer must vote")
         numbers = range(peers + observers)
         self._ports = [ReservedPort(0 if number else port) for number in numbers]
-        self._secure = [ReservedPort() for _ in numbers if speaks_tls(settings)]
+        self._secure = [ReservedPort() for _ in numbers if has_tls(settings)]
         self._voters = peers
         self._network = ThreadNetwork() if len(numbers) > 1 else None
         self._changed = threading.Condition()
@@ -315,7 +315,7 @@ class ZooKeeper:
 
     def address(self, peer: int) -> str:
         """Return the ``host:port`` of one peer."""
-        self._named(peer)
+        self._select(peer)
         return f"{LOOPBACK}:{self._ports[peer - 1].port}"
 
     # Starting and stopping
@@ -334,7 +334,7 @@ class ZooKeeper:
                 "gevent or eventlet has replaced the threads and sockets that a server needs; "
                 "run it in a process of its own: trioquorum run -- pytest"
             )
-        wanted = self._named(*peers) if peers else [each for each in self._servers.values() if not each.running]
+        wanted = self._select(*peers) if peers else [each for each in self._servers.values() if not each.running]
         for server in wanted:
             if server.running:
                 raise ValueError(f"{server.name} is already running")
@@ -343,7 +343,7 @@ class ZooKeeper:
         try:
             for server in wanted:
                 server.start()
-            if self._quorum() == frozenset(self._awake()):
+            if self._quorum() == frozenset(self._active()):
                 self._wait(self._common_leader, "there is no leader")
             serving = True
         except ServerFailed:
@@ -357,15 +357,15 @@ class ZooKeeper:
 
     def stop(self, *peers: int) -> None:
         """Stop the given peers cleanly, by default all; clients lose their connection but keep their session."""
-        for server in self._named(*peers):
+        for server in self._select(*peers):
             server.stop()
-        self._note_who_runs()
+        self._update_registry()
 
     def crash(self, *peers: int) -> None:
         """Crash the given peers, by default all, as in a power failure: unflushed writes are lost."""
-        for server in self._named(*peers):
+        for server in self._select(*peers):
             server.crash()
-        self._note_who_runs()
+        self._update_registry()
 
     def wipe(self, *peers: int) -> None:
         """Erase the data of the given peers, by default all.
@@ -373,10 +373,10 @@ class ZooKeeper:
         Raises:
             ValueError: one of them is running.
         """
-        for server in self._named(*peers):
+        for server in self._select(*peers):
             server.wipe()
 
-    def _note_who_runs(self) -> None:
+    def _update_registry(self) -> None:
         if not any(server.running for server in self._servers.values()):
             _RUNNING.discard(self)
 
@@ -419,12 +419,12 @@ class ZooKeeper:
 
     def pause(self, *peers: int) -> None:
         """Pause the given peers, by default all running ones, as SIGSTOP does: ports stay open but do not respond."""
-        for server in self._named(*peers) if peers else self._awake().values():
+        for server in self._select(*peers) if peers else self._active().values():
             server.pause()
 
     def resume(self, *peers: int) -> None:
         """Resume the given peers, by default all."""
-        for server in self._named(*peers):
+        for server in self._select(*peers):
             server.resume()
 
     # The ensemble
@@ -443,7 +443,7 @@ class ZooKeeper:
 
         So ``partition([zookeeper.leader])`` isolates the leader. Clients can still reach every peer.
         """
-        parts = [frozenset(server.number for server in self._named(*group)) for group in groups if group]
+        parts = [frozenset(server.number for server in self._select(*group)) for group in groups if group]
         if sum(map(len, parts)) > len(frozenset().union(*parts)):
             raise ValueError(f"a peer is in two groups: {groups}")
         rest = frozenset(self._servers).difference(*parts)
@@ -465,12 +465,12 @@ class ZooKeeper:
         if self._network is not None:
             self._network.cuts.partition([f"peer{number}" for number in group] for group in self._groups)
 
-    def _awake(self) -> dict[int, ServerThread]:
+    def _active(self) -> dict[int, ServerThread]:
         return {number: each for number, each in self._servers.items() if each.running and not each.paused}
 
     def _quorum(self) -> frozenset[int]:
         """Return the peers that can serve together; empty if too few are running and connected."""
-        awake = frozenset(self._awake())
+        awake = frozenset(self._active())
         for group in self._groups or [frozenset(self._servers)]:
             if 2 * len([number for number in group & awake if number <= self._voters]) > self._voters:
                 return group & awake
@@ -511,7 +511,7 @@ class ZooKeeper:
     def _describe(self) -> str:
         return ", ".join(f"{each.name} {each.state}" for each in self._servers.values())
 
-    def _named(self, *peers: int) -> list[ServerThread]:
+    def _select(self, *peers: int) -> list[ServerThread]:
         for peer in peers:
             if peer not in self._servers:
                 raise ValueError(f"there is no peer {peer}; there are {', '.join(map(str, self._servers))}")
@@ -568,7 +568,7 @@ def _stop_all() -> None:
         zookeeper.stop()
 
 
-def _leave_to_parent() -> None:
+def _detach_after_fork() -> None:
     """Detach from the servers in a forked child: their threads exist only in the parent process."""
     for zookeeper in _RUNNING:
         for server in zookeeper._servers.values():
@@ -576,4 +576,4 @@ def _leave_to_parent() -> None:
     _RUNNING.clear()
 
 
-os.register_at_fork(after_in_child=_leave_to_parent)
+os.register_at_fork(after_in_child=_detach_after_fork)

@@ -22,7 +22,7 @@ from typing import Final
 
 from librt.strings import BytesWriter, write_i32_be
 
-from trioquorum.errors import Code, PeerProtocolError, RequestFailed, RequestTooLong, TakesLong
+from trioquorum.errors import Code, NeedsSlicing, PeerProtocolError, RequestFailed, RequestTooLong
 from trioquorum.tree.acl import OPEN_ACL_ID, Identity, allowed, check_acl, redacted
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node, NodeRecord, mzxid_of, pzxid_of
@@ -113,7 +113,7 @@ def get_children(
     node = node_to_read(tree, path, auth)
     children = node.children
     if children is not None and len(children) > at_once:
-        raise TakesLong
+        raise NeedsSlicing
     if watcher is not None and path is not None:
         tree.watches.add_child(path, watcher)
     out = BytesWriter()

@@ -138,7 +138,7 @@ class Sessions:
 #
 # Such bugs are easily masked, because a retry usually takes a different path.
 
-_GIVEN_UP: Final = (events.FrameDropped, events.LearnerLeft, events.LinkDown, events.StateChanged)
+_FAILURE_EVENTS: Final = (events.FrameDropped, events.LearnerLeft, events.LinkDown, events.StateChanged)
 """Events whose reason may be a protocol error between two peers."""
 
 
@@ -146,11 +146,11 @@ class ProtocolRules:
     """Checks the protocol conformance of all peers. ``listening`` records every protocol error, clients' too."""
 
     def __init__(self) -> None:
-        self._accusations: set[str] = set()
-        self._misunderstood: list[tuple[int, str]] = []
+        self._protocol_errors: set[str] = set()
+        self._peer_errors: list[tuple[int, str]] = []
         self._links: Counter[tuple[int, int, str]] = Counter()
         self._lost: list[tuple[float, int, events.LinkDown]] = []
-        self._sent_for_nothing: list[tuple[int, int]] = []
+        self._needless_snapshots: list[tuple[int, int]] = []
 
     @contextmanager
     def listening(self) -> Iterator[None]:
@@ -158,7 +158,7 @@ class ProtocolRules:
 
         def on_error(error: PeerProtocolError, *words: object) -> None:
             super(PeerProtocolError, error).__init__(*words)
-            self._accusations.add(str(error))
+            self._protocol_errors.add(str(error))
 
         PeerProtocolError.__init__ = on_error  # type: ignore[assignment, method-assign]
         try:
@@ -168,14 +168,14 @@ class ProtocolRules:
 
     def event(self, peer: int, event: events.Event) -> None:
         """Record an event of ``peer``."""
-        if isinstance(event, _GIVEN_UP) and event.reason in self._accusations:
-            self._misunderstood.append((peer, event.reason))
+        if isinstance(event, _FAILURE_EVENTS) and event.reason in self._protocol_errors:
+            self._peer_errors.append((peer, event.reason))
         if isinstance(event, events.PeerStarted):
             for link in [it for it in self._links if it[0] == peer]:
                 del self._links[link]
         elif isinstance(event, events.LearnerSyncing):
             if event.mode == "SNAP" and event.learner_zxid == event.target_zxid:
-                self._sent_for_nothing.append((peer, event.learner))
+                self._needless_snapshots.append((peer, event.learner))
         elif isinstance(event, events.LinkUp):
             self._links[peer, event.peer, event.kind] += 1
         elif isinstance(event, events.LinkDown):
@@ -192,11 +192,9 @@ class ProtocolRules:
             InvariantViolation: a peer caused a protocol error, an up-to-date learner got a snapshot, or two peers have
                 several links of one kind.
         """
-        sent = self._sent_for_nothing
+        sent = self._needless_snapshots
         invariant(forced or not sent, "an up-to-date learner gets no snapshot", leader_and_learner=sent[:3])
-        invariant(
-            oracle or not self._misunderstood, "no protocol errors between peers", given_up=self._misunderstood[:3]
-        )
+        invariant(oracle or not self._peer_errors, "no protocol errors between peers", given_up=self._peer_errors[:3])
         more = {link: count for link, count in self._links.items() if count > 1}
         invariant(not more, "one link per pair of peers", links=more)
 
@@ -326,7 +324,7 @@ class Safety:
     ) -> None:
         fed = port == OBSERVER_MASTER_PORT
         if port == QUORUM_PORT or fed or (port not in USUAL_PORTS and self._is_quorum_link(listener, port, link)):
-            if dialler is not None and not self._view.strangers & {dialler, listener}:
+            if dialler is not None and not self._view.scripted & {dialler, listener}:
                 self._links.frame(link, dialler, listener, frame, learner_sends=dialler_sends, fed=fed)
         elif port == CLIENT_PORT:
             replies = self._replies.get(link)
@@ -342,7 +340,7 @@ class Safety:
 
     def _check_answer(self, peer: int, zxid: int) -> None:
         """Check that ``zxid`` is durable on a quorum when ``peer`` is the first to reveal it to a client."""
-        if self._peers is not None and not self._view.strangers:
+        if self._peers is not None and not self._view.scripted:
             epoch = self._view.current(peer)
             leader = self._terms.leader_of(epoch)
             if leader is not None:
@@ -358,7 +356,7 @@ class Safety:
 
     def by_hand(self, peer: int) -> None:
         """Mark ``peer`` as scripted by a test: actions that other peers base on its messages are not checked."""
-        self._view.strangers.add(peer)
+        self._view.scripted.add(peer)
 
     def wiped(self, peer: int) -> None:
         """Record that ``peer``, which is down, has lost its disk and will restart with an empty one."""
@@ -370,5 +368,5 @@ class Safety:
 
     def _delivered(self, zxid: int, payload: bytes) -> None:
         self._sessions.committed(zxid, payload)
-        if self._peers is not None and not self._view.strangers:
+        if self._peers is not None and not self._view.scripted:
             self._terms.check_delivered(zxid)

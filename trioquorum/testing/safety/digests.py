@@ -19,8 +19,10 @@ def check_digest(tree: DataTree) -> None:
     Raises:
         InvariantViolation: the digests differ.
     """
-    told, is_so = tree.digest, sum(_checksum(path, node) for path, node in tree.nodes.items())
-    invariant(told == is_so, "a digest matches its recomputation", zxid=tree.last_zxid, told=told, is_so=is_so)
+    told, recomputed = tree.digest, sum(_checksum(path, node) for path, node in tree.nodes.items())
+    invariant(
+        told == recomputed, "a digest matches its recomputation", zxid=tree.last_zxid, told=told, recomputed=recomputed
+    )
 
 
 def _checksum(path: str, node: Node) -> int:

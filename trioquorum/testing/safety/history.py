@@ -20,7 +20,7 @@ from trioquorum.testing.safety.digests import check_digest
 from trioquorum.wire.zxid import counter_of, epoch_of
 from trioquorum.zab.learner import follows
 
-WORK_OUT_EVERY: Final = 25
+RECOMPUTE_INTERVAL: Final = 25
 """Interval, in transactions, at which a tree's digest is recomputed from scratch."""
 
 
@@ -44,7 +44,7 @@ class History:
         self._digests: dict[int, int] = {}
         self._reached: dict[int, int] = {}
         self._followed: set[tuple[int, int]] = set()  # (follower, epoch)
-        self._behind_gaps: set[int] = set()  # zxids whose predecessor has not been reported yet
+        self._after_gaps: set[int] = set()  # zxids whose predecessor has not been reported yet
         self._unreported: set[int] = set()  # last zxids of snapshots that were sent before being reported
         self._held: dict[int, int] = {}  # peer → its last zxid at startup or after synchronization
         self._restored: dict[int, int] = {}  # peer → the zxid of its restored tree
@@ -144,7 +144,7 @@ class History:
                 break
             new.append((zxid, payload))
         for zxid, payload in reversed(new):
-            self._place(peer, zxid, payload, previous)
+            self._record_commit(peer, zxid, payload, previous)
             previous = reached = zxid
         if not db.committed_log.records():
             # It has only a snapshot: one that survived corruption, or one from a leader that never finished
@@ -163,7 +163,7 @@ class History:
             zxid, digest = self.history[at - 1], db.tree.digest
             expected = self._digests.setdefault(zxid, digest)
             invariant(expected == digest, "equal histories make equal trees", peer=peer, zxid=zxid)
-            if zxid % WORK_OUT_EVERY == 1:
+            if zxid % RECOMPUTE_INTERVAL == 1:
                 check_digest(db.tree)
 
     def lacks(self, peer: int) -> bool:
@@ -176,10 +176,10 @@ class History:
         last = self.history[at - 1] if at else 0
         return any(last < zxid <= reached for zxid in self._unreported)
 
-    def _place(self, peer: int, zxid: int, payload: bytes, previous: int | None) -> None:
+    def _record_commit(self, peer: int, zxid: int, payload: bytes, previous: int | None) -> None:
         history = self.history
         at = bisect_left(history, zxid)
-        if at == len(history) or (history[at] > zxid and history[at] in self._behind_gaps):
+        if at == len(history) or (history[at] > zxid and history[at] in self._after_gaps):
             invariant(
                 at < len(history) or epoch_of(zxid) >= self._newest or any(zxid <= end for end in self._unreported),
                 "a leader has delivered all of earlier epochs",
@@ -189,7 +189,7 @@ class History:
             )
             history.insert(at, zxid)
             self._payloads[zxid] = hash(payload)
-            self._behind_gaps.add(zxid)
+            self._after_gaps.add(zxid)
             self._unreported.discard(zxid)
             self._delivered(zxid, payload)
         same = history[at] == zxid and self._payloads[zxid] == hash(payload)
@@ -198,4 +198,4 @@ class History:
             invariant(follows(zxid, previous), "delivered in the order of zxids", peer=peer, zxid=zxid, after=previous)
             before = history[at - 1] if at else None
             invariant(before == previous, "no peer skips a commit", peer=peer, zxid=zxid, had=previous, lacks=before)
-            self._behind_gaps.discard(zxid)
+            self._after_gaps.discard(zxid)

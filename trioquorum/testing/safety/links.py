@@ -11,7 +11,7 @@ from zlib import adler32
 import msgspec
 
 from trioquorum.invariants import invariant
-from trioquorum.testing.safety.order import HandingOn, Order
+from trioquorum.testing.safety.order import ObserverMasterOrder, Order
 from trioquorum.testing.safety.terms import FEEDS, LEADS, LEARNS, Roles
 from trioquorum.wire.quorum import (
     PacketType,
@@ -56,11 +56,11 @@ class Links:
     def __init__(self, roles: Roles, order: Order) -> None:
         self._roles = roles
         self._order = order
-        self._handing_on = HandingOn(order)
-        self._links: dict[int, Conversation] = {}
-        self._following: dict[int, Conversation] = {}
+        self._master_order = ObserverMasterOrder(order)
+        self._links: dict[int, LinkState] = {}
+        self._following: dict[int, LinkState] = {}
         self._fingerprints: dict[int, int] = {}
-        self._lent: set[int] = set()
+        self._history_transfers: set[int] = set()
 
     def knows(self, link: int) -> bool:
         """Return whether a learner has identified itself on this link."""
@@ -68,64 +68,64 @@ class Links:
 
     def frame(self, link: int, learner: int, leader: int, frame: bytes, *, learner_sends: bool, fed: bool) -> None:
         """Check a frame sent on ``link``; ``fed`` is true for a link to an observer master."""
-        talk = self._links.get(link)
-        if talk is None and (link in self._lent or decode_packets(frame)[0].type == PacketType.HISTORY):
+        state = self._links.get(link)
+        if state is None and (link in self._history_transfers or decode_packets(frame)[0].type == PacketType.HISTORY):
             # A history transfer involves no leader and no promise: its result is checked in the next term.
-            self._lent.add(link)
-        elif talk is None:
-            talk = self._links[link] = self._begin(learner, leader, decode_packets(frame)[0], learner_sends, fed)
+            self._history_transfers.add(link)
+        elif state is None:
+            state = self._links[link] = self._begin(learner, leader, decode_packets(frame)[0], learner_sends, fed)
         elif learner_sends:
-            self._roles.speaks(learner, talk.learner_role, LEARNS, leader=leader)
+            self._roles.check_sender(learner, state.learner_role, LEARNS, leader=leader)
             for packet in decode_packets(frame):
-                self._learner_says(talk, packet)
-        elif talk.phase is Phase.LOADING:
-            self._speaks(talk)
+                self._check_learner_packet(state, packet)
+        elif state.phase is Phase.LOADING:
+            self._check_leader_role(state)
             if not frame:
-                talk.phase = Phase.SYNCING
+                state.phase = Phase.SYNCING
         else:
-            self._speaks(talk)
+            self._check_leader_role(state)
             highest = -1
             for packet in decode_packets(frame):
                 kind = packet.type
-                self._leader_says(talk, packet)
+                self._check_leader_packet(state, packet)
                 if kind in COMMITS and packet.zxid > highest:
                     highest = packet.zxid
-            if highest > talk.floor:
-                self._of(talk).commits(talk.leader, talk.epoch, highest)
+            if highest > state.floor:
+                self._of(state).commits(state.leader, state.epoch, highest)
 
     def applied(self, peer: int, zxid: int) -> None:
         """Check that a follower has applied only committed transactions, up to ``zxid``.
 
         Those are the ones that its leader committed, or that both their logs hold if the two form a quorum.
         """
-        talk = self._following.get(peer)
-        if talk is not None:
-            self._check_applied(talk, zxid, self._committed(talk))
+        state = self._following.get(peer)
+        if state is not None:
+            self._check_applied(state, zxid, self._committed(state))
 
-    def _committed(self, talk: Conversation) -> int:
+    def _committed(self, state: LinkState) -> int:
         """Return the highest zxid that the learner knows to be committed."""
-        return max(talk.committed, min(talk.reported, self._order.view.logged(talk.learner)))
+        return max(state.committed, min(state.reported, self._order.view.logged(state.learner)))
 
     def took_over(self, peer: int, zxid: int) -> None:
         """Check that after NEWLEADER ``peer`` has applied only transactions committed before it, whatever the leader
         has sent since (ZOOKEEPER-1549).
         """
-        talk = self._following.get(peer)
-        if talk is not None:
-            self._check_applied(talk, zxid, talk.acked)
+        state = self._following.get(peer)
+        if state is not None:
+            self._check_applied(state, zxid, state.acked)
 
-    def _check_applied(self, talk: Conversation, zxid: int, committed: int) -> None:
-        if talk.learner_role == self._roles.of(talk.learner).number:
+    def _check_applied(self, state: LinkState, zxid: int, committed: int) -> None:
+        if state.learner_role == self._roles.of(state.learner).number:
             invariant(
-                zxid <= max(committed, talk.floor) or not counter_of(zxid),
+                zxid <= max(committed, state.floor) or not counter_of(zxid),
                 "a learner applies only commits",
-                learner=talk.learner,
-                leader=talk.leader,
+                learner=state.learner,
+                leader=state.leader,
                 applied=zxid,
                 committed=committed,
             )
 
-    def _begin(self, learner: int, leader: int, packet: QuorumPacket, learner_sends: bool, fed: bool) -> Conversation:
+    def _begin(self, learner: int, leader: int, packet: QuorumPacket, learner_sends: bool, fed: bool) -> LinkState:
         role = self._roles.of(learner)
         invariant(
             learner_sends and packet.type in INTRODUCTIONS and not (fed and packet.type == PacketType.FOLLOWERINFO),
@@ -134,283 +134,287 @@ class Links:
             leader=leader,
             first=packet.type,
         )
-        self._roles.speaks(learner, role.number, LEARNS, leader=leader)
-        talk = Conversation(learner, leader, packet.type == PacketType.OBSERVERINFO, fed, role.number)
+        self._roles.check_sender(learner, role.number, LEARNS, leader=leader)
+        state = LinkState(learner, leader, packet.type == PacketType.OBSERVERINFO, fed, role.number)
         if not fed:
-            self._following[learner] = talk
-        return talk
+            self._following[learner] = state
+        return state
 
-    def _of(self, talk: Conversation) -> Order | HandingOn:
+    def _of(self, state: LinkState) -> Order | ObserverMasterOrder:
         """Return the ordering checks for the learner's replication source: a leader or an observer master."""
-        return self._handing_on if talk.fed else self._order
+        return self._master_order if state.fed else self._order
 
-    def _speaks(self, talk: Conversation) -> None:
+    def _check_leader_role(self, state: LinkState) -> None:
         """Check that the leader is still in the role in which it first sent on this link."""
-        if talk.leader_role < 0:
-            talk.leader_role = self._roles.of(talk.leader).number
-        self._roles.speaks(talk.leader, talk.leader_role, FEEDS if talk.fed else LEADS, learner=talk.learner)
+        if state.leader_role < 0:
+            state.leader_role = self._roles.of(state.leader).number
+        self._roles.check_sender(state.leader, state.leader_role, FEEDS if state.fed else LEADS, learner=state.learner)
 
     # Packets from the leader
 
-    def _leader_says(self, talk: Conversation, packet: QuorumPacket) -> None:
+    def _check_leader_packet(self, state: LinkState, packet: QuorumPacket) -> None:
         kind, zxid = packet.type, packet.zxid
-        following = STEPS.get((talk.phase, kind))
+        following = STEPS.get((state.phase, kind))
         if following is None:
-            self._refuse(talk, kind, LEADER_KINDS, talk.leader)
+            self._refuse(state, kind, LEADER_KINDS, state.leader)
             return
         match kind:
             case PacketType.PROPOSAL:
-                self._as_learner(talk, kind, observer=False)
-                self._propose(talk, zxid, packet.data or b"")
+                self._as_learner(state, kind, observer=False)
+                self._propose(state, zxid, packet.data or b"")
             case PacketType.COMMIT:
-                self._as_learner(talk, kind, observer=False)
-                self._commit(talk, zxid)
+                self._as_learner(state, kind, observer=False)
+                self._commit(state, zxid)
             case PacketType.INFORM:
-                self._as_learner(talk, kind, observer=True)
-                self._propose(talk, zxid, packet.data or b"")
-                self._commit(talk, zxid)
+                self._as_learner(state, kind, observer=True)
+                self._propose(state, zxid, packet.data or b"")
+                self._commit(state, zxid)
             case PacketType.COMMITANDACTIVATE:
-                self._as_learner(talk, kind, observer=False)
-                self._commit(talk, zxid)
+                self._as_learner(state, kind, observer=False)
+                self._commit(state, zxid)
             case PacketType.INFORMANDACTIVATE:
-                self._as_learner(talk, kind, observer=True)
-                self._propose(talk, zxid, (packet.data or b"")[8:])  # after the designated leader's id
-                self._commit(talk, zxid)
+                self._as_learner(state, kind, observer=True)
+                self._propose(state, zxid, (packet.data or b"")[8:])  # after the designated leader's id
+                self._commit(state, zxid)
             case PacketType.LEADERINFO:
-                talk.epoch = epoch_of(zxid)
-                self._of(talk).sends_epoch(talk.leader, talk.epoch)
+                state.epoch = epoch_of(zxid)
+                self._of(state).sends_epoch(state.leader, state.epoch)
             case PacketType.DIFF | PacketType.TRUNC | PacketType.SNAP:
-                self._synchronise(talk, kind, zxid)
+                self._synchronise(state, kind, zxid)
             case PacketType.NEWLEADER:
-                self._new_leader(talk, zxid)
-                talk.membership = parse_config(packet.data.decode()).version if packet.data else 0
+                self._new_leader(state, zxid)
+                state.membership = parse_config(packet.data.decode()).version if packet.data else 0
             case PacketType.UPTODATE:
-                self._of(talk).serves(talk.leader, talk.epoch)
+                self._of(state).serves(state.leader, state.epoch)
             case PacketType.HANDOVER if packet.data:
-                self._hand_over(talk, decode_successor(packet.data), zxid)
+                self._hand_over(state, decode_successor(packet.data), zxid)
             case PacketType.LOGGED:
-                self._as_learner(talk, kind, observer=False)
-                self._order.reports(talk.leader, talk.learner, talk.epoch, zxid)
-                talk.reported = zxid
-            case PacketType.PING if talk.phase is Phase.SERVING:  # Earlier pings get no response.
-                talk.pings += 1
-            case PacketType.SYNC if talk.syncs:
-                talk.synced = talk.syncs.popleft()
-        talk.phase = following
+                self._as_learner(state, kind, observer=False)
+                self._order.reports(state.leader, state.learner, state.epoch, zxid)
+                state.reported = zxid
+            case PacketType.PING if state.phase is Phase.SERVING:  # Earlier pings get no response.
+                state.pings += 1
+            case PacketType.SYNC if state.syncs:
+                state.synced = state.syncs.popleft()
+        state.phase = following
 
-    def _refuse(self, talk: Conversation, kind: int, known: frozenset[int], sender: int) -> None:
-        facts = {"sender": sender, "learner": talk.learner, "type": kind, "phase": talk.phase.value}
+    def _refuse(self, state: LinkState, kind: int, known: frozenset[int], sender: int) -> None:
+        facts = {"sender": sender, "learner": state.learner, "type": kind, "phase": state.phase.value}
         invariant(kind in known, "every packet has a branch that handles it", **facts)
         invariant(False, "packets come in their phase", **facts)
 
-    def _as_learner(self, talk: Conversation, kind: int, *, observer: bool) -> None:
+    def _as_learner(self, state: LinkState, kind: int, *, observer: bool) -> None:
         """Check the packet type against the learner's role: observers get PROPOSAL and COMMIT only during sync."""
         invariant(
-            talk.observer == observer or (talk.phase is Phase.SYNCING and not observer),
+            state.observer == observer or (state.phase is Phase.SYNCING and not observer),
             "observers get INFORM, followers PROPOSAL",
-            learner=talk.learner,
+            learner=state.learner,
             type=kind,
-            phase=talk.phase.value,
+            phase=state.phase.value,
         )
 
-    def _synchronise(self, talk: Conversation, kind: int, zxid: int) -> None:
-        self._of(talk).synchronises(talk.leader, talk.epoch)
-        self._may_hand_on(talk, zxid)
-        talk.target = zxid
-        talk.queued = talk.committed = talk.learner_zxid
+    def _synchronise(self, state: LinkState, kind: int, zxid: int) -> None:
+        self._of(state).synchronises(state.leader, state.epoch)
+        self._check_forwarded(state, zxid)
+        state.target = zxid
+        state.queued = state.committed = state.learner_zxid
         if kind == PacketType.DIFF:
             return
         if kind == PacketType.TRUNC:
             invariant(
-                zxid <= talk.learner_zxid,
+                zxid <= state.learner_zxid,
                 "TRUNC stays within the log",
-                learner=talk.learner,
-                last=talk.learner_zxid,
+                learner=state.learner,
+                last=state.learner_zxid,
                 to=zxid,
             )
         else:
-            talk.floor = zxid
-        self._of(talk).takes_back(talk.learner, talk.learner_zxid, zxid)
-        talk.queued = talk.committed = zxid
+            state.floor = zxid
+        self._of(state).truncates(state.learner, state.learner_zxid, zxid)
+        state.queued = state.committed = zxid
 
-    def _propose(self, talk: Conversation, zxid: int, payload: bytes) -> None:
-        if zxid <= talk.floor:
+    def _propose(self, state: LinkState, zxid: int, payload: bytes) -> None:
+        if zxid <= state.floor:
             return
         invariant(
-            follows(zxid, talk.queued),
+            follows(zxid, state.queued),
             "a learner is sent the next proposal",
-            learner=talk.learner,
+            learner=state.learner,
             zxid=zxid,
-            last=talk.queued,
+            last=state.queued,
         )
         fingerprint = adler32(payload)
         inside, kind = payload_head(payload)
-        if kind == Op.RECONFIG and talk.phase is not Phase.SYNCING:
-            talk.reconfig = zxid
+        if kind == Op.RECONFIG and state.phase is not Phase.SYNCING:
+            state.reconfig = zxid
         invariant(
             inside == zxid and self._fingerprints.setdefault(zxid, fingerprint) == fingerprint,
             "one zxid, one transaction",
-            leader=talk.leader,
+            leader=state.leader,
             zxid=zxid,
         )
-        if epoch_of(zxid) == talk.epoch:
-            self._of(talk).proposes(talk.leader, zxid)
-        talk.queued = zxid
-        talk.pending.append(zxid)
+        if epoch_of(zxid) == state.epoch:
+            self._of(state).proposes(state.leader, zxid)
+        state.queued = zxid
+        state.pending.append(zxid)
         session, cxid = _AUTHOR.unpack_from(payload)
         invariant(
-            talk.fed or talk.writes.pop((session, cxid), talk.synced) >= talk.synced,
+            state.fed or state.writes.pop((session, cxid), state.synced) >= state.synced,
             "a sync is answered after earlier writes",
-            learner=talk.learner,
-            leader=talk.leader,
+            learner=state.learner,
+            leader=state.leader,
             session=session,
             cxid=cxid,
             zxid=zxid,
         )
 
-    def _commit(self, talk: Conversation, zxid: int) -> None:
-        if zxid <= talk.floor:
+    def _commit(self, state: LinkState, zxid: int) -> None:
+        if zxid <= state.floor:
             return
-        pending, last = talk.pending, -1
+        pending, last = state.pending, -1
         while pending and pending[0] <= zxid:
             last = pending.popleft()
         invariant(
             last == zxid,
             "commits follow proposal order",
-            learner=talk.learner,
+            learner=state.learner,
             zxid=zxid,
-            committed=talk.committed,
-            queued=talk.queued,
+            committed=state.committed,
+            queued=state.queued,
         )
-        self._may_hand_on(talk, zxid)
-        talk.committed = zxid
+        self._check_forwarded(state, zxid)
+        state.committed = zxid
 
-    def _may_hand_on(self, talk: Conversation, zxid: int) -> None:
+    def _check_forwarded(self, state: LinkState, zxid: int) -> None:
         """Check that an observer master forwards only transactions that its leader has committed."""
-        if talk.fed and counter_of(zxid):
-            own = self._following[talk.leader]
+        if state.fed and counter_of(zxid):
+            own = self._following[state.leader]
             committed = self._committed(own)
             invariant(
-                own.epoch == talk.epoch and zxid <= max(committed, own.floor),
+                own.epoch == state.epoch and zxid <= max(committed, own.floor),
                 "observers receive only commits",
-                learner=talk.learner,
-                master=talk.leader,
+                learner=state.learner,
+                master=state.leader,
                 zxid=zxid,
-                epoch=talk.epoch,
+                epoch=state.epoch,
                 followed=own.epoch,
                 committed=committed,
             )
 
-    def _hand_over(self, talk: Conversation, successor: int, zxid: int) -> None:
+    def _hand_over(self, state: LinkState, successor: int, zxid: int) -> None:
         """Check a HANDOVER. A leader names itself as the successor to start a new epoch with a restored tree."""
-        itself = successor == talk.leader
-        held = talk if itself else self._following[successor]
+        itself = successor == state.leader
+        held = state if itself else self._following[successor]
         invariant(
-            held.leader == talk.leader and (itself or held.acked >= zxid or not counter_of(zxid)) and not talk.pending,
+            held.leader == state.leader
+            and (itself or held.acked >= zxid or not counter_of(zxid))
+            and not state.pending,
             "a successor has acknowledged every proposal",
-            leader=talk.leader,
-            learner=talk.learner,
+            leader=state.leader,
+            learner=state.learner,
             successor=successor,
             zxid=zxid,
             acked=held.acked,
         )
 
-    def _new_leader(self, talk: Conversation, zxid: int) -> None:
+    def _new_leader(self, state: LinkState, zxid: int) -> None:
         invariant(
-            zxid == first_of(talk.epoch) and (talk.committed >= talk.target or not counter_of(talk.target)),
+            zxid == first_of(state.epoch) and (state.committed >= state.target or not counter_of(state.target)),
             "NEWLEADER comes after the history",
-            learner=talk.learner,
+            learner=state.learner,
             zxid=zxid,
-            epoch=talk.epoch,
-            target=talk.target,
-            committed=talk.committed,
+            epoch=state.epoch,
+            target=state.target,
+            committed=state.committed,
         )
-        talk.acked = talk.committed
-        self._of(talk).begins_epoch(talk.leader, talk.epoch)
+        state.acked = state.committed
+        self._of(state).begins_epoch(state.leader, state.epoch)
 
     # Packets from the learner
 
-    def _learner_says(self, talk: Conversation, packet: QuorumPacket) -> None:
+    def _check_learner_packet(self, state: LinkState, packet: QuorumPacket) -> None:
         kind, zxid = packet.type, packet.zxid
-        if talk.phase not in LEARNER_STEPS.get(kind, ()):
-            self._refuse(talk, kind, frozenset(LEARNER_STEPS), talk.learner)
+        if state.phase not in LEARNER_STEPS.get(kind, ()):
+            self._refuse(state, kind, frozenset(LEARNER_STEPS), state.learner)
         elif kind == PacketType.REQUEST:
             session, cxid, op, _ = decode_request(packet.data or b"")
-            talk.asked += 1
+            state.asked += 1
             if op == Op.SYNC:
-                talk.syncs.append(talk.asked)
+                state.syncs.append(state.asked)
             else:
-                talk.writes[session, cxid] = talk.asked
+                state.writes[session, cxid] = state.asked
         elif kind == PacketType.PING:
-            self._check_acknowledged(talk)
+            self._check_acknowledged(state)
         elif kind == PacketType.HANDOVER:
-            invariant(zxid <= talk.acked, "acknowledgements match sent packets", learner=talk.learner, zxid=zxid)
+            invariant(zxid <= state.acked, "acknowledgements match sent packets", learner=state.learner, zxid=zxid)
         elif kind == PacketType.ACKEPOCH:
-            self._promise(talk, zxid, decode_ack_epoch(packet.data or b""))
+            self._promise(state, zxid, decode_ack_epoch(packet.data or b""))
         elif kind == PacketType.ACK:
             if counter_of(zxid):
-                self._ack(talk, zxid)
+                self._ack(state, zxid)
             else:
-                self._ack_new_leader(talk, zxid)
+                self._ack_new_leader(state, zxid)
 
-    def _check_acknowledged(self, talk: Conversation) -> None:
+    def _check_acknowledged(self, state: LinkState) -> None:
         """Check that everything in a follower's log at one ping response is acknowledged by the response to a later
         ping.
 
         Responses to earlier pings may already have been queued ahead of the ACK.
         """
-        log = self._roles.of(talk.learner).log
-        talk.pongs += 1
-        if talk.observer or talk.acks < 2 or log is None or talk.pongs <= talk.held_at:
+        log = self._roles.of(state.learner).log
+        state.pongs += 1
+        if state.observer or state.acks < 2 or log is None or state.pongs <= state.held_at:
             return
         invariant(
-            talk.held <= talk.acked,
+            state.held <= state.acked,
             "a follower acknowledges all that it logs",
-            learner=talk.learner,
-            leader=talk.leader,
-            logged=talk.held,
-            acknowledged=talk.acked,
+            learner=state.learner,
+            leader=state.leader,
+            logged=state.held,
+            acknowledged=state.acked,
         )
-        talk.held, talk.held_at = log.last_flushed, talk.pings
+        state.held, state.held_at = log.last_flushed, state.pings
 
-    def _promise(self, talk: Conversation, zxid: int, current: int) -> None:
-        invariant(not talk.promised, "packets come in their phase", learner=talk.learner, type="second ACKEPOCH")
-        talk.promised = True
-        talk.learner_zxid = zxid
+    def _promise(self, state: LinkState, zxid: int, current: int) -> None:
+        invariant(not state.promised, "packets come in their phase", learner=state.learner, type="second ACKEPOCH")
+        state.promised = True
+        state.learner_zxid = zxid
         counts = current != -1 and zxid != -1
-        self._of(talk).promises(talk.learner, talk.leader, talk.epoch, zxid, counts=counts)
+        self._of(state).promises(state.learner, state.leader, state.epoch, zxid, counts=counts)
 
-    def _ack_new_leader(self, talk: Conversation, zxid: int) -> None:
-        talk.acks += 1
+    def _ack_new_leader(self, state: LinkState, zxid: int) -> None:
+        state.acks += 1
         invariant(
-            zxid == first_of(talk.epoch) and (talk.acks == 1 or (talk.acks == 2 and talk.phase is Phase.SERVING)),
+            zxid == first_of(state.epoch) and (state.acks == 1 or (state.acks == 2 and state.phase is Phase.SERVING)),
             "acknowledgements match sent packets",
-            learner=talk.learner,
+            learner=state.learner,
             zxid=zxid,
-            epoch=talk.epoch,
-            times=talk.acks,
+            epoch=state.epoch,
+            times=state.acks,
         )
-        self._order.takes_membership(talk.learner, talk.membership)
+        self._order.takes_membership(state.learner, state.membership)
         # Its history ends where it did at NEWLEADER: later commits are acknowledged by their own zxids.
-        self._of(talk).takes_over(talk.learner, talk.leader, talk.epoch, talk.acked if talk.acks == 1 else -1)
-
-    def _ack(self, talk: Conversation, zxid: int) -> None:
-        invariant(not talk.observer, "observers acknowledge no proposal", learner=talk.learner, zxid=zxid)
-        invariant(
-            talk.acks == 2 and talk.acked < zxid <= talk.queued and zxid in self._fingerprints,
-            "acknowledgements match sent packets",
-            learner=talk.learner,
-            zxid=zxid,
-            acked=talk.acked,
-            sent=talk.queued,
+        self._of(state).acknowledges_new_leader(
+            state.learner, state.leader, state.epoch, state.acked if state.acks == 1 else -1
         )
-        if talk.acked < talk.reconfig <= zxid:
-            self._order.acknowledges_reconfig(talk.learner, talk.reconfig)
-        talk.acked = zxid
-        self._of(talk).acknowledges(talk.learner, zxid)
+
+    def _ack(self, state: LinkState, zxid: int) -> None:
+        invariant(not state.observer, "observers acknowledge no proposal", learner=state.learner, zxid=zxid)
+        invariant(
+            state.acks == 2 and state.acked < zxid <= state.queued and zxid in self._fingerprints,
+            "acknowledgements match sent packets",
+            learner=state.learner,
+            zxid=zxid,
+            acked=state.acked,
+            sent=state.queued,
+        )
+        if state.acked < state.reconfig <= zxid:
+            self._order.acknowledges_reconfig(state.learner, state.reconfig)
+        state.acked = zxid
+        self._of(state).acknowledges(state.learner, zxid)
 
 
-class Conversation(msgspec.Struct):
+class LinkState(msgspec.Struct):
     """The state of one link between a learner and its leader; ``phase`` follows from the leader's packets.
 
     ``fed`` is true if the "leader" is an observer master. ``queued`` and ``committed`` are the last zxids proposed and

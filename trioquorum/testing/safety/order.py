@@ -39,7 +39,7 @@ class Order:
         """Check DIFF, TRUNC or SNAP: a quorum has promised to follow."""
         self.terms.check_promised(epoch, leader)
 
-    def takes_back(self, learner: int, last_zxid: int, zxid: int) -> None:
+    def truncates(self, learner: int, last_zxid: int, zxid: int) -> None:
         """Check that resetting a learner's log from ``last_zxid`` to ``zxid`` discards no committed transaction."""
         at = bisect_right(self._history, zxid)
         lost = self._history[at] if at < len(self._history) else None
@@ -124,13 +124,13 @@ class Order:
         if counts:
             self.terms.promised(epoch, leader, learner)
 
-    def takes_over(self, learner: int, leader: int, epoch: int, zxid: int) -> None:
+    def acknowledges_new_leader(self, learner: int, leader: int, epoch: int, zxid: int) -> None:
         """Check and record the ACK of NEWLEADER for a history that ends at ``zxid``."""
-        self.check_taken_over(learner, epoch, zxid)
+        self.check_sync_durable(learner, epoch, zxid)
         self._forgotten.pop(learner, None)
         self.terms.synced(epoch, leader, learner)
 
-    def check_taken_over(self, learner: int, epoch: int, zxid: int) -> None:
+    def check_sync_durable(self, learner: int, epoch: int, zxid: int) -> None:
         """Check that the learner's history and currentEpoch are durable."""
         current, logged = self.view.current(learner), self.view.logged(learner)
         if counter_of(zxid) == 0:
@@ -168,7 +168,7 @@ class Order:
 # Ordering invariants for an observer master, which acts on behalf of an established leader.
 
 
-class HandingOn:
+class ObserverMasterOrder:
     """The counterpart of ``Order`` for an observer master and its observers."""
 
     def __init__(self, order: Order) -> None:
@@ -190,9 +190,9 @@ class HandingOn:
     def synchronises(self, master: int, epoch: int) -> None:
         """Accept DIFF, TRUNC or SNAP: an observer master needs no promises."""
 
-    def takes_back(self, learner: int, last_zxid: int, zxid: int) -> None:
+    def truncates(self, learner: int, last_zxid: int, zxid: int) -> None:
         """Check the reset of an observer's log, as for a leader."""
-        self._order.takes_back(learner, last_zxid, zxid)
+        self._order.truncates(learner, last_zxid, zxid)
 
     def begins_epoch(self, master: int, epoch: int) -> None:
         """Check NEWLEADER, as for a leader."""
@@ -212,9 +212,9 @@ class HandingOn:
         """Check ACKEPOCH, as for a leader; an observer's promise never counts."""
         self._order.promises(learner, master, epoch, zxid, counts=counts)
 
-    def takes_over(self, learner: int, master: int, epoch: int, zxid: int) -> None:
+    def acknowledges_new_leader(self, learner: int, master: int, epoch: int, zxid: int) -> None:
         """Check the ACK of NEWLEADER: the observer's history is durable."""
-        self._order.check_taken_over(learner, epoch, zxid)
+        self._order.check_sync_durable(learner, epoch, zxid)
 
     def acknowledges(self, learner: int, zxid: int) -> None:
         """Accept the ACK of a proposal; ``Links`` checks that an observer never sends one."""

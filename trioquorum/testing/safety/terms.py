@@ -43,7 +43,7 @@ class Roles:
             role = self._roles[peer] = Role()
         return role
 
-    def speaks(self, peer: int, number: int, states: tuple[str, ...], **facts: object) -> None:
+    def check_sender(self, peer: int, number: int, states: tuple[str, ...], **facts: object) -> None:
         """Check that a frame is sent by the current role of ``peer``: role ``number``, in one of ``states``."""
         role = self.of(peer)
         invariant(
@@ -125,11 +125,11 @@ class Watched(Protocol):
 
 
 class SafetyView:
-    """A global view of all peers. ``strangers`` are scripted by a test, so their claims are not checked."""
+    """A global view of all peers. ``scripted`` are scripted by a test, so their claims are not checked."""
 
     def __init__(self, peers: Mapping[int, Watched]) -> None:
         self._peers = peers
-        self.strangers: set[int] = set()
+        self.scripted: set[int] = set()
 
     def logged(self, peer: int) -> int:
         """Return the last zxid that is durable on ``peer``."""
@@ -141,11 +141,11 @@ class SafetyView:
 
     def accepted(self, peer: int) -> int:
         """acceptedEpoch on the disk of ``peer``, −1 without one."""
-        return _or_none_yet(self._peers[peer].disk.epoch(ACCEPTED))
+        return _or_minus_one(self._peers[peer].disk.epoch(ACCEPTED))
 
     def current(self, peer: int) -> int:
         """currentEpoch on the disk of ``peer``, −1 without one."""
-        return _or_none_yet(self._peers[peer].disk.epoch(CURRENT))
+        return _or_minus_one(self._peers[peer].disk.epoch(CURRENT))
 
     def membership(self, peer: int) -> int:
         """Return the highest membership version, proposed or committed, on the disk of ``peer``; 0 if there is none."""
@@ -162,7 +162,7 @@ class SafetyView:
     def is_quorum(self, leader: int, peers: set[int], configs: Sequence[QuorumConfig]) -> bool:
         """Return whether ``peers`` form a quorum in all ``configs``, taking the oracle of ``leader`` into account."""
         watched = self._peers[leader]
-        peers = peers | self.strangers
+        peers = peers | self.scripted
         alone = watched.may_lead_alone and leader in peers and all(config.oracle_may_decide for config in configs)
         return alone or all(config.contains_quorum(peers) for config in configs)
 
@@ -180,7 +180,7 @@ class SafetyView:
         return {peer for peer, watched in self._peers.items() if watched.disk.logged_zxid() >= zxid}
 
 
-def _or_none_yet(epoch: int | None) -> int:
+def _or_minus_one(epoch: int | None) -> int:
     return -1 if epoch is None else epoch
 
 
@@ -210,8 +210,10 @@ class Terms:
         self._terms: dict[tuple[int, int], Term] = {}
         self._promises: dict[tuple[int, int], int] = {}
         self._leaders: dict[int, int] = {}
-        self._knows: dict[int, tuple[int, int]] = {}  # (currentEpoch, last zxid) of each peer in its last election
-        self._forgetful: set[int] = set()  # lost their data: votes for them may predate that
+        self._history_keys: dict[
+            int, tuple[int, int]
+        ] = {}  # (currentEpoch, last zxid) of each peer in its last election
+        self._wiped: set[int] = set()  # lost their data: votes for them may predate that
         self._served: set[int] = set()  # have served since they last loaded their data
         self._least: dict[tuple[int, int], tuple[int, int]] = {}  # (round, peer) → its oldest history in that round
 
@@ -240,7 +242,7 @@ class Terms:
         invariant(other is None, "one epoch is promised once", epoch=epoch, peer=learner, leader=leader, earlier=other)
         self._promises[epoch, learner] = leader
         # The start of an epoch without transactions is on no disk: only the leader knows it.
-        if self._on_disk(learner) <= max(self._on_disk(leader), self._knows.get(leader, NOTHING)):
+        if self._on_disk(learner) <= max(self._on_disk(leader), self._history_keys.get(leader, NOTHING)):
             self.of(epoch, leader).promised.add(learner)
 
     def _on_disk(self, peer: int) -> tuple[int, int]:
@@ -303,20 +305,20 @@ class Terms:
                 invariant(
                     zxid != -1 or peer not in self._served, "a peer that has served votes with its history", peer=peer
                 )
-                self._knows[peer] = current, max(zxid, first_of(current)) if zxid >= 0 else zxid
-                self._takes_part(peer, number)
+                self._history_keys[peer] = current, max(zxid, first_of(current)) if zxid >= 0 else zxid
+                self._record_vote(peer, number)
             case events.VoteChanged(round=number):
-                self._takes_part(peer, number)
+                self._record_vote(peer, number)
             case events.Elected(leader=leader, voters=voters):
                 self._check_elected(peer, leader, set(voters))
                 if leader == peer:
-                    self._check_knowledge(peer, event.round, voters)
+                    self._check_up_to_date(peer, event.round, voters)
                 elif peer not in voters:
                     # It joined a leader that others elected. If that one restarts, it may count this as a vote (rule
                     # A).
                     self._least.pop((event.round, peer), None)
             case events.Established(role=role) if role not in ("leader", "standalone"):
-                self._forgetful.discard(peer)
+                self._wiped.discard(peer)
             case events.Established(role="leader", epoch=epoch):
                 self.check_promised(epoch, peer)
                 self.check_synced(epoch, peer)
@@ -346,15 +348,17 @@ class Terms:
             voters=voters,
         )
 
-    def _takes_part(self, peer: int, number: int) -> None:
+    def _record_vote(self, peer: int, number: int) -> None:
         """Record that ``peer`` votes in a round. After a restart it may vote again, and either vote may be counted."""
-        self._least[number, peer] = min(self._knows[peer], self._least.get((number, peer), self._knows[peer]))
+        self._least[number, peer] = min(
+            self._history_keys[peer], self._least.get((number, peer), self._history_keys[peer])
+        )
 
-    def _check_knowledge(self, leader: int, number: int, voters: Sequence[int]) -> None:
+    def _check_up_to_date(self, leader: int, number: int, voters: Sequence[int]) -> None:
         """Check that no voter has a newer history than the elected leader; voters of weight zero are exempt."""
-        if leader in self._forgetful:
+        if leader in self._wiped:
             return  # Rule A rejects it.
-        knows = self._knows[leader]
+        knows = self._history_keys[leader]
         weighty = [voter for voter in voters if all(config.weight(voter) for config in self._view.configs(leader))]
         more = {voter: least for voter in weighty if (least := self._least.get((number, voter), knows)) > knows}
         invariant(
@@ -395,7 +399,7 @@ class Terms:
 
     def wiped(self, peer: int) -> None:
         """Forget the promises and history of ``peer``, whose disk was erased; other peers must keep theirs."""
-        self._forgetful.add(peer)
+        self._wiped.add(peer)
         self._promises = {key: leader for key, leader in self._promises.items() if key[1] != peer}
 
 
@@ -557,7 +561,7 @@ class Memberships:
     def _takes_effect(self, peer: int, old: QuorumConfig | None, new: QuorumConfig, *, decides: bool) -> None:
         """Check the first commit of the configuration ``new`` in the ensemble, which happened on ``peer``."""
         version = new.version
-        if old is not None and not self._view.strangers:
+        if old is not None and not self._view.scripted:
             newest = self._versions[-1] if self._versions else 0
             epoch = self._view.current(peer)
             if decides and self._terms.of(epoch, peer).established:
