@@ -172,7 +172,7 @@ async def test_a_killed_front_takes_along_who_left_replies_unread() -> None:
         slow = await with_large_node(server)
         [connection] = await server.connections()
         with trio.fail_after(10):
-            while not connection.sock.came:
+            while not connection.sock.received:
                 await slow.send(get_data(3, "/large"))
                 await trio.sleep(0.01)
             [front] = io_workers(os.getpid())
