@@ -100,7 +100,7 @@ def test_a_failure_says_seed_commit_rule_facts_and_how_to_see_it_again(tmp_path:
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        (["--faults", "meteor"], "no fault is called 'meteor'"),
+        (["--faults", "meteor"], "unknown fault 'meteor'"),
         (["--workloads", "idle"], "unknown workload 'idle'; choose from"),
         (["--keep", "x"], "--keep takes fault numbers like 0,3,7, not 'x'"),
         (["--plan", "nowhere.json"], "nowhere.json: cannot be read: No such file or directory"),

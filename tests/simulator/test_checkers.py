@@ -381,14 +381,14 @@ def test_an_ephemeral_that_outlives_its_session() -> None:
     story = two_sessions()
     story.creates(A, "/e", ephemeral=True)
     story.closes(A, paths=["/other"], time_ms=TIMEOUT_MS * 2)
-    refused(story, "a session's end names all its ephemerals", "'/e'", "'/other'")
+    refused(story, "closeSession lists all ephemerals of the session", "'/e'", "'/other'")
 
 
 def test_a_write_of_a_session_that_ended() -> None:
     story = two_sessions()
     story.closes(A, time_ms=TIMEOUT_MS * 2)
     story.creates(A, "/a")
-    refused(story, "only sessions that live write", "session=10", "zxid=4")
+    refused(story, "only live sessions write", "session=10", "zxid=4")
 
 
 # Sequential nodes and locks
@@ -632,7 +632,7 @@ def test_a_failed_multi_that_changed_something() -> None:
 def test_money_that_was_made() -> None:
     story = bank()
     transfers(story, 5, done=6)
-    with pytest.raises(InvariantViolation, match="money is not made: zxid=8, total=1"):
+    with pytest.raises(InvariantViolation, match="balances sum to zero: zxid=8, total=1"):
         workload(Bank).check(story.truth())
 
 
@@ -642,7 +642,9 @@ def test_an_ephemeral_that_somebody_removed() -> None:
     story.creates(A, "/ephemerals/a", ephemeral=True)
     workload(Ephemerals).check(story.truth())
     story.txn(B, 1, Op.DELETE, DeleteTxn("/ephemerals/a"))
-    with pytest.raises(InvariantViolation, match=r"ephemerals are their session's: .*owner=10, removed_by=11"):
+    with pytest.raises(
+        InvariantViolation, match=r"only its own session removes an ephemeral: .*owner=10, removed_by=11"
+    ):
         workload(Ephemerals).check(story.truth())
 
 
@@ -655,18 +657,20 @@ def test_a_compare_and_set_that_somebody_else_won() -> None:
     register.won[4, "/register/a", 1] = b"mine"
     register.check(story.truth())
     register.won[4, "/register/a", 1] = b"other"
-    with pytest.raises(InvariantViolation, match=r"one wins each version: .*winner=b'other', there=b'mine', zxid=5"):
+    with pytest.raises(
+        InvariantViolation, match=r"one client wins each version: .*winner=b'other', there=b'mine', zxid=5"
+    ):
         register.check(story.truth())
 
 
 def test_a_watcher_that_is_told_twice() -> None:
     watching = workload(Watching)
     watching.told = [1, 0, 2]
-    with pytest.raises(InvariantViolation, match="a watcher is told once: watcher=2, times=2"):
+    with pytest.raises(InvariantViolation, match="a one-shot watcher fires at most once: watcher=2, times=2"):
         watching.check(two_sessions().truth())
     watching.told.clear()
     watching.lasting[DELETED] = 1
-    with pytest.raises(InvariantViolation, match="an event is told once: event='NODE_DELETED', times=1, events=0"):
+    with pytest.raises(InvariantViolation, match="an event is delivered once: event='NODE_DELETED', times=1, events=0"):
         watching.check(two_sessions().truth())
 
 
@@ -680,7 +684,7 @@ def test_a_history_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     history.calls = 1
     assert history.full
     history.calls = 10_001
-    with pytest.raises(InvariantViolation, match="a history has a bound: calls=10001"):
+    with pytest.raises(InvariantViolation, match="the client history stays within its limit: calls=10001"):
         history.step()
 
 
@@ -791,5 +795,7 @@ def test_a_reader_that_is_left_behind() -> None:
         record.seen.append(StateChange(state, 1, 0.0))
     readers.check(two_sessions().truth())
     del record.seen[1:3]
-    with pytest.raises(InvariantViolation, match="sessions become proper ones: client='reader-0'"):
+    with pytest.raises(
+        InvariantViolation, match="read-only sessions are upgraded once there is a leader: client='reader-0'"
+    ):
         readers.check(two_sessions().truth())

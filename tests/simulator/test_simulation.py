@@ -131,7 +131,9 @@ def test_the_trace_around_the_transaction_that_the_facts_name() -> None:
     for number in range(1, 200):
         trace.add(number, 1, Proposed(first_zxid=1 << 32 | number, last_zxid=1 << 32 | number))
         trace.add(number + 0.5, 1, Committed(zxid=1 << 32 | number))
-    zxid = first_zxid_in(f"InvariantViolation: a node is made once: path='/a', zxid={1 << 32 | 70}, there_since=None")
+    zxid = first_zxid_in(
+        f"InvariantViolation: a node is created once: path='/a', zxid={1 << 32 | 70}, there_since=None"
+    )
     assert zxid == 1 << 32 | 70
     page = trace.page(zxid)
     assert len(page) == PAGE_LINES
@@ -148,7 +150,7 @@ def test_the_trace_around_the_call_that_the_facts_name() -> None:
     assert asked_s == 17.745
     page = trace.page(at_s=asked_s)
     assert "0x100000012" in page[PAGE_LINES // 2 - 3]
-    assert moment("a sound ensemble keeps its leader: lost=[]") is None
+    assert moment("a healthy ensemble keeps its leader: lost=[]") is None
 
 
 # What an ensemble at rest is asked for: that a sound one has it, and that one is found that has not.
@@ -177,7 +179,7 @@ async def test_a_snapshot_that_does_not_come_is_found(autojump_clock: MockClock)
         await write_much(ensemble)
         last = ensemble.peers[1].database.last_zxid
         await check_snapshots_are_taken(ensemble, dict.fromkeys(ensemble.peers, last), SNAP_COUNT)
-        with pytest.raises(InvariantViolation, match=r"a snapshot comes in time: replayed_by=\{2: \d+\}"):
+        with pytest.raises(InvariantViolation, match=r"snapshots are taken on schedule: replayed_by=\{2: \d+\}"):
             await check_snapshots_are_taken(ensemble, {1: last, 2: 0, 3: last}, SNAP_COUNT)
 
 
@@ -205,7 +207,7 @@ async def test_a_leader_that_asks_too_often_is_found(autojump_clock: MockClock) 
         hasty.config = msgspec.structs.replace(hasty.config, tick_time_ms=hasty.config.tick_time_ms // 2)
         await ensemble.start()
         assert await ensemble.wait_serving() == hasty.id
-        with pytest.raises(InvariantViolation, match="peers at rest say little"):
+        with pytest.raises(InvariantViolation, match="idle peers send only heartbeats"):
             await check_idle_traffic(ensemble)
 
 

@@ -59,9 +59,9 @@ def test_an_answer_that_the_history_lacks_is_noticed() -> None:
     storm.made[header.zxid] = "one"
     storm.check(truth)
     storm.made[header.zxid] = "another"
-    with pytest.raises(InvariantViolation, match="a change that was answered is made"):
+    with pytest.raises(InvariantViolation, match="an acknowledged reconfig is committed"):
         storm.check(truth)
     storm.made.clear()
     storm.wrong.append("something")
-    with pytest.raises(InvariantViolation, match="what is wrong is refused"):
+    with pytest.raises(InvariantViolation, match="an invalid reconfig is refused"):
         storm.check(truth)

@@ -163,7 +163,7 @@ async def read_logs(
                     if committed is None or zxid in committed:
                         payload = proposed(logged)
                         same = payloads.setdefault(zxid, payload) == payload
-                        invariant(same, "all logs hold the same", zxid=zxid, disk=number)
+                        invariant(same, "all logs agree on each zxid", zxid=zxid, disk=number)
     await trio.lowlevel.checkpoint()
     return [(zxid, decode_txn(payloads[zxid])) for zxid in sorted(payloads)]
 

@@ -56,7 +56,7 @@ async def _check_snapshots(peer: MemoryPeer) -> None:
         with suppress(StorageError):
             db = await _load(disk, keeps_digest=peer.database.tree.keeps_digest)
             same = db.last_zxid != peer.database.last_zxid or db.tree.digest == peer.database.tree.digest
-            rule = "a snapshot and the log behind it make the tree"
+            rule = "a snapshot and the log after it reproduce the tree"
             invariant(same and not db.digests.mismatches, rule, peer=peer.id, snapshot=name, to=db.last_zxid)
         files[name] = b""
 
@@ -95,7 +95,7 @@ async def converged_tree(ensemble: MemoryEnsemble) -> DataTree:
     for peer in peers:
         await _check_snapshots(peer)
     shown = {f"peer_{peer.id}": _config_node(peer.database.tree) for peer in peers}
-    invariant(len(set(shown.values())) == 1, "all peers show one configuration", **shown)
+    invariant(len(set(shown.values())) == 1, "all peers have the same config znode", **shown)
     return peers[0].database.tree
 
 

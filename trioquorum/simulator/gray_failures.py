@@ -30,7 +30,7 @@ from trioquorum.simulator.plan import CLIENTS
 from trioquorum.zab.leader_placement import IMPROVEMENT_FACTOR, delay_limit
 from trioquorum.zab.quorum import QuorumConfig
 
-RULE: Final = "a server reaches a quorum, so writes go on"
+RULE: Final = "writes continue while a server reaches a quorum"
 
 LEADER_SHARE: Final = 0.6
 
@@ -285,8 +285,8 @@ async def check_slow_leader_hands_over(nemesis: Nemesis) -> None:
         await trio.sleep(HANDOVER_TICKS * tick_s)
         nursery.cancel_scope.cancel(reason="the leader is healthy again")
     facts = {"peer": leader, "asked_at": round(began, 3), "slowdown": slowdown.__name__.strip("_")}
-    invariant(successor in others, "a leader that alone is slow gives way", **facts, within_s=within_s)
-    invariant(ensemble.leader() == successor, "leadership does not swing", **facts, successor=successor)
+    invariant(successor in others, "a slow leader hands over to a healthy peer", **facts, within_s=within_s)
+    invariant(ensemble.leader() == successor, "leadership does not flap", **facts, successor=successor)
     await trio.sleep(config.sync_limit_ticks * tick_s)
 
 

@@ -198,7 +198,9 @@ class History:
         Raises:
             InvariantViolation: the run continued although the history was ``full``.
         """
-        invariant(self.calls < CALLS_MAX, "a history has a bound", calls=self.calls, bound=CALLS_MAX)
+        invariant(
+            self.calls < CALLS_MAX, "the client history stays within its limit", calls=self.calls, bound=CALLS_MAX
+        )
         self._position += 1
         return self._position, self._clock()
 

@@ -94,7 +94,7 @@ async def check_writes_survive_hung_disk(ensemble: MemoryEnsemble, usual_s: floa
                 with trio.move_on_after(soon_s) as timeout:
                     for number in range(WRITES):
                         await client.create(f"/while-{hung}-hangs-{number}")
-                rule = "writes go on while a quorum of disks is well"
+                rule = "writes continue while a quorum of disks works"
                 invariant(not timeout.cancelled_caught, rule, hangs=hung, leader=leader, within_s=soon_s)
         await ensemble.wait_serving()
 
@@ -111,8 +111,8 @@ async def check_successor_has_working_disk(ensemble: MemoryEnsemble) -> None:
         try:
             successor = await ensemble.peers[leader].leadership.hand_over()
         except NotHandedOver as reason:
-            raise InvariantViolation(f"a hanging disk keeps nobody else from leading: hangs={hung} {reason}") from None
-        invariant(successor != hung, "who is handed the leadership can write", hangs=hung, successor=successor)
+            raise InvariantViolation(f"a hung disk does not block a handover: hangs={hung} {reason}") from None
+        invariant(successor != hung, "the successor of a handover has a working disk", hangs=hung, successor=successor)
     await ensemble.wait_serving()
 
 
@@ -163,7 +163,9 @@ async def check_sync_sees_acknowledged_writes(
         await client.create(path, ephemeral=True)
         await witness.sync("/")
         seen = await witness.exists(path)
-        invariant(seen is not None, "a sync at the leader waits for what followers answered", peer=leader, path=path)
+        invariant(
+            seen is not None, "a sync at the leader covers writes that followers acknowledged", peer=leader, path=path
+        )
 
     async with AsyncExitStack() as stack:
         witness, *writers = [await stack.enter_async_context(ensemble.client(peer)) for peer in (leader, *followers)]
@@ -190,4 +192,6 @@ async def check_new_link_replaces_old(ensemble: MemoryEnsemble, network: Simulat
     await ensemble.wait_serving()
     joined = follower.established
     await trio.sleep((master.config.sync_limit_ticks + 2) * master.config.tick_time_ms / 1000)
-    invariant(follower.established is joined, "a follower that came back stays", peer=follower.id, leader=leader)
+    invariant(
+        follower.established is joined, "a restarted follower keeps its new link", peer=follower.id, leader=leader
+    )

@@ -70,11 +70,11 @@ class Model:
     def _sessions_allow(self, header: TxnHeader, kind: int) -> None:
         session = header.session
         if kind == Op.CREATE_SESSION:
-            invariant(session not in self.sessions, "a session begins once", session=session, zxid=header.zxid)
+            invariant(session not in self.sessions, "a session is created once", session=session, zxid=header.zxid)
         elif kind not in (Op.CLOSE_SESSION, Op.DELETE_CONTAINER):
             invariant(
                 session in self.sessions or (self._local and session not in self._ended),
-                "only sessions that live write",
+                "only live sessions write",
                 session=session,
                 cxid=header.cxid,
                 zxid=header.zxid,
@@ -111,7 +111,7 @@ class Model:
 
     def _node(self, path: str, zxid: int) -> Znode:
         node = self.nodes.get(path)
-        invariant(node is not None, "only nodes that are there change", path=path, zxid=zxid)
+        invariant(node is not None, "only existing nodes change", path=path, zxid=zxid)
         assert node is not None
         return node
 
@@ -122,10 +122,10 @@ class Model:
         if path.startswith(f"{OWN_PATHS[0]}/"):
             return [(EventType.NODE_CREATED, path)]
         there = self.nodes.get(path)
-        invariant(there is None, "a node is made once", path=path, zxid=zxid, there_since=there and there.czxid)
+        invariant(there is None, "a node is created once", path=path, zxid=zxid, there_since=there and there.czxid)
         above = self._node(parent(path), zxid)
         invariant(not above.owner, "ephemerals have no children", path=path, zxid=zxid, owner=above.owner)
-        invariant(owner != CONTAINER_OWNER, "no session has that id", path=path, zxid=zxid)
+        invariant(owner != CONTAINER_OWNER, "no session id equals the container marker", path=path, zxid=zxid)
         if made != -1:
             invariant(
                 made == above.made + 1, "every child is counted", path=path, zxid=zxid, count=made, had=above.made
@@ -168,7 +168,11 @@ class Model:
             # A list too long for one transaction is omitted.
             differ = sorted(set(owned) ^ set(paths))
             invariant(
-                not differ, "a session's end names all its ephemerals", session=session, zxid=zxid, differ=differ[:3]
+                not differ,
+                "closeSession lists all ephemerals of the session",
+                session=session,
+                zxid=zxid,
+                differ=differ[:3],
             )
         changes: list[Change] = []
         for path in paths or sorted(owned):

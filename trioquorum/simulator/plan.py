@@ -268,7 +268,7 @@ def kinds_of(faults: str) -> tuple[str, ...]:
         group = GROUPS.get(name.strip(), (name.strip(),))
         unknown = [kind for kind in group if kind not in KINDS]
         if unknown:
-            raise ConfigError(f"no fault is called {unknown[0]!r}; choose from {', '.join((*GROUPS, *KINDS))}")
+            raise ConfigError(f"unknown fault {unknown[0]!r}; choose from {', '.join((*GROUPS, *KINDS))}")
         found += group
     return tuple(kind for kind in KINDS if kind in found)
 

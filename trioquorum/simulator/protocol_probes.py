@@ -120,7 +120,9 @@ async def answer(ensemble: MemoryEnsemble, peer: int, asked: bytes) -> bytes:
                     told += await stream.receive()
             except anyio.EndOfStream:
                 return told
-    raise InvariantViolation(f"a server hangs up behind its last word: peer={peer} asked={asked!r} answer={told!r}")
+    raise InvariantViolation(
+        f"a server closes the connection after its last reply: peer={peer} asked={asked!r} answer={told!r}"
+    )
 
 
 async def replies(
@@ -153,16 +155,16 @@ async def check_conversation(ensemble: MemoryEnsemble, peer: int) -> None:
     seen = [(head.xid, Code(head.err).name) for head, _ in heads if head.xid != Xid.NOTIFICATION]
     wanted = [(int(xid), code.name) for xid, _, _, code in CONVERSATION]
     wrong = [pair for pair in zip(seen, wanted, strict=False) if pair[0] != pair[1]]
-    invariant(seen == wanted, "all is answered, in its order", peer=peer, wrong=wrong[:3], told=len(seen))
+    invariant(seen == wanted, "all requests are answered in order", peer=peer, wrong=wrong[:3], told=len(seen))
     shown = [(it.type, it.path) for it, _ in (WatcherEvent.decode_from(event, 0) for event in events)]
-    invariant(tuple(shown) == _EVENTS, "who was away is told what has changed", peer=peer, told=shown)
+    invariant(tuple(shown) == _EVENTS, "setWatches sends the missed events", peer=peer, told=shown)
     _same_reply(peer, "who I am", answers[23], WhoAmIResponse([ClientInfo("digest", "asker")]))
     data = {DataResponse.decode_from(answers[xid], 0)[0].data for xid in range(2, 2 + _READS)}
-    invariant(data == {DATA}, "data is told as it was written", peer=peer, told=[len(it or b"") for it in data])
+    invariant(data == {DATA}, "reads return the written data", peer=peer, told=[len(it or b"") for it in data])
 
 
 def _same_reply(peer: int, about: str, told: bytes, expected: Record) -> None:
-    invariant(told == expected.encode(), "a server says what is so", peer=peer, about=about, told=told)
+    invariant(told == expected.encode(), "a server's reply is correct", peer=peer, about=about, told=told)
 
 
 # Misbehaving clients: one that sends nothing, and one that requests much and hardly reads.
@@ -292,7 +294,9 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
         if peer == leader and not alone:
             expected |= {"synced_followers": roles["follower"], "pending_syncs": 0}
         _same(peer, told, expected)
-    invariant(leader not in terms or fed == roles["observer"], "every observer is fed once", fed=fed, roles=roles)
+    invariant(
+        leader not in terms or fed == roles["observer"], "every observer has exactly one master", fed=fed, roles=roles
+    )
     for peer, other in zip(terms, [*terms][1:] + [*terms][:1], strict=True):
         local = ensemble.peers[peer].config.local_sessions and not alone
         await _check_refused_requests(ensemble, peer, peer if local else other, local=local)
@@ -310,7 +314,7 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
 def _check_same_config(ensemble: MemoryEnsemble, peers: Iterable[int]) -> None:
     """Check that all peers have the same configuration, whether from a commit, a synchronization or joining."""
     known = {f"peer_{peer}": [config.text() for config in ensemble.peers[peer].configs] for peer in peers}
-    invariant(len({tuple(texts) for texts in known.values()}) == 1, "all peers go by one configuration", **known)
+    invariant(len({tuple(texts) for texts in known.values()}) == 1, "all peers use the same configuration", **known)
 
 
 _IDLE_METRICS: Final = (
@@ -325,7 +329,7 @@ _IDLE_METRICS: Final = (
 def _same(peer: int, told: Mapping[str, object], expected: Mapping[str, object]) -> None:
     others = {name: told.get(name) for name, value in expected.items() if told.get(name) != value}
     wanted = {name: expected[name] for name in others}
-    invariant(not others, "a server tells of itself what is so", peer=peer, told=others, is_so=wanted)
+    invariant(not others, "a server reports its state correctly", peer=peer, told=others, is_so=wanted)
 
 
 async def _word(ensemble: MemoryEnsemble, peer: int, word: str) -> str:
@@ -355,7 +359,7 @@ async def _check_four_letter_words(ensemble: MemoryEnsemble, peer: int) -> None:
         }
         for word, part in shown.items():
             told = await _word(ensemble, peer, word)
-            invariant(part in told, "a server tells of itself what is so", peer=peer, word=word, lacks=part, told=told)
+            invariant(part in told, "a server reports its state correctly", peer=peer, word=word, lacks=part, told=told)
         await client.delete(PATH)
 
 
@@ -369,16 +373,18 @@ async def _check_refused_requests(ensemble: MemoryEnsemble, peer: int, other: in
         given, frames = await replies(ensemble, peer, NO_SESSION, [(xid, op, body)])
         codes = [ReplyHeader.decode_from(told, 0)[0].err for told in frames]
         refused = given.session != 0 and codes == [code]
-        invariant(refused, "what no server takes is refused once", peer=peer, op=op, session=given.session, codes=codes)
+        invariant(
+            refused, "an invalid request gets one error reply", peer=peer, op=op, session=given.session, codes=codes
+        )
         thief = ConnectResponse(0, 0, given.session, b"?" * 16)
         stolen, _ = await replies(ensemble, other, thief, ())
-        rule = "a session is given to nobody without its password"
+        rule = "resuming a session requires its password"
         invariant(stolen.session == 0, rule, peer=other, session=given.session, told=stolen.session)
         again, codes = await _codes(ensemble, other, given, _CLOSE_TWICE)
         # A socket may deliver the second closeSession only after the first has ended the connection.
         both = not local and codes == [Code.OK, Code.SESSIONEXPIRED]
         back = again.session == given.session and (both or codes == [Code.OK])
-        rule = "a session goes on at any peer, until its goodbye"
+        rule = "a session resumes at any peer until it is closed"
         invariant(back, rule, given_by=peer, brought_to=other, given=given.session, again=again.session, codes=codes)
 
 
@@ -394,7 +400,7 @@ async def _check_client_ahead_is_refused(ensemble: MemoryEnsemble, peer: int) ->
     """Check that a peer refuses a client that has seen a later zxid, so that the client never reads older state."""
     ahead = ensemble.peers[peer].database.last_zxid + AHEAD
     told = await answer(ensemble, peer, frame(ConnectRequest(0, ahead, 5_000, 0, bytes(16)).encode() + b"\0"))
-    invariant(not told, "who has seen more than a server has is sent away", peer=peer, seen=ahead, told=told)
+    invariant(not told, "a client that is ahead of a server is refused", peer=peer, seen=ahead, told=told)
 
 
 async def _check_sasl_login(ensemble: MemoryEnsemble) -> None:
@@ -407,11 +413,11 @@ async def _check_sasl_login(ensemble: MemoryEnsemble) -> None:
         await stranger.sync(PATH)
         seen = [await _code_of(client.get(PATH)) for client in (user, stranger)]
         wrong = [[await _code_of(call) for call in _bad_version_writes(client)] for client in (user, stranger)]
-    invariant(seen == [Code.OK, Code.NOAUTH], "who logs in is known by the name", name=name, seen=seen)
-    rule = "who may not write is told nothing else"
+    invariant(seen == [Code.OK, Code.NOAUTH], "a SASL login grants the user's identity", name=name, seen=seen)
+    rule = "NOAUTH takes precedence over BADVERSION"
     invariant(wrong == [[Code.BADVERSION] * 2, [Code.NOAUTH] * 2], rule, user=wrong[0], stranger=wrong[1])
     refused = await _code_of(_log_in(dials, (name, f"not {password}")))
-    invariant(refused is Code.AUTHFAILED, "nobody logs in with a wrong password", name=name, code=refused)
+    invariant(refused is Code.AUTHFAILED, "a wrong password is rejected", name=name, code=refused)
 
 
 def _bad_version_writes(client: Client) -> Sequence[Awaitable[object]]:
@@ -443,4 +449,4 @@ async def _check_reconfig_needs_auth(ensemble: MemoryEnsemble) -> None:
             if failure.code in (Code.NOAUTH, Code.RECONFIGDISABLED, Code.BADARGUMENTS):
                 return
             raise
-    raise InvariantViolation("members change by whom is allowed to change them")
+    raise InvariantViolation("reconfig requires authorization")

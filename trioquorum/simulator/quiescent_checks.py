@@ -71,7 +71,7 @@ async def check_sessions_expire(ensemble: MemoryEnsemble, epoch_txns_max: int = 
     try:
         await ensemble.wait_until(lambda: not left(), within_s=EXPIRY_S_MAX * (1 + len(left()) // epoch_txns_max))
     except trio.TooSlowError as error:
-        raise InvariantViolation(f"a session that fell silent ends: sessions={left()} {error}") from None
+        raise InvariantViolation(f"an abandoned session expires: sessions={left()} {error}") from None
 
 
 async def check_containers_are_swept(ensemble: MemoryEnsemble, *, clocks_agree: bool) -> None:
@@ -91,7 +91,7 @@ async def check_containers_are_swept(ensemble: MemoryEnsemble, *, clocks_agree: 
     with suppress(trio.TooSlowError):
         await ensemble.wait_until(lambda: not _sweepable(tree, ttls=clocks_agree), within_s=SWEEP_S_MAX)
     left = _sweepable(tree, ttls=clocks_agree)
-    invariant(not left, "what may pass by itself does", within_s=SWEEP_S_MAX, paths=left[:3])
+    invariant(not left, "empty containers and expired TTL nodes are deleted", within_s=SWEEP_S_MAX, paths=left[:3])
 
 
 def _sweepable(tree: DataTree, *, ttls: bool) -> list[str]:
@@ -117,7 +117,9 @@ async def check_snapshots_are_taken(ensemble: MemoryEnsemble, since: Mapping[int
     try:
         await ensemble.wait_until(lambda: not late(), within_s=SNAPSHOTS_WITHIN_S)
     except trio.TooSlowError:
-        raise InvariantViolation(f"a snapshot comes in time: replayed_by={late()}, snap_count={snap_count}") from None
+        raise InvariantViolation(
+            f"snapshots are taken on schedule: replayed_by={late()}, snap_count={snap_count}"
+        ) from None
 
 
 def check_snapshots_are_retained(ensemble: MemoryEnsemble, damaged: Container[int], peer: int, event: Event) -> None:
@@ -145,7 +147,7 @@ def no_request_may_fail(ensemble: MemoryEnsemble) -> Iterator[None]:
     except (RequestFailed, ConnectFailed) as error:
         states = {peer: ensemble.peers[peer].state for peer in ensemble.running()}
         facts = f"leader={ensemble.leader()} states={states} refused={name_cause(error)}"
-        raise InvariantViolation(f"an ensemble at rest does what it is asked for: {facts}") from error
+        raise InvariantViolation(f"an idle ensemble serves every request: {facts}") from error
 
 
 async def check_idle_traffic(ensemble: MemoryEnsemble) -> None:
@@ -157,7 +159,9 @@ async def check_idle_traffic(ensemble: MemoryEnsemble) -> None:
     before, learners = ensemble.frames, len(ensemble.running()) - 1
     await trio.sleep(QUIET_TICKS * ensemble.peers[1].config.tick_time_ms / 1000)
     said, most = ensemble.frames - before, FRAMES_PER_TICK_MAX * QUIET_TICKS * learners
-    invariant(said <= most, "peers at rest say little", frames=said, most=most, ticks=QUIET_TICKS, learners=learners)
+    invariant(
+        said <= most, "idle peers send only heartbeats", frames=said, most=most, ticks=QUIET_TICKS, learners=learners
+    )
 
 
 async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float) -> None:
@@ -178,10 +182,10 @@ async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float) -> None:
         successor = await ensemble.peers[leader].leadership.hand_over()
         leads = await ensemble.wait_serving(within_s=RESTORED_S_MAX)
     except NotHandedOver as reason:
-        raise InvariantViolation(f"an ensemble at rest can be handed over: leader={leader} {reason}") from None
+        raise InvariantViolation(f"the leader of an idle ensemble can hand over: leader={leader} {reason}") from None
     finally:
         stop()
-    rule = "who takes the leadership over leads at once"
+    rule = "the successor of a handover leads without an election"
     elected = [peer for peer in elected if peer in voters]
     invariant(leads == successor and not elected, rule, leads=leads, successor=successor, elected=elected)
 
@@ -200,11 +204,11 @@ async def restores(ensemble: MemoryEnsemble) -> None:
             tree = await peer.database.receive(pieces)
         await peer.leadership.restore(tree)
     except NotRestored as reason:
-        raise InvariantViolation(f"an ensemble at rest can be restored: leader={leader} {reason}") from None
+        raise InvariantViolation(f"an idle ensemble can be restored: leader={leader} {reason}") from None
     await ensemble.wait_serving(within_s=RESTORED_S_MAX)
     for other in ensemble.running():
         same = read_tree(ensemble.peers[other].database.tree) == before
-        invariant(same, "all have the tree that was restored", peer=other, leader=leader)
+        invariant(same, "all peers have the restored tree", peer=other, leader=leader)
     async with ensemble.client() as client:
         await client.create("/restored")
     await converged_tree(ensemble)
@@ -225,7 +229,9 @@ def check_no_leaks(network: SimulatedNetwork) -> None:
         InvariantViolation: a link, a listener or a task still exists.
     """
     links, listeners = network.left()
-    invariant(not links and not listeners, "nothing is left after shutdown", links=links, listeners=listeners)
+    invariant(
+        not links and not listeners, "no link or listener is left after shutdown", links=links, listeners=listeners
+    )
     tasks = [task.name for task in _tasks(trio.lowlevel.current_root_task()) if task.context.get(seeded.NODE)]
     invariant(not tasks, "no task is left after shutdown", tasks=tasks)
 

@@ -400,12 +400,12 @@ class Run:
         trees.check(truth.txns, random.Random(f"snapshots/{self.plan.seed}"))
 
     async def _purge(self, peer: MemoryPeer) -> None:
-        """Purge a peer's files, and check that it keeps none that recovery does not need, unless its disk was damaged."""
+        """Purge a peer's files, and check that only those needed for recovery remain, unless some were damaged."""
         keep, disk = self.plan.limits["snapshots_kept"], peer.disk
         await peer.database.purge(keep)
         assert isinstance(disk, SimDisk)
         left = [] if peer.id in self.nemesis.ever_damaged else disk.leftover_files(keep)
-        invariant(not left, "what no start needs is removed", peer=peer.id, files=left)
+        invariant(not left, "purging removes the files that recovery does not need", peer=peer.id, files=left)
 
     def _check_calm(self, silence_s: float) -> None:
         """Check liveness and stability before the first fault and after the last one."""
@@ -430,7 +430,7 @@ class Run:
         if "large_requests_bytes_max" not in self.plan.throttles:
             liveness.check_steady(self.history, calm=calm)
         lost = [it for it in self.lost_roles if any(since <= it[0] and it[1] < until for since, until in calm)]
-        invariant(not lost, "a sound ensemble keeps its leader", lost=lost[:3])
+        invariant(not lost, "a healthy ensemble keeps its leader", lost=lost[:3])
         self.protocol_rules.check_calm(*calm[0])
 
     def _check_counters(self, history: Sequence[int]) -> None:

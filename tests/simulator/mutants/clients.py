@@ -168,7 +168,7 @@ def session_is_proven_by_when_the_answer_came(patch: pytest.MonkeyPatch) -> None
     patch.setattr(Session, "_perform", perform)
 
 
-@mutant("trioquorum", "a copy is what there is", workloads=("watching",), seeds=12, safety_s=15.0)
+@mutant("trioquorum", "a cache matches the tree", workloads=("watching",), seeds=12, safety_s=15.0)
 def cache_keeps_what_went_while_it_was_away(patch: pytest.MonkeyPatch) -> None:
     real = TreeCache._read
 
@@ -185,7 +185,7 @@ def cache_keeps_what_went_while_it_was_away(patch: pytest.MonkeyPatch) -> None:
     "client-protocol §11",
     "a lasting watch tells every change",
     "what a watch",
-    "a copy is what there is",
+    "a cache matches the tree",
     BEFORE,
     workloads=("watching",),
     seeds=6,
@@ -205,7 +205,7 @@ def event_counts_as_a_transaction_that_was_seen(patch: pytest.MonkeyPatch) -> No
 @mutant(
     "client-protocol §3",
     "servers keep to the protocol",
-    "a server tells of itself what is so",
+    "a server reports its state correctly",
     "truncated ReplyHeader",
     "a sound ensemble answers soon",
     workloads=("mixed",),
@@ -229,7 +229,7 @@ def reply_overtakes_what_waits_in_the_socket(patch: pytest.MonkeyPatch) -> None:
 # Of sessions that continue in another process
 
 
-@mutant("client-protocol §3", "an answer belongs to its request", workloads=("resuming",), seeds=2, flush_s=0.02)
+@mutant("client-protocol §3", "a reply matches its request", workloads=("resuming",), seeds=2, flush_s=0.02)
 def write_of_an_earlier_connection_answers_the_next_one(patch: pytest.MonkeyPatch) -> None:
     real = Service.answer_connect
     patch.setattr(Service, "answer_connect", lambda self, client, *, valid, fence=-1: real(self, client, valid=valid))
@@ -254,7 +254,7 @@ def writer_waits_for_writers_only(patch: pytest.MonkeyPatch) -> None:
 # Of requests that are under way together
 
 
-@mutant("trioquorum", "a session's end names all its ephemerals", workloads=("rush",), seeds=6, flush_s=0.02)
+@mutant("trioquorum", "closeSession lists all ephemerals of the session", workloads=("rush",), seeds=6, flush_s=0.02)
 def end_of_a_session_takes_the_node_of_the_next_owner(patch: pytest.MonkeyPatch) -> None:
     """Neither the deletion of its ephemeral nor the new node of that name is committed yet."""
     real = PendingChanges.ephemerals_of

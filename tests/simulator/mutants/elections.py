@@ -12,7 +12,7 @@ from trioquorum.storage.database import Database
 from trioquorum.zab.election import Election, Vote
 
 KNOWS = "the leader is as up to date as its voters"
-NEVER = ("a healed ensemble serves", "every call of a client ends", "a session that fell silent ends", "writes go on")
+NEVER = ("a healed ensemble serves", "every call of a client ends", "an abandoned session expires", "writes continue")
 
 
 @mutant(

@@ -21,12 +21,12 @@ AT_REST: Final[Any] = {"safety_s": 1.0, "settings": {"tick_time_ms": 500, "init_
 """These need no fault but the one that the ensemble is asked with."""
 
 
-@mutant("trioquorum", "writes go on while a quorum of disks is well", **AT_REST)
+@mutant("trioquorum", "writes continue while a quorum of disks works", **AT_REST)
 def small_batches_wait_for_the_leaders_own_log(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(NowaitWriter, "wait_no_longer_than", lambda self, seconds, call: None)
 
 
-@mutant("trioquorum", "who is handed the leadership can write", **AT_REST)
+@mutant("trioquorum", "the successor of a handover has a working disk", **AT_REST)
 def leadership_goes_to_a_peer_whose_disk_hangs(patch: pytest.MonkeyPatch) -> None:
     async def believed(self: Epochs) -> None:
         del self
@@ -54,7 +54,7 @@ def links_begin_with_what_was_said_last(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Election, "current_news", lambda self: [])
 
 
-@mutant("trioquorum", "a follower that came back stays", **AT_REST)
+@mutant("trioquorum", "a restarted follower keeps its new link", **AT_REST)
 def end_of_an_old_link_removes_the_new_one(patch: pytest.MonkeyPatch) -> None:
     real = LearnerPort.on_learner_left
 
@@ -66,7 +66,7 @@ def end_of_an_old_link_removes_the_new_one(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "quorum-protocol §27",
-    "a sync at the leader waits for what followers answered",
+    "a sync at the leader covers writes that followers acknowledged",
     delay_s=0.0005,
     flush_s=0.002,
     **AT_REST,

@@ -48,7 +48,7 @@ def touches_of_learners_ignored(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "client-protocol §17.5",
     "only sessions that ended",
-    "a session that fell silent ends",
+    "an abandoned session expires",
     LIVES,
     workloads=EPHEMERALS,
     kinds=("crash", "stop"),
@@ -63,7 +63,7 @@ def new_leader_knows_no_sessions(patch: pytest.MonkeyPatch) -> None:
     "a session ends once",
     "a goodbye ends the session",
     "nobody is served after the end",
-    "only sessions that live write",
+    "only live sessions write",
     workloads=EPHEMERALS,
     safety_s=30.0,
     seeds=8,
@@ -83,6 +83,6 @@ def ephemeral_outlives_its_session(patch: pytest.MonkeyPatch) -> None:
     patch_apply(patch, CloseSessionTxn, close)
 
 
-@mutant("client-protocol §17.3", "a session that fell silent ends", workloads=EPHEMERALS, safety_s=20.0, seeds=3)
+@mutant("client-protocol §17.3", "an abandoned session expires", workloads=EPHEMERALS, safety_s=20.0, seeds=3)
 def sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SessionTracker, "expired", lambda self, now_ms: [])

@@ -126,7 +126,7 @@ def commit_before_uptodate_lost(patch: pytest.MonkeyPatch) -> None:
     "equal histories make equal trees",
     DIGESTS,
     "all peers hold the same",
-    "a snapshot and the log behind it make the tree",
+    "a snapshot and the log after it reproduce the tree",
     kinds=("crash", "narrow_link", "break_links"),
     seeds=8,
     limits={"committed_log_txns_max": 2, "snapshot_chunk_bytes": 256},

@@ -16,7 +16,7 @@ from trioquorum.wire.txn import MultiTxn, SetDataTxn, Txn, TxnHeader
 MADE: Final = (
     "a node is what its history made",
     "a read shows the tree",
-    "money is not made",
+    "balances sum to zero",
     "the tree has the nodes",
     DIGESTS,
 )
@@ -52,7 +52,7 @@ def changes_of_a_failed_multi_not_taken_back(patch: pytest.MonkeyPatch) -> None:
     "trap 4, ZOOKEEPER-1624",
     "versions count",
     "every child is counted",
-    "a node is made once",
+    "a node is created once",
     "a server at rest has let go of everything",
     workloads=("mixed",),
     seeds=4,
@@ -105,7 +105,7 @@ def one_replica_writes_something_else(patch: pytest.MonkeyPatch) -> None:
     "disk-format §3",
     DIGESTS,
     "equal",
-    "a snapshot and the log behind it",
+    "a snapshot and the log",
     workloads=("ephemerals", "lock"),
     seeds=4,
 )

@@ -137,7 +137,7 @@ async def check_replaced_machine_votes(nemesis: Nemesis) -> None:
         await ensemble.start(leader)
         await ensemble.wait_serving()
     except trio.TooSlowError as error:
-        raise InvariantViolation(f"a replaced machine counts like any other: peer={peer} {error}") from None
+        raise InvariantViolation(f"a replaced machine rejoins and votes: peer={peer} {error}") from None
 
 
 async def _empty(nemesis: Nemesis, peer: int) -> None:

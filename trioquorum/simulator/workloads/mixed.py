@@ -196,7 +196,7 @@ class Mixed(Workload):
         check_counted(truth, self.base)
         calls = [call for call in self.context.history.all_calls() if call.client.startswith(f"{self.name}-")]
         refused = [call.xid for call in calls if call.error is Code.QUOTAEXCEEDED]
-        invariant(not refused, "what a quota has room for is taken", workload=self.name, refused=refused[:3])
+        invariant(not refused, "writes within a quota are accepted", workload=self.name, refused=refused[:3])
 
 
 _CALLS: Final[tuple[Callable[[Mixed, Client], Any], ...]] = (

@@ -98,7 +98,7 @@ class Quotas(Workload):
                 raise
             refused = True
         enforced = self.context.quotas_enforced
-        rule = "what a quota has no room for is refused, where quotas are enforced, and nothing else"
+        rule = "a write is refused exactly if it exceeds an enforced quota"
         invariant(refused == (enforced and not fits), rule, path=top, fits=fits, refused=refused, enforced=enforced)
         return not refused
 
@@ -139,4 +139,4 @@ def check_counted(truth: CommittedHistory, path: str) -> None:
     there = [node for other, node in truth.model.nodes.items() if f"{other}/".startswith(f"{path}/")]
     made = {"count": len(there), "bytes": sum(len(node.data or b"") for node in there)}
     counted = quotas.parse(stats.data)
-    invariant(counted == made, "a quota counts what there is", path=path, counted=counted, there=made)
+    invariant(counted == made, "quota counters match the tree", path=path, counted=counted, there=made)

@@ -67,7 +67,7 @@ class Ephemerals(Workload):
                     owner = owners.get(path)
                     invariant(
                         owner == session,
-                        "ephemerals are their session's",
+                        "only its own session removes an ephemeral",
                         path=path,
                         zxid=txn.header.zxid,
                         owner=owner,
@@ -162,7 +162,7 @@ class Recipes(Workload):
 
     async def _hold(self, client: Client) -> None:
         async with SharedLock(client, f"{RECIPES}/lock").held() as place:
-            invariant(not self.holders, "one holds a lock at a time", holder=self.holders, too=place.path)
+            invariant(not self.holders, "a lock has one holder at a time", holder=self.holders, too=place.path)
             invariant(place.token > self.token, "tokens of a lock rise", token=place.token, before=self.token)
             self.token = place.token
             self.holders.append(place.path)
@@ -212,10 +212,10 @@ class Recipes(Workload):
         counter = nodes.get(f"{RECIPES}/counter")
         value = int((counter.data if counter is not None else None) or b"0")
         right = self.counted <= value <= self.tried
-        invariant(right, "a counter counts", counted=self.counted, tried=self.tried, value=value)
+        invariant(right, "a counter reflects its increments", counted=self.counted, tried=self.tried, value=value)
         left = {node.data for path, node in nodes.items() if path.startswith(f"{RECIPES}/queue/entries/")}
         lost = sorted(self.put - self.taken - left)
-        invariant(not lost, "what is put into a queue is taken or there", lost=lost[:3])
+        invariant(not lost, "no queue entry is lost", lost=lost[:3])
 
 
 # Watches: some clients watch, others write; connections break, so that servers must send missed events.
@@ -352,12 +352,14 @@ class Watching(Workload):
             top = self.paths[0]
             there = frozenset(path for path in truth.model.nodes if path == top or path.startswith(f"{top}/"))
             gone, lacks = sorted(self.copied - there), sorted(there - self.copied)
-            invariant(not (gone or lacks), "a copy is what there is", client=COPIER, gone=gone, lacks=lacks)
+            invariant(not (gone or lacks), "a cache matches the tree", client=COPIER, gone=gone, lacks=lacks)
         for number, times in enumerate(self.told):
-            invariant(times <= 1, "a watcher is told once", watcher=number, times=times, last=truth.last_zxid)
+            invariant(
+                times <= 1, "a one-shot watcher fires at most once", watcher=number, times=times, last=truth.last_zxid
+            )
         watchers = [record for record in self.context.history.sessions if record.client.startswith("watcher-")]
         events = Counter(it.type for record in watchers for it in record.seen if isinstance(it, EventReceived))
         for kind, times in self.lasting.items():
             if kind is not None:
                 known = events[kind]
-                invariant(times <= known, "an event is told once", event=kind.name, times=times, events=known)
+                invariant(times <= known, "an event is delivered once", event=kind.name, times=times, events=known)

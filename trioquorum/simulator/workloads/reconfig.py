@@ -213,12 +213,12 @@ class Reconfig(Workload):
 
     def check(self, truth: CommittedHistory) -> None:
         """Check that every acknowledged change was committed, and that no invalid one succeeded."""
-        invariant(not self.wrong, "what is wrong is refused", made=self.wrong)
+        invariant(not self.wrong, "an invalid reconfig is refused", made=self.wrong)
         done = {txn.header.zxid: txn.record for txn in _reconfigurations(truth)}
         for zxid, text in self.made.items():
             record = done.get(zxid)
             there = record.data if isinstance(record, SetDataTxn) else None
-            invariant(there == text.encode(), "a change that was answered is made", zxid=zxid, told=text, made=there)
+            invariant(there == text.encode(), "an acknowledged reconfig is committed", zxid=zxid, told=text, made=there)
 
 
 class Change(msgspec.Struct, frozen=True):

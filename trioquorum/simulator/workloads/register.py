@@ -40,7 +40,7 @@ class Bank(Workload):
             moved = {path for _, path in model.apply(txn)} & balances.keys()
             balances.update((path, _balance(model.nodes[path].data)) for path in moved)
             total = sum(balances.values())
-            invariant(total == 0, "money is not made", zxid=txn.header.zxid, total=total, moved=sorted(moved))
+            invariant(total == 0, "balances sum to zero", zxid=txn.header.zxid, total=total, moved=sorted(moved))
 
 
 def _balance(data: bytes | None) -> int:
@@ -193,7 +193,12 @@ class Readers(Workload):
         for record in last.values():
             states = [State.CONNECTING, *(it.state for it in record.seen if isinstance(it, StateChange))]
             left_behind = states[-2:] == [State.CONNECTED_READ_ONLY, State.CLOSED]
-            invariant(not left_behind, "sessions become proper ones", client=record.client, last=truth.last_zxid)
+            invariant(
+                not left_behind,
+                "read-only sessions are upgraded once there is a leader",
+                client=record.client,
+                last=truth.last_zxid,
+            )
 
 
 # Registers: reads, reads after a sync, blind writes and compare-and-set on a few contended keys.
@@ -267,7 +272,7 @@ class Register(Workload):
                 mine = self.won.get((node.czxid, path, node.version), node.data)
                 invariant(
                     mine == node.data,
-                    "one wins each version",
+                    "one client wins each version",
                     path=path,
                     version=node.version,
                     winner=mine,

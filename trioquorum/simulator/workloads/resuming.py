@@ -75,7 +75,7 @@ class Resuming(Workload):
         except RequestFailed:
             await trio.lowlevel.checkpoint()  # The checkers judge whether that was right.
         else:
-            invariant(made == path, "an answer belongs to its request", session=client.session, asked=path, made=made)
+            invariant(made == path, "a reply matches its request", session=client.session, asked=path, made=made)
 
     def check(self, truth: CommittedHistory) -> None:
         """Do nothing: the general checkers cover this workload."""

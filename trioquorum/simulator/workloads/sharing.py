@@ -148,7 +148,7 @@ class Sharing(Workload):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(open_later)
             await gate.wait()
-            invariant(opens.is_set(), "a closed barrier lets nobody pass", client=name)
+            invariant(opens.is_set(), "a closed barrier blocks all clients", client=name)
 
     async def _partition(self, name: str, client: Client) -> None:
         async def work(item: str) -> None:
@@ -188,7 +188,13 @@ class Sharing(Workload):
             value = await counter.add(1)
             while kept.value < value:
                 await kept.changed()
-            invariant(kept.value <= self._added, "a counter counts", client=name, tried=self._added, value=kept.value)
+            invariant(
+                kept.value <= self._added,
+                "a counter reflects its increments",
+                client=name,
+                tried=self._added,
+                value=kept.value,
+            )
 
     def check(self, truth: CommittedHistory) -> None:
         """Check that no resource ever had more users than its capacity, except for excused overlaps."""
