@@ -46,7 +46,7 @@ def counted_with_a_hole(patch: pytest.MonkeyPatch) -> None:
 @mutant("quorum-protocol §27", TWO, workloads=("register", "storm"), seeds=6, joiners=3, kinds=("slow_disk",))
 def counted_by_the_old_members(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        Leader, "two_logs_decide", lambda self: len(self.config.voters) == 3 and self.my_id in self.config.voters
+        Leader, "early_commit_allowed", lambda self: len(self.config.voters) == 3 and self.my_id in self.config.voters
     )
 
 
@@ -75,7 +75,7 @@ def counted_by_a_report_of_an_earlier_epoch(patch: pytest.MonkeyPatch) -> None:
     seeds=20,
 )
 def counted_and_cut_off_again(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Leader, "maybe_answered", lambda *_: 0)
+    patch.setattr(Leader, "maybe_committed_early", lambda *_: 0)
 
 
 @mutant("quorum-protocol §18", "a sync", seeds=8, delay_s=0.05)

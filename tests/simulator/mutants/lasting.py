@@ -51,7 +51,7 @@ def links_begin_with_what_was_said_last(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(Election, "_finish", finished)
     patch.setattr(Election, "link_up", link_up)
-    patch.setattr(Election, "current_news", lambda self: [])
+    patch.setattr(Election, "broadcast_vote", lambda self: [])
 
 
 @mutant("trioquorum", "a restarted follower keeps its new link", **AT_REST)
