@@ -8,7 +8,7 @@ import pytest
 from trioquorum.config import ServerConfig
 from trioquorum.config.zookeeper.entries import GUARDS, KNOWN, parse_like_zookeeper
 from trioquorum.config.zookeeper.keys import KEYS
-from trioquorum.config.zookeeper.properties import Entry, integer, truth
+from trioquorum.config.zookeeper.properties import Entry, integer, parse_bool
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg, setting_sources_in_zoo_cfg
 from trioquorum.errors import ConfigError
 
@@ -195,7 +195,7 @@ def test_a_switch_stands_as_in_zookeeper(rule: str, text: str) -> None:
             continue
         read = parse_like_zookeeper(entry, key, warnings)
         assert read is not None
-        assert truth(read) is expected(text)
+        assert parse_bool(read) is expected(text)
         assert len(warnings) == (plain is not expected(text))
 
 
@@ -265,5 +265,5 @@ def test_numbers_out_of_bounds_and_other_spellings(tmp_path: Path, line: str, sa
 
 
 def test_every_switch_and_number_has_its_reading() -> None:
-    assert [key for key, each in KEYS.items() if each.parse in (truth, integer) and each.reading is None] == []
+    assert [key for key, each in KEYS.items() if each.parse in (parse_bool, integer) and not each.reading] == []
     assert KEYS.keys() - KNOWN == set()
