@@ -31,7 +31,7 @@ def test_systemd_hears_that_a_server_is_ready_and_how_it_is(tmp_path):
 
 async def test_a_long_start_gets_more_time_and_a_hanging_one_does_not(tmp_path, autojump_clock, monkeypatch):
     work = iter([(0.0, 0), (4.0, 0), (4.0, 9), (4.01, 9), (8.0, 9)])
-    monkeypatch.setattr(readiness, "_work_done", lambda: next(work))
+    monkeypatch.setattr(readiness, "_resource_usage", lambda: next(work))
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as listener:
         listener.bind(str(tmp_path / "notify"))
 
