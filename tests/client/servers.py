@@ -40,7 +40,7 @@ class Place:
     def expire(self, client: Client) -> None:
         """End the client's session."""
         if self._ours is None:
-            pytest.skip("nobody can end a session there but its client")
+            pytest.skip("not applicable: ZooKeeper cannot be made to expire a session")
         self._ours.expire(client)
 
 

@@ -16,7 +16,7 @@ from trioquorum.polling import backends
 from trioquorum.polling.dispatch import PolledSockets
 from trioquorum.polling.poller import polled_sockets, run
 
-needs_epoll = pytest.mark.skipif(not hasattr(select, "epoll"), reason="this system has no epoll")
+needs_epoll = pytest.mark.skipif(not hasattr(select, "epoll"), reason="not applicable: this system has no epoll")
 
 
 class Pipe:

@@ -38,7 +38,9 @@ def _collapses() -> bool:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not _collapses(), reason="Linux 6.1 with transparent huge pages on request is needed")
+@pytest.mark.skipif(
+    not _collapses(), reason="not applicable: Linux 6.1 with transparent huge pages on request is needed"
+)
 @pytest.mark.parametrize(("objects", "huge"), [(5_000_000, True), (1000, False)])
 def test_many_objects_come_to_lie_on_huge_pages(objects: int, huge: bool) -> None:
     done = subprocess.run([sys.executable, "-c", PROCESS, str(objects)], capture_output=True, text=True, check=True)

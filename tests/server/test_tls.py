@@ -466,7 +466,7 @@ def test_names_of_suites(ca: Authority, suite: str, name: str) -> None:
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers(name)
     except ssl.SSLError:
-        pytest.skip(f"the OpenSSL of this machine is set up without {name}")
+        pytest.skip(f"not applicable: the OpenSSL of this machine is set up without {name}")
     context = server_context(settings(ca, cipher_suites=(suite,)))
     assert [each["name"] for each in context.get_ciphers() if each["protocol"] != "TLSv1.3"] == [name]
     assert context.maximum_version is ssl.TLSVersion.TLSv1_2

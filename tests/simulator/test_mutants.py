@@ -39,7 +39,7 @@ def hunt(mutant: Mutant, seeds: int) -> Report | None:
     return next((report for report in reports if report.failure is not None), None)
 
 
-@pytest.mark.skipif(__version__ != BUILD, reason="nothing can be planted in compiled modules")
+@pytest.mark.skipif(__version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules")
 @pytest.mark.parametrize("name", a_few(NAMES, set(NAMES[::5]) - MANY_SEEDS))
 def test_a_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant = MUTANTS[NAMES.index(name)]

@@ -19,7 +19,9 @@ from trioquorum.process.build import BUILD
 from trioquorum.tree import data_tree
 from trioquorum.zab.leader import Leader
 
-pytestmark = pytest.mark.skipif(__version__ != BUILD, reason="nothing can be planted in compiled modules")
+pytestmark = pytest.mark.skipif(
+    __version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules"
+)
 
 BUGS = cache(lambda: all_bugs(ROOT))
 

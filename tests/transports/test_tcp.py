@@ -287,7 +287,7 @@ async def test_ipv6() -> None:
     try:
         listener = await TcpTransport().listen(Address("tcp", "::1"), frame_bytes_max=100)
     except OSError:
-        pytest.skip("this machine has no IPv6")
+        pytest.skip("not applicable: this machine has no IPv6")
     dialled = await TcpTransport().connect(listener.address, frame_bytes_max=100)
     accepted = await listener.accept()
     assert dialled.remote == f"tcp://[::1]:{listener.address.port}"

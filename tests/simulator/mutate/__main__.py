@@ -26,6 +26,7 @@ def arguments(given: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--in", dest="within", default="", help="only files whose path has this in it")
     parser.add_argument("--tests", action="store_true", help="show survivors to the tests of their module, too")
     parser.add_argument("--limit-minutes", type=float, help="begin no bug after so many minutes")
+    parser.add_argument("--found-min", type=float, default=0, help="fail if a lower percentage is found [0]")
     parser.add_argument("--results", type=Path, default=RESULTS, help="where to go on from, and to [build/mutate]")
     return parser.parse_args(given)
 
@@ -57,6 +58,9 @@ def main(given: Sequence[str] | None = None) -> None:
                 print(verdict.line, flush=True)
     verdicts = [verdict for bug in bugs if (verdict := score.verdict(bug)) is not None]
     print(table(verdicts))
+    found = sum(not verdict.survived or bool(verdict.test) for verdict in verdicts)
+    if 100 * found < asked.found_min * len(verdicts):
+        raise SystemExit(f"only {found} of {len(verdicts)} bugs were found, less than {asked.found_min:g} %")
 
 
 if __name__ == "__main__":
