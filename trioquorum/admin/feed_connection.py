@@ -26,88 +26,6 @@ from trioquorum.admin.state import PeerState
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.four_letter import names_clients
 
-# Connected clients, and the ephemeral znodes of each
-
-CLIENTS_MAX: Final = 500
-PATHS_MAX: Final = 20
-"""The maximum number of ephemeral paths listed per client."""
-
-PATH_BYTES_MAX: Final = 100 << 10
-"""The maximum total size of the listed paths."""
-
-NOT_NAMED: Final = (
-    "clients are named on the server's own machine, to callers with the token, or where four_letter_words "
-    "(4lw.commands.whitelist) is set"
-)
-
-
-def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
-    """List the clients for a page at ``ip``, under the access rule of ``cons``. ``ip`` is empty if the page has the
-    token.
-    """
-    if shared is None or shared.service is None:
-        return Clients(clients=[], left_out=0)
-    if not names_clients(shared.config, ip):
-        return Problem(what="clients", reason=NOT_NAMED)
-    owned, bytes_left = shared.service.tree.ephemerals, PATH_BYTES_MAX
-    found = [client for client in shared.clients() if client.session and not client.closing]
-    infos = []
-    for client in found[:CLIENTS_MAX]:
-        paths = owned.get(client.session, ())
-        shown = sorted(paths)[:PATHS_MAX] if len(paths) <= PATHS_MAX else []
-        bytes_left -= sum(map(len, shown))
-        infos.append(
-            ClientInfo(
-                session=client.session,
-                address=client.address,
-                timeout_ms=client.timeout_ms,
-                requests=client.traffic.received,
-                ephemerals=len(paths),
-                paths=shown if bytes_left > 0 else [],
-            )
-        )
-    return Clients(clients=infos, left_out=len(found) - len(infos))
-
-
-# The task tree, from Trio's introspection API
-
-ROOT: Final[ContextVar[trio.lowlevel.Task | None]] = ContextVar("ROOT", default=None)
-"""The root task of a peer that shares its process with other peers. Child tasks inherit the value."""
-
-
-def task_tree(tasks_max: int, depth_max: int) -> TaskInfo | None:
-    """Return the task tree below ``ROOT`` or else Trio's root task, limited to ``tasks_max`` tasks and ``depth_max``
-    levels.
-
-    Returns ``None`` outside of a Trio program.
-    """
-    root = ROOT.get() or trio.lowlevel.current_root_task()
-    if root is None:
-        return None
-    return _Walk(tasks_max).task(root, depth_max)
-
-
-class _Walk:
-    def __init__(self, tasks_max: int) -> None:
-        self._left = tasks_max
-
-    def task(self, task: trio.lowlevel.Task, depth_left: int) -> TaskInfo:
-        self._left -= 1
-        left_out = 0
-        nurseries: list[list[TaskInfo]] = []
-        for nursery in task.child_nurseries:
-            infos: list[TaskInfo] = []
-            for child in sorted(nursery.child_tasks, key=lambda child: child.name):
-                if self._left <= 0 or depth_left <= 1:
-                    left_out += 1
-                else:
-                    infos.append(self.task(child, depth_left - 1))
-            nurseries.append(infos)
-        return TaskInfo(name=task.name, nurseries=nurseries, left_out=left_out)
-
-
-# The feed of one page
-
 
 class PageTask:
     """Serves the feed on one page's WebSocket."""
@@ -214,3 +132,83 @@ class PageTask:
             return
         self._history_at, self._history_since = now, since_seq
         page.waiting.set()
+
+
+# Connected clients, and the ephemeral znodes of each
+
+CLIENTS_MAX: Final = 500
+PATHS_MAX: Final = 20
+"""The maximum number of ephemeral paths listed per client."""
+
+PATH_BYTES_MAX: Final = 100 << 10
+"""The maximum total size of the listed paths."""
+
+NOT_NAMED: Final = (
+    "clients are named on the server's own machine, to callers with the token, or where four_letter_words "
+    "(4lw.commands.whitelist) is set"
+)
+
+
+def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
+    """List the clients for a page at ``ip``, under the access rule of ``cons``. ``ip`` is empty if the page has the
+    token.
+    """
+    if shared is None or shared.service is None:
+        return Clients(clients=[], left_out=0)
+    if not names_clients(shared.config, ip):
+        return Problem(what="clients", reason=NOT_NAMED)
+    owned, bytes_left = shared.service.tree.ephemerals, PATH_BYTES_MAX
+    found = [client for client in shared.clients() if client.session and not client.closing]
+    infos = []
+    for client in found[:CLIENTS_MAX]:
+        paths = owned.get(client.session, ())
+        shown = sorted(paths)[:PATHS_MAX] if len(paths) <= PATHS_MAX else []
+        bytes_left -= sum(map(len, shown))
+        infos.append(
+            ClientInfo(
+                session=client.session,
+                address=client.address,
+                timeout_ms=client.timeout_ms,
+                requests=client.traffic.received,
+                ephemerals=len(paths),
+                paths=shown if bytes_left > 0 else [],
+            )
+        )
+    return Clients(clients=infos, left_out=len(found) - len(infos))
+
+
+# The task tree, from Trio's introspection API
+
+ROOT: Final[ContextVar[trio.lowlevel.Task | None]] = ContextVar("ROOT", default=None)
+"""The root task of a peer that shares its process with other peers. Child tasks inherit the value."""
+
+
+def task_tree(tasks_max: int, depth_max: int) -> TaskInfo | None:
+    """Return the task tree below ``ROOT`` or else Trio's root task, limited to ``tasks_max`` tasks and ``depth_max``
+    levels.
+
+    Returns ``None`` outside of a Trio program.
+    """
+    root = ROOT.get() or trio.lowlevel.current_root_task()
+    if root is None:
+        return None
+    return _Walk(tasks_max).task(root, depth_max)
+
+
+class _Walk:
+    def __init__(self, tasks_max: int) -> None:
+        self._left = tasks_max
+
+    def task(self, task: trio.lowlevel.Task, depth_left: int) -> TaskInfo:
+        self._left -= 1
+        left_out = 0
+        nurseries: list[list[TaskInfo]] = []
+        for nursery in task.child_nurseries:
+            infos: list[TaskInfo] = []
+            for child in sorted(nursery.child_tasks, key=lambda child: child.name):
+                if self._left <= 0 or depth_left <= 1:
+                    left_out += 1
+                else:
+                    infos.append(self.task(child, depth_left - 1))
+            nurseries.append(infos)
+        return TaskInfo(name=task.name, nurseries=nurseries, left_out=left_out)

@@ -27,63 +27,6 @@ from trioquorum.pipeline.stats import ServerStats
 from trioquorum.transport import WILDCARD_HOSTS, Address
 from trioquorum.wire.zxid import counter_of, epoch_of
 
-# Other members
-
-PROBE_INTERVAL_S: Final = 2.0
-
-
-class MemberProbe:
-    """Probes members without an admin port while a page is open; ``emit`` gets an event for each change."""
-
-    def __init__(self, hub: Hub, state: PeerState, emit: Callable[[Event], object]) -> None:
-        self._hub = hub
-        self._state = state
-        self._emit = emit
-        self._seen: dict[int, MemberSeen] = {}
-
-    async def run(self) -> None:
-        """Probe until cancelled."""
-        while True:
-            await trio.sleep(PROBE_INTERVAL_S)
-            await self.probe()
-
-    async def probe(self) -> None:
-        """Probe all such members once, if a page is open."""
-        async with trio.open_nursery() as nursery:
-            if not self._hub.pages:
-                self._seen.clear()
-                return
-            members = self._state.member_infos()
-            own = next((member.client for member in members if member.id == self._state.peer), None)
-            for member in members:
-                if member.admin is None and member.id != self._state.peer and member.client is not None:
-                    client = Address.parse(member.client)
-                    # Members behind proxies may share one loopback address; from here it reaches this peer.
-                    if client.host in WILDCARD_HOSTS or member.client != own:
-                        nursery.start_soon(self._ask, member, client, name="member probe")
-
-    async def _ask(self, member: MemberInfo, client: Address) -> None:
-        await trio.lowlevel.checkpoint()
-        if client.scheme != "tcp":
-            return
-        host = Address.parse(member.quorum).host if client.host in WILDCARD_HOSTS else client.host
-        seen = self._read(
-            member.id, await four_letter_word(host, client.port, "srvr", timeout_s=PROBE_INTERVAL_S) or ""
-        )
-        if self._seen.get(member.id) != seen:
-            self._seen[member.id] = seen
-            self._emit(seen)
-
-    def _read(self, member: int, srvr: str) -> MemberSeen:
-        said = read_srvr(srvr)
-        leads = member if said.role == "leader" else NOBODY
-        same_epoch = said.role and self._state.serving and epoch_of(said.zxid) == self._state.epoch
-        leader = self._state.leader if same_epoch and leads == NOBODY else leads
-        return MemberSeen(member=member, runs=said.program, role=said.role, leader=leader, zxid=said.zxid)
-
-
-# This peer
-
 PROBES: Final = 5
 """The number of sleeps per sampling period; each measures the event loop lag."""
 
@@ -96,49 +39,6 @@ BUSY_TXNS: Final = 2000
 
 LATENCIES_MAX: Final = 4096
 """The maximum number of batch latencies per sample."""
-
-
-class CommitTimer:
-    """Measures proposal-to-commit latency on a leader. Subscribe ``read`` to the peer's events."""
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
-        self._proposed: deque[tuple[int, int, float]] = deque(maxlen=BATCHES_MAX)
-        self._latencies: deque[tuple[float, int]] = deque(maxlen=LATENCIES_MAX)
-
-    def read(self, event: Event) -> None:
-        """Record a ``Proposed`` or ``Committed`` event."""
-        if isinstance(event, Proposed):
-            self._proposed.append((event.first_zxid, event.last_zxid, self._clock()))
-        elif isinstance(event, Committed) and self._proposed:
-            self._commit(event.zxid)
-
-    def _commit(self, zxid: int) -> None:
-        now = self._clock()
-        proposed = self._proposed
-        while proposed and proposed[0][0] <= zxid:
-            first, last, at = proposed.popleft()
-            self._latencies.append(((now - at) * MS_PER_S, min(last, zxid) - first + 1))
-            if last > zxid:
-                proposed.appendleft((zxid + 1, last, at))
-                return
-
-    def pop_percentiles(self) -> tuple[float | None, float | None]:
-        """Return and reset the median and 99th percentile of the commit latency, in milliseconds."""
-        latencies = sorted(self._latencies)
-        self._latencies.clear()
-        return percentile(latencies, 0.5), percentile(latencies, 0.99)
-
-
-def percentile(latencies: list[tuple[float, int]], share: float) -> float | None:
-    """Return the ``share`` quantile of sorted (latency, transaction count) pairs, or ``None`` if there are none."""
-    total = sum(count for _, count in latencies)
-    left = math.ceil(total * share)
-    for latency, count in latencies:
-        left -= count
-        if left <= 0:
-            return round(latency, 3)
-    return None
 
 
 class Sampler:
@@ -248,8 +148,104 @@ class Sampler:
         return count, round(max(0.0, now.sum - before.sum) / count, 3), round(last, 3)
 
 
+class CommitTimer:
+    """Measures proposal-to-commit latency on a leader. Subscribe ``read`` to the peer's events."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._proposed: deque[tuple[int, int, float]] = deque(maxlen=BATCHES_MAX)
+        self._latencies: deque[tuple[float, int]] = deque(maxlen=LATENCIES_MAX)
+
+    def read(self, event: Event) -> None:
+        """Record a ``Proposed`` or ``Committed`` event."""
+        if isinstance(event, Proposed):
+            self._proposed.append((event.first_zxid, event.last_zxid, self._clock()))
+        elif isinstance(event, Committed) and self._proposed:
+            self._commit(event.zxid)
+
+    def _commit(self, zxid: int) -> None:
+        now = self._clock()
+        proposed = self._proposed
+        while proposed and proposed[0][0] <= zxid:
+            first, last, at = proposed.popleft()
+            self._latencies.append(((now - at) * MS_PER_S, min(last, zxid) - first + 1))
+            if last > zxid:
+                proposed.appendleft((zxid + 1, last, at))
+                return
+
+    def pop_percentiles(self) -> tuple[float | None, float | None]:
+        """Return and reset the median and 99th percentile of the commit latency, in milliseconds."""
+        latencies = sorted(self._latencies)
+        self._latencies.clear()
+        return percentile(latencies, 0.5), percentile(latencies, 0.99)
+
+
+def percentile(latencies: list[tuple[float, int]], share: float) -> float | None:
+    """Return the ``share`` quantile of sorted (latency, transaction count) pairs, or ``None`` if there are none."""
+    total = sum(count for _, count in latencies)
+    left = math.ceil(total * share)
+    for latency, count in latencies:
+        left -= count
+        if left <= 0:
+            return round(latency, 3)
+    return None
+
+
 def _between(before: int, after: int) -> int:
     """Count the transactions between two zxids. If the epoch changed, count only those of the new epoch."""
     if after <= before:
         return 0
     return after - before if epoch_of(after) == epoch_of(before) else counter_of(after)
+
+
+PROBE_INTERVAL_S: Final = 2.0
+
+
+class MemberProbe:
+    """Probes members without an admin port while a page is open; ``emit`` gets an event for each change."""
+
+    def __init__(self, hub: Hub, state: PeerState, emit: Callable[[Event], object]) -> None:
+        self._hub = hub
+        self._state = state
+        self._emit = emit
+        self._seen: dict[int, MemberSeen] = {}
+
+    async def run(self) -> None:
+        """Probe until cancelled."""
+        while True:
+            await trio.sleep(PROBE_INTERVAL_S)
+            await self.probe()
+
+    async def probe(self) -> None:
+        """Probe all such members once, if a page is open."""
+        async with trio.open_nursery() as nursery:
+            if not self._hub.pages:
+                self._seen.clear()
+                return
+            members = self._state.member_infos()
+            own = next((member.client for member in members if member.id == self._state.peer), None)
+            for member in members:
+                if member.admin is None and member.id != self._state.peer and member.client is not None:
+                    client = Address.parse(member.client)
+                    # Members behind proxies may share one loopback address; from here it reaches this peer.
+                    if client.host in WILDCARD_HOSTS or member.client != own:
+                        nursery.start_soon(self._ask, member, client, name="member probe")
+
+    async def _ask(self, member: MemberInfo, client: Address) -> None:
+        await trio.lowlevel.checkpoint()
+        if client.scheme != "tcp":
+            return
+        host = Address.parse(member.quorum).host if client.host in WILDCARD_HOSTS else client.host
+        seen = self._read(
+            member.id, await four_letter_word(host, client.port, "srvr", timeout_s=PROBE_INTERVAL_S) or ""
+        )
+        if self._seen.get(member.id) != seen:
+            self._seen[member.id] = seen
+            self._emit(seen)
+
+    def _read(self, member: int, srvr: str) -> MemberSeen:
+        said = read_srvr(srvr)
+        leads = member if said.role == "leader" else NOBODY
+        same_epoch = said.role and self._state.serving and epoch_of(said.zxid) == self._state.epoch
+        leader = self._state.leader if same_epoch and leads == NOBODY else leads
+        return MemberSeen(member=member, runs=said.program, role=said.role, leader=leader, zxid=said.zxid)
