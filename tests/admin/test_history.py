@@ -71,7 +71,29 @@ def test_the_peer_of_a_client_knows_who_it_was(ensemble: Administered) -> None:
     (changed, _) = told(ensemble, 1, "history?path=/app", ROOT)
     assert changed["client"].startswith("127.0.0.1:")
     (who,) = changed["identities"]
-    assert who.startswith("digest:ann:")
+    assert who == "digest:ann:x"
+
+
+@pytest.mark.parametrize("query", ["history?path={}", "tree?path={}&at=0s"])
+@pytest.mark.parametrize(("then", "now"), [("r", "r"), ("ra", "r"), ("r", "ra"), ("ra", "ra")])
+def test_password_hashes_need_admin_permission_then_and_now(ensemble, query, then, now) -> None:
+    path, hashed = f"/hash-{query[0]}-{then}-{now}", digest_id(b"ann:x")
+    acls = [
+        [make_digest_acl("ann", "x", all=True), make_acl("world", "anyone", read=True, admin="a" in perms)]
+        for perms in (then, now)
+    ]
+    client = ensemble.client(1)
+    client.add_auth("digest", "ann:x")
+    _, stat = client.create(path, acl=acls[0], include_data=True)
+    client.set_acls(path, acls[1])
+    client.stop()
+    client.close()
+    query = query.format(path).replace("0s", hex(stat.czxid))
+    oldest = told(ensemble, 1, query)[-1]
+    visible = then == now == "ra"
+    assert oldest["acl"][0] == (f"digest:{hashed}:rwcda" if visible else "digest:ann:x:rwcda")
+    assert oldest.get("acl_masked", False) is not visible
+    assert told(ensemble, 1, query, ANN)[-1]["acl"][0] == f"digest:{hashed}:rwcda"
 
 
 def command(ensemble: Administered, *arguments: str) -> list[dict[str, Any]]:

@@ -21,10 +21,11 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConfigError
-from trioquorum.offline.json_format import Json, describe_acl, describe_data, describe_node
+from trioquorum.offline.json_format import Json, describe_acl, describe_data, describe_node, mask_acls, mask_hash
 from trioquorum.offline.replay import Change, Files, HistoryStart, Replay, Subtree, Version, zxid_at
-from trioquorum.tree.acl import Identity
+from trioquorum.tree.acl import AclList, Identity, allowed
 from trioquorum.tree.paths import validate_path
+from trioquorum.wire.records import Perm
 from trioquorum.wire.zxid import hexadecimal
 
 # When: a transaction, a time of day, or an age, as people write it.
@@ -129,7 +130,8 @@ class KnownClients:
         if self._sessions is None or session in self._sessions:
             known = self._by_session.setdefault(session, client)
             known.address = client.address or known.address
-            known.identities = client.identities or known.identities
+            # Earlier versions wrote password hashes into the file.
+            known.identities = [mask_hash(each) for each in client.identities] or known.identities
 
     def describe(self, entry: Json) -> None:
         """Add what is known of the session that ``entry`` names."""
@@ -255,7 +257,7 @@ async def answer(
     await replay.apply_until(last)
     kept, left_out = newest.pop_all(), newest.left_out
     for change in kept if more is not None else reversed(kept):
-        on_object(describe_change(change))
+        on_object(describe_change(change, question.reader))
     begins = await HistoryStart.first(files)
     on_object(
         {
@@ -268,7 +270,7 @@ async def answer(
     while more is not None:
         await replay.apply_until(await more())
         for change in newest.pop_all():
-            on_object(describe_change(change))
+            on_object(describe_change(change, question.reader))
 
 
 async def _tree(files: Files, question: HistoryQuery, now_ms: int, on_object: Callable[[Json], object]) -> None:
@@ -282,7 +284,9 @@ async def _tree(files: Files, question: HistoryQuery, now_ms: int, on_object: Ca
     shown, hidden = Subtree(question.path, question.depth), 0
     for path in sorted(filter(shown.covers, replay.tree.nodes), key=lambda each: each.split("/")):
         if replay.may_read(path):
-            on_object(describe_node(path, replay.tree.nodes[path], replay.acl_of(path)))
+            acl = replay.acl_of(path)
+            entry = describe_node(path, replay.tree.nodes[path], acl)
+            on_object(entry if _may_see_hashes(question.reader, acl) else mask_acls(entry))
         else:
             hidden += 1
     on_object({"at": _moment(replay.zxid, replay.time_ms), "hidden": hidden, "notes": replay.notes})
@@ -305,8 +309,18 @@ async def _range(files: Files, question: HistoryQuery, now_ms: int) -> tuple[int
     return first, last
 
 
-def describe_change(change: Change) -> Json:
-    """A change as people and programs read it."""
+def describe_change(change: Change, reader: list[Identity] | None = None) -> Json:
+    """Return a change as JSON. Password hashes are masked unless getACL would have shown them to ``reader``."""
+    entry = _describe_change(change)
+    visible = all(_may_see_hashes(reader, each.acl) for each in (change.before, change.after) if each)
+    return entry if visible else mask_acls(entry)
+
+
+def _may_see_hashes(reader: list[Identity] | None, acl: AclList | None) -> bool:
+    return reader is None or acl is None or allowed(acl, Perm.ADMIN, reader)
+
+
+def _describe_change(change: Change) -> Json:
     entry: Json = {
         "zxid": hexadecimal(change.zxid),
         "time_ms": change.time_ms or None,

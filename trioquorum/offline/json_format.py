@@ -1,6 +1,7 @@
 """JSON representations of transactions and znodes."""
 
-from typing import Any
+import re
+from typing import Any, Final
 
 from trioquorum.tree.node import STAT, Node, is_ttl, ttl_ms_of
 from trioquorum.wire.jute import Record
@@ -9,6 +10,8 @@ from trioquorum.wire.txn import MultiTxn, Txn, decode_record
 from trioquorum.wire.zxid import hexadecimal
 
 Json = dict[str, Any]
+
+_PASSWORD_HASH: Final = re.compile(r"^(digest:[^:]*):[^:]*")
 
 
 def is_same_session(one: int, other: int) -> bool:
@@ -96,6 +99,18 @@ def describe_acl(acl: "list[Acl] | tuple[Acl, ...] | None") -> list[str] | None:
     return [
         f"{entry.scheme}:{entry.id}:{''.join(letter for bit, letter in letters if entry.perms & bit)}" for entry in acl
     ]
+
+
+def mask_hash(text: str) -> str:
+    """Replace the password hash in a formatted identity or ACL entry with ``x``, as getACL does."""
+    return _PASSWORD_HASH.sub(r"\1:x", text)
+
+
+def mask_acls(entry: Json) -> Json:
+    """Return a described znode or change without password hashes. ``acl_masked`` marks an unusable ACL."""
+    acls = {name: entry[name] for name in ("acl_before", "acl") if entry.get(name)}
+    masked = {name: [mask_hash(each) for each in acl] for name, acl in acls.items()}
+    return entry if masked == acls else entry | masked | {"acl_masked": True}
 
 
 def describe_node(path: str, node: Node, acl: tuple[Acl, ...] | None) -> Json:

@@ -6,6 +6,7 @@ from typing import Final
 from trioquorum.errors import PeerProtocolError
 from trioquorum.events import Audited, Events
 from trioquorum.pipeline.connection_state import Client
+from trioquorum.tree.acl import redacted
 from trioquorum.tree.apply import Applied
 from trioquorum.wire.client import REQUEST_HEADER, decode_multi
 from trioquorum.wire.jute import Record
@@ -81,7 +82,7 @@ class Audit:
         if isinstance(request, CreateRequest | CreateTtlRequest) and request.flags in list(CreateFlag):
             kind = CreateFlag(request.flags).name.lower()
         if isinstance(request, SetAclRequest):
-            acl = ",".join(map(_acl_text, request.acl or ()))
+            acl = ",".join(map(_acl_text, redacted(request.acl or ())))
         self._write(client, op, path, failed=bool(applied.err), kind=kind, acl=acl)
 
     def _write(

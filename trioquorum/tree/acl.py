@@ -286,14 +286,23 @@ def fixup_acl(acl: Sequence[Acl] | None, auth: Sequence[Identity], rules: AclRul
     return list(fixed.values())
 
 
-def redacted(acl: AclList) -> list[Acl]:
+def redacted(acl: Sequence[Acl]) -> list[Acl]:
     """Return the ACL with password hashes hidden, for clients without the ADMIN permission."""
     return [
-        Acl(entry.perms, entry.scheme, f"{entry.id.partition(':')[0]}:x")
+        Acl(entry.perms, entry.scheme, _without_hash(entry.id))
         if entry.scheme == "digest" and entry.id is not None
         else entry
         for entry in acl
     ]
+
+
+def identity_names(auth: Iterable[Identity]) -> list[str]:
+    """Format a client's identities for output, as ``scheme:id``, without its address and without password hashes."""
+    return [f"{scheme}:{_without_hash(id_) if scheme == 'digest' else id_}" for scheme, id_ in auth if scheme != "ip"]
+
+
+def _without_hash(id_: str) -> str:
+    return f"{id_.partition(':')[0]}:x"
 
 
 def digest_id(credentials: bytes, algorithm: str = "sha1") -> str:
