@@ -62,7 +62,8 @@ class ServerConfig(Settings, frozen=True, kw_only=True):
 
     ``admin`` is the admin port URL of a standalone server; a peer's is in its ``PeerSpec``. A non-empty ``admin_host``
     overrides the bind address; remote clients then get only metrics unless a token is configured. ``metrics`` is an
-    optional port that serves only ``/metrics``, for Prometheus.
+    optional port that serves only ``/metrics``, for Prometheus. ``dynamic_file`` is a ``zoo.cfg`` and its
+    ``dynamicConfigFile``, which the server rewrites after a reconfiguration.
 
     Session timeout bounds of 0 are replaced by their defaults on construction.
     """
@@ -77,6 +78,7 @@ class ServerConfig(Settings, frozen=True, kw_only=True):
     metrics: Address | None = None
     admin_snapshots: SnapshotRules = SnapshotRules()
     config_version: int = 0
+    dynamic_file: tuple[Path, Path] | None = None
     limits: Limits = Limits()
     auth: AuthSettings = AuthSettings()
     throttles: Throttles = Throttles()

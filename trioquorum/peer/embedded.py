@@ -13,7 +13,7 @@ import trio
 from trioquorum.config import STANDALONE_CLIENT, ServerConfig, check
 from trioquorum.config.peers_toml import tables_of
 from trioquorum.events import Events
-from trioquorum.peer.run import serve as serve_peer
+from trioquorum.peer.run import Surroundings, serve as serve_peer
 from trioquorum.process.program_log import log_events
 from trioquorum.process.trio_thread import TrioThread
 from trioquorum.transport import Address
@@ -102,6 +102,8 @@ async def serve(
     table, and its other tables as mappings. Alternatively, ``source`` is a complete configuration from
     ``trioquorum.config``. Events go to ``events`` if given, otherwise to the logger ``trioquorum``.
 
+    A leader that is cancelled hands over first, which delays the cancellation by two seconds at most.
+
     Raises:
         ConfigError: the configuration is invalid.
         StorageError: the data directory is unusable, or a write to it failed.
@@ -114,8 +116,24 @@ async def serve(
         log_events(events, f"peer{config.my_id}" if config.peers else "server")
 
     async with trio.open_nursery() as nursery:
-        addresses: list[Address] = await nursery.start(serve_peer, config, events)
+        addresses: list[Address] = await nursery.start(serve_with_handover, config, events, Surroundings(), name="peer")
         task_status.started(",".join(str(address).partition("://")[2] for address in addresses))
+
+
+async def serve_with_handover(
+    config: ServerConfig,
+    events: Events,
+    env: Surroundings,
+    *,
+    task_status: trio.TaskStatus[list[Address]] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    """Run a peer like ``peer.run.serve``, but if it leads when it is cancelled, hand over before stopping."""
+    await trio.lowlevel.checkpoint()
+    server = trio.CancelScope(shield=True)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(env.leadership.leave_when_cancelled, server, name="handover at shutdown")
+        with server:
+            await serve_peer(config, events, env, task_status=task_status)
 
 
 def _configuration(source: Source, client: str, settings: Mapping[str, Any] | None) -> ServerConfig:

@@ -157,7 +157,7 @@ async def wait_or_kill(process: trio.Process, timeout_s: float) -> None:
 # Running
 
 STOP_TIMEOUT_S: Final = 5.0
-PARTING_VOTE_TIMEOUT_S: Final = 2.0
+SHUTDOWN_HOOK_TIMEOUT_S: Final = 2.0
 GC_THRESHOLDS: Final = (20_000, 20, 50)
 
 
@@ -205,7 +205,7 @@ async def until_signalled(
 
         async def shut_down(number: int) -> None:
             if shutdown_hook is not None and number != signal.SIGINT:
-                with trio.move_on_after(PARTING_VOTE_TIMEOUT_S):
+                with trio.move_on_after(SHUTDOWN_HOOK_TIMEOUT_S):
                     await shutdown_hook()
             scope.cancel(reason="signal")
             await trio.lowlevel.checkpoint()

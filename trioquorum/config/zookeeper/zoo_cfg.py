@@ -112,8 +112,13 @@ def dynamic_file_of(zoo_cfg: Path, overrides: Iterable[str] = ()) -> DynamicFile
     Raises:
         ConfigError: the configuration is unreadable.
     """
-    entry = read_entries(zoo_cfg, overrides, []).get(KEY)
-    return None if entry is None or not entry.value else DynamicFile(zoo_cfg, Path(entry.value))
+    paths = _dynamic_paths(zoo_cfg, read_entries(zoo_cfg, overrides, []))
+    return None if paths is None else DynamicFile(*paths)
+
+
+def _dynamic_paths(zoo_cfg: Path, entries: Mapping[str, Entry]) -> tuple[Path, Path] | None:
+    entry = entries.get(KEY)
+    return None if entry is None or not entry.value else (zoo_cfg, Path(entry.value))
 
 
 def _replace(file: Path, text: str, folder: Path) -> None:
@@ -182,6 +187,7 @@ def load_zoo_cfg(
         data_dir=data_dir,
         data_log_dir=_log_dir(found, data_dir),
         config_version=_version(found),
+        dynamic_file=_dynamic_paths(path, written),
         limits=Limits(**limits),
         auth=security.auth_settings(found),
         tls=security.tls_settings(found),

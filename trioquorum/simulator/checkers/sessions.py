@@ -112,7 +112,7 @@ def _of_role(service: Any, role: Any) -> Iterator[tuple[str, object]]:
         yield "proposals", len(service.machine.outstanding) + service.machine.pending_syncs
         yield "tracked_sessions", sorted(service.tracker._sessions.keys() ^ service.tree.sessions.keys())
         turns = [getattr(role, name, None) for name in ("_snapshot_syncs", "_diff_syncs")]
-        yield "learners_being_synchronised", sum(turn.in_flight for turn in turns if turn is not None)
+        yield "learners_being_synchronised", sum(turn.in_progress for turn in turns if turn is not None)
     else:
         yield "questions_to_the_leader", len(service._syncs) + len(service._validating) + len(service._forward)
         if service.feed is not None:

@@ -104,6 +104,7 @@ const SENTENCES = {
   learners_listening: (fact) => `observers may join at ${fact.address}`,
   sync_received: (fact) => `has received ${fact.mode} to ${zxidText(fact.zxid)}, ${count(fact.proposals, "proposal")}`,
   // Members
+  dynamic_file_not_written: (fact) => `cannot write the new membership to ${fact.file}: ${fact.reason}`,
   membership_kept: (fact) => `its file lists other members than version ${fact.version}, which counts`,
   membership_proposed: (fact) => `proposes members, ${members(fact)}`,
   membership_changed: (fact) => `has new members, ${members(fact)}`,
@@ -185,6 +186,7 @@ const WARNINGS = new Set([
   "frame_dropped",
   "port_blocked",
   "own_name_is_loopback",
+  "dynamic_file_not_written",
   "membership_kept",
   "data_untrusted",
   "torn_tail_cut",
@@ -236,6 +238,7 @@ export const GROUPS = [
       "struck",
       "membership_proposed",
       "membership_changed",
+      "dynamic_file_not_written",
       "membership_kept",
     ]),
   ],
