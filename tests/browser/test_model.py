@@ -33,10 +33,10 @@ def state(peer: int, role: str, **more: object) -> dict[str, object]:
 
 
 MATTERS = """
-    const { leaderOf, matterOf } = await import("/model/diagnosis.js");
+    const { leaderOf, diagnose } = await import("/model/diagnosis.js");
     const [members, states, groups] = given;
     const scene = { members, groups, parted_ms: 4000, states: new Map(states.map((state) => [state.id, state])) };
-    return [leaderOf(scene)?.id ?? null, ...states.map(({ id }) => matterOf(scene, id))];
+    return [leaderOf(scene)?.id ?? null, ...states.map(({ id }) => diagnose(scene, id))];
 """
 
 
@@ -46,7 +46,7 @@ def test_nothing_is_the_matter_with_a_whole_ensemble(modules: Page) -> None:
 
 
 AILMENTS = """
-    const { ailmentsOf } = await import("/model/diagnosis.js");
+    const { degradationsOf } = await import("/model/diagnosis.js");
     const { blank, fold } = await import("/model/state.js");
     const [samples, groups] = given;
     const states = new Map(samples.map((sample, at) => {
@@ -54,17 +54,17 @@ AILMENTS = """
         if (sample) fold(state, { frame: "sample", ...sample });
         return [state.id, state];
     }));
-    return [...states.keys()].map((id) => ailmentsOf({ states, groups }, id));
+    return [...states.keys()].map((id) => degradationsOf({ states, groups }, id));
 """
 
 
 def test_sick_parts_are_named(modules: Page) -> None:
     samples = [{"pending_flush_ms": 14_200}, {"unreached": [3]}, {"slow": [2], "slow_link_ms": 1003}]
     assert run(modules, AILMENTS, [*samples, {"standstill_ms": 800}, {"pending_flush_ms": 12}], []) == [
-        ["has a disk that has not answered for 14 s"],
-        ["does not reach peer 3"],
-        ["has slow links to peer 2: an answer takes 1003 ms"],
-        ["stands still again and again, for 800 ms or longer"],
+        ["has a disk that has not responded for 14 s"],
+        ["cannot reach peer 3"],
+        ["has slow links to peer 2: a round trip takes 1003 ms"],
+        ["stalls repeatedly, for 800 ms or longer"],
         [],
     ]
 
@@ -72,12 +72,12 @@ def test_sick_parts_are_named(modules: Page) -> None:
 def test_no_link_is_blamed_for_a_peer_that_is_down_or_stands_still_or_for_a_partition(modules: Page) -> None:
     samples = [{"unreached": [2, 4], "slow": [3]}, None, {"standstill_ms": 800, "slow": [1]}, {"unreached": [1]}]
     found = run(modules, AILMENTS, samples, [[1, 2, 3], [4]])
-    assert found == [[], [], ["stands still again and again, for 800 ms or longer"], []]
+    assert found == [[], [], ["stalls repeatedly, for 800 ms or longer"], []]
 
 
 def test_a_peer_that_looks_for_long_while_another_leads_lacks_a_link(modules: Page) -> None:
     script = f"given[1][0].election = new Set([2]); {MATTERS}"
-    for sampled_ms, awaited in ((2000, "It waits until"), (9000, "It has no link to peer 3, which leads.")):
+    for sampled_ms, awaited in ((2000, "It is waiting until"), (9000, "It has no link to peer 3, which leads.")):
         states = [state(1, "looking", zxid_ms=sampled_ms), state(2, "following"), state(3, "leading")]
         assert run(modules, script, MEMBERS, states, [])[1]["awaited"].startswith(awaited)
 
@@ -88,7 +88,7 @@ def test_a_leader_that_is_cut_off_does_not_lead(modules: Page) -> None:
     leader, _, _, matter = run(modules, MATTERS, MEMBERS, states, [[1, 2], [3]])
     assert leader is None
     assert (matter["kind"], matter["since_ms"]) == ("alone", 4000)
-    assert "still claims to lead epoch 1, but nobody follows" in matter["known"]
+    assert "still claims to lead epoch 1, but no peer follows" in matter["known"]
     assert "needs 2 of 3 votes and waits for peers 1, 2" in matter["awaited"]
 
 
@@ -341,7 +341,7 @@ def test_line_ends_stay_as_they_are(modules: Page) -> None:
     windows, unix, mixed, old, end = run(modules, script)
     assert windows == ["a\nb\n", "6 B; lines end with CR LF", "a\r\nb\r\nc\r\n"]
     assert unix == ["a\nb", "3 B", "a\nb\nc"]
-    assert mixed == ["a\nb\nc", "6 B; lines end with CR LF and with others: edit the bytes", "a\r\nb\nc"]
+    assert mixed == ["a\nb\nc", "6 B; line endings are mixed: edit the bytes", "a\r\nb\nc"]
     assert old[2] == "a\rb"
     assert end == 3
 

@@ -34,7 +34,7 @@ def test_a_leader_that_is_cut_off_does_not_look_healthy(opened: Watched) -> None
     page.click(".offer .back")
     page.click("#heal")
     page.wait_for_selector(f'.peer[data-peer="{old}"].serving:not(.gone)')
-    expect(news).to_contain_text("all 3 peers are well")
+    expect(news).to_contain_text("all 3 peers are healthy")
 
 
 def test_three_things_to_try_first(opened: Watched) -> None:

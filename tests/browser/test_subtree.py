@@ -146,7 +146,7 @@ def test_a_copy_that_fails_or_is_stopped_leaves_nothing(tree: Watched, client: A
     client.create("/copy/empty/deep", b"somebody else's")
     page.evaluate("goOn()")
     expect(page.locator("dialog")).to_contain_text("/copy/empty/deep: the node already exists")
-    expect(page.locator("dialog")).to_contain_text("What was created is removed again, except for 2")
+    expect(page.locator("dialog")).to_contain_text("The created znodes were removed again, except for 2")
     client.sync("/")
     assert held(client, "/copy") == {"": b"open", "/empty": b"", "/empty/deep": b"somebody else's"}
 
@@ -214,8 +214,8 @@ BAD_FILES = {
     "not an export of znodes": b"[1]",
     "reads version 1": file_of(TOP, version=2),
     "has no znodes": file_of(),
-    "the znode above it must come before it": file_of(TOP, TOP | {"path": "/b/c"}),
-    "it is in the file twice": file_of(TOP, TOP),
+    "its parent must come before it": file_of(TOP, TOP | {"path": "/b/c"}),
+    "it occurs twice in the file": file_of(TOP, TOP),
     '"/../b": "path" is not a path': file_of(TOP, TOP | {"path": "/../b"}),
     "is not an ACL entry": file_of(TOP | {"acl": ["world:anyone:read"]}),
     "is not base64": file_of({"path": "", "base64": "%", "acl": ["world:anyone:r"]}),
@@ -246,12 +246,12 @@ def test_one_acl_for_all_below(tree: Watched, client: Any) -> None:
     while not asked:
         page.wait_for_timeout(10)
     assert "You may lock yourself out" in asked[0]
-    press(tree, "Save for all below, too…")
+    press(tree, "Save for the subtree…")
     expect(dialog).to_contain_text("This replaces the ACLs of 5 znodes. You may lock yourself out")
     press(tree, "Cancel")
     assert client.get_acls("/shop/bytes")[0] == GUARDED
     entry.get_by_label("Id").fill("ann:secret")
-    press(tree, "Save for all below, too…")
+    press(tree, "Save for the subtree…")
     expect(dialog).not_to_contain_text("lock yourself out")
     press(tree, "Save for 5 znodes")
     expect(page.locator(".toast").last).to_contain_text("5 znodes have the new ACL")

@@ -123,7 +123,7 @@ def test_who_is_connected_and_what_goes_with_whom(tree: Watched, client: Any) ->
     host, port = client._connection._socket.getsockname()
     expect(row).to_contain_text(f"{host}:{port}")
     page.fill('[aria-label="Find a client"]', "")
-    expect(row.filter(has_text="a page like this")).to_have_count(1)
+    expect(row.filter(has_text="a web page session")).to_have_count(1)
     row.get_by_role("link", name="/mine").click()
     expect(page.locator(".znode h2")).to_have_text("/mine")
     client.delete("/mine")
@@ -140,7 +140,7 @@ def test_a_watched_znode_is_seen_to_change(tree: Watched, client: Any) -> None:
         expect(page.locator(".data")).to_have_value(data)
     expect(page.locator(".watch-news li")).to_have_count(2)
     client.create("/watched/child", b"")
-    expect(page.locator(".watch-news li").first).to_contain_text("has other children")
+    expect(page.locator(".watch-news li").first).to_contain_text("had its children changed")
     client.delete("/watched", recursive=True)
     expect(page.locator(".znode")).to_contain_text("there is no such node")
 

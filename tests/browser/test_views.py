@@ -103,7 +103,7 @@ def test_elections_are_told_apart_and_their_causes_are_told(opened: Watched) -> 
     late = [(700 + 60, 3, StateChanged(old="starting", new="looking", reason="the peer starts"))]
     told = at(*leads, (490, 3, PeerStopped(peer=3)), *again, *late)
     first, second = in_the_page(opened.page, told)
-    assert second["steps"][0]["text"] == "has stopped in order"
+    assert second["steps"][0]["text"] == "has stopped gracefully"
     assert second["began_ms"] == 500
     assert first["lives"] == []
     assert sorted(second["lives"]) == [[1, "serving"], [2, "serving"]]
@@ -189,10 +189,10 @@ def test_elections_are_looked_through(opened: Watched) -> None:
     page.wait_for_selector(f'.peer[data-peer="{old}"].serving')
     expect(page.locator("#which option").nth(1)).to_be_attached()
     newest = page.input_value("#which")
-    page.get_by_role("button", name="The election before").click()
+    page.get_by_role("button", name="Previous election").click()
     before = page.input_value("#which")
     assert int(before) < int(newest)
-    page.get_by_role("button", name="The election after").click()
+    page.get_by_role("button", name="Next election").click()
     expect(page.locator("#which")).to_have_value(newest)
 
 
@@ -203,7 +203,7 @@ def test_a_pointer_in_one_chart_points_in_all(opened: Watched) -> None:
     page.locator(".chart", has_text="Sessions").locator("canvas").focus()
     page.keyboard.press("ArrowLeft")
     when = re.compile(r"^\d\d:\d\d:\d\d\.\d{3} ")
-    for title in ("Transactions", "Sessions", "Event loop late"):
+    for title in ("Transactions", "Sessions", "Event loop lag"):
         expect(page.locator(".chart", has_text=title).locator(".readout").first).to_have_text(when)
     page.keyboard.press("Escape")
     expect(page.locator(".chart", has_text="Sessions").locator(".readout")).not_to_have_text(when)

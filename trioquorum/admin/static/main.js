@@ -1,10 +1,10 @@
-// Puts the page together: feeds into the model, the model into views.
+// The entry point of the page: connects the peers' event streams to the model, and the model to the views.
 import { Feeds } from "./net/feed.js";
 import { Model } from "./model/model.js";
-import { leaderOf, matterOf } from "./model/diagnosis.js";
+import { leaderOf, diagnose } from "./model/diagnosis.js";
 import { tokenFor } from "./net/token.js";
 import { el } from "./views/dom.js";
-import { Book } from "./model/election_cache.js";
+import { ElectionCache } from "./model/election_cache.js";
 import { mount as news } from "./views/status.js";
 import { mount as hints } from "./views/hints.js";
 import { mount as picture } from "./views/picture.js";
@@ -25,7 +25,7 @@ const TABS = [
   ["tasks", "Tasks", tasks],
   ["events", "Events", events],
 ];
-const STAGE = "ensemble"; // the tab of the picture and all below it, where there is no room for both
+const STAGE = "ensemble"; // the tab for the diagram and controls, on screens too narrow to show them beside the tabs
 const TOAST_MS = 6000;
 const TICK_MS = 1000;
 const ALONE = [{ id: 1, admin: location.origin }]; // a standalone server has no members
@@ -45,7 +45,7 @@ function themed() {
   show();
 }
 
-/** The picture and the controls can be hidden where they are next to the tabs; the browser remembers it. */
+/** Let the user collapse the diagram and the controls; the choice is kept in local storage. */
 function foldable() {
   const fold = document.getElementById("fold");
   const show = () => {
@@ -130,19 +130,19 @@ function summary(model) {
   const ids = model.members.length ? model.members.map((member) => member.id) : model.ids();
   const states = ids.map((id) => model.state(id));
   const leader = leaderOf(scene);
-  const serving = ids.filter((id) => model.state(id).serving && !matterOf(scene, id)).length;
+  const serving = ids.filter((id) => model.state(id).serving && !diagnose(scene, id)).length;
   const when = model.recording ? `Recording: ${model.recording.title}. ` : model.live ? "" : "In the past: ";
   if (!ids.length) return "Connecting…";
   if (leader) return `${when}peer ${leader.id} leads epoch ${leader.epoch}; ${serving} of ${ids.length} peers serve`;
-  const former = states.find((state) => state.role === "leading" && matterOf(scene, state.id)?.kind === "alone");
+  const former = states.find((state) => state.role === "leading" && diagnose(scene, state.id)?.kind === "alone");
   if (former) return `${when}no leader: peer ${former.id} has lost its quorum`;
   const chosen = states.find((state) => state.role === "leading" && !state.serving && state.alive);
-  if (chosen) return `${when}peer ${chosen.id} is elected and gathers its quorum`;
+  if (chosen) return `${when}peer ${chosen.id} is elected and is synchronizing a quorum`;
   const alone = states.find((state) => state.role === "standalone");
   if (alone) return `${when}one standalone server`;
   if (states.every((state) => !state.alive)) return `${when}no peer is reachable`;
   const looking = states.filter((state) => state.alive && state.role === "looking").length;
-  return `${when}no leader; ${looking} of ${ids.length} peers look for one`;
+  return `${when}no leader; ${looking} of ${ids.length} peers are in an election`;
 }
 
 async function begin() {
@@ -153,11 +153,11 @@ async function begin() {
   try {
     peersInfo = await (await fetch("/peers.json")).json();
   } catch {
-    toast("This admin port does not answer; recordings can be opened all the same.");
+    toast("This admin port does not respond; recordings can still be opened.");
   }
   const token = peersInfo.token ? await tokenFor() : "";
   const feeds = new Feeds(model, token, peersInfo.self);
-  const context = { model, feeds, peersInfo, token, toast, book: new Book(model) };
+  const context = { model, feeds, peersInfo, token, toast, book: new ElectionCache(model) };
   picture(document.getElementById("picture"), context);
   news(document.getElementById("news"), context);
   history(document.getElementById("history"), context);

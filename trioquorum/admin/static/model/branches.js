@@ -1,10 +1,10 @@
-// Which znodes of the tree browser are in the list: those below every open one, in their order. Pure.
+// The rows of the tree browser: the children of every expanded znode, in order. Pure.
 import { joined, nameOf, parentOf } from "./paths.js";
 
-/** @typedef {{path: string, depth: number, at: number, of: number}} Row `at` and `of`: its place among its siblings */
+/** @typedef {{path: string, depth: number, at: number, of: number}} Row `at` and `of`: its position among its siblings */
 
 export class Branches {
-  #children = new Map(); // path -> names, of those that were asked for
+  #children = new Map(); // path -> child names, for the nodes whose children were fetched
   #counts = new Map(); // path -> how many children it has, if known
   #ephemerals = new Set();
   #open = new Set(["/"]);
@@ -14,7 +14,7 @@ export class Branches {
     return this.#open.has(path);
   }
 
-  /** Open nodes whose children are in the list now. */
+  /** The expanded nodes whose children are currently listed. */
   get opened() {
     return this.rows.map(({ path }) => path).filter((path) => this.#open.has(path));
   }
@@ -25,7 +25,7 @@ export class Branches {
     this.#rows = null;
   }
 
-  /** The children of a node; null: it is gone. */
+  /** Set the children of a node; null means that it was deleted. */
   set(path, names) {
     if (names) {
       this.#children.set(path, names.sort());
@@ -53,7 +53,7 @@ export class Branches {
     return this.#counts.get(path);
   }
 
-  /** What is in the list, from above to below. */
+  /** The listed rows, from top to bottom. */
   get rows() {
     if (!this.#rows) {
       this.#rows = [{ path: "/", depth: 0, at: 1, of: 1 }];
@@ -71,7 +71,7 @@ export class Branches {
     });
   }
 
-  /** Where a path is in the list, -1: it is not. */
+  /** The row index of a path, or -1 if it is not listed. */
   indexOf(path) {
     return this.rows.findIndex((row) => row.path === path);
   }
@@ -86,7 +86,7 @@ export class Branches {
     return -1;
   }
 
-  /** The row of the node that a row's node is in. */
+  /** The row index of a row's parent. */
   above(at) {
     return at > 0 ? this.indexOf(parentOf(this.rows[at].path)) : 0;
   }

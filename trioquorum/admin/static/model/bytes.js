@@ -1,8 +1,8 @@
-// Data of znodes as text, as hexadecimal digits and as JSON. Pure.
+// Converts znode data to and from text, hexadecimal and JSON. Pure.
 
 const NOT_TEXT = /[\0-\x08\x0e-\x1f]/;
 const TAIL_MASK = 0xc0;
-const TAIL = 0x80; // bytes of a UTF-8 character that are not its first
+const TAIL = 0x80; // UTF-8 continuation bytes
 const TAILS_MAX = 3;
 const DIGITS = Array.from({ length: 256 }, (_, byte) => byte.toString(16).padStart(2, "0"));
 
@@ -11,7 +11,7 @@ const LF = 10;
 
 export const encoded = (text) => new TextEncoder().encode(text);
 
-/** Bytes as text, null when they are none. */
+/** Decode bytes as UTF-8 text; null if they are binary. */
 export function asText(bytes) {
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
@@ -22,7 +22,7 @@ export function asText(bytes) {
 }
 
 /**
- * How the lines of a text end: "\r\n", or "\n"; "" where they differ. A text field knows "\n" alone, so a caller that
+ * Detect the line ending of a text: "\r\n" or "\n", or "" if mixed. A text field only has "\n", so a caller that
  * reads the text back has to restore the original line ends.
  */
 export function lineEnd(bytes) {
@@ -38,7 +38,7 @@ export function lineEnd(bytes) {
 
 export const asHex = (bytes) => Array.from(bytes, (byte) => DIGITS[byte]).join(" ");
 
-/** The bytes that hexadecimal digits stand for; blanks and line ends do not count. Null when they are none. */
+/** Parse hexadecimal digits, ignoring white space; null if they are invalid. */
 export function fromHex(text) {
   const digits = text.replace(/\s+|0x/gi, "");
   if (digits.length % 2 || /[^0-9a-f]/i.test(digits)) return null;
@@ -48,10 +48,10 @@ export function fromHex(text) {
 const TOKEN = /"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g;
 
 /**
- * JSON with its lines indented; null when it is none, or has nothing to indent. Only white space changes: numbers may be
- * larger than those of this language, and a name may come twice.
+ * Indent JSON; null if the text is not a JSON object or array. Only white space changes, because numbers may exceed
+ * JavaScript's precision, and a key may be duplicated.
  * @param {string} text
- * @param {number} most about how many letters are wanted; with more, the rest is left out and "…" ends it
+ * @param {number} most approximate maximum length; longer output is cut off with "…"
  */
 export function asJson(text, most = Infinity) {
   if (!/^\s*[[{]/.test(text)) return null;
@@ -76,14 +76,14 @@ export function asJson(text, most = Infinity) {
   return parts.join("");
 }
 
-/** Where a part of at most `size` bytes from `from` on ends: never inside a character or the end of a line. */
+/** The end of a page of at most `size` bytes that starts at `from`; never inside a character or a CR LF. */
 export function partEnd(bytes, from, size) {
   let end = Math.min(bytes.length, from + size);
   for (let at = 0; at < TAILS_MAX && end < bytes.length && (bytes[end] & TAIL_MASK) === TAIL; at++) end--;
   return bytes[end] === LF && bytes[end - 1] === CR && end - 1 > from ? end - 1 : end;
 }
 
-/** `bytes` with another part in place of that from `from` to `to`. */
+/** A copy of `bytes` with the range from `from` to `to` replaced by `part`. */
 export function spliced(bytes, from, to, part) {
   const all = new Uint8Array(from + part.length + bytes.length - to);
   all.set(bytes.subarray(0, from));

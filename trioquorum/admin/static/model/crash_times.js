@@ -1,9 +1,9 @@
-// When a peer that ended without a word was gone: its neighbours notice that before anybody else. Pure.
+// Estimates when a peer crashed from the events of its neighbours, which notice before the page does. Pure.
 
 const LEARNS = new Set(["following", "observing"]);
 
 /**
- * The peers that are gone, according to the frames of one peer.
+ * The peers whose loss one peer noticed, according to its frames.
  * @param {object[]} frames by time
  * @param {number} leader its leader before the first frame, -1: none
  * @returns {[number, number][]} each peer, and when it was noticed

@@ -1,9 +1,9 @@
-// Elections out of events: what belongs to one, its rounds, and its steps with the vote of each peer at the time. Pure.
+// Groups events into elections, and those into rounds and steps, with each peer's vote at the time. Pure.
 import { advantage, lasted, peersText, sentence } from "./words.js";
 
 const TOGETHER_MS = 2000; // a peer that is LOOKING this soon after the others served is in the same election, unless it served too
 
-const TOLD = new Set([
+const ELECTION_EVENTS = new Set([
   "peer_started",
   "peer_stopped",
   "page_lost",
@@ -25,16 +25,16 @@ const TOLD = new Set([
   "sync_received",
 ]);
 /** Whether an event frame may belong to an election. */
-export const isTold = ({ fact }) => TOLD.has(fact.event);
+export const isElectionEvent = ({ fact }) => ELECTION_EVENTS.has(fact.event);
 
 const LATE_MS = 3000; // a quorum that took longer waited for a peer
 
 const CAUSES = new Set(["peer_stopped", "page_lost", "page_paused", "page_partition", "struck"]);
-const CAUSES_MS = 15000; // what happened so long before an election may be why it began: silence is noticed late
+const CAUSES_MS = 15000; // a fault this long before an election may have caused it, because timeouts are slow
 const LIVES = { peer_started: "idle", peer_stopped: "gone", page_lost: "gone", established: "serving" };
 
 const GONE = new Set(["peer_started", "peer_stopped", "page_lost"]);
-const EVERYBODY = 0; // in place of a peer's id
+const ALL_PEERS = 0; // in place of a peer's id
 const VOTES = new Set(["round_started", "vote_changed"]);
 
 /** @typedef {{peer: number, wall_ms: number, fact: {event: string}}} Frame */
@@ -42,14 +42,14 @@ const VOTES = new Set(["round_started", "vote_changed"]);
  * @typedef {object} Election from when the first peer became LOOKING until the last one served again, or until now
  * @property {number} began_ms when the first one became LOOKING; events shortly before are kept as possible causes
  * @property {Frame[]} frames by time
- * @property {boolean} over all of them serve again, or are gone
+ * @property {boolean} over all participants serve again, or are down
  * @property {number[]} peers those that were LOOKING
  * @property {?number} leader the elected peer, null: none yet
  * @property {?number} round
  * @property {number[]} voters the quorum, as the leader (or another peer that reported it) counted it
  * @property {?number} elected_ms from the beginning until the leader had its quorum
- * @property {string} because why that one: what its vote has over the best of the others; empty: not known
- * @property {?number} awaited the peer without which there was no quorum for long
+ * @property {string} because why the winning vote beat the runner-up; empty if unknown
+ * @property {?number} awaited the peer whose late arrival completed a slow quorum
  * @property {boolean} joined no new leader was elected: the LOOKING peers found an existing one
  * @property {?number} epoch
  * @property {?number} took_ms from the beginning until the first peer served
@@ -69,7 +69,7 @@ export function electionsOf(frames) {
   let causes = [];
   for (const frame of frames) {
     const { fact, peer, wall_ms } = frame;
-    if (!TOLD.has(fact.event)) continue;
+    if (!ELECTION_EVENTS.has(fact.event)) continue;
     const begins = fact.event === "state_changed" && fact.new === "looking";
     if (begins && !looking.size && (served.has(peer) || wall_ms - last_ms > TOGETHER_MS)) {
       if (current.length) found.push(described(current, true));
@@ -91,7 +91,7 @@ export function electionsOf(frames) {
   return found;
 }
 
-/** What came after the last peer that served belongs to no election. */
+/** Build an election from its frames, dropping those after the last peer resumed serving. */
 function described(frames, over) {
   const ends = frames.findLastIndex(({ fact }) => ["established", "learner_synced"].includes(fact.event));
   const kept = over && ends >= 0 ? frames.slice(0, ends + 1) : frames;
@@ -120,7 +120,7 @@ function described(frames, over) {
   };
 }
 
-/** What the vote for the winner has over the best other one of its round. */
+/** Explain why the winning vote beat the runner-up of its round. */
 function reasonOf(frames, { leader, round }) {
   const candidates = new Map();
   for (const { fact } of frames) {
@@ -197,8 +197,8 @@ export function stepsOf({ frames }) {
     const place = `${frame.wall_ms}-${peer}`;
     places.set(place, (places.get(place) ?? 0) + 1);
     const key = `${place}-${places.get(place)}`;
-    // What befalls all peers, like a partition, belongs to the round that is on.
-    const section = sections.get(peer) ?? (peer === EVERYBODY ? round : "before");
+    // An event that affects all peers, like a partition, belongs to the current round.
+    const section = sections.get(peer) ?? (peer === ALL_PEERS ? round : "before");
     const step = { frame, mine, text, times: 1, section, key };
     steps.push(step);
     said.set(words, step);
@@ -257,7 +257,7 @@ export function roundsOf(steps) {
 }
 
 /**
- * How peers were when the frames of an election begin: as of `lifeAfter`, of those of which it is known.
+ * The liveness of each known peer at the start of an election, in the terms of `lifeAfter`.
  * @param {Frame[]} frames all that is known, by time
  * @param {?Election} election
  * @returns {Map<number, string>}
@@ -272,7 +272,7 @@ export function lifeBefore(frames, election) {
   return lives;
 }
 
-/** How a peer is after an event: "looking", "idle" (with a role, or starting), "serving", "gone"; null: as before. */
+/** A peer's liveness after an event: "looking", "idle" (has a role, or is starting), "serving", "gone"; null if unchanged. */
 export function lifeAfter(fact) {
   if (fact.event === "state_changed") return fact.new === "looking" ? "looking" : "idle";
   return LIVES[fact.event] ?? null;

@@ -1,25 +1,25 @@
 // The periods of each leader and the faults of the ensemble, for the history bar. Pure.
 
 const ENDS = new Set(["state_changed", "peer_started", "peer_stopped", "page_lost"]);
-const BLOWS = new Set(["page_lost", "page_paused", "page_partition", "peer_stopped"]);
+const FAULT_EVENTS = new Set(["page_lost", "page_paused", "page_partition", "peer_stopped"]);
 const FAULTS = new Set(["partition", "cut", "one_way", "pause"]); // of a simulation; a crash is a peer that is lost
 const OVER = "is over";
 
-const isBlow = ({ fact }) => BLOWS.has(fact.event) || (fact.event === "struck" && FAULTS.has(fact.fault) && fact.what !== OVER);
+const isFault = ({ fact }) => FAULT_EVENTS.has(fact.event) || (fact.event === "struck" && FAULTS.has(fact.fault) && fact.what !== OVER);
 
-/** Whether an event frame matters to `erasOf` or `blowsOf`. */
-export const isMilestone = (frame) => frame.fact.event === "established" || ENDS.has(frame.fact.event) || isBlow(frame);
+/** Whether an event frame matters to `erasOf` or `faultTimesOf`. */
+export const isMilestone = (frame) => frame.fact.event === "established" || ENDS.has(frame.fact.event) || isFault(frame);
 
 /**
- * The periods in which a leader served, by start time, from the events of all peers: a leader that is gone for
- * good is known by its followers.
+ * The periods in which a leader served, by start time, from the events of all peers: a leader that never came
+ * back is known from its followers' events.
  * @param {{peer: number, wall_ms: number, fact: object}[]} frames by time
  * @returns {{leader: number, epoch: number, from_ms: number, to_ms: number}[]} `to_ms` is Infinity while it lasts
  */
 export function erasOf(frames) {
   const eras = [];
   const terms = new Map(); // peer -> the era in which it leads or follows
-  const newest = new Map(); // epoch -> its newest era; a server alone has several in one
+  const newest = new Map(); // epoch -> its newest era; a standalone server has several per epoch
   for (const { peer, wall_ms, fact } of frames) {
     const serves = fact.event === "established";
     if (serves || ENDS.has(fact.event)) leave(terms, peer, wall_ms);
@@ -36,7 +36,7 @@ export function erasOf(frames) {
     if (!era.over) era.to_ms = Infinity;
   }
   return eras.map(({ leader, epoch, from_ms, to_ms }, at) => {
-    // A leader that was cut off notices it later than the others have the next one.
+    // A partitioned leader steps down only after the others have elected its successor.
     const next = eras[at + 1];
     return { leader, epoch, from_ms, to_ms: next?.epoch > epoch ? Math.min(to_ms, next.from_ms) : to_ms };
   });
@@ -52,7 +52,7 @@ function leave(terms, peer, wall_ms) {
   if (peer === era.leader || (!era.told && !era.there.size)) era.to_ms = wall_ms;
 }
 
-/** When something befell the ensemble from outside: the times of it, by time. */
-export function blowsOf(frames) {
-  return frames.filter(isBlow).map(({ wall_ms }) => wall_ms);
+/** The times of all injected faults and lost peers, in order. */
+export function faultTimesOf(frames) {
+  return frames.filter(isFault).map(({ wall_ms }) => wall_ms);
 }

@@ -17,7 +17,7 @@ const LONE_SURROGATE = /\p{Surrogate}/u; // no server can hold one
 const CHUNK = 0x8000; // bytes that become arguments of one call
 
 /**
- * The file in parts, so that no string is as long as all of it.
+ * Serialize a subtree as a list of strings, so that no single string holds the whole file.
  * @param {string} top
  * @param {object[]} nodes as `readSubtree` gives them
  */
@@ -42,7 +42,7 @@ function dataOf(data) {
 }
 
 /**
- * What a file holds, parents first; an error says what is wrong with it.
+ * Parse an exported file into znodes, parents first; throws an error that describes any defect.
  * @param {Uint8Array} bytes
  * @returns {{top: string, nodes: object[]}} paths are those below the top
  */
@@ -60,8 +60,8 @@ export function parsed(bytes) {
   const nodes = file.znodes.map((entry, at) => {
     try {
       const node = nodeOf(entry);
-      if (paths.has(node.path)) throw new Error("it is in the file twice");
-      if (node.path && !paths.has(node.path.slice(0, node.path.lastIndexOf("/")))) throw new Error("the znode above it must come before it");
+      if (paths.has(node.path)) throw new Error("it occurs twice in the file");
+      if (node.path && !paths.has(node.path.slice(0, node.path.lastIndexOf("/")))) throw new Error("its parent must come before it");
       paths.add(node.path);
       return node;
     } catch (error) {

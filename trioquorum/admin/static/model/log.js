@@ -1,4 +1,4 @@
-// The frames of one peer, by time and bounded, and its state at any of those times. Pure.
+// A bounded, time-ordered log of one peer's frames, and its state at any of those times. Pure.
 import { blank, copied, fold, measure } from "./state.js";
 
 export const HISTORY_MS = 10 * 60 * 1000;
@@ -7,7 +7,7 @@ const SAMPLES_MAX = 4000;
 const SLACK = 2048; // excess and old frames are removed after this many new ones
 const STEP = 256; // frames between two remembered states
 const FRESH_MS = 5000; // a sample is valid for this long
-const ALIVE_MS = 5000; // interval of a peer's signs of life; the last time is kept as `was_alive`
+const ALIVE_MS = 5000; // interval of a peer's liveness markers; the last one is kept as `was_alive`
 
 const ENDS = new Set(["peer_stopped", "page_lost"]);
 const BATCHES = new Set(["proposed", "committed"]);
@@ -17,13 +17,13 @@ const OTHERS = new Set([
   "frame_dropped", "link_refused", "clients_listening", "front_ended",
 ]);
 
-/** Why a frame is kept: "state", whatever its age; "other" and "batch", for `HISTORY_MS`. Each has a bound of its own. */
+/** A frame's retention class: "state" is kept at any age, "other" and "batch" for `HISTORY_MS`. Each has its own limit. */
 const kindOf = ({ fact }) => (!fact ? "state" : BATCHES.has(fact.event) ? "batch" : OTHERS.has(fact.event) ? "other" : "state");
 
-/** How many of the frames, which are by time, are not after `ms`. */
+/** The number of time-ordered frames at or before `ms`. */
 export const after = (frames, ms) => count(frames, (wall_ms) => wall_ms <= ms);
 
-/** How many are before `ms`, which is the index of the first one at or after it. */
+/** The index of the first frame at or after `ms`. */
 export const firstFrom = (frames, ms) => count(frames, (wall_ms) => wall_ms < ms);
 
 function count(frames, isBefore) {
@@ -36,7 +36,7 @@ function count(frames, isBefore) {
   return low;
 }
 
-/** Event frames, snapshots and samples of one peer. `bounded` is false for a recording, which is as long as it is. */
+/** Event frames, snapshots and samples of one peer. `bounded` is false for a recording, which is never trimmed. */
 export class PeerLog {
   frames = []; // events and snapshots, by wall_ms
   samples = []; // by wall_ms
@@ -45,15 +45,15 @@ export class PeerLog {
   #started_ms = 0;
   #known = new Set(); // seq of events since that start
   #trimmed = 0; // how many frames were left when they were trimmed last
-  #states = []; // how the peer was after STEP, 2 * STEP, ... frames; computed on demand
-  #before = new Set(); // election links of before the first frame
+  #states = []; // the peer's state after STEP, 2 * STEP, ... frames; computed on demand
+  #before = new Set(); // election links that were up before the first frame
 
   constructor(id, bounded = true) {
     this.#id = id;
     this.#bounded = bounded;
   }
 
-  /** Add an event or a snapshot; false when it is here already. */
+  /** Add an event or a snapshot; false if it is a duplicate. */
   add(frame) {
     if (frame.frame === "snapshot") this.#began(Number(frame.started_wall_ms));
     else if (this.#isKnown(frame)) return false;
@@ -61,11 +61,11 @@ export class PeerLog {
     return true;
   }
 
-  /** Add what a peer remembers, in any order; what is here already is left out. */
+  /** Merge a peer's stored events and samples, in any order, skipping duplicates. */
   remember(events, samples) {
     const fresh = events.filter((frame) => !this.#isKnown(frame));
     if (fresh.length) {
-      // `goneBy` did not know of these frames: they may show a later life.
+      // `goneBy` did not know of these frames: they may show a later restart.
       for (const frame of this.frames) if (frame.missed_ms) frame.wall_ms = frame.missed_ms;
       this.frames.push(...fresh);
       this.frames.sort((a, b) => a.wall_ms - b.wall_ms);
@@ -87,26 +87,26 @@ export class PeerLog {
     return this.frames.some(({ fact }) => !fact?.event.startsWith("page_"));
   }
 
-  /** When it last sent a frame, up to a time; -Infinity: never. */
-  lastWord_ms(until_ms = Infinity) {
+  /** The time of the peer's last frame up to `until_ms`; -Infinity if there is none. */
+  lastFrame_ms(until_ms = Infinity) {
     const word = this.frames.findLast(({ fact, wall_ms }) => wall_ms <= until_ms && !fact?.event.startsWith("page_"));
     const sample = this.samples[after(this.samples, until_ms) - 1];
     return Math.max(word?.wall_ms ?? -Infinity, sample?.wall_ms ?? -Infinity);
   }
 
-  /** Another peer's link to it ended: if it sent nothing more until the page missed it, it was gone by then. */
+  /** Another peer lost its link to this one at `ms`: if no frame followed, backdate the loss to that time. */
   goneBy(ms) {
     const at = after(this.frames, ms);
     const lost = this.frames[at];
-    if (lost?.fact?.event !== "page_lost" || this.lastWord_ms(lost.wall_ms) > ms) return;
+    if (lost?.fact?.event !== "page_lost" || this.lastFrame_ms(lost.wall_ms) > ms) return;
     this.frames.splice(at, 1);
     this.#states.length = 0;
     this.#put({ ...lost, wall_ms: ms, missed_ms: lost.missed_ms ?? lost.wall_ms });
   }
 
   /**
-   * A life that ended without a word was over when the next one began, or soon after its last sign; `goneBy` may know
-   * that it was earlier.
+   * Insert a loss event for each crash: before the next start, or soon after the last liveness marker. `goneBy` may
+   * backdate it.
    */
   #bury() {
     const found = [];
@@ -126,7 +126,7 @@ export class PeerLog {
     for (const frame of found) this.#put(frame);
   }
 
-  /** When the process started whose start frame `at` reports: it sent other frames before, numbered from 0. */
+  /** The start time of the process whose start event is frame `at`; it sent earlier frames, numbered from 0. */
   #birth_ms(at) {
     let first = at;
     const isNext = (earlier, { seq }) => earlier.seq >= 0 && earlier.seq < seq;
@@ -142,7 +142,7 @@ export class PeerLog {
     }
   }
 
-  /** How the peer was at a time. */
+  /** The peer's state at a given time. */
   at(ms) {
     const told = after(this.frames, ms);
     const steps = Math.floor(told / STEP);
@@ -205,7 +205,7 @@ export class PeerLog {
     if (this.#known.size > 4 * KEPT_MAX.state) this.#known = new Set(this.frames.map(({ seq }) => seq).filter((seq) => seq >= 0));
   }
 
-  /** Changes of links are kept for ten minutes: older ones follow from the first snapshot, backwards. */
+  /** Link events are kept for ten minutes, so derive the initial links backwards from the first snapshot. */
   #linksBefore() {
     const first = this.frames.findIndex(({ frame }) => frame === "snapshot");
     if (first < 0) return new Set();

@@ -1,21 +1,21 @@
 // Everything that peers reported, and the state derived from it for the selected time. No sockets, no elements.
 import { missedIn } from "./crash_times.js";
 import { HISTORY_MS, PeerLog, after, firstFrom } from "./log.js";
-import { blank, fold, struckDown } from "./state.js";
+import { blank, fold, crashedBy } from "./state.js";
 
 const SILENT_MS = 6000; // a peer whose feed is open sends a few frames per second
-const RECENT = 64; // events of each peer that may show that another one has just gone
-const PAGE = 0; // whose log holds what the page noticed of all, and a simulation's faults
+const RECENT = 64; // number of recent events per peer that are searched for the loss of another peer
+const PAGE = 0; // the pseudo-peer whose log holds the page's own observations and a simulation's faults
 
 /**
- * Events: "change" (the state at the shown time is another; at most once an animation frame), "event" (detail: an event
+ * Events: "change" (the state at the shown time has changed; at most once an animation frame), "event" (detail: an event
  * frame that came live), "history" (more of the past is known), "time" (the shown time moved), "loaded" (a recording replaced everything).
  */
 export class Model extends EventTarget {
   members = [];
   recording = null;
-  #ensemble_ms = 0; // of the newest change that its controls reported
-  #version = -1; // of the configuration that `members` is
+  #ensemble_ms = 0; // time of the newest change that the ensemble's controls reported
+  #version = -1; // version of the configuration in `members`
   #peers = new Map();
   #shown_ms = null;
   #due = false;
@@ -45,7 +45,7 @@ export class Model extends EventTarget {
     return this.#scrubbed.get(id);
   }
 
-  /** live, dialling or lost. */
+  /** The state of the connection to a peer: live, dialling or lost. */
   link(id) {
     return this.#known(id).link;
   }
@@ -71,13 +71,13 @@ export class Model extends EventTarget {
     return this.state(PAGE).groups;
   }
 
-  /** All peers at the shown time, as `diagnosis.js` wants them. */
+  /** All peers at the shown time, as input for `diagnosis.js`. */
   scene() {
     const { groups, parted_ms } = this.state(PAGE);
     return { members: this.members, states: new Map(this.ids().map((id) => [id, this.state(id)])), groups, parted_ms };
   }
 
-  /** First and last time that something is known of. */
+  /** The first and last time for which there is data. */
   range() {
     let [oldest, newest] = [Infinity, -Infinity];
     for (const { log } of this.#peers.values()) {
@@ -114,7 +114,7 @@ export class Model extends EventTarget {
     return all.slice(firstFrom(all, from_ms), after(all, to_ms));
   }
 
-  /** Select another time; null is now. */
+  /** Select the shown time; null means live. */
   scrub(ms) {
     this.#shown_ms = ms ?? (this.recording ? this.range()[1] : null);
     this.#scrubbed.clear();
@@ -122,7 +122,7 @@ export class Model extends EventTarget {
     this.#changed();
   }
 
-  /** A frame of a peer. Frames of kinds that are not known are left out. */
+  /** Process a frame from a peer, ignoring unknown kinds. */
   take(id, frame) {
     if (this.recording) return;
     if (frame.fact?.event === "member_seen" && id !== frame.fact.member) return this.#seen(frame);
@@ -147,13 +147,13 @@ export class Model extends EventTarget {
       frame.peer = id;
       const unknown = peer.log.add(frame);
       this.#missed(missedIn([frame], peer.now.leader));
-      fold(peer.now, frame); // Also what a history brought before: that describes the past, and is not folded.
+      fold(peer.now, frame); // Fold duplicates too: frames from a history reply were only logged, not folded.
       if (unknown) this.dispatchEvent(new CustomEvent("event", { detail: frame }));
     }
     this.#changed();
   }
 
-  /** A peer that has no feed was seen by one that has. */
+  /** Record a peer without an event stream that another peer has observed. */
   #seen(frame) {
     const { link } = this.#of(frame.fact.member);
     if (link !== "live") this.take(frame.fact.member, { ...frame, seq: -1 });
@@ -167,7 +167,7 @@ export class Model extends EventTarget {
     this.#changed();
   }
 
-  /** Whether something of before a life is known, which began then. */
+  /** Whether any frame is known from before the process that started at `started_ms`. */
   hasPast(id, started_ms) {
     const { log } = this.#known(id);
     return log.spoke && log.frames[0].wall_ms < started_ms;
@@ -182,7 +182,7 @@ export class Model extends EventTarget {
   }
 
   #missed(found) {
-    for (const [id, ms] of found) this.#peers.get(id)?.log.goneBy(ms - 1); // what is noticed was so before
+    for (const [id, ms] of found) this.#peers.get(id)?.log.goneBy(ms - 1); // the loss preceded its detection
   }
 
   #adopt(peer, frame) {
@@ -190,13 +190,13 @@ export class Model extends EventTarget {
     peer.tasks = frame.tasks ?? peer.tasks;
     fold(peer.now, frame);
     peer.now.paused = paused;
-    peer.log.add({ ...frame, tasks: null, peer: peer.id }); // a tree of tasks each time would be much to keep
+    peer.log.add({ ...frame, tasks: null, peer: peer.id }); // keeping a task tree per snapshot would use too much memory
     if (frame.config_version < this.#version) return;
     this.#version = frame.config_version;
     this.members = frame.members;
   }
 
-  /** A feed came, is tried, or went. What the page notices itself is part of the history. */
+  /** Record the state of a peer's event stream; a lost connection becomes part of the history. */
   linkIs(id, link) {
     const peer = this.#of(id);
     if (peer.link === "live" && link === "lost") {
@@ -208,7 +208,7 @@ export class Model extends EventTarget {
     this.#changed();
   }
 
-  /** What the controls of an ensemble report about its processes: first how they were, again each time they are dialled. */
+  /** Apply the process states that the ensemble's controls report, on connect and after each change. */
   ensembleIs({ peers, groups, parted_wall_ms }) {
     const changed_ms = Math.max(parted_wall_ms, ...peers.map(({ since_wall_ms }) => since_wall_ms));
     if (this.recording || changed_ms < this.#ensemble_ms) return;
@@ -226,7 +226,7 @@ export class Model extends EventTarget {
     this.#changed();
   }
 
-  /** `ms` is when it happened, if that is known. */
+  /** Log an observation of the page itself; `ms` is its time, if known. */
   #note(peer, fact, ms = 0) {
     const frame = { frame: "event", seq: -1, wall_ms: ms || Date.now(), mono_us: 0, fact, peer: peer.id };
     fold(peer.now, frame);
@@ -249,7 +249,7 @@ export class Model extends EventTarget {
       if (frame.frame === "sample") log.measure(frame);
       else log.add({ ...frame, peer: id });
       if (frame.fact?.event !== "struck") continue;
-      for (const peer of struckDown(frame.fact, ids)) {
+      for (const peer of crashedBy(frame.fact, ids)) {
         this.#of(peer).log.add({ ...frame, fact: { event: "page_lost" }, peer });
       }
     }
@@ -261,7 +261,7 @@ export class Model extends EventTarget {
   dump() {
     const all = [];
     for (const { id, log } of this.#peers.values()) {
-      for (const frame of [...log.frames, ...log.samples]) all.push([id, asTold(frame)]);
+      for (const frame of [...log.frames, ...log.samples]) all.push([id, asReceived(frame)]);
     }
     return all.sort((a, b) => a[1].wall_ms - b[1].wall_ms);
   }
@@ -289,8 +289,8 @@ export class Model extends EventTarget {
 
 const fresh = (id, bounded) => ({ id, link: "dialling", tasks: null, clients: { clients: [], left_out: 0 }, log: new PeerLog(id, bounded), now: blank(id), received_ms: 0 });
 
-/** Without what the model put in; a snapshot names its peer itself. */
-function asTold(frame) {
+/** A frame without the `peer` field that the model added; a snapshot has its own. */
+function asReceived(frame) {
   if (frame.frame === "snapshot") return frame;
   const { peer: _, ...told } = frame;
   return told;

@@ -1,11 +1,11 @@
-// What a quorum is, and which side of a partition has one. Pure.
+// Quorum rules, and the sides of a partition. Pure.
 
 /** @typedef {{id: number, role: string, weight: number, group: ?number}} Member */
 
 const sum = (numbers) => numbers.reduce((all, each) => all + each, 0);
 
 /**
- * Whether these peers can decide: more than half of the voters, or of the weight in more than half of the groups.
+ * Whether these peers are a quorum: more than half of the voters, or of the weight in more than half of the groups.
  * @param {Member[]} members
  * @param {Iterable<number>} ids
  */
@@ -23,7 +23,7 @@ export function isQuorum(members, ids) {
   return won.length > Math.floor(groups.size / 2);
 }
 
-/** What a quorum of these members needs, in words; empty when they are not known. */
+/** Describe the quorum rule of these members; empty if they are not known. */
 export function quorumText(members) {
   const voters = members.filter(({ role }) => role === "participant");
   if (!voters.length) return "";
@@ -31,8 +31,8 @@ export function quorumText(members) {
   return `${Math.floor(voters.length / 2) + 1} of ${voters.length} votes`;
 }
 
-/** Where clients reach a member, or where it is: `host:port`; its own name stands for "every address". */
-export function placeOf({ client, quorum }) {
+/** A member's client address as `host:port`, with a wildcard replaced by its host name; else just its host. */
+export function addressOf({ client, quorum }) {
   const parts = (address) => /^\w+:\/\/(.*?)(?::(\d+))?$/.exec(address ?? "")?.slice(1) ?? ["", ""];
   const [own] = parts(quorum);
   const [host, port] = parts(client);
@@ -46,8 +46,8 @@ export function sideOf(groups, id) {
   return at < 0 ? "" : String.fromCharCode(65 + at);
 }
 
-/** Whether nothing passes between two peers; a peer on no side reaches all others. */
-export function areParted(groups, one, other) {
+/** Whether a partition separates two peers; a peer on no side reaches all others. */
+export function arePartitioned(groups, one, other) {
   const [a, b] = [sideOf(groups, one), sideOf(groups, other)];
   return a !== "" && b !== "" && a !== b;
 }

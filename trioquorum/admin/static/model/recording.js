@@ -1,4 +1,4 @@
-// Recordings: files of msgpack objects, the head and then `[peer, frame]` by time. What is in one is not trusted.
+// Recordings: files of msgpack objects, a header and then `[peer, frame]` in time order. Their content is untrusted.
 import { decodeMulti, encode } from "../lib/msgpack/index.mjs";
 import { plain } from "../net/feed.js";
 
@@ -6,7 +6,7 @@ const VERSION = 1;
 const WORD = 2 ** 32;
 const SNAPSHOT_LISTS = ["members", "links", "learners"];
 
-/** A recording of all that a model knows, in parts. */
+/** Serialize everything in a model as the chunks of a recording. */
 export function written(model, title) {
   const head = { recording: VERSION, kind: "live", title, members: model.members };
   return [head, ...model.dump()].map((each) => encode(whole(each), { useBigInt64: true }));
@@ -24,17 +24,17 @@ function whole(value) {
  * The head and the frames of a recording; frames of kinds that are not known are left out.
  * @param {Uint8Array} bytes
  * @returns {{head: object, frames: [number, object][]}}
- * @throws {Error} it is none, and why
+ * @throws {Error} the file is not a valid recording
  */
 export function read(bytes) {
   const objects = decodeMulti(bytes, { useBigInt64: true });
   const head = plain(objects.next().value);
-  if (head?.recording !== VERSION) throw new Error("it is no recording of this version");
-  if (!Array.isArray(head.members) || !head.members.every(({ id }) => Number.isSafeInteger(id))) throw new Error("it names no members");
+  if (head?.recording !== VERSION) throw new Error("it is not a recording of a supported version");
+  if (!Array.isArray(head.members) || !head.members.every(({ id }) => Number.isSafeInteger(id))) throw new Error("it lists no members");
   const frames = [];
   for (const object of objects) {
     const [peer, frame] = Array.isArray(object) ? plain(object) : [];
-    if (!Number.isSafeInteger(peer) || !Number.isFinite(frame?.wall_ms)) throw new Error(`object ${frames.length + 1} is no frame`);
+    if (!Number.isSafeInteger(peer) || !Number.isFinite(frame?.wall_ms)) throw new Error(`object ${frames.length + 1} is not a frame`);
     if (isKnown(frame)) frames.push([peer, frame]);
   }
   frames.sort((a, b) => a[1].wall_ms - b[1].wall_ms);

@@ -1,8 +1,8 @@
-// Which moments of an election are worth seeing again, and how slowly. Pure.
+// Chooses the time range and speed for the replay of an election. Pure.
 import { isQuorum } from "./quorum.js";
 
-const SHOWN_MS = 8000; // what a tenth of a second is stretched to
-const LEAD_MS = 30; // at most of the time before and after it, and half of its own duration
+const SHOWN_MS = 8000; // duration of a replay
+const LEAD_MS = 30; // maximum lead-in and lead-out; also limited to half the election's duration
 const LEAD_MIN_MS = 3;
 const SLOWEST = 0.001;
 
@@ -14,7 +14,7 @@ function partOf({ frames, voters, leader }) {
 }
 
 /**
- * From when to when an election is played, and how many times as fast as it was.
+ * The time range and playback speed for the replay of an election.
  * @param {import("./elections.js").Election} election
  * @returns {{from_ms: number, to_ms: number, speed: number}}
  */

@@ -1,4 +1,4 @@
-// What is known of a peer at a time: folded from its frames. Pure.
+// The state of a peer at a given time, folded from its frames. Pure.
 
 /** A zxid or session of a frame as BigInt. */
 export const big = (value) => BigInt(value ?? -1);
@@ -9,7 +9,7 @@ export const zxidText = (value) => (big(value) < 0n ? "none" : `0x${big(value).t
 /** A session as logs and ZooKeeper's tools write it. */
 export const sessionText = (value) => `0x${BigInt.asUintN(64, big(value)).toString(16)}`;
 
-/** What a zxid is made of, in words. */
+/** Describe the epoch and counter of a zxid. */
 export const zxidParts = (value) => `epoch ${big(value) >> 32n}, transaction ${big(value) & 0xffffffffn}`;
 
 /**
@@ -26,7 +26,7 @@ export function blank(id) {
   };
 }
 
-/** The same state, which can be folded on without this one. */
+/** A copy of a state that can be modified independently. */
 export function copied(state) {
   const { election, quorum, learners } = state;
   return { ...state, election: new Set(election), quorum: new Set(quorum), learners: new Map(learners) };
@@ -43,14 +43,14 @@ const ROLES = { leader: "leading", follower: "following", observer: "observing" 
 
 const FOLDS = new Map(Object.entries({
   peer_started(state, fact, wall_ms) {
-    const { version } = state; // unless it is another program, which its first snapshot shows
+    const { version } = state; // kept until the first snapshot reports a different one
     Object.assign(state, blank(state.id), { version, alive: true, role: "starting", epoch: fact.current_epoch, since_ms: wall_ms });
     reached(state, fact.last_zxid, wall_ms);
   },
   peer_stopped(state, fact, wall_ms) {
     Object.assign(state, blank(state.id), { role: "stopped", since_ms: wall_ms });
   },
-  /** Another peer asked this one, which has no admin port, what it is. */
+  /** Another peer has queried the role of this one, which has no admin port. */
   member_seen(state, fact, wall_ms) {
     const role = ROLES[fact.role] ?? "unreachable";
     const since_ms = role === state.role ? state.since_ms : wall_ms;
@@ -165,8 +165,8 @@ function sides(what) {
   return what.split("|").map((side) => side.trim().split(/ +/).map(Number)).filter((side) => side[0]);
 }
 
-/** The peers that a fault of a simulation ends without a word of theirs; `ids` are all. */
-export function struckDown({ fault, what }, ids) {
+/** The peers that a simulated fault crashes without a stop event; `ids` are all peers. */
+export function crashedBy({ fault, what }, ids) {
   if (fault === "crash_all") return ids;
   const found = ["crash", "crash_at", "stopped"].includes(fault) ? /^peer (\d+)/.exec(what) : null;
   return found ? [Number(found[1])] : [];

@@ -1,4 +1,4 @@
-// Events in words, those of elections as `trioquorum explain` prints them. Pure.
+// Describes events as sentences; election events match the output of `trioquorum explain`. Pure.
 import { big, sessionText as hex, zxidText } from "./state.js";
 
 /** The vote of a peer at some time: the fact of a `round_started` or `vote_changed` event.
@@ -37,7 +37,7 @@ export function advantage(one, other) {
   return one.leader > other.leader ? `the histories are equal and ${one.leader} is the higher id` : "";
 }
 
-/** What was done with a received vote, and why; `mine` is what the receiver votes for at the time, or null. */
+/** Describe the outcome of a received vote; `mine` is the receiver's vote at the time, or null. */
 export function verdict(fact, mine) {
   if (fact.outcome !== "counted" || !mine) return fact.outcome;
   if (mine.leader === fact.leader) return "counted, it is for the same peer";
@@ -78,7 +78,7 @@ const members = (fact) =>
 const SENTENCES = {
   // Elections
   peer_started: (fact) => `starts, with ${history(fact.last_zxid)} as its last transaction`,
-  peer_stopped: () => "has stopped in order",
+  peer_stopped: () => "has stopped gracefully",
   data_untrusted: () => "has lost its data, so it does not vote",
   state_changed: (fact) =>
     fact.new === "looking" ? `looks for a leader: ${fact.reason}` : `is ${fact.new}: ${fact.reason}`,
@@ -97,58 +97,58 @@ const SENTENCES = {
   id_claimed_twice: (fact) => `two servers claim to be peer ${fact.peer}: ${fact.addresses.join(" and ")}`,
   frame_dropped: (fact) => `dropped a frame of peer ${fact.peer} (${fact.kind}): ${fact.reason}`,
   own_name_is_loopback: (fact) => `is listed as ${fact.host}, which is ${fact.address} here: ${fact.reason}`,
-  port_blocked: (fact) => `cannot bind ${fact.address} for ${fact.kind}, and tries again: ${fact.reason}`,
+  port_blocked: (fact) => `cannot bind ${fact.address} for ${fact.kind}, and is retrying: ${fact.reason}`,
   learner_syncing: synced,
   learner_synced: (fact) => `peer ${fact.learner} has the history`,
-  learner_left: (fact) => `peer ${fact.learner} is gone: ${fact.reason}`,
-  learners_listening: (fact) => `observers may join at ${fact.address}`,
+  learner_left: (fact) => `peer ${fact.learner} has disconnected: ${fact.reason}`,
+  learners_listening: (fact) => `listens for observers at ${fact.address}`,
   sync_received: (fact) => `has received ${fact.mode} to ${zxidText(fact.zxid)}, ${count(fact.proposals, "proposal")}`,
   // Members
   dynamic_file_not_written: (fact) => `cannot write the new membership to ${fact.file}: ${fact.reason}`,
-  membership_kept: (fact) => `its file lists other members than version ${fact.version}, which counts`,
-  membership_proposed: (fact) => `proposes members, ${members(fact)}`,
-  membership_changed: (fact) => `has new members, ${members(fact)}`,
+  membership_kept: (fact) => `its configuration file differs from membership version ${fact.version}, which takes precedence`,
+  membership_proposed: (fact) => `proposes a membership, ${members(fact)}`,
+  membership_changed: (fact) => `has a new membership, ${members(fact)}`,
   member_seen: (fact) => `${fact.role ? `serves as ${fact.role}` : "does not serve"}${fact.runs && `, ${fact.runs}`}`,
   // Transactions and files
   proposed: (fact) => `proposes zxid ${zxidText(fact.first_zxid)} to ${zxidText(fact.last_zxid)}`,
   committed: (fact) => `has committed up to zxid ${zxidText(fact.zxid)}`,
   database_loaded: (fact) =>
-    `has read its data to zxid ${zxidText(fact.last_zxid)}: ${count(fact.nodes, "znode")}, ` +
+    `has loaded its database up to zxid ${zxidText(fact.last_zxid)}: ${count(fact.nodes, "znode")}, ` +
     `${count(fact.log_txns, "transaction")} from the log, in ${fact.duration_ms} ms`,
   snapshot_taken: (fact) =>
     `has taken a snapshot at zxid ${zxidText(fact.zxid)}: ${count(fact.size_bytes, "byte")} in ${fact.duration_ms} ms`,
   slow_flush: (fact) =>
     fact.done === false
-      ? `a flush of ${count(fact.size_bytes, "byte")} has not ended after ${fact.duration_ms} ms`
+      ? `a flush of ${count(fact.size_bytes, "byte")} has not finished after ${fact.duration_ms} ms`
       : `a flush of ${count(fact.size_bytes, "byte")} took ${fact.duration_ms} ms`,
   links_slow: (fact) =>
-    fact.peers.length ? `gets answers from ${peersText(fact.peers)} only after ${fact.round_trip_ms} ms` : "has no slow link any more",
+    fact.peers.length ? `has slow links to ${peersText(fact.peers)}: a round trip takes ${fact.round_trip_ms} ms` : "no longer has slow links",
   voters_unreached: (fact) =>
-    fact.peers.length ? `gets no answer from peer ${fact.peers.join(", ")}, though there is a link` : "reaches all voters again",
+    fact.peers.length ? `gets no response from peer ${fact.peers.join(", ")}, although the link is up` : "reaches all voters again",
   leader_is_far: (fact) =>
-    `lets peer ${fact.successor} lead, which reaches a quorum much sooner: here that takes ${fact.quorum_ms} ms`,
+    `hands over to peer ${fact.successor}, which is much closer to a quorum: its own quorum round trip is ${fact.quorum_ms} ms`,
   leader_is_slow: (fact) =>
     fact.standstill_ms
-      ? `lets peer ${fact.successor} lead: it stands still for ${fact.standstill_ms} ms again and again`
-      : `lets peer ${fact.successor} lead: its own flushes take ${fact.flush_ms} ms`,
-  stands_still: (fact) => `stands still for ${fact.duration_ms} ms again and again`,
-  own_log_hangs: (fact) => `lets another peer lead: a flush of its own log has not ended after ${fact.duration_ms} ms`,
+      ? `hands over to peer ${fact.successor}: it stalls repeatedly for ${fact.standstill_ms} ms`
+      : `hands over to peer ${fact.successor}: its own flushes take ${fact.flush_ms} ms`,
+  stands_still: (fact) => `stalls repeatedly for ${fact.duration_ms} ms`,
+  own_log_hangs: (fact) => `steps down: a flush of its own log has not finished after ${fact.duration_ms} ms`,
   disk_nearly_full: (fact) => `has only ${count(fact.free_bytes, "byte")} left on its disk`,
   disk_has_room: (fact) => `has ${count(fact.free_bytes, "byte")} left on its disk again`,
-  disk_full: (fact) => `waits for room on its disk: ${fact.reason}`,
+  disk_full: (fact) => `waits for free disk space: ${fact.reason}`,
   voters_lack_room: (fact) =>
     fact.refuses_writes ? `refuses writes: the disks of peers ${fact.peers.join(", ")} are nearly full` : "accepts writes again",
-  tree_restored: (fact) => `has put another tree in the place of everything: ${count(fact.nodes, "znode")}`,
-  log_truncated: (fact) => `has cut its log back to zxid ${zxidText(fact.zxid)}`,
-  digest_mismatch: (fact) => `its tree is not what it should be after zxid ${zxidText(fact.zxid)}`,
+  tree_restored: (fact) => `has replaced its tree from a backup: ${count(fact.nodes, "znode")}`,
+  log_truncated: (fact) => `has truncated its log to zxid ${zxidText(fact.zxid)}`,
+  digest_mismatch: (fact) => `has a digest mismatch after zxid ${zxidText(fact.zxid)}`,
   // Clients
   clients_listening: (fact) => `listens for clients at ${fact.address}`,
   session_created: (fact) => `session ${hex(fact.session)} begins, timeout ${fact.timeout_ms} ms`,
-  session_expired: (fact) => `session ${hex(fact.session)} was silent for ${fact.timeout_ms} ms and expires`,
+  session_expired: (fact) => `session ${hex(fact.session)} expires after ${fact.timeout_ms} ms without a heartbeat`,
   session_closed: (fact) => `session ${hex(fact.session)} is closed`,
   local_session_changed: (fact) => `local session ${hex(fact.session)} ${fact.what}`,
   client_refused: (fact) => `client ${fact.address} was rejected: ${fact.reason}`,
-  // What the page saw itself, and what a simulation struck
+  // The page's own observations, and simulated faults
   page_lost: () => "became unreachable",
   was_alive: () => "was still running, and reported nothing more",
   page_paused: (fact) => (fact.paused ? "is paused" : "is resumed"),
@@ -214,10 +214,10 @@ const WARNINGS = new Set([
   "struck",
 ]);
 
-/** Whether an event of this kind is one that an operator should look at. */
+/** Whether an event of this kind deserves an operator's attention. */
 export const isWarning = (kind) => WARNINGS.has(kind);
 
-/** Groups of kinds, by which a log is filtered; a kind that is in none is of the last. */
+/** The groups of event kinds in the log filter; unlisted kinds belong to the last. */
 export const GROUPS = [
   [
     "elections",
@@ -276,10 +276,10 @@ export const GROUPS = [
       "quota_exceeded",
     ]),
   ],
-  ["data and the rest", null],
+  ["storage and other", null],
 ];
 
-/** Which of `GROUPS` an event kind is of, by index. */
+/** The index in `GROUPS` of an event kind. */
 export function groupOf(kind) {
   const at = GROUPS.findIndex(([, kinds]) => kinds?.has(kind));
   return at < 0 ? GROUPS.length - 1 : at;

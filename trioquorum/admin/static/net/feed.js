@@ -4,12 +4,12 @@ import { decode, encode } from "../lib/msgpack/index.mjs";
 const PROTOCOL = "trioquorum.feed";
 const RETRY_FIRST_MS = 500;
 const RETRY_MAX_MS = 5000;
-const CATCH_UP_MS = 1500; // a peer answers no more than one history a second
+const CATCH_UP_MS = 1500; // a peer serves at most one history request per second
 
 /** The frames of a message: an array of maps; numbers are BigInt where a double could not hold them. */
 export const framesOf = (data) => plain(decode(new Uint8Array(data), { useBigInt64: true }));
 
-/** Decoded msgpack with numbers instead of the BigInts that need not be. */
+/** Convert the BigInts in decoded msgpack to numbers where that is lossless. */
 export function plain(value) {
   if (typeof value === "bigint") return BigInt.asIntN(53, value) === value ? Number(value) : value;
   if (Array.isArray(value)) return value.map(plain);
@@ -22,13 +22,13 @@ export function plain(value) {
 /** Subprotocols of a WebSocket to an admin port. */
 export const protocols = (name, token) => (token ? [name, `token.${token}`] : [name]);
 
-/** The WebSocket address of a path at an admin port's URL; by TLS if the page itself came so, or browsers refuse it. */
+/** The WebSocket URL of a path on an admin port; uses TLS if the page does, as browsers require. */
 export const socketUrl = (admin, path, page = location.protocol) =>
   admin.replace(/^http(s?):/, (_, s) => (s || page === "https:" ? "wss:" : "ws:")).replace(/\/$/, "") + path;
 
 const isAdmin = (admin) => typeof admin === "string" && /^https?:\/\//.test(admin);
 
-/** Feeds of all peers. Each is dialled again for ever, at most every `RETRY_MAX_MS`. */
+/** The event streams of all peers. Each reconnects forever, with a backoff of up to `RETRY_MAX_MS`. */
 export class Feeds {
   #model;
   #token;
@@ -37,14 +37,14 @@ export class Feeds {
   #tracing = 0;
   #stopped = false;
 
-  /** `own` is the peer that the page came from, if any: it is dialled there, also when that is a proxy. */
+  /** `own` is the peer that served the page, if any; it is reached at the page's origin, which may be a proxy. */
   constructor(model, token, own = null) {
     this.#model = model;
     this.#token = token;
     this.#own = own;
   }
 
-  /** Keep a feed to each of `peers`, `[{id, admin}]`; those known already go on. */
+  /** Open an event stream to each of `peers`, `[{id, admin}]`, keeping existing ones. */
   follow(peers) {
     for (const { id, admin: told } of peers) {
       const admin = told && id === this.#own ? location.origin : told;
@@ -55,7 +55,7 @@ export class Feeds {
     }
   }
 
-  /** The admin port of a peer, or of any that is connected. */
+  /** The admin URL of a peer, or null. */
   adminOf(id) {
     return this.#feeds.get(id)?.admin ?? null;
   }
@@ -65,7 +65,7 @@ export class Feeds {
     return [...this.#feeds.values()].filter((feed) => feed.open).map((feed) => feed.id);
   }
 
-  /** Ask one peer; false if it is not connected. */
+  /** Send a request to one peer; false if it is not connected. */
   ask(id, message) {
     return this.#feeds.get(id)?.send(message) ?? false;
   }
@@ -83,7 +83,7 @@ export class Feeds {
     return this.#tracing > 0;
   }
 
-  /** Close all for good: a recording is being shown. */
+  /** Close all streams permanently, because a recording is being shown. */
   stop() {
     this.#stopped = true;
     for (const feed of this.#feeds.values()) feed.close();
@@ -98,11 +98,11 @@ class Feed {
   #token;
   #model;
   #all;
-  #started_ms = 0; // of the process that `#next_seq` is of
-  #next_seq = 0; // of the event that comes next, if none is missing
-  #since_seq = Infinity; // from where on events are missing
-  #asking = null; // the timer of a history that is going to be asked for
-  #pending = false; // it was, and is not all here
+  #started_ms = 0; // start time of the process that `#next_seq` belongs to
+  #next_seq = 0; // sequence number of the next expected event
+  #since_seq = Infinity; // sequence number of the first missing event
+  #asking = null; // the timer of a scheduled history request
+  #pending = false; // a history request is in flight
 
   constructor(id, admin, token, model, all) {
     this.id = id;
@@ -158,7 +158,7 @@ class Feed {
     if (frame.fact?.event === "membership_changed") this.send({ ask: "snapshot" });
   }
 
-  /** The first frame of a feed, or what was asked for since. */
+  /** Handle a snapshot frame: the first of a stream, or one that was requested. */
   #began({ started_wall_ms, members, next_seq, past }) {
     if (past && !this.#model.hasPast(this.id, started_wall_ms)) this.send({ ask: "past" });
     if (started_wall_ms !== this.#started_ms) this.#next_seq = 0;
@@ -169,13 +169,13 @@ class Feed {
     this.#next_seq = Math.max(this.#next_seq, next_seq);
   }
 
-  /** Numbers have gaps where the feed was away, or the page too slow. */
+  /** Detect gaps in the sequence numbers, which a disconnect or a slow page causes. */
   #numbered(seq) {
     if (seq > this.#next_seq) this.#missed(this.#next_seq);
     this.#next_seq = Math.max(this.#next_seq, seq + 1);
   }
 
-  /** Ask for the events from a number on. */
+  /** Schedule a request for the events from `since_seq` on. */
   #missed(since_seq, wait_ms = CATCH_UP_MS) {
     this.#since_seq = Math.min(this.#since_seq, since_seq);
     this.#asking ??= setTimeout(() => {

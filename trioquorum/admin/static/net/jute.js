@@ -10,7 +10,7 @@ export class Writer {
   #view = new DataView(this.#bytes.buffer);
   #length = 0;
 
-  /** Make room for `count` more bytes; where they begin. Growing replaces the buffer, so ask for room before using it. */
+  /** Reserve `count` bytes and return their offset. This may replace the buffer, so call it before using the buffer. */
   #room(count) {
     const at = this.#length;
     this.#length += count;

@@ -1,14 +1,14 @@
-// Questions about the past of znodes, to the admin port of a peer: it has its logs read, and answers line by line.
+// Queries the history of znodes through a peer's admin port, which reads its logs and streams JSON lines.
 import { protocols, socketUrl } from "./feed.js";
 import { fromHex, encoded } from "../model/bytes.js";
 
-const LOST = "the peer did not answer to the end";
-const OTHERS_MS = 2000; // one that hangs must not hold up the answer
+const LOST = "the peer's response was incomplete";
+const OTHERS_MS = 2000; // timeout for the other peers, so that a hung one does not delay the result
 
 /**
- * Ask a peer for changes or a tree.
+ * Query a peer for changes or for a past tree.
  * @param {string} admin its admin port
- * @param {object} question as `Asked` in admin/history.py
+ * @param {object} question the query, as defined in admin/history.py
  * @returns {Promise<{found: object[], rest: object}>} the results, and the remaining information
  */
 export function askPast(admin, token, question) {
@@ -37,7 +37,7 @@ export function askPast(admin, token, question) {
 }
 
 /**
- * The same, with the clients of all sessions as far as any peer knows them: each knows those that were connected to it.
+ * Like `askPast`, and add each session's client from whichever peer it was connected to.
  * @param {string[]} others admin ports of the other peers
  */
 export async function askPastOfAll(admin, others, token, question) {
@@ -54,12 +54,12 @@ export async function askPastOfAll(admin, others, token, question) {
   return answer;
 }
 
-/** The data of a znode in an answer. */
+/** Decode the data of a znode in a response. */
 export function dataOf(node) {
   return "data_hex" in node ? fromHex(node.data_hex) : encoded(node.data ?? "");
 }
 
-/** An ACL in an answer, as a session wants it. */
+/** Decode an ACL in a response into the form that `Session` takes. */
 export function aclOf(node) {
   const bits = { r: 1, w: 2, c: 4, d: 8, a: 16 };
   return (node.acl ?? []).map((entry) => {

@@ -5,9 +5,9 @@ import { Reader, Writer } from "./jute.js";
 const TIMEOUT_MS = 10000;
 const RETRY_MS = 700;
 const PINGS_PER_TIMEOUT = 3;
-const WAITING_MAX = 1000; // requests without a reply yet
-const SILENCE_PART = 2 / 3; // of the timeout: a peer that is silent this long is left, before the session expires
-const GREETING_MS = 3000; // from dialling to the answer
+const WAITING_MAX = 1000; // maximum number of requests in flight
+const SILENCE_PART = 2 / 3; // fraction of the session timeout after which a silent peer is abandoned
+const GREETING_MS = 3000; // timeout for connecting and the session handshake
 const LOGINS_MAX = 20;
 const WATCHES_MAX = 1000; // paths in one message
 
@@ -15,20 +15,20 @@ const XID = { watch: -1, ping: -2, auth: -4, setWatches: -8 };
 const OP = { create: 15, delete: 2, exists: 3, getData: 4, setData: 5, getACL: 6, setACL: 7, getChildren: 12, ping: 11, auth: 100, setWatches: 101, close: -11 };
 
 export const ERRORS = {
-  "-2": "the server cannot do that now", "-4": "the connection was lost", "-6": "not implemented", "-8": "bad arguments", "-101": "there is no such node",
-  "-102": "no permission: the node's ACL does not allow it", "-103": "the node has another version by now", "-108": "ephemeral nodes have no children",
+  "-2": "the server cannot process the request now", "-4": "the connection was lost", "-6": "not implemented", "-8": "bad arguments", "-101": "there is no such node",
+  "-102": "no permission: the node's ACL does not allow it", "-103": "the node has been modified since it was read", "-108": "ephemeral nodes cannot have children",
   "-110": "the node already exists", "-111": "it has children", "-112": "the session has expired", "-114": "the ACL is invalid",
   "-115": "authentication failed", "-118": "the session moved", "-125": "a quota is exceeded",
 };
 
 const LOST = -4;
 const TOO_LARGE = "too large";
-const MESSAGE_TOO_BIG = 1009; // how a WebSocket is closed because of one
+const MESSAGE_TOO_BIG = 1009; // the WebSocket close code for an oversized message
 ERRORS[TOO_LARGE] = "it is larger than the server accepts (jute.maxbuffer, by default just under 1 MiB); nothing was changed";
 
-export const EVENTS = { 1: "created", 2: "deleted", 3: "changed", 4: "has other children" };
+export const EVENTS = { 1: "created", 2: "deleted", 3: "changed", 4: "had its children changed" };
 
-/** What a server answered with an error code. */
+/** An error code returned by a server. */
 export class ZooKeeperError extends Error {
   constructor(code) {
     super(ERRORS[code] ?? `error ${code}`);
@@ -53,7 +53,7 @@ export class Session extends EventTarget {
   #pinging = null;
   #last = 0n;
   #logins = new Set();
-  #loggingIn = []; // replies to logins have one xid, and come in their order
+  #loggingIn = []; // auth replies share one xid and arrive in order
   #timeout_ms = TIMEOUT_MS;
   #received_ms = 0;
   #watched = { data: new Set(), child: new Set() };
@@ -162,7 +162,7 @@ export class Session extends EventTarget {
     return request.length;
   }
 
-  /** A request and its answer. One that could not be sent, since the connection is lost, waits for the next one. */
+  /** Send a request and return its reply. While disconnected, it waits for the next connection. */
   async #call(op, write, read = () => ({}), xid = ++this.#xid) {
     if (this.state === "connected" && this.#socket?.readyState !== WebSocket.OPEN) this.#leave(); // its close event has not arrived yet
     if (this.state !== "connected") await this.#connected();
@@ -176,7 +176,7 @@ export class Session extends EventTarget {
     });
   }
 
-  /** Until there is a connection, for as long as one is waited for. */
+  /** Wait for a connection, for at most `TIMEOUT_MS`. */
   #connected() {
     return new Promise((resolve, reject) => {
       const over = setTimeout(() => end(() => reject(new ZooKeeperError(LOST))), TIMEOUT_MS);
@@ -241,7 +241,7 @@ export class Session extends EventTarget {
     if (this.#logins.size < LOGINS_MAX) this.#logins.add(text);
   }
 
-  /** What the reader logged in with. */
+  /** The credentials that the user has logged in with. */
   get logins() {
     return [...this.#logins];
   }
@@ -250,7 +250,7 @@ export class Session extends EventTarget {
     return this.#call(OP.auth, (w) => w.int(0).string("digest").buffer(new TextEncoder().encode(text)), undefined, XID.auth);
   }
 
-  /** End the session: its ephemeral nodes go. */
+  /** Close the session, which deletes its ephemeral nodes. */
   close() {
     this.#closed = true;
     this.#send(++this.#xid, OP.close);

@@ -1,8 +1,8 @@
 // Reads, creates and removes whole subtrees, many requests at a time.
 //
 // The requests of a session are carried out in the order in which they were sent, so a parent only has to be sent before
-// its children. A request whose answer was lost with the connection is sent again: its error then says whether it had
-// been carried out. Whatever fails while znodes are created, those that were created are removed again; a move removes the
+// its children. A request whose reply was lost with the connection is sent again: its error then says whether it had
+// been carried out. If a create fails, the znodes created so far are removed again; a move removes the
 // old znodes last, each only in the version that was copied.
 import { joined, parentOf } from "../model/paths.js";
 
@@ -12,7 +12,7 @@ const AT_ONCE = 200; // requests
 const BYTES_AT_ONCE = 4_000_000;
 const TRIES = 5; // each waits for a connection first
 const RESERVED = "/zookeeper"; // the servers' own znodes
-const HIDDEN_HASH = /:x$/; // what a server shows of a digest to those who may not change the ACL
+const HIDDEN_HASH = /:x$/; // a redacted digest id, as shown to clients without ADMIN
 
 const LOST = -4;
 const NO_NODE = -101;
@@ -23,10 +23,10 @@ const NODE_EXISTS = -110;
 /** @typedef {{path: string, stat: object, data: Uint8Array | null, acl: object[]}} Znode */
 /** @typedef {{signal: AbortSignal, told: function(number): void}} Progress `told` receives how many are done */
 
-/** Call `act` for every item, in groups; after an error the rest of its group is still waited for. */
+/** Call `act` for every item, in concurrent batches; after an error the rest of its batch still completes. */
 async function forAll(items, act, { signal, told } = {}) {
   for (let at = 0; at < items.length; ) {
-    if (signal?.aborted) throw new Error("it was stopped");
+    if (signal?.aborted) throw new Error("it was cancelled");
     const from = at;
     for (let bytes = 0; at < items.length && at - from < AT_ONCE && bytes < BYTES_AT_ONCE; at++) bytes += sizeOf(items[at]);
     const answers = await Promise.allSettled(items.slice(from, at).map(act));
@@ -38,13 +38,13 @@ async function forAll(items, act, { signal, told } = {}) {
 
 const sizeOf = ({ data, stat }) => data?.length ?? stat?.dataLength ?? 0;
 
-/** Errors of requests say which znode they are about. */
+/** Add the znode's path to the error of a request. */
 const named = (path, request) => request.catch((error) => {
   throw Object.assign(new Error(`${path}: ${error.message}`), { code: error.code });
 });
 
-/** Send a write until it is answered. `done`: the error that says that an earlier try was carried out. */
-async function insist(path, write, done) {
+/** Retry a write after connection loss. `done` is the error code that shows that an earlier attempt succeeded. */
+async function withRetries(path, write, done) {
   for (let tries = 1; ; tries++) {
     try {
       return await named(path, write());
@@ -142,20 +142,20 @@ export async function createAll(session, nodes, progress) {
   const created = [];
   try {
     await forAll(nodes, async ({ path, data, acl }) => {
-      await insist(path, () => session.create(path, data, 0, acl), NODE_EXISTS);
+      await withRetries(path, () => session.create(path, data, 0, acl), NODE_EXISTS);
       created.push({ path, stat: { version: 0 } });
     }, progress);
   } catch (error) {
     const left = await removeAllOf(session, created);
     const rest = left.length ? `, except for ${left.length.toLocaleString("en")}: ${left[0].message}` : "";
-    throw new Error(`${error.message}. ${created.length ? `What was created is removed again${rest}` : "Nothing was created"}`);
+    throw new Error(`${error.message}. ${created.length ? `The created znodes were removed again${rest}` : "Nothing was created"}`);
   }
 }
 
 /** Remove znodes, given parents first, in the versions that are known. Returns the errors of those that stay. */
 async function removeAllOf(session, nodes, progress) {
   const errors = [];
-  await forAll(nodes.toReversed(), ({ path, stat }) => insist(path, () => session.delete(path, stat.version), NO_NODE)
+  await forAll(nodes.toReversed(), ({ path, stat }) => withRetries(path, () => session.delete(path, stat.version), NO_NODE)
     .catch((error) => { if (error.code !== NO_NODE) errors.push(error); }), progress);
   return errors;
 }
@@ -177,7 +177,7 @@ export async function copySubtree(session, top, target, move, { signal, say }) {
     const left = await removeAllOf(session, copies.map(({ path }) => ({ path, stat: { version: 0 } })));
     throw new Error(`${error.message}. Nothing was moved${left.length ? `, but a part of the copy is left: ${left[0].message}` : ""}`);
   }
-  const { told } = part("removed from the old place");
+  const { told } = part("removed from the source");
   return { copied: nodes.length, left: await removeAllOf(session, nodes.filter(({ path }) => !needed.has(path)), { told }) };
 }
 
@@ -203,8 +203,8 @@ export async function importSubtree(session, nodes, stats, overwrite, { signal, 
   try {
     await forAll(nodes.filter(({ path }) => stats.has(path)), async ({ path, data, acl }) => {
       const { version, aversion } = stats.get(path);
-      await Promise.all([insist(path, () => session.setData(path, data, version), OTHER_VERSION),
-        insist(path, () => session.setACL(path, acl, aversion), OTHER_VERSION)]);
+      await Promise.all([withRetries(path, () => session.setData(path, data, version), OTHER_VERSION),
+        withRetries(path, () => session.setACL(path, acl, aversion), OTHER_VERSION)]);
       count += 1;
     }, part("overwritten"));
   } catch (error) {
@@ -217,7 +217,7 @@ export async function setAclOfAll(session, nodes, acl, { signal, say }) {
   let count = 0;
   try {
     await forAll(nodes, async ({ path }) => {
-      await insist(path, () => session.setACL(path, acl, -1)).catch((error) => { if (error.code !== NO_NODE) throw error; });
+      await withRetries(path, () => session.setACL(path, acl, -1)).catch((error) => { if (error.code !== NO_NODE) throw error; });
       count += 1;
     }, { signal, told: (done) => say(`${done.toLocaleString("en")} ACLs saved…`) });
   } catch (error) {
@@ -230,9 +230,9 @@ function above(path) {
   return parent === "/" ? [] : [parent, ...above(parent)];
 }
 
-/** Throws if a znode is not as it was read. Children of one that stays may come and go. */
+/** Throw if a znode changed since it was read. If it `stays`, its children may change. */
 async function unchanged(session, { path, stat }, stays) {
-  const { stat: now } = await insist(path, () => session.exists(path));
+  const { stat: now } = await withRetries(path, () => session.exists(path));
   const fields = ["czxid", "mzxid", "aversion", ...(stays ? [] : ["pzxid"])];
   if (fields.some((field) => now[field] !== stat[field])) throw new Error(`${path} was changed meanwhile`);
 }

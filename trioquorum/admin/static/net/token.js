@@ -1,8 +1,8 @@
-// The operator's secret: from the address, from this tab's memory, or asked for; tried before anything is built on it.
+// Obtains the admin token from the URL, session storage or a prompt, and verifies it before use.
 import { el } from "../views/dom.js";
 
 const KEPT_AS = "token";
-const TRIED_AT = "/commands/ruok"; // answers 401 to a wrong one
+const TRIED_AT = "/commands/ruok"; // returns 401 for a wrong token
 
 /**
  * A token that this admin port accepts; waits until there is one.
@@ -31,7 +31,7 @@ async function isTaken(token) {
   try {
     return (await fetch(TRIED_AT, { headers: { Authorization: `Bearer ${token}` } })).status !== 401;
   } catch {
-    return true; // no peer is up to refuse it: feeds are dialled again until one is
+    return true; // no peer is up to check it; the event streams reconnect until one is
   }
 }
 
@@ -39,8 +39,8 @@ function asked(wrong) {
   const { promise, resolve } = Promise.withResolvers();
   const field = el("input", { type: "password", id: "token", autocomplete: "off", required: true, pattern: "[A-Za-z0-9._~\\-]+" });
   const form = el("form", { method: "dialog" },
-    el("h2", {}, "These peers want a token"),
-    wrong ? el("p", { class: "problem", role: "alert" }, "That one is not right.") : null,
+    el("h2", {}, "These peers require a token"),
+    wrong ? el("p", { class: "problem", role: "alert" }, "That token was rejected.") : null,
     el("p", {}, el("label", { for: "token" }, "The admin token of the ensemble")),
     el("div", { class: "row" }, field, el("button", { class: "main" }, "Open")));
   const dialog = el("dialog", { "aria-label": "Token" }, form);

@@ -1,13 +1,13 @@
-// Goes through a part of the tree, several requests at a time.
+// Traverses a subtree with several requests in flight.
 import { joined } from "../model/paths.js";
 
 const AT_ONCE = 200;
 const NO_NODE = -101;
-const REST_EVERY = 2000; // nodes; then the page may do something else
+const REST_EVERY = 2000; // yield to the browser after this many nodes
 
 /**
  * Call `found` for every node below `path`, parents first, until `signal` is aborted or it returns false.
- * Nodes that go meanwhile, or may not be read, have nothing below them.
+ * Nodes that are deleted meanwhile, or are not readable, count as leaves.
  * @returns {Promise<{count: number, unread: number}>}
  */
 export async function walk(session, path, found, signal) {

@@ -1,11 +1,11 @@
-// The ACL of a znode: who may do what, as a table that can be edited.
+// The ACL of a znode as an editable table.
 import { button, el } from "./dom.js";
 
 const PERMISSIONS = [[1, "read"], [2, "write"], [4, "create"], [8, "delete"], [16, "admin"]];
 const ALL = 31;
 const ADMIN = 16;
 const SCHEMES = ["world", "auth", "digest", "ip", "x509", "sasl", "super"];
-/** How servers may hash passwords: the bytes of a hash, and the browser's name for it if it has one. */
+/** The digest algorithms of servers: the hash length in bytes, and the Web Crypto name if there is one. */
 const DIGESTS = {
   MD5: [16], SHA1: [20, "SHA-1"], "SHA-1": [20, "SHA-1"], "SHA-224": [28], "SHA-256": [32, "SHA-256"],
   "SHA-384": [48, "SHA-384"], "SHA-512": [64, "SHA-512"], "SHA3-256": [32], "SHA3-384": [48], "SHA3-512": [64],
@@ -20,7 +20,7 @@ export const OWN_ACL = [{ perms: ALL, scheme: "auth", id: "" }];
  * @param {function(object[]): void} save
  * @param {function(string): void} tell receives what is wrong with an entry
  * @param {string} digest how the servers hash passwords
- * @param {?function(object[]): void} saveAll the same for the znode and all below it
+ * @param {?function(object[]): void} saveAll saves the ACL for the whole subtree
  */
 export function aclEditor(acl, save, tell, digest = "SHA1", saveAll = null) {
   const rows = el("tbody", {}, acl.map(entry));
@@ -28,14 +28,14 @@ export function aclEditor(acl, save, tell, digest = "SHA1", saveAll = null) {
   const keep = (use) => {
     Promise.all([...rows.children].map((row) => read(row, digest))).then(use, (error) => tell(`The ACL is not saved: ${error.message}`));
   };
-  const heads = [["who"], ["id"], ...PERMISSIONS.map(([, name]) => [name[0], name]), [""]];
+  const heads = [["scheme"], ["id"], ...PERMISSIONS.map(([, name]) => [name[0], name]), [""]];
   return el("details", { class: "acl" },
-    el("summary", {}, "ACL: ", el("span", { class: "dim" }, acl.map(inWords).join("; ") || "nobody may do anything")),
+    el("summary", {}, "ACL: ", el("span", { class: "dim" }, acl.map(inWords).join("; ") || "no permissions")),
     el("table", {}, el("thead", {}, el("tr", {}, heads.map(([name, title]) => el("th", { scope: "col", title, "aria-label": title }, name)))), rows),
-    el("p", { class: "row" }, button("Save ACL", () => keep(save), { id: "save-acl" }), saveAll && button("Save for all below, too…", () => keep(saveAll)), add, el("span", { class: "dim" }, "digest: user:password, which is stored as its hash")));
+    el("p", { class: "row" }, button("Save ACL", () => keep(save), { id: "save-acl" }), saveAll && button("Save for the subtree…", () => keep(saveAll)), add, el("span", { class: "dim" }, "digest: user:password, which is stored as its hash")));
 }
 
-/** Whether an ACL surely lets a client with these logins (`user:password`) change it again. */
+/** Whether an ACL is certain to grant ADMIN to a client with these logins (`user:password`). */
 export async function letsChange(acl, logins, digest = "SHA1") {
   const own = await Promise.all(logins.map((login) => hashed(login, digest).catch(() => null)));
   const isMine = ({ scheme, id }) => scheme === "world" || (scheme === "auth" && logins.length > 0) || (scheme === "digest" && own.includes(id));
@@ -72,8 +72,8 @@ async function hashed(login, digest) {
   const [user, word] = [login.slice(0, login.indexOf(":")), login.slice(login.indexOf(":") + 1)];
   const isHash = new RegExp(`^[A-Za-z0-9+/]{${Math.ceil((size * 4) / 3)}}={${(3 - (size % 3)) % 3}}$`);
   if (isHash.test(word)) return login;
-  if (!name) throw new Error(`these servers hash passwords by ${digest}, which browsers do not know; write user:hash`);
-  if (!crypto.subtle) throw new Error("passwords are hashed only in pages that came by TLS or from this machine; write user:hash");
+  if (!name) throw new Error(`these servers hash passwords by ${digest}, which browsers do not support; enter user:hash`);
+  if (!crypto.subtle) throw new Error("browsers hash passwords only on pages served over TLS or from localhost; enter user:hash");
   const hash = new Uint8Array(await crypto.subtle.digest(name, new TextEncoder().encode(login)));
   return `${user}:${btoa(String.fromCharCode(...hash))}`;
 }

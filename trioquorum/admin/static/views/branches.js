@@ -1,13 +1,13 @@
-// The list of znodes: as long as it may be, only the rows that can be seen are in the page.
+// The virtualized list of znodes: only the visible rows are in the DOM.
 import { el } from "./dom.js";
 import { Branches } from "../model/branches.js";
 import { nameOf, parentOf, visible, wayTo } from "../model/paths.js";
 
 const ROW = 24; // pixels, as in tree.css
 const MORE = 8; // rows above and below those that can be seen
-const ASK_MS = 80; // how long the list must be at rest before its rows are checked for children
-const AGAIN_MS = 500; // a node whose children change all the time is asked no more often
-const LETTERS_MS = 700; // letters typed closer than this are one word
+const ASK_MS = 80; // debounce time after scrolling, before the visible rows' stats are fetched
+const AGAIN_MS = 500; // minimum interval between two refreshes of a node's children
+const LETTERS_MS = 700; // keys pressed within this time form one type-ahead word
 const NO_NODE = -101;
 const LOST = -4;
 
@@ -20,7 +20,7 @@ export class BranchList {
   #tell;
   #current = "/";
   #asking = null;
-  #due = new Map(); // path -> the timer that asks for its children again
+  #due = new Map(); // path -> the timer that refreshes its children
   #letters = { word: "", at: 0 };
 
   /** `session` gives the session; `chosen(path)` receives the selection, `tell(text)` errors. */
@@ -48,7 +48,7 @@ export class BranchList {
     this.#toggle(path, open);
   }
 
-  /** Open everything on the way to a node, and choose it. */
+  /** Expand all ancestors of a node, and select it. */
   async reveal(path) {
     this.#current = path;
     this.#chosen(path);
@@ -61,12 +61,12 @@ export class BranchList {
     this.#into(this.#branches.indexOf(path));
   }
 
-  /** Ask again for the children of every open node that can be seen. */
+  /** Refresh the children of every visible expanded node. */
   refresh() {
     for (const path of this.#branches.opened) this.#load(path);
   }
 
-  /** The children of a node may be others: ask, but not all the time. */
+  /** Schedule a rate-limited refresh of a node whose children may have changed. */
   changed(path) {
     if (!this.#branches.isOpen(path) || this.#due.has(path)) return;
     this.#due.set(path, setTimeout(() => {
@@ -75,7 +75,7 @@ export class BranchList {
     }, AGAIN_MS));
   }
 
-  /** Ask at once. */
+  /** Refresh the children of a node immediately. */
   again(path) {
     return this.#load(path);
   }
@@ -156,7 +156,7 @@ export class BranchList {
     this.#into(next);
   }
 
-  /** Keys do what they do in any tree; a letter goes to the next name that begins with it. */
+  /** Standard tree keyboard navigation, with type-ahead. */
   #pressed(event) {
     const at = Math.max(0, this.#branches.indexOf(this.#current));
     const page = Math.max(1, Math.floor(this.root.clientHeight / ROW) - 1);

@@ -1,4 +1,4 @@
-// Live charts of all peers, over the time up to the one that is shown; a pointer in one points in all.
+// Live charts of all peers up to the shown time, with a cursor that all charts share.
 import { colour, dash, el, svg, whileShown } from "./dom.js";
 import { Palette, Plot } from "./plot.js";
 import { inTurns, paced, styled, who } from "./event_text.js";
@@ -9,7 +9,7 @@ const WINDOW_S = 60;
 
 /** @type {import("./plot.js").Measure[]} */
 const MEASURES = [
-  { title: "Transactions", unit: "a second", digits: 0, value: (sample) => (sample.txns * 1000) / sample.period_ms },
+  { title: "Transactions", unit: "per second", digits: 0, value: (sample) => (sample.txns * 1000) / sample.period_ms },
   {
     title: "Commit latency",
     unit: "ms, p50 / p99, of the leader",
@@ -23,7 +23,7 @@ const MEASURES = [
   { title: "Sessions", unit: "", digits: 0, value: (sample) => sample.sessions },
   { title: "Watches", unit: "", digits: 0, value: (sample) => sample.watches },
   { title: "Znodes", unit: "", digits: 0, value: (sample) => sample.znodes },
-  { title: "Event loop late", unit: "ms, at worst", digits: 1, value: (sample) => sample.loop_lag_ms },
+  { title: "Event loop lag", unit: "ms, maximum", digits: 1, value: (sample) => sample.loop_lag_ms },
 ];
 
 const HINT =
@@ -36,10 +36,10 @@ export function mount(root, { model }) {
   const windows = WINDOWS_S.map((s) =>
     el("option", { value: s, selected: s === WINDOW_S }, s < 120 ? `${s} s` : `${s / 60} min`),
   );
-  const window_s = el("select", { "aria-label": "How much time is shown" }, windows);
+  const window_s = el("select", { "aria-label": "Time range" }, windows);
   const legend = el("span", { class: "chart-legend row" });
   const palette = new Palette();
-  let part = null; // of the time, that is pointed at
+  let part = null; // the cursor position, as a fraction of the time range
   const plots = MEASURES.map(
     (measure) =>
       new Plot(measure, palette, (at) => {
@@ -85,7 +85,7 @@ export function mount(root, { model }) {
   return view;
 }
 
-/** A line as the peer has it in every chart. */
+/** The legend entry of a peer, with its line style. */
 function key(id) {
   const line = svg("path", { d: "M0 3H34", "stroke-dasharray": dash(id).join(" ") || "none" });
   line.style.stroke = colour(id);

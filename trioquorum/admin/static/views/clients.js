@@ -17,7 +17,7 @@ export function mount(root, { model, feeds }) {
   root.append(el("div", { class: "row" }, words, count), el("div", { class: "scrolled" }, el("table", { class: "clients" }, el("thead", {}, el("tr", {}, heads)), rows)));
   let timer = null;
   let last = "";
-  let wanted = ""; // the session of the address
+  let wanted = ""; // the session named in the URL
   const ask = () => {
     if (!model.recording) for (const id of feeds.heard()) feeds.ask(id, { ask: "clients" });
   };
@@ -55,7 +55,7 @@ export function mount(root, { model, feeds }) {
 function row({ id, name, address, timeout_ms, requests, ephemerals, paths }) {
   const links = paths.flatMap((path) => [el("a", { href: `#tree${asAddress(path)}` }, visible(path)), " "]);
   return el("tr", {},
-    el("td", { class: "mono" }, name), el("td", {}, who(id)), el("td", { class: "mono" }, OWN.test(address) ? "a page like this" : address),
+    el("td", { class: "mono" }, name), el("td", {}, who(id)), el("td", { class: "mono" }, OWN.test(address) ? "a web page session" : address),
     el("td", { class: "num" }, `${timeout_ms / 1000} s`), el("td", { class: "num" }, requests.toLocaleString("en")),
     el("td", { class: "mono" }, links.length || !ephemerals ? links : ephemerals.toLocaleString("en")));
 }

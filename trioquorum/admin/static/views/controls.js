@@ -1,4 +1,4 @@
-// What only `trioquorum ensemble` and the simulator have: peers are killed, paused, started again and parted from each other.
+// The controls of `trioquorum ensemble` and the simulator: kill, pause, restart and partition peers.
 import { encode } from "../lib/msgpack/index.mjs";
 import { framesOf, protocols, socketUrl } from "../net/feed.js";
 import { button, colour, el } from "./dom.js";
@@ -9,20 +9,20 @@ const SIDES = ["A", "B", "C"];
 const ORDERS = [["kill", "✕", "Kill"], ["pause", "❚❚", "Pause"], ["resume", "▶", "Resume"], ["restart", "↻", "Restart"]];
 const LOOKS = { running: "●", paused: "‖", ended: "✕" };
 
-/** The controls; they go when a recording is shown. */
+/** Mount the controls, which are hidden while a recording is shown. */
 export function mount(root, context) {
   const { model, feeds, token, toast } = context;
   let socket = null;
   const order = (what) => {
     if (socket?.readyState === WebSocket.OPEN) socket.send(encode(what));
-    else toast("The ensemble does not answer.");
+    else toast("The ensemble does not respond.");
   };
   context.order = order;
   const rows = el("tbody");
   const cut = button("Cut the leader off", () => cutOff(model, order, toast), {
-    id: "cut-leader", title: "Part the leader from all others, and see what it makes of that",
+    id: "cut-leader", title: "Partition the leader from all other peers",
   });
-  const part = button("Partition", () => parted(rows, order, toast), { id: "partition", title: "Let nothing pass between sides" });
+  const part = button("Partition", () => parted(rows, order, toast), { id: "partition", title: "Block all traffic between the chosen sides" });
   const heal = button("Heal", () => order({ do: "heal" }), { id: "heal", disabled: true });
   root.hidden = false;
   const past = el("p", { class: "dim", hidden: true }, "The past is shown. Go back to now to break something.");
@@ -83,7 +83,7 @@ function update(tr, { state, code }) {
   }
 }
 
-/** The leader alone on one side, everybody else on the other. */
+/** Partition the leader from all other peers. */
 function cutOff(model, order, toast) {
   const leader = leaderOf(model.scene());
   if (!leader) return toast("There is no leader now; wait for the next one.");
@@ -95,6 +95,6 @@ function parted(rows, order, toast) {
   const chosen = SIDES.map(() => []);
   for (const tr of rows.children) chosen[Number(tr.querySelector("input:checked").value)].push(Number(tr.dataset.peer));
   const groups = chosen.filter((side) => side.length);
-  if (groups.length < 2) toast("Choose another side than A for some of the peers first.");
+  if (groups.length < 2) toast("First move some of the peers to a side other than A.");
   else order({ do: "partition", groups });
 }

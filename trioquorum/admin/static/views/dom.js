@@ -1,4 +1,4 @@
-// Elements, made without HTML: text from peers is only ever text.
+// DOM helpers that never parse HTML, so that text from peers cannot inject markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 const COLOURS = 7;
@@ -9,7 +9,7 @@ export function el(name, attributes = {}, ...children) {
   return fill(document.createElement(name), attributes, children);
 }
 
-/** The same of SVG. */
+/** Like `el`, for an SVG element. */
 export function svg(name, attributes = {}, ...children) {
   return fill(document.createElementNS(SVG, name), attributes, children);
 }

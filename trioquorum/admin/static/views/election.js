@@ -40,20 +40,20 @@ class Explained {
   #rounds = el("div", { class: "rounds" });
   #book;
   #steps = [];
-  #chosen = null; // began_ms of the one that was asked for; null goes with the shown time
+  #chosen = null; // began_ms of the selected election; null follows the shown time
   #pick = null; // key of the step that was picked
   #last = "";
 
   constructor(root, model, book) {
     this.#model = model;
     this.#book = book;
-    const older = button("‹", () => this.#move(-1), { "aria-label": "The election before" });
-    const newer = button("›", () => this.#move(1), { "aria-label": "The election after" });
+    const older = button("‹", () => this.#move(-1), { "aria-label": "Previous election" });
+    const newer = button("›", () => this.#move(1), { "aria-label": "Next election" });
     older.append(el("span", { class: "wide" }, " Older"));
     newer.prepend(el("span", { class: "wide" }, "Newer "));
     root.classList.add("explained");
     root.append(
-      el("div", { class: "row" }, older, this.#which, newer, el("label", {}, this.#every, " links and syncing too")),
+      el("div", { class: "row" }, older, this.#which, newer, el("label", {}, this.#every, " include links and synchronization")),
       this.#said,
       this.#facts,
       this.#drawing,
@@ -71,7 +71,7 @@ class Explained {
     }).observe(this.#drawing);
   }
 
-  /** Draw what the model knows now; nothing when that is on the screen already. */
+  /** Render the current state of the model, unless it is already on the screen. */
   render() {
     const model = this.#model;
     const election = this.#current();
@@ -194,7 +194,7 @@ class Explained {
 }
 
 function endOf({ leader, round, joined, peers }) {
-  if (leader === null) return "goes on";
+  if (leader === null) return "in progress";
   return joined ? `${peersText(peers)} joined ${leader}` : `peer ${leader}, round ${round}`;
 }
 
@@ -219,7 +219,7 @@ function facts({ leader, round, voters, elected_ms, epoch, took_ms, frames }, me
 
 const isAtEnd = (place) => place.scrollTop + place.clientHeight >= place.scrollHeight - NEAR_PX;
 
-/** Scroll `place`, and nothing around it, until `inner` can be seen. */
+/** Scroll `place`, but not its ancestors, until `inner` is visible. */
 function within(place, inner) {
   const [outer, at] = [place.getBoundingClientRect(), inner.getBoundingClientRect()];
   if (at.top < outer.top + NEAR_PX) place.scrollTop -= outer.top + NEAR_PX - at.top;

@@ -19,7 +19,7 @@ export function who(id) {
   return name;
 }
 
-/** Words as nodes: the title of every zxid shows its parts. */
+/** Convert text to DOM nodes, giving every zxid a tooltip with its epoch and counter. */
 export function told(text) {
   const nodes = [];
   for (let rest = text; rest;) {
@@ -55,7 +55,7 @@ export function arrange(parent, wanted) {
   }
 }
 
-/** Do something with each of many, in turns that leave the page time between them; a new call ends the one before. */
+/** Return a function that processes items in time slices; a new call cancels the previous one. */
 export function inTurns() {
   let turn = 0;
   return (items, act) => {
@@ -72,8 +72,8 @@ export function inTurns() {
 }
 
 /**
- * `draw`, but at most every `PACE_MS`, and when it is slow then no more than a part of the time, so that scrubbing goes
- * on: at once when it was not called for so long, else when that time is over.
+ * Throttle `draw` to once per `PACE_MS`, and to a fraction of the time if it is slow, so that scrubbing stays smooth.
+ * It runs immediately if the interval has passed, and otherwise at its end.
  */
 export function paced(draw) {
   let last_ms = -Infinity;

@@ -1,4 +1,4 @@
-// The log of all peers in words, the newest first, with filters by peer, kind and words.
+// The event log of all peers, newest first, with filters by peer, kind and text.
 import { button, clock, el, whileShown } from "./dom.js";
 import { arrange, framesOf, paced, styled, told, who } from "./event_text.js";
 import { GROUPS, groupOf, isWarning, sentence } from "../model/words.js";
@@ -37,7 +37,7 @@ export function mount(root, { model, toast }) {
         el(
           "tr",
           {},
-          ["Time", "Peer", "What"].map((name) => el("th", { scope: "col" }, name)),
+          ["Time", "Peer", "Event"].map((name) => el("th", { scope: "col" }, name)),
         ),
       ),
       rows,
@@ -94,7 +94,7 @@ export function mount(root, { model, toast }) {
   return whileShown(model, paced(draw));
 }
 
-/** What the peer of each of these frames voted for before. */
+/** For each wanted frame, the previous vote of its peer. */
 function votesBefore(frames, wanted) {
   const votes = new Map();
   const found = new Map();

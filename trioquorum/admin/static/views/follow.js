@@ -2,7 +2,7 @@
 import { big, zxidText } from "../model/state.js";
 import { colour, el } from "./dom.js";
 
-const WAIT_MS = 3000; // for peers to report it
+const WAIT_MS = 3000; // time to wait for all peers to report the commit
 
 /** `root` is shown at the node that was written. */
 export class Follower {
@@ -41,7 +41,7 @@ export class Follower {
     show();
   }
 
-  /** The node at `path` is shown. */
+  /** Show the timeline only while the selected node, `path`, is the one that was written. */
   at(path) {
     this.root.hidden = path !== this.#path;
   }

@@ -25,7 +25,7 @@ export function mount(root, context) {
   };
   const steps = [
     ["Kill the leader", kill, "The others elect a new one in a moment"],
-    ["Watch the votes", watch, "The last election again, slowly"],
+    ["Watch the votes", watch, "Replay the last election in slow motion"],
     ["Follow a write", follow, "From this page to every peer"],
   ];
   const close = button("✕", () => {

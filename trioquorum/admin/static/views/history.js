@@ -1,4 +1,4 @@
-// The bar below: looking back over the last minutes, seeing an election again, saving and opening recordings.
+// The history bar: scrubbing through the last minutes, replaying an election, saving and opening recordings.
 import { button, clock, el } from "./dom.js";
 import { Player, SPEEDS } from "./player.js";
 import { Timeline } from "./timeline.js";
@@ -16,7 +16,7 @@ export function mount(root, context) {
   const { model, feeds, toast } = context;
   const slider = el("input", { type: "range", id: "scrub", min: 0, max: 0, value: 0, step: 1, "aria-label": "Time shown" });
   const shown = el("output", { class: "mono num", for: "scrub" });
-  const speed = el("select", { id: "speed", "aria-label": "Speed of playing" },
+  const speed = el("select", { id: "speed", "aria-label": "Playback speed" },
     SPEEDS.map((times) => el("option", { value: times, selected: times === 1 }, `${times}×`)));
   const file = el("input", { type: "file", hidden: true, id: "recording", accept: ".rec", "aria-label": "Recording" });
   const player = new Player(model, () => Number(speed.value));
@@ -29,11 +29,11 @@ export function mount(root, context) {
   };
   const live = button("● Live", () => context.toNow(), { id: "live" });
   const replay = button("↺ ", () => context.replay(), {
-    id: "replay", title: "See the last election again, slowly", "aria-label": "See the last election again, slowly",
+    id: "replay", title: "Replay the last election in slow motion", "aria-label": "Replay the last election in slow motion",
   });
   context.replay = () => again(context, player, speed);
   replay.append(el("span", { class: "wide" }, "Election"));
-  const save = button("Save", () => saved(model), { id: "save", title: "Save what is known as a recording" });
+  const save = button("Save", () => saved(model), { id: "save", title: "Save the collected events as a recording" });
   const open = button("Open…", () => file.click(), { id: "open", title: "Open a recording, of a page or of `trioquorum simulate --record`" });
   root.append(
     el("div", { class: "row playing" }, live, play, replay, speed),
@@ -72,7 +72,7 @@ export function mount(root, context) {
     play.disabled = model.live;
     live.classList.toggle("main", !model.live);
     live.textContent = model.recording ? "✕ Close" : "● Live";
-    live.title = model.recording ? "Close the recording: back to live" : "Show what is now";
+    live.title = model.recording ? "Close the recording: back to live" : "Show the live state";
     save.disabled = model.recording !== null;
     timeline.draw();
   };
@@ -84,7 +84,7 @@ export function mount(root, context) {
   render();
 }
 
-/** `draw`, at most every `RENDER_MS`; never lost. */
+/** Throttle `draw` to once per `RENDER_MS`, without dropping the last call. */
 function sparing(draw) {
   let waits = false;
   return () => {
@@ -97,7 +97,7 @@ function sparing(draw) {
   };
 }
 
-/** Play the last election up to the shown time, as slowly as one can follow, and stop after it. */
+/** Replay the last election before the shown time in slow motion, and stop after it. */
 function again({ model, book, toast }, player, speed) {
   const election = newestOf(book.elections, model.live ? Infinity : model.now_ms);
   if (!election) return toast("There is no election in the recorded time.");
@@ -124,7 +124,7 @@ function saved(model) {
   setTimeout(() => URL.revokeObjectURL(address), REVOKE_MS);
 }
 
-/** Show a recording instead of the live ensemble; nothing changes when it is none. */
+/** Show a recording instead of the live ensemble; an invalid file changes nothing. */
 async function opened(file, { model, feeds, toast }) {
   try {
     const { head, frames } = read(new Uint8Array(await file.arrayBuffer()));

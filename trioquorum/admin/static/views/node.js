@@ -1,4 +1,4 @@
-// One znode: its data, stat and ACL, and what can be done to it.
+// The view of one znode: its data, stat, ACL and actions.
 import { EVENTS } from "../net/session.js";
 import { sessionText, zxidParts, zxidText } from "../model/state.js";
 import { encoded } from "../model/bytes.js";
@@ -14,7 +14,7 @@ const NEWS_MAX = 50;
 const DELETED = 2; // the type of an event
 const NO_NODE = -101;
 const OTHER_VERSION = -103;
-const LOCKED_OUT = "You may lock yourself out: no entry with the permission admin is for everybody or for a login of yours. Save this ACL?";
+const LOCKED_OUT = "You may lock yourself out: no entry grants the admin permission to everyone or to one of your logins. Save this ACL?";
 
 export class NodeView {
   session = null;
@@ -70,7 +70,7 @@ export class NodeView {
     this.#past?.show(path);
   }
 
-  /** Write what a znode once held, or make it again. */
+  /** Restore an earlier value of a znode, recreating the znode if it was deleted. */
   async #restore(path, bytes, acl) {
     const done = await this.#write(path, async () => {
       try {
@@ -81,10 +81,10 @@ export class NodeView {
         return this.session.create(path, bytes, 0, acl);
       }
     });
-    if (done) this.#tell.toast(`${visible(path)} is as it was; what it held until now stays in its history.`);
+    if (done) this.#tell.toast(`${visible(path)} was restored; its previous value remains in its history.`);
   }
 
-  /** The parts of a node's view. They stay while it is shown: what one types elsewhere in them is not lost by a change. */
+  /** Lay out a node's view. Its elements persist while it is shown, so that an update does not discard typed input. */
   #place(path) {
     if (this.#parts?.path === path) return;
     if (this.#parts && isTypedIn(this.#parts)) this.#typed.set(this.#parts.path, this.#parts);
@@ -119,7 +119,7 @@ export class NodeView {
     const { dirty, bytes } = this.#editor;
     if (dirty && bytes) {
       this.#drafts.set(this.#path, { bytes, version: this.#version });
-      this.#tell.toast(`What you changed at ${visible(this.#path)} is not saved yet; it is still there when you return.`);
+      this.#tell.toast(`Your changes to ${visible(this.#path)} are not saved yet; they are kept until you return.`);
     }
     this.#path = path;
     this.#editor.dirty = false;
@@ -130,17 +130,17 @@ export class NodeView {
     this.#version = draft.version;
   }
 
-  /** Whether something is typed, here or at another node, that no server has. */
+  /** Whether there is unsaved input for this or any other node. */
   get hasUnsaved() {
     return this.#editor.dirty || this.#drafts.size > 0 || this.#typed.size > 0 || (this.#parts !== null && isTypedIn(this.#parts));
   }
 
-  /** Whether what is edited here may go. */
+  /** Whether the current edits may be discarded; asks the user if there are any. */
   #mayDiscard() {
-    return !this.#editor.dirty || confirm(`What you changed at ${visible(this.#path)} is not saved. Discard it?`);
+    return !this.#editor.dirty || confirm(`Your changes to ${visible(this.#path)} are not saved. Discard them?`);
   }
 
-  /** Show the same again. */
+  /** Reload the current node. */
   again() {
     if (this.#path) this.show(this.#path);
   }
@@ -157,7 +157,7 @@ export class NodeView {
     else if (this.#watching.has(path)) this.session.getData(path, true).catch(() => {});
   }
 
-  /** Write text to a node, which is made if it is not there, and follow that. */
+  /** Write text to a node, creating it if necessary, and show the write's timeline. */
   async put(path, text) {
     const data = encoded(text);
     this.#follower.root.open = true;
@@ -194,7 +194,7 @@ export class NodeView {
     this.#parts.stat.replaceChildren(statTable(stat));
   }
 
-  /** For what changes a whole subtree, and perhaps the node that is shown. */
+  /** The callbacks for subtree operations, which may also change the shown node. */
   get #forSubtree() {
     const changed = (path) => {
       this.#tell.changed(path);
@@ -235,7 +235,7 @@ export class NodeView {
     });
   }
 
-  /** What was changed since it was sent, here or at a node that one went to meanwhile, is still to be saved. */
+  /** Mark `bytes` as saved; edits made since they were sent remain unsaved. */
   #saved(path, bytes, version) {
     const draft = this.#drafts.get(path);
     if (draft?.bytes === bytes) this.#drafts.delete(path);
@@ -272,7 +272,7 @@ export class NodeView {
     return el("details", { class: "creation", open: true }, el("summary", {}, "New child"), form);
   }
 
-  /** Do something that changes the tree, and follow it; whether it was done. */
+  /** Perform a write and show its timeline; returns whether it succeeded. */
   async #write(path, call) {
     const sent_ms = Date.now();
     try {
@@ -290,7 +290,7 @@ export class NodeView {
   }
 }
 
-/** Whether a field is not as it was made. */
+/** Whether any input field differs from its initial value. */
 function isTypedIn({ acl, creation }) {
   const isOther = (field) => field.type === "checkbox" ? field.checked !== field.defaultChecked : field.value !== field.defaultValue;
   return [acl, creation].some((part) => [...part.querySelectorAll("input")].some(isOther));

@@ -1,4 +1,4 @@
-// Votes and transactions that fly along the links of the picture.
+// Animates votes and transactions along the links of the diagram.
 import { colour, svg } from "./dom.js";
 
 const FLIGHT_MS = 650;
@@ -7,7 +7,7 @@ const FLIGHTS_MAX = 60;
 const BATCH_PAUSE_MS = 60; // batches of one leader closer than this are one packet
 const APART_MS = 300; // in slow motion votes start one after the other, however fast they came
 
-/** What flies in a layer of the picture; nothing if the user prefers reduced motion. */
+/** The packet animations in one SVG layer; disabled if the user prefers reduced motion. */
 export class Flights {
   #layer;
   #slow;
@@ -22,7 +22,7 @@ export class Flights {
     this.#slow = slow;
   }
 
-  /** What an event frame makes fly. */
+  /** Start the animations for an event frame. */
   of({ peer, fact, wall_ms }, places, transactions, learners) {
     if (this.#still.matches || document.hidden) return;
     if (fact.event === "vote_heard") {

@@ -6,16 +6,16 @@ import { count } from "../model/words.js";
 import { button, el } from "./dom.js";
 import { styled } from "./event_text.js";
 
-const CHANGES = 200; // of a znode; what is older is for the terminal
+const CHANGES = 200; // maximum changes shown per znode; older ones are available on the command line
 const STEPS = 500; // of the slider
 const ROWS = 400; // znodes of an old tree
 const BRIEF = 80; // letters
-const PAUSE_MS = 200; // the slider rests so long before it is asked: each question is a process
+const PAUSE_MS = 200; // debounce time of the slider: each query starts a process on the peer
 const WORDS = { created: "created", changed: "changed", acl: "ACL changed", deleted: "deleted" };
 
 const moment = (ms) => (ms === null ? "some time" : new Date(ms).toLocaleString());
 
-/** What happened, and by whom as far as it is known. */
+/** Describe a change and, if known, its author. */
 function headline({ time_ms, change, version, client, identities, session, zxid }) {
   const who = client || (session ? `session ${session}` : null);
   const by = who && identities ? `${who} as ${identities.join(", ")}` : who;
@@ -40,7 +40,7 @@ export class PastView {
   #ask;
   #restore;
   #path = null;
-  #asked = 0; // answers may arrive out of order, and only that to the last request counts
+  #asked = 0; // responses may arrive out of order; only the one to the last request is used
   #list = el("ol", { class: "changes" });
   #said = el("p", { class: "dim", role: "status" });
 
@@ -77,7 +77,7 @@ export class PastView {
 
   #entry(change) {
     const { path, zxid } = change;
-    const back = change.change === "deleted" ? null : button("Put this version back", async () => {
+    const back = change.change === "deleted" ? null : button("Restore this version", async () => {
       const { found: [node] } = await this.#ask({ want: "tree", path, at: zxid, depth: 0 });
       if (node) await this.#restore(path, dataOf(node), aclOf(node));
     }, { class: "small" });
@@ -145,7 +145,7 @@ export class PastTree {
       if (change !== this.#changes[Number(this.#slider.value)]) return; // moved on meanwhile
       this.#rows.replaceChildren(...found.slice(0, ROWS).map((node) => row(node, node.path === change.path)));
       const more = found.length > ROWS ? `Not shown: ${count(found.length - ROWS, "more znode")}. ` : "";
-      this.#hint.textContent = `${more}To get this back: trioquorum undo ${visible(this.#path)} --at ${change.zxid}`;
+      this.#hint.textContent = `${more}To restore this state: trioquorum undo ${visible(this.#path)} --at ${change.zxid}`;
     } catch (error) {
       this.#said.textContent = `The tree at that time cannot be shown: ${error.message}`;
     }

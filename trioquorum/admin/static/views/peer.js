@@ -7,20 +7,20 @@ const LOOKS = {
   following: ["●", "follows"],
   observing: ["◇", "observes"],
   looking: ["?", "looks for a leader"],
-  standalone: ["■", "stands alone"],
+  standalone: ["■", "standalone"],
   starting: ["…", "starts"],
   stopped: ["✕", "stopped"],
   unreachable: ["✕", "unreachable"],
   unknown: ["…", "unreachable"],
 };
 const SHORT = { looking: "looks" };
-const PHASES = new Map([["discovery", "new epoch"], ["synchronization", "catches up"]]);
-const BEHIND_MIN = 10n; // fewer are only on their way, and samples of two peers are not of the same moment
+const PHASES = new Map([["discovery", "new epoch"], ["synchronization", "syncing"]]);
+const BEHIND_MIN = 10n; // a smaller lag is just transactions in flight, or samples taken at different times
 const BEHIND_FULL = 1000n; // a lag of this many transactions fills the bar
 const ROWS = 5;
-const LETTER = 6.7; // pixels of one in a place
-const FIRST = 20; // from the upper edge to the first line of writing
-const LAST = 11; // from the last one to the lower edge
+const LETTER = 6.7; // approximate width of a character of the address, in pixels
+const FIRST = 20; // pixels from the top edge to the first line of text
+const LAST = 11; // pixels from the last line to the bottom edge
 
 /** A peer in words, for screen readers. */
 export function describe(state, silence_ms = 0, matter = null) {
@@ -36,7 +36,7 @@ export class PeerShape {
   #tip = svg("title");
   #bar;
   #width;
-  #room; // for writing
+  #room; // width available for text
   #last = "";
 
   /** @param {number} id
@@ -66,7 +66,7 @@ export class PeerShape {
 
   /** @param {object} state
    *  @param {{ahead: bigint, side: string, silence_ms: number, matter: ?object, place: string}} seen the furthest zxid of
-   *    all, the side of a partition, what is the matter with the peer, and where it is */
+   *    all, the side of a partition, the peer's diagnosis, and its address */
   update(state, { ahead, side, silence_ms, matter, place }) {
     const [glyph, words] = LOOKS[state.role] ?? LOOKS.unknown;
     const short = this.#width < 120 ? SHORT[state.role] ?? words : words;
@@ -108,7 +108,7 @@ export class PeerShape {
   }
 }
 
-/** Of a long name the port is left out first, then its end. */
+/** Shorten an address: drop the port first, then the end of the host. */
 function shortened(place, letters) {
   if (place.length <= letters) return place;
   const host = place.replace(/:\d+$/, "");

@@ -1,15 +1,15 @@
-// The ensemble as a picture: peers on an ellipse, their links, and what flies along them.
+// The diagram of the ensemble: peers on an ellipse, their links, and animated packets.
 import { Flights } from "./packets.js";
 import { colour, el, svg } from "./dom.js";
 import { PeerShape } from "./peer.js";
 import { placed } from "./places.js";
-import { matterOf } from "../model/diagnosis.js";
-import { areParted, placeOf, sideOf } from "../model/quorum.js";
+import { diagnose } from "../model/diagnosis.js";
+import { arePartitioned, addressOf, sideOf } from "../model/quorum.js";
 
-const JUMP_MS = 1500; // a longer step of the shown time is a jump: nothing flies then
-const STRUCK_MS = 4000; // a fault of a simulation is named for so long
+const JUMP_MS = 1500; // a longer step of the shown time is a jump, which is not animated
+const FAULT_LABEL_MS = 4000; // how long the label of a simulated fault is shown
 const SMALL_BELOW = 520; // pixels
-const STRIKER = 0;
+const NEMESIS = 0;
 const LEARNERS = new Set(["following", "observing"]);
 
 /** The picture; it follows the shown time, and is always on the screen. */
@@ -68,7 +68,7 @@ class Picture {
     const members = new Map(scene.members.map((member) => [member.id, member]));
     const ahead = [...states.values()].reduce((most, { alive, zxid }) => (alive && zxid > most ? zxid : most), -1n);
     for (const id of ids) {
-      this.#shapes.get(id)?.update(states.get(id), { ahead, side: sideOf(groups, id), silence_ms: model.silence_ms(id), matter: matterOf(scene, id), place: members.has(id) ? placeOf(members.get(id)) : "" });
+      this.#shapes.get(id)?.update(states.get(id), { ahead, side: sideOf(groups, id), silence_ms: model.silence_ms(id), matter: diagnose(scene, id), place: members.has(id) ? addressOf(members.get(id)) : "" });
     }
     this.#link(links(ids, states, groups));
     this.#strike();
@@ -98,10 +98,10 @@ class Picture {
     this.#layers.links.replaceChildren(...found.flatMap((link) => drawn(link, this.#places)));
   }
 
-  /** The fault that a simulation struck at last. */
+  /** Show the most recent simulated fault. */
   #strike() {
     const model = this.#model;
-    const fault = model.recording?.kind === "simulation" ? model.events(STRIKER, model.now_ms - STRUCK_MS).at(-1)?.fact : null;
+    const fault = model.recording?.kind === "simulation" ? model.events(NEMESIS, model.now_ms - FAULT_LABEL_MS).at(-1)?.fact : null;
     this.#struck.hidden = fault?.event !== "struck";
     if (!this.#struck.hidden) this.#struck.textContent = `⚡ ${fault.fault.replaceAll("_", " ")}: ${fault.what}`;
   }
@@ -119,13 +119,13 @@ function legend() {
     sign(svg("text", { x: 13, y: 12, "text-anchor": "middle", class: "sign-cross" }, "✕"), "cut"));
 }
 
-/** What is between peers: `{kind, from, to}`, kind cut, election, learner or syncing; a learner is `from`. */
+/** The links between peers: `{kind, from, to}`, of kind cut, election, learner or syncing; a learner is `from`. */
 function links(ids, states, groups) {
   const found = [];
   ids.forEach((one, at) => {
     for (const other of ids.slice(at + 1)) {
       const [a, b] = [states.get(one), states.get(other)];
-      if (areParted(groups, one, other)) {
+      if (arePartitioned(groups, one, other)) {
         found.push({ kind: "cut", from: one, to: other });
         continue;
       }

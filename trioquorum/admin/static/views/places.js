@@ -1,4 +1,4 @@
-// Where peers stand in the picture, and how large they are: so that text keeps its size on every screen. Pure.
+// The positions and sizes of peers in the diagram, chosen so that text keeps its size on every screen. Pure.
 
 const WIDE = { width: 152, height: 102, padding: 12 };
 const SMALL = { width: 98, height: 88, padding: 9 };
@@ -12,7 +12,7 @@ const WIDE_MAX = 6; // up to this many peers are drawn wide
  * Peers on an ellipse in an area of the given size, the first one on top.
  * @param {number[]} ids
  * @param {number} width
- * @param {number} height of the room; a small one is made higher when they have no place in it
+ * @param {number} height of the area; it is increased if the peers do not fit
  * @returns {{height: number, needed: number, box: {width: number, height: number, padding: number}, at: Map<number, {x: number, y: number}>}}
  */
 export function placed(ids, width, height) {
@@ -27,7 +27,7 @@ export function placed(ids, width, height) {
   const middle = { x: width / 2, y: tall / 2 };
   if (ids.length === 1) return { height: tall, needed, box, at: new Map([[ids[0], middle]]) };
   const angles = ids.map((_, at) => (2 * Math.PI * at) / ids.length - Math.PI / 2);
-  // An uneven number reaches less far down than up.
+  // With an odd number of peers the layout is not vertically symmetric, so centre it.
   const lowest = Math.max(...angles.map(Math.sin));
   const down = (far.y * (1 - lowest)) / 2;
   const at = new Map(ids.map((id, index) => {

@@ -1,4 +1,4 @@
-// A dialog that says what would be done, then does it, and can be stopped.
+// A dialog that previews an operation, then runs it, and can cancel it.
 import { button, el } from "./dom.js";
 import { visible } from "../model/paths.js";
 

@@ -1,6 +1,6 @@
 // Advances the shown time automatically.
 
-/** How fast it may go; an election takes a tenth of a second. */
+/** The playback speeds; an election takes about a tenth of a second. */
 export const SPEEDS = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 1, 4, 16, 64];
 const TICK_MS = 40;
 
@@ -27,7 +27,7 @@ export class Player extends EventTarget {
     else this.play();
   }
 
-  /** Go on from the shown time, or from the beginning when it is the end; to `until_ms`, or else to the end. */
+  /** Play from the shown time, or from the start if that is the end, up to `until_ms` or the end. */
   play(until_ms = null) {
     const [oldest, newest] = this.#model.range();
     if (this.#model.now_ms >= newest) this.#model.scrub(oldest);

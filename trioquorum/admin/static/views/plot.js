@@ -6,7 +6,7 @@ const PAD = { left: 44, right: 18, top: 14, bottom: 18 };
 const BAND = 9; // height of the band that shows the leader
 const COLOURS = 7;
 const HEADROOM = 1.15;
-const LETTERS = 11; // how far apart, in pixels, two numbers can be read
+const LETTERS = 11; // minimum distance in pixels between two labels
 const FONT = "11px system-ui, sans-serif";
 
 /** The colours of the page as a canvas wants them; read again when the theme changes. */
@@ -29,7 +29,7 @@ export class Palette {
   }
 }
 
-/** What a chart is of: `value` of a sample, null where there is none; `upper` (optional) is drawn as a band above it.
+/** The metric of a chart: `value` of a sample, null where there is none; `upper` (optional) is drawn as a band above it.
  * @typedef {{title: string, unit: string, digits: number,
  *   value: function(object): ?number, upper?: function(object): ?number}} Measure */
 
@@ -149,7 +149,7 @@ export class Plot {
     });
   }
 
-  /** In words: what is pointed at, or the last values. */
+  /** Update the text readout with the values at the cursor, or the latest ones. */
   #read(lines, at_ms, eras) {
     const { title, unit, digits } = this.#measure;
     const values = lines
@@ -167,7 +167,7 @@ export class Plot {
     this.#canvas.setAttribute("aria-label", `${title} ${unit}${at_ms === null ? "" : ` at ${clock(at_ms)}`}: ${said}`);
   }
 
-  /** The pen of a canvas that is as fine as the screen. */
+  /** The canvas context, cleared and scaled to the device pixel ratio. */
   #pen(width, height) {
     const ratio = devicePixelRatio || 1;
     const [wide, high] = [Math.round(width * ratio), Math.round(height * ratio)];
@@ -181,7 +181,7 @@ export class Plot {
   }
 }
 
-/** Points that are joined: values that are known, without a gap in time. */
+/** Split points into line segments at missing values and gaps in time. */
 function runs(points) {
   const found = [];
   let last_ms = null;
@@ -240,7 +240,7 @@ function upright(pen, x, { height }, colour, dashes) {
 function nothing(pen, { width, height }, palette) {
   pen.fillStyle = palette.dim;
   pen.textAlign = "center";
-  pen.fillText("no samples of this time", width / 2, height / 2);
+  pen.fillText("no samples in this range", width / 2, height / 2);
 }
 
 /** The next 1, 2 or 5 times a power of ten. */

@@ -1,12 +1,12 @@
-// Asks before anything is deleted: what it is, and how much is below it.
+// Confirms a deletion, showing how many descendants it includes.
 import { openPlan, znodes } from "./plan.js";
 import { removeAll, walk } from "../net/walk.js";
 import { visible } from "../model/paths.js";
 
-const BELOW_MAX = 1_000_000; // znodes; more are for another tool
+const BELOW_MAX = 1_000_000; // maximum number of descendants that the page deletes
 
 /**
- * Ask whether a znode and all below it shall go, and delete them.
+ * Ask for confirmation, then delete a znode and its descendants.
  * @returns {Promise<boolean>} whether they are gone
  */
 export function removed(session, path, stat, toast) {

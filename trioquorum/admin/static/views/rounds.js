@@ -27,7 +27,7 @@ export function rounds(election, all, steps, members) {
   return [
     section("Before the first round", [], of("before")),
     ...voted.map((round) => section(`Round ${round.round}`, votes(round, began_ms, members), of(round.round))),
-    section("After the vote: the leader is found, and the histories are made one", [], of("after")),
+    section("After the vote: discovery and synchronization", [], of("after")),
   ].filter(Boolean);
 }
 
@@ -89,7 +89,7 @@ function tally(cast) {
     .map(
       ([leader, peers]) => `${peersText(peers.sort((a, b) => a - b))} for ${leader < 0 ? "nobody" : `peer ${leader}`}`,
     );
-  return `In the end: ${parts.join("; ")}.`;
+  return `Final votes: ${parts.join("; ")}.`;
 }
 
 function quorum(quorums, began_ms, members) {
@@ -102,7 +102,7 @@ function quorum(quorums, began_ms, members) {
       ` after ${wall_ms - began_ms} ms: ${peersText(voters)} ${voters.length === 1 ? "is" : "are"} for peer ${leader}`,
     ),
   );
-  const lead = needed ? ` (${needed}), as it was seen by` : " as it was seen by";
+  const lead = needed ? ` (${needed}), as seen by` : " as seen by";
   return el("div", { class: "quorum" }, el("p", {}, el("b", {}, "★ Quorum"), lead), el("ul", {}, seen));
 }
 

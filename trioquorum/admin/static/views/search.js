@@ -12,13 +12,13 @@ const SAID_EVERY = 500;
 const BEFORE = 20; // letters of a value that are shown before what was found, and after it
 const AFTER = 60;
 
-/** A field that leads to a path: what is below its last slash is offered while one types. */
+/** A path input that completes the children of the path before its last slash. */
 export function pathField(session, go) {
   const names = el("datalist", { id: "paths" });
   const field = el("input", {
     id: "path", list: "paths", placeholder: "/path/of/a/node", "aria-label": "Path", autocomplete: "off", spellcheck: "false", autocapitalize: "off",
   });
-  let asked = null; // whose children are offered
+  let asked = null; // the path whose children are offered
   let children = [];
   const offer = () => {
     const fit = children.filter((name) => joined(asked, name).startsWith(field.value)).slice(0, OFFERED);
@@ -58,7 +58,7 @@ export function searchField(session, list, go, tell) {
     results.hidden = true;
     list.hidden = false;
   };
-  /** Show a result; whether there is room for another. */
+  /** Show a result; returns whether more results may be added. */
   const add = (path, part = null) => {
     const after = [...found.children].find((item) => item.dataset.path > path) ?? null;
     found.insertBefore(el("li", { "data-path": path }, button(visible(path), () => go(path), { class: "link" }), part && el("div", { class: "dim part" }, part)), after);
@@ -101,7 +101,7 @@ export function searchField(session, list, go, tell) {
 
 const endText = (isWhole, unread) => {
   if (!isWhole) return "; there may be more";
-  return unread ? `; ${unread.toLocaleString("en")} may not be read` : "";
+  return unread ? `; ${unread.toLocaleString("en")} are not readable` : "";
 };
 
 async function inNames(session, wanted, add, count, signal) {
@@ -114,7 +114,7 @@ async function inNames(session, wanted, add, count, signal) {
   return endText(going, unread);
 }
 
-/** In values that are text, of as many znodes and bytes as a subtree may have. */
+/** Search the text values, up to the node and byte limits of a subtree operation. */
 async function inValues(session, wanted, add, count, signal) {
   let [going, bytes] = [true, 0];
   const unread = await readValues(session, (path, data) => {

@@ -1,4 +1,4 @@
-// A sequence diagram: a lifeline a peer, time downwards, votes as arrows, changes of mind and of role as marks.
+// A sequence diagram: one lifeline per peer, time downwards, votes as arrows, changes of vote and role as marks.
 import { colour, svg } from "./dom.js";
 import { lifeAfter } from "../model/elections.js";
 import { advantage } from "../model/words.js";
@@ -8,7 +8,7 @@ const COLUMN_MAX = 190;
 const ROW = 24;
 const TOP = 10;
 const LEFT = 62;
-const LETTER = 6.3; // about the width of one in a mark
+const LETTER = 6.3; // approximate width of a character in a mark, in pixels
 const STEPS_MAX = 500;
 
 /** The label of a mark on a lifeline. */
@@ -21,12 +21,12 @@ const MARKS = {
   peer_started: () => "starts",
   peer_stopped: () => "✕ stops",
   page_lost: () => "✕ unreachable",
-  page_paused: (fact) => (fact.paused ? "‖ paused" : "▶ goes on"),
+  page_paused: (fact) => (fact.paused ? "‖ paused" : "▶ resumed"),
   phase_changed: (fact) => fact.phase.replace("synchronization", "syncing"),
   sync_received: (fact) => `got ${fact.mode}`,
   data_untrusted: () => "does not vote",
 };
-/** What is drawn across all lifelines. */
+/** The events that are drawn across all lifelines. */
 const ACROSS = new Set(["struck", "page_partition"]);
 
 /** Steps that a diagram has something to draw for. */

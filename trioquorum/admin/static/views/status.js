@@ -1,20 +1,20 @@
-// What is known at the shown time: the leader, each peer's problem and what it waits for; replay of the last election.
+// The status at the shown time: the leader, each peer's problem and what it waits for, and the last election.
 import { button, clock, el } from "./dom.js";
 import { paced, who } from "./event_text.js";
-import { ailmentsOf, leaderOf, matterOf, partitionText } from "../model/diagnosis.js";
+import { degradationsOf, leaderOf, diagnose, partitionText } from "../model/diagnosis.js";
 import { newestOf } from "../model/replay.js";
 import { lasted } from "../model/words.js";
 
-const FRESH_MS = 20000; // so long after an election it is offered in the colour of what one does next
+const FRESH_MS = 20000; // the replay button is highlighted for this long after an election
 
 const time = (ms) => (ms > 0 ? `since ${clock(ms).replace(/\.\d+$/, "")}` : "");
 
-/** The news under the picture; its space is always reserved, so that nothing moves when there is news. */
+/** Mount the status area under the diagram; its space is always reserved, so that the layout does not shift. */
 export function mount(root, context) {
   const { model, book } = context;
   const lines = el("ul", { class: "matters", role: "status" });
   const said = el("span", { class: "said" });
-  const see = button("▶ See it slowly", () => context.replay(), { class: "see", title: "Play the last election again, in 8 seconds" });
+  const see = button("▶ Replay slowly", () => context.replay(), { class: "see", title: "Play the last election again, in 8 seconds" });
   const back = button("● Back to now", () => context.toNow(), { class: "main back", hidden: true });
   const offer = el("p", { class: "offer row", role: "status", hidden: true }, said, see, back);
   root.append(el("div", { class: "news" }, lines, offer));
@@ -44,9 +44,9 @@ function news(scene, live) {
   const found = [];
   if (scene.groups.length) found.push(line("parted", "parted", [el("b", {}, "Partitioned "), `${time(scene.parted_ms)}. ${partitionText(scene)}`]));
   for (const id of scene.states.keys()) {
-    const ailments = ailmentsOf(scene, id);
-    if (ailments.length) found.push(line(`${id}`, "sick", [who(id), ` ${ailments.join("; ")}.`]));
-    const matter = matterOf(scene, id);
+    const degradations = degradationsOf(scene, id);
+    if (degradations.length) found.push(line(`${id}`, "sick", [who(id), ` ${degradations.join("; ")}.`]));
+    const matter = diagnose(scene, id);
     if (!matter || isImplied(scene, id, matter)) continue;
     const { kind, known, since_ms, awaited } = matter;
     found.push(line(`${id}`, kind, [who(id), ` ${known} ${time(since_ms)}`.trimEnd(), `. ${awaited}`]));
@@ -54,7 +54,7 @@ function news(scene, live) {
   const leader = leaderOf(scene);
   if (!found.length && leader) {
     const all = scene.states.size;
-    const told = `leads epoch ${leader.epoch} ${time(leader.since_ms)}; all ${all} peers ${live ? "are well" : "were well"}.`;
+    const told = `leads epoch ${leader.epoch} ${time(leader.since_ms)}; all ${all} peers ${live ? "are healthy" : "were healthy"}.`;
     found.push(line("well", "well", [who(leader.id), ` ${told}`]));
   }
   return found;

@@ -1,4 +1,4 @@
-// What can be done to a znode with all below it: copy, move, export, import, and one ACL for all.
+// Subtree operations: copy, move, export, import, and setting one ACL on all nodes.
 import { letsChange } from "./acl.js";
 import { button, download, el } from "./dom.js";
 import { openPlan, znodes } from "./plan.js";
@@ -23,7 +23,7 @@ export function subtreeButtons(session, path, tell) {
     file.value = "";
     if (chosen) askImport(session, path, chosen, tell);
   });
-  return el("div", { class: "row subtree" }, el("span", { class: "dim" }, "With all below it:"),
+  return el("div", { class: "row subtree" }, el("span", { class: "dim" }, "Subtree:"),
     button("Copy or move…", () => askCopy(session, path, tell), { disabled: path === "/" }),
     button("Export…", () => askExport(session, path, tell), { title: "Save data and ACLs as a JSON file" }),
     button("Import…", () => file.click(), { title: "Create the znodes of such a file below this one" }), file);
@@ -73,7 +73,7 @@ function askCopy(session, path, tell) {
       const { copied, left } = await copySubtree(session, path, to, move, running);
       for (const each of [to, path]) tell.changed(parentOf(each));
       go(to);
-      const rest = left.length ? ` ${znodes(left.length)} stayed at the old place: ${left[0].message}.` : "";
+      const rest = left.length ? ` ${znodes(left.length)} remained at the source: ${left[0].message}.` : "";
       return `${znodes(copied)} ${move ? "moved" : "copied"} to ${visible(to)}.${rest}`;
     };
     const acts = [[`Copy ${znodes(nodes.length)}`, act(false)]];
@@ -98,7 +98,7 @@ function askExport(session, path, { toast }) {
   openPlan({ title: `Export ${visible(path)}`, prepare, toast });
 }
 
-/** Ask whether a znode and all below it shall have this ACL. */
+/** Ask for confirmation, then set this ACL on a znode and all its descendants. */
 export function askAcl(session, path, acl, digest, tell) {
   const prepare = async (progress) => {
     const found = await count(session, path, progress);
@@ -108,13 +108,13 @@ export function askAcl(session, path, acl, digest, tell) {
       tell.changed(path);
       return `${znodes(found.length)} have the new ACL.`;
     };
-    const warning = isSafe ? "" : " You may lock yourself out: no entry with the permission admin is for everybody or for a login of yours, so you may be unable to change these ACLs again.";
+    const warning = isSafe ? "" : " You may lock yourself out: no entry grants the admin permission to everyone or to one of your logins, so you may be unable to change these ACLs again.";
     return { said: `This replaces the ACLs of ${znodes(found.length)}.${warning}`, acts: [[`${isSafe ? "Save" : "Save anyway"} for ${znodes(found.length)}`, act, isSafe ? "main" : "danger"]] };
   };
   openPlan({ title: `The same ACL for ${visible(path)} and all below it`, prepare, toast: tell.toast });
 }
 
-/** The znodes of a file, or what is wrong with it. */
+/** Read the znodes of an exported file; throws if it is invalid or too large. */
 async function readFile(file) {
   if (file.size > FILE_BYTES_MAX) throw new Error(`The file is larger than ${FILE_BYTES_MAX / 1e6} MB`);
   const found = parsed(new Uint8Array(await file.arrayBuffer()));

@@ -4,7 +4,7 @@ import { paced, styled, who } from "./event_text.js";
 
 const ASK_MS = 2000;
 const LEAD =
-  "Every peer is a tree of tasks. A task waits for all that is in its nurseries; when a role ends, its whole " +
+  "Every peer is a tree of tasks. A task waits for all the tasks in its nurseries; when a role ends, its whole " +
   "subtree is cancelled. This view is always live, updated every two seconds, whatever time is selected.";
 
 /** The view. */
@@ -97,7 +97,7 @@ class Tree {
   }
 }
 
-/** A path that is in `paths` from now on, with a number where one was there already. */
+/** Add a path to `paths` and return it, with a numeric suffix if it is a duplicate. */
 function unique(path, paths) {
   let found = path;
   for (let at = 2; paths.has(found); at++) found = `${path} ${at}`;

@@ -1,9 +1,9 @@
 // The background of the scrub bar: a band with its number for each leader, and a tick for each fault.
 import { colour, svg } from "./dom.js";
-import { blowsOf, erasOf, isMilestone } from "../model/eras.js";
+import { faultTimesOf, erasOf, isMilestone } from "../model/eras.js";
 
 const HEIGHT = 22;
-const NAMED_FROM = 44; // pixels of a band that has room for words
+const NAMED_FROM = 44; // minimum width in pixels of a band with a text label
 const NUMBERED_FROM = 12;
 const APART = 2; // ticks closer than this are one
 const TICK_ROOM = 8; // pixels per tick; denser ticks are left out, as they would hide the leaders
@@ -55,7 +55,7 @@ export class Timeline {
 
   #milestones() {
     const frames = this.#model.events(null, -Infinity, Infinity).filter(isMilestone);
-    return { eras: erasOf(frames), blows: blowsOf(frames) };
+    return { eras: erasOf(frames), blows: faultTimesOf(frames) };
   }
 
   #show(bands, ticks) {

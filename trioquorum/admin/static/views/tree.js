@@ -15,7 +15,7 @@ const CHILDREN_CHANGED = 4; // the type of an event
 export function mount(root, context) {
   const { model, feeds, peersInfo, token, toast } = context;
   styled("/views/tree.css");
-  const via = el("select", { "aria-label": "Peer that the session is at" });
+  const via = el("select", { "aria-label": "Peer to connect to" });
   const status = el("span", { class: "dim at-session", role: "status" });
   const detail = el("div", { class: "znode" });
   const news = el("ol", { class: "watch-news", "aria-live": "polite" });
@@ -33,7 +33,7 @@ export function mount(root, context) {
     gone: (path) => list.again(parentOf(path)),
   }, peersInfo.digest, ask);
   const field = pathField(() => session, (path) => list.reveal(path));
-  let at = null; // the node of the address
+  let at = null; // the node named in the URL
   const list = new BranchList(() => session, (path) => {
     node.show(path);
     chosen = path;
@@ -101,7 +101,7 @@ export function mount(root, context) {
         at = path;
         list.reveal(path);
       }
-      if (model.recording) status.textContent = "a recording holds no data of znodes";
+      if (model.recording) status.textContent = "a recording holds no znode data";
     },
   };
 }
@@ -114,7 +114,7 @@ function login(session, node, toast) {
     try {
       await session().login(field.value);
       field.value = "";
-      toast("Logged in; what this login may see, it sees.");
+      toast("Logged in; the permissions of this login now apply.");
       node.again();
     } catch (error) {
       toast(error.message);

@@ -1,5 +1,5 @@
 // The data of a znode as text and as bytes side by side, either can be edited; JSON is shown with its lines indented.
-// Of a long value only a part is in the page, and the rest comes on demand.
+// Long values are paged.
 import { button, el } from "./dom.js";
 import { asHex, asJson, asText, encoded, fromHex, lineEnd, partEnd, sizeText, spliced } from "../model/bytes.js";
 
@@ -14,8 +14,8 @@ export class ValueEditor {
   #from = 0;
   #to = 0;
   #reading = null;
-  #wrong = false; // the digits make no bytes
-  #end = "\n"; // of a line; "" where they differ
+  #wrong = false; // the hexadecimal input is invalid
+  #end = "\n"; // the line ending; "" if mixed
   #text = el("textarea", { class: "data", rows: 7, spellcheck: "false", "aria-label": "As text" });
   #hex = el("textarea", { class: "data-hex", rows: 7, spellcheck: "false", "aria-label": "As hexadecimal bytes" });
   #json = el("pre", { class: "data-json", tabindex: 0, "aria-label": "JSON, indented" });
@@ -31,7 +31,7 @@ export class ValueEditor {
     };
     this.#text.addEventListener("input", edited(() => this.#typed(this.#lines(this.#text.value), this.#text)));
     this.#hex.addEventListener("input", edited(() => this.#typed(fromHex(this.#hex.value), this.#hex)));
-    const indent = button("Indent the data so", edited(() => this.#indent()), { class: "small" });
+    const indent = button("Apply this indentation", edited(() => this.#indent()), { class: "small" });
     const pane = (name, ...inside) => el("label", { class: "pane" }, el("span", { class: "dim" }, name), ...inside);
     this.#jsonPane = el("div", { class: "pane" }, el("span", { class: "dim" }, "JSON ", indent), this.#json);
     this.root = el("div", { class: "value" },
@@ -39,7 +39,7 @@ export class ValueEditor {
       el("div", { class: "row" }, this.#said, this.#pages));
   }
 
-  /** Show other data, from its beginning. */
+  /** Show new data, starting at its first page. */
   show(bytes) {
     this.#bytes = bytes;
     this.#end = lineEnd(bytes);
@@ -47,23 +47,23 @@ export class ValueEditor {
     this.#part(0);
   }
 
-  /** Put other data in, to be saved. */
+  /** Replace the data, and mark it as unsaved. */
   put(bytes) {
     this.show(bytes);
     this.dirty = true;
   }
 
-  /** All of the data as it is now; null while the digits make no bytes. */
+  /** The whole current value; null while the hexadecimal input is invalid. */
   get bytes() {
     return this.#wrong ? null : this.#bytes;
   }
 
-  /** Of what was typed as text or as digits, the other pane follows. */
+  /** Apply an edit in the text or the hexadecimal pane, and update the other pane. */
   #typed(part, by) {
     this.#wrong = part === null;
     by.setAttribute("aria-invalid", String(this.#wrong));
     if (this.#wrong) {
-      this.#said.textContent = "Bytes are pairs of digits 0 to f, like 0a ff.";
+      this.#said.textContent = "Enter pairs of hexadecimal digits, like 0a ff.";
       return;
     }
     this.#bytes = spliced(this.#bytes, this.#from, this.#to, part);
@@ -73,7 +73,7 @@ export class ValueEditor {
     else this.#fill(by);
   }
 
-  /** What a text field holds, with the line ends that the data has. */
+  /** Encode the content of the text field, with the data's own line ending. */
   #lines(text) {
     return encoded(this.#end === "\r\n" ? text.replaceAll("\n", "\r\n") : text);
   }
@@ -96,7 +96,7 @@ export class ValueEditor {
     const text = asText(part);
     if (except !== this.#text) this.#text.value = text ?? "";
     this.#text.readOnly = text === null || this.#end === "";
-    this.#text.placeholder = text === null ? "This is no text. Edit its bytes." : "";
+    this.#text.placeholder = text === null ? "This value is binary. Edit its bytes." : "";
     if (except !== this.#hex) this.#hex.value = asHex(part);
     for (const field of [this.#text, this.#hex]) field.removeAttribute("aria-invalid");
     this.#page();
@@ -115,16 +115,16 @@ export class ValueEditor {
     const { length } = this.#bytes;
     const whole = this.#from === 0 && this.#to === length;
     const shown = `bytes ${this.#from.toLocaleString("en")} to ${this.#to.toLocaleString("en")} of ${length.toLocaleString("en")}`;
-    const ends = { "\r\n": "; lines end with CR LF", "": "; lines end with CR LF and with others: edit the bytes" }[this.#end] ?? "";
+    const ends = { "\r\n": "; lines end with CR LF", "": "; line endings are mixed: edit the bytes" }[this.#end] ?? "";
     const isText = this.#text.value !== "";
     this.#said.textContent = `${sizeText(length)}${whole ? "" : `; ${shown}`}${isText ? ends : ""}`;
     const to = (name, title, from, on) => button(name, () => this.#part(from), { "aria-label": title, title, disabled: !on });
     const last = this.#startOf(length - PART);
     this.#pages.replaceChildren(...(whole ? [] : [
-      to("«", "The first part", 0, this.#from > 0),
-      to("‹", "The part before", this.#startOf(this.#from - PART), this.#from > 0),
-      to("›", "The next part", this.#to, this.#to < length),
-      to("»", "The last part", last, this.#to < length),
+      to("«", "First page", 0, this.#from > 0),
+      to("‹", "Previous page", this.#startOf(this.#from - PART), this.#from > 0),
+      to("›", "Next page", this.#to, this.#to < length),
+      to("»", "Last page", last, this.#to < length),
     ]));
   }
 
