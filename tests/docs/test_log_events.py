@@ -1,0 +1,43 @@
+"""The reference of log events is generated from their classes, and describes the lines that a server writes."""
+
+import io
+import json
+import re
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+
+import structlog
+
+from trioquorum.events import SessionExpired
+from trioquorum.process import log
+
+ROOT = Path(__file__).parents[2]
+spec = spec_from_file_location("log_events", ROOT / "ops/log_events.py")
+log_events = module_from_spec(spec)
+spec.loader.exec_module(log_events)
+
+
+def test_the_page_is_current():
+    assert log_events.PAGE.read_text() == log_events.page(), "run .venv/bin/python ops/log_events.py"
+
+
+def test_every_event_of_a_server_is_listed_with_a_meaning():
+    sources = [file for file in (ROOT / "trioquorum").rglob("*.py") if "simulator" not in file.parent.parts[-2:]]
+    declaration = re.compile(r'^class \w+\(\s*(?:\w+\.)?Event\b[^)]*tag="(\w+)"', re.MULTILINE)
+    declared = [tag for file in sources for tag in declaration.findall(file.read_text())]
+    listed = re.findall(r"^\| `(\w+)` \| \w+ \|[^|]*\| \S", log_events.page(), re.MULTILINE)
+    assert "established" in declared
+    assert sorted(listed) == sorted(declared), "declare every event in trioquorum/events.py, with a docstring"
+
+
+def test_a_logged_line_has_the_documented_fields():
+    stream, before = io.StringIO(), structlog.get_config()
+    try:
+        log.configure("info", json=True, stream=stream)
+        log.log_events(3)(SessionExpired(session=255, timeout_ms=4000))
+    finally:
+        structlog.configure(**before)
+    line = json.loads(stream.getvalue())
+    assert line.keys() == {"timestamp", "level", "event", "server", "session", "timeout_ms"}
+    assert (line["event"], line["server"], line["session"]) == ("session_expired", 3, "0xff")
+    assert f"| `session_expired` | {line['level']} | `session`, `timeout_ms` |" in log_events.page()
