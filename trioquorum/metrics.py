@@ -23,6 +23,7 @@ from trioquorum.events import (
     SnapshotTaken,
     StateChanged,
 )
+from trioquorum.refusals import ActiveRefusals
 
 AVERAGE_DIGITS: Final = 4
 
@@ -36,6 +37,7 @@ class Metrics:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.started = clock()
+        self.refusals = ActiveRefusals(clock)
         self.led_since: float | None = None
         """When this peer became the leader; ``None`` if it is not the leader."""
         self._electing_since: float | None = None
@@ -50,6 +52,7 @@ class Metrics:
 
     def read(self, event: Event) -> None:
         """Update the metrics from one event."""
+        self.refusals.read(event)
         take = _READERS.get(type(event))
         if take is not None:
             take(self, event)

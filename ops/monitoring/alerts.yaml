@@ -24,6 +24,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is in no ensemble that serves"
+      - alert: ZooKeeperServerRefuses
+        # A nearly full disk has its own alert.
+        expr: trioquorum_refusing{cause!="disk_nearly_full", action!="admit"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses to {{ $labels.action }}: {{ $labels.reason }}"
+          description: "To resolve it, {{ $labels.remedy }}"
+      - alert: ZooKeeperClientsRefused
+        expr: trioquorum_refusing{action="admit"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing clients: {{ $labels.reason }}"
+          description: "To resolve it, {{ $labels.remedy }}"
       - alert: ZooKeeperLeaderLacksFollowers
         expr: synced_followers - synced_non_voting_followers < quorum_size - 1
         for: 2m
@@ -40,6 +55,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has hardly any room: its ensemble refuses writes soon, or does so already"
+          description: "To resolve it, run `trioquorum purge DATA_DIR`, delete znodes, or enlarge the volume"
       - alert: ZooKeeperDiskHangs
         expr: pending_flush_ms > 5000
         for: 15s

@@ -167,6 +167,7 @@ def leading(zxid: int, synced: int) -> Answers:
         pytest.param([None, serving("follower", OLDER), serving("follower", OLDER)], False, id="the leader hangs"),
         pytest.param([LOOKING, serving("follower", OLDER), None], True, id="leaderServes=no, and one is dead"),
         pytest.param([LOOKING, LOOKING, None], False, id="all look"),
+        pytest.param(3 * [serving("follower", NEWER)], True, id="the list omits the leader"),
         pytest.param([READ_ONLY, READ_ONLY, None], False, id="all are read-only"),
         pytest.param([serving("leader", NEWER), READ_ONLY, LOOKING], False, id="a leader that is left"),
         pytest.param(

@@ -333,7 +333,7 @@ AnyAsk = AskClients | AskHistory | AskPast | AskTasks | AskSnapshot | AskTrace
 EVENT_KINDS: Final[tuple[type[Event], ...]] = tuple(
     kind
     for kind in vars(kinds).values()
-    if isinstance(kind, type) and issubclass(kind, Event) and kind is not Event and kind.for_pages
+    if isinstance(kind, type) and issubclass(kind, Event) and kind not in (Event, kinds.Refusal) and kind.for_pages
 )
 """The event types that may be sent on the feed."""
 

@@ -11,6 +11,7 @@ import trio
 from trioquorum.client.four_letter import four_letter_word, read_mntr, read_srvr, unverified_tls_context
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
+from trioquorum.refusals import ActiveRefusal, parse_refusals
 from trioquorum.transport import WILDCARD_HOSTS, Address
 from trioquorum.wire.zxid import counter_of, epoch_of
 from trioquorum.zab.quorum import QuorumConfig
@@ -48,6 +49,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     ``member`` is its role in the current configuration: ``participant``, ``observer``, ``no``, or None if unknown.
     ``runs`` is the server software and version, such as ``ZooKeeper 3.9.6``.
     ``synced_followers`` is the number of voters that a leader counts as in sync.
+    ``refusals`` are the reasons why it refuses to vote, lead, follow, write or admit clients; ``problem`` repeats them.
     """
 
     id: int | None
@@ -61,6 +63,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     runs: str | None = None
     synced_followers: int | None = None
     problem: str | None = None
+    refusals: list[ActiveRefusal] = []
 
 
 class EnsembleStatus(msgspec.Struct, kw_only=True):
@@ -161,6 +164,7 @@ async def _ask_all(
     for index, target in enumerate(targets):
         srvr, mntr, conf = (answers.get((index, word)) for word in _WORDS)
         peers.append(_status(target, srvr, mntr))
+        peers[-1].refusals = parse_refusals(srvr or "") or parse_refusals(conf or "")
         my_id, config = _configuration(conf or "")
         if peers[-1].id is None:
             peers[-1].id = my_id
@@ -213,7 +217,7 @@ def _add_link_problems(peers: Sequence[PeerStatus], links: Mapping[int, _Links])
                 found.append(f"slow link to peer {_listed(slow)}: an answer takes {own.slow_ms} ms")
         elif peer.problem == _LOOKING and (by := [sid for sid in steady if peer.id in steady[sid].unreached]):
             found.append(f"peer {_listed(by)} cannot reach it")
-        peer.problem = "; ".join(found) or None
+        peer.problem = "; ".join([*found, *map(str, peer.refusals)]) or None
 
 
 def _listed(ids: Iterable[int]) -> str:
@@ -349,4 +353,6 @@ def _has_quorum(peers: Sequence[PeerStatus], ensemble: QuorumConfig | None) -> b
     if synced is not None and not ensemble.hierarchical and synced < len(ensemble.voters) // 2:
         return False  # Some of the followers still follow an older leader.
     ids = {peer.id for peer in followers if peer.id is not None}
+    if ids >= ensemble.voters:
+        return True  # They follow a leader that their list omits, as while an ensemble shrinks.
     return any(peer.id is not None and ensemble.contains_quorum(ids | {peer.id}) for peer in leading)

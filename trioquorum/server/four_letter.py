@@ -398,7 +398,7 @@ def configuration(shared: ClientSide, service: Service) -> Iterator[str]:
         learners = sorted((service.followers.keys() | service.observers.keys()) - shared.membership().members.keys())
         if unlisted := [sid for sid in learners if 0 <= sid <= SID_MAX]:  # Other ids are not peers, e.g. a backup.
             values["unlistedLearners"] = ",".join(map(str, unlisted))
-    yield "".join(f"{name}={value}\n" for name, value in values.items())
+    yield "".join(f"{name}={value}\n" for name, value in values.items()) + shared.metrics.refusals.lines()
     if config.peers:
         yield f"membership: \n{shared.membership().text()}"
 
@@ -700,7 +700,8 @@ def answer(shared: ClientSide, word: str, service: Service | None, *, ip: str = 
     elif service is None:
         # A stalled disk ends the peer's role, so only this reply can report it.
         hangs_ms = shared.metrics.hanging_flush_ms() if word == "mntr" else 0
-        yield f"{NOT_SERVING}zk_pending_flush_ms\t{hangs_ms}\n" if hangs_ms else NOT_SERVING
+        refusals = shared.metrics.refusals.lines() if word in ("srvr", "conf") else ""
+        yield NOT_SERVING + (f"zk_pending_flush_ms\t{hangs_ms}\n" if hangs_ms else refusals)
     elif word == "stat":
         yield from statistics(shared, service, names_clients=names_clients(shared.config, ip))
     else:

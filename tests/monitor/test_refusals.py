@@ -1,0 +1,49 @@
+"""A refusal stays visible while it applies, and no longer."""
+
+import pytest
+
+from trioquorum import events
+from trioquorum.refusals import CLIENT_REFUSAL_S, ActiveRefusal, ActiveRefusals, parse_refusals
+
+SERVES = events.Established(role="follower", leader=1, epoch=2, zxid=0)
+HAS_SPACE = events.DiskHasRoom(free_bytes=1)
+
+
+@pytest.mark.parametrize(
+    ("refusal", "unrelated", "end"),
+    [
+        (events.DataUntrusted(), HAS_SPACE, SERVES),
+        (events.HistoryKept(leader=1, committed=2, reason="why"), HAS_SPACE, SERVES),
+        (events.DiskNearlyFull(free_bytes=1, reserve_bytes=2), SERVES, HAS_SPACE),
+        (
+            events.VotersLackRoom(peers=(1,), refuses_writes=True),
+            HAS_SPACE,
+            events.VotersLackRoom(peers=(), refuses_writes=False),
+        ),
+    ],
+)
+def test_refusal_is_active_until_its_cause_ends(refusal, unrelated, end):
+    refusals = ActiveRefusals(lambda: 0.0)
+    refusals.read(refusal)
+    refusals.read(unrelated)
+    [active] = parse_refusals(f"other line\nrefusal={{\n{refusals.lines()}")
+    assert (active.action, active.reason, active.remedy) == (refusal.action, refusal.reason, refusal.remedy)
+    assert "`" in active.remedy
+    refusals.read(end)
+    assert refusals.current() == []
+
+
+def test_client_refusal_expires_and_keeps_its_first_reason():
+    now = [0.0]
+    refusals = ActiveRefusals(lambda: now[0])
+    for reason in ("first", "second"):
+        refusals.read(events.ClientsRefused(address="a", reason=reason, untold=0))
+        now[0] += CLIENT_REFUSAL_S - 1
+        assert [each.reason for each in refusals.current()] == ["first"]
+    now[0] += 2
+    assert refusals.current() == []
+
+
+def test_prometheus_labels_are_escaped():
+    labels = ActiveRefusal("vote", "cause", 'a "b"\nc\\', "fix").labels()
+    assert labels == r'action="vote",cause="cause",reason="a \"b\"\nc\\",remedy="fix"'
