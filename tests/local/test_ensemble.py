@@ -29,7 +29,7 @@ def test_a_port_in_use_is_not_among_them(monkeypatch: pytest.MonkeyPatch) -> Non
         draws = iter([0, 0, 1, 2, 3, 4, 5, 6])
         monkeypatch.setattr(secrets, "randbelow", lambda _: next(draws))
         monkeypatch.setattr(ensemble, "_EPHEMERAL_RANGE", Path("/nowhere"))
-        monkeypatch.setattr(ensemble, "_DYNAMIC_FROM", port + 10)
+        monkeypatch.setattr(ensemble, "_EPHEMERAL_START", port + 10)
         found = ensemble.free_ports(1)
         assert port not in found
         assert len(found) == 1
@@ -39,7 +39,7 @@ def test_nothing_free_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server((ensemble.LOOPBACK, 0)) as taken:
         monkeypatch.setattr(ensemble, "LOWEST", taken.getsockname()[1])
         monkeypatch.setattr(ensemble, "_EPHEMERAL_RANGE", Path("/nowhere"))
-        monkeypatch.setattr(ensemble, "_DYNAMIC_FROM", taken.getsockname()[1] + 1)
+        monkeypatch.setattr(ensemble, "_EPHEMERAL_START", taken.getsockname()[1] + 1)
         with pytest.raises(OSError, match="no 1 ports are free"):
             ensemble.free_ports(1)
 

@@ -58,7 +58,7 @@ from trioquorum.process.lifecycle import Exit, explain
             3,
             "/data/version-2: Permission denied; fix that or choose a different location",
         ),
-        (NotADirectoryError(errno.ENOTDIR, "Not a directory", b"/data"), 3, "/data: Not a directory; correct that"),
+        (NotADirectoryError(errno.ENOTDIR, "Not a directory", b"/data"), 3, "/data: Not a directory; fix that"),
         (InvariantViolation("the log only grows: txn=1"), 1, "a safety rule broke, so this server stopped: the log"),
         (LinkClosed("gone"), 1, "stopped by an unexpected LinkClosed: gone"),
         (ValueError("two\nlines"), 1, "stopped by an unexpected ValueError: two lines"),
@@ -131,8 +131,8 @@ def test_a_closed_terminal_ends_it_in_order(tmp_path: Path) -> None:
 
 SHOW = """
 import resource
-from trioquorum.process.lifecycle import allow_many_files
-allow_many_files()
+from trioquorum.portable import raise_open_file_limit
+raise_open_file_limit()
 print(*resource.getrlimit(resource.RLIMIT_NOFILE))
 """
 

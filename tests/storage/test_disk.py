@@ -17,8 +17,9 @@ import trio
 import trio.testing
 
 from tests.storage.kit import OnDisk
+from trioquorum import portable
 from trioquorum.errors import DiskFailed, DiskFull, StorageError
-from trioquorum.storage import disk as disk_module, disk as settling, system as allocation
+from trioquorum.storage import disk as disk_module, disk as settling
 from trioquorum.storage.disk import LOCK_FILE, Disk, RealDisk, make_durable
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.system import System
@@ -109,7 +110,7 @@ async def test_a_ready_file_saves_a_flush(real: RealDisk, monkeypatch: pytest.Mo
         flushed.append(Path(f"/proc/self/fd/{fd}").readlink().name)
         os.fsync(fd)
 
-    for module in (disk_module, settling):
+    for module in (disk_module, portable):
         monkeypatch.setattr(module, "flush_file", note)
     folder = real.path.name
     await real.prepare_write("currentEpoch", b"7")
@@ -151,7 +152,7 @@ async def test_a_large_file_goes_to_the_disk_while_it_is_written(
         advised.append((start, size))
 
     monkeypatch.setattr("os.posix_fadvise", note)
-    monkeypatch.setattr(disk_module, "HAND_OVER_BYTES", 5000)
+    monkeypatch.setattr(disk_module, "WRITEBACK_BYTES", 5000)
     chunks = [Random(size).randbytes(size) for size in (4000, 3000, 4999, 1, 6000, 100)]
     async with real.stream_atomic("snapshot.1") as file:
         for chunk in chunks:
@@ -230,7 +231,7 @@ def _reserve_nothing(patch: pytest.MonkeyPatch, error: int) -> None:
         ctypes.set_errno(error)
         return -1
 
-    patch.setattr(allocation, "_FALLOCATE", refuse)
+    patch.setattr(portable, "_FALLOCATE", refuse)
 
 
 async def test_a_file_system_that_cannot_allocate(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -262,14 +263,14 @@ def _fail_flushes(patch: pytest.MonkeyPatch, error: int, times: int = sys.maxsiz
 
 
 def test_no_write_is_trusted_to_flush_where_no_block_device_is_below() -> None:
-    assert disk_module._flushing_write(Path("/proc")) == 0
+    assert portable.sync_write_flag(Path("/proc")) == 0
 
 
 @pytest.fixture(params=[0, os.RWF_DSYNC], ids=["two calls", "one call"])
 def flushing_write(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
     """Whether writes can flush as well, whatever is below the temporary directory."""
     flag: int = request.param
-    monkeypatch.setattr(disk_module, "_flushing_write", lambda _: flag)
+    monkeypatch.setattr(disk_module, "sync_write_flag", lambda _: flag)
     return flag
 
 
@@ -394,7 +395,7 @@ async def test_the_next_server_comes_when_the_last_flush_is_over(
         threading.Event().wait(0.05)
         over.append(fd)
 
-    monkeypatch.setattr(disk_module, "_flushing_write", lambda _: 0)
+    monkeypatch.setattr(disk_module, "sync_write_flag", lambda _: 0)
     monkeypatch.setattr(System, "flush", flush)
     with RealDisk(tmp_path) as disk:
         file = await disk.create("log.1")

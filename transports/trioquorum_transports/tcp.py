@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import math
-import os
 import socket
 from typing import Any, Final
 
@@ -12,6 +11,7 @@ import trio
 from trioquorum.errors import ConnectFailed, LinkClosed
 from trioquorum.host_names import Place, resolve_host
 from trioquorum.polling.backends import wait_any
+from trioquorum.portable import WOULD_BLOCK, accept_connection, bind_listener, socket_error
 from trioquorum.transport import Address
 from trioquorum_transports.tcp_link import TcpLink as TcpLink
 
@@ -24,7 +24,7 @@ _OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS,
 # accept(2): no connection is pending, or the pending one was aborted; the listening socket is still usable.
 _NO_CONNECTION: Final = frozenset(
     {
-        *(errno.EAGAIN, errno.ECONNABORTED, errno.EPERM, errno.EPROTO, errno.ENOPROTOOPT, errno.EOPNOTSUPP),
+        *(*WOULD_BLOCK, errno.ECONNABORTED, errno.EPERM, errno.EPROTO, errno.ENOPROTOOPT, errno.EOPNOTSUPP),
         *(errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ETIMEDOUT),
     }
 )
@@ -78,7 +78,7 @@ class TcpListener:
         """Accept a pending connection on any of the sockets without blocking; ``None`` if there is none."""
         for listening in self._sockets:
             try:
-                return listening.accept()
+                return accept_connection(listening)
             except OSError as error:
                 if error.errno not in _NO_CONNECTION:
                     raise
@@ -191,10 +191,9 @@ def _listen(family: socket.AddressFamily, name: tuple[Any, ...]) -> socket.socke
     listening = socket.socket(family, socket.SOCK_STREAM)
     try:
         listening.setblocking(False)
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        listening.bind(name)
+        bind_listener(listening, name)
         listening.listen(BACKLOG)
     except OSError:
         listening.close()
@@ -208,7 +207,7 @@ async def _connect(family: socket.AddressFamily, name: tuple[Any, ...]) -> socke
     try:
         connecting.setblocking(False)
         code = connecting.connect_ex(name)
-        if code == errno.EINPROGRESS:
+        if code in WOULD_BLOCK:
             await trio.lowlevel.wait_writable(connecting)
             code = connecting.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         else:
@@ -217,7 +216,7 @@ async def _connect(family: socket.AddressFamily, name: tuple[Any, ...]) -> socke
         if code == 0 and connecting.getsockname() == connecting.getpeername():
             code = errno.ECONNREFUSED
         if code:
-            raise OSError(code, os.strerror(code))
+            raise socket_error(code)
         connected = True
         return connecting
     finally:

@@ -5,7 +5,6 @@ In steady state the shared poller does the reading, so incoming frames wake no t
 """
 
 import contextlib
-import select
 import socket
 from collections.abc import Callable
 from functools import partial
@@ -17,6 +16,7 @@ from trioquorum.errors import LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.invariants import invariant
 from trioquorum.polling.dispatch import PolledSockets
 from trioquorum.polling.poller import polled_sockets, run
+from trioquorum.portable import POLLIN
 from trioquorum.transport import Take
 from trioquorum_transports.framed_socket import BURST_BYTES, FRAME_COST_BYTES, HEADER, RECEIVE_BYTES, FramedSocket
 
@@ -165,7 +165,7 @@ class TcpLink:
                 return
         with polled_sockets(flush) as self._polled:
             fd = framed.socket.fileno()
-            self._polled.add(fd, select.POLLIN, partial(framed.deliver_some, self._polled, fd, take))
+            self._polled.add(fd, POLLIN, partial(framed.deliver_some, self._polled, fd, take))
             try:
                 await run(self._polled)
             except PeerProtocolError:

@@ -1,13 +1,13 @@
 """Renders metrics in the Prometheus text format, with the names of ZooKeeper's PrometheusMetricsProvider."""
 
 import re
-import resource
+import time
 from collections.abc import Mapping
 from typing import Final
 
 from trioquorum.admin.http import Answer
 from trioquorum.metrics import Summary
-from trioquorum.process.huge_pages import resident_bytes
+from trioquorum.portable import resident_bytes
 
 QUANTILE: Final = re.compile(r"p\d+_.+")
 QUANTILES: Final = {"p50": "0.5", "p90": "0.9", "p99": "0.99"}
@@ -104,8 +104,7 @@ def _head(name: str, kind: str) -> list[str]:
 
 def of_this_process() -> dict[str, float]:
     """Return the standard process metrics of Prometheus client libraries."""
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return {
-        "process_cpu_seconds_total": round(used.ru_utime + used.ru_stime, 2),
-        "process_resident_memory_bytes": resident_bytes(),
-    }
+    metrics = {"process_cpu_seconds_total": round(time.process_time(), 2)}
+    if (resident := resident_bytes()) is not None:
+        metrics["process_resident_memory_bytes"] = resident
+    return metrics

@@ -23,6 +23,7 @@ from trioquorum.events import DatabaseLoaded, DigestMismatch, Event, SnapshotSki
 from trioquorum.offline import snapshots
 from trioquorum.offline.folders import files_in
 from trioquorum.offline.logs import FileReport, verify
+from trioquorum.portable import flush_file
 from trioquorum.storage.epochs import ACCEPTED, CURRENT
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.paths import CONFIG
@@ -213,4 +214,4 @@ def _copy(source: Path, target: Path, done: Done) -> None:
                 made.write(chunk)
         made.truncate()
         made.flush()
-        os.fsync(made.fileno())
+        flush_file(made.fileno())

@@ -24,7 +24,9 @@ def main() -> None:
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, leave)
     from trioquorum.cli.commands import app
+    from trioquorum.portable import use_utf8_output
 
     if not serving and signal.getsignal(signal.SIGINT) is leave:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # other commands clean up after themselves
+    use_utf8_output()
     app()

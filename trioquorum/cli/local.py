@@ -14,7 +14,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import trio
@@ -23,6 +22,7 @@ import typer
 from trioquorum.cli.shared import BASE_PORT, LogLevel, fail
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
+from trioquorum.portable import resolve_command, shell_quote
 from trioquorum.process.lifecycle import STOP_TIMEOUT_S, Exit, notice, until_signalled
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def _print_how_to_connect(specs: tuple[PeerSpec, ...], data_dir: Path, page: str
         f"The ensemble serves. Clients connect to {hosts}\n"
         f'  kazoo   KazooClient(hosts="{hosts}")\n'
         f"  zkCli   zkCli.sh -server {hosts}\n"
-        f"  state   trioquorum status --peers {quote(str(data_dir / 'peers.toml'))}\n"
+        f"  state   trioquorum status --peers {shell_quote(str(data_dir / 'peers.toml'))}\n"
         f"  page    {page}\n"
         "Ctrl-C stops it.",
         flush=True,
@@ -156,7 +156,7 @@ def _variables(zookeeper: "ZooKeeper", more: Sequence[str]) -> dict[str, str]:
 def _run_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
     """Run ``command`` and return its exit code as a shell would report it."""
     try:
-        process = subprocess.Popen(command, env=environment)
+        process = subprocess.Popen([resolve_command(command[0]), *command[1:]], env=environment)
     except FileNotFoundError:
         print(f"trioquorum: there is no command {command[0]}", file=sys.stderr)
         return NOT_FOUND

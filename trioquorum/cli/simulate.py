@@ -5,7 +5,6 @@ import subprocess
 from collections.abc import Collection
 from functools import partial
 from pathlib import Path
-from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import typer
@@ -13,6 +12,7 @@ import typer
 from trioquorum import __version__
 from trioquorum.cli.prompt import INTERRUPTED
 from trioquorum.cli.shared import BASE_PORT, counted, fail
+from trioquorum.portable import shell_quote
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -165,7 +165,7 @@ def _fail(report: "Report", choice: "Choice", *, shrink: bool, traced: bool, sav
     if save is not None:
         _save(report, shrunk, save)
         if not drawn:
-            typer.echo(f"again:  trioquorum simulate --plan {quote(str(save))} --trace")
+            typer.echo(f"again:  trioquorum simulate --plan {shell_quote(str(save))} --trace")
     raise typer.Exit(1)
 
 

@@ -1,6 +1,5 @@
 """Configuration validation: rejects out-of-range values and contradictory settings."""
 
-import select
 from collections.abc import Iterable
 from importlib.util import find_spec
 
@@ -11,6 +10,7 @@ from trioquorum.config.server import PEER_ID_353_MAX, PEER_ID_MAX, PeerSpec, Ser
 from trioquorum.config.settings import CLIENT_PROCESSES_MAX, FOUR_LETTER_WORDS, MAY_BE_OFF, MAY_BE_ZERO
 from trioquorum.errors import ConfigError
 from trioquorum.limits import REQUEST_BYTES_MAX, Limits, Throttles
+from trioquorum.portable import has_epoll
 from trioquorum.transport import WILDCARD_HOSTS, Address
 from trioquorum.zab.reconfig import colliding_session_ids, is_loopback
 
@@ -48,7 +48,7 @@ def check(config: ServerConfig, source: str) -> None:
         raise ConfigError(
             f"{source}: client_processes is {config.client_processes}; it must be at most {CLIENT_PROCESSES_MAX}"
         )
-    if config.client_processes and not hasattr(select, "epoll"):
+    if config.client_processes and not has_epoll():
         raise ConfigError(f"{source}: client_processes needs Linux; remove it")
     if config.snapshot_size_factor > 1:
         raise ConfigError(f"{source}: snapshot_size_factor is {config.snapshot_size_factor}; it must be at most 1")

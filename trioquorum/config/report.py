@@ -21,6 +21,7 @@ from trioquorum.config.security import (
 )
 from trioquorum.config.server import DATA_FOLDER, ServerConfig
 from trioquorum.config.text_file import read_java_text, read_text
+from trioquorum.portable import permission_bits
 from trioquorum.zab.reconfig import is_loopback
 
 # Effective settings and their sources
@@ -103,7 +104,7 @@ def config_warnings(config: ServerConfig, file: Path | None = None, secrets: Ite
     yield from _warn_unauthenticated_peers(config)
     yield from _warn_ineffective(config)
     for folder in dict.fromkeys((config.data_dir, config.data_log_dir)):
-        if _mode(folder) & _OTHERS == _mode(folder / DATA_FOLDER) & _OTHERS == _OTHERS:
+        if permission_bits(folder) & _OTHERS == permission_bits(folder / DATA_FOLDER) & _OTHERS == _OTHERS:
             what = "can be read by every user of this machine, and holds all znodes"
             yield f"{folder} {what}; chmod 700 {quote(str(folder))}"
     keys = [config.auth.kerberos_keytab]
@@ -134,7 +135,7 @@ def _holds_secrets(file: Path, config: ServerConfig) -> bool:
 def warn_world_readable(secrets: Iterable[Path]) -> Iterator[str]:
     """Yield a warning for each of the files that is world-readable."""
     for file in dict.fromkeys(secrets):
-        if _mode(file) & stat.S_IROTH:
+        if permission_bits(file) & stat.S_IROTH:
             yield f"{file} can be read by every user of this machine, and holds a secret; chmod 600 {quote(str(file))}"
 
 
@@ -186,10 +187,3 @@ def _is_digest(text: str, algorithm: str) -> bool:
     except binascii.Error:
         return False
     return len(found) == hashlib.new(DIGEST_ALGORITHMS[algorithm]).digest_size
-
-
-def _mode(path: Path) -> int:
-    try:
-        return path.stat().st_mode
-    except OSError:
-        return 0

@@ -7,7 +7,6 @@ to each peer's standard input.
 
 import errno
 import secrets
-import signal
 import socket
 import subprocess
 from collections.abc import Callable, Sequence
@@ -24,6 +23,7 @@ from trioquorum.admin.settings import AdminSettings, origin_of
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
 from trioquorum.monitor.status import ensemble_status, targets_of
+from trioquorum.portable import own_process_group, request_shutdown, set_paused
 from trioquorum.process.lifecycle import start_python, wait_or_kill
 from trioquorum.transport import LOOPBACK, Address
 
@@ -163,7 +163,7 @@ class PeerProcesses(ControlledPeers):
         async with await trio.open_file(self._log_file(peer), "ab") as log:
             # A new session, so that Ctrl-C reaches only this process, which then stops the peers cleanly.
             process = await start_python(
-                *command, stdin=subprocess.PIPE, stdout=log.fileno(), stderr=log.fileno(), start_new_session=True
+                *command, stdin=subprocess.PIPE, stdout=log.fileno(), stderr=log.fileno(), **own_process_group()
             )
         self._paused.discard(peer)
         self._processes[peer] = process
@@ -173,8 +173,7 @@ class PeerProcesses(ControlledPeers):
     async def _stop(self, peer: int) -> None:
         process = self._processes[peer]
         if process.poll() is None:
-            process.send_signal(signal.SIGCONT)
-            process.terminate()
+            await request_shutdown(process)
         await wait_or_kill(process, STOP_TIMEOUT_S)
 
     def _log_file(self, peer: int) -> Path:
@@ -195,7 +194,7 @@ class PeerProcesses(ControlledPeers):
             super()._publish_state()
 
     def _pause_or_resume(self, peer: int, *, go: bool) -> None:
-        self._processes[peer].send_signal(signal.SIGCONT if go else signal.SIGSTOP)
+        set_paused(self._processes[peer], paused=not go)
 
     async def _kill(self, peer: int) -> None:
         process = self._processes[peer]

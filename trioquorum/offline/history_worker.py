@@ -9,7 +9,6 @@ When following changes, each further input line is the latest committed zxid.
 
 import os
 import sys
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -21,6 +20,7 @@ from trioquorum.errors import ConfigError, StorageError
 from trioquorum.offline.history import HistoryQuery, KnownClients, answer
 from trioquorum.offline.json_format import Json
 from trioquorum.offline.replay import Files
+from trioquorum.portable import lower_priority
 from trioquorum.process.printable import json_line
 
 NICENESS: Final = 10
@@ -44,8 +44,7 @@ class HistoryJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 def main() -> None:
     """Run one query."""
-    with suppress(OSError):
-        os.nice(NICENESS)
+    lower_priority(NICENESS)
     job = msgspec.json.decode(sys.stdin.buffer.readline(), type=HistoryJob)
     clients = KnownClients(Path(job.clients_file))
 

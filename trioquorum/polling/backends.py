@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Final, cast
 
 import trio
 
+from trioquorum.portable import POLLIN, POLLOUT, has_epoll, new_poll
+
 if TYPE_CHECKING:
     Epoll = select.epoll
 
@@ -24,7 +26,7 @@ class TrioPoll:
     """An epoll substitute built on ``select.poll``. Between rounds, one Trio task waits for each descriptor."""
 
     def __init__(self) -> None:
-        self._poll = select.poll()
+        self._poll = new_poll()
         self._masks: dict[int, int] = {}
         self._waits: dict[int, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
@@ -69,10 +71,10 @@ class TrioPoll:
     async def _wait(self, fd: int, mask: int, scope: trio.CancelScope) -> None:
         with scope:
             await trio.lowlevel.checkpoint()  # The descriptor may have been closed meanwhile.
-            if mask == select.POLLIN | select.POLLOUT:
+            if mask == POLLIN | POLLOUT:
                 await wait_any((trio.lowlevel.wait_readable, fd), (trio.lowlevel.wait_writable, fd))
             elif mask:
-                await (trio.lowlevel.wait_readable if mask & select.POLLIN else trio.lowlevel.wait_writable)(fd)
+                await (trio.lowlevel.wait_readable if mask & POLLIN else trio.lowlevel.wait_writable)(fd)
             else:
                 await trio.sleep_forever()
             if self._waits.get(fd) is scope:
@@ -171,7 +173,7 @@ def cancel_status() -> object:
 
 def new_epoll() -> "Epoll":
     """Create the best poller backend available on this system."""
-    if not hasattr(select, "epoll"):
+    if not has_epoll():
         return cast("Epoll", TrioPoll())
     try:
         return cast("Epoll", NestedEpoll(_TRIOS_EPOLL(trio)))

@@ -3,10 +3,11 @@
 Otherwise a service that runs as its own user could not read the files written by ``sudo trioquorum restore``.
 """
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+
+from trioquorum.portable import set_owner, user_id
 
 
 @contextmanager
@@ -15,7 +16,7 @@ def preserve_ownership(*folders: Path | None) -> Iterator[None]:
 
     A directory that does not exist yet gets the owner of its nearest existing ancestor.
     """
-    if os.geteuid() != 0:
+    if user_id() != 0:
         yield
         return
     owners = {folder: _owner(folder) for folder in folders if folder is not None}
@@ -27,13 +28,13 @@ def preserve_ownership(*folders: Path | None) -> Iterator[None]:
             for entry, path in _foreign_entries(folder, owner):
                 if entry not in foreign:
                     with suppress(OSError):  # removed in the meantime, or root lacks the capability
-                        os.chown(path, *owner, follow_symlinks=False)
+                        set_owner(path, *owner)
 
 
 def root_warnings(folder: Path) -> list[str]:
     """Return a warning if this process runs as root on a data directory that another user owns."""
     uid, _ = _owner(folder)
-    if os.geteuid() != 0 or uid == 0:
+    if user_id() != 0 or uid == 0:
         return []
     said = (
         f"this server runs as root, and {folder} belongs to user {uid}: if it is killed, its files stay root's and the "

@@ -4,12 +4,13 @@ Linux does this only on request when ``THP_SETTING`` is set to ``madvise``, the 
 """
 
 import ctypes
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import trio
+
+from trioquorum.portable import resident_bytes
 
 THP_SETTING: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 POLL_S: Final = 5.0
@@ -32,18 +33,13 @@ async def collapse_memory() -> None:
     try:
         while "[never]" not in THP_SETTING.read_text():
             await trio.sleep(POLL_S)
-            resident = resident_bytes()
+            resident = resident_bytes() or 0
             if resident >= due:
                 due = int(resident * GROWTH_FACTOR)
                 await trio.to_thread.run_sync(collapse)
     except OSError:  # not Linux, or a container that hides these files
         pass
     await trio.lowlevel.checkpoint()
-
-
-def resident_bytes() -> int:
-    """Return the resident set size of this process."""
-    return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def collapse() -> None:

@@ -4,11 +4,9 @@
 every child process of a server or of ``trioquorum ensemble``.
 """
 
-import contextlib
 import errno
 import gc
 import os
-import resource
 import signal
 import sys
 import traceback
@@ -20,6 +18,7 @@ import trio
 
 from trioquorum.errors import ConfigError, CorruptLog, CorruptSnapshot, DiskFailed, StorageError, leaves
 from trioquorum.invariants import InvariantViolation
+from trioquorum.portable import has_terminal, is_hangup, python_executable, shutdown_signals
 from trioquorum.process.huge_pages import collapse_memory
 from trioquorum.transport import Address
 
@@ -101,26 +100,11 @@ def _line(error: BaseException) -> str:
 # Signals. SIGHUP stops a server only if it has a terminal; it never reloads the configuration.
 
 
-def shutdown_signals() -> tuple[signal.Signals, ...]:
-    """Return the signals that stop a server; SIGHUP is excluded under ``nohup``."""
-    ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    return (signal.SIGINT, signal.SIGTERM) if ignored else (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
-def has_terminal() -> bool:
-    """Return whether this process has a controlling terminal; services have none."""
-    try:
-        os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
-    except OSError:
-        return False
-    return True
-
-
 async def next_shutdown_signal(signals: AsyncIterator[int], *, terminal: bool) -> int:
     """Wait for the next shutdown signal and return it. SIGHUP is ignored without a ``terminal``."""
     while True:
         number = await anext(signals)
-        if terminal or number != signal.SIGHUP:
+        if terminal or not is_hangup(number):
             return number
 
 
@@ -142,7 +126,8 @@ async def start_python(*arguments: str, **options: Any) -> trio.Process:
     Raises:
         OSError: the process cannot be created.
     """
-    return await trio.lowlevel.open_process([sys.executable, *arguments], env=environment(), **options)
+    python, variables = python_executable()
+    return await trio.lowlevel.open_process([python, *arguments], env=environment() | variables, **options)
 
 
 async def wait_or_kill(process: trio.Process, timeout_s: float) -> None:
@@ -168,18 +153,6 @@ def tune_gc() -> None:
     """
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
-
-
-def raise_open_file_limit() -> None:
-    """Raise the soft limit on open files, which includes connections, as far as the system allows.
-
-    Services start with a low soft limit for the sake of old programs, and are expected to raise it.
-    """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
-        # Some systems report a hard limit that they do not grant.
-        with contextlib.suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 async def until_signalled(

@@ -1,15 +1,15 @@
 """Reports that a server is ready: to systemd, if its unit has ``Type=notify``, and in one log line."""
 
 import os
-import resource
-import socket
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import trio
 
 from trioquorum.events import ClientsListening, Established, Event, EventSink, PeerStarted, ReadOnlyBegan, StateChanged
+from trioquorum.portable import blocks_read, send_unix_datagram
 from trioquorum.process.build import describe_build
 from trioquorum.transport import WILDCARD_HOSTS, Address
 
@@ -74,16 +74,13 @@ class ServiceManager:
             before = now
 
     def _send(self, message: str) -> None:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
-            try:
-                sock.sendto(message.encode(), self._to)
-            except OSError:
-                return  # The service manager is gone or busy; keep serving.
+        with suppress(OSError):  # The service manager is gone or busy; keep serving.
+            send_unix_datagram(self._to, message.encode())
 
 
 def _resource_usage() -> tuple[float, int]:
     """Return the CPU time used and the number of blocks read from disk."""
-    return time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_inblock
+    return time.process_time(), blocks_read()
 
 
 # The "ready" log line of ``serve``: client addresses, data directory and build.

@@ -5,6 +5,8 @@ import socket
 from collections.abc import Iterator
 from typing import Final
 
+from trioquorum.portable import bind_listener
+
 _MAPPED: Final = "::ffff:"
 _NO_IPV6: Final = frozenset((errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.EPROTONOSUPPORT))
 
@@ -48,10 +50,9 @@ def _targets(host: str, port: int) -> Iterator[Target]:
 def _bind(family: socket.AddressFamily, ip: str, port: int) -> socket.socket:
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, ip != "::")
-        sock.bind((ip, port))
+        bind_listener(sock, (ip, port))
     except OSError:
         sock.close()
         raise

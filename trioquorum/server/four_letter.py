@@ -9,9 +9,7 @@ is the single source of the values in ``mntr``, ``/metrics`` and ``/commands/mon
 """
 
 import getpass
-import os
 import platform
-import resource
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from ipaddress import ip_address
@@ -27,6 +25,7 @@ from trioquorum.pipeline.connection_state import Client
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.stats import OPS_MASK, ServerStats, Traffic, total
+from trioquorum.portable import open_files_max, user_id
 from trioquorum.process.build import BUILD, build_date
 from trioquorum.process.printable import printable
 from trioquorum.server.admission import ClientSide
@@ -287,8 +286,7 @@ def _process(shared: ClientSide, traffic: Traffic) -> dict[str, object]:
 
 
 def _files() -> dict[str, object]:
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limits: dict[str, object] = {"max_file_descriptor_count": soft}
+    limits: dict[str, object] = {"max_file_descriptor_count": open_files_max() or -1}
     try:
         # Newer kernels report the count as the directory's size. A listing includes its own descriptor.
         files = Path(_OPEN_FILES).stat().st_size or len(tuple(Path(_OPEN_FILES).iterdir())) - 1
@@ -458,8 +456,8 @@ def process_user() -> str:
     """Return the name of the user running this server, or the numeric uid."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container's uid may have no passwd entry
-        return str(os.getuid())
+    except (ImportError, KeyError, OSError):  # a container's uid may have no passwd entry; Windows has no pwd
+        return str(user_id())
 
 
 def digests(shared: ClientSide, service: Service) -> Iterator[str]:

@@ -5,17 +5,14 @@ keytool's default before Java 9, so its entry list and proprietary key encryptio
 """
 
 import hashlib
-import os
 import secrets
 import ssl
 import struct
-import tempfile
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from trioquorum.errors import ConfigError
+from trioquorum.portable import private_file
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
@@ -85,23 +82,8 @@ def load_key(context: ssl.SSLContext, path: str, store: KeyStore) -> None:
     password = secrets.token_hex(16)
     protection = BestAvailableEncryption(password.encode())
     private = store.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, protection)
-    with _file_of(private + _pem(store.chain).encode()) as path:
+    with private_file(private + _pem(store.chain).encode()) as path:
         context.load_cert_chain(path, password=password)
-
-
-@contextmanager
-def _file_of(data: bytes) -> Iterator[str]:
-    """Yield the path of a temporary file that contains ``data``."""
-    if hasattr(os, "memfd_create") and Path("/proc/self/fd").is_dir():
-        with os.fdopen(os.memfd_create("trioquorum-key"), "wb") as file:
-            file.write(data)
-            file.flush()
-            yield f"/proc/self/fd/{file.fileno()}"
-    else:
-        with tempfile.NamedTemporaryFile(prefix="trioquorum-", suffix=".pem") as file:
-            file.write(data)
-            file.flush()
-            yield file.name
 
 
 def certificates_pem(store: KeyStore) -> str:

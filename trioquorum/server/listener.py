@@ -7,8 +7,6 @@ process (``server/sockets.py``). The listening socket belongs to ``ClientPorts``
 import errno
 import math
 import os
-import resource
-import select
 import socket
 from collections.abc import Callable
 from typing import Final
@@ -19,6 +17,7 @@ from trioquorum.events import ClientRefused
 from trioquorum.pipeline.service import Service
 from trioquorum.polling.dispatch import PolledSockets
 from trioquorum.polling.poller import polled_sockets, run
+from trioquorum.portable import POLLIN, WOULD_BLOCK, accept_connection, open_files_max
 from trioquorum.server.addresses import plain_ip
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.sockets import Polled, Sockets
@@ -113,7 +112,7 @@ class ServedSockets:
 
 ACCEPTS_PER_WAKE_UP: Final = 64
 RESERVED_FILES: Final = 64  # descriptors reserved for logs, snapshots and peer links
-_GONE = frozenset({errno.EAGAIN, errno.EINTR, errno.ECONNABORTED, errno.EPROTO})
+_GONE = frozenset({*WOULD_BLOCK, errno.EINTR, errno.ECONNABORTED, errno.EPROTO})
 
 
 Plain = Callable[[socket.socket, str, str], None]
@@ -143,25 +142,24 @@ class Port(ServedSockets):
         self._listener = listener
         self._greet = greet
         self._offload = offload
-        soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        kept = min(RESERVED_FILES + 2 * shared.limits.handshake_links_max, soft // 4)
-        self._descriptor_max = soft - kept if soft != resource.RLIM_INFINITY else math.inf
+        soft, kept = open_files_max(), RESERVED_FILES + 2 * shared.limits.handshake_links_max
+        self._descriptor_max = math.inf if soft is None else soft - min(kept, soft // 4)
 
     def attach(self, polled: PolledSockets) -> PolledSockets:
         """Start accepting connections."""
         self._polled = polled
-        polled.add(self._listener.fileno(), select.POLLIN, self._accept)
+        polled.add(self._listener.fileno(), POLLIN, self._accept)
         return polled
 
     def after_sweep(self) -> None:
         """Resume accepting if it was paused for lack of descriptors or memory."""
-        self._set_accept_mask(select.POLLIN)
+        self._set_accept_mask(POLLIN)
 
     def _accept(self, mask: int) -> None:
         del mask
         for _ in range(ACCEPTS_PER_WAKE_UP):
             try:
-                sock, address = self._listener.accept()
+                sock, address = accept_connection(self._listener)
             except OSError as error:
                 if error.errno not in _GONE:
                     # Out of descriptors or memory: let the backlog wait until the next sweep.
@@ -182,8 +180,6 @@ class Port(ServedSockets):
         if not admission.admit(name, ip):
             sock.close()
             return
-        sock.setblocking(False)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self._greet is None:
             self._serve(sock, name, ip)
         else:

@@ -6,13 +6,14 @@ import time
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
-from contextlib import closing, contextmanager
+from contextlib import closing
 from multiprocessing import active_children, get_context
 from typing import Final, TypeVar
 
 import msgspec
 
 from trioquorum.errors import leaves
+from trioquorum.portable import signal_blocked
 from trioquorum.simulator.plan import KINDS, Plan, draw
 from trioquorum.simulator.simulation import Report, simulate
 from trioquorum.simulator.workloads import WORKLOADS
@@ -132,21 +133,11 @@ def _from_pool(
             following = next(seeds, None)
             more = following is not None
             if following is not None:
-                with _signal_blocked(signal.SIGINT):
+                with signal_blocked(signal.SIGINT):  # New workers must not receive the terminal's Ctrl-C.
                     running.add(pool.submit(_one, following, choice))
         ended, running = wait(running, return_when=FIRST_COMPLETED)
         for future in ended:
             yield future.result()
-
-
-@contextmanager
-def _signal_blocked(number: signal.Signals) -> Iterator[None]:
-    """Block a signal in this block. Processes started here inherit the mask and so never receive the terminal's Ctrl-C."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, (number,))
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def _one(run: int | Plan, choice: Choice) -> Report:

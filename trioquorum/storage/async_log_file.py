@@ -15,14 +15,13 @@ found before any flush is ``DiskFull``, from which a peer recovers.
 """
 
 import errno
-import os
 from collections.abc import Callable
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
 from trioquorum.errors import DiskFailed, DiskFull
-from trioquorum.storage.system import SYSTEM, WAKEUP_VALUE, System, wakeup_fds
+from trioquorum.storage.system import SYSTEM, System
 
 PREALLOCATE_MARGIN_BYTES: Final = 4096
 
@@ -53,7 +52,8 @@ class NowaitFile:
     ) -> None:
         """``flushing_write`` is the ``pwritev`` flag for a synchronous write; 0 if unsupported or not wanted."""
         self.size = at
-        self.done, self._done_writer = wakeup_fds()
+        self._wakeup = system.new_wakeup()
+        self.done = self._wakeup.fd
         self._path = path
         self._fd = fd
         self._jobs = jobs
@@ -96,7 +96,7 @@ class NowaitFile:
         Raises:
             DiskFailed: the write or flush failed; the file accepts no more writes.
         """
-        os.read(self.done, len(WAKEUP_VALUE))
+        self._wakeup.clear()
         if not self._flushed:
             raise self._failure
         self.size += len(self._data)
@@ -120,7 +120,7 @@ class NowaitFile:
         except OSError as error:
             self._failure = failure(self._path, error, out_of_space=not flush_asked and error.errno in NO_SPACE)
         finally:
-            os.write(self._done_writer, WAKEUP_VALUE)
+            self._wakeup.set()
 
     def _reserve(self, end: int) -> None:
         if self._preallocate <= 0 or end + PREALLOCATE_MARGIN_BYTES <= self._reserved:
@@ -153,8 +153,7 @@ class NowaitFile:
                 self._system.truncate(fd, self.size)
         finally:
             self._system.close(fd)
-            for end in {self.done, self._done_writer}:
-                os.close(end)
+            self._wakeup.close()
 
 
 def flush_all(jobs: "SimpleQueue[NowaitFile | None]") -> None:

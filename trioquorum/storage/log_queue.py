@@ -23,7 +23,6 @@ Whatever reads from the network asks ``has_room`` afterwards, and stops reading.
 This module is compiled, so everything that waits is in ``log_writer``.
 """
 
-import select
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -33,6 +32,7 @@ from trioquorum.invariants import broken
 from trioquorum.limits import Limits
 from trioquorum.metrics import Summary
 from trioquorum.polling.dispatch import PolledSockets
+from trioquorum.portable import POLLIN
 from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.log_format import encode_records
 from trioquorum.storage.txn_log import TxnLog
@@ -203,7 +203,7 @@ class NowaitWriter:
     def start(self) -> None:
         """Register with the poller and start writing the queued transactions."""
         self._queue.nowait = self
-        self._polled.add(self._file.done, select.POLLIN, self.finish)
+        self._polled.add(self._file.done, POLLIN, self.finish)
         self._write_next()
 
     def stop(self) -> None:

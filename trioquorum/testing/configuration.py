@@ -1,7 +1,5 @@
 """Configuration of test servers: fast failure detection between peers, and generous session timeouts for clients."""
 
-import socket
-import sys
 import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -10,6 +8,7 @@ from typing import Any, Final
 from trioquorum.config import PeerSpec, ServerConfig, Settings, check
 from trioquorum.config.peers_toml import Tables, tables_of
 from trioquorum.limits import Limits
+from trioquorum.portable import reserve_port
 from trioquorum.transport import LOOPBACK, Address
 
 Given = Settings | Mapping[str, Any] | None
@@ -103,26 +102,15 @@ class ReservedPort:
         self.reserve()
 
     def reserve(self) -> None:
-        """Hold the port while no server is listening on it. Idempotent."""
+        """Reserve the port again after ``close``. Idempotent."""
         if self._close is not None and self._close.alive:
             return
-        held = socket.socket()
         try:
-            held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            held.bind((LOOPBACK, self.port))
+            held = reserve_port(self.port)
         except OSError as error:
-            held.close()
             raise OSError(error.errno, error.strerror, f"tcp://{LOOPBACK}:{self.port}") from None
         self.port = held.getsockname()[1]
         self._close = weakref.finalize(self, held.close)
-
-    def lend(self) -> None:
-        """Allow a server to bind the port. Linux permits both sockets at once, so no other program can take it in
-        between.
-        """
-        self.reserve()
-        if sys.platform != "linux":
-            self.close()
 
     def close(self) -> None:
         """Release the port."""

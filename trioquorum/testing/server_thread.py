@@ -92,7 +92,7 @@ class ServerThread:
         self._thread = thread = TrioThread[object](f"ZooKeeper {self.name}", self._ended)
         try:
             for port in self._ports:
-                port.lend()
+                port.reserve()
             thread.start(self._main())
         except BaseException:
             self._mark_stopped()
@@ -143,8 +143,6 @@ class ServerThread:
 
     def _mark_stopped(self) -> None:
         self._thread = None
-        for port in self._ports:
-            port.reserve()
 
     def crash(self) -> None:
         """Crash the server as in a power failure: only flushed data survives. Does nothing if it is not running."""

@@ -11,7 +11,6 @@ import errno
 import math
 from collections.abc import Callable, Iterator
 from random import Random
-from select import POLLHUP, POLLIN, POLLOUT
 from typing import Final, cast
 
 import trio
@@ -19,6 +18,7 @@ import trio
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.pipeline.service import Service
 from trioquorum.polling.dispatch import Ready
+from trioquorum.portable import POLLHUP, POLLIN, POLLOUT
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.listener import ServedSockets
 from trioquorum.server.sockets import Sockets

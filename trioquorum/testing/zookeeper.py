@@ -10,7 +10,6 @@ until it is done, and may be called from any kind of test: synchronous, threaded
 """
 
 import atexit
-import os
 import re
 import select
 import threading
@@ -28,6 +27,7 @@ from trioquorum.client.walk import ask_all, remove_tree, walk
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event, SessionClosed, SessionExpired
 from trioquorum.pipeline.leader import LeaderService
+from trioquorum.portable import after_fork
 from trioquorum.process.lifecycle import explain
 from trioquorum.process.trio_thread import TrioThread
 from trioquorum.testing.configuration import Given, ReservedPort, configs_of, has_tls
@@ -576,4 +576,4 @@ def _detach_after_fork() -> None:
     _RUNNING.clear()
 
 
-os.register_at_fork(after_in_child=_detach_after_fork)
+after_fork(_detach_after_fork)

@@ -5,7 +5,6 @@
 ZooKeeper's keys and the file's lines. Only ``DynamicFile`` writes: it stores the membership after a reconfiguration.
 """
 
-import os
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -42,6 +41,7 @@ from trioquorum.config.zookeeper.servers import (
 )
 from trioquorum.errors import ConfigError
 from trioquorum.limits import Limits, Throttles
+from trioquorum.portable import flush_path
 from trioquorum.transport import WILDCARD_HOSTS, Address
 from trioquorum.zab.quorum import QuorumConfig
 
@@ -127,8 +127,7 @@ def _replace(file: Path, text: str, folder: Path) -> None:
     new.write_text(text, encoding="utf-8", errors="surrogateescape")
     if file.exists():
         new.chmod(file.stat().st_mode & 0o777)
-    with new.open("rb") as written:
-        os.fsync(written.fileno())
+    flush_path(new)
     new.replace(file)
 
 

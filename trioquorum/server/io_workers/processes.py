@@ -2,7 +2,6 @@
 
 import itertools
 import math
-import resource
 import socket
 import subprocess
 from contextlib import ExitStack
@@ -13,6 +12,7 @@ import trio
 from trioquorum.events import Events, FrontEnded
 from trioquorum.pipeline.service import Service
 from trioquorum.polling.dispatch import PolledSockets, Ready
+from trioquorum.portable import open_files_max
 from trioquorum.process.lifecycle import start_python, wait_or_kill
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.io_workers.sockets import WorkerLink, WorkerSocket
@@ -38,8 +38,7 @@ class IoWorkerPool:
         self._stuck_ms = stuck_ms
         self._events = events
         self._numbers = itertools.count(1)
-        soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # inherited by the workers
-        self._sockets_max = math.inf if soft == resource.RLIM_INFINITY else soft - RESERVED_FILES
+        self._sockets_max = (open_files_max() or math.inf) - RESERVED_FILES  # The workers inherit the limit.
         self._polled: PolledSockets | None = None
 
     def poll(self, polled: PolledSockets) -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import socket
-from select import POLLERR, POLLHUP, POLLIN, POLLOUT
 from typing import Final
 
 from trioquorum.polling.dispatch import PolledSockets, Ready
+from trioquorum.portable import POLLERR, POLLHUP, POLLIN, POLLOUT
 from trioquorum.server.io_workers import records
 
 _BROKEN: Final = POLLIN | POLLHUP | POLLERR

@@ -1,35 +1,34 @@
-"""Calls of the system that are others where it is no Linux."""
+"""The code paths for macOS, on a Linux that is made to answer single calls as macOS is documented to."""
 
 import errno
 import fcntl
 import os
+import select
+from contextlib import closing
 
 import pytest
 
-from trioquorum.storage.system import WAKEUP_VALUE, flush_data, flush_file, wakeup_fds
+from trioquorum.portable import flush_data, flush_file, new_wakeup
 
 
 @pytest.mark.parametrize("has_eventfd", [True, False])
-def test_a_flag_is_raised_once_and_never_waited_for(has_eventfd: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wakeup_is_set_and_cleared_without_blocking(has_eventfd, monkeypatch):
     if not has_eventfd:
         monkeypatch.delattr(os, "eventfd", raising=False)
-    look, tell = wakeup_fds()
-    try:
+    with closing(new_wakeup()) as wakeup:
         for _ in range(2):
             with pytest.raises(BlockingIOError):
-                os.read(look, len(WAKEUP_VALUE))
-            os.write(tell, WAKEUP_VALUE)
-            assert len(os.read(look, len(WAKEUP_VALUE))) == len(WAKEUP_VALUE)
-    finally:
-        for end in {look, tell}:
-            os.close(end)
+                wakeup.clear()
+            wakeup.set()
+            assert select.select([wakeup.fd], [], [], 0)[0] == [wakeup.fd]
+            wakeup.clear()
 
 
 @pytest.mark.parametrize("flush", [flush_file, flush_data])
 @pytest.mark.parametrize(
     ("error", "calls"), [(0, ["full"]), (errno.ENOTSUP, ["full", "plain"]), (errno.EIO, ["full"])], ids=str
 )
-def test_a_disk_of_macos_is_asked_to_empty_its_own_memory_if_it_can(flush, error, calls, monkeypatch):
+def test_flush_uses_f_fullfsync_where_supported(flush, error, calls, monkeypatch):
     found = []
 
     def full(fd, command):
