@@ -101,7 +101,7 @@ def explain(
     brief: Annotated[bool, typer.Option("--brief", help="One line for each election.")] = False,
 ) -> None:
     """Explain recent elections: each vote, and why it changed or was ignored."""
-    from trioquorum.monitor.explaining import elections_of, explain as describe_build, summary
+    from trioquorum.monitor.explaining import elections_of, explain as explain_election, summary
     from trioquorum.monitor.feed_reader import histories
 
     with reporting_errors():
@@ -118,7 +118,7 @@ def explain(
     for election in elections[-last:]:
         began = datetime.fromtimestamp(election.began_ms / 1000, UTC)
         typer.echo(f"{began:%Y-%m-%d %H:%M:%S}.{election.began_ms % 1000:03d} UTC: ", nl=False)
-        typer.echo(summary(election) if brief else "\n".join(describe_build(election)))
+        typer.echo(summary(election) if brief else "\n".join(explain_election(election)))
 
 
 def watch(peers: Peers = None, admin: Admin = None, admin_token_file: TokenFile = None) -> None:

@@ -27,45 +27,6 @@ from trioquorum.portable import own_process_group, request_shutdown, set_paused
 from trioquorum.process.lifecycle import start_python, wait_or_kill
 from trioquorum.transport import LOOPBACK, Address
 
-# Port allocation on loopback.
-
-LOWEST: Final = 15_000
-_EPHEMERAL_RANGE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_EPHEMERAL_START: Final = 32_768
-
-
-def free_ports(count: int) -> list[int]:
-    """Return ``count`` free ports below the ephemeral port range.
-
-    Binding port 0 would give an ephemeral port: while a peer is down, any outgoing connection could take it as its
-    source port, even a connection to that same port, and the peer could not restart.
-
-    Raises:
-        OSError: not enough ports can be bound.
-    """
-    try:
-        above = int(_EPHEMERAL_RANGE.read_text().split()[0])
-    except (OSError, ValueError):
-        above = _EPHEMERAL_START
-    below = max(above - LOWEST, 0)
-    found: list[int] = []
-    with ExitStack() as stack:  # Keep all of them bound until the end, so that no port is picked twice.
-        for _ in range(100 * count):
-            if len(found) == count:
-                break
-            sock = stack.enter_context(socket.socket())
-            try:
-                sock.bind((LOOPBACK, LOWEST + secrets.randbelow(below) if below else 0))
-            except OSError as error:
-                if error.errno != errno.EADDRINUSE:
-                    raise
-            else:
-                found.append(sock.getsockname()[1])
-        else:
-            raise OSError(errno.EADDRINUSE, f"no {count} ports are free", LOOPBACK)
-    return found
-
-
 # The peer processes, and the faults that the control page injects.
 
 STOP_TIMEOUT_S: Final = 6.0  # a peer stops itself within 5 s
@@ -217,6 +178,45 @@ class PeerProcesses(ControlledPeers):
                 await process.stdin.send_all(msgspec.json.encode(partitioned_from(peer, self._groups)) + b"\n")
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass  # The peer has exited, or is about to.
+
+
+# Port allocation on loopback.
+
+LOWEST: Final = 15_000
+_EPHEMERAL_RANGE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
+_EPHEMERAL_START: Final = 32_768
+
+
+def free_ports(count: int) -> list[int]:
+    """Return ``count`` free ports below the ephemeral port range.
+
+    Binding port 0 would give an ephemeral port: while a peer is down, any outgoing connection could take it as its
+    source port, even a connection to that same port, and the peer could not restart.
+
+    Raises:
+        OSError: not enough ports can be bound.
+    """
+    try:
+        above = int(_EPHEMERAL_RANGE.read_text().split()[0])
+    except (OSError, ValueError):
+        above = _EPHEMERAL_START
+    below = max(above - LOWEST, 0)
+    found: list[int] = []
+    with ExitStack() as stack:  # Keep all of them bound until the end, so that no port is picked twice.
+        for _ in range(100 * count):
+            if len(found) == count:
+                break
+            sock = stack.enter_context(socket.socket())
+            try:
+                sock.bind((LOOPBACK, LOWEST + secrets.randbelow(below) if below else 0))
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+            else:
+                found.append(sock.getsockname()[1])
+        else:
+            raise OSError(errno.EADDRINUSE, f"no {count} ports are free", LOOPBACK)
+    return found
 
 
 QUORUM_PORT_OFFSET: Final = 700

@@ -9,6 +9,8 @@ Only the disk is simulated, in memory: clients cannot distinguish it from a sepa
 until it is done, and may be called from any kind of test: synchronous, threaded, asyncio, Trio or a notebook.
 """
 
+from __future__ import annotations
+
 import atexit
 import re
 import select
@@ -38,202 +40,8 @@ from trioquorum.tree.paths import ROOT, SYSTEM, parent_of
 from trioquorum.tree.prep import LOCAL_OWNER, WriteRequest
 from trioquorum.wire.records import Op
 
-# The data tree as a plain mapping, for seeding and comparing data in tests.
-
-Tree = dict[str, bytes]
-"""Path → data."""
-
-BATCH_BYTES_MAX: Final = 256 << 10
-"""Maximum bytes of paths and data per transaction, unless a single znode is larger; the frame limit is a megabyte."""
-
-NODE_BYTES: Final = 100
-"""A generous estimate of the per-znode overhead in a transaction."""
-
-
-def read_tree(tree: DataTree, below: str = ROOT) -> Tree:
-    """Return the data of every znode under ``below``, sorted by path and excluding ``/zookeeper``."""
-    prefix = below.rstrip("/") + "/"
-    return {
-        path: node.data or b""
-        for path, node in sorted(tree.nodes.items(), key=itemgetter(0))
-        if path.startswith(prefix) and path != ROOT and not _is_system(path)
-    }
-
-
-async def fetch_tree(client: Client, below: str = ROOT) -> Tree:
-    """Like ``read_tree``, but through a client; znodes that are deleted concurrently are omitted."""
-    paths = (await walk(client, below, without=_is_system))[1:]
-    values = await ask_all(client.get, paths)
-    return {path: value[0] or b"" for path, value in zip(paths, values, strict=True) if value is not None}
-
-
-def _is_system(path: str) -> bool:
-    return f"{path}/".startswith(f"{SYSTEM}/")
-
-
-async def write_tree(client: Client, there: Container[str], tree: Mapping[str, bytes | str]) -> None:
-    """Create or update every znode of ``tree``, creating missing parents and leaving other znodes unchanged.
-
-    ``there`` holds the paths that already exist.
-
-    Raises:
-        RequestFailed: a path is invalid, or writing a znode is not permitted.
-    """
-    await trio.lowlevel.checkpoint()
-    batch, size = client.transaction(), 0
-    for path, data in _with_parents(tree, there):
-        if size and size + len(data) > BATCH_BYTES_MAX:
-            await batch.commit()
-            batch, size = client.transaction(), 0
-        (batch.set if path in there else batch.create)(path, data)
-        size += NODE_BYTES + 2 * len(path) + len(data)
-    if size:
-        await batch.commit()
-
-
-def _with_parents(tree: Mapping[str, bytes | str], there: Container[str]) -> Iterator[tuple[str, bytes]]:
-    """Yield the znodes to write, each after its parent."""
-    made: set[str] = set()
-    for path in sorted(tree):
-        missing: list[str] = []
-        parent = parent_of(path)
-        while parent != ROOT and parent not in there and parent not in made:
-            missing.append(parent)
-            parent = parent_of(parent)
-        made.update(missing, (path,))
-        yield from ((each, b"") for each in reversed(missing))
-        data = tree[path]
-        yield path, data.encode() if isinstance(data, str) else data
-
-
-# Forced session expiry.
-
-CLOSE_TIMEOUT_S: Final = 10.0
-
-
-def session_id(session: object) -> int:
-    """Return the session id, given the id itself or a kazoo, aiozk or trioquorum client.
-
-    Raises:
-        ValueError: the client has no session.
-    """
-    if isinstance(session, int):
-        return session
-    known = getattr(session, "client_id", None) or getattr(session, "session", None)  # kazoo's; ours
-    if isinstance(known, tuple):
-        known = known[0]
-    if not isinstance(known, int) or not known:
-        raise ValueError(f"{session!r} has no session; give its id or a client that is connected")
-    return known
-
-
-async def end_session(service: LeaderService, session: int) -> None:
-    """Expire ``session`` now, and wait until its ephemeral znodes are deleted.
-
-    Raises:
-        ValueError: there is no such session.
-    """
-    session = (session + (1 << 63)) % (1 << 64) - (1 << 63)  # tools show it unsigned
-    sessions = service.tree.sessions
-    if session not in sessions:
-        raise ValueError(f"there is no session {session:#x}")
-    closed = trio.Event()
-
-    def read(event: Event) -> None:
-        if isinstance(event, SessionClosed) and event.session == session:
-            closed.set()
-
-    forget = service.events.subscribe(read, traces=False)
-    service.tracker.set_closing(session)
-    service.events.emit(SessionExpired(session=session, timeout_ms=sessions[session]))
-    service.submit(WriteRequest(session, 0, Op.CLOSE_SESSION, b"", [], LOCAL_OWNER))
-    service.flush()
-    try:
-        with trio.fail_after(CLOSE_TIMEOUT_S):
-            await closed.wait()
-    finally:
-        forget()
-
-
-# A chroot per test: faster than starting a server, and works with an external ZooKeeper.
-
-T = TypeVar("T")
-
-NAME_LENGTH_MAX: Final = 60
-_UNSAFE_IN_NAME: Final = re.compile(r"[^\w.=-]+")
-
-
-class Chroot:
-    """A private subtree for one test. ``hosts`` is the connect string with ``path`` as its chroot suffix."""
-
-    def __init__(self, connection: "Connection", path: str) -> None:
-        self.path = path
-        self.hosts = connection.hosts + path
-        self._connection = connection
-
-    @property
-    def url(self) -> str:
-        """``hosts`` as a ``zookeeper://`` URL."""
-        return f"zookeeper://{self.hosts}"
-
-    def tree(self) -> Tree:
-        """Return path → data for every znode, with paths relative to the chroot."""
-        found = self._connection.run(lambda client: fetch_tree(client, self.path))
-        return {path.removeprefix(self.path): data for path, data in found.items()}
-
-    def load(self, tree: Mapping[str, bytes | str]) -> None:
-        """Create or update every znode of ``tree``, creating missing parents and leaving other znodes unchanged.
-
-        Raises:
-            RequestFailed: a path is invalid.
-        """
-        there = {self.path, *(self.path + path for path in self.tree())}
-        wanted = {self.path + path: data for path, data in tree.items()}
-        self._connection.run(lambda client: write_tree(client, there, wanted))
-
-
-class Connection:
-    """A client in a background thread that creates and deletes chroots for blocking callers."""
-
-    def __init__(self, hosts: str) -> None:
-        self.hosts = hosts
-        self._thread = TrioThread[Client]("chroots of tests")
-
-    def __enter__(self) -> Self:
-        self._client = self._thread.start(self._run)
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._thread.stop()
-
-    async def _run(self, *, task_status: trio.TaskStatus[Client]) -> None:
-        async with connect_tcp(self.hosts) as client:
-            task_status.started(client)
-            await trio.sleep_forever()
-
-    def run(self, work: Callable[[Client], Awaitable[T]]) -> T:
-        """Call ``work`` with the client, in the client's thread, and return its result."""
-        return self._thread.run(partial(work, self._client))
-
-    def make(self, name: str) -> Chroot:
-        """Create a uniquely named chroot that starts with ``name``; other test runs may share the servers."""
-        path = f"/{_UNSAFE_IN_NAME.sub('-', name)[:NAME_LENGTH_MAX]}-{uuid.uuid4().hex[:12]}"
-        self.run(lambda client: client.create(path))
-        return Chroot(self, path)
-
-    def remove(self, chroot: Chroot) -> None:
-        """Delete the chroot recursively."""
-        self.run(lambda client: remove_tree(client, chroot.path))
-
-
 WAIT_S: Final = 30.0
 """Timeout for electing a leader."""
-
-
-class ServerFailed(TrioquorumError):
-    """A test server failed or violated an invariant; the message says why, and ``__cause__`` is the original error."""
 
 
 class ZooKeeper:
@@ -549,6 +357,200 @@ class ZooKeeper:
                 await write_tree(client, leader.database.tree.nodes, tree)
 
         leader.run(write)
+
+
+class ServerFailed(TrioquorumError):
+    """A test server failed or violated an invariant; the message says why, and ``__cause__`` is the original error."""
+
+
+# The data tree as a plain mapping, for seeding and comparing data in tests.
+
+Tree = dict[str, bytes]
+"""Path → data."""
+
+BATCH_BYTES_MAX: Final = 256 << 10
+"""Maximum bytes of paths and data per transaction, unless a single znode is larger; the frame limit is a megabyte."""
+
+NODE_BYTES: Final = 100
+"""A generous estimate of the per-znode overhead in a transaction."""
+
+
+def read_tree(tree: DataTree, below: str = ROOT) -> Tree:
+    """Return the data of every znode under ``below``, sorted by path and excluding ``/zookeeper``."""
+    prefix = below.rstrip("/") + "/"
+    return {
+        path: node.data or b""
+        for path, node in sorted(tree.nodes.items(), key=itemgetter(0))
+        if path.startswith(prefix) and path != ROOT and not _is_system(path)
+    }
+
+
+async def fetch_tree(client: Client, below: str = ROOT) -> Tree:
+    """Like ``read_tree``, but through a client; znodes that are deleted concurrently are omitted."""
+    paths = (await walk(client, below, without=_is_system))[1:]
+    values = await ask_all(client.get, paths)
+    return {path: value[0] or b"" for path, value in zip(paths, values, strict=True) if value is not None}
+
+
+def _is_system(path: str) -> bool:
+    return f"{path}/".startswith(f"{SYSTEM}/")
+
+
+async def write_tree(client: Client, there: Container[str], tree: Mapping[str, bytes | str]) -> None:
+    """Create or update every znode of ``tree``, creating missing parents and leaving other znodes unchanged.
+
+    ``there`` holds the paths that already exist.
+
+    Raises:
+        RequestFailed: a path is invalid, or writing a znode is not permitted.
+    """
+    await trio.lowlevel.checkpoint()
+    batch, size = client.transaction(), 0
+    for path, data in _with_parents(tree, there):
+        if size and size + len(data) > BATCH_BYTES_MAX:
+            await batch.commit()
+            batch, size = client.transaction(), 0
+        (batch.set if path in there else batch.create)(path, data)
+        size += NODE_BYTES + 2 * len(path) + len(data)
+    if size:
+        await batch.commit()
+
+
+def _with_parents(tree: Mapping[str, bytes | str], there: Container[str]) -> Iterator[tuple[str, bytes]]:
+    """Yield the znodes to write, each after its parent."""
+    made: set[str] = set()
+    for path in sorted(tree):
+        missing: list[str] = []
+        parent = parent_of(path)
+        while parent != ROOT and parent not in there and parent not in made:
+            missing.append(parent)
+            parent = parent_of(parent)
+        made.update(missing, (path,))
+        yield from ((each, b"") for each in reversed(missing))
+        data = tree[path]
+        yield path, data.encode() if isinstance(data, str) else data
+
+
+# Forced session expiry.
+
+CLOSE_TIMEOUT_S: Final = 10.0
+
+
+def session_id(session: object) -> int:
+    """Return the session id, given the id itself or a kazoo, aiozk or trioquorum client.
+
+    Raises:
+        ValueError: the client has no session.
+    """
+    if isinstance(session, int):
+        return session
+    known = getattr(session, "client_id", None) or getattr(session, "session", None)  # kazoo's; ours
+    if isinstance(known, tuple):
+        known = known[0]
+    if not isinstance(known, int) or not known:
+        raise ValueError(f"{session!r} has no session; give its id or a client that is connected")
+    return known
+
+
+async def end_session(service: LeaderService, session: int) -> None:
+    """Expire ``session`` now, and wait until its ephemeral znodes are deleted.
+
+    Raises:
+        ValueError: there is no such session.
+    """
+    session = (session + (1 << 63)) % (1 << 64) - (1 << 63)  # tools show it unsigned
+    sessions = service.tree.sessions
+    if session not in sessions:
+        raise ValueError(f"there is no session {session:#x}")
+    closed = trio.Event()
+
+    def read(event: Event) -> None:
+        if isinstance(event, SessionClosed) and event.session == session:
+            closed.set()
+
+    forget = service.events.subscribe(read, traces=False)
+    service.tracker.set_closing(session)
+    service.events.emit(SessionExpired(session=session, timeout_ms=sessions[session]))
+    service.submit(WriteRequest(session, 0, Op.CLOSE_SESSION, b"", [], LOCAL_OWNER))
+    service.flush()
+    try:
+        with trio.fail_after(CLOSE_TIMEOUT_S):
+            await closed.wait()
+    finally:
+        forget()
+
+
+# A chroot per test: faster than starting a server, and works with an external ZooKeeper.
+
+T = TypeVar("T")
+
+NAME_LENGTH_MAX: Final = 60
+_UNSAFE_IN_NAME: Final = re.compile(r"[^\w.=-]+")
+
+
+class Chroot:
+    """A private subtree for one test. ``hosts`` is the connect string with ``path`` as its chroot suffix."""
+
+    def __init__(self, connection: Connection, path: str) -> None:
+        self.path = path
+        self.hosts = connection.hosts + path
+        self._connection = connection
+
+    @property
+    def url(self) -> str:
+        """``hosts`` as a ``zookeeper://`` URL."""
+        return f"zookeeper://{self.hosts}"
+
+    def tree(self) -> Tree:
+        """Return path → data for every znode, with paths relative to the chroot."""
+        found = self._connection.run(lambda client: fetch_tree(client, self.path))
+        return {path.removeprefix(self.path): data for path, data in found.items()}
+
+    def load(self, tree: Mapping[str, bytes | str]) -> None:
+        """Create or update every znode of ``tree``, creating missing parents and leaving other znodes unchanged.
+
+        Raises:
+            RequestFailed: a path is invalid.
+        """
+        there = {self.path, *(self.path + path for path in self.tree())}
+        wanted = {self.path + path: data for path, data in tree.items()}
+        self._connection.run(lambda client: write_tree(client, there, wanted))
+
+
+class Connection:
+    """A client in a background thread that creates and deletes chroots for blocking callers."""
+
+    def __init__(self, hosts: str) -> None:
+        self.hosts = hosts
+        self._thread = TrioThread[Client]("chroots of tests")
+
+    def __enter__(self) -> Self:
+        self._client = self._thread.start(self._run)
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._thread.stop()
+
+    async def _run(self, *, task_status: trio.TaskStatus[Client]) -> None:
+        async with connect_tcp(self.hosts) as client:
+            task_status.started(client)
+            await trio.sleep_forever()
+
+    def run(self, work: Callable[[Client], Awaitable[T]]) -> T:
+        """Call ``work`` with the client, in the client's thread, and return its result."""
+        return self._thread.run(partial(work, self._client))
+
+    def make(self, name: str) -> Chroot:
+        """Create a uniquely named chroot that starts with ``name``; other test runs may share the servers."""
+        path = f"/{_UNSAFE_IN_NAME.sub('-', name)[:NAME_LENGTH_MAX]}-{uuid.uuid4().hex[:12]}"
+        self.run(lambda client: client.create(path))
+        return Chroot(self, path)
+
+    def remove(self, chroot: Chroot) -> None:
+        """Delete the chroot recursively."""
+        self.run(lambda client: remove_tree(client, chroot.path))
 
 
 _LEADS: Final = frozenset(("leader", "standalone"))

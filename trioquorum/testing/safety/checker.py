@@ -1,5 +1,7 @@
 """The safety checker, which combines all invariants and is driven by an ensemble."""
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -20,6 +22,169 @@ from trioquorum.testing.safety.terms import LEADS, EpochsOnDisk, Memberships, Ro
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import Op
 from trioquorum.wire.zxid import counter_of, epoch_of
+
+USUAL_PORTS: Final = (CLIENT_PORT, ELECTION_PORT)
+
+
+class Safety:
+    """Checks the invariants of one ensemble across restarts. Without ``peers``, only histories and trees are checked.
+
+    A violation raises ``InvariantViolation`` in the offending peer. The first one is also kept in ``broken``, because a
+    peer that is cancelled while it unwinds loses the exception.
+    """
+
+    def __init__(self, peers: Mapping[int, Watched] | None = None) -> None:
+        self.broken: InvariantViolation | None = None
+        self._peers = peers
+        self._past = History(self._delivered)
+        self._roles = Roles()
+        view = self._view = SafetyView(peers or {})
+        self._terms = Terms(view, self._roles)
+        self._epochs = EpochsOnDisk(view)
+        self._memberships = Memberships(view, self._terms, self._roles)
+        self._order = Order(view, self._terms, self._memberships, self._past.history)
+        self._links = Links(self._roles, self._order)
+        self._sessions = Sessions()
+        self._replies: dict[int, Replies] = {}
+        self._answered = 0
+
+    @property
+    def history(self) -> list[int]:
+        """The zxid of every committed transaction, in order."""
+        return self._past.history
+
+    @property
+    def committed_ends(self) -> set[int]:
+        """Zxids up to which everything is committed, whether or not a peer reported it."""
+        return self._past.ends
+
+    def proposed_unseen(self, zxid: int) -> None:
+        """Record ``zxid`` as the next proposal of its epoch; for transactions that a test wrote into the logs."""
+        self._terms.proposed[epoch_of(zxid)] = zxid
+
+    @property
+    def leaders(self) -> dict[int, int]:
+        """The leader of each epoch."""
+        return self._past.leaders
+
+    def check(self, peer: int, db: Database | None, event: events.Event) -> None:
+        """Check an event of ``peer`` and the transactions that it reports as applied; ``db`` is ``None`` while loading.
+
+        Raises:
+            InvariantViolation: an invariant is violated.
+        """
+        try:
+            self._check(peer, db, event)
+        except InvariantViolation as violation:
+            self.broken = self.broken or violation
+            raise
+
+    def last_steps(self, peer: int, event: events.Event) -> None:
+        """Check an event of a peer that is shutting down: a membership that it commits then still takes effect.
+
+        Raises:
+            InvariantViolation: an invariant is violated.
+        """
+        if self._peers is not None:
+            try:
+                self._memberships.event(peer, event)
+            except InvariantViolation as violation:
+                self.broken = self.broken or violation
+                raise
+
+    def _check(self, peer: int, db: Database | None, event: events.Event) -> None:
+        if self._peers is not None:
+            self._roles.event(peer, db, event)
+            self._epochs.event(peer, event)
+            self._terms.event(peer, event)
+            self._memberships.event(peer, event)
+            self._sessions.expired(peer, event, self._roles)
+            if isinstance(event, events.Committed | events.Established):
+                self._links.applied(peer, event.zxid)
+            elif isinstance(event, events.SyncReceived) and db is not None:
+                self._links.took_over(peer, db.last_zxid)
+            if isinstance(event, events.Established) and event.role in ("leader", "standalone"):
+                logged = self._view.logged(peer)
+                invariant(
+                    logged >= self._answered or self._past.is_overtaken(peer, event.epoch),
+                    "acknowledged writes survive every leader",
+                    leader=peer,
+                    epoch=event.epoch,
+                    answered=self._answered,
+                    logged=logged,
+                )
+        self._past.event(peer, db, event)
+        if db is not None and isinstance(event, events.Committed | events.Established):
+            # Data from an unestablished leader may go beyond the known commits, so it is not compared.
+            reached = 0 if self._past.lacks(peer) else self._past.reached(peer)
+            self._sessions.check(peer, db.tree, event, reached)
+
+    def frame(
+        self, dialler: int | None, listener: int, port: int, link: int, frame: bytes, *, dialler_sends: bool
+    ) -> None:
+        """Check a frame as it is sent on a link to peer ``listener``; ``dialler`` is ``None`` for a client.
+
+        Raises:
+            InvariantViolation: the frame must not be sent at this point.
+        """
+        try:
+            self._frame(dialler, listener, port, link, frame, dialler_sends=dialler_sends)
+        except InvariantViolation as violation:
+            self.broken = self.broken or violation
+            raise
+
+    def _frame(
+        self, dialler: int | None, listener: int, port: int, link: int, frame: bytes, *, dialler_sends: bool
+    ) -> None:
+        fed = port == OBSERVER_MASTER_PORT
+        if port == QUORUM_PORT or fed or (port not in USUAL_PORTS and self._is_quorum_link(listener, port, link)):
+            if dialler is not None and not self._view.scripted & {dialler, listener}:
+                self._links.frame(link, dialler, listener, frame, learner_sends=dialler_sends, fed=fed)
+        elif port == CLIENT_PORT:
+            replies = self._replies.get(link)
+            if replies is None:
+                replies = self._replies[link] = Replies()
+            if dialler_sends:
+                replies.asked(frame)
+            else:
+                zxid = replies.highest_zxid(frame)
+                if zxid > self._answered:
+                    self._check_answer(listener, zxid)
+                self.answered(zxid)
+
+    def _check_answer(self, peer: int, zxid: int) -> None:
+        """Check that ``zxid`` is durable on a quorum when ``peer`` is the first to reveal it to a client."""
+        if self._peers is not None and not self._view.scripted:
+            epoch = self._view.current(peer)
+            leader = self._terms.leader_of(epoch)
+            if leader is not None:
+                self._order.answers(peer, leader, epoch, zxid)
+
+    def _is_quorum_link(self, listener: int, port: int, link: int) -> bool:
+        """Return whether the link leads to a quorum port; an existing link survives a change of that port."""
+        return self._links.knows(link) or self._view.is_quorum_port(listener, port)
+
+    def answered(self, zxid: int) -> None:
+        """Record that a client has seen transaction ``zxid``: every future leader must have it."""
+        self._answered = max(self._answered, zxid)
+
+    def by_hand(self, peer: int) -> None:
+        """Mark ``peer`` as scripted by a test: actions that other peers base on its messages are not checked."""
+        self._view.scripted.add(peer)
+
+    def wiped(self, peer: int) -> None:
+        """Record that ``peer``, which is down, has lost its disk and will restart with an empty one."""
+        self._past.wiped(peer)
+        self._epochs.wiped(peer)
+        self._terms.wiped(peer)
+        self._memberships.wiped(peer)
+        self._order.wiped(peer)
+
+    def _delivered(self, zxid: int, payload: bytes) -> None:
+        self._sessions.committed(zxid, payload)
+        if self._peers is not None and not self._view.scripted:
+            self._terms.check_delivered(zxid)
+
 
 # Responses sent on client ports, except by peers in read-only mode.
 
@@ -207,166 +372,3 @@ class ProtocolRules:
         """
         lost = [it for it in self._lost if since <= it[0] < until]
         invariant(not lost, "a sound ensemble keeps its links", lost=lost[:3])
-
-
-USUAL_PORTS: Final = (CLIENT_PORT, ELECTION_PORT)
-
-
-class Safety:
-    """Checks the invariants of one ensemble across restarts. Without ``peers``, only histories and trees are checked.
-
-    A violation raises ``InvariantViolation`` in the offending peer. The first one is also kept in ``broken``, because a
-    peer that is cancelled while it unwinds loses the exception.
-    """
-
-    def __init__(self, peers: Mapping[int, Watched] | None = None) -> None:
-        self.broken: InvariantViolation | None = None
-        self._peers = peers
-        self._past = History(self._delivered)
-        self._roles = Roles()
-        view = self._view = SafetyView(peers or {})
-        self._terms = Terms(view, self._roles)
-        self._epochs = EpochsOnDisk(view)
-        self._memberships = Memberships(view, self._terms, self._roles)
-        self._order = Order(view, self._terms, self._memberships, self._past.history)
-        self._links = Links(self._roles, self._order)
-        self._sessions = Sessions()
-        self._replies: dict[int, Replies] = {}
-        self._answered = 0
-
-    @property
-    def history(self) -> list[int]:
-        """The zxid of every committed transaction, in order."""
-        return self._past.history
-
-    @property
-    def committed_ends(self) -> set[int]:
-        """Zxids up to which everything is committed, whether or not a peer reported it."""
-        return self._past.ends
-
-    def proposed_unseen(self, zxid: int) -> None:
-        """Record ``zxid`` as the next proposal of its epoch; for transactions that a test wrote into the logs."""
-        self._terms.proposed[epoch_of(zxid)] = zxid
-
-    @property
-    def leaders(self) -> dict[int, int]:
-        """The leader of each epoch."""
-        return self._past.leaders
-
-    def check(self, peer: int, db: Database | None, event: events.Event) -> None:
-        """Check an event of ``peer`` and the transactions that it reports as applied; ``db`` is ``None`` while loading.
-
-        Raises:
-            InvariantViolation: an invariant is violated.
-        """
-        try:
-            self._check(peer, db, event)
-        except InvariantViolation as violation:
-            self.broken = self.broken or violation
-            raise
-
-    def last_steps(self, peer: int, event: events.Event) -> None:
-        """Check an event of a peer that is shutting down: a membership that it commits then still takes effect.
-
-        Raises:
-            InvariantViolation: an invariant is violated.
-        """
-        if self._peers is not None:
-            try:
-                self._memberships.event(peer, event)
-            except InvariantViolation as violation:
-                self.broken = self.broken or violation
-                raise
-
-    def _check(self, peer: int, db: Database | None, event: events.Event) -> None:
-        if self._peers is not None:
-            self._roles.event(peer, db, event)
-            self._epochs.event(peer, event)
-            self._terms.event(peer, event)
-            self._memberships.event(peer, event)
-            self._sessions.expired(peer, event, self._roles)
-            if isinstance(event, events.Committed | events.Established):
-                self._links.applied(peer, event.zxid)
-            elif isinstance(event, events.SyncReceived) and db is not None:
-                self._links.took_over(peer, db.last_zxid)
-            if isinstance(event, events.Established) and event.role in ("leader", "standalone"):
-                logged = self._view.logged(peer)
-                invariant(
-                    logged >= self._answered or self._past.is_overtaken(peer, event.epoch),
-                    "acknowledged writes survive every leader",
-                    leader=peer,
-                    epoch=event.epoch,
-                    answered=self._answered,
-                    logged=logged,
-                )
-        self._past.event(peer, db, event)
-        if db is not None and isinstance(event, events.Committed | events.Established):
-            # Data from an unestablished leader may go beyond the known commits, so it is not compared.
-            reached = 0 if self._past.lacks(peer) else self._past.reached(peer)
-            self._sessions.check(peer, db.tree, event, reached)
-
-    def frame(
-        self, dialler: int | None, listener: int, port: int, link: int, frame: bytes, *, dialler_sends: bool
-    ) -> None:
-        """Check a frame as it is sent on a link to peer ``listener``; ``dialler`` is ``None`` for a client.
-
-        Raises:
-            InvariantViolation: the frame must not be sent at this point.
-        """
-        try:
-            self._frame(dialler, listener, port, link, frame, dialler_sends=dialler_sends)
-        except InvariantViolation as violation:
-            self.broken = self.broken or violation
-            raise
-
-    def _frame(
-        self, dialler: int | None, listener: int, port: int, link: int, frame: bytes, *, dialler_sends: bool
-    ) -> None:
-        fed = port == OBSERVER_MASTER_PORT
-        if port == QUORUM_PORT or fed or (port not in USUAL_PORTS and self._is_quorum_link(listener, port, link)):
-            if dialler is not None and not self._view.scripted & {dialler, listener}:
-                self._links.frame(link, dialler, listener, frame, learner_sends=dialler_sends, fed=fed)
-        elif port == CLIENT_PORT:
-            replies = self._replies.get(link)
-            if replies is None:
-                replies = self._replies[link] = Replies()
-            if dialler_sends:
-                replies.asked(frame)
-            else:
-                zxid = replies.highest_zxid(frame)
-                if zxid > self._answered:
-                    self._check_answer(listener, zxid)
-                self.answered(zxid)
-
-    def _check_answer(self, peer: int, zxid: int) -> None:
-        """Check that ``zxid`` is durable on a quorum when ``peer`` is the first to reveal it to a client."""
-        if self._peers is not None and not self._view.scripted:
-            epoch = self._view.current(peer)
-            leader = self._terms.leader_of(epoch)
-            if leader is not None:
-                self._order.answers(peer, leader, epoch, zxid)
-
-    def _is_quorum_link(self, listener: int, port: int, link: int) -> bool:
-        """Return whether the link leads to a quorum port; an existing link survives a change of that port."""
-        return self._links.knows(link) or self._view.is_quorum_port(listener, port)
-
-    def answered(self, zxid: int) -> None:
-        """Record that a client has seen transaction ``zxid``: every future leader must have it."""
-        self._answered = max(self._answered, zxid)
-
-    def by_hand(self, peer: int) -> None:
-        """Mark ``peer`` as scripted by a test: actions that other peers base on its messages are not checked."""
-        self._view.scripted.add(peer)
-
-    def wiped(self, peer: int) -> None:
-        """Record that ``peer``, which is down, has lost its disk and will restart with an empty one."""
-        self._past.wiped(peer)
-        self._epochs.wiped(peer)
-        self._terms.wiped(peer)
-        self._memberships.wiped(peer)
-        self._order.wiped(peer)
-
-    def _delivered(self, zxid: int, payload: bytes) -> None:
-        self._sessions.committed(zxid, payload)
-        if self._peers is not None and not self._view.scripted:
-            self._terms.check_delivered(zxid)

@@ -1,5 +1,7 @@
 """Leadership invariants: promises, quorums, and one leader per epoch."""
 
+from __future__ import annotations
+
 from bisect import bisect_right, insort
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, Protocol
@@ -14,190 +16,7 @@ from trioquorum.storage.log_queue import LogQueue
 from trioquorum.wire.zxid import counter_of, epoch_of, first_of
 from trioquorum.zab.quorum import QuorumConfig
 
-# Tracks each peer's role, and checks that nothing of the previous role keeps running (trap 27).
-
-LEARNS = ("following", "observing")
-LEADS = ("leading",)
-FEEDS = ("following",)
-
-
-class Role(msgspec.Struct):
-    """A peer's current role. ``number`` counts its roles across restarts; ``log`` is the log that it writes to."""
-
-    number: int = 0
-    state: str = ""
-    appended: int = 0
-    log: LogQueue | None = None
-
-
-class Roles:
-    """The role of each peer."""
-
-    def __init__(self) -> None:
-        self._roles: dict[int, Role] = {}
-
-    def of(self, peer: int) -> Role:
-        """Return the current role of ``peer``."""
-        role = self._roles.get(peer)
-        if role is None:
-            role = self._roles[peer] = Role()
-        return role
-
-    def check_sender(self, peer: int, number: int, states: tuple[str, ...], **facts: object) -> None:
-        """Check that a frame is sent by the current role of ``peer``: role ``number``, in one of ``states``."""
-        role = self.of(peer)
-        invariant(
-            role.number == number and role.state in states,
-            "a role sends nothing after it ends",
-            peer=peer,
-            role=number,
-            present=role.number,
-            state=role.state,
-            **facts,
-        )
-
-    def event(self, peer: int, db: Database | None, event: events.Event) -> None:
-        """Check and record a state change."""
-        match event:
-            case events.PeerStarted() | events.StateChanged(new="starting"):
-                # Its disk is or was full: it restarts from the data on disk.
-                role = self.of(peer)
-                role.number += 1
-                role.state = "starting"
-            case events.StateChanged(new=state):
-                role = self.of(peer)
-                if db is not None:
-                    _check_log(peer, role, db.log, state)
-                    role.appended = db.log.appended
-                role.log = None if db is None else db.log
-                role.number += 1
-                role.state = state
-
-
-def _check_log(peer: int, role: Role, log: LogQueue, state: str) -> None:
-    """Check that no log writes are in flight between roles."""
-    if role.state == "looking":
-        invariant(log.appended == role.appended, "a looking peer logs nothing", peer=peer, new=state)
-    else:
-        invariant(
-            log.last_flushed >= log.last_appended,
-            "the log is drained before the next role",
-            peer=peer,
-            appended=log.last_appended,
-            flushed=log.last_flushed,
-        )
-
-
-# The peer state that the invariants inspect besides events and frames: disks and configurations.
-
-
-class Durable(Protocol):
-    """The durable state of a disk: the state that a peer would recover now. All calls must be cheap."""
-
-    def logged_zxid(self) -> int:
-        """Return the last zxid in the log or snapshots; 0 if there is none."""
-
-    def epoch(self, name: str) -> int | None:
-        """Return the value of an epoch file; ``None`` if it does not exist."""
-
-    def membership(self) -> int:
-        """Return the highest version in a membership file; 0 if there is none."""
-
-
-class Watched(Protocol):
-    """A peer under observation. ``configs`` is the committed configuration, followed by the pending one if any."""
-
-    @property
-    def disk(self) -> Durable:
-        """The current disk, also while the peer is down."""
-
-    @property
-    def configs(self) -> Sequence[QuorumConfig]:
-        """The configurations as known to the peer."""
-
-    @property
-    def former(self) -> Sequence[QuorumConfig]:
-        """Server lists under which the peer's history was written, if the configuration file has changed since."""
-
-    @property
-    def may_lead_alone(self) -> bool:
-        """Whether an oracle has allowed the peer to lead without the other voter since it was started."""
-
-
-class SafetyView:
-    """A global view of all peers. ``scripted`` are scripted by a test, so their claims are not checked."""
-
-    def __init__(self, peers: Mapping[int, Watched]) -> None:
-        self._peers = peers
-        self.scripted: set[int] = set()
-
-    def logged(self, peer: int) -> int:
-        """Return the last zxid that is durable on ``peer``."""
-        return self._peers[peer].disk.logged_zxid()
-
-    def holds(self, peer: int, zxid: int) -> bool:
-        """Return whether everything up to ``zxid`` is durable on ``peer``; the start of an epoch is never logged."""
-        return counter_of(zxid) == 0 or self._peers[peer].disk.logged_zxid() >= zxid
-
-    def accepted(self, peer: int) -> int:
-        """acceptedEpoch on the disk of ``peer``, −1 without one."""
-        return _or_minus_one(self._peers[peer].disk.epoch(ACCEPTED))
-
-    def current(self, peer: int) -> int:
-        """currentEpoch on the disk of ``peer``, −1 without one."""
-        return _or_minus_one(self._peers[peer].disk.epoch(CURRENT))
-
-    def membership(self, peer: int) -> int:
-        """Return the highest membership version, proposed or committed, on the disk of ``peer``; 0 if there is none."""
-        return self._peers[peer].disk.membership()
-
-    def configs(self, peer: int) -> Sequence[QuorumConfig]:
-        """Return the committed configuration of ``peer``, followed by the pending one if any."""
-        return self._peers[peer].configs
-
-    def former(self, peer: int) -> Sequence[QuorumConfig]:
-        """Return the earlier server lists whose quorums ``peer`` still requires."""
-        return self._peers[peer].former
-
-    def is_quorum(self, leader: int, peers: set[int], configs: Sequence[QuorumConfig]) -> bool:
-        """Return whether ``peers`` form a quorum in all ``configs``, taking the oracle of ``leader`` into account."""
-        watched = self._peers[leader]
-        peers = peers | self.scripted
-        alone = watched.may_lead_alone and leader in peers and all(config.oracle_may_decide for config in configs)
-        return alone or all(config.contains_quorum(peers) for config in configs)
-
-    def may_lead_alone(self, peer: int) -> bool:
-        """Return whether an oracle has allowed ``peer`` to lead alone."""
-        return self._peers[peer].may_lead_alone
-
-    def is_quorum_port(self, peer: int, port: int) -> bool:
-        """Return whether ``port`` is the quorum port of ``peer`` in a configuration that it knows."""
-        members = [config.members.get(peer) for config in self._peers[peer].configs]
-        return any(member is not None and member.quorum.endswith(f":{port}") for member in members)
-
-    def holders(self, zxid: int) -> set[int]:
-        """Return the peers on which ``zxid`` is durable."""
-        return {peer for peer, watched in self._peers.items() if watched.disk.logged_zxid() >= zxid}
-
-
-def _or_minus_one(epoch: int | None) -> int:
-    return -1 if epoch is None else epoch
-
-
 NOTHING: Final = (-1, -1)
-
-
-class Term(msgspec.Struct):
-    """One leader's term in one epoch: the peers that promised to follow or have synchronized, and its last proposal.
-
-    ``configs`` are those in effect when a quorum had promised: a pending one may be committed when the term starts.
-    """
-
-    promised: set[int]
-    synced: set[int]
-    configs: Sequence[QuorumConfig] = ()
-    proposed: int = -1
-    established: bool = False
 
 
 class Terms:
@@ -401,6 +220,189 @@ class Terms:
         """Forget the promises and history of ``peer``, whose disk was erased; other peers must keep theirs."""
         self._wiped.add(peer)
         self._promises = {key: leader for key, leader in self._promises.items() if key[1] != peer}
+
+
+class Term(msgspec.Struct):
+    """One leader's term in one epoch: the peers that promised to follow or have synchronized, and its last proposal.
+
+    ``configs`` are those in effect when a quorum had promised: a pending one may be committed when the term starts.
+    """
+
+    promised: set[int]
+    synced: set[int]
+    configs: Sequence[QuorumConfig] = ()
+    proposed: int = -1
+    established: bool = False
+
+
+# Tracks each peer's role, and checks that nothing of the previous role keeps running (trap 27).
+
+LEARNS = ("following", "observing")
+LEADS = ("leading",)
+FEEDS = ("following",)
+
+
+class Role(msgspec.Struct):
+    """A peer's current role. ``number`` counts its roles across restarts; ``log`` is the log that it writes to."""
+
+    number: int = 0
+    state: str = ""
+    appended: int = 0
+    log: LogQueue | None = None
+
+
+class Roles:
+    """The role of each peer."""
+
+    def __init__(self) -> None:
+        self._roles: dict[int, Role] = {}
+
+    def of(self, peer: int) -> Role:
+        """Return the current role of ``peer``."""
+        role = self._roles.get(peer)
+        if role is None:
+            role = self._roles[peer] = Role()
+        return role
+
+    def check_sender(self, peer: int, number: int, states: tuple[str, ...], **facts: object) -> None:
+        """Check that a frame is sent by the current role of ``peer``: role ``number``, in one of ``states``."""
+        role = self.of(peer)
+        invariant(
+            role.number == number and role.state in states,
+            "a role sends nothing after it ends",
+            peer=peer,
+            role=number,
+            present=role.number,
+            state=role.state,
+            **facts,
+        )
+
+    def event(self, peer: int, db: Database | None, event: events.Event) -> None:
+        """Check and record a state change."""
+        match event:
+            case events.PeerStarted() | events.StateChanged(new="starting"):
+                # Its disk is or was full: it restarts from the data on disk.
+                role = self.of(peer)
+                role.number += 1
+                role.state = "starting"
+            case events.StateChanged(new=state):
+                role = self.of(peer)
+                if db is not None:
+                    _check_log(peer, role, db.log, state)
+                    role.appended = db.log.appended
+                role.log = None if db is None else db.log
+                role.number += 1
+                role.state = state
+
+
+def _check_log(peer: int, role: Role, log: LogQueue, state: str) -> None:
+    """Check that no log writes are in flight between roles."""
+    if role.state == "looking":
+        invariant(log.appended == role.appended, "a looking peer logs nothing", peer=peer, new=state)
+    else:
+        invariant(
+            log.last_flushed >= log.last_appended,
+            "the log is drained before the next role",
+            peer=peer,
+            appended=log.last_appended,
+            flushed=log.last_flushed,
+        )
+
+
+# The peer state that the invariants inspect besides events and frames: disks and configurations.
+
+
+class Durable(Protocol):
+    """The durable state of a disk: the state that a peer would recover now. All calls must be cheap."""
+
+    def logged_zxid(self) -> int:
+        """Return the last zxid in the log or snapshots; 0 if there is none."""
+
+    def epoch(self, name: str) -> int | None:
+        """Return the value of an epoch file; ``None`` if it does not exist."""
+
+    def membership(self) -> int:
+        """Return the highest version in a membership file; 0 if there is none."""
+
+
+class Watched(Protocol):
+    """A peer under observation. ``configs`` is the committed configuration, followed by the pending one if any."""
+
+    @property
+    def disk(self) -> Durable:
+        """The current disk, also while the peer is down."""
+
+    @property
+    def configs(self) -> Sequence[QuorumConfig]:
+        """The configurations as known to the peer."""
+
+    @property
+    def former(self) -> Sequence[QuorumConfig]:
+        """Server lists under which the peer's history was written, if the configuration file has changed since."""
+
+    @property
+    def may_lead_alone(self) -> bool:
+        """Whether an oracle has allowed the peer to lead without the other voter since it was started."""
+
+
+class SafetyView:
+    """A global view of all peers. ``scripted`` are scripted by a test, so their claims are not checked."""
+
+    def __init__(self, peers: Mapping[int, Watched]) -> None:
+        self._peers = peers
+        self.scripted: set[int] = set()
+
+    def logged(self, peer: int) -> int:
+        """Return the last zxid that is durable on ``peer``."""
+        return self._peers[peer].disk.logged_zxid()
+
+    def holds(self, peer: int, zxid: int) -> bool:
+        """Return whether everything up to ``zxid`` is durable on ``peer``; the start of an epoch is never logged."""
+        return counter_of(zxid) == 0 or self._peers[peer].disk.logged_zxid() >= zxid
+
+    def accepted(self, peer: int) -> int:
+        """acceptedEpoch on the disk of ``peer``, −1 without one."""
+        return _or_minus_one(self._peers[peer].disk.epoch(ACCEPTED))
+
+    def current(self, peer: int) -> int:
+        """currentEpoch on the disk of ``peer``, −1 without one."""
+        return _or_minus_one(self._peers[peer].disk.epoch(CURRENT))
+
+    def membership(self, peer: int) -> int:
+        """Return the highest membership version, proposed or committed, on the disk of ``peer``; 0 if there is none."""
+        return self._peers[peer].disk.membership()
+
+    def configs(self, peer: int) -> Sequence[QuorumConfig]:
+        """Return the committed configuration of ``peer``, followed by the pending one if any."""
+        return self._peers[peer].configs
+
+    def former(self, peer: int) -> Sequence[QuorumConfig]:
+        """Return the earlier server lists whose quorums ``peer`` still requires."""
+        return self._peers[peer].former
+
+    def is_quorum(self, leader: int, peers: set[int], configs: Sequence[QuorumConfig]) -> bool:
+        """Return whether ``peers`` form a quorum in all ``configs``, taking the oracle of ``leader`` into account."""
+        watched = self._peers[leader]
+        peers = peers | self.scripted
+        alone = watched.may_lead_alone and leader in peers and all(config.oracle_may_decide for config in configs)
+        return alone or all(config.contains_quorum(peers) for config in configs)
+
+    def may_lead_alone(self, peer: int) -> bool:
+        """Return whether an oracle has allowed ``peer`` to lead alone."""
+        return self._peers[peer].may_lead_alone
+
+    def is_quorum_port(self, peer: int, port: int) -> bool:
+        """Return whether ``port`` is the quorum port of ``peer`` in a configuration that it knows."""
+        members = [config.members.get(peer) for config in self._peers[peer].configs]
+        return any(member is not None and member.quorum.endswith(f":{port}") for member in members)
+
+    def holders(self, zxid: int) -> set[int]:
+        """Return the peers on which ``zxid`` is durable."""
+        return {peer for peer, watched in self._peers.items() if watched.disk.logged_zxid() >= zxid}
+
+
+def _or_minus_one(epoch: int | None) -> int:
+    return -1 if epoch is None else epoch
 
 
 # acceptedEpoch and currentEpoch on disk, and whether votes agree with them and with the log.
