@@ -1,7 +1,7 @@
-"""Proofs that what clients saw was right: a ``History`` held against the ``CommittedHistory`` its servers committed.
+"""Checks what clients observed: compares a ``History`` with the ``CommittedHistory`` of the servers.
 
-Nothing here knows what the servers ran on. Every checker raises ``InvariantViolation`` with the rule and the facts
-that contradict each other, and takes time that grows like n log n.
+The checkers do not depend on how the servers ran. Each raises ``InvariantViolation`` with the rule and the
+contradicting facts, and runs in O(n log n).
 """
 
 import math
@@ -19,13 +19,13 @@ def check_history(
     events_have_zxids: bool = True,
     unused_ms: float = math.inf,
 ) -> None:
-    """Everything that holds for every history; ``clocks_differ_ms``: how far servers' wall clocks are apart at most.
+    """Check all rules that hold for every history. ``clocks_differ_ms`` bounds the skew of the servers' wall clocks.
 
-    Watches are checked by the zxids of their events, which ZooKeeper's servers tell from 3.9 on. Containers that never
-    had a child go after ``unused_ms``.
+    Watches are checked by the zxids of their events, which ZooKeeper sends from 3.9 on. Containers that never had a
+    child may be deleted after ``unused_ms``.
 
     Raises:
-        InvariantViolation: something does not.
+        InvariantViolation: a rule is violated.
     """
     requests.note_apart(history, truth)
     order.check(history)

@@ -1,6 +1,7 @@
-"""Where nothing is wrong, every call is answered, and soon; who comes back is taken back.
+"""Liveness without faults: calls are answered promptly, clients reconnect quickly, and connections stay up.
 
-Elsewhere this cannot be asked: a client whose call has no answer takes it for a lost connection, and so would a judge.
+These rules cannot hold during faults, when an unanswered call is indistinguishable from a lost connection. The rules
+for read-only mode are here too.
 """
 
 import math
@@ -19,15 +20,15 @@ from trioquorum.wire.records import WRITES, Op
 from trioquorum.wire.zxid import counter_of
 
 ANSWERED_WITHIN_S: Final = 0.3
-"""Beside what networks and disks take, which is ``WAYS`` times theirs at most."""
+"""Reply deadline, in addition to ``WAYS`` network and disk latencies."""
 
 BACK_WITHIN_S: Final = 2.0
-"""Beside the same: a server may have too many callers at once, and is asked again."""
+"""Reconnect deadline, in addition to the same latencies; it allows a retry after a throttled connection."""
 
 WAYS: Final = 20
 
 QUEUED_WAYS: Final = 120
-"""Where servers take one request at a time: 24 may be under way at one of them, and each takes five ways at most."""
+"""Extra latencies if servers take one request at a time: up to 24 may be queued, and each takes at most five."""
 
 
 def check(
@@ -39,14 +40,15 @@ def check(
     request_max: int | None = None,
     short_epochs: bool = False,
 ) -> None:
-    """All calls that began at ``calm_since`` or later, while their connection stood, and could end by ``calm_until``.
+    """Check the latency of all calls that began on a live connection after ``calm_since`` and were due by
+    ``calm_until``.
 
-    ``one_way_s``: how long a message takes, and the flush of a disk. ``request_max``: how many requests servers take at
-    once, if that is limited. With ``short_epochs`` the clients that return may use up the next epoch at once, again and
-    again, so nobody is promised a connection.
+    ``one_way_s`` is the latency of a message plus a flush. ``request_max`` is the servers' limit on concurrent
+    requests, if any. With ``short_epochs`` reconnecting clients may repeatedly exhaust the next epoch, so reconnects
+    have no deadline.
 
     Raises:
-        InvariantViolation: one was not answered in time, or never, or a client was long without a connection.
+        InvariantViolation: a call was answered late or never, or a client took too long to reconnect.
     """
     within_s = ANSWERED_WITHIN_S + (WAYS + (QUEUED_WAYS / request_max if request_max else 0)) * one_way_s
     back_within_s = math.inf if short_epochs else BACK_WITHIN_S + WAYS * one_way_s
@@ -84,22 +86,21 @@ def check(
 
 
 def _end(call: Call, lost: StateChange | None) -> float:
-    """When the call was answered, or could no longer be: at the latest when its client left."""
+    """Return when the call was answered, or when its connection was lost if that came first."""
     if lost is not None and (call.unknown or lost.position < call.ended):
         return lost.at
     return call.ended_at
 
 
-# What a peer without a leader answers: old data, and nothing that takes a leader (client-protocol §19).
+# Read-only mode: a peer without a leader serves stale reads, and refuses whatever needs one (client-protocol §19).
 
 REFUSED: Final = WRITE_CODES - {Op.CLOSE_SESSION} | {Op.SYNC}
 
 
 def shows_history(call: Call, truth: CommittedHistory) -> bool:
-    """Whether ``call`` is a read that must show the committed history up to its zxid.
+    """Return whether a read-only ``call`` is a read that must match the committed history at its zxid.
 
-    A peer that was started again shows all of its log, of which the end may never be committed; that cannot be known
-    then.
+    A restarted peer serves its whole log, whose end may never be committed; such reads cannot be checked.
 
     Raises:
         InvariantViolation: a write was not refused.
@@ -119,18 +120,18 @@ def shows_history(call: Call, truth: CommittedHistory) -> bool:
     return truth.is_committed(call.zxid) or not counter_of(call.zxid)
 
 
-# Where nothing is wrong nothing breaks: a client keeps the connection that it has.
+# Stability without faults: a client keeps its connection.
 #
-# A fault may have left another connection behind that asked for the same session: where a peer serves again, it takes
-# it over, and the next write ends the client's. So what counts are connections that were made since, or have written
-# since.
+# A fault may have left a stale connection attempt for the same session. When its peer serves again it takes the session
+# over, and the client's next write ends the client's connection. So only connections that were opened or have written
+# since the faults are checked.
 
 
 def check_steady(history: History, *, calm: tuple[Span, ...]) -> None:
-    """All connections that broke, other than by their client's own doing.
+    """Check that no connection broke during the ``calm`` intervals, unless its workload broke it.
 
     Raises:
-        InvariantViolation: one did while all was ``calm``.
+        InvariantViolation: a connection broke.
     """
     for record in history.sessions:
         for it in record.seen:
@@ -147,7 +148,7 @@ def check_steady(history: History, *, calm: tuple[Span, ...]) -> None:
 
 
 def _is_its(record: SessionRecord, begun: float, lost: StateChange) -> bool:
-    """Whether the session belonged to the connection that was lost, at some moment since the calm had begun."""
+    """Whether the lost connection owned its session at some time since the calm began."""
     for it in record.seen:
         if it is lost:
             break

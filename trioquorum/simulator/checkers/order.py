@@ -1,4 +1,4 @@
-"""Locks made of ephemeral sequential nodes: a client that acts on a lock holds it, by the order of zxids."""
+"""Ordering checks: mutual exclusion of locks, linearizability, per-session order and sequence numbers."""
 
 from typing import Final
 
@@ -14,10 +14,10 @@ DIGITS = 10
 
 
 def check_locks(truth: CommittedHistory, lock: str, fence: str) -> None:
-    """Each change of ``fence`` was made by the session whose node below ``lock`` has the lowest number.
+    """Check that each change of ``fence`` was made by the session that owns the lowest sequential node under ``lock``.
 
     Raises:
-        InvariantViolation: another session held the lock then.
+        InvariantViolation: another session held the lock at that zxid.
     """
     for txn, model in truth.replay():
         queue = model.nodes[lock].children if lock in model.nodes else {}
@@ -62,7 +62,7 @@ def _check_session(record: SessionRecord) -> None:
     zxid = xid = 0
     for call in record.seen:
         if isinstance(call, StateChange) and not call.state.connected:
-            xid = 0  # Whoever goes on may be another process, which counts anew.
+            xid = 0  # Another process may resume the session and restart the xids.
         if not isinstance(call, Call) or not call.zxid:
             continue
         client, session = record.client, record.session
@@ -84,12 +84,12 @@ def _check_session(record: SessionRecord) -> None:
 
 
 def _has_a_place(call: Call) -> bool:
-    """Whether this is a write that takes part in the order: not one that a peer refused for want of room."""
+    """Whether the call is a write in the global order, and was not refused locally, as for lack of disk space."""
     return call.op in WRITE_CODES and not (call.read_only or call.apart) and call.error != Code.SYSTEMERROR
 
 
 def _acknowledged(history: History) -> list[Call]:
-    """Writes with an answer, in the order of their ends."""
+    """Return the writes that got a reply, in order of completion."""
     writes = (call for call in history.all_calls() if _has_a_place(call))
     done = [call for call in writes if call.zxid is not None]
     done.sort(key=lambda call: call.ended)
@@ -141,14 +141,14 @@ def _check_syncs(history: History) -> None:
                 )
 
 
-# Sequential nodes: below each parent every number is given once, and numbers rise.
+# Sequential nodes: under each parent, sequence numbers are unique and increasing.
 
 
 def check_sequences(history: History, truth: CommittedHistory) -> None:
-    """Of all sequential creates that happened, acknowledged or not.
+    """Check the sequence numbers of all committed sequential creates, acknowledged or not.
 
     Raises:
-        InvariantViolation: a number came twice or fell.
+        InvariantViolation: a number was repeated or decreased.
     """
     committed = Committed(history, truth)
     asked: dict[int, Call] = {}

@@ -1,9 +1,9 @@
-"""What a peer would start with at moments that hardly any crash hits. They are rehearsed after the run, on copies.
+"""Checks recovery from states that a random crash hardly ever leaves, by replaying them on copies after the run.
 
-- Between the writes of a leader's history and of currentEpoch. That gap lasts one flush, and it matters only for a peer
-  that missed a whole epoch. So the epoch files of each such gap are noted, and loaded later.
-- After a truncation that removes a snapshot, or ends with the first transaction of a log file. Real ones remove the
-  last few transactions only. So a copy of one peer's files is cut at such a place.
+- A crash between writing a leader's history and writing currentEpoch. That window lasts one flush, and matters only for
+  a peer that missed a whole epoch. So the epoch files of each such window are recorded, and loaded later.
+- A truncation that removes a snapshot, or ends at the first transaction of a log file. Real truncations remove only the
+  last few transactions. So a copy of one peer's files is truncated at such a zxid.
 """
 
 from collections.abc import Mapping
@@ -27,14 +27,14 @@ from trioquorum.wire.zxid import COUNTER_MAX, counter_of, epoch_of
 
 
 class Starts:
-    """The gaps before currentEpoch, of all peers."""
+    """Records every peer's windows before a write of currentEpoch, and checks recovery from a crash in each."""
 
     def __init__(self) -> None:
         self._current: dict[int, int] = {}
         self._gaps: list[tuple[int, int, int, int]] = []
 
     def event(self, peers: Mapping[int, MemoryPeer], peer: int, event: Event) -> None:
-        """Note currentEpoch when a role begins, and the rest when the leader's history is on disk."""
+        """Record currentEpoch when a role begins, and the other state once the leader's history is on disk."""
         if isinstance(event, StateChanged):
             self._current[peer] = peers[peer].disk.epoch(CURRENT) or 0
         elif isinstance(event, SyncReceived):
@@ -43,10 +43,10 @@ class Starts:
                 self._gaps.append((peer, disk.epoch(ACCEPTED) or 0, current, disk.logged_zxid()))
 
     async def check(self) -> None:
-        """Votes are compared by currentEpoch first: one that is too high lets a shorter history win.
+        """Check the recovered currentEpoch. Votes compare it first, so a value too high lets a shorter history win.
 
         Raises:
-            InvariantViolation: a start would claim another epoch than that of its last transaction.
+            InvariantViolation: recovery would claim a different epoch than that of the last transaction.
             StorageError: the peer would refuse to start.
         """
         await trio.lowlevel.checkpoint()
@@ -64,10 +64,10 @@ class Starts:
 
 
 async def check_truncation(peer: int, files: Files, rng: Random) -> None:
-    """Cut a copy of the sound ``files`` of a peer that has stopped, and start from it.
+    """Truncate a copy of the intact ``files`` of a stopped peer, and check the state recovered from it.
 
     Raises:
-        InvariantViolation: something that was cut is back, or more is gone.
+        InvariantViolation: a truncated transaction reappeared, or an earlier one was lost.
         StorageError: the peer would stop, or refuse to start.
     """
     await trio.lowlevel.checkpoint()
@@ -77,7 +77,7 @@ async def check_truncation(peer: int, files: Files, rng: Random) -> None:
     if not places:
         return
     cut, disk = rng.choice(places), MemoryDisk({name: bytes(data) for name, data in files.items()})
-    with suppress(RoleEnded):  # The peer took over a snapshot, and its log never had this transaction.
+    with suppress(RoleEnded):  # The peer received a snapshot, so its log never had this transaction.
         await (await _start(disk)).truncate(cut)
         found = (await _start(disk)).last_zxid
         invariant(found == cut, "a start finds what a truncation left", peer=peer, cut=hex(cut), found=hex(found))

@@ -1,4 +1,4 @@
-"""Every reply shows the one tree there was at its zxid, and every write did what its reply says."""
+"""Checks every reply against the model: a read shows the tree at its zxid, and a write did what its reply says."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -30,29 +30,29 @@ from trioquorum.wire.txn import (
     Txn,
 )
 
-# What becomes of a write, from the tree in front of it alone: which part of it is refused, and with which code.
+# Predicts the outcome of a write from the preceding tree: which operation fails, and with which code.
 #
-# Written from client-protocol §8.2, in the order in which the checks are made there.
+# Written from client-protocol §8.2, in the order of its checks.
 
 UNFORESEEN: Final = frozenset(
     (Code.SESSIONEXPIRED, Code.SESSIONMOVED, Code.EPHEMERALONLOCALSESSION, Code.SYSTEMERROR, Code.QUOTAEXCEEDED)
     + (Code.UNIMPLEMENTED, Code.THROTTLEDOP)
 )
-"""Codes that the tree alone does not explain: those of sessions, of room, and of what this ensemble does not have."""
+"""Codes that the tree alone cannot predict: session errors, disk and quota limits, throttling, disabled features."""
 
 GRANTED: Final = frozenset({"world", "auth", "digest"})
 _TO_ALL: Final = frozenset({"world"})
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """The first part that is refused, counted from 0."""
+    """The index of the first operation of a request that fails, and its error code."""
 
     part: int
     code: Code
 
 
 class _Node(msgspec.Struct):
-    """As far as a check looks."""
+    """The fields of a znode that write validation reads."""
 
     version: int = 0
     aversion: int = 0
@@ -62,18 +62,18 @@ class _Node(msgspec.Struct):
     acl: Sequence[Acl] | None = None
 
     def allows(self, perm: Perm) -> bool:
-        """Whether clients of the simulator may do this."""
+        """Whether the node's ACL grants ``perm`` to the simulator's authenticated clients."""
         return allows(self.acl, perm)
 
 
 def allows(acl: Sequence[Acl] | None, perm: Perm, *, proved: bool = True) -> bool:
-    """Whether those may who ask here: where ACLs name users, all who ``proved`` anything are the one they name."""
+    """Whether ``acl`` grants ``perm``. Simulated ACLs name one user, who is every client that has authenticated."""
     granted = GRANTED if proved else _TO_ALL
     return acl is None or any(entry.scheme in granted and entry.perms & perm for entry in acl)
 
 
 class _Refused(Exception):
-    """A part fails with ``code``."""
+    """An operation fails with ``code``."""
 
     def __init__(self, code: Code) -> None:
         super().__init__(code)
@@ -81,7 +81,7 @@ class _Refused(Exception):
 
 
 def foreseen_refusal(asked: Sequence[Part], model: Model) -> Refusal | None:
-    """What is refused of a request that finds the tree as in ``model``; None if all of it is done."""
+    """Predict which operation of a request fails against the tree in ``model``; None if all succeed."""
     nodes = _Overlay(model)
     for number, part in enumerate(asked):
         try:
@@ -92,14 +92,14 @@ def foreseen_refusal(asked: Sequence[Part], model: Model) -> Refusal | None:
 
 
 class _Overlay:
-    """The model, and on top of it what earlier parts of the request did."""
+    """The model, overlaid with the effects of the request's earlier operations."""
 
     def __init__(self, model: Model) -> None:
         self._model = model
         self._changed: dict[str, _Node | None] = {}
 
     def find(self, path: str) -> _Node | None:
-        """The node, to be changed in place."""
+        """Return the node for modification in place, or None."""
         if path not in self._changed:
             it = self._model.nodes.get(path)
             self._changed[path] = (
@@ -110,19 +110,19 @@ class _Overlay:
         return self._changed[path]
 
     def get(self, path: str) -> _Node:
-        """The same, which must be there."""
+        """Return the node like ``find``, or fail the operation with NONODE."""
         node = self.find(path)
         if node is None:
             raise _Refused(Code.NONODE)
         return node
 
     def put(self, path: str, node: _Node | None) -> None:
-        """There is another one now, or none."""
+        """Replace the node at ``path``; None deletes it."""
         self._changed[path] = node
 
 
 def concerns_own_paths(asked: Sequence[Part]) -> bool:
-    """Whether a part is about what the model does not know."""
+    """Whether an operation targets a path that the model does not cover."""
     return any(part.path.startswith(f"{own}/") for part in asked for own in OWN_PATHS)
 
 
@@ -175,13 +175,13 @@ def _check(nodes: _Overlay, part: Part) -> None:
 _STEPS: Final = {Op.DELETE: _delete, Op.SET_DATA: _set_data, Op.SET_ACL: _set_acl, Op.CHECK: _check}
 
 
-# Every read shows the one tree there was at its zxid, as far as its ACLs allow.
+# Every read shows the tree at its zxid, subject to its ACLs.
 
 _ANSWERS: Final[dict[int, type[Record]]] = {Op.GET_DATA: DataResponse, Op.GET_CHILDREN: ChildrenResponse}
 
 
 def decode_several(data: bytes, at: int) -> tuple[list[Record | Code], int]:
-    """The body of a multiRead's reply: a record or a code for each part."""
+    """Decode the body of a multiRead reply into a record or an error code for each read."""
     found: list[Record | Code] = []
     while True:
         header, at = MultiHeader.decode_from(data, at)
@@ -192,10 +192,10 @@ def decode_several(data: bytes, at: int) -> tuple[list[Record | Code], int]:
 
 
 def check_read(call: Call, model: Model) -> None:
-    """One read, with the tree as it was at its zxid.
+    """Check one read against the model at its zxid.
 
     Raises:
-        InvariantViolation: it shows something else.
+        InvariantViolation: the reply differs from the model.
     """
     path = decode_text(call.body, 0)[0] or ""
     if call.op == Op.MULTI_READ:
@@ -237,7 +237,7 @@ def _several(call: Call, model: Model) -> object:
 
 
 def _plain(op: int, result: Any) -> object:
-    """What an answer says, without the record around it."""
+    """Unwrap a reply record into plain values for comparison."""
     match op:
         case Op.EXISTS:
             return result.stat
@@ -261,11 +261,11 @@ _LATE: Final = (Code.SESSIONMOVED, Code.SESSIONEXPIRED, Code.UNIMPLEMENTED, Code
 
 
 def check(history: History, truth: CommittedHistory) -> None:
-    """One pass over the transactions, each call looked at where its zxid is.
+    """Replay the committed transactions once, and check each call at its zxid.
 
     Raises:
-        InvariantViolation: an acknowledged write is not there or did something else, a refused one changed something
-            or was refused for no reason, a read shows what never was at its zxid.
+        InvariantViolation: an acknowledged write is missing or had a different effect, a refused one changed something
+            or was refused without reason, or a read does not match the tree at its zxid.
     """
     _check_once(history, truth)
     committed = Committed(history, truth)
@@ -282,7 +282,7 @@ def check(history: History, truth: CommittedHistory) -> None:
             _find(call, txn)
             if txn is not None:
                 writes[txn.header.zxid] = call
-                if not truth.local:  # Else nobody knows whom a session belongs to.
+                if not truth.local:  # With local sessions the owner of a session is not tracked.
                     _check_turn(call, txn, newest)
     waiting.sort(key=lambda call: call.zxid or 0)
     at = 0
@@ -308,7 +308,7 @@ def check(history: History, truth: CommittedHistory) -> None:
 
 
 def _check_once(history: History, truth: CommittedHistory) -> None:
-    """Nothing is done more often than it was asked for."""
+    """Check that no request was executed more often than it was sent."""
     asked = Counter((call.session, call.xid) for call in history.all_calls())
     for (session, xid), txns in truth.by_request.items():
         first, *more = txns
@@ -323,10 +323,10 @@ def _check_once(history: History, truth: CommittedHistory) -> None:
 
 
 def _check_turn(call: Call, txn: Txn, newest: dict[int, int]) -> None:
-    """What a session asks for is done in that order; what was lost on the way is not done behind what came later.
+    """Check that a session's writes commit in request order, so that a delayed write never overtakes a later one.
 
-    It may still come, and be refused because the session has gone on or is over, or, before that is looked at, because
-    servers know no such nodes or have no room.
+    A delayed write may still arrive and be refused: because the session has moved or ended, or, before that is checked,
+    because the node type is disabled or the disk is full.
     """
     refusal = _refused(txn)
     if refusal is not None and refusal.code in _LATE:
@@ -345,12 +345,12 @@ def _check_turn(call: Call, txn: Txn, newest: dict[int, int]) -> None:
 
 
 def _find(call: Call, txn: Txn | None) -> None:
-    """An answered write has a transaction of its zxid, and an error for an error."""
+    """Check that an answered write has a transaction with its zxid and its error code."""
     if call.zxid is None or call.apart:
         return
     facts: dict[str, Any] = {"client": call.client, "session": call.session, "xid": call.xid, "op": call.op.name}
     if call.failed and txn is None:
-        # Refused without a place in the order; what must not be is a change.
+        # Refused locally, without a zxid of its own; it must only not change anything.
         return
     committed = txn and txn.header.zxid
     invariant(
@@ -381,7 +381,7 @@ def _version(model: Model, path: str) -> int:
 
 
 def _did_as_asked(call: Call, asked: list[Part], txn: Txn, before: list[int]) -> None:
-    """A committed transaction is what its client asked for: all of it, in its order, or an error."""
+    """Check that a committed transaction matches its request: all operations in order, or an error."""
     done = [record for _, record in parts_of(txn)]
     if call.op == Op.CLOSE_SESSION or not done:
         return
@@ -420,7 +420,7 @@ def _matches(part: Part, record: Record) -> bool:
 
 
 def _answered_as_done(call: Call, txn: Txn, model: Model) -> None:
-    """The reply of a success names the path that was made and the Stat that came out."""
+    """Check that a successful reply has the created path and the resulting Stat."""
     results: Iterable[Any] = call.result if call.op == Op.MULTI else [call.result]
     codes = [result for result in results if isinstance(result, Code) and result is not Code.OK]
     records = [record for _, record in parts_of(txn)]
@@ -445,7 +445,7 @@ def _answered_as_done(call: Call, txn: Txn, model: Model) -> None:
 
 
 def _refused(txn: Txn) -> Refusal | None:
-    """What a transaction refused, if anything; of a request without parts the first one."""
+    """Return the failed operation of a transaction, or None; a plain request counts as operation 0."""
     if isinstance(txn.record, ErrorTxn):
         return Refusal(0, Code(txn.record.err))
     if isinstance(txn.record, MultiTxn):
@@ -457,7 +457,7 @@ def _refused(txn: Txn) -> Refusal | None:
 
 
 def _check_refusal(call: Call, asked: list[Part], txn: Txn, model: Model, foreseen: Refusal | None) -> None:
-    """What is refused, and why, follows from the tree right in front of it; all the rest is done."""
+    """Check that a write failed exactly as the model predicts from the preceding tree."""
     told = _refused(txn)
     if not asked or (told is not None and told.code in UNFORESEEN) or concerns_own_paths(asked):
         return

@@ -1,4 +1,4 @@
-"""What a recorded call asked for, part by part."""
+"""Decodes recorded calls into their operations, and matches them with committed transactions."""
 
 from typing import Final
 
@@ -23,7 +23,7 @@ from trioquorum.wire.txn import Txn
 
 
 class Part(msgspec.Struct, frozen=True):
-    """One write of a request. ``version`` −1 expects nothing."""
+    """One write operation of a request. ``version`` −1 matches any version."""
 
     op: Op
     path: str
@@ -34,7 +34,7 @@ class Part(msgspec.Struct, frozen=True):
 
     @property
     def ephemeral(self) -> bool:
-        """Whether it makes a node that goes with its session."""
+        """Whether the operation creates an ephemeral node."""
         return self.flags in (CreateFlag.EPHEMERAL, CreateFlag.EPHEMERAL_SEQUENTIAL)
 
 
@@ -56,7 +56,7 @@ WRITE_CODES: Final = frozenset({*_RECORDS, Op.MULTI, Op.CLOSE_SESSION})
 
 
 def parts_of_call(call: Call) -> list[Part]:
-    """The writes in a call: several in a multi, none in a read or a goodbye."""
+    """Return the write operations of a call: several for a multi, none for a read or a closeSession."""
     if call.op == Op.MULTI:
         return [_part(Op(op), record) for op, record in decode_multi(call.body)]
     cls = _RECORDS.get(call.op)
@@ -77,14 +77,14 @@ def _part(op: Op, record: Record) -> Part:
 
 
 def note_apart(history: History, truth: CommittedHistory) -> None:
-    """Mark what a peer answered without asking the leader: what it forbade or put off, goodbyes of its own sessions."""
+    """Mark the calls that a peer answered without the leader: local refusals, throttling, closing a local session."""
     for call in history.all_calls():
         own = call.op == Op.CLOSE_SESSION and truth.local and call.session not in truth.lifetimes
         call.apart = own or call.error is Code.THROTTLEDOP or (call.zxid == 0 and call.failed)
 
 
 class Committed:
-    """Which transaction each write became. Where a client went on in another process, several calls bear one number."""
+    """Maps each write to its transaction. After another process resumes a session, several calls share an xid."""
 
     def __init__(self, history: History, truth: CommittedHistory) -> None:
         self._txns = truth.by_request
@@ -93,14 +93,14 @@ class Committed:
             self._calls.setdefault((call.session, call.xid), []).append(call)
 
     def of(self, call: Call) -> Txn | None:
-        """That of ``call``; None if there is none, or nobody can tell which."""
+        """Return the transaction of ``call``; None if there is none or it is ambiguous."""
         key = call.session, call.xid
         txns, calls = self._txns.get(key, ()), self._calls[key]
         if len(calls) == 1:
             return next(iter(txns), None)
         told = {other.zxid for other in calls}
         if call.error is Code.SYSTEMERROR or call.apart:
-            return None  # Refused, mostly without a place in the order: its zxid may be that of an earlier call.
+            return None  # Usually refused locally, so its zxid may be that of an earlier call.
         if call.zxid is not None:
             return next((txn for txn in txns if txn.header.zxid == call.zxid), None)
         untold = [txn for txn in txns if txn.header.zxid not in told]

@@ -1,6 +1,7 @@
-"""A server that has nothing to do has let go of everything that clients and learners brought.
+"""Checks of sessions and their resources: leaks, premature expiry, container and TTL deletion, and ephemerals.
 
-What stays would fill its memory, count against a limit or stand in somebody's way, long after any run.
+An idle server must have released everything that it held for clients and learners. A leak would fill its memory, count
+against a limit or block other clients, long after any simulated run has ended.
 """
 
 import math
@@ -26,18 +27,18 @@ from trioquorum.wire.records import Op
 from trioquorum.wire.txn import DeleteTxn
 
 UNCOUNTED_BYTES: Final = 1000
-"""Quotas count in texts whose length nobody counts."""
+"""Tolerance for ``data_bytes``, which does not track rewrites of the quota stats nodes."""
 
 
 def check_leftovers(peer: int, db: Database) -> None:
-    """Look at a peer that serves, whose clients have all said goodbye.
+    """Check a serving peer for leaks after all clients have closed their sessions.
 
     Raises:
-        InvariantViolation: something is left.
+        InvariantViolation: some state was not released.
     """
     role, service = _role_and_service(db)
     if role is None:
-        return  # It is no member, and looks for a leader.
+        return  # It is not a member, and is LOOKING.
     found = dict([*_of_tree(db.tree), *_of_service(service), *_of_role(service, role)])
     found["log"] = len(db.log)
     left = {name: what for name, what in found.items() if what}
@@ -45,12 +46,12 @@ def check_leftovers(peer: int, db: Database) -> None:
 
 
 def check_doubts(client: Client, peer: int) -> None:
-    """A leader, ``peer``, ends this client's session now: whoever holds a lock by it must have let go already.
+    """Check that a client has given up its locks by the time that the leader ``peer`` expires its session.
 
-    A client that a peer without a leader serves knows by that.
+    A client in read-only mode already knows that its session may be lost.
 
     Raises:
-        InvariantViolation: the client still takes the session for its own.
+        InvariantViolation: the client still considers the session valid.
     """
     session, now = client._session, trio.current_time()
     core = session.core
@@ -61,10 +62,10 @@ def check_doubts(client: Client, peer: int) -> None:
 
 
 def check_log(peer: int, files: Files) -> None:
-    """Look at the log of a peer that has stopped in order: it ends where its last transaction does.
+    """Check that the log of a gracefully stopped peer ends with its last transaction.
 
     Raises:
-        InvariantViolation: room is left that was reserved for more.
+        InvariantViolation: preallocated space is left.
     """
     logs = sorted_by_zxid(files, LOG)
     if logs:
@@ -74,13 +75,13 @@ def check_log(peer: int, files: Files) -> None:
 
 
 def local_sessions(db: Database) -> int:
-    """How many clients have a session that this peer alone knows."""
+    """Return the number of local sessions on this peer."""
     _, service = _role_and_service(db)
     return 0 if service is None or service.local is None else len(service.local)
 
 
 def _role_and_service(db: Database) -> tuple[Any, Any]:
-    """Whoever is told of flushes has the role, or is its service."""
+    """Find the peer's role and service through the log's flush callback, which belongs to one of them."""
     role = getattr(db.log.on_flushed, "__self__", None)
     return role, getattr(role, "service", role)
 
@@ -105,7 +106,7 @@ def _of_service(service: Any) -> Iterator[tuple[str, object]]:
 
 
 def _of_role(service: Any, role: Any) -> Iterator[tuple[str, object]]:
-    """What a leader has besides, or a learner."""
+    """Yield the counts of the state that only a leader, or only a learner, holds."""
     if hasattr(service, "machine"):
         pending = service._prep.checks.pending
         yield "changes", len(pending._changes) + len(pending._steps) + len(pending._ephemerals)
@@ -120,23 +121,26 @@ def _of_role(service: Any, role: Any) -> Iterator[tuple[str, object]]:
             yield "observers_fed", len(feed._homes) + len(feed._behind) + len(feed._retained._packets)
 
 
-# Who comes back in time finds its session, whatever servers did meanwhile.
+# A client that reconnects in time still has its session, whatever the servers did meanwhile.
 #
-# A client that is connected pings often enough. So unless it was parted from the ensemble, or peers from each other,
-# its session is there for a while after its connection broke; in which a leader stood still does not count.
+# A connected client sends heartbeats often enough. So unless it was partitioned from the ensemble, or peers from each
+# other, its session survives for a while after its connection breaks, not counting pauses of the leader.
 
 LIVES_ON: Final = 1 / 3
-"""So much of its timeout at least. Clients ping as often, and notice after twice as long that nobody answers."""
+"""Minimum survival as a fraction of the timeout. Clients ping at this interval, and detect silence after twice as long.
+"""
 
 Span = tuple[float, float]
-"""From when to when, in seconds of Trio's clock."""
+"""A time interval, in seconds on Trio's clock."""
 
 
 def check_lives(history: History, *, quiet: Sequence[Span], still: Sequence[Span] = ()) -> None:
-    """All sessions that were found to be over. ``quiet`` is when everybody could be heard, ``still`` the leader stood.
+    """Check that no session expired too soon after its connection broke.
+
+    ``quiet`` lists the intervals in which all heartbeats could arrive, and ``still`` the pauses of the leader.
 
     Raises:
-        InvariantViolation: one had ended too early.
+        InvariantViolation: a session expired too early.
     """
     for record in history.sessions:
         lost_at = 0.0
@@ -160,8 +164,8 @@ def _check_end(
     if not heard or history.was_apart(record.client, lost_at):
         return
     if any(end <= told_at for _, end in still) and not any(call.zxid for call in record.calls):
-        # A leader that stood still and has been replaced does not know the sessions of its successor. It sends away
-        # clients that have seen a later zxid, but this one has seen none, and has nothing to lose.
+        # A paused leader that has been replaced does not know the sessions of its successor. It refuses clients that
+        # have seen a later zxid, but this one has seen none, and has nothing to lose.
         return
     silent_s = told_at - lost_at - sum(max(min(told_at, end) - max(lost_at, begin), 0.0) for begin, end in still)
     invariant(
@@ -175,14 +179,14 @@ def _check_end(
     )
 
 
-# Containers and nodes with a time to live: the leader removes what may go, and nothing else (client-protocol §14).
+# Container and TTL nodes: the leader deletes only those that qualify (client-protocol §14).
 
 
 def check_passing(truth: CommittedHistory, *, clock_slack_ms: int, unused_ms: float = math.inf) -> None:
-    """Everything that went by itself. Containers that never had a child go after ``unused_ms``.
+    """Check every automatic deletion. Containers that never had a child qualify after ``unused_ms``.
 
     Raises:
-        InvariantViolation: something stays, or should have stayed for longer.
+        InvariantViolation: a node was deleted that did not qualify yet.
     """
     if not any(txn.header.type == Op.DELETE_CONTAINER for _, txn in truth.txns):
         return
@@ -207,23 +211,23 @@ def check_passing(truth: CommittedHistory, *, clock_slack_ms: int, unused_ms: fl
         )
 
 
-# Sessions end once, never too early, and take their ephemerals with them.
+# Sessions end once, never too early, and their ephemerals are deleted with them.
 
 CLOCK_SLACK_MS: Final = 20
-"""How far wall clocks of leaders may differ in an ensemble whose clocks are set."""
+"""Allowed skew between the leaders' wall clocks when no clock has jumped."""
 
 
 def check(history: History, truth: CommittedHistory, *, clock_slack_ms: int = CLOCK_SLACK_MS) -> None:
-    """Of all sessions, and what their clients were told. Ephemerals: the model's rules in ``truth``, and its end.
+    """Check the lifetime of every session against what its client saw, and that all remaining ephemerals have one.
 
     Raises:
-        InvariantViolation: a session expired too early or was told so while it lived, a goodbye was ignored, or an
-            ephemeral has no session.
+        InvariantViolation: a session expired too early or was reported expired while alive, a closeSession was ignored,
+            or an ephemeral has no session.
     """
     for fate in truth.lifetimes.values():
         _check_expiry(fate, clock_slack_ms)
     for record in history.sessions:
-        if record.session and not truth.local:  # Else it may be over for every peer but one.
+        if record.session and not truth.local:  # A local session has no transactions to compare with.
             told = truth.lifetimes.get(record.session)
             invariant(told is not None, "a session that was granted exists", session=record.session)
             assert told is not None

@@ -1,7 +1,7 @@
-"""A snapshot is written while the tree changes; with the log behind it, it makes the tree nevertheless.
+"""Checks of trees: all replicas are equal, they match the model, and fuzzy snapshots plus the log reproduce them.
 
-The trees of a run are small, so that hardly any of its own snapshots meets a change. Here its history is applied once
-more, while some snapshots are under way all the time, a znode at a time.
+The trees of a run are so small that its own snapshots hardly ever overlap a change. So its history is applied once more
+here, with snapshots constantly in progress, one znode at a time.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,23 +22,23 @@ from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.records import Stat
 from trioquorum.wire.txn import Txn
 
-# In the end all peers hold one tree, in memory and on disk, and it is what the committed history makes.
+# In the end all peers hold the same tree, in memory and on disk, and it is the result of the committed history.
 
 SHOWN = 3
-"""Differences that a message lists."""
+"""Maximum number of differences listed in a failure message."""
 
 UNTOLD_MAX: Final = 50
-"""Transactions that may come without a digest: each costs a leader something."""
+"""Maximum number of transactions in a history without any digest; leaders attach digests only to some."""
 
 
 _FIELDS: Final = ("data", "acl", "stat", "cversion", "owner", "children")
-"""Of a node in ``contents``."""
+"""The fields of a node in ``contents``."""
 
 
 def only_different(one: Any, two: Any, names: Sequence[str] = ()) -> tuple[Any, Any]:
-    """Of two values the parts that differ: fields of structs, and parts of tuples, which may have ``names``.
+    """Reduce two values to the struct fields or tuple items (optionally ``names``) in which they differ.
 
-    Whoever reads a failure should not have to compare two long stats.
+    This saves the reader of a failure from comparing two long stats.
     """
     if isinstance(one, tuple) and isinstance(two, tuple) and len(one) == len(two):
         fields = dict(zip(names or map(str, range(len(one))), zip(one, two, strict=True), strict=True))
@@ -51,14 +51,14 @@ def only_different(one: Any, two: Any, names: Sequence[str] = ()) -> tuple[Any, 
 
 
 def _acl(tree: DataTree, acl: int) -> AclList | None:
-    """ZooKeeper's servers give the open ACL a number like any other in their snapshots."""
+    """Return the ACL with this id; ZooKeeper's snapshots give the open ACL an ordinary id."""
     return OPEN_ACL if acl == OPEN_ACL_ID else tree.acls.by_id.get(acl)
 
 
 def contents(tree: DataTree) -> dict[str, Any]:
-    """Everything that transactions replicate; ACL ids are each peer's own.
+    """Return the replicated content of a tree in comparable form, with ACLs instead of the peer's own ACL ids.
 
-    The config node is left out: a peer writes it by itself when it comes to serve, so disks may hold an older one.
+    The config node is omitted: a peer writes it locally when it begins to serve, so disks may hold an older one.
     """
     nodes = {
         path: (node.data, _acl(tree, node.acl), node.stat, node.cversion, node.owner, set(node.children or ()))
@@ -77,7 +77,7 @@ def contents(tree: DataTree) -> dict[str, Any]:
 
 
 def check_equal(trees: Mapping[str, DataTree], rule: str = "all peers hold the same") -> None:
-    """Trees that have applied the same are the same, or ``rule`` is broken; ``trees`` by where they are.
+    """Check that all ``trees``, keyed by their location, are equal; otherwise ``rule`` is violated.
 
     Raises:
         InvariantViolation: two of them differ.
@@ -92,14 +92,14 @@ def check_equal(trees: Mapping[str, DataTree], rule: str = "all peers hold the s
 
 
 def _shown(node: tuple[Any, ...] | None) -> tuple[Any, ...] | None:
-    """With a stat that can be read."""
+    """Decode the stat of a node for display."""
     if node is None:
         return None
     return tuple(Stat.decode(part) if name == "stat" else part for name, part in zip(_FIELDS, node, strict=True))
 
 
 def _difference(one: dict[str, Any], two: dict[str, Any]) -> tuple[Any, Any]:
-    """The first parts that differ."""
+    """Return the first few differences between two results of ``contents``."""
     if one["nodes"] != two["nodes"]:
         paths = sorted(one["nodes"].keys() | two["nodes"].keys())
         differ = [path for path in paths if one["nodes"].get(path) != two["nodes"].get(path)][:SHOWN]
@@ -111,7 +111,7 @@ def _difference(one: dict[str, Any], two: dict[str, Any]) -> tuple[Any, Any]:
 
 
 def check_made(truth: CommittedHistory) -> None:
-    """The tree is what a replay of the history makes.
+    """Check that the final tree equals the model after a replay of the committed history.
 
     Raises:
         InvariantViolation: they differ.
@@ -151,14 +151,14 @@ def check_made(truth: CommittedHistory) -> None:
 
 UNDER_WAY_MAX: Final = 2
 BEGIN_SHARE: Final = 0.2
-"""Before so many transactions one begins, unless as many as may be are under way."""
+"""Probability that a snapshot starts before a transaction, unless the maximum number is in progress."""
 
 STEPS: Final = (0, 1, 2, 5)
-"""Pieces that are written between two transactions."""
+"""Possible numbers of chunks written between two transactions."""
 
 
 class _Snapshot:
-    """One of ``tree`` that begins now; ``behind`` is the log from there on."""
+    """A fuzzy snapshot of ``tree`` that starts now, with the transactions applied since."""
 
     def __init__(self, tree: DataTree) -> None:
         self._tree = tree
@@ -169,7 +169,7 @@ class _Snapshot:
         self._parser = SnapshotParser(self._read)
 
     def write(self, count: int) -> bool:
-        """Go on by so many pieces; false at the end."""
+        """Write ``count`` more chunks; return False when the snapshot is complete."""
         for _ in range(count):
             piece = next(self._pieces, None)
             if piece is None:
@@ -178,11 +178,11 @@ class _Snapshot:
         return True
 
     def logged(self, txn: Txn) -> None:
-        """The next transaction was applied."""
+        """Record a transaction that was applied while the snapshot was being written."""
         self._behind.append(txn)
 
     def check(self) -> None:
-        """Read it, and replay the log."""
+        """Load the snapshot, replay the log after it, and compare the result with the tree."""
         self._parser.finish()
         self._read.last_zxid = self._zxid
         for txn in self._behind:
@@ -192,10 +192,10 @@ class _Snapshot:
 
 
 def check(txns: Sequence[tuple[int, Txn]], rng: Random) -> None:
-    """Take snapshots of the history ``txns`` at moments that ``rng`` draws.
+    """Replay ``txns`` while taking fuzzy snapshots at times drawn from ``rng``, and check each snapshot.
 
     Raises:
-        InvariantViolation: one of them makes another tree.
+        InvariantViolation: a snapshot and its log produce a different tree.
     """
     tree = DataTree()
     under_way: list[_Snapshot] = []

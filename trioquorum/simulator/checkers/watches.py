@@ -1,9 +1,9 @@
-"""Watches that last: every change is told, once, in order, before anything that shows it (client-protocol §11).
+"""Checks one-shot and persistent watches: events arrive once, in order, before any reply that shows the change.
 
-There is no catch-up. After a reconnect a server knows of such watches again when the first reply comes, or the first
-event: changes from then on are due, and of what went before those that are told. A change that was told and not yet
-shown may be told again by the next server, which may not have come that far. Who may not read a node does not hear of
-it.
+Persistent watches have no catch-up (client-protocol §11). After a reconnect the server is known to have them again by
+its first reply or event: changes from then on are due, and earlier ones only if they are delivered. A change that was
+delivered but not yet shown by a reply may be delivered again by the next server, which may lag. A client gets no events
+for a node that it may not read.
 """
 
 import heapq
@@ -23,25 +23,25 @@ from trioquorum.wire.client import decode_path_watch
 from trioquorum.wire.records import EventType, Op, PathTypeRequest, Perm
 
 Key = tuple[str, bool]
-"""A path, and whether everything below it is watched."""
+"""A watched path, and whether the watch is recursive."""
 
 
 class Lasting:
-    """The lasting watches of one session. ``held`` by key: whether the client does not know of it, only the server."""
+    """The persistent watches of one session. ``held`` maps each to whether only the server knows it, not the client."""
 
     def __init__(self, client: str, truth: CommittedHistory, *, proved: bool = True) -> None:
         self.held: dict[Key, bool] = {}
         self._client = client
         self._proved = proved
         self._truth = truth
-        self._floor = 0  # changes up to here were told, or are not due
-        self._shown = 0  # the last reply
-        self._group = 0  # the transaction whose changes are being told
+        self._floor = 0  # changes up to this zxid were delivered, or are not due
+        self._shown = 0  # zxid of the last reply
+        self._group = 0  # zxid of the transaction whose events are being delivered
         self._told: list[Change] = []
         self._sure = True
 
     def covers(self, change: Change) -> bool:
-        """Whether some watch is told this change."""
+        """Whether any of the watches covers this change."""
         kind, path = change
         if (path, False) in self.held:
             return True
@@ -54,12 +54,12 @@ class Lasting:
         return True
 
     def lost(self) -> None:
-        """The connection is gone, and with it what only its server knew."""
+        """Handle a lost connection: drop the watches that only its server knew."""
         self.held = {key: ghost for key, ghost in self.held.items() if not ghost}
         self._floor, self._group, self._told, self._sure = self._shown, 0, [], False
 
     def told(self, told: EventReceived) -> bool:
-        """An event came, with its zxid; whether it was due to one of these."""
+        """Record a received event that has a zxid; return whether a persistent watch accounts for it."""
         zxid, change = told.zxid, (told.type, told.path)
         if not self._sure:
             self._floor, self._sure = max(self._floor, zxid - 1), True
@@ -72,14 +72,14 @@ class Lasting:
         return True
 
     def seen(self, zxid: int, by: str) -> None:
-        """A reply shows everything up to ``zxid``."""
+        """Record a reply at ``zxid``, and check that all events up to it have arrived."""
         if not self._sure:
             self._floor, self._sure = max(self._floor, zxid), True
         self._settle(zxid, by)
         self._shown = max(self._shown, zxid)
 
     def _settle(self, zxid: int, by: str) -> None:
-        """All changes up to ``zxid`` were told, in order, or were not due."""
+        """Check that every change up to ``zxid`` was delivered in order, or was not due."""
         if self.held:
             zxids, changes = self._truth.change_zxids, self._truth.changes
             at = bisect_right(zxids, self._floor)
@@ -107,17 +107,17 @@ class Lasting:
         )
 
 
-# Watches: what was asked for is told, once, before anything that shows it; nothing else is told (client-protocol §11).
+# One-shot watches: each fires once, before any reply that shows the change, and no other event is sent (client-protocol
+# §11).
 #
-# A watch that was set at one zxid is due at the first change behind it. Between a reconnect and the catch-up that the
-# client asks for, a server knows only what is there then: an event without a zxid tells that something happened.
-# Watches that last are in ``lasting``.
+# A watch set at one zxid is due at the first change after it. On a reconnect the server sees only the current state, so
+# a catch-up event has no zxid and only says that something happened. ``Lasting`` tracks the persistent watches.
 
 """A path, and whether its children are watched instead of its data."""
 
 
 class _Watch(msgspec.Struct, eq=False):
-    """Set at zxid ``since``. ``absent``: on a node that was not there; ``ghost``: its client does not know of it."""
+    """A one-shot watch set at zxid ``since``. ``absent``: the node did not exist; ``ghost``: the client gave it up."""
 
     since: int
     due: int
@@ -138,18 +138,17 @@ _TABLES = {
 
 
 def check(history: History, truth: CommittedHistory) -> None:
-    """All watches of all sessions.
+    """Check all watches of all sessions.
 
     Raises:
-        InvariantViolation: a change was not told before it was seen, or something was told that was not asked for, or
-            that had been told or seen.
+        InvariantViolation: a reply showed a change before its event, or an event was unrequested, duplicated or late.
     """
     for record in history.sessions:
         _Session(record, truth).check()
 
 
 class _Session:
-    """The watches of one session, as its server must know them."""
+    """Models the watches that the server must hold for one session."""
 
     def __init__(self, record: SessionRecord, truth: CommittedHistory) -> None:
         self._record = record
@@ -187,7 +186,7 @@ class _Session:
         elif state is State.CONNECTING:
             self._watches = {key: watch for key, watch in self._watches.items() if not watch.ghost}
         else:
-            # The server is told again of what somebody still waits for.
+            # The client re-registers only the watches that it still waits for.
             if turned.watched is not None:
                 self._watches = {key: watch for key, watch in self._watches.items() if key in turned.watched}
             if turned.lasting is not None:
@@ -196,9 +195,9 @@ class _Session:
                 watch.resumed = True
 
     def _asked(self, call: Call) -> None:
-        """Whether the server has a watch."""
+        """Check the reply to a checkWatches against the model."""
         if call.error not in (None, Code.NOWATCHER):
-            return  # It was too busy to look.
+            return  # The request was throttled.
         request = PathTypeRequest.decode(call.body)
         path = request.path or ""
         standard, lasting = ((path, True) in self._watches, (path, False) in self._watches), self._lasting.held
@@ -215,7 +214,7 @@ class _Session:
         )
 
     def _keep(self, call: Call) -> None:
-        """A watch that lasts begins, or ends."""
+        """Apply an addWatch or removeWatches to the model, and check the reply of the latter."""
         request = PathTypeRequest.decode(call.body)
         key = request.path or "", request.type in (_ADD_RECURSIVE, _REMOVE_RECURSIVE)
         held = self._lasting.held
@@ -252,7 +251,7 @@ class _Session:
             heapq.heappush(self._due, (watch.due, self._count, key, watch))
 
     def _seen(self, call: Call, zxid: int) -> None:
-        """This reply shows everything up to ``zxid``: what is due by then must have been told."""
+        """Check that every one-shot watch due by ``zxid`` fired before this reply."""
         while self._due and self._due[0][0] <= zxid:
             due, _, key, watch = heapq.heappop(self._due)
             if self._watches.get(key) is not watch or watch.due != due:
@@ -270,7 +269,7 @@ class _Session:
                 )
 
     def _came_and_went(self, key: Key, watch: _Watch, zxid: int) -> bool:
-        """A node that came and went while the client was away is not told; the next one is."""
+        """Skip a node that was created and deleted while the client was disconnected; the next creation is due."""
         if not (watch.resumed and watch.absent):
             return False
         at = watch.due
@@ -283,11 +282,11 @@ class _Session:
         return True
 
     def _told(self, told: EventReceived, shown: int) -> None:
-        """An event, and how far the tree was at most when a server made it up."""
+        """Check a received event. ``shown`` bounds the zxid that the server had when it sent a catch-up event."""
         keys = [(told.path, table) for table in _TABLES[told.type] if (told.path, table) in self._watches]
         facts = {"client": self._record.client, "path": told.path, "event": told.type.name, "zxid": told.zxid}
         if told.zxid < 0 and told.type == EventType.NODE_DELETED:
-            # The catch-up looks at data watches, then at child watches: a client with both is told of the same end
+            # The catch-up processes data watches, then child watches, so a client with both gets the same deletion
             # twice.
             if not keys and told.path in self._told_again:
                 self._told_again.remove(told.path)
@@ -324,7 +323,7 @@ class _Session:
 
 
 def _shown_next(seen: Sequence[Call | EventReceived | StateChange]) -> list[int]:
-    """For each entry the zxid of the next reply on the same connection, ``NEVER`` if there is none."""
+    """Return, for each entry, the zxid of the next reply on the same connection, or ``NEVER``."""
     shown, following = [], NEVER
     for it in reversed(seen):
         if isinstance(it, StateChange):

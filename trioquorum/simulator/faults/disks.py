@@ -1,4 +1,4 @@
-"""Faults of disks."""
+"""Disk faults: latency, hangs, errors, lack of space and corruption."""
 
 from collections.abc import Callable
 from typing import Final
@@ -13,13 +13,13 @@ from trioquorum.storage.memory_disk import FREE_BYTES
 from trioquorum.testing.sim_disk import SimDisk
 
 STALL_S: Final = 1.5
-"""What the flushes of all but one take on average, so that nothing is committed meanwhile."""
+"""Extra flush latency of all disks but one, so that nothing is committed meanwhile."""
 LOST_S: Final = 0.1
-"""What a follower has sent in this time is lost with its link."""
+"""Link latency of the follower: whatever it sent this recently is lost when its link breaks."""
 
 
 async def slow_disk(nemesis: Nemesis, fault: Fault) -> None:
-    """A disk takes its time, and stalls."""
+    """Add latency and occasional stalls to the flushes of one disk."""
     peer = nemesis.peer(fault.a)
     latency_s = 0.01 * 300 ** (fault.size)
     nemesis.begin(fault, f"peer {peer}: flushes take up to {latency_s:.3f} s")
@@ -30,18 +30,18 @@ async def slow_disk(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def hung_disk(nemesis: Nemesis, fault: Fault) -> None:
-    """No flush of a disk ends."""
+    """Make all flushes of one disk hang."""
     peer = nemesis.peer(fault.a)
     nemesis.begin(fault, f"peer {peer}")
     nemesis.disk_faults[peer].hangs = True
     try:
         await nemesis.last(fault)
-    finally:  # Also when the run has failed: no peer can stop before its flush has ended.
+    finally:  # Also after a failed run: a peer cannot stop while its flush hangs.
         nemesis.disk_faults[peer].hangs = False
 
 
 async def failed_flush(nemesis: Nemesis, fault: Fault) -> None:
-    """A flush fails: the peer must stop."""
+    """Fail the next flush of one disk, which must stop its peer."""
     peer = nemesis.peer(fault.a)
     nemesis.begin(fault, f"peer {peer}: the next flush fails")
     nemesis.failing.add(peer)
@@ -51,7 +51,7 @@ async def failed_flush(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def full_disk(nemesis: Nemesis, fault: Fault) -> None:
-    """A disk has hardly any room left: the peer refuses writes, or waits, and comes back by itself."""
+    """Leave a disk almost no free space: its peer must refuse writes or wait, and recover on its own."""
     peer = nemesis.peer(fault.a)
     room = int(4096 * fault.size)
     nemesis.begin(fault, f"peer {peer}: {room} bytes are left")
@@ -62,20 +62,20 @@ async def full_disk(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def flipped_bit(nemesis: Nemesis, fault: Fault) -> None:
-    """A bit of a log or snapshot turns around while the peer is down."""
+    """Flip one bit of a log or snapshot while the peer is down."""
     await _damage(nemesis, fault, lambda disk: disk.flip_bit(nemesis.rng))
 
 
 async def lost_file(nemesis: Nemesis, fault: Fault) -> None:
-    """A log or snapshot is lost while the peer is down."""
+    """Delete a log or snapshot while the peer is down."""
     await _damage(nemesis, fault, lambda disk: disk.lose_file(nemesis.rng))
 
 
 async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], object]) -> None:
-    """Power off, damage, power on; only where every other voter holds all that this peer ever acknowledged.
+    """Power a peer off, damage its disk and restart it, if every other voter has all that it ever acknowledged.
 
-    Then no quorum can lack anything, whatever this peer forgets; until it serves again no other is damaged. Nor may it
-    alone have begun an epoch: that counts more in elections than any transaction, and it would win without its log.
+    Then no quorum can lack anything, whatever this peer loses; no other peer is damaged until it serves again. It must
+    also not be the only peer in its epoch: the epoch outranks any zxid in elections, so it would win without its log.
     """
     peer = nemesis.peer(fault.a)
     if nemesis.damaged or not _is_spare(nemesis, peer):
@@ -98,18 +98,18 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], objec
         nemesis.vouch_for_empty(peer)
     await nemesis.revive(peer, 0.0)
     while ensemble.peers[peer].established is None:
-        await trio.sleep(1)  # As often as it refuses to start, is wiped and crashes again.
+        await trio.sleep(1)  # It may refuse to start, be wiped and crash several times.
     nemesis.damaged.discard(peer)
 
 
 def _is_spare(nemesis: Nemesis, peer: int) -> bool:
     ensemble = nemesis.ensemble
     if nemesis.plan.peers == 1:
-        return False  # With nothing but what its operator wrote it would begin an ensemble of its own.
-    # All that vote by what any peer takes for the membership, down or not.
+        return False  # With an empty disk it would start a new ensemble.
+    # Consider the voters of every membership that any peer knows, running or not.
     known = [config for it in nemesis.begun() for config in ensemble.peers[it].configs]
     if any(len(ensemble.peers[it].configs) > 1 for it in nemesis.begun()):
-        return False  # A change may have been decided with its word, and be told of in a moment.
+        return False  # A pending change may have been committed with its ACK, and not be announced yet.
     voters = sorted({voter for config in known for voter in config.voters})
     if peer not in voters:
         return True
@@ -122,11 +122,11 @@ def _is_spare(nemesis: Nemesis, peer: int) -> bool:
 
 
 async def void_promise(nemesis: Nemesis, fault: Fault) -> None:
-    """A follower alone has logged what is proposed, loses its link and comes back with its log cut: its old
-    acknowledgements count no more, though no other disk is done.
+    """Invalidate acknowledgements: the only follower that has logged a proposal reconnects and has its log truncated.
 
-    Every second time the leader's disk works as well. So the follower may have answered its clients, and its last
-    acknowledgement is lost with the link: nothing may be cut.
+    Its earlier ACKs must no longer count, although no other disk has finished. In every second case the leader's disk
+    works as well. The follower may then have replied to its clients while its last ACK is lost with the link, so
+    nothing may be truncated.
     """
     ensemble, leader = nemesis.ensemble, nemesis.ensemble.leader()
     followers = [peer for peer, it in ensemble.peers.items() if it.established and it.established.role == "follower"]
