@@ -37,4 +37,4 @@ def check_history(
         watches.check(history, truth)
 
 
-__all__ = ["answers", "check_history", "locks", "order", "sequences", "sessions", "trees", "watches"]
+__all__ = ["check_history", "order", "replies", "requests", "sessions", "trees", "watches"]

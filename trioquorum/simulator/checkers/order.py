@@ -38,18 +38,18 @@ def check_locks(truth: CommittedHistory, lock: str, fence: str) -> None:
 
 # Linearizability, with zxids as witnesses, and the order inside each session.
 #
-# Every write has a place in one total order, its zxid; what is left to check is that real time fits into it, and that
+# Every write has a position in one total order, its zxid. It remains to check that this respects real time, and that
 # each session moves forward in it. That takes a sort instead of a search.
 
 _EPOCH: Final = 32
 
 
 def check(history: History) -> None:
-    """All of it.
+    """Check the linearizability of writes and syncs, and the order within each session.
 
     Raises:
         InvariantViolation: a server broke the protocol, a write has a lower zxid than one that was done before it
-            began, a read behind a sync is older than that, a session went back, or its replies came out of order.
+            began, a sync missed such a write, a session's zxid decreased, or its replies came out of order.
     """
     for record in history.sessions:
         _check_session(record)
@@ -115,7 +115,7 @@ def _check_writes(history: History) -> None:
 
 
 def _check_syncs(history: History) -> None:
-    """A sync brings the session as far as anybody was told before it was asked for.
+    """Check that a sync covers every write that was acknowledged to any client before the sync began.
 
     Except by a leader that was deposed and has not noticed (client-protocol §20.4): it knows its own epoch alone.
     """

@@ -73,7 +73,7 @@ def _part(op: Op, record: Record) -> Part:
             return Part(op, path or "", None, version, acl=tuple(acl or ()))
         case PathVersionRequest(path=path, version=version):
             return Part(op, path or "", None, version)
-    raise TypeError(f"no write is a {type(record).__name__}")
+    raise TypeError(f"unknown write record type {type(record).__name__}")
 
 
 def note_apart(history: History, truth: CommittedHistory) -> None:
