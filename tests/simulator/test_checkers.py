@@ -198,14 +198,14 @@ def test_a_write_that_did_something_else() -> None:
     story = two_sessions()
     story.creates(A, "/a", b"1")
     story.txns[-1][1].record.data = b"2"  # type: ignore[attr-defined]
-    refused(story, "what is done was asked for", "b'1'", "b'2'")
+    refused(story, "a transaction matches its request", "b'1'", "b'2'")
 
 
 def test_a_refused_write_that_happened() -> None:
     story = two_sessions()
     call = story.creates(A, "/a")
     call.error, call.result = Code.NODEEXISTS, None
-    refused(story, "a write is answered as it went", "NODEEXISTS", "committed=0")
+    refused(story, "a write's reply matches its transaction", "NODEEXISTS", "committed=0")
 
 
 def test_a_write_that_happened_twice() -> None:
@@ -213,7 +213,7 @@ def test_a_write_that_happened_twice() -> None:
     story.creates(A, "/a")
     story.sets(A, "/a", b"x", 1)
     story.txn(A, 2, Op.SET_DATA, SetDataTxn("/a", b"x", 2))
-    refused(story, "a request is done once", "zxid=5", "first=4")
+    refused(story, "a request is executed once", "zxid=5", "first=4")
 
 
 def test_a_write_that_was_lost_on_the_way_and_done_behind_a_later_one() -> None:
@@ -221,7 +221,7 @@ def test_a_write_that_was_lost_on_the_way_and_done_behind_a_later_one() -> None:
     lost = story.ends(story.begins(A, Op.DELETE, PathVersionRequest("/a", -1)), None)
     story.creates(A, "/a")
     story.txn(A, lost.xid, Op.DELETE, DeleteTxn("/a"))
-    refused(story, "a session's writes are done in their order", "xid=2", "zxid=3", "behind=4")
+    refused(story, "a session's writes commit in request order", "xid=2", "zxid=3", "behind=4")
 
 
 @pytest.mark.parametrize(
@@ -245,7 +245,7 @@ def test_a_compare_and_set_that_did_not_compare() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     story.sets(A, "/a", b"2", 1, expected=7)
-    refused(story, "compare-and-set compares", "expected=7", "had=0")
+    refused(story, "a conditional write has the expected version", "expected=7", "had=0")
 
 
 def test_a_version_that_was_left_out() -> None:
@@ -260,13 +260,13 @@ def test_a_reply_with_a_stat_of_another_time() -> None:
     story.creates(A, "/a")
     old = story.stat("/a")
     story.sets(A, "/a", b"2", 1).result = StatResponse(old)
-    refused(story, "a write is told the Stat it made", "version=0", "version=1")
+    refused(story, "a write returns the resulting Stat", "version=0", "version=1")
 
 
 def test_a_create_that_is_told_another_path() -> None:
     story = two_sessions()
     story.creates(A, "/a").result = PathResponse("/b")
-    refused(story, "a create is told its path", "told='/b'", "made='/a'")
+    refused(story, "a create returns the created path", "told='/b'", "made='/a'")
 
 
 # Reads
@@ -310,7 +310,7 @@ def test_a_write_that_went_before_one_that_was_done() -> None:
     story.check()  # at the same time: any order will do
     late.began = story.history.step()[0]
     late.ended = late.began + 1
-    refused(story, "what was done before comes before", "'client-a', 1, 4", "'client-b', 1, 3")
+    refused(story, "zxid order respects real time", "'client-a', 1, 4", "'client-b', 1, 3")
 
 
 def test_a_session_that_went_back() -> None:
@@ -319,7 +319,7 @@ def test_a_session_that_went_back() -> None:
     before = story.stat("/a")
     story.creates(A, "/b", count=2)
     story.gets(A, "/a", 3, b"", before)
-    refused(story, "a session never goes back", "zxid=3", "had=4")
+    refused(story, "a session's zxid never decreases", "zxid=3", "had=4")
 
 
 def test_replies_out_of_order() -> None:
@@ -337,7 +337,7 @@ def test_a_sync_that_does_not_see_what_was_done() -> None:
     story.ends(early, 2)
     story.check()  # it was asked for before the create was done
     story.ends(story.begins(B, Op.SYNC, PathRequest("/")), 2)
-    refused(story, "a sync sees what was done before", "'client-b', 2, 2", "'client-a', 1, 3")
+    refused(story, "a sync covers all earlier acknowledged writes", "'client-b', 2, 2", "'client-a', 1, 3")
 
 
 # Sessions
@@ -347,7 +347,7 @@ def test_a_session_that_expired_too_early() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     story.closes(A, time_ms=TIMEOUT_MS - 50)
-    refused(story, "a session lives as long as was granted", "last_write_ms=3", "expired_ms=9950")
+    refused(story, "a session does not expire before its timeout", "last_write_ms=3", "expired_ms=9950")
 
 
 def test_a_session_that_is_called_expired_and_lives() -> None:
@@ -366,7 +366,7 @@ def test_a_goodbye_that_nobody_heard() -> None:
     story = two_sessions()
     goodbye = story.begins(A, Op.CLOSE_SESSION, None)
     story.ends(goodbye, story.closes(B, xid=goodbye.xid))
-    with pytest.raises(InvariantViolation, match="a goodbye ends the session: session=10, told=3, closed=None"):
+    with pytest.raises(InvariantViolation, match="closeSession ends the session: session=10, told=3, closed=None"):
         sessions.check(story.history, story.truth())
 
 
@@ -374,7 +374,7 @@ def test_a_service_after_the_end() -> None:
     story = two_sessions()
     story.closes(A, time_ms=TIMEOUT_MS + 1)
     story.ends(story.begins(A, Op.SYNC, PathRequest("/")), 3)
-    refused(story, "nobody is served after the end", "zxid=3", "closed=3")
+    refused(story, "no request is served after its session has ended", "zxid=3", "closed=3")
 
 
 def test_an_ephemeral_that_outlives_its_session() -> None:
@@ -423,7 +423,9 @@ def test_two_that_hold_a_lock() -> None:
     order.check_locks(story.truth(), "/lock", "/fence")
     story.sets(B, "/fence", b"B", 2)
     story.check()
-    with pytest.raises(InvariantViolation, match="one holds a lock: lock='/lock', zxid=8, acted=11, held=10"):
+    with pytest.raises(
+        InvariantViolation, match="only the holder of a lock acts on it: lock='/lock', zxid=8, acted=11, held=10"
+    ):
         order.check_locks(story.truth(), "/lock", "/fence")
 
 
@@ -465,58 +467,64 @@ def test_a_change_that_is_seen_before_it_is_told() -> None:
     story = watched()
     story.gets(B, "/a", 4, b"1", story.stat("/a"))
     story.told(B, CHANGED, "/a", 4)
-    refused(story, "a change is told before it is seen", "path='/a', watched_since=3, changed=4, seen=4, by_xid=2")
+    refused(
+        story,
+        "a watch event precedes the reply that shows the change",
+        "path='/a', watched_since=3, changed=4, seen=4, by_xid=2",
+    )
 
 
 def test_a_change_that_is_missed_over_a_reconnect() -> None:
     story = watched()
     reconnects(story)
     story.gets(B, "/a", 4, b"1", story.stat("/a"))
-    refused(story, "a change is told before it is seen", "changed=4, seen=4")
+    refused(story, "a watch event precedes the reply that shows the change", "changed=4, seen=4")
 
 
 def test_an_event_that_is_told_twice() -> None:
     story = watched()
     story.told(B, CHANGED, "/a", 4)
     story.told(B, CHANGED, "/a", 4)
-    refused(story, "only what was asked for is told, and once", "'NODE_DATA_CHANGED', zxid=4")
+    refused(story, "only requested events are delivered, and only once", "'NODE_DATA_CHANGED', zxid=4")
 
 
 def test_an_event_that_nobody_asked_for() -> None:
     story = watched()
     story.told(B, CHILDREN, "/", 3)
-    refused(story, "only what was asked for is told, and once", "path='/', event='NODE_CHILDREN_CHANGED'")
+    refused(story, "only requested events are delivered, and only once", "path='/', event='NODE_CHILDREN_CHANGED'")
 
 
 def test_the_second_change_instead_of_the_first() -> None:
     story = watched(then=2)
     story.told(B, CHANGED, "/a", 5)
-    refused(story, "a watch tells the first change behind it", "zxid=5", "first=(4, 'NODE_DATA_CHANGED')")
+    refused(
+        story, "a one-shot watch reports the first change after it was set", "zxid=5", "first=(4, 'NODE_DATA_CHANGED')"
+    )
 
 
 def test_a_change_of_another_kind() -> None:
     story = watched()
     story.told(B, DELETED, "/a", 4)
-    refused(story, "a watch tells the first change behind it", "event='NODE_DELETED'")
+    refused(story, "a one-shot watch reports the first change after it was set", "event='NODE_DELETED'")
 
 
 def test_what_was_seen_already_is_told() -> None:
     story = watched(then=0)
     story.told(B, CREATED, "/a", 3)
-    refused(story, "a watch tells the first change behind it", "zxid=3", "first=None")
+    refused(story, "a one-shot watch reports the first change after it was set", "zxid=3", "first=None")
 
 
 def test_an_event_made_up_for_without_a_reconnect() -> None:
     story = watched()
     story.told(B, CHANGED, "/a", -1)
-    refused(story, "only a reconnect makes up for events", "watched_since=3")
+    refused(story, "catch-up events follow only a reconnect", "watched_since=3")
 
 
 def test_an_event_made_up() -> None:
     story = watched(then=0)
     reconnects(story)
     story.told(B, CHANGED, "/a", -1)
-    refused(story, "what is made up for happened", "watched_since=3")
+    refused(story, "a catch-up event reports a real change", "watched_since=3")
 
 
 def test_an_end_that_is_made_up_for_each_of_two_watches() -> None:
@@ -530,7 +538,7 @@ def test_an_end_that_is_made_up_for_each_of_two_watches() -> None:
     story.told(B, DELETED, "/a", -1)
     story.check()
     story.told(B, DELETED, "/a", -1)
-    refused(story, "only what was asked for is told, and once", "'NODE_DELETED', zxid=-1")
+    refused(story, "only requested events are delivered, and only once", "'NODE_DELETED', zxid=-1")
 
 
 def test_a_node_that_came_and_went_while_its_watcher_was_away() -> None:
@@ -549,7 +557,7 @@ def test_a_node_that_came_and_went_while_its_watcher_was_away() -> None:
     story.check()
     story.records[B].seen.pop()
     story.ends(story.begins(B, Op.SYNC, PathRequest("/")), 5)
-    refused(story, "a change is told before it is seen", "path='/a'", "changed=5, seen=5")
+    refused(story, "a watch event precedes the reply that shows the change", "path='/a'", "changed=5, seen=5")
 
 
 def test_a_node_that_came_and_went_in_one_transaction() -> None:
@@ -606,7 +614,7 @@ def test_half_a_multi() -> None:
     workload(Bank).check(story.truth())
     multi: Any = story.txns[-1][1].record
     multi.txns.pop()
-    refused(story, "all of a multi or nothing", "asked=2, done=1")
+    refused(story, "a multi is atomic", "asked=2, done=1")
 
 
 def test_a_multi_that_came_when_its_session_was_over() -> None:
@@ -697,7 +705,9 @@ def test_trees_that_differ() -> None:
     story.creates(A, "/a")
     two = story.tree()
     trees.check_equal({"peer_1": two, "peer_2": story.tree()})
-    with pytest.raises(InvariantViolation, match=r"all peers hold the same: peer_1=.*'/a': None.*peer_2=.*'/a': \("):
+    with pytest.raises(
+        InvariantViolation, match=r"all peers hold the same tree: peer_1=.*'/a': None.*peer_2=.*'/a': \("
+    ):
         trees.check_equal({"peer_1": one, "peer_2": two})
 
 
@@ -708,7 +718,7 @@ def test_a_tree_that_its_history_did_not_make() -> None:
     truth = CommittedHistory(story.txns, tree)
     trees.check_made(truth)
     tree.set_data("/a", b"2", 0, 3, 3)
-    with pytest.raises(InvariantViolation, match=r"a node is what its history made: path='/a', tree=.*b'2'.*b'1'"):
+    with pytest.raises(InvariantViolation, match=r"a node matches the model: path='/a', tree=.*b'2'.*b'1'"):
         trees.check_made(truth)
 
 
@@ -766,14 +776,14 @@ def test_a_peer_without_a_leader_goes_back() -> None:
     story.creates(A, "/a", b"0")
     asks_without_a_leader(story, Op.GET_DATA, 3, result=DataResponse(b"0", story.stat("/a")))
     asks_without_a_leader(story, Op.GET_DATA, 2, Code.NONODE)
-    refused(story, "a session never goes back", "zxid=2, had=3")
+    refused(story, "a session's zxid never decreases", "zxid=2, had=3")
 
 
 @pytest.mark.parametrize("op", [Op.SET_DATA, Op.SYNC])
 def test_a_peer_without_a_leader_that_takes_a_write(op: Op) -> None:
     story = two_sessions()
     asks_without_a_leader(story, op, 2)
-    refused(story, "who has no leader refuses writes", f"op='{op.name}', told=None")
+    refused(story, "a read-only peer refuses writes", f"op='{op.name}', told=None")
 
 
 def test_a_reader_that_gives_up_while_no_peer_has_a_leader() -> None:

@@ -9,7 +9,7 @@ from trioquorum.simulator.history import Call
 from trioquorum.wire.records import Op, PathRequest, PathTypeRequest
 from trioquorum.wire.txn import DeleteTxn, MultiTxn, SetDataTxn, SubTxn
 
-LASTS = "a lasting watch tells every change, in order, before it is seen"
+LASTS = "a persistent watch reports every change, in order, before it is visible"
 
 
 def adds(story: Story, path: str, zxid: int, *, recursive: bool = False) -> Call:
@@ -74,13 +74,13 @@ def test_a_lasting_watch_that_tells_what_was_seen() -> None:
     story.told(B, CHILDREN, "/a", 4)
     shows(story, 5)
     story.told(B, CHILDREN, "/a", 4)
-    refused(story, "only what was asked for is told, and once", "zxid=4")
+    refused(story, "only requested events are delivered, and only once", "zxid=4")
 
 
 def test_a_recursive_watch_that_tells_of_children() -> None:
     story = lasting(recursive=True)
     story.told(B, CHILDREN, "/a", 4)
-    refused(story, "only what was asked for is told, and once", "event='NODE_CHILDREN_CHANGED'")
+    refused(story, "only requested events are delivered, and only once", "event='NODE_CHILDREN_CHANGED'")
 
 
 def test_one_transaction_told_in_another_order() -> None:
@@ -112,7 +112,7 @@ def test_a_lasting_watch_is_removed() -> None:
     shows(story, 6)
     story.check()
     story.told(B, CHANGED, "/a", 6)
-    refused(story, "only what was asked for is told, and once", "zxid=6")
+    refused(story, "only requested events are delivered, and only once", "zxid=6")
 
 
 def test_a_lasting_watch_that_its_server_does_not_know() -> None:
@@ -120,7 +120,7 @@ def test_a_lasting_watch_that_its_server_does_not_know() -> None:
     story.told(B, CHILDREN, "/a", 4)
     removing = story.begins(B, Op.REMOVE_WATCHES, PathTypeRequest("/a", 4), watched=True)
     story.ends(removing, 5, error=Code.NOWATCHER)
-    refused(story, "a server knows the watches that it was told of", "watch=('/a', False)")
+    refused(story, "a server holds the registered watches", "watch=('/a', False)")
 
 
 def test_what_happens_while_its_client_is_away_a_lasting_watch_need_not_tell() -> None:
@@ -153,7 +153,7 @@ def test_the_next_server_tells_again_what_was_not_shown() -> None:
     story.check()
     reconnects(story)
     story.told(B, CHANGED, "/a/b", 5)
-    refused(story, "only what was asked for is told, and once", "zxid=5")
+    refused(story, "only requested events are delivered, and only once", "zxid=5")
 
 
 def test_a_lasting_watch_that_nobody_waited_for_ends_with_the_connection() -> None:
@@ -168,7 +168,7 @@ def test_a_lasting_watch_that_nobody_waited_for_ends_with_the_connection() -> No
     shows(story, 5)
     story.check()
     story.told(B, CHANGED, "/a", 5)
-    refused(story, "only what was asked for is told, and once", "zxid=5")
+    refused(story, "only requested events are delivered, and only once", "zxid=5")
 
 
 def test_who_is_put_off_learns_nothing_of_its_watches() -> None:
@@ -178,4 +178,4 @@ def test_who_is_put_off_learns_nothing_of_its_watches() -> None:
     story.ends(asked, 5, error=Code.THROTTLEDOP)
     story.check()
     asked.error = Code.NOWATCHER
-    refused(story, "a server knows the watches that it was told of", "kind=4")
+    refused(story, "a server holds the registered watches", "kind=4")

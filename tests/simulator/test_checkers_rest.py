@@ -24,7 +24,7 @@ from trioquorum.wire.txn import CreateContainerTxn, CreateSessionTxn, CreateTtlT
 from trioquorum_transports.memory import MemoryNetwork
 
 ALWAYS = ((0.0, math.inf),)
-TOO_EARLY = "who comes back in time finds its session"
+TOO_EARLY = "a session survives a timely reconnect"
 
 
 def over(lost_at: float, told_at: float) -> Story:
@@ -53,12 +53,12 @@ def test_a_connection_is_kept_by_who_has_its_session() -> None:
     story.turns(A, State.CONNECTING)
     calm = ((20.0, math.inf),)
     liveness.check_steady(story.history, calm=calm)
-    with pytest.raises(InvariantViolation, match="a sound ensemble keeps its clients"):
+    with pytest.raises(InvariantViolation, match="a healthy ensemble keeps its client connections"):
         liveness.check_steady(story.history, calm=ALWAYS)
     story.turns(A, State.CONNECTED)
     story.now = 31.0
     story.turns(A, State.CONNECTING)
-    with pytest.raises(InvariantViolation, match="a sound ensemble keeps its clients"):
+    with pytest.raises(InvariantViolation, match="a healthy ensemble keeps its client connections"):
         liveness.check_steady(story.history, calm=calm)
 
 
@@ -69,7 +69,7 @@ def test_a_write_shows_whose_session_it_is() -> None:
     story.now = 30.0
     story.creates(A, "/a")
     story.turns(A, State.CONNECTING)
-    with pytest.raises(InvariantViolation, match="a sound ensemble keeps its clients"):
+    with pytest.raises(InvariantViolation, match="a healthy ensemble keeps its client connections"):
         liveness.check_steady(story.history, calm=((20.0, math.inf),))
 
 
@@ -115,7 +115,7 @@ PLAIN = CreateTxn("/p", b"", [], False, 1)
 
 @pytest.mark.parametrize(("record", "at_ms"), [(CONTAINER, 9000), (TTL, 1400), (PLAIN, 9000)])
 def test_nothing_passes_before_its_time(record: Any, at_ms: int) -> None:
-    with pytest.raises(InvariantViolation, match="only what may pass by itself does"):
+    with pytest.raises(InvariantViolation, match="only empty containers and expired TTL nodes are swept"):
         sessions.check_passing(passes(record, at_ms=at_ms), clock_slack_ms=20)
 
 
@@ -126,7 +126,10 @@ def test_containers_pass_behind_their_children_and_others_in_time() -> None:
 
 def test_containers_that_were_never_used_pass_in_time_where_that_is_allowed() -> None:
     sessions.check_passing(passes(CONTAINER, at_ms=1500), clock_slack_ms=0, unused_ms=500)
-    with pytest.raises(InvariantViolation, match=r"only what may pass by itself does: .*idle_ms=499, children_ever=0"):
+    with pytest.raises(
+        InvariantViolation,
+        match=r"only empty containers and expired TTL nodes are swept: .*idle_ms=499, children_ever=0",
+    ):
         sessions.check_passing(passes(CONTAINER, at_ms=1499), clock_slack_ms=0, unused_ms=500)
 
 

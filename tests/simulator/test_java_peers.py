@@ -60,5 +60,5 @@ def test_the_open_acl_is_the_same_whatever_its_number() -> None:
     theirs.nodes["/"].acl = 2
     check_equal({"ours": ours, "theirs": theirs})
     theirs.nodes["/"].acl = 3
-    with pytest.raises(InvariantViolation, match="all peers hold the same"):
+    with pytest.raises(InvariantViolation, match="all peers hold the same tree"):
         check_equal({"ours": ours, "theirs": theirs})

@@ -41,7 +41,7 @@ class Told:
 
 @pytest.mark.parametrize("answered_at", [None, 14.0])
 def test_a_call_without_an_answer_in_time_is_found(answered_at: float | None) -> None:
-    with pytest.raises(InvariantViolation, match=r"a sound ensemble answers soon: client='a', op='SYNC', xid=1"):
+    with pytest.raises(InvariantViolation, match=r"a healthy ensemble replies promptly: client='a', op='SYNC', xid=1"):
         liveness.check(Told(answered_at=answered_at).history, calm_since=5.0)
 
 

@@ -146,7 +146,7 @@ def test_the_trace_around_the_call_that_the_facts_name() -> None:
     trace = Trace()
     for number in range(1, 200):
         trace.add(number, 1, Committed(zxid=1 << 32 | number))
-    asked_s = moment("InvariantViolation: a sound ensemble answers soon: xid=30, asked_at=17.745, waited_s=1.063")
+    asked_s = moment("InvariantViolation: a healthy ensemble replies promptly: xid=30, asked_at=17.745, waited_s=1.063")
     assert asked_s == 17.745
     page = trace.page(at_s=asked_s)
     assert "0x100000012" in page[PAGE_LINES // 2 - 3]

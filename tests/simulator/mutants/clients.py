@@ -25,13 +25,13 @@ from trioquorum.tree.watches import Mode, Watcher, WatchTable
 from trioquorum.wire.client import REQUEST_HEADER, event_frame, reply
 from trioquorum.wire.records import Op
 
-BEFORE: Final = "a change is told before it is seen"
+BEFORE: Final = "a watch event precedes the reply that shows the change"
 
 
 @mutant(
     "design §4, quorum-protocol §26, ours (d)",
     BEFORE,
-    "a lasting watch tells every change",
+    "a persistent watch reports every change",
     workloads=("watching",),
     seeds=4,
 )
@@ -54,8 +54,8 @@ def event_behind_the_reply(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "client-protocol §11",
     BEFORE,
-    "a lasting watch tells every change",
-    "a server knows the watches that it was told of",
+    "a persistent watch reports every change",
+    "a server holds the registered watches",
     workloads=("watching",),
     seeds=6,
     kinds=("partition", "cut"),
@@ -71,12 +71,12 @@ def missed_events_not_made_up_for(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(slices, "set_watches_slowly", only_set)
 
 
-@mutant("client-protocol §11", "only what was asked for is told, and once", workloads=("watching",), seeds=4)
+@mutant("client-protocol §11", "only requested events are delivered, and only once", workloads=("watching",), seeds=4)
 def watch_tells_again(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WatchTable, "_triggered_here", lambda self, path: tuple(self._at(path)))
 
 
-@mutant("client-protocol §20.1", "servers keep to the protocol", seeds=4)
+@mutant("client-protocol §20.1", "servers follow the protocol", seeds=4)
 def read_overtakes_a_write_of_its_session(patch: pytest.MonkeyPatch) -> None:
     real = Service.request
 
@@ -109,7 +109,7 @@ def sync_overtakes_what_is_gathered(patch: pytest.MonkeyPatch) -> None:
     "design §1",
     "a quorum's disks first, then the answer",
     "a write that was answered is committed",
-    "a session never goes back",
+    "a session's zxid never decreases",
     "each write is a new change",
 )
 def reply_before_the_commit(patch: pytest.MonkeyPatch) -> None:
@@ -137,7 +137,7 @@ def watch_on_a_missing_node_not_set(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WatchTable, "add", add)
 
 
-@mutant("client-protocol §11", "what is made up for happened", workloads=("watching",), seeds=8)
+@mutant("client-protocol §11", "a catch-up event reports a real change", workloads=("watching",), seeds=8)
 def what_was_seen_is_made_up_for(patch: pytest.MonkeyPatch) -> None:
     real = reads.mzxid_of
     patch.setattr(reads, "mzxid_of", lambda node: real(node) + 1)
@@ -148,7 +148,7 @@ def what_was_seen_is_made_up_for(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "client-protocol §17",
-    "who may have lost a session knows",
+    "a client gives up its session before it expires",
     workloads=("register", "ephemerals"),
     seeds=6,
     safety_s=25.0,
@@ -183,7 +183,7 @@ def cache_keeps_what_went_while_it_was_away(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "client-protocol §11",
-    "a lasting watch tells every change",
+    "a persistent watch reports every change",
     "what a watch",
     "a cache matches the tree",
     BEFORE,
@@ -204,10 +204,10 @@ def event_counts_as_a_transaction_that_was_seen(patch: pytest.MonkeyPatch) -> No
 
 @mutant(
     "client-protocol §3",
-    "servers keep to the protocol",
+    "servers follow the protocol",
     "a server reports its state correctly",
     "truncated ReplyHeader",
-    "a sound ensemble answers soon",
+    "a healthy ensemble replies promptly",
     workloads=("mixed",),
     seeds=4,
     sockets=True,

@@ -83,6 +83,6 @@ def sync_of_a_leader_that_is_behind(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LeaderService, "submit_sync", Service.submit_sync)
 
 
-@mutant("quorum-protocol §18", "a sound ensemble answers soon", seeds=4)
+@mutant("quorum-protocol §18", "a healthy ensemble replies promptly", seeds=4)
 def counted_past_a_sync(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LearnerService, "awaits_sync", False)

@@ -306,6 +306,6 @@ def prepared_file_is_taken_whatever_it_says(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SmallFiles, "write_atomic", write_atomic)
 
 
-@mutant("disk-format §6", "a start claims only the epoch of its history", kinds=("crash", "crash_all"), seeds=12)
+@mutant("disk-format §6", "recovery claims only the epoch of its history", kinds=("crash", "crash_all"), seeds=12)
 def start_takes_the_accepted_epoch_for_the_current_one(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("trioquorum.storage.epochs._current_epoch", lambda unfinished, epoch, current, accepted: accepted)

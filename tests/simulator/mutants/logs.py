@@ -108,7 +108,7 @@ def truncation_takes_the_file_that_begins_with_the_last_one_kept(patch: pytest.M
 
 
 @mutant(
-    "disk-format §5", "a start finds what a truncation left", seeds=8, limits={"snap_count": 20, "snapshots_kept": 3}
+    "disk-format §5", "recovery ends at the truncation point", seeds=8, limits={"snap_count": 20, "snapshots_kept": 3}
 )
 def rehearsed_truncation_takes_one_file_too_many(patch: pytest.MonkeyPatch) -> None:
     real = TxnLog.truncate
@@ -124,7 +124,7 @@ def rehearsed_truncation_takes_one_file_too_many(patch: pytest.MonkeyPatch) -> N
 
 
 @mutant(
-    "disk-format §5", "a start finds what a truncation left", seeds=4, limits={"snap_count": 20, "snapshots_kept": 3}
+    "disk-format §5", "recovery ends at the truncation point", seeds=4, limits={"snap_count": 20, "snapshots_kept": 3}
 )
 def truncation_keeps_newer_snapshots(patch: pytest.MonkeyPatch) -> None:
     async def keep(disk: object, zxid: int) -> None:

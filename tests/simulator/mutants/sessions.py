@@ -12,7 +12,7 @@ from trioquorum.tree.sessions import SessionTracker
 from trioquorum.wire.txn import CloseSessionTxn, TxnHeader
 
 EPHEMERALS: Final = ("ephemerals",)
-LIVES: Final = "a session lives as long as was granted"
+LIVES: Final = "a session does not expire before its timeout"
 
 
 @mutant(
@@ -36,7 +36,7 @@ def expired_again_at_every_tick(patch: pytest.MonkeyPatch) -> None:
     "client-protocol §17.4",
     LIVES,
     "a client that was heard",
-    "who may have lost a session knows",
+    "a client gives up its session before it expires",
     workloads=EPHEMERALS,
     safety_s=20.0,
     seeds=6,
@@ -61,8 +61,8 @@ def new_leader_knows_no_sessions(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "client-protocol §17.6",
     "a session ends once",
-    "a goodbye ends the session",
-    "nobody is served after the end",
+    "closeSession ends the session",
+    "no request is served after its session has ended",
     "only live sessions write",
     workloads=EPHEMERALS,
     safety_s=30.0,

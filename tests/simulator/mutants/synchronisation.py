@@ -125,7 +125,7 @@ def commit_before_uptodate_lost(patch: pytest.MonkeyPatch) -> None:
     "trap 18, ZOOKEEPER-3642",
     "equal histories make equal trees",
     DIGESTS,
-    "all peers hold the same",
+    "all peers hold the same tree",
     "a snapshot and the log after it reproduce the tree",
     kinds=("crash", "narrow_link", "break_links"),
     seeds=8,

@@ -14,7 +14,7 @@ from trioquorum.tree.prep import Change, PendingChanges
 from trioquorum.wire.txn import MultiTxn, SetDataTxn, Txn, TxnHeader
 
 MADE: Final = (
-    "a node is what its history made",
+    "a node matches the model",
     "a read shows the tree",
     "balances sum to zero",
     "the tree has the nodes",
@@ -53,7 +53,7 @@ def changes_of_a_failed_multi_not_taken_back(patch: pytest.MonkeyPatch) -> None:
     "versions count",
     "every child is counted",
     "a node is created once",
-    "a server at rest has let go of everything",
+    "an idle server has released all client and learner state",
     workloads=("mixed",),
     seeds=4,
 )
@@ -82,7 +82,7 @@ def sequence_number_counts_the_children(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(prep, "sequence_suffix", lambda _: sequence_suffix(looked[0].children))
 
 
-@mutant("client-protocol §8.2", "compare-and-set compares", workloads=("register",))
+@mutant("client-protocol §8.2", "a conditional write has the expected version", workloads=("register",))
 def expected_version_not_looked_at(patch: pytest.MonkeyPatch) -> None:
     real = prep.next_version
     patch.setattr(prep, "next_version", lambda current, expected: real(current, -1))

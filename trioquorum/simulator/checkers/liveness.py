@@ -59,7 +59,7 @@ def check(
             if judged and back.state.connected and not history.was_apart(record.client, gone.at):
                 invariant(
                     back.at - gone.at <= back_within_s,
-                    "a sound ensemble takes its clients back soon",
+                    "a healthy ensemble lets clients reconnect promptly",
                     client=record.client,
                     lost_at=round(gone.at, 3),
                     back_at=round(back.at, 3),
@@ -75,7 +75,7 @@ def check(
             waited_s = _end(call, lost) - call.began_at
             invariant(
                 waited_s <= within_s,
-                "a sound ensemble answers soon",
+                "a healthy ensemble replies promptly",
                 client=record.client,
                 op=call.op.name,
                 xid=call.xid,
@@ -110,7 +110,7 @@ def shows_history(call: Call, truth: CommittedHistory) -> bool:
     if call.op in REFUSED:
         invariant(
             call.error is Code.NOTREADONLY,
-            "who has no leader refuses writes",
+            "a read-only peer refuses writes",
             client=call.client,
             xid=call.xid,
             op=call.op.name,
@@ -140,7 +140,7 @@ def check_steady(history: History, *, calm: tuple[Span, ...]) -> None:
                 broken = begun is not None and _is_its(record, begun, it) and not history.parted(record.client, it.at)
                 invariant(
                     not broken,
-                    "a sound ensemble keeps its clients",
+                    "a healthy ensemble keeps its client connections",
                     client=record.client,
                     session=record.session,
                     lost_at=round(it.at, 3),

@@ -27,7 +27,7 @@ def check_locks(truth: CommittedHistory, lock: str, fence: str) -> None:
             if path == fence and kind.name == "NODE_DATA_CHANGED":
                 invariant(
                     holder == txn.header.session,
-                    "one holds a lock",
+                    "only the holder of a lock acts on it",
                     lock=lock,
                     zxid=txn.header.zxid,
                     acted=txn.header.session,
@@ -58,7 +58,7 @@ def check(history: History) -> None:
 
 
 def _check_session(record: SessionRecord) -> None:
-    invariant(not record.distrust, "servers keep to the protocol", client=record.client, broken=record.distrust[:3])
+    invariant(not record.distrust, "servers follow the protocol", client=record.client, broken=record.distrust[:3])
     zxid = xid = 0
     for call in record.seen:
         if isinstance(call, StateChange) and not call.state.connected:
@@ -69,7 +69,7 @@ def _check_session(record: SessionRecord) -> None:
         invariant(call.xid > xid, "replies come in the order of requests", client=client, xid=call.xid, after=xid)
         invariant(
             call.zxid >= zxid,
-            "a session never goes back",
+            "a session's zxid never decreases",
             client=client,
             session=session,
             xid=call.xid,
@@ -108,7 +108,7 @@ def _check_writes(history: History) -> None:
         if newest is not None:
             invariant(
                 (newest.zxid or 0) < (call.zxid or 0),
-                "what was done before comes before",
+                "zxid order respects real time",
                 earlier=(newest.client, newest.xid, newest.zxid, newest.ended_at),
                 later=(call.client, call.xid, call.zxid, call.began_at),
             )
@@ -135,7 +135,7 @@ def _check_syncs(history: History) -> None:
             if epoch <= shown >> _EPOCH:
                 invariant(
                     shown >= (known.zxid or 0),
-                    "a sync sees what was done before",
+                    "a sync covers all earlier acknowledged writes",
                     sync=(sync.client, sync.xid, shown, sync.began_at),
                     done=(known.client, known.xid, known.zxid, known.ended_at),
                 )

@@ -54,7 +54,7 @@ class Starts:
             epochs = await Epochs.load(MemoryDisk({ACCEPTED: b"%d" % accepted, CURRENT: b"%d" % current}), logged)
             invariant(
                 epochs.current == epoch_of(logged),
-                "a start claims only the epoch of its history",
+                "recovery claims only the epoch of its history",
                 peer=peer,
                 zxid=logged,
                 accepted=accepted,
@@ -80,7 +80,7 @@ async def check_truncation(peer: int, files: Files, rng: Random) -> None:
     with suppress(RoleEnded):  # The peer received a snapshot, so its log never had this transaction.
         await (await _start(disk)).truncate(cut)
         found = (await _start(disk)).last_zxid
-        invariant(found == cut, "a start finds what a truncation left", peer=peer, cut=hex(cut), found=hex(found))
+        invariant(found == cut, "recovery ends at the truncation point", peer=peer, cut=hex(cut), found=hex(found))
 
 
 async def _start(disk: MemoryDisk) -> Database:

@@ -314,7 +314,7 @@ def _check_once(history: History, truth: CommittedHistory) -> None:
         first, *more = txns
         invariant(
             len(txns) <= max(asked[session, xid], 1),
-            "a request is done once",
+            "a request is executed once",
             session=session,
             xid=xid,
             zxid=more and more[0].header.zxid,
@@ -334,7 +334,7 @@ def _check_turn(call: Call, txn: Txn, newest: dict[int, int]) -> None:
     zxid, before = txn.header.zxid, newest.get(call.session, 0)
     invariant(
         zxid > before,
-        "a session's writes are done in their order",
+        "a session's writes commit in request order",
         client=call.client,
         session=call.session,
         xid=call.xid,
@@ -359,7 +359,9 @@ def _find(call: Call, txn: Txn | None) -> None:
     assert txn is not None
     found = txn.record.err if isinstance(txn.record, ErrorTxn) else 0
     told = call.error or 0
-    invariant(found == told, "a write is answered as it went", **facts, zxid=call.zxid, told=told, committed=found)
+    invariant(
+        found == told, "a write's reply matches its transaction", **facts, zxid=call.zxid, told=told, committed=found
+    )
 
 
 # Reads
@@ -386,14 +388,14 @@ def _did_as_asked(call: Call, asked: list[Part], txn: Txn, before: list[int]) ->
     if call.op == Op.CLOSE_SESSION or not done:
         return
     facts: dict[str, Any] = {"client": call.client, "xid": call.xid, "zxid": txn.header.zxid}
-    invariant(len(done) == len(asked), "all of a multi or nothing", **facts, asked=len(asked), done=len(done))
+    invariant(len(done) == len(asked), "a multi is atomic", **facts, asked=len(asked), done=len(done))
     changed: set[str] = set()
     for part, record, version in zip(asked, done, before, strict=True):
-        invariant(_matches(part, record), "what is done was asked for", **facts, asked=part, done=record)
+        invariant(_matches(part, record), "a transaction matches its request", **facts, asked=part, done=record)
         if part.version != -1 and part.path not in changed:
             invariant(
                 part.version == version or part.op == Op.SET_ACL,
-                "compare-and-set compares",
+                "a conditional write has the expected version",
                 **facts,
                 path=part.path,
                 expected=part.version,
@@ -436,12 +438,12 @@ def _answered_as_done(call: Call, txn: Txn, model: Model) -> None:
         path = getattr(record, "path", None)
         told = getattr(result, "path", result if isinstance(result, str) else None)
         if told is not None:
-            invariant(told == path, "a create is told its path", **facts, told=told, made=path)
+            invariant(told == path, "a create returns the created path", **facts, told=told, made=path)
         stat = result if isinstance(result, Stat) else getattr(result, "stat", None)
         node = model.nodes.get(path or "")
         if stat is not None and node is not None and last.get(path or "") == index and call.op != Op.MULTI:
             there = node.stat()
-            invariant(stat == there, "a write is told the Stat it made", **facts, path=path, told=stat, made=there)
+            invariant(stat == there, "a write returns the resulting Stat", **facts, path=path, told=stat, made=there)
 
 
 def _refused(txn: Txn) -> Refusal | None:
@@ -465,7 +467,7 @@ def _check_refusal(call: Call, asked: list[Part], txn: Txn, model: Model, forese
     node = model.nodes.get(part.path)
     invariant(
         told == foreseen,
-        "a write is refused for a reason" if told is not None else "what cannot be is refused",
+        "a write is refused for a reason" if told is not None else "an invalid write is refused",
         client=call.client,
         op=part.op.name,
         path=part.path,

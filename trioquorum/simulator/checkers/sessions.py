@@ -42,7 +42,7 @@ def check_leftovers(peer: int, db: Database) -> None:
     found = dict([*_of_tree(db.tree), *_of_service(service), *_of_role(service, role)])
     found["log"] = len(db.log)
     left = {name: what for name, what in found.items() if what}
-    invariant(not left, "a server at rest has let go of everything", peer=peer, **left)
+    invariant(not left, "an idle server has released all client and learner state", peer=peer, **left)
 
 
 def check_doubts(client: Client, peer: int) -> None:
@@ -57,7 +57,7 @@ def check_doubts(client: Client, peer: int) -> None:
     core = session.core
     if core.session == client.session and core.state in (State.CONNECTED, State.CONNECTING):
         sure_until = session._lapses_at(core)
-        rule = "who may have lost a session knows"
+        rule = "a client gives up its session before it expires"
         invariant(sure_until <= now, rule, peer=peer, session=core.session, sure_until=sure_until, ended_at=now)
 
 
@@ -71,7 +71,7 @@ def check_log(peer: int, files: Files) -> None:
     if logs:
         data = bytes(files[logs[-1][1]])
         reserved = len(data) - parse_records(data, len(HEADER), whole=True).at
-        invariant(not reserved, "who stops in order leaves no room in its log", peer=peer, reserved=reserved)
+        invariant(not reserved, "a graceful stop trims the preallocated log", peer=peer, reserved=reserved)
 
 
 def local_sessions(db: Database) -> int:
@@ -170,7 +170,7 @@ def _check_end(
     silent_s = told_at - lost_at - sum(max(min(told_at, end) - max(lost_at, begin), 0.0) for begin, end in still)
     invariant(
         silent_s >= LIVES_ON * timeout_s,
-        "who comes back in time finds its session",
+        "a session survives a timely reconnect",
         client=record.client,
         session=record.session,
         timeout_s=timeout_s,
@@ -202,7 +202,7 @@ def check_passing(truth: CommittedHistory, *, clock_slack_ms: int, unused_ms: fl
         )
         invariant(
             may_go,
-            "only what may pass by itself does",
+            "only empty containers and expired TTL nodes are swept",
             path=txn.record.path,
             zxid=txn.header.zxid,
             ttl_ms=node.ttl_ms,
@@ -234,7 +234,7 @@ def check(history: History, truth: CommittedHistory, *, clock_slack_ms: int = CL
             _check_told(record.seen, told)
     for session, paths in truth.model.ephemerals.items():
         lives = session in truth.model.sessions
-        invariant(lives, "ephemerals go with their session", session=session, paths=[*paths][:3])
+        invariant(lives, "ephemerals are deleted with their session", session=session, paths=[*paths][:3])
 
 
 def _check_expiry(fate: SessionLifetime, slack_ms: int) -> None:
@@ -242,7 +242,7 @@ def _check_expiry(fate: SessionLifetime, slack_ms: int) -> None:
         silent_ms = fate.closed_ms - fate.last_ms
         invariant(
             silent_ms + slack_ms >= fate.timeout_ms,
-            "a session lives as long as was granted",
+            "a session does not expire before its timeout",
             session=fate.session,
             timeout_ms=fate.timeout_ms,
             last_write_ms=fate.last_ms,
@@ -273,7 +273,7 @@ def _check_told(seen: list[Call | EventReceived | StateChange], fate: SessionLif
             if it.op == Op.CLOSE_SESSION and it.succeeded:
                 invariant(
                     fate.closed == it.zxid,
-                    "a goodbye ends the session",
+                    "closeSession ends the session",
                     session=fate.session,
                     told=it.zxid,
                     closed=fate.closed,
@@ -281,7 +281,7 @@ def _check_told(seen: list[Call | EventReceived | StateChange], fate: SessionLif
             elif it.zxid is not None and fate.closed is not None and it.error is not Code.SESSIONEXPIRED:
                 invariant(
                     it.zxid < fate.closed,
-                    "nobody is served after the end",
+                    "no request is served after its session has ended",
                     session=fate.session,
                     xid=it.xid,
                     zxid=it.zxid,

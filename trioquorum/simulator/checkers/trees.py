@@ -76,7 +76,7 @@ def contents(tree: DataTree) -> dict[str, Any]:
     }
 
 
-def check_equal(trees: Mapping[str, DataTree], rule: str = "all peers hold the same") -> None:
+def check_equal(trees: Mapping[str, DataTree], rule: str = "all peers hold the same tree") -> None:
     """Check that all ``trees``, keyed by their location, are equal; otherwise ``rule`` is violated.
 
     Raises:
@@ -124,7 +124,7 @@ def check_made(truth: CommittedHistory) -> None:
     differ = sorted(there ^ made)
     invariant(
         not differ,
-        "the tree has the nodes that were made",
+        "the tree has the nodes of the model",
         only_in_tree=[path for path in differ if path in there][:SHOWN],
         only_made=[path for path in differ if path in made][:SHOWN],
     )
@@ -134,16 +134,16 @@ def check_made(truth: CommittedHistory) -> None:
         expected = own.data, own.stat(), own.acl or found[2]
         if found != expected:
             there_is, made_is = only_different(found, expected, ("data", "stat", "acl"))
-            invariant(False, "a node is what its history made", path=path, tree=there_is, made=made_is)
+            invariant(False, "a node matches the model", path=path, tree=there_is, made=made_is)
     if tree.keeps_digest:
         check_digest(tree)
         silent = len(truth.txns) > UNTOLD_MAX and all(txn.digest is None for _, txn in truth.txns)
-        invariant(not silent, "digests go with transactions", transactions=len(truth.txns))
+        invariant(not silent, "some transactions carry a digest", transactions=len(truth.txns))
     shown = _acl(tree, tree.nodes[CONFIG].acl)
     invariant(shown == READ_ACL, "clients only read the configuration", acl=shown)
     invariant(
         tree.sessions == model.sessions,
-        "the sessions are those that began and did not end",
+        "the sessions match the model",
         tree=sorted(tree.sessions)[:SHOWN],
         made=sorted(model.sessions)[:SHOWN],
     )
@@ -188,7 +188,7 @@ class _Snapshot:
         for txn in self._behind:
             apply_txn(self._read, txn)
         found = {"tree": self._tree, f"snapshot_{self._zxid:x}": self._read}
-        check_equal(found, "a snapshot and the log behind it make the tree")
+        check_equal(found, "a snapshot and the log after it reproduce the tree")
 
 
 def check(txns: Sequence[tuple[int, Txn]], rng: Random) -> None:

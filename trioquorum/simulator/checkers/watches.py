@@ -98,7 +98,7 @@ class Lasting:
         ended = zxid in self._truth.ends
         invariant(
             sorted(told) == sorted(due) if ended else told == due,
-            "a lasting watch tells every change, in order, before it is seen",
+            "a persistent watch reports every change, in order, before it is visible",
             client=self._client,
             zxid=zxid,
             due=due,
@@ -205,7 +205,7 @@ class _Session:
         there = held.get(request.type, any(held.values()))
         invariant(
             there == (call.error is None),
-            "a server knows the watches that it was told of",
+            "a server holds the registered watches",
             client=self._record.client,
             xid=call.xid,
             path=path,
@@ -225,7 +225,7 @@ class _Session:
             there = held.pop(key, None) is not None
             invariant(
                 there == (call.error is None),
-                "a server knows the watches that it was told of",
+                "a server holds the registered watches",
                 client=self._record.client,
                 xid=call.xid,
                 watch=key,
@@ -259,7 +259,7 @@ class _Session:
             if not self._came_and_went(key, watch, zxid):
                 invariant(
                     False,
-                    "a change is told before it is seen",
+                    "a watch event precedes the reply that shows the change",
                     client=self._record.client,
                     path=key[0],
                     watched_since=watch.since,
@@ -294,14 +294,14 @@ class _Session:
             if len(keys) > 1:
                 self._told_again.add(told.path)
         lasting = told.zxid >= 0 and self._lasting.told(told)
-        invariant(bool(keys) or lasting, "only what was asked for is told, and once", **facts, at=told.at)
+        invariant(bool(keys) or lasting, "only requested events are delivered, and only once", **facts, at=told.at)
         for key in keys:
             watch = self._watches.pop(key)
             if told.zxid < 0:
-                invariant(watch.resumed, "only a reconnect makes up for events", **facts, watched_since=watch.since)
+                invariant(watch.resumed, "catch-up events follow only a reconnect", **facts, watched_since=watch.since)
                 invariant(
                     watch.due <= min(shown, NEVER - 1),
-                    "what is made up for happened",
+                    "a catch-up event reports a real change",
                     **facts,
                     watched_since=watch.since,
                     changed=None if watch.due == NEVER else watch.due,
@@ -315,7 +315,7 @@ class _Session:
             found = (told.zxid, told.type)
             invariant(
                 found == expected,
-                "a watch tells the first change behind it",
+                "a one-shot watch reports the first change after it was set",
                 **facts,
                 watched_since=watch.since,
                 first=None if watch.due == NEVER else (watch.due, watch.kind.name),
