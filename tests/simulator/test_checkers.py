@@ -140,7 +140,7 @@ class Story:
     def check(self) -> None:
         truth = self.truth()
         check_history(self.history, truth)
-        trees.check_made(truth)
+        trees.check_matches_model(truth)
 
 
 def two_sessions() -> Story:
@@ -716,10 +716,10 @@ def test_a_tree_that_its_history_did_not_make() -> None:
     story.creates(A, "/a", b"1")
     tree = story.tree()
     truth = CommittedHistory(story.txns, tree)
-    trees.check_made(truth)
+    trees.check_matches_model(truth)
     tree.set_data("/a", b"2", 0, 3, 3)
     with pytest.raises(InvariantViolation, match=r"a node matches the model: path='/a', tree=.*b'2'.*b'1'"):
-        trees.check_made(truth)
+        trees.check_matches_model(truth)
 
 
 def test_of_two_nodes_only_the_fields_that_differ_are_shown() -> None:

@@ -39,8 +39,8 @@ def over(lost_at: float, told_at: float) -> Story:
 
 def test_a_session_is_there_for_who_comes_back_at_once() -> None:
     with pytest.raises(InvariantViolation, match=TOO_EARLY):
-        sessions.check_lives(over(20.0, 20.5).history, quiet=ALWAYS)
-    sessions.check_lives(over(20.0, 20.0 + TIMEOUT_MS / 1000).history, quiet=ALWAYS)
+        sessions.check_sessions_survive(over(20.0, 20.5).history, quiet=ALWAYS)
+    sessions.check_sessions_survive(over(20.0, 20.0 + TIMEOUT_MS / 1000).history, quiet=ALWAYS)
 
 
 def test_a_connection_is_kept_by_who_has_its_session() -> None:
@@ -76,24 +76,24 @@ def test_a_write_shows_whose_session_it_is() -> None:
 def test_time_in_which_the_leader_stood_still_does_not_count() -> None:
     story = over(20.0, 29.0)
     story.creates(A, "/a")
-    sessions.check_lives(story.history, quiet=ALWAYS)
+    sessions.check_sessions_survive(story.history, quiet=ALWAYS)
     with pytest.raises(InvariantViolation, match=TOO_EARLY):
-        sessions.check_lives(story.history, quiet=ALWAYS, still=((19.0, 28.0),))
+        sessions.check_sessions_survive(story.history, quiet=ALWAYS, still=((19.0, 28.0),))
 
 
 def test_a_replaced_leader_may_not_know_a_session_that_has_seen_nothing() -> None:
     story = over(20.0, 20.5)
-    sessions.check_lives(story.history, quiet=ALWAYS, still=((10.0, 20.4),))
+    sessions.check_sessions_survive(story.history, quiet=ALWAYS, still=((10.0, 20.4),))
     with pytest.raises(InvariantViolation, match=TOO_EARLY):
-        sessions.check_lives(story.history, quiet=ALWAYS)
+        sessions.check_sessions_survive(story.history, quiet=ALWAYS)
 
 
 def test_who_could_not_be_heard_has_nobody_to_blame() -> None:
     story = over(20.0, 20.5)
-    sessions.check_lives(story.history, quiet=((0.0, 18.0), (19.0, math.inf)))
+    sessions.check_sessions_survive(story.history, quiet=((0.0, 18.0), (19.0, math.inf)))
     story.now = 19.0
     story.history.part("client-a")
-    sessions.check_lives(story.history, quiet=ALWAYS)
+    sessions.check_sessions_survive(story.history, quiet=ALWAYS)
 
 
 def passes(record: Any, *, at_ms: int, child: bool = False) -> CommittedHistory:
@@ -116,21 +116,21 @@ PLAIN = CreateTxn("/p", b"", [], False, 1)
 @pytest.mark.parametrize(("record", "at_ms"), [(CONTAINER, 9000), (TTL, 1400), (PLAIN, 9000)])
 def test_nothing_passes_before_its_time(record: Any, at_ms: int) -> None:
     with pytest.raises(InvariantViolation, match="only empty containers and expired TTL nodes are swept"):
-        sessions.check_passing(passes(record, at_ms=at_ms), clock_slack_ms=20)
+        sessions.check_sweeps(passes(record, at_ms=at_ms), clock_slack_ms=20)
 
 
 def test_containers_pass_behind_their_children_and_others_in_time() -> None:
-    sessions.check_passing(passes(CONTAINER, at_ms=1001, child=True), clock_slack_ms=0)
-    sessions.check_passing(passes(TTL, at_ms=1501), clock_slack_ms=0)
+    sessions.check_sweeps(passes(CONTAINER, at_ms=1001, child=True), clock_slack_ms=0)
+    sessions.check_sweeps(passes(TTL, at_ms=1501), clock_slack_ms=0)
 
 
 def test_containers_that_were_never_used_pass_in_time_where_that_is_allowed() -> None:
-    sessions.check_passing(passes(CONTAINER, at_ms=1500), clock_slack_ms=0, unused_ms=500)
+    sessions.check_sweeps(passes(CONTAINER, at_ms=1500), clock_slack_ms=0, unused_ms=500)
     with pytest.raises(
         InvariantViolation,
         match=r"only empty containers and expired TTL nodes are swept: .*idle_ms=499, children_ever=0",
     ):
-        sessions.check_passing(passes(CONTAINER, at_ms=1499), clock_slack_ms=0, unused_ms=500)
+        sessions.check_sweeps(passes(CONTAINER, at_ms=1499), clock_slack_ms=0, unused_ms=500)
 
 
 def test_a_digest_is_the_sum_of_all_nodes() -> None:
@@ -195,10 +195,10 @@ async def test_what_clients_leave_behind_is_found(autojump_clock: MockClock) -> 
             peers = [ensemble.peers[peer] for peer in ensemble.running()]
             served = next(peer for peer in peers if peer.database.tree.watches)
             with pytest.raises(InvariantViolation, match=r"has let go of everything: peer=\d, watches=.*clients=1"):
-                sessions.check_leftovers(served.id, served.database)
+                sessions.check_no_leaks(served.id, served.database)
         await trio.sleep(1.0)
         for peer in peers:
-            sessions.check_leftovers(peer.id, peer.database)
+            sessions.check_no_leaks(peer.id, peer.database)
         peers[0].database.tree.acls.acquire([])
         with pytest.raises(InvariantViolation, match=r"acls=\{"):
-            sessions.check_leftovers(peers[0].id, peers[0].database)
+            sessions.check_no_leaks(peers[0].id, peers[0].database)

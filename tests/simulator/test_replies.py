@@ -3,7 +3,7 @@
 import pytest
 
 from trioquorum.errors import Code
-from trioquorum.simulator.checkers.replies import Refusal, foreseen_refusal
+from trioquorum.simulator.checkers.replies import Refusal, predict_refusal
 from trioquorum.simulator.checkers.requests import Part
 from trioquorum.simulator.model import Model, Znode
 from trioquorum.wire.records import Acl, CreateFlag, Op, Perm
@@ -49,5 +49,5 @@ def create(path: str, flags: int = 0) -> Part:
 )
 def test_what_becomes_of_a_request(parts: list[Part], expected: Refusal | None) -> None:
     model = tree()
-    assert foreseen_refusal(parts, model) == expected
+    assert predict_refusal(parts, model) == expected
     assert model.nodes["/a"] == tree().nodes["/a"], "foreseeing changes nothing"

@@ -124,5 +124,5 @@ async def converged_history(ensemble: MemoryEnsemble) -> CommittedHistory:
     tree = await converged_tree(ensemble)
     disks = [ensemble.peers[peer].disk for peer in ensemble.running()]
     truth = CommittedHistory(await read_logs(*disks, committed=set(ensemble.safety.history)), tree)
-    trees.check_made(truth)
+    trees.check_matches_model(truth)
     return truth

@@ -41,7 +41,7 @@ from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.limits import Limits, Throttles
 from trioquorum.simulator import gray_failures, lasting_faults, protocol_probes, quiescent_checks
 from trioquorum.simulator.checkers import check_history, liveness, sessions, trees
-from trioquorum.simulator.checkers.recovery import Starts, check_truncation
+from trioquorum.simulator.checkers.recovery import EpochRecoveryChecker, check_truncation
 from trioquorum.simulator.committed_history import CommittedHistory, committed
 from trioquorum.simulator.convergence import converged_tree
 from trioquorum.simulator.coverage_guided import Coverage, Reached
@@ -100,7 +100,7 @@ class Run:
         self.calm_since = math.inf if plan.faults else 0.0
         self.served_since = math.inf
         self.protocol_rules = ProtocolRules()
-        self._starts = Starts()
+        self._starts = EpochRecoveryChecker()
         self.lost_roles: list[tuple[float, float, int, str]] = []
         self.serves_since: dict[int, int] = {}
         self._observers_wait_s = msgspec.convert(plan.settings, Settings).observer_election_delay_ms / 1000
@@ -244,7 +244,7 @@ class Run:
             for zxid in [it for it in self._archive if it > event.last_zxid]:
                 del self._archive[zxid]
         if isinstance(event, SessionExpired) and event.session in self.clients and self.leader_sees_client_activity():
-            sessions.check_doubts(self.clients[event.session], peer)
+            sessions.check_client_gave_up(self.clients[event.session], peer)
         if isinstance(event, Established):
             self.serves_since[peer] = event.zxid
             self.report.elections += event.role == "leader"
@@ -383,10 +383,10 @@ class Run:
         tree = await converged_tree(ensemble)
         told = [*ensemble.safety.history, *ensemble.safety.committed_ends]
         for peer in ensemble.running():
-            sessions.check_leftovers(peer, ensemble.peers[peer].database)
+            sessions.check_no_leaks(peer, ensemble.peers[peer].database)
         txns = ((zxid, decode_txn(self._archive[zxid])) for zxid in committed(told))
         truth = CommittedHistory(txns, tree, local=bool(settings.get("local_sessions")))
-        trees.check_made(truth)
+        trees.check_matches_model(truth)
         self.report.counts["read-only replies"] = sum(
             it.read_only and not it.unknown for it in self.history.all_calls()
         )
@@ -421,7 +421,7 @@ class Run:
                 check(self.history, calm_since=since, calm_until=until, short_epochs=short_epochs)
         quiet = ((0.0, min(nemesis.first_disconnecting_fault_at, healed_at)), (healed_at, math.inf))
         if not self.plan.settings.get("local_sessions"):  # Local sessions end with their peer.
-            sessions.check_lives(self.history, quiet=quiet, still=nemesis.still)
+            sessions.check_sessions_survive(self.history, quiet=quiet, still=nemesis.still)
         if "epoch_txns_max" in self.plan.limits or self.plan.settings.keys() & {"snapshot_syncs_max", "diff_syncs_max"}:
             return  # Leaders step down when their epoch is full, and learners are rejected when syncs are throttled.
         # A peer that fell silent earlier times out this much later.

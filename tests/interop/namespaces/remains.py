@@ -90,7 +90,7 @@ async def examine(peers: Peers, terms: Terms) -> CommittedHistory:
         trees.check_equal(held)
         complete = [disk for i, disk in disks.items() if i != peers.small]
         truth = CommittedHistory(await read_logs(*complete, committed=terms, proposed=as_proposed), held["peer_1"])
-    trees.check_made(truth)
+    trees.check_matches_model(truth)
     return truth
 
 

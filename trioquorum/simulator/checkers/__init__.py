@@ -27,12 +27,12 @@ def check_history(
     Raises:
         InvariantViolation: a rule is violated.
     """
-    requests.note_apart(history, truth)
+    requests.mark_locally_answered(history, truth)
     order.check(history)
     replies.check(history, truth)
     sessions.check(history, truth, clock_slack_ms=sessions.CLOCK_SLACK_MS + clocks_differ_ms)
     order.check_sequences(history, truth)
-    sessions.check_passing(truth, clock_slack_ms=sessions.CLOCK_SLACK_MS + clocks_differ_ms, unused_ms=unused_ms)
+    sessions.check_sweeps(truth, clock_slack_ms=sessions.CLOCK_SLACK_MS + clocks_differ_ms, unused_ms=unused_ms)
     if events_have_zxids:
         watches.check(history, truth)
 

@@ -19,15 +19,15 @@ from trioquorum.simulator.history import Call, History, SessionRecord, StateChan
 from trioquorum.wire.records import WRITES, Op
 from trioquorum.wire.zxid import counter_of
 
-ANSWERED_WITHIN_S: Final = 0.3
-"""Reply deadline, in addition to ``WAYS`` network and disk latencies."""
+REPLY_DEADLINE_S: Final = 0.3
+"""Reply deadline, in addition to ``HOPS`` network and disk latencies."""
 
-BACK_WITHIN_S: Final = 2.0
+RECONNECT_DEADLINE_S: Final = 2.0
 """Reconnect deadline, in addition to the same latencies; it allows a retry after a throttled connection."""
 
-WAYS: Final = 20
+HOPS: Final = 20
 
-QUEUED_WAYS: Final = 120
+QUEUED_HOPS: Final = 120
 """Extra latencies if servers take one request at a time: up to 24 may be queued, and each takes at most five."""
 
 
@@ -50,8 +50,8 @@ def check(
     Raises:
         InvariantViolation: a call was answered late or never, or a client took too long to reconnect.
     """
-    within_s = ANSWERED_WITHIN_S + (WAYS + (QUEUED_WAYS / request_max if request_max else 0)) * one_way_s
-    back_within_s = math.inf if short_epochs else BACK_WITHIN_S + WAYS * one_way_s
+    within_s = REPLY_DEADLINE_S + (HOPS + (QUEUED_HOPS / request_max if request_max else 0)) * one_way_s
+    back_within_s = math.inf if short_epochs else RECONNECT_DEADLINE_S + HOPS * one_way_s
     for record in history.sessions:
         turns = [it for it in record.seen if isinstance(it, StateChange)]
         for gone, back in pairwise(turns):
@@ -137,7 +137,9 @@ def check_steady(history: History, *, calm: tuple[Span, ...]) -> None:
         for it in record.seen:
             if isinstance(it, StateChange) and it.state is State.CONNECTING:
                 begun = next((begin for begin, end in calm if begin <= it.at < end), None)
-                broken = begun is not None and _is_its(record, begun, it) and not history.parted(record.client, it.at)
+                broken = (
+                    begun is not None and _owned_session(record, begun, it) and not history.parted(record.client, it.at)
+                )
                 invariant(
                     not broken,
                     "a healthy ensemble keeps its client connections",
@@ -147,7 +149,7 @@ def check_steady(history: History, *, calm: tuple[Span, ...]) -> None:
                 )
 
 
-def _is_its(record: SessionRecord, begun: float, lost: StateChange) -> bool:
+def _owned_session(record: SessionRecord, begun: float, lost: StateChange) -> bool:
     """Whether the lost connection owned its session at some time since the calm began."""
     for it in record.seen:
         if it is lost:

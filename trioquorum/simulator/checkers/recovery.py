@@ -26,7 +26,7 @@ from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import COUNTER_MAX, counter_of, epoch_of
 
 
-class Starts:
+class EpochRecoveryChecker:
     """Records every peer's windows before a write of currentEpoch, and checks recovery from a crash in each."""
 
     def __init__(self) -> None:

@@ -34,7 +34,7 @@ from trioquorum.wire.txn import (
 #
 # Written from client-protocol §8.2, in the order of its checks.
 
-UNFORESEEN: Final = frozenset(
+UNPREDICTABLE: Final = frozenset(
     (Code.SESSIONEXPIRED, Code.SESSIONMOVED, Code.EPHEMERALONLOCALSESSION, Code.SYSTEMERROR, Code.QUOTAEXCEEDED)
     + (Code.UNIMPLEMENTED, Code.THROTTLEDOP)
 )
@@ -80,7 +80,7 @@ class _Refused(Exception):
         self.code = code
 
 
-def foreseen_refusal(asked: Sequence[Part], model: Model) -> Refusal | None:
+def predict_refusal(asked: Sequence[Part], model: Model) -> Refusal | None:
     """Predict which operation of a request fails against the tree in ``model``; None if all succeed."""
     nodes = _Overlay(model)
     for number, part in enumerate(asked):
@@ -180,7 +180,7 @@ _STEPS: Final = {Op.DELETE: _delete, Op.SET_DATA: _set_data, Op.SET_ACL: _set_ac
 _ANSWERS: Final[dict[int, type[Record]]] = {Op.GET_DATA: DataResponse, Op.GET_CHILDREN: ChildrenResponse}
 
 
-def decode_several(data: bytes, at: int) -> tuple[list[Record | Code], int]:
+def decode_multi_read_reply(data: bytes, at: int) -> tuple[list[Record | Code], int]:
     """Decode the body of a multiRead reply into a record or an error code for each read."""
     found: list[Record | Code] = []
     while True:
@@ -199,11 +199,11 @@ def check_read(call: Call, model: Model) -> None:
     """
     path = decode_text(call.body, 0)[0] or ""
     if call.op == Op.MULTI_READ:
-        expected = _several(call, model)
+        expected = _expected_multi_read(call, model)
     elif call.op == Op.GET_EPHEMERALS:
         expected = sorted(it for it in model.ephemerals.get(call.session, ()) if it.startswith(path))
     else:
-        expected = _one(call.op, path, model)
+        expected = _expected_read(call.op, path, model)
     seen = call.error if call.error is not None else _plain(call.op, call.result)
     if seen == expected or path.startswith(OWN_PATHS):
         return
@@ -212,7 +212,7 @@ def check_read(call: Call, model: Model) -> None:
     invariant(False, rule, client=call.client, op=op, path=path, zxid=call.zxid, seen=seen, there=there)
 
 
-def _one(op: int, path: str, model: Model) -> object:
+def _expected_read(op: int, path: str, model: Model) -> object:
     node = model.nodes.get(path)
     if node is None:
         return Code.NONODE
@@ -232,8 +232,8 @@ _SHOWS: Final[dict[int, Callable[[Znode], object]]] = {
 }
 
 
-def _several(call: Call, model: Model) -> object:
-    return [_one(op, decode_path_watch(part.encode())[0], model) for op, part in decode_multi_read(call.body)]
+def _expected_multi_read(call: Call, model: Model) -> object:
+    return [_expected_read(op, decode_path_watch(part.encode())[0], model) for op, part in decode_multi_read(call.body)]
 
 
 def _plain(op: int, result: Any) -> object:
@@ -279,11 +279,11 @@ def check(history: History, truth: CommittedHistory) -> None:
             waiting.append(call)
         elif call.op in WRITE_CODES:
             txn = committed.of(call)
-            _find(call, txn)
+            _check_committed(call, txn)
             if txn is not None:
                 writes[txn.header.zxid] = call
                 if not truth.local:  # With local sessions the owner of a session is not tracked.
-                    _check_turn(call, txn, newest)
+                    _check_session_order(call, txn, newest)
     waiting.sort(key=lambda call: call.zxid or 0)
     at = 0
     for txn, model in truth.replay():
@@ -294,16 +294,16 @@ def check(history: History, truth: CommittedHistory) -> None:
             model.apply(txn)
             continue
         asked = parts_of_call(write)
-        foreseen = foreseen_refusal(asked, model)
+        predicted = predict_refusal(asked, model)
         if _refused(txn) is not None:
-            _check_refusal(write, asked, txn, model, foreseen)
+            _check_refusal(write, asked, txn, model, predicted)
         before = [_version(model, part.path) for part in asked]
         model.apply(txn)
-        _did_as_asked(write, asked, txn, before)
+        _check_txn_matches_request(write, asked, txn, before)
         if _refused(txn) is None:
-            _check_refusal(write, asked, txn, model, foreseen)
+            _check_refusal(write, asked, txn, model, predicted)
         if write.succeeded:
-            _answered_as_done(write, txn, model)
+            _check_reply_matches_txn(write, txn, model)
     _check_reads(waiting, at, 1 << 63, truth.model)
 
 
@@ -322,7 +322,7 @@ def _check_once(history: History, truth: CommittedHistory) -> None:
         )
 
 
-def _check_turn(call: Call, txn: Txn, newest: dict[int, int]) -> None:
+def _check_session_order(call: Call, txn: Txn, newest: dict[int, int]) -> None:
     """Check that a session's writes commit in request order, so that a delayed write never overtakes a later one.
 
     A delayed write may still arrive and be refused: because the session has moved or ended, or, before that is checked,
@@ -344,7 +344,7 @@ def _check_turn(call: Call, txn: Txn, newest: dict[int, int]) -> None:
     newest[call.session] = zxid
 
 
-def _find(call: Call, txn: Txn | None) -> None:
+def _check_committed(call: Call, txn: Txn | None) -> None:
     """Check that an answered write has a transaction with its zxid and its error code."""
     if call.zxid is None or call.apart:
         return
@@ -382,7 +382,7 @@ def _version(model: Model, path: str) -> int:
     return -1 if node is None else node.version
 
 
-def _did_as_asked(call: Call, asked: list[Part], txn: Txn, before: list[int]) -> None:
+def _check_txn_matches_request(call: Call, asked: list[Part], txn: Txn, before: list[int]) -> None:
     """Check that a committed transaction matches its request: all operations in order, or an error."""
     done = [record for _, record in parts_of(txn)]
     if call.op == Op.CLOSE_SESSION or not done:
@@ -421,7 +421,7 @@ def _matches(part: Part, record: Record) -> bool:
     return False
 
 
-def _answered_as_done(call: Call, txn: Txn, model: Model) -> None:
+def _check_reply_matches_txn(call: Call, txn: Txn, model: Model) -> None:
     """Check that a successful reply has the created path and the resulting Stat."""
     results: Iterable[Any] = call.result if call.op == Op.MULTI else [call.result]
     codes = [result for result in results if isinstance(result, Code) and result is not Code.OK]
@@ -458,15 +458,15 @@ def _refused(txn: Txn) -> Refusal | None:
     return None
 
 
-def _check_refusal(call: Call, asked: list[Part], txn: Txn, model: Model, foreseen: Refusal | None) -> None:
+def _check_refusal(call: Call, asked: list[Part], txn: Txn, model: Model, predicted: Refusal | None) -> None:
     """Check that a write failed exactly as the model predicts from the preceding tree."""
     told = _refused(txn)
-    if not asked or (told is not None and told.code in UNFORESEEN) or concerns_own_paths(asked):
+    if not asked or (told is not None and told.code in UNPREDICTABLE) or concerns_own_paths(asked):
         return
-    part = asked[min((told or foreseen or _FIRST).part, len(asked) - 1)]
+    part = asked[min((told or predicted or _FIRST).part, len(asked) - 1)]
     node = model.nodes.get(part.path)
     invariant(
-        told == foreseen,
+        told == predicted,
         "a write is refused for a reason" if told is not None else "an invalid write is refused",
         client=call.client,
         op=part.op.name,
@@ -474,7 +474,7 @@ def _check_refusal(call: Call, asked: list[Part], txn: Txn, model: Model, forese
         zxid=txn.header.zxid,
         part=told and told.part,
         told=told and told.code.name,
-        expected=foreseen and (foreseen.part, foreseen.code.name),
+        expected=predicted and (predicted.part, predicted.code.name),
         there=node and node.stat(),
     )
 

@@ -76,7 +76,7 @@ def _part(op: Op, record: Record) -> Part:
     raise TypeError(f"unknown write record type {type(record).__name__}")
 
 
-def note_apart(history: History, truth: CommittedHistory) -> None:
+def mark_locally_answered(history: History, truth: CommittedHistory) -> None:
     """Mark the calls that a peer answered without the leader: local refusals, throttling, closing a local session."""
     for call in history.all_calls():
         own = call.op == Op.CLOSE_SESSION and truth.local and call.session not in truth.lifetimes

@@ -30,7 +30,7 @@ UNCOUNTED_BYTES: Final = 1000
 """Tolerance for ``data_bytes``, which does not track rewrites of the quota stats nodes."""
 
 
-def check_leftovers(peer: int, db: Database) -> None:
+def check_no_leaks(peer: int, db: Database) -> None:
     """Check a serving peer for leaks after all clients have closed their sessions.
 
     Raises:
@@ -45,7 +45,7 @@ def check_leftovers(peer: int, db: Database) -> None:
     invariant(not left, "an idle server has released all client and learner state", peer=peer, **left)
 
 
-def check_doubts(client: Client, peer: int) -> None:
+def check_client_gave_up(client: Client, peer: int) -> None:
     """Check that a client has given up its locks by the time that the leader ``peer`` expires its session.
 
     A client in read-only mode already knows that its session may be lost.
@@ -126,7 +126,7 @@ def _of_role(service: Any, role: Any) -> Iterator[tuple[str, object]]:
 # A connected client sends heartbeats often enough. So unless it was partitioned from the ensemble, or peers from each
 # other, its session survives for a while after its connection breaks, not counting pauses of the leader.
 
-LIVES_ON: Final = 1 / 3
+SURVIVAL_SHARE: Final = 1 / 3
 """Minimum survival as a fraction of the timeout. Clients ping at this interval, and detect silence after twice as long.
 """
 
@@ -134,7 +134,7 @@ Span = tuple[float, float]
 """A time interval, in seconds on Trio's clock."""
 
 
-def check_lives(history: History, *, quiet: Sequence[Span], still: Sequence[Span] = ()) -> None:
+def check_sessions_survive(history: History, *, quiet: Sequence[Span], still: Sequence[Span] = ()) -> None:
     """Check that no session expired too soon after its connection broke.
 
     ``quiet`` lists the intervals in which all heartbeats could arrive, and ``still`` the pauses of the leader.
@@ -169,7 +169,7 @@ def _check_end(
         return
     silent_s = told_at - lost_at - sum(max(min(told_at, end) - max(lost_at, begin), 0.0) for begin, end in still)
     invariant(
-        silent_s >= LIVES_ON * timeout_s,
+        silent_s >= SURVIVAL_SHARE * timeout_s,
         "a session survives a timely reconnect",
         client=record.client,
         session=record.session,
@@ -182,7 +182,7 @@ def _check_end(
 # Container and TTL nodes: the leader deletes only those that qualify (client-protocol §14).
 
 
-def check_passing(truth: CommittedHistory, *, clock_slack_ms: int, unused_ms: float = math.inf) -> None:
+def check_sweeps(truth: CommittedHistory, *, clock_slack_ms: int, unused_ms: float = math.inf) -> None:
     """Check every automatic deletion. Containers that never had a child qualify after ``unused_ms``.
 
     Raises:
@@ -224,66 +224,66 @@ def check(history: History, truth: CommittedHistory, *, clock_slack_ms: int = CL
         InvariantViolation: a session expired too early or was reported expired while alive, a closeSession was ignored,
             or an ephemeral has no session.
     """
-    for fate in truth.lifetimes.values():
-        _check_expiry(fate, clock_slack_ms)
+    for lifetime in truth.lifetimes.values():
+        _check_expiry(lifetime, clock_slack_ms)
     for record in history.sessions:
         if record.session and not truth.local:  # A local session has no transactions to compare with.
             told = truth.lifetimes.get(record.session)
             invariant(told is not None, "a session that was granted exists", session=record.session)
             assert told is not None
-            _check_told(record.seen, told)
+            _check_client_view(record.seen, told)
     for session, paths in truth.model.ephemerals.items():
         lives = session in truth.model.sessions
         invariant(lives, "ephemerals are deleted with their session", session=session, paths=[*paths][:3])
 
 
-def _check_expiry(fate: SessionLifetime, slack_ms: int) -> None:
-    if fate.closed is not None and fate.expired:
-        silent_ms = fate.closed_ms - fate.last_ms
+def _check_expiry(lifetime: SessionLifetime, slack_ms: int) -> None:
+    if lifetime.closed is not None and lifetime.expired:
+        silent_ms = lifetime.closed_ms - lifetime.last_ms
         invariant(
-            silent_ms + slack_ms >= fate.timeout_ms,
+            silent_ms + slack_ms >= lifetime.timeout_ms,
             "a session does not expire before its timeout",
-            session=fate.session,
-            timeout_ms=fate.timeout_ms,
-            last_write_ms=fate.last_ms,
-            expired_ms=fate.closed_ms,
+            session=lifetime.session,
+            timeout_ms=lifetime.timeout_ms,
+            last_write_ms=lifetime.last_ms,
+            expired_ms=lifetime.closed_ms,
         )
 
 
-def _check_told(seen: list[Call | EventReceived | StateChange], fate: SessionLifetime) -> None:
+def _check_client_view(seen: list[Call | EventReceived | StateChange], lifetime: SessionLifetime) -> None:
     for it in seen:
         if isinstance(it, StateChange):
             if it.state is State.EXPIRED:
                 invariant(
-                    fate.closed is not None,
+                    lifetime.closed is not None,
                     "only sessions that ended are called expired",
-                    session=fate.session,
+                    session=lifetime.session,
                     told_at=it.at,
-                    created=fate.created,
+                    created=lifetime.created,
                 )
         elif isinstance(it, Call) and not it.read_only:
             if it.error is Code.SESSIONEXPIRED and it.zxid is not None:
                 invariant(
-                    fate.closed is not None,
+                    lifetime.closed is not None,
                     "only sessions that ended are refused",
-                    session=fate.session,
+                    session=lifetime.session,
                     xid=it.xid,
                     zxid=it.zxid,
                 )
             if it.op == Op.CLOSE_SESSION and it.succeeded:
                 invariant(
-                    fate.closed == it.zxid,
+                    lifetime.closed == it.zxid,
                     "closeSession ends the session",
-                    session=fate.session,
+                    session=lifetime.session,
                     told=it.zxid,
-                    closed=fate.closed,
+                    closed=lifetime.closed,
                 )
-            elif it.zxid is not None and fate.closed is not None and it.error is not Code.SESSIONEXPIRED:
+            elif it.zxid is not None and lifetime.closed is not None and it.error is not Code.SESSIONEXPIRED:
                 invariant(
-                    it.zxid < fate.closed,
+                    it.zxid < lifetime.closed,
                     "no request is served after its session has ended",
-                    session=fate.session,
+                    session=lifetime.session,
                     xid=it.xid,
                     zxid=it.zxid,
-                    closed=fate.closed,
+                    closed=lifetime.closed,
                 )

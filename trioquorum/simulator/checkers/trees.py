@@ -27,7 +27,7 @@ from trioquorum.wire.txn import Txn
 SHOWN = 3
 """Maximum number of differences listed in a failure message."""
 
-UNTOLD_MAX: Final = 50
+TXNS_WITHOUT_DIGEST_MAX: Final = 50
 """Maximum number of transactions in a history without any digest; leaders attach digests only to some."""
 
 
@@ -110,7 +110,7 @@ def _difference(one: dict[str, Any], two: dict[str, Any]) -> tuple[Any, Any]:
     return {key: one[key]}, {key: two[key]}
 
 
-def check_made(truth: CommittedHistory) -> None:
+def check_matches_model(truth: CommittedHistory) -> None:
     """Check that the final tree equals the model after a replay of the committed history.
 
     Raises:
@@ -137,7 +137,7 @@ def check_made(truth: CommittedHistory) -> None:
             invariant(False, "a node matches the model", path=path, tree=there_is, made=made_is)
     if tree.keeps_digest:
         check_digest(tree)
-        silent = len(truth.txns) > UNTOLD_MAX and all(txn.digest is None for _, txn in truth.txns)
+        silent = len(truth.txns) > TXNS_WITHOUT_DIGEST_MAX and all(txn.digest is None for _, txn in truth.txns)
         invariant(not silent, "some transactions carry a digest", transactions=len(truth.txns))
     shown = _acl(tree, tree.nodes[CONFIG].acl)
     invariant(shown == READ_ACL, "clients only read the configuration", acl=shown)
@@ -149,7 +149,7 @@ def check_made(truth: CommittedHistory) -> None:
     )
 
 
-UNDER_WAY_MAX: Final = 2
+SNAPSHOTS_IN_PROGRESS_MAX: Final = 2
 BEGIN_SHARE: Final = 0.2
 """Probability that a snapshot starts before a transaction, unless the maximum number is in progress."""
 
@@ -163,7 +163,7 @@ class _Snapshot:
     def __init__(self, tree: DataTree) -> None:
         self._tree = tree
         self._zxid = tree.last_zxid
-        self._behind: list[Txn] = []
+        self._later_txns: list[Txn] = []
         self._pieces = snapshot_chunks(tree, self._zxid, 1)
         self._read = DataTree()
         self._parser = SnapshotParser(self._read)
@@ -179,13 +179,13 @@ class _Snapshot:
 
     def logged(self, txn: Txn) -> None:
         """Record a transaction that was applied while the snapshot was being written."""
-        self._behind.append(txn)
+        self._later_txns.append(txn)
 
     def check(self) -> None:
         """Load the snapshot, replay the log after it, and compare the result with the tree."""
         self._parser.finish()
         self._read.last_zxid = self._zxid
-        for txn in self._behind:
+        for txn in self._later_txns:
             apply_txn(self._read, txn)
         found = {"tree": self._tree, f"snapshot_{self._zxid:x}": self._read}
         check_equal(found, "a snapshot and the log after it reproduce the tree")
@@ -198,13 +198,13 @@ def check(txns: Sequence[tuple[int, Txn]], rng: Random) -> None:
         InvariantViolation: a snapshot and its log produce a different tree.
     """
     tree = DataTree()
-    under_way: list[_Snapshot] = []
+    in_progress: list[_Snapshot] = []
     for _, txn in txns:
-        if len(under_way) < UNDER_WAY_MAX and rng.random() < BEGIN_SHARE:
-            under_way.append(_Snapshot(tree))
+        if len(in_progress) < SNAPSHOTS_IN_PROGRESS_MAX and rng.random() < BEGIN_SHARE:
+            in_progress.append(_Snapshot(tree))
         apply_txn(tree, txn)
-        for snapshot in tuple(under_way):
+        for snapshot in tuple(in_progress):
             snapshot.logged(txn)
             if not snapshot.write(rng.choice(STEPS)):
-                under_way.remove(snapshot)
+                in_progress.remove(snapshot)
                 snapshot.check()

@@ -26,7 +26,7 @@ Key = tuple[str, bool]
 """A watched path, and whether the watch is recursive."""
 
 
-class Lasting:
+class PersistentWatches:
     """The persistent watches of one session. ``held`` maps each to whether only the server knows it, not the client."""
 
     def __init__(self, client: str, truth: CommittedHistory, *, proved: bool = True) -> None:
@@ -85,12 +85,12 @@ class Lasting:
             at = bisect_right(zxids, self._floor)
             while at < len(zxids) and zxids[at] <= zxid:
                 end = bisect_right(zxids, zxids[at])
-                due = [changes[it] for it in range(at, end) if self.covers(changes[it]) and self._may_hear(it)]
+                due = [changes[it] for it in range(at, end) if self.covers(changes[it]) and self._may_receive(it)]
                 self._compare(zxids[at], due, by)
                 at = end
         self._floor = max(self._floor, zxid)
 
-    def _may_hear(self, at: int) -> bool:
+    def _may_receive(self, at: int) -> bool:
         return allows(self._truth.change_acls[at], Perm.READ, proved=self._proved)
 
     def _compare(self, zxid: int, due: list[Change], by: str) -> None:
@@ -111,7 +111,7 @@ class Lasting:
 # §11).
 #
 # A watch set at one zxid is due at the first change after it. On a reconnect the server sees only the current state, so
-# a catch-up event has no zxid and only says that something happened. ``Lasting`` tracks the persistent watches.
+# a catch-up event has no zxid and only says that something happened. ``PersistentWatches`` tracks the persistent watches.
 
 """A path, and whether its children are watched instead of its data."""
 
@@ -154,17 +154,17 @@ class _Session:
         self._record = record
         self._truth = truth
         self._watches: dict[Key, _Watch] = {}
-        self._told_again: set[str] = set()
+        self._duplicate_deletes: set[str] = set()
         self._due: list[tuple[int, int, Key, _Watch]] = []
         self._count = 0
-        self._lasting = Lasting(record.client, truth, proved=record.proved)
+        self._lasting = PersistentWatches(record.client, truth, proved=record.proved)
 
     def check(self) -> None:
         for it, shown in zip(self._record.seen, _shown_next(self._record.seen), strict=True):
             if isinstance(it, EventReceived):
                 self._told(it, shown)
             elif isinstance(it, StateChange):
-                self._turned(it)
+                self._on_state_change(it)
             elif it.zxid:
                 self._seen(it, it.zxid)
                 self._lasting.seen(it.zxid, f"reply {it.xid}")
@@ -175,9 +175,9 @@ class _Session:
                 elif it.watched:
                     self._set(it, it.zxid)
 
-    def _turned(self, turned: StateChange) -> None:
+    def _on_state_change(self, turned: StateChange) -> None:
         state = turned.state
-        self._told_again.clear()
+        self._duplicate_deletes.clear()
         if not state.connected:
             self._lasting.lost()
         if state.ended:
@@ -256,7 +256,7 @@ class _Session:
             due, _, key, watch = heapq.heappop(self._due)
             if self._watches.get(key) is not watch or watch.due != due:
                 continue
-            if not self._came_and_went(key, watch, zxid):
+            if not self._skip_transient_node(key, watch, zxid):
                 invariant(
                     False,
                     "a watch event precedes the reply that shows the change",
@@ -268,7 +268,7 @@ class _Session:
                     by_xid=call.xid,
                 )
 
-    def _came_and_went(self, key: Key, watch: _Watch, zxid: int) -> bool:
+    def _skip_transient_node(self, key: Key, watch: _Watch, zxid: int) -> bool:
         """Skip a node that was created and deleted while the client was disconnected; the next creation is due."""
         if not (watch.resumed and watch.absent):
             return False
@@ -288,11 +288,11 @@ class _Session:
         if told.zxid < 0 and told.type == EventType.NODE_DELETED:
             # The catch-up processes data watches, then child watches, so a client with both gets the same deletion
             # twice.
-            if not keys and told.path in self._told_again:
-                self._told_again.remove(told.path)
+            if not keys and told.path in self._duplicate_deletes:
+                self._duplicate_deletes.remove(told.path)
                 return
             if len(keys) > 1:
-                self._told_again.add(told.path)
+                self._duplicate_deletes.add(told.path)
         lasting = told.zxid >= 0 and self._lasting.told(told)
         invariant(bool(keys) or lasting, "only requested events are delivered, and only once", **facts, at=told.at)
         for key in keys:
@@ -309,7 +309,7 @@ class _Session:
                 )
                 continue
             if watch.resumed and watch.absent:
-                while watch.due < told.zxid and self._came_and_went(key, watch, told.zxid):
+                while watch.due < told.zxid and self._skip_transient_node(key, watch, told.zxid):
                     pass
             expected = (watch.due, watch.kind)
             found = (told.zxid, told.type)

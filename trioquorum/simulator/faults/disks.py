@@ -53,10 +53,10 @@ async def failed_flush(nemesis: Nemesis, fault: Fault) -> None:
 async def full_disk(nemesis: Nemesis, fault: Fault) -> None:
     """Leave a disk almost no free space: its peer must refuse writes or wait, and recover on its own."""
     peer = nemesis.peer(fault.a)
-    room = int(4096 * fault.size)
-    nemesis.begin(fault, f"peer {peer}: {room} bytes are left")
+    free_bytes = int(4096 * fault.size)
+    nemesis.begin(fault, f"peer {peer}: {free_bytes} bytes are left")
     used = sum(map(len, nemesis.disk(peer).files.values()))
-    nemesis.disk_faults[peer].capacity_bytes = used + room
+    nemesis.disk_faults[peer].capacity_bytes = used + free_bytes
     await nemesis.last(fault)
     nemesis.disk_faults[peer].capacity_bytes = FREE_BYTES
 

@@ -14,7 +14,7 @@ from trioquorum.client import Client, WatchEvent
 from trioquorum.client.transaction import Transaction
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.invariants import invariant
-from trioquorum.simulator.checkers.replies import decode_several
+from trioquorum.simulator.checkers.replies import decode_multi_read_reply
 from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.workloads.base import Workload, unless
 from trioquorum.simulator.workloads.quotas import check_counted
@@ -179,7 +179,7 @@ class Mixed(Workload):
             MultiHeader(op, False, -1).encode() + PathWatchRequest(self.path(), False).encode()
             for op in self.rng.choices((Op.GET_DATA, Op.GET_CHILDREN), k=3)
         )
-        await client.call(Op.MULTI_READ, parts + MultiHeader(-1, True, -1).encode(), decode_several)
+        await client.call(Op.MULTI_READ, parts + MultiHeader(-1, True, -1).encode(), decode_multi_read_reply)
 
     async def _count(self, client: Client) -> None:
         body = PathRequest(self.rng.choice((self.base, self.path()))).encode()
