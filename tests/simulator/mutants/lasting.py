@@ -23,7 +23,7 @@ AT_REST: Final[Any] = {"safety_s": 1.0, "settings": {"tick_time_ms": 500, "init_
 
 @mutant("trioquorum", "writes continue while a quorum of disks works", **AT_REST)
 def small_batches_wait_for_the_leaders_own_log(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(NowaitWriter, "wait_no_longer_than", lambda self, seconds, call: None)
+    patch.setattr(NowaitWriter, "set_flush_deadline", lambda self, seconds, call: None)
 
 
 @mutant("trioquorum", "the successor of a handover has a working disk", **AT_REST)
@@ -32,7 +32,7 @@ def leadership_goes_to_a_peer_whose_disk_hangs(patch: pytest.MonkeyPatch) -> Non
         del self
         await trio.lowlevel.checkpoint()
 
-    patch.setattr(Epochs, "prove_disk", believed)
+    patch.setattr(Epochs, "probe_disk", believed)
 
 
 @mutant("trioquorum", "a restart is quick", **AT_REST)
