@@ -230,7 +230,7 @@ async def test_who_announces_too_long_a_frame_is_hung_up_on(tmp_path: Path) -> N
 
 
 @pytest.mark.timeout(30)
-@pytest.mark.parametrize(("said", "reason"), [([b"hello"], "plain text"), ([], "silent")])
+@pytest.mark.parametrize(("said", "reason"), [([b"hello"], "plain text"), ([], "no TLS handshake received")])
 async def test_who_does_not_speak_tls_is_hung_up_on(tmp_path: Path, said: list[bytes], reason: str) -> None:
     peer = tls(tmp_path, detection_timeout_ms=5000 if said else 10)
     listener = await secured(Transports(), peer)["tcp"].listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)

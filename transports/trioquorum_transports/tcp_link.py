@@ -14,7 +14,7 @@ import trio
 
 from trioquorum.errors import LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.invariants import invariant
-from trioquorum.polling.dispatch import PolledSockets
+from trioquorum.polling.dispatch import PolledSockets, Ready
 from trioquorum.polling.poller import polled_sockets, run
 from trioquorum.portable import POLLIN
 from trioquorum.transport import Take
@@ -163,9 +163,13 @@ class TcpLink:
                 flush()
             if not keep_going:
                 return
+        await self._poll(flush, lambda polled: partial(framed.deliver_some, polled, framed.socket.fileno(), take))
+
+    async def _poll(self, flush: Callable[[], None], callback: Callable[[PolledSockets], Ready]) -> None:
+        """Let the poller read the socket with the given callback, until that stops it or the link is closed."""
+        framed = self._framed
         with polled_sockets(flush) as self._polled:
-            fd = framed.socket.fileno()
-            self._polled.add(fd, POLLIN, partial(framed.deliver_some, self._polled, fd, take))
+            self._polled.add(framed.socket.fileno(), POLLIN, callback(self._polled))
             try:
                 await run(self._polled)
             except PeerProtocolError:
@@ -224,10 +228,30 @@ class TcpLink:
         """
         framed = self._framed
         await self._charge_burst(len(data))
+        if framed.rest:
+            await self.send_rest()
         invariant(not framed.sending, "one task sends on a link at a time", remote=framed.remote)
         sent = framed.send_some((data,))
         if sent < len(data):
             await self._send_last(b"", memoryview(data), sent)
+
+    def write_nowait(self, data: bytes) -> int:
+        """Send unframed bytes without blocking, and return the number left for ``send_rest``.
+
+        Must not be called while bytes are left, or while another send is in progress.
+        """
+        return self._framed.write_nowait(data)
+
+    async def deliver_bytes(self, take: Take, flush: Callable[[], None]) -> None:
+        """Pass unframed bytes to ``take`` as they arrive until it returns false, and call ``flush`` after each batch.
+
+        Raises:
+            LinkClosed: the link is broken, or was closed by either end.
+        """
+        framed = self._framed
+        if framed.receive_ended:
+            raise LinkClosed(framed.receive_ended)
+        await self._poll(flush, lambda polled: partial(framed.deliver_chunk, polled, take))
 
     async def aclose(self) -> None:
         """Close both directions; pending operations raise ``LinkClosed``. Idempotent, never blocks."""

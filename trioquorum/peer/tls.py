@@ -13,20 +13,21 @@ which lets a running ensemble migrate to TLS one peer at a time.
 """
 
 import ssl
+from collections.abc import Callable
 from typing import Final
 
 import trio
 
 from trioquorum.config.security import PeerTlsSettings
-from trioquorum.errors import CallRefused, FrameRefused, LinkClosed, LocalProtocolError, PeerProtocolError
+from trioquorum.errors import CallRefused, LinkClosed, PeerProtocolError
 from trioquorum.events import Events
-from trioquorum.framing import FrameSplitter
+from trioquorum.peer.tls_link import TlsLink
 from trioquorum.server.tls import Certificates, client_context, verify_host_name
-from trioquorum.server.tls_handshake import is_refusal, reason_of, tls_handshake
-from trioquorum.transport import Address, ByteLink, Link, Listener, Transport, Transports
+from trioquorum.server.tls_handshake import HandshakeFailed, tls_handshake
+from trioquorum.server.tls_session import TlsSession
+from trioquorum.transport import Address, ByteLink, Link, Listener, NowaitLink, Take, Transport, Transports, deliver
 from trioquorum.wire.certificate import read_certificate
 
-READ_BYTES: Final = 64 << 10
 NAMES_CHARS_MAX: Final = 200
 """Maximum length of a certificate's name list in a log message."""
 
@@ -76,24 +77,23 @@ class PeerTls:
     async def _handshake(
         self, link: ByteLink, frame_bytes_max: int, context: ssl.SSLContext, *, dialled: bool
     ) -> ByteLink:
+        session = TlsSession(context, server_side=not dialled)
         trusted = False
         try:
-            stream = await tls_handshake(_Stream(link), context, server_side=not dialled, https_compatible=True)
-            await self._check_name(stream, link.remote, dialled=dialled)
+            await tls_handshake(link, session, initiates=dialled)
+            await self._check_name(session, link.remote, dialled=dialled)
             trusted = True
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise _closed(link.remote, error, dialled=dialled) from None
         except PeerProtocolError as error:
-            raise LinkClosed(f"{link.remote}: {error}") from None
+            refused = dialled and isinstance(error, HandshakeFailed) and error.refused
+            raise (CallRefused if refused else LinkClosed)(f"{link.remote}: {error}") from None
         finally:
             if not trusted:
                 await link.aclose()
-        return _TlsLink(stream, link.remote, frame_bytes_max, dialled=dialled)
+        return TlsLink(link, session, frame_bytes_max, dialled=dialled)
 
-    async def _check_name(self, stream: "trio.SSLStream[_Stream]", remote: str, *, dialled: bool) -> None:
+    async def _check_name(self, session: TlsSession, remote: str, *, dialled: bool) -> None:
         """Verify the remote certificate's host name; raises ``LinkClosed`` on a mismatch."""
-        settings, data = self.settings, stream.getpeercert(binary_form=True)
-        await trio.lowlevel.checkpoint()
+        settings, data = self.settings, session.remote_certificate()
         if data and settings.hostname_verification and (dialled or settings.client_hostname_verification):
             certificate, host = read_certificate(data), Address.parse(remote).host
             if not await verify_host_name(certificate, host):
@@ -101,106 +101,6 @@ class PeerTls:
                 raise (CallRefused if dialled else LinkClosed)(
                     f"{remote}: its certificate is for {names}, and does not name its address, {host}"
                 )
-
-
-def _closed(remote: str, error: BaseException, *, dialled: bool) -> LinkClosed:
-    """Convert a TLS error to ``LinkClosed``, or to ``CallRefused`` (which is logged) for a rejected outbound link."""
-    return (CallRefused if dialled and is_refusal(error) else LinkClosed)(f"{remote}: {reason_of(error)}")
-
-
-class _Stream(trio.abc.Stream):
-    """Adapts a ``ByteLink`` to the stream interface that ``trio.SSLStream`` needs."""
-
-    def __init__(self, link: ByteLink) -> None:
-        self._link = link
-
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        try:
-            await self._link.write(bytes(data))
-        except LinkClosed as error:
-            raise trio.BrokenResourceError(str(error)) from error
-
-    async def wait_send_all_might_not_block(self) -> None:
-        await trio.lowlevel.checkpoint()
-
-    async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        try:
-            return await self._link.read(max_bytes or READ_BYTES)
-        except LinkClosed:
-            await trio.lowlevel.checkpoint()
-            return b""
-
-    async def aclose(self) -> None:
-        await self._link.aclose()
-
-
-class _TlsLink:
-    """A ``ByteLink`` over TLS."""
-
-    def __init__(self, stream: "trio.SSLStream[_Stream]", remote: str, frame_bytes_max: int, *, dialled: bool) -> None:
-        self._stream = stream
-        self._dialled = dialled
-        self._remote = remote
-        self._frame_bytes_max = frame_bytes_max
-        self._splitter = FrameSplitter(frame_bytes_max)
-        self._frames: list[bytes] = []
-        self._data = b""
-
-    @property
-    def remote(self) -> str:
-        """The address of the remote end."""
-        return self._remote
-
-    async def send(self, frame: bytes) -> None:
-        """Encrypt and send one frame."""
-        if len(frame) > self._frame_bytes_max:
-            raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
-        await self.write(len(frame).to_bytes(4) + frame)
-
-    async def write(self, data: bytes) -> None:
-        """Encrypt and send unframed bytes."""
-        try:
-            await self._stream.send_all(data)
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise _closed(self._remote, error, dialled=self._dialled) from None
-
-    async def _receive_chunk(self) -> bytes:
-        try:
-            data = await self._stream.receive_some(READ_BYTES)
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise _closed(self._remote, error, dialled=self._dialled) from None
-        if not data:
-            raise LinkClosed(f"{self._remote}: closed by the other end")
-        return bytes(data)
-
-    async def peek(self, count: int) -> bytes:
-        """Return the next ``count`` bytes without consuming them."""
-        await trio.lowlevel.checkpoint()
-        while len(self._data) < count:
-            self._data += await self._receive_chunk()
-        return self._data[:count]
-
-    async def read(self, bytes_max: int) -> bytes:
-        """Read up to ``bytes_max`` bytes."""
-        await self.peek(1)
-        data, self._data = self._data[:bytes_max], self._data[bytes_max:]
-        return data
-
-    async def receive(self) -> bytes:
-        """Receive the next frame."""
-        await trio.lowlevel.checkpoint()
-        while not self._frames:
-            data = await self.read(READ_BYTES)
-            try:
-                self._frames = self._splitter.feed(data)
-            except FrameRefused:
-                await self.aclose()
-                raise
-        return self._frames.pop(0)
-
-    async def aclose(self) -> None:
-        """Close both directions at once."""
-        await self._stream.transport_stream.aclose()
 
 
 # -- As a transport ----------------------------------------------------------------------------------------------------
@@ -253,6 +153,7 @@ class _Accepted:
         self._tls = tls
         self._frame_bytes_max = frame_bytes_max
         self._known = False
+        self._nowait: NowaitLink | None = None
         self._turn = trio.Lock()
 
     @property
@@ -261,11 +162,11 @@ class _Accepted:
 
     async def _open(self) -> ByteLink:
         if self._known:
-            await trio.lowlevel.checkpoint()
             return self._link
         async with self._turn:
             if not self._known:
                 self._link = await self._tls.accepted(self._link, self._frame_bytes_max)
+                self._nowait = self._link if isinstance(self._link, NowaitLink) else None
                 self._known = True
         return self._link
 
@@ -281,8 +182,17 @@ class _Accepted:
     async def send(self, frame: bytes) -> None:
         await (await self._open()).send(frame)
 
+    def send_nowait(self, frame: bytes) -> int | None:
+        return None if self._nowait is None else self._nowait.send_nowait(frame)
+
+    async def send_rest(self) -> None:
+        await (trio.lowlevel.checkpoint() if self._nowait is None else self._nowait.send_rest())
+
     async def receive(self) -> bytes:
         return await (await self._open()).receive()
+
+    async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
+        await deliver(await self._open(), take, flush)
 
     async def aclose(self) -> None:
         await self._link.aclose()

@@ -18,6 +18,8 @@ Invariants:
 - An exception from a callback is stored, and raised by ``run`` in the task that owns the socket.
 - Trio's other tasks do not starve. ``run_rounds`` returns after ``hold_loop_s``. It may run longer only if no task is
   runnable and no timer is due; ``Dispatcher`` is a Trio instrument in order to know that.
+- Clients do not starve peer links or the log. After ``round_s``, a round skips its remaining ``deferrable`` sockets,
+  which then come first in the next round.
 
 Lingering pays off under steady load: the next request arrives a moment later, and a round trip through Trio's loop
 would cost more than the request.
@@ -37,6 +39,7 @@ from trioquorum.polling.backends import new_epoll
 HOLD_LOOP_S: Final = 0.001
 STAY_S: Final = 0.004
 LINGER_S: Final = 0.001
+ROUND_S: Final = 0.01
 
 Ready = Callable[[int], None]
 """Callback that receives the epoll event mask of a ready descriptor. It must not block."""
@@ -55,6 +58,7 @@ class Dispatcher:
         self.hold_loop_s = HOLD_LOOP_S
         self.stay_s = STAY_S
         self.linger_s = LINGER_S
+        self.round_s = ROUND_S
         self.tasks: dict[PolledSockets, None] = {}
         """An ordered set: one entry for each task that has polled sockets."""
         self.driver: PolledSockets | None = None
@@ -69,6 +73,7 @@ class Dispatcher:
         self._by_fd: dict[int, tuple[PolledSockets, Ready]] = {}
         self._scheduled: set[trio.lowlevel.Task] = set()
         self._free_until = 0.0
+        self._deferred: list[int] = []
 
     def add(self, fd: int, mask: int, polled: PolledSockets, ready: Ready) -> None:
         """Register ``fd`` with its owner and callback."""
@@ -156,6 +161,10 @@ class Dispatcher:
         keep_going = True
         by_fd, ends = self._by_fd, self.ends
         last: PolledSockets | None = None
+        if self._deferred:
+            ready = self._deferred_first(ready)
+        deadline = perf_counter() + self.round_s if len(ready) > 1 else math.inf
+        overdue = False
         self.in_round = True
         for fd, mask in ready:
             entry = by_fd.get(fd)
@@ -165,6 +174,9 @@ class Dispatcher:
             if not polled.active:
                 keep_going = False
                 continue
+            if overdue and polled.deferrable:
+                self._deferred.append(fd)
+                continue
             if polled is not last:
                 last = polled
                 ends[polled.flush] = polled
@@ -172,10 +184,19 @@ class Dispatcher:
                 call(mask)
             except BaseException as error:  # noqa: BLE001 - re-raised in the owning task
                 polled.fail(error)
+            if polled.deferrable and deadline != math.inf:
+                now: float = perf_counter()
+                overdue = now > deadline
         self.end_round()
         driver = self.driver
         # A callback may have cancelled the driver task.
         return keep_going and driver is not None and driver.active and not self._is_cancelled()
+
+    def _deferred_first(self, ready: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Reorder ``ready`` so that the descriptors skipped by the previous round come first, with fresh masks."""
+        masks = dict(ready)
+        deferred, self._deferred = self._deferred, []
+        return [(fd, masks.pop(fd)) for fd in deferred if fd in masks] + list(masks.items())
 
     def _is_cancelled(self) -> bool:
         """Return whether the driver task is cancelled. The public API walks all enclosing scopes, which is slower."""
@@ -206,6 +227,8 @@ class PolledSockets:
     def __init__(self, rounds: Dispatcher, flush: Callable[[], None]) -> None:
         self.flush = flush
         self.active = False
+        self.deferrable = False
+        """True for client sockets, whose callbacks a long round may postpone. They must be level-triggered."""
         self.rounds = rounds
         self.task: trio.lowlevel.Task | None = None
         self.error: BaseException | None = None

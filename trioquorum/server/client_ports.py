@@ -1,7 +1,7 @@
 """The client ports of a peer (ZooKeeper's ``ServerCnxnFactory``): bound once, and served by each role in turn.
 
 ``ClientPorts.serve`` starts one port for each address: ``server/listener.py`` for sockets, ``server/stream_clients.py``
-for TLS and other transports, and ``server/io_workers/`` if I/O workers are configured. ``peer/client_gate.py`` decides
+for other transports, and ``server/io_workers/`` if I/O workers are configured. ``peer/client_gate.py`` decides
 which service handles the requests. A reconfiguration can change the addresses at run time.
 """
 
@@ -19,9 +19,10 @@ from trioquorum.pipeline.throttling import RequestThrottle
 from trioquorum.server.addresses import bind_socket
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.io_workers.processes import IoWorkerPool, WorkerPort
-from trioquorum.server.listener import Greeter, Port
-from trioquorum.server.stream_clients import LinkPort, PortListener, TlsClients
+from trioquorum.server.listener import Port
+from trioquorum.server.stream_clients import LinkPort, PortListener
 from trioquorum.server.tls import Certificates
+from trioquorum.server.tls_clients import TlsAcceptor
 from trioquorum.transport import WILDCARD_HOSTS, Address, Listener, Transports
 
 BACKLOG = 1024
@@ -128,8 +129,7 @@ class ClientPorts:
                     offload = worker_port.serve_connection
                 for address, bound in self._bound.items():
                     if isinstance(bound, socket.socket):
-                        greet = await self._greeter(address, service, nursery)
-                        port = Port(bound, service, self._shared, greet, offload)
+                        port = Port(bound, service, self._shared, self._tls_acceptor(address, service), offload)
                         nursery.start_soon(port.run, name=f"clients {bound.getsockname()[1]}")
                     else:
                         port_of = bound.port if isinstance(bound, PortListener) else partial(LinkPort, bound)
@@ -138,16 +138,13 @@ class ClientPorts:
                 await self._changed.wait()
                 nursery.cancel_scope.cancel(reason="the client address changed")
 
-    async def _greeter(self, address: Address, service: Service | None, nursery: trio.Nursery) -> Greeter | None:
-        """Start the TLS handler for ``address`` and return its callback; ``None`` for a plain-only port."""
-        await trio.lowlevel.checkpoint()
+    def _tls_acceptor(self, address: Address, service: Service | None) -> TlsAcceptor | None:
+        """Create the handler of TLS handshakes for ``address``, or return ``None`` for a plain-only port."""
         certificates = self._certificates
         plain_too = address.scheme != TLS
         if certificates is None or (plain_too and not certificates.settings.port_unification):
             return None
-        clients = TlsClients(service, self._shared, certificates, plain_too=plain_too)
-        await nursery.start(clients.run, name=f"TLS clients {address.port}")
-        return clients.greet
+        return TlsAcceptor(self._shared, certificates, serving=service is not None, plain_too=plain_too)
 
     async def _rebind(self) -> None:
         """Close removed listeners, then bind new ones, retrying while an address is still in use."""

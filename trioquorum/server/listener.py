@@ -1,7 +1,8 @@
-"""A client port for plain sockets: accepts connections, and serves them or passes them to an I/O worker.
+"""A client port for sockets: accepts connections, and serves them or passes them to an I/O worker.
 
-An admitted connection goes to the first handler that accepts it: TLS (``greet``), an I/O worker (``offload``), or this
-process (``server/sockets.py``). The listening socket belongs to ``ClientPorts``, and stays bound across role changes.
+On a TLS port an admitted connection first goes through its handshake (``server/tls_clients.py``). A plain one is
+offered to an I/O worker (``offload``). All others are served by this process (``server/sockets.py``). The listening
+socket belongs to ``ClientPorts``, and stays bound across role changes.
 """
 
 import errno
@@ -21,8 +22,10 @@ from trioquorum.portable import POLLIN, WOULD_BLOCK, accept_connection, open_fil
 from trioquorum.server.addresses import plain_ip
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.sockets import Polled, Sockets
+from trioquorum.server.tls_clients import TlsAcceptor
+from trioquorum.server.tls_session import TlsSocket
 
-# One task for plain client sockets, a batch per wake-up (design §2.5).
+# One task for all client sockets, a batch per wake-up (design §2.5).
 #
 # A Trio task wake-up costs as much as ten requests, so the poller reads every ready socket, lets the service finish the
 # whole batch, then sends once per connection. Cancelling the task closes all its connections.
@@ -35,6 +38,7 @@ class ServedSockets:
     """Serves ``sockets`` for one role. ``Port`` gets them by accepting, ``WorkerPort`` from I/O workers."""
 
     sockets: Sockets
+    tasks: trio.Nursery
 
     def __init__(self, service: Service | None, shared: ClientSide) -> None:
         self._service = service
@@ -58,13 +62,14 @@ class ServedSockets:
         """Serve until cancelled."""
         service, shared = self._service, self._shared
         with polled_sockets(self.send if service is None else service.flush) as polled:
+            polled.deferrable = True
             self.sockets = sockets = Sockets(service, shared, self.attach(polled))
             shared.connections.append(sockets.by_fd)
             if service is not None:
                 service.outputs.append(self.send)
             try:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._sweep, name="idle connections")
+                async with trio.open_nursery() as self.tasks:
+                    self.tasks.start_soon(self._sweep, name="idle connections")
                     task_status.started()
                     await run(polled)
             finally:
@@ -115,12 +120,6 @@ RESERVED_FILES: Final = 64  # descriptors reserved for logs, snapshots and peer 
 _GONE = frozenset({*WOULD_BLOCK, errno.EINTR, errno.ECONNABORTED, errno.EPROTO})
 
 
-Plain = Callable[[socket.socket, str, str], None]
-"""Callback that serves an admitted plain connection, given its socket, name and IP address."""
-
-Greeter = Callable[[socket.socket, str, str, Plain], None]
-"""Callback that takes any admitted connection, and passes it to the ``Plain`` callback if it does not use TLS."""
-
 Offload = Callable[[socket.socket, str, str], bool]
 """Callback that offers an admitted plain connection to an I/O worker; returns false if none takes it."""
 
@@ -133,14 +132,14 @@ class Port(ServedSockets):
         listener: socket.socket,
         service: Service | None,
         shared: ClientSide,
-        greet: Greeter | None = None,
+        tls: TlsAcceptor | None = None,
         offload: Offload | None = None,
     ) -> None:
-        """Admitted connections go to ``greet`` first, if given; plain ones are then offered to ``offload``."""
+        """Admitted connections go to ``tls`` first, if given; plain ones are then offered to ``offload``."""
         super().__init__(service, shared)
         self._polled: PolledSockets
         self._listener = listener
-        self._greet = greet
+        self._tls = tls
         self._offload = offload
         soft, kept = open_files_max(), RESERVED_FILES + 2 * shared.limits.handshake_links_max
         self._descriptor_max = math.inf if soft is None else soft - min(kept, soft // 4)
@@ -180,15 +179,20 @@ class Port(ServedSockets):
         if not admission.admit(name, ip):
             sock.close()
             return
-        if self._greet is None:
-            self._serve(sock, name, ip)
+        if self._tls is None:
+            self.serve_plain(sock, name, ip)
         else:
-            self._greet(sock, name, ip, self._serve)
+            self._tls.accept(sock, name, ip, self)
 
-    def _serve(self, sock: socket.socket, name: str, ip: str) -> None:
+    def serve_plain(self, sock: socket.socket, name: str, ip: str) -> None:
         """Serve an admitted plain connection, in an I/O worker if possible."""
         if self._offload is None or not self._offload(sock, name, ip):
             self.sockets.add(sock, name, ip, trio.current_time())
+
+    def serve_tls(self, sock: TlsSocket, name: str, ip: str, subject: str) -> None:
+        """Serve a connection whose TLS handshake is complete, including any requests that arrived with it."""
+        self.sockets.add(sock, name, ip, trio.current_time(), subject, sock.decrypt(b""))
+        self._polled.at_end(self._polled.flush)
 
     def _set_accept_mask(self, mask: int) -> None:
         self._polled.modify(self._listener.fileno(), mask)

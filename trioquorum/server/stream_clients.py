@@ -1,13 +1,10 @@
-"""Clients on TLS, WebSocket and in-memory links. Each connection has a reader task and a writer task.
+"""Clients on the links of a transport, such as WebSocket or in-memory. Each has a reader task and a writer task.
 
-``server/sockets.py`` serves plain sockets without tasks, which is much cheaper, but Trio's TLS streams and transport
-links have only blocking reads. Both drive the same sans-I/O ``Connection``.
-
-``LinkPort`` accepts clients from a transport's listener. ``TlsClients`` receives sockets accepted by a ``Port``.
+``server/sockets.py`` serves sockets without tasks, which is much cheaper, but links have only blocking reads. Both
+drive the same sans-I/O ``Connection``.
 """
 
 import math
-import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ipaddress import ip_address
@@ -20,11 +17,7 @@ from trioquorum.pipeline.connection_state import Client
 from trioquorum.pipeline.service import Service
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.connection import Connection
-from trioquorum.server.listener import Plain
-from trioquorum.server.tls import Certificates, verify_host_name
-from trioquorum.server.tls_handshake import reason_of, tls_handshake
 from trioquorum.transport import Address, Link, Listener
-from trioquorum.wire.certificate import read_certificate, subject_of
 
 CHUNK_BYTES: Final = 256 << 10
 NO_IP: Final = ""
@@ -45,9 +38,9 @@ class LinkClient(Connection):
     ``writable`` wakes the writer task, ``idle_scope`` times out the read, and ``scope`` cancels both tasks.
     """
 
-    __slots__ = ("patience", "readable", "scope", "writable")
+    __slots__ = ("idle_scope", "readable", "scope", "writable")
 
-    patience: trio.CancelScope
+    idle_scope: trio.CancelScope
     readable: trio.Event
     writable: trio.Event
     scope: trio.CancelScope
@@ -78,12 +71,12 @@ class LinkClients:
         finally:
             self._shared.connections.remove(self._clients)
 
-    def _new_client(self, name: str, ip: str = NO_IP, subject: str = "") -> LinkClient:
+    def _new_client(self, name: str, ip: str) -> LinkClient:
         """Create and register the connection object for an admitted client."""
-        client = LinkClient(self, name, ip, self._service, self._shared, trio.current_time(), subject)
+        client = LinkClient(self, name, ip, self._service, self._shared, trio.current_time())
         client.readable, client.writable = trio.Event(), trio.Event()
         client.readable.set()
-        client.scope, client.patience = trio.CancelScope(), trio.CancelScope()
+        client.scope, client.idle_scope = trio.CancelScope(), trio.CancelScope()
         self._clients[id(client)] = client
         return client
 
@@ -105,9 +98,9 @@ class LinkClients:
 
     async def _read(self, client: LinkClient, link: Link) -> None:
         while True:
-            with trio.CancelScope(deadline=client.idle_deadline()) as client.patience:
+            with trio.CancelScope(deadline=client.idle_deadline()) as client.idle_scope:
                 data = await self._receive(link)
-            if client.patience.cancelled_caught:
+            if client.idle_scope.cancelled_caught:
                 client.report_timeout()
                 self._shared.stats.sessionless_dropped += client.new
                 return
@@ -177,7 +170,7 @@ class LinkClients:
         assert isinstance(client, LinkClient)
         client.resume()
         if not client.held and not client.stalled:
-            client.patience.deadline = client.idle_deadline()
+            client.idle_scope.deadline = client.idle_deadline()
             client.readable.set()
 
 
@@ -217,151 +210,3 @@ class LinkPort(LinkClients):
                             await link.aclose()
                 except LinkClosed:
                     await trio.lowlevel.checkpoint()
-
-
-# TLS clients, on a dedicated or a unified port.
-#
-# Handshakes are limited in duration and number. The verified certificate is the client's identity (client-protocol
-# §12). On a unified port the first byte decides: a TLS handshake starts with 0x16, and no request does.
-
-RECEIVE_BYTES: Final = 64 << 10
-CLOSE_S: Final = 0.5  # timeout for sending close_notify
-_HANDSHAKE: Final = b"\x16"
-
-
-class HandshakeFailed(PeerProtocolError):
-    """The TLS handshake with a client failed."""
-
-
-class TlsLink:
-    """A ``Link`` that carries unframed chunks over a TLS socket, which it owns."""
-
-    def __init__(self, stream: "trio.SSLStream[trio.SocketStream]", remote: str) -> None:
-        self._stream = stream
-        self._remote = remote
-
-    @property
-    def remote(self) -> str:
-        """Address and port of the other end."""
-        return self._remote
-
-    async def send(self, frame: bytes) -> None:
-        """Encrypt and send ``frame``; blocks while the send buffer is full."""
-        try:
-            await self._stream.send_all(frame)
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise LinkClosed(f"{self._remote}: {reason_of(error)}") from None
-
-    async def receive(self) -> bytes:
-        """Return the next chunk of decrypted bytes."""
-        try:
-            data = await self._stream.receive_some(RECEIVE_BYTES)
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise LinkClosed(f"{self._remote}: {reason_of(error)}") from None
-        if not data:
-            raise LinkClosed(f"{self._remote}: closed by the other end")
-        return bytes(data)
-
-    async def aclose(self) -> None:
-        """Send close_notify and close the socket. If cancelled, close immediately."""
-        with trio.move_on_after(CLOSE_S):
-            await self._stream.aclose()
-
-
-class TlsClients(LinkClients):
-    """Serves the TLS clients of one port for one role. With ``plain_too``, plain clients go back to the port."""
-
-    def __init__(
-        self, service: Service | None, shared: ClientSide, certificates: Certificates, *, plain_too: bool
-    ) -> None:
-        super().__init__(service, shared)
-        self._certificates = certificates
-        self._plain_too = plain_too
-        self._handshakes = 0
-        self._tasks: trio.Nursery
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve the connections passed to ``greet`` until cancelled."""
-        with self._counted():
-            async with trio.open_nursery() as self._tasks:
-                task_status.started()
-                await trio.sleep_forever()
-
-    def greet(self, sock: socket.socket, name: str, ip: str, plain: Plain) -> None:
-        """Detect whether an admitted connection uses TLS, and serve it."""
-        if 0 < self._limits.tls_handshakes_max <= self._handshakes:
-            self._reject(sock, name, ip, "too many handshakes at once")
-            return
-        self._handshakes += 1
-        self._tasks.start_soon(self._run, sock, name, ip, plain, name=f"TLS client {name}")
-
-    async def _run(self, sock: socket.socket, name: str, ip: str, plain: Plain) -> None:
-        found: tuple[TlsLink | None, str] | None = None
-        reason = ""
-        try:
-            found = await self._detect(sock, name, ip)
-        except PeerProtocolError as failure:
-            reason = str(failure)
-            self._shared.stats.handshakes_failed += 1
-            await trio.lowlevel.checkpoint()
-        finally:
-            self._handshakes -= 1
-            if found is None:
-                self._reject(sock, name, ip, reason)
-        if found is not None:
-            link, subject = found
-            if link is None:
-                plain(sock, name, ip)
-            else:
-                await self._serve(link, self._new_client(name, ip, subject))
-
-    def _reject(self, sock: socket.socket, name: str, ip: str, reason: str) -> None:
-        """Close an admitted connection. An empty ``reason`` means that the port is shutting down."""
-        sock.close()
-        self._shared.admission.release(ip)
-        if reason:
-            self._shared.admission.report_refused(name, reason, ip)
-
-    async def _detect(self, sock: socket.socket, name: str, ip: str) -> tuple[TlsLink | None, str]:
-        """Return the TLS link (``None`` for a plain client) and the subject of the client's certificate.
-
-        Raises:
-            HandshakeFailed: the client is rejected.
-        """
-        if await self._is_plain(sock):
-            return None, ""
-        with trio.move_on_after(self._limits.handshake_timeout_ms / 1000):
-            stream = await self._handshake(sock)
-            certificate = stream.getpeercert(binary_form=True)
-            if certificate is None:
-                return TlsLink(stream, name), ""
-            verifies_name = self._certificates.settings.client_hostname_verification
-            if verifies_name and not await verify_host_name(read_certificate(certificate), ip):
-                raise HandshakeFailed("the client's certificate does not name its address")
-            return TlsLink(stream, name), subject_of(certificate)
-        raise HandshakeFailed("no TLS handshake in time")
-
-    async def _is_plain(self, sock: socket.socket) -> bool:
-        """Return whether the client is a plain one: its first byte is no TLS handshake, or it sends nothing in time."""
-        await trio.lowlevel.checkpoint()
-        if not self._plain_too:
-            return False
-        with trio.move_on_after(self._certificates.settings.detection_timeout_ms / 1000):
-            await trio.lowlevel.wait_readable(sock)
-        await trio.lowlevel.checkpoint_if_cancelled()  # the port may have been closed meanwhile
-        try:
-            return sock.recv(1, socket.MSG_PEEK) != _HANDSHAKE
-        except OSError:
-            return True
-
-    async def _handshake(self, sock: socket.socket) -> "trio.SSLStream[trio.SocketStream]":
-        """Run the server side of the TLS handshake.
-
-        Raises:
-            HandshakeFailed: either end rejected the other.
-        """
-        transport = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
-        try:
-            return await tls_handshake(transport, self._certificates.context(), server_side=True)
-        except trio.BrokenResourceError as error:
-            raise HandshakeFailed(f"no TLS handshake: {reason_of(error)}") from None

@@ -1,88 +1,94 @@
 """TLS handshakes that report the reason for a failure to both ends.
 
-Trio closes the connection without sending the TLS alert, so the remote end sees only a network error. This module sends
-the alert, and translates OpenSSL errors into messages that say which end is at fault.
+The remote end gets the TLS alert, without which it would see only a network error. For the local log, OpenSSL errors
+are translated into messages that say which end is at fault.
 """
 
 import ssl
-from typing import Any, Final, TypeVar, cast
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from typing import Final, Protocol
 
 import trio
+
+from trioquorum.errors import LinkClosed, PeerProtocolError
+from trioquorum.server.tls_session import TlsSession
 
 ALERT_S: Final = 0.5
 """Time for the remote end to read the alert. Closing with unread data resets the connection and discards the alert."""
 
-T = TypeVar("T", bound=trio.abc.Stream)
+
+class HandshakeStream(Protocol):
+    """The byte stream under a handshake. Both methods raise ``LinkClosed`` once the connection has ended."""
+
+    async def read(self, bytes_max: int) -> bytes:
+        """Read at least one byte, and at most ``bytes_max``."""
+
+    async def write(self, data: bytes) -> None:
+        """Write all of ``data``."""
+
+
+class HandshakeFailed(PeerProtocolError):
+    """A TLS handshake failed. ``refused`` is true if either end rejected the other, false for a network failure."""
+
+    def __init__(self, reason: str, *, refused: bool = False) -> None:
+        super().__init__(reason)
+        self.refused = refused
 
 
 async def tls_handshake(
-    transport: T, context: ssl.SSLContext, *, server_side: bool, https_compatible: bool = False
-) -> "trio.SSLStream[T]":
-    """Run the TLS handshake over ``transport`` and return the stream. The options are those of ``trio.SSLStream``.
+    stream: HandshakeStream,
+    session: TlsSession,
+    *,
+    initiates: bool = False,
+    step: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
+) -> None:
+    """Run the handshake of ``session`` over ``stream``. Each CPU-intensive step runs inside a ``step()`` block.
 
     Raises:
-        trio.BrokenResourceError: the handshake failed; ``reason_of`` describes the cause.
+        HandshakeFailed: either end rejected the other, or the connection ended.
     """
-    kept = _Outgoing(context)
-    stream = trio.SSLStream(
-        transport, cast("ssl.SSLContext", kept), server_side=server_side, https_compatible=https_compatible
-    )
     try:
-        await stream.do_handshake()
-    except trio.BrokenResourceError as error:
-        failure = error
-    else:
-        return stream
-    if alert := kept.data.read():
-        with trio.move_on_after(ALERT_S):
-            await _send_alert(transport, alert)
+        data = b"" if initiates else await stream.read(session.piece_bytes)
+        while True:
+            async with step():
+                complete = session.continue_handshake(data)
+            if output := session.take_output():
+                await stream.write(output)
+            if complete:
+                return
+            data = await stream.read(session.piece_bytes)
+    except LinkClosed:
+        raise HandshakeFailed(_OTHERS["UNEXPECTED_EOF_WHILE_READING"]) from None
+    except ssl.SSLError as error:
+        failure = HandshakeFailed(reason_of(error), refused=is_refusal(error))
+    if alert := session.take_output():
+        with trio.move_on_after(ALERT_S), suppress(LinkClosed):
+            await stream.write(alert)
+            while True:
+                await stream.read(session.piece_bytes)
     raise failure
 
 
-class _Outgoing:
-    """An ``SSLContext`` proxy for ``trio.SSLStream`` that captures the outgoing BIO, which holds the unsent alert."""
-
-    def __init__(self, context: ssl.SSLContext) -> None:
-        self.data = ssl.MemoryBIO()
-        self._context = context
-
-    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, **options: Any) -> ssl.SSLObject:
-        self.data = outgoing
-        return self._context.wrap_bio(incoming, outgoing, **options)
+def is_refusal(error: ssl.SSLError) -> bool:
+    """Return whether a TLS error is a rejection by either end, as opposed to a protocol or network failure."""
+    return isinstance(error, ssl.SSLCertVerificationError) or _alert(error) is not None
 
 
-async def _send_alert(transport: trio.abc.Stream, alert: bytes) -> None:
-    try:
-        await transport.send_all(alert)
-        if isinstance(transport, trio.abc.HalfCloseableStream):
-            await transport.send_eof()
-        while await transport.receive_some():
-            pass
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
-        await trio.lowlevel.checkpoint()
-
-
-def is_refusal(error: BaseException) -> bool:
-    """Return whether a stream error is a TLS rejection by either end, as opposed to a network failure."""
-    cause = error.__cause__
-    return isinstance(cause, ssl.SSLCertVerificationError) or _alert(cause) is not None
-
-
-def reason_of(error: BaseException) -> str:
-    """Describe the cause of a TLS stream error. In the result, "it" refers to the remote end."""
-    cause = error.__cause__
-    if isinstance(cause, ssl.SSLCertVerificationError):
-        hint = _HINTS.get(cause.verify_code, "")
-        return f"its certificate is refused: {cause.verify_message}{hint}"
-    if alert := _alert(cause):
+def reason_of(error: ssl.SSLError) -> str:
+    """Describe a TLS error. In the result, "it" refers to the remote end."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        hint = _HINTS.get(error.verify_code, "")
+        return f"its certificate is refused: {error.verify_message}{hint}"
+    if alert := _alert(error):
         return f"it refuses this server's certificate{_ALERTS[alert]}" if alert in _ALERTS else f"it sends {alert}"
-    reason = str(getattr(cause, "reason", None) or cause or error)
-    return _OTHERS.get(reason, reason or "the connection is broken")
+    reason = str(getattr(error, "reason", None) or error)
+    return _OTHERS.get(reason, reason)
 
 
-def _alert(cause: BaseException | None) -> str | None:
+def _alert(error: ssl.SSLError) -> str | None:
     """Return the name of the TLS alert received from the remote end, if any."""
-    _, found, name = (getattr(cause, "reason", None) or "").partition("ALERT_")
+    _, found, name = (getattr(error, "reason", None) or "").partition("ALERT_")
     return name if found else None
 
 
