@@ -294,7 +294,7 @@ async def proven(dialler: PeerAuthenticator, acceptor: PeerAuthenticator) -> lis
 @pytest.mark.timeout(30)
 async def test_a_learner_may_take_its_time_to_prove_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine its first bytes come late."""
-    monkeypatch.setattr(sasl, "UNPROVEN_S", 0.0)
+    monkeypatch.setattr(sasl, "SASL_DETECT_TIMEOUT_S", 0.0)
     assert await proven(proofs(), proofs(required=False)) == []
 
 
@@ -432,3 +432,16 @@ async def test_who_shows_no_certificate_is_refused(tmp_path: Path) -> None:
             await link.peek(1)
         await link.aclose()
     await listener.aclose()
+
+
+@pytest.mark.timeout(30)
+@pytest.mark.parametrize("dials_tls", [True, False])
+async def test_links_of_a_tls_port_have_the_fast_paths(tmp_path: Path, dials_tls: bool) -> None:
+    peer = tls(tmp_path, port_unification=True, dials=dials_tls)
+    async with linked(peer, peer) as (accepted, dialled):
+        assert await accepted.receive() == b"hello"
+        for sender, receiver in ((accepted, dialled), (dialled, accepted)):
+            frames: list[bytes] = []
+            assert sender.send_nowait(b"polled") == 0
+            await receiver.deliver(lambda frame, frames=frames: bool(frames.append(frame)), list)
+            assert frames == [b"polled"]

@@ -479,3 +479,24 @@ async def test_a_call_comes_in_time_though_nothing_is_ready(
     await wait_all_tasks_blocked(0.01)
     assert said[-2:] == ["a", "a flushes"]
     nursery.cancel_scope.cancel()
+
+
+async def test_a_long_round_postpones_clients_in_turn_but_never_a_link(
+    nursery: trio.Nursery, pipes: list[Pipe]
+) -> None:
+    said: list[str] = []
+    owners = [Owner(pipe, said, name, lambda: None) for pipe, name in zip(pipes, "ab-", strict=True)]
+    for owner in owners:
+        nursery.start_soon(owner.run)
+    await wait_all_tasks_blocked()
+    done = trio.Event()
+    for owner in owners:
+        owner.polled.deferrable = owner is not owners[2]
+        owner.action = lambda owner=owner: owner.pipe.send() if len(said) < 12 else done.set()
+        owner.pipe.send()
+    owners[0].polled.rounds.round_s = -1.0  # Every round is overdue after its first client.
+    await done.wait()
+    order = "".join(said[:12])
+    assert order.count("-") == 6
+    assert order.replace("-", "") in ("ababab", "bababa")
+    nursery.cancel_scope.cancel()

@@ -10,7 +10,10 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from tests.kit.tls_sessions import sessions
 from trioquorum.errors import LinkClosed, PeerProtocolError
+from trioquorum.peer.tls_link import TlsLink
+from trioquorum.server.tls_handshake import tls_handshake
 from trioquorum.transport import Address, Link, PolledLink, Transport, deliver
 from trioquorum_transports.framed_socket import FRAMES_AT_ONCE
 from trioquorum_transports.memory import MemoryTransport
@@ -21,6 +24,7 @@ ADDRESSES = {
     "tcp": Address("tcp", "127.0.0.1"),
     "memory": Address("memory", "here"),
     "ws": Address("ws", "127.0.0.1"),
+    "tcp+tls": Address("tcp", "127.0.0.1"),
 }
 FRAME_BYTES_MAX = 1 << 20
 
@@ -29,17 +33,29 @@ FRAME_BYTES_MAX = 1 << 20
 async def linked(scheme: str) -> AsyncIterator[tuple[Link, Link]]:
     makes: dict[str, Callable[[], Transport]]
     makes = {"tcp": TcpTransport, "memory": MemoryTransport, "ws": WebSocketTransport}
-    transport = makes[scheme]()
+    transport = makes[scheme.removesuffix("+tls")]()
     listener = await transport.listen(ADDRESSES[scheme], frame_bytes_max=FRAME_BYTES_MAX)
     link = await transport.connect(listener.address, frame_bytes_max=FRAME_BYTES_MAX)
     other = await listener.accept()
     try:
-        yield link, other
+        yield await encrypted(link, other) if scheme.endswith("+tls") else (link, other)
     finally:
         with trio.CancelScope(shield=True):
             await link.aclose()
             await other.aclose()
             await listener.aclose()
+
+
+async def encrypted(link, other):
+    """Run a TLS handshake over both ends of a link, and return the encrypted ends."""
+    dialling, accepting = sessions()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(tls_handshake, other, accepting)
+        await tls_handshake(link, dialling, initiates=True)
+    return (
+        TlsLink(link, dialling, FRAME_BYTES_MAX, dialled=True),
+        TlsLink(other, accepting, FRAME_BYTES_MAX, dialled=False),
+    )
 
 
 class Taker:
@@ -254,3 +270,29 @@ async def test_a_cancelled_owner_gets_no_frame_of_the_rest_of_its_burst() -> Non
             nursery.cancel_scope.cancel()
         assert taken == [b"one"]
         assert await link.receive() == b"two"
+
+
+async def test_tls_frames_that_fill_the_send_buffer_arrive_whole_and_in_order() -> None:
+    async with linked("tcp+tls") as (link, other):
+        sent, left = [], 0
+        while not left:
+            sent.append(b"%08d" % len(sent) * 10_000)
+            left = link.send_nowait(sent[-1])
+            assert left is not None
+        assert link.send_nowait(b"refused while a remainder is unsent") is None
+        taker = Taker()
+        with trio.fail_after(10):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(deliver, other, taker.take, taker.flush)
+                await link.send(b"after the remainder")
+                await link.send(b"stop")
+        assert taker.frames == [*sent, b"after the remainder", b"stop"]
+
+
+async def test_an_oversized_tls_frame_ends_the_delivery_after_earlier_frames() -> None:
+    async with linked("tcp+tls") as (link, other):
+        taker = Taker()
+        await other.write(b"\0\0\0\1a" + (FRAME_BYTES_MAX + 1).to_bytes(4))
+        with trio.fail_after(5), pytest.raises(PeerProtocolError):
+            await deliver(link, taker.take, taker.flush)
+        assert taker.frames == [b"a"]
