@@ -29,7 +29,7 @@ from trioquorum.local import ensemble
 from trioquorum.monitor.feed_reader import open_feed
 from trioquorum.wire.records import Acl
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(120)]
 
 
 @asynccontextmanager

@@ -233,6 +233,7 @@ async def test_what_is_no_question_ends_the_feed(tmp_path: Path, message: str | 
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.realtime
 async def test_who_sends_too_much_hears_why(tmp_path: Path) -> None:
     """Closed while more arrives, a connection breaks, and the page is not told that its message was too big."""
     async with trio.open_nursery() as nursery:

@@ -8,6 +8,8 @@ from trioquorum.admin.feed_connection import NOT_NAMED, PATHS_MAX, clients_of
 from trioquorum.client import connect_tcp
 from trioquorum.server.client_ports import ClientPorts
 
+pytestmark = pytest.mark.realtime
+
 
 @pytest.fixture
 def shared(monkeypatch):

@@ -17,6 +17,8 @@ from trioquorum.client import connect_tcp
 from trioquorum.config.security import TlsSettings
 from trioquorum.server.tls import own_certificate
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # The alert rules and the dashboard ask for metrics that there are.
 

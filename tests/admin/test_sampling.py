@@ -16,6 +16,8 @@ from trioquorum.admin.state import PeerState
 from trioquorum.events import Event, MemberSeen
 from trioquorum.transport import Address
 
+pytestmark = pytest.mark.realtime
+
 
 async def looked(tmp_path: Path, said: Answers, host: str = "127.0.0.1", *, own_too: bool = False) -> list[Event]:
     """What is told of a member whose client port answers so, while a page is open and before.

@@ -28,6 +28,7 @@ def ensemble(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Administered]
         yield found
 
 
+@pytest.mark.realtime
 def test_the_busiest_are_shown_wherever_they_are(ensemble: Administered) -> None:
     writer, reader = ensemble.client(1), ensemble.client(2)
     writer.create("/written", b"")

@@ -178,6 +178,7 @@ def test_what_to_back_up_must_be_said_once(source: Path, tmp_path: Path) -> None
         assert "--peers" in err
 
 
+@pytest.mark.realtime
 def test_nobody_to_ask_is_said(tmp_path: Path) -> None:
     code, _, err = run("backup", tmp_path / "backup", "--hosts", "127.0.0.1:1", "--patience", 0)
     assert code == 2
@@ -191,6 +192,7 @@ def test_nobody_to_ask_is_said(tmp_path: Path) -> None:
     assert not (tmp_path / "backup").exists()
 
 
+@pytest.mark.realtime
 def test_peers_that_ask_for_certificates_and_passwords_are_backed_up(tmp_path: Path) -> None:
     peer_tls(tmp_path, "127.0.0.1")
     quorum, election, client = free_ports(3)

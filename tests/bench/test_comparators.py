@@ -21,6 +21,8 @@ from bench.servers import HOST
 from bench.workload import Workload
 from tests.bench.etcd_kit import Fields, decode, encode, fake_etcd
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # etcd's load generator, against an etcd that misbehaves, and against a real one where there is one.
 

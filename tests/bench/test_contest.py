@@ -17,6 +17,8 @@ from bench.servers import Servers, Trioquorum, ports_of, trioquorum_of
 from bench.workload import Workload, chosen, suites
 from tests.bench.kit import fake_server, reply
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # Workloads and their suites.
 

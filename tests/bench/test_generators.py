@@ -16,6 +16,8 @@ from bench.generator import BadReply, Connection, OutOfRequests, Script, measure
 from bench.servers import Trioquorum, ask, fsyncs
 from tests.bench.kit import VALUE_BYTES, fake_server, reply
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # The load generator in Python.
 

@@ -16,6 +16,8 @@ from bench.servers import Trioquorum
 from bench.workload import Workload
 from trioquorum.backup.directory import load_directory
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # What a process beside a peer takes off it is told for each load.
 

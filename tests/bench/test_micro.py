@@ -13,6 +13,8 @@ from bench.profiling import flame, profile
 from bench.profiling.profile import Role
 from bench.workload import Workload
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # Micro benchmarks.
 

@@ -10,6 +10,8 @@ from bench import regress, report
 from bench.results import Lines, Results, Run, moved, percentile_ms, ratio_of_medians, ratios, read
 from bench.workload import Goal, Workload
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # Runs, their figures, and ratios between them.
 

@@ -22,6 +22,7 @@ from trioquorum.local.ensemble import free_ports
 
 NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
 pytestmark = [
+    pytest.mark.realtime,
     pytest.mark.long,
     pytest.mark.interop,
     pytest.mark.skipif(NGINX is None, reason="there is no nginx"),

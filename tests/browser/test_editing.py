@@ -10,7 +10,7 @@ from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
 # ----------------------------------------------------------------------------------------------------------------------
 # The view of one znode: whatever is slow, or odd, what somebody wrote stays as it is. Without any server.

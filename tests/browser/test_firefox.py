@@ -9,6 +9,7 @@ from tests.browser.conftest import RunningEnsemble
 from tests.browser.firefox import FIREFOX, started
 
 pytestmark = [
+    pytest.mark.realtime,
     pytest.mark.slow,
     pytest.mark.interop,
     pytest.mark.skipif(FIREFOX is None, reason="there is no firefox on the PATH"),

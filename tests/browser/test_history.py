@@ -29,7 +29,7 @@ from trioquorum.admin.feed import (
 from trioquorum.events import Elected, Established, Event, PeerStarted, StateChanged
 from trioquorum.simulator.nemesis import FaultInjected
 
-pytestmark = [pytest.mark.slow, pytest.mark.interop]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
 TOKEN = "a-secret.of_the~operator"
 LEAD = ("leading", "leader", 1)

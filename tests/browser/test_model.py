@@ -7,7 +7,7 @@ from playwright.sync_api import Page
 
 from trioquorum.wire.jute import Bool, Buffer, Int, Long, Record, Text
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
 # ----------------------------------------------------------------------------------------------------------------------
 # What the page concludes from what it was told, tried in a browser without any server.

@@ -7,7 +7,7 @@ from playwright.sync_api import Browser, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
 
-pytestmark = [pytest.mark.slow, pytest.mark.interop]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
 
 def test_a_leader_that_is_cut_off_does_not_look_healthy(opened: Watched) -> None:

@@ -15,7 +15,7 @@ from playwright.sync_api import WebSocketRoute, expect
 from tests.browser.conftest import WITHIN_MS, RunningEnsemble, Started, Watched
 from trioquorum.admin.feed import EventFrame, frames_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.interop]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
 # ----------------------------------------------------------------------------------------------------------------------
 # The page in a real Chromium: it loads, shows elections and partitions, looks back, keeps and opens recordings.

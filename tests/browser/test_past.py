@@ -11,7 +11,7 @@ from playwright.sync_api import Page, expect
 from tests.browser.conftest import RunningEnsemble, Watched
 from tests.browser.test_tree import choose
 
-pytestmark = [pytest.mark.slow, pytest.mark.interop]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
 
 @pytest.fixture

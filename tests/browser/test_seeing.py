@@ -5,7 +5,7 @@ from playwright.sync_api import Browser, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
 TABS = ("election", "charts", "tree/zookeeper/config", "clients", "tasks", "events")
 PHONE = {"width": 390, "height": 844}

@@ -12,7 +12,7 @@ from playwright.sync_api import expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
 
-pytestmark = [pytest.mark.slow, pytest.mark.interop]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
 BINARY = b"\x00\xff\xfe"
 GUARDED = [make_digest_acl("ann", "secret", all=True), make_digest_acl("ben", "secret", read=True)]

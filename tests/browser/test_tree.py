@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 
 from tests.browser.conftest import WITHIN_MS, RunningEnsemble, Watched
 
-pytestmark = [pytest.mark.slow, pytest.mark.interop]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
 
 @pytest.fixture

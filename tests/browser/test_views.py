@@ -15,7 +15,7 @@ from tests.monitor.test_explaining import STORY, at, begins, changes, elected, h
 from trioquorum.events import Event, PeerStopped, StateChanged
 from trioquorum.monitor.explaining import PeerEvent, elections_of, explain
 
-pytestmark = [pytest.mark.slow, pytest.mark.interop]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
 
 def frames(story: Sequence[PeerEvent]) -> list[dict[str, Any]]:

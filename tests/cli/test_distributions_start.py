@@ -18,6 +18,8 @@ from tests.kit.processes import Served, four_letter, mode, wait_until
 from trioquorum.local.ensemble import free_ports
 from trioquorum.server import key_stores
 
+pytestmark = pytest.mark.realtime
+
 STORES = Path(__file__).parents[1] / "server/stores"
 COMMON = "tickTime=500\ninitLimit=10\nsyncLimit=5\n4lw.commands.whitelist=srvr, mntr, ruok\n"
 IMAGE = (

@@ -18,6 +18,8 @@ from trioquorum.client import Client, connect_tcp, undo
 from trioquorum.client.undo import ChangedMeanwhile, Plan, Step, Wanted, carry_out, make_plan, read_subtree
 from trioquorum.wire.records import Acl
 
+pytestmark = pytest.mark.realtime
+
 OPEN = [Acl(31, "world", "anyone")]
 NAMED = [*OPEN, Acl(1, "digest", "ann:x")]
 NO_DELETES = [Acl(23, "world", "anyone")]

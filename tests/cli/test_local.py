@@ -14,6 +14,8 @@ from trioquorum.config import PeerSpec, load_peers_toml
 from trioquorum.errors import ConfigError
 from trioquorum.local import ensemble
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # ``trioquorum ensemble``: ports, files, start, stop, and a peer that dies; peers are played by a little script.
 

@@ -10,6 +10,8 @@ from typer.testing import CliRunner
 from trioquorum import cli
 from trioquorum.testing import ZooKeeper
 
+pytestmark = pytest.mark.realtime
+
 DIGEST = "super:" + b64encode(sha1(b"super:secret", usedforsecurity=False).digest()).decode()
 
 

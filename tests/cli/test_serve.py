@@ -78,6 +78,7 @@ def start(started: list[Process], body: str, *options: str) -> Process:
     return process
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_it_in_order(started: list[Process], number: signal.Signals) -> None:
     process = start(started, WAIT)
@@ -88,6 +89,7 @@ def test_a_signal_ends_it_in_order(started: list[Process], number: signal.Signal
     assert (process.returncode, out, err) == (0, "stopped\n", "")
 
 
+@pytest.mark.realtime
 def test_a_second_signal_does_not_wait(started: list[Process]) -> None:
     process = start(started, STUCK)
     assert process.stdout is not None
@@ -126,6 +128,7 @@ async def test_a_peer_that_does_not_stop_is_left(
     assert capsys.readouterr().err == "trioquorum: did not stop in time; exiting anyway\n"
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("body", "code", "last"),
     [
@@ -237,6 +240,7 @@ def test_help_has_serve_first_and_whole_sentences() -> None:
         assert words != ["--help"] or commands.split()[0] == "serve"
 
 
+@pytest.mark.realtime
 def test_with_log_json_every_line_is_json(tmp_path: Path) -> None:
     zoo_cfg = tmp_path / "zoo.cfg"
     zoo_cfg.write_text(f"dataDir={tmp_path}\nclientPort=5\nnonsense=1\nskipACL=yes\n")
@@ -255,6 +259,7 @@ def test_version() -> None:
     assert (result.exit_code, result.stdout) == (0, f"trioquorum {BUILD}\n")
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("modules", "needless"),
     [
@@ -388,6 +393,7 @@ def ending(process: Process) -> tuple[int, str]:
     return process.returncode, err.splitlines()[-1]
 
 
+@pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
 def test_a_standalone_server_answers_and_stops(started: list[Process], tmp_path: Path) -> None:
@@ -409,6 +415,7 @@ def test_a_standalone_server_answers_and_stops(started: list[Process], tmp_path:
     assert "peer_stopped" in last
 
 
+@pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
 def test_it_is_ready_with_an_admin_port_too(started: list[Process], tmp_path: Path) -> None:
@@ -416,6 +423,7 @@ def test_it_is_ready_with_an_admin_port_too(started: list[Process], tmp_path: Pa
     assert "ready, clients connect to 127.0.0.1:" in await_line(process, "ready")
 
 
+@pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
 def test_prometheus_is_served_where_zookeeper_serves_it(started: list[Process], tmp_path: Path) -> None:
@@ -435,6 +443,7 @@ def test_prometheus_is_served_where_zookeeper_serves_it(started: list[Process], 
             urllib.request.urlopen(f"http://127.0.0.1:{metrics}{path}", timeout=20)
 
 
+@pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
 def test_a_directory_belongs_to_one_server(started: list[Process], tmp_path: Path) -> None:
@@ -446,6 +455,7 @@ def test_a_directory_belongs_to_one_server(started: list[Process], tmp_path: Pat
     assert f"in use by process {first.pid}" in last
 
 
+@pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
 def test_a_port_in_use_is_named(started: list[Process], tmp_path: Path) -> None:
@@ -458,6 +468,7 @@ def test_a_port_in_use_is_named(started: list[Process], tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
 def test_a_data_dir_that_is_a_file(started: list[Process], tmp_path: Path) -> None:
@@ -467,6 +478,7 @@ def test_a_data_dir_that_is_a_file(started: list[Process], tmp_path: Path) -> No
     assert last.startswith(f"trioquorum: {tmp_path / 'file'}")
 
 
+@pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
 def test_a_server_does_without_its_ports_for_operators_while_they_are_taken(
@@ -502,6 +514,7 @@ cli.app(["serve", "--data-dir", sys.argv[1]])
 """
 
 
+@pytest.mark.realtime
 def test_a_server_loads_nothing_heavy_that_it_does_not_use(tmp_path: Path) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(tmp_path)], capture_output=True, text=True, check=True, timeout=60

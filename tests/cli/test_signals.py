@@ -35,12 +35,14 @@ def ending(module: str, number: signal.Signals, *words: str) -> tuple[int, str]:
     return ran.returncode, ran.stdout + ran.stderr
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("module", ["trioquorum.cli.commands", "trio", "trioquorum.peer.run"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_server_that_still_loads_ends_in_order(module: str, number: signal.Signals) -> None:
     assert ending(module, number, "serve") == (0, "")
 
 
+@pytest.mark.realtime
 def test_any_other_command_ends_without_a_traceback() -> None:
     assert ending("trioquorum.cli.commands", signal.SIGINT, "status", "--hosts", "127.0.0.1:1") == (130, "")
     assert ending("trioquorum.cli.commands", signal.SIGTERM, "status", "--hosts", "127.0.0.1:1") == (143, "")

@@ -203,6 +203,7 @@ def names(task: TaskInfo) -> list[str]:
     return [task.name, *(name for nursery in task.nurseries for child in nursery for name in names(child))]
 
 
+@pytest.mark.realtime
 @pytest.mark.slow
 async def test_it_is_watched_struck_and_stopped(tmp_path: Path) -> None:
     async with live(tmp_path, "--seed", "5") as run, controls(run.page) as hand:
@@ -233,6 +234,7 @@ async def test_it_is_watched_struck_and_stopped(tmp_path: Path) -> None:
         ]
 
 
+@pytest.mark.realtime
 @pytest.mark.slow
 async def test_a_peer_shows_its_own_tasks_only(tmp_path: Path) -> None:
     async with live(tmp_path, "--peers", "2", "--load", "0") as run:
@@ -242,6 +244,7 @@ async def test_a_peer_shows_its_own_tasks_only(tmp_path: Path) -> None:
         assert names(tree).count("log writer") == 1
 
 
+@pytest.mark.realtime
 @pytest.mark.slow
 async def test_a_peer_that_cannot_start_again_leaves_the_others_alone(tmp_path: Path) -> None:
     async with live(tmp_path) as run, controls(run.page) as hand:

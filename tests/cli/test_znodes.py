@@ -10,6 +10,8 @@ from trioquorum import cli
 from trioquorum.cli import znodes
 from trioquorum.testing import ZooKeeper
 
+pytestmark = pytest.mark.realtime
+
 __all__ = ["place"]
 
 

@@ -23,6 +23,8 @@ from trioquorum.client.recipes import (
 )
 from trioquorum.errors import TimedOut
 
+pytestmark = pytest.mark.realtime
+
 LIFE_S = 40
 
 in_thread = anyio.to_thread.run_sync

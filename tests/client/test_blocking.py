@@ -13,6 +13,8 @@ from trioquorum.client import blocking, recipes
 from trioquorum.errors import Code, RequestFailed, TimedOut
 from trioquorum.testing import ZooKeeper
 
+pytestmark = pytest.mark.realtime
+
 SOON_S = 10
 
 # What a thread has no use for: it cannot be cancelled, and has no tasks of its own.

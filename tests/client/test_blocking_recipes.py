@@ -33,6 +33,8 @@ from trioquorum.client.blocking import (
 from trioquorum.errors import Code, NodeExistsError, NoNodeError, RequestFailed, TimedOut
 from trioquorum.testing import ZooKeeper
 
+pytestmark = pytest.mark.realtime
+
 SOON_S = 15
 MANY = 20
 

@@ -66,6 +66,7 @@ def test_a_tree_is_followed_while_leaders_die(seed):
     simulated(seed, scene)
 
 
+@pytest.mark.realtime
 def test_a_copy_goes_on_in_the_next_session(backend, place):
     async def scene(client: Client) -> None:
         async with TreeCache(client, "/").kept() as tree:
@@ -80,6 +81,7 @@ def test_a_copy_goes_on_in_the_next_session(backend, place):
     use(backend, place, scene)
 
 
+@pytest.mark.realtime
 def test_the_copy_of_one_session_ends_with_it(backend, place):
     async def scene(client: Client) -> None:
         async with TreeCache(client.this_session(), "/").kept() as tree:
@@ -92,6 +94,7 @@ def test_the_copy_of_one_session_ends_with_it(backend, place):
     assert failed.value.code is Code.SESSIONEXPIRED
 
 
+@pytest.mark.realtime
 def test_a_copy_of_what_is_not_there_yet(backend, place):
     async def scene(client: Client) -> None:
         async with TreeCache(client, "/a").kept() as tree, ChildrenCache(client, "/").kept() as children:
@@ -113,6 +116,7 @@ def test_a_copy_of_what_is_not_there_yet(backend, place):
     use(backend, place, scene)
 
 
+@pytest.mark.realtime
 def test_two_copies_of_one_path_do_not_end_each_other(backend, place):
     async def scene(client: Client) -> None:
         async with TreeCache(client, "/").kept() as first:

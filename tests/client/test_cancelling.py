@@ -24,6 +24,8 @@ from trioquorum.client.recipes import (
     TreeCache,
 )
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # A client that is cancelled at any moment ends, and takes its session along.
 

@@ -11,6 +11,8 @@ from trioquorum.client.connector import parse_hosts
 from trioquorum.errors import Code, ConfigError, RequestFailed, TransactionFailed
 from trioquorum.wire.records import Acl, ClientInfo, EventType, Perm
 
+pytestmark = pytest.mark.realtime
+
 __all__ = ["backend", "place"]
 
 

@@ -10,6 +10,8 @@ from trioquorum.client import Client, connect_tcp
 from trioquorum.client.recipes import Election, Lock, MultiLock, Place, ReadWriteLock, Semaphore
 from trioquorum.errors import TimedOut
 
+pytestmark = pytest.mark.realtime
+
 LIFE_S = 30
 
 

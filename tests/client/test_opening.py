@@ -49,6 +49,7 @@ def sessions(zookeeper: ZooKeeper) -> int:
 # Where it begins and ends
 
 
+@pytest.mark.realtime
 def test_without_a_block(run, zookeeper):
     async def main() -> None:
         client = await connect_tcp(zookeeper.hosts).start()
@@ -60,6 +61,7 @@ def test_without_a_block(run, zookeeper):
     run(main)
 
 
+@pytest.mark.realtime
 def test_fixtures_of_unittest(zookeeper):
     """Set-up, test and clean-up are tasks of their own there."""
 
@@ -79,6 +81,7 @@ def test_fixtures_of_unittest(zookeeper):
     assert not sessions(zookeeper)
 
 
+@pytest.mark.realtime
 def test_a_program_that_forgets_to_close_ends(zookeeper):
     async def main() -> None:
         client = await connect_tcp(zookeeper.hosts).start()
@@ -88,6 +91,7 @@ def test_a_program_that_forgets_to_close_ends(zookeeper):
     assert not sessions(zookeeper)
 
 
+@pytest.mark.realtime
 def test_what_a_watch_raises_comes_with_the_end(zookeeper, caplog):
     def fail(event: WatchEvent) -> None:
         raise ZeroDivisionError(event.path)
@@ -165,6 +169,7 @@ def test_new_members_are_asked_where_their_addresses_are_right():
     assert len(by_address.dials) == 3
 
 
+@pytest.mark.realtime
 def test_a_client_outlives_the_only_server_that_it_was_given(run, zookeeper_ensemble, monkeypatch):
     monkeypatch.setattr("trioquorum.client.connector.FIRST_CHECK_S", 0)
 
@@ -178,6 +183,7 @@ def test_a_client_outlives_the_only_server_that_it_was_given(run, zookeeper_ense
     run(main)
 
 
+@pytest.mark.realtime
 def test_other_servers_while_it_runs(run, zookeeper_ensemble):
     async def main() -> None:
         first, *others = zookeeper_ensemble.hosts.split(",")
@@ -195,6 +201,7 @@ def test_other_servers_while_it_runs(run, zookeeper_ensemble):
 # What it says
 
 
+@pytest.mark.realtime
 def test_errors_name_the_node_and_the_reason(run, zookeeper):
     async def main() -> None:
         async with connect_tcp(f"{zookeeper.hosts}/app", request_timeout_ms=300) as client:
@@ -215,6 +222,7 @@ def test_errors_name_the_node_and_the_reason(run, zookeeper):
     run(main)
 
 
+@pytest.mark.realtime
 def test_what_is_no_path_and_no_watch_is_refused_at_once(run, zookeeper):
     async def main() -> None:
         async with connect_tcp(zookeeper.hosts) as client:
@@ -228,6 +236,7 @@ def test_what_is_no_path_and_no_watch_is_refused_at_once(run, zookeeper):
     run(main)
 
 
+@pytest.mark.realtime
 def test_who_does_not_answer_is_named(run, zookeeper):
     zookeeper.stop()
 
@@ -239,6 +248,7 @@ def test_who_does_not_answer_is_named(run, zookeeper):
     run(main)
 
 
+@pytest.mark.realtime
 def test_the_log_says_why_there_is_no_connection(run, zookeeper, caplog):
     caplog.set_level(logging.DEBUG, "trioquorum.client")
 
@@ -262,6 +272,7 @@ def test_the_log_says_why_there_is_no_connection(run, zookeeper, caplog):
     assert len([message for level, message in told if level == "INFO" and message.startswith("connected to")]) == 3
 
 
+@pytest.mark.realtime
 def test_a_client_closes_once(run, zookeeper):
     async def main() -> None:
         async with connect_tcp(zookeeper.hosts) as client:

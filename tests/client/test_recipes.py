@@ -375,6 +375,7 @@ def test_barriers_and_members():
     simulated(8, scene)
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_locks_of_kazoo_and_ours_exclude_each_other(backend):
     with ZooKeeper() as zookeeper:
@@ -416,6 +417,7 @@ HOLDERS = {
 }
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("kind", HOLDERS)
 def test_what_is_held_stays_so_when_the_leader_dies(backend, place, kind):
     async def scene(client: Client) -> None:
@@ -435,6 +437,7 @@ def test_what_is_held_stays_so_when_the_leader_dies(backend, place, kind):
     use(backend, place, scene)
 
 
+@pytest.mark.realtime
 def test_what_is_shared(backend, place):
     async def scene(client: Client) -> None:
         queue, counter, members = Queue(client, "/queue"), Counter(client, "/counter"), Members(client, "/members")
@@ -451,6 +454,7 @@ def test_what_is_shared(backend, place):
     use(backend, place, scene)
 
 
+@pytest.mark.realtime
 def test_barriers(backend, place):
     async def scene(client: Client) -> None:
         barrier, order = Barrier(client, "/barrier"), []

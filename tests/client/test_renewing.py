@@ -23,6 +23,8 @@ from trioquorum.client.recipes import (
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import EventType
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # A session that expires is followed by another one, unless somebody has to know of it.
 

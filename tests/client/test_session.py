@@ -343,6 +343,7 @@ def test_a_server_that_does_not_answer_leaves_time_for_the_next(backend: str) ->
     play(backend, serve, use)
 
 
+@pytest.mark.realtime
 def test_who_refuses_the_connection_is_named(backend: str, zookeeper: ZooKeeper) -> None:
     zookeeper.stop()
 
@@ -593,6 +594,7 @@ def test_calls_send_what_they_say(backend: str) -> None:
     play(backend, serve, use)
 
 
+@pytest.mark.realtime
 def test_it_talks_tcp(backend: str) -> None:
     async def handle(stream: anyio.abc.SocketStream) -> None:
         conversation = Conversation(stream)

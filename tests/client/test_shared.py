@@ -10,6 +10,8 @@ from trioquorum.client import Client, connect_tcp
 from trioquorum.client.recipes import Counter, Members, Partition, Queue, TimedLease
 from trioquorum.errors import TimedOut
 
+pytestmark = pytest.mark.realtime
+
 LIFE_S = 30
 
 

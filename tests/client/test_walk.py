@@ -1,9 +1,12 @@
 """Whole parts of the tree: what stays, and what goes."""
 
+import pytest
 import trio
 
 from trioquorum.client import connect_tcp
 from trioquorum.client.walk import remove_tree, walk
+
+pytestmark = pytest.mark.realtime
 
 
 def test_what_is_left_out_stays_with_all_above_it(zookeeper):

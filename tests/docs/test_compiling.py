@@ -28,6 +28,7 @@ def compiling() -> ModuleType:
     return module
 
 
+@pytest.mark.realtime
 def test_what_is_compiled_still_runs_and_keeps_its_lines(compiling: ModuleType, tmp_path: Path) -> None:
     for name in ("trioquorum", "transports"):
         shutil.copytree(ROOT / name, tmp_path / name)

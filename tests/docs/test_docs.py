@@ -115,6 +115,7 @@ def test_the_runbook_lists_every_exit_code() -> None:
     assert [int(code) for code in listed] == sorted(Exit)
 
 
+@pytest.mark.realtime
 def test_the_simulated_example_holds() -> None:
     (program,) = blocks("ops/docs/simulator.md", "python")
     subprocess.run([sys.executable, "-c", program], check=True)

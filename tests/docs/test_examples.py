@@ -17,6 +17,8 @@ from trioquorum import cli
 from trioquorum.cli.znodes import ClientExit
 from trioquorum.testing import ZooKeeper
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # What the README's first screen tells a newcomer to type works, in a checkout and an environment that are new.
 #

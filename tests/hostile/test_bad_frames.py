@@ -27,6 +27,8 @@ from tests.kit.raw_clients import (
 )
 from trioquorum.events import StateChanged
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # 32 malformed conversations recorded from Java ZooKeeper 3.8.0, replayed: the same codes, the same end closes.
 #

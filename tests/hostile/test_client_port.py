@@ -62,6 +62,7 @@ BAD_CONNECTS = {
 }
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("name", GARBAGE)
 async def test_garbage_instead_of_a_handshake(name: str) -> None:
     async with running() as server:
@@ -72,6 +73,7 @@ async def test_garbage_instead_of_a_handshake(name: str) -> None:
         assert await server.figure("num_alive_connections") == 2  # the healthy client, and who asks
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("name", BAD_CONNECTS)
 async def test_bad_connect_requests(name: str) -> None:
     async with running() as server:
@@ -82,6 +84,7 @@ async def test_bad_connect_requests(name: str) -> None:
         assert server.reasons() != []
 
 
+@pytest.mark.realtime
 async def test_a_client_of_old_that_sends_no_read_only_flag_gets_none() -> None:
     """Neither with a session nor when it is refused (ZOOKEEPER-4814)."""
     async with running() as server:
@@ -97,6 +100,7 @@ async def test_a_client_of_old_that_sends_no_read_only_flag_gets_none() -> None:
         assert await client.rest() == b""
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("asked", [True, False])
 async def test_the_kernel_keeps_connections_alive_where_asked_to(asked: bool) -> None:
     async with running_as(standalone(client_keep_alive=asked, client_listen_backlog=5)) as server:
@@ -107,6 +111,7 @@ async def test_the_kernel_keeps_connections_alive_where_asked_to(asked: bool) ->
         await client.assert_alive()
 
 
+@pytest.mark.realtime
 async def test_timeouts_and_unknown_sessions_are_negotiated() -> None:
     async with running() as server:
         for asked in (-(2**31), 0, 2**31 - 1):
@@ -124,6 +129,7 @@ async def test_timeouts_and_unknown_sessions_are_negotiated() -> None:
             assert await client.rest() == b""
 
 
+@pytest.mark.realtime
 async def test_a_client_from_the_future_is_sent_away() -> None:
     async with running() as server:
         client = await server.stranger()
@@ -131,6 +137,7 @@ async def test_a_client_from_the_future_is_sent_away() -> None:
         assert await client.rest() == b""
 
 
+@pytest.mark.realtime
 async def test_a_conversation_cut_at_every_byte() -> None:
     conversation = connect_frame() + create(1, "/cut", b"x") + exists(2, "/cut") + PING + CLOSE
     async with running(connections_per_ip_max=0) as server:
@@ -144,6 +151,7 @@ async def test_a_conversation_cut_at_every_byte() -> None:
         assert await server.figure("outstanding_requests") == 0
 
 
+@pytest.mark.realtime
 async def test_a_conversation_in_every_two_pieces() -> None:
     """However the stream is cut, the replies are the same."""
     conversation = connect_frame() + exists(1) + b"".join((PING, exists(2, "/none"), CLOSE))
@@ -158,6 +166,7 @@ async def test_a_conversation_in_every_two_pieces() -> None:
         assert await server.figure("global_sessions") == 0
 
 
+@pytest.mark.realtime
 async def test_what_came_before_a_forbidden_length_is_served() -> None:
     async with running() as server:
         client = await server.client()
@@ -168,6 +177,7 @@ async def test_what_came_before_a_forbidden_length_is_served() -> None:
         assert await server.figure("frames_refused") == 1
 
 
+@pytest.mark.realtime
 async def test_a_forbidden_length_behind_writes() -> None:
     """The writes are done; who breaks the protocol behind them may not hear of it."""
     async with running() as server:
@@ -179,6 +189,7 @@ async def test_a_forbidden_length_behind_writes() -> None:
         assert await other.reply() == (1, 0)
 
 
+@pytest.mark.realtime
 async def test_nothing_behind_close_session_is_done() -> None:
     async with running() as server:
         client = await server.client()
@@ -190,6 +201,7 @@ async def test_nothing_behind_close_session_is_done() -> None:
         assert await server.figure("outstanding_requests") == 0
 
 
+@pytest.mark.realtime
 async def test_unknown_opcodes_end_the_connection_in_their_turn() -> None:
     async with running() as server:
         client = await server.client()
@@ -198,6 +210,7 @@ async def test_unknown_opcodes_end_the_connection_in_their_turn() -> None:
         assert await server.figure("outstanding_requests") == 0
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("op", [3, 4, 6, 8, 12, 22, 101, 103, 104, 105, 106, 17, 18, 1, 2, 5, 7, 14, 15, 19, 21])
 async def test_a_body_that_does_not_decode_costs_no_connection(op: int) -> None:
     async with running() as server:
@@ -260,6 +273,7 @@ async def test_a_server_that_stood_still_cuts_nobody(mock_clock: MockClock) -> N
         assert server.reasons() == []
 
 
+@pytest.mark.realtime
 async def test_one_address_gets_so_many_connections() -> None:
     async with running(connections_per_ip_max=4) as server:
         clients = [await server.client() for _ in range(4)]
@@ -274,6 +288,7 @@ async def test_one_address_gets_so_many_connections() -> None:
             await client.assert_alive()
 
 
+@pytest.mark.realtime
 async def test_a_port_takes_so_many_connections() -> None:
     async with running(connections_max=3, connections_per_ip_max=0) as server:
         clients = [await server.client() for _ in range(3)]
@@ -283,6 +298,7 @@ async def test_a_port_takes_so_many_connections() -> None:
             await client.assert_alive()
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("limit", ["connections_per_ip_max", "connections_max"])
 async def test_limits_count_the_connections_of_all_ports(limit: str) -> None:
     addresses = [Address("tcp", "127.0.0.1", port) for port in free_ports(2)]
@@ -298,6 +314,7 @@ async def test_limits_count_the_connections_of_all_ports(limit: str) -> None:
         await (await server.client(first)).assert_alive()
 
 
+@pytest.mark.realtime
 async def test_resets_at_any_time_leave_nothing() -> None:
     chance = random.Random(5)
     conversation = connect_frame() + b"".join(create(i, f"/r{i}") for i in range(20)) + exists(30) * 10
@@ -321,6 +338,7 @@ async def megabyte(server: Server) -> AsyncRaw:
     return client
 
 
+@pytest.mark.realtime
 async def test_a_slow_reader_stops_being_read() -> None:
     """Its replies wait up to the limit and a reply more; it loses nothing, and others are served meanwhile."""
     limit = 4 << 20
@@ -339,6 +357,7 @@ async def test_a_slow_reader_stops_being_read() -> None:
         await slow.assert_alive()
 
 
+@pytest.mark.realtime
 async def test_who_cannot_even_take_its_events_is_cut() -> None:
     async with running(client_outbox_bytes_max=1 << 16, client_outbox_bytes_cut=1 << 20) as server:
         client = await server.client()
@@ -363,6 +382,7 @@ async def test_who_cannot_even_take_its_events_is_cut() -> None:
         assert await server.figure("watch_count") == 0
 
 
+@pytest.mark.realtime
 async def test_ten_thousand_requests_of_a_client_that_reads_later() -> None:
     async with running(client_outbox_bytes_max=1 << 16) as server:
         eager = await server.client()
@@ -375,6 +395,7 @@ async def test_ten_thousand_requests_of_a_client_that_reads_later() -> None:
         assert [event for event in server.seen if isinstance(event, ClientRefused)] == []
 
 
+@pytest.mark.realtime
 async def test_ten_thousand_writes_of_a_client_that_reads_later() -> None:
     """More than may be under way at once: what is above waits in the socket, and all are answered in order."""
     async with running() as server:
@@ -394,6 +415,7 @@ async def test_ten_thousand_writes_of_a_client_that_reads_later() -> None:
 # What a hostile client makes the server do is in proportion to what it sends. Bounds are ten times what is needed.
 
 
+@pytest.mark.realtime
 async def test_a_first_frame_in_small_pieces() -> None:
     """A connect request of the largest size, eight bytes at a time."""
     async with running() as server:
@@ -408,6 +430,7 @@ async def test_a_first_frame_in_small_pieces() -> None:
         await client.stream.aclose()
 
 
+@pytest.mark.realtime
 @pytest.mark.slow
 async def test_events_for_a_client_with_a_long_backlog() -> None:
     """Each event waits behind what waits already, without moving it."""
@@ -433,6 +456,7 @@ async def test_events_for_a_client_with_a_long_backlog() -> None:
         assert [await deaf.reply() for _ in range(506)] == [*((xid, 0) for xid in range(5)), *[(-1, 0)] * 500, (9, 0)]
 
 
+@pytest.mark.realtime
 async def test_one_small_request_for_a_huge_reply() -> None:
     """A multiRead of a megabyte znode, thousands of times in one frame."""
     async with running() as server:
@@ -453,6 +477,7 @@ async def test_one_small_request_for_a_huge_reply() -> None:
         await client.assert_alive()
 
 
+@pytest.mark.realtime
 async def test_a_client_with_endless_identities() -> None:
     """Every write carries the client's identities to the leader, so there is an end to them."""
     async with running() as server:
@@ -467,6 +492,7 @@ async def test_a_client_with_endless_identities() -> None:
         assert len(replies) < 1000
 
 
+@pytest.mark.realtime
 async def test_half_a_session_handshake_per_connection() -> None:
     """Sessions nobody waits for expire like others, whatever timeout was asked for."""
     async with running(connections_per_ip_max=0) as server:
@@ -478,6 +504,7 @@ async def test_half_a_session_handshake_per_connection() -> None:
         assert await server.figure("outstanding_requests") == 0
 
 
+@pytest.mark.realtime
 async def test_requests_that_walk_the_whole_tree() -> None:
     """A thousand of them arrive at once; the others have their turn in between."""
     async with running() as server:
@@ -493,6 +520,7 @@ async def test_requests_that_walk_the_whole_tree() -> None:
         assert [await hostile.reply() for _ in range(count)] == [(xid, 0) for xid in range(count)]
 
 
+@pytest.mark.realtime
 @pytest.mark.slow
 async def test_large_writes_without_end_in_an_ensemble() -> None:
     """A client that sends fifty megabytes and never waits: nobody loses its role or its link."""

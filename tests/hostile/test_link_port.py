@@ -176,6 +176,7 @@ async def test_a_port_takes_so_many_connections() -> None:
         await around.client()
 
 
+@pytest.mark.realtime
 async def test_clients_over_websocket_count_and_are_known_by_their_address() -> None:
     """Together with those of the plain port."""
     websocket = WebSocketTransport()

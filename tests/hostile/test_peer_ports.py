@@ -35,6 +35,8 @@ from trioquorum.wire.quorum import (
 )
 from trioquorum.wire.records import Op
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # Strangers and broken learners at the leader's quorum port: the ensemble goes on, and nobody loses a role.
 

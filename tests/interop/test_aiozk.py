@@ -11,7 +11,7 @@ from tests.kit.zookeepers import ThreeZookeepers
 
 aiozk: Any = pytest.importorskip("aiozk")
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow]
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
 LIMIT_S = 50
 

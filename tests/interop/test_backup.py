@@ -19,7 +19,7 @@ from trioquorum.backup import archive
 from trioquorum.backup.directory import load_directory
 from trioquorum.wire.zxid import counter_of
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow]
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
 
 def run(*arguments: object) -> subprocess.CompletedProcess[str]:

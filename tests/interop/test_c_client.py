@@ -6,6 +6,8 @@ import pytest
 
 from tests.interop.c_client.play import RECORDED, compile_client, ensemble, missing, play
 
+pytestmark = pytest.mark.realtime
+
 
 @pytest.mark.interop
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from trioquorum.client import connect_tcp
 from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.wire.records import CreateFlag, CreateRequest, CreateTtlRequest, Op, PathStatResponse
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow]
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
 ZOO_CFG = """\
 tickTime=500

@@ -15,7 +15,7 @@ from tests.kit.doomed import DoomedClient
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, tree_of, wait_until
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow]
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
 # ----------------------------------------------------------------------------------------------------------------------
 # kill -9 under load: every acknowledged write is there afterwards, on every peer, and all trees are equal.

@@ -21,6 +21,7 @@ SOURCE = Path(__file__).parent / "curator/Locks.java"
 PATH = "/shared"
 
 pytestmark = [
+    pytest.mark.realtime,
     pytest.mark.skipif(shutil.which("java") is None, reason="no java"),
     pytest.mark.skipif(JARS is None, reason="CURATOR_JARS names no folder with Curator"),
 ]

@@ -14,7 +14,7 @@ from tests.kit.processes import Ensemble
 from tests.kit.raw_clients import Raw, connect_frame, create, get_data, request, set_data, text
 from trioquorum.wire.records import ChildrenResponse, MultiHeader, Op
 
-pytestmark = [pytest.mark.interop, pytest.mark.long]
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.long]
 
 MB = 1_000_000
 LIMIT = 52_428_800

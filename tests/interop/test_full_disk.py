@@ -12,7 +12,7 @@ from kazoo.exceptions import SystemZookeeperError
 
 from tests.kit.processes import Ensemble, four_letter, tree_of, wait_until
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow]
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
 DISK_BYTES = 24 << 20
 RESERVE_BYTES = 4 << 20

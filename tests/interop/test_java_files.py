@@ -36,6 +36,7 @@ from trioquorum.wire.records import CreateFlag, CreateRequest, CreateTtlRequest,
 from trioquorum.wire.txn import decode_txn
 
 pytestmark = [
+    pytest.mark.realtime,
     pytest.mark.interop,
     pytest.mark.slow,
     pytest.mark.skipif(java_missing() is not None, reason=str(java_missing())),

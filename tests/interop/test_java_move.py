@@ -15,6 +15,7 @@ from tests.kit.processes import wait_until
 from tests.kit.zookeepers import java_missing
 
 pytestmark = [
+    pytest.mark.realtime,
     pytest.mark.interop,
     pytest.mark.slow,
     pytest.mark.skipif(java_missing() is not None, reason=str(java_missing())),

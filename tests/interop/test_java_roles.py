@@ -13,6 +13,7 @@ from tests.kit.processes import four_letter, free_ports, mode, wait_until
 from tests.kit.zookeepers import Kind, java_missing, package_version
 
 pytestmark = [
+    pytest.mark.realtime,
     pytest.mark.interop,
     pytest.mark.slow,
     pytest.mark.skipif(java_missing() is not None, reason=str(java_missing())),

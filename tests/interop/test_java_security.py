@@ -9,7 +9,7 @@ from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
 from tests.kit.zookeepers import Kind, java_missing
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow]
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Peers of both kinds that speak TLS to each other, and prove who they are by SASL.

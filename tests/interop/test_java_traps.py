@@ -19,6 +19,7 @@ from tests.kit.processes import free_ports, wait_until
 from tests.kit.zookeepers import Kind, java_missing, package_version
 
 pytestmark = [
+    pytest.mark.realtime,
     pytest.mark.interop,
     pytest.mark.slow,
     pytest.mark.skipif(java_missing() is not None, reason=str(java_missing())),

@@ -23,6 +23,8 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from tests.interop.kazoo_suite.run import FOR_EVERY_RUN, NOT_FOR_EVERY_RUN, differences, judge, referee, run
 from tests.kit.processes import WITHIN_S, Served, wait_until
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # Unmodified kazoo against three real peers: every operation, through every peer.
 

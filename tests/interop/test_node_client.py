@@ -6,6 +6,8 @@ import pytest
 
 from tests.interop.node_client.play import RECORDED, ensemble, missing, play
 
+pytestmark = pytest.mark.realtime
+
 
 @pytest.mark.interop
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 
 from tests.kit.processes import Ensemble, four_letter, tree_of, wait_until
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow]
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
 
 def master_of(ensemble: Ensemble, observer: int) -> int:

@@ -14,6 +14,8 @@ from tests.kit.gaps import Writing
 from tests.kit.processes import Ensemble, mode, wait_until
 from trioquorum.tree.acl import digest_id
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # kazoo's ``reconfig`` against real processes over TCP.
 

@@ -11,6 +11,8 @@ from kazoo.client import KazooClient
 from tests.kit.gaps import Writing
 from tests.kit.processes import Ensemble, wait_until
 
+pytestmark = pytest.mark.realtime
+
 FIRST = "7e5fbe3"
 """The commit with which format version 1 began."""
 

@@ -31,6 +31,8 @@ from trioquorum.pipeline.kerberos import REPLAY_CACHE, acceptor
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.sasl import SaslFailed
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # kazoo proves who it is to an ensemble, and its writes through followers are judged by that.
 

@@ -12,7 +12,7 @@ from tests.kit.doomed import DoomedClient
 from tests.kit.inside import EnsembleInside
 from tests.kit.processes import Ensemble, Served, four_letter, wait_until
 
-pytestmark = pytest.mark.interop
+pytestmark = [pytest.mark.realtime, pytest.mark.interop]
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Sessions outlive connections and peers, and end with their ephemerals when nobody speaks for them.

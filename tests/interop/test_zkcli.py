@@ -12,6 +12,7 @@ from tests.kit.zookeepers import ThreeZookeepers, java_missing, package_version
 RECORDED_WITH = "3.8.0"
 
 pytestmark = [
+    pytest.mark.realtime,
     pytest.mark.interop,
     pytest.mark.slow,
     pytest.mark.skipif(java_missing() is not None, reason=str(java_missing())),

@@ -11,6 +11,8 @@ import pytest
 
 from trioquorum.local import ensemble
 
+pytestmark = pytest.mark.realtime
+
 
 def test_free_ports_are_many_different_ones_that_nobody_gets_by_chance() -> None:
     found = ensemble.free_ports(40)

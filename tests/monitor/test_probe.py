@@ -15,7 +15,7 @@ from trioquorum import cli
 MANIFEST = Path(__file__).parents[2] / "ops/container/kubernetes.yaml"
 
 SERVING_S = 60
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 def test_a_rolling_update_goes_on(tmp_path):

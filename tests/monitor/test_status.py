@@ -29,6 +29,8 @@ from trioquorum.monitor.status import (
 )
 from trioquorum.transport import Address
 
+pytestmark = pytest.mark.realtime
+
 SRVR = """\
 Zookeeper version: 3.8.0-${mvngit.commit.id}, built on 2024-12-29 17:54 UTC
 Latency min/avg/max: 0/4.4167/15

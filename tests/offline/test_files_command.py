@@ -65,6 +65,7 @@ def test_every_transaction_is_dumped_with_its_place() -> None:
                 assert int.from_bytes(zxid) == int(each["zxid"], 16)
 
 
+@pytest.mark.realtime
 def test_a_reader_that_has_seen_enough_is_no_error() -> None:
     command = [sys.executable, "-m", "trioquorum", "log", "dump", LOST_LEADER]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as dumping:

@@ -389,6 +389,7 @@ def free_ports(count: int) -> list[int]:
         return [sock.getsockname()[1] for sock in sockets]
 
 
+@pytest.mark.realtime
 async def test_over_tcp() -> None:
     net = Ensemble((1, 2, 3))
     addresses = {sid: Address("tcp", "127.0.0.1", port) for sid, port in zip(net.sids, free_ports(3), strict=True)}

@@ -586,6 +586,7 @@ async def test_how_long_the_election_port_is_waited_for(timeout_s: int, bound: b
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.realtime
 async def test_whom_a_port_turns_away_is_told() -> None:
     tell, told = trio.open_memory_channel[Event](1)
     peer, stranger = WebSocketTransport(token="ours"), WebSocketTransport(token="another")
@@ -712,6 +713,7 @@ async def test_a_peer_that_nobody_lists_and_that_finds_no_room_is_told_as_well(a
     assert ups == downs == QUIET_AFTER
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("dialler", [1, 2])
 async def test_a_wrong_token_is_named_by_both(dialler: int) -> None:
     events: dict[int, list[Event]] = {1: [], 2: []}

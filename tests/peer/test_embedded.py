@@ -14,6 +14,8 @@ from trioquorum.config import load_peers_toml
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.events import Event, Events, PeerStarted
 
+pytestmark = pytest.mark.realtime
+
 ANYWHERE = "127.0.0.1:0"
 
 

@@ -18,6 +18,8 @@ from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_jute, encode
 from trioquorum_transports.memory import MemoryTransport
 from trioquorum_transports.tcp import TcpLink, TcpTransport
 
+pytestmark = pytest.mark.realtime
+
 ADDRESSES = {"tcp": Address("tcp", "127.0.0.1"), "memory": Address("memory", "here")}
 
 

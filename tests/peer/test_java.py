@@ -109,6 +109,7 @@ async def java_hello(stream: trio.SocketStream) -> tuple[int, list[str]]:
     return sid, addresses
 
 
+@pytest.mark.realtime
 @pytest.mark.timeout(20)
 async def test_a_java_server_with_a_smaller_id_is_dialled_in_its_way() -> None:
     async with one_peer() as peer:
@@ -124,6 +125,7 @@ async def test_a_java_server_with_a_smaller_id_is_dialled_in_its_way() -> None:
         assert decode_java_notification(await read_frame(java)) == note(2, 5)
 
 
+@pytest.mark.realtime
 @pytest.mark.timeout(20)
 async def test_a_java_server_with_a_greater_id_is_asked_to_call_and_calls() -> None:
     async with one_peer() as peer:
@@ -137,6 +139,7 @@ async def test_a_java_server_with_a_greater_id_is_asked_to_call_and_calls() -> N
         assert decode_java_notification(await read_frame(java)) == note(2)
 
 
+@pytest.mark.realtime
 @pytest.mark.timeout(20)
 async def test_a_bare_id_is_an_introduction_too() -> None:
     async with one_peer() as peer:
@@ -147,6 +150,7 @@ async def test_a_bare_id_is_an_introduction_too() -> None:
         assert (sid, heard.leader, heard.version) == (3, note(3).leader, 0)
 
 
+@pytest.mark.realtime
 @pytest.mark.timeout(20)
 async def test_an_introduction_that_comes_in_pieces() -> None:
     async with one_peer() as peer:
@@ -158,6 +162,7 @@ async def test_an_introduction_that_comes_in_pieces() -> None:
         assert await peer.mesh.receive() == (3, note(3))
 
 
+@pytest.mark.realtime
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize("sid", [1, 3])
 async def test_a_peer_of_the_first_versions_is_greeted_in_ours_at_once(sid: int) -> None:
@@ -180,6 +185,7 @@ async def test_a_peer_of_the_first_versions_is_greeted_in_ours_at_once(sid: int)
             assert not peer.dialects.is_java(sid)
 
 
+@pytest.mark.realtime
 @pytest.mark.timeout(20)
 async def test_who_greets_in_ours_is_answered_in_ours() -> None:
     async with one_peer() as peer:
@@ -192,6 +198,7 @@ async def test_who_greets_in_ours_is_answered_in_ours() -> None:
         assert decode_notification(await read_frame(old)) == note(2)
 
 
+@pytest.mark.realtime
 @pytest.mark.timeout(20)
 async def test_two_peers_of_ours_find_out_and_go_on_in_ours() -> None:
     async with one_peer() as peer, trio.open_nursery() as nursery:
@@ -208,6 +215,7 @@ async def test_two_peers_of_ours_find_out_and_go_on_in_ours() -> None:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.realtime
 @pytest.mark.timeout(20)
 async def test_a_vote_that_makes_no_sense_does_not_end_the_link() -> None:
     async with one_peer() as peer:
@@ -268,6 +276,7 @@ def answer(port: int) -> bytes:
         return follower.recv(4)
 
 
+@pytest.mark.realtime
 async def test_it_is_refused_while_there_are_containers(leader: tuple[Zookeeper, int]) -> None:
     server, port = leader
     assert answer(port) == PacketType.LEADERINFO.to_bytes(4)

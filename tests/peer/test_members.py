@@ -127,6 +127,7 @@ async def test_a_corrected_file_does_not_replace_what_was_proposed() -> None:
     assert (stored.committed, stored.last_seen) == (written, proposed)
 
 
+@pytest.mark.realtime
 async def test_nobody_is_served_plainly_where_tls_is_expected() -> None:
     """A peer without a key says so, also when the ensemble gives it such an address later."""
     seen: list[Event] = []

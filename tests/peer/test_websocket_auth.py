@@ -27,6 +27,8 @@ from trioquorum.peer.tls import PeerTls, secured
 from trioquorum.peer.websocket_auth import LinkSecurity, check_use, transports_of
 from trioquorum.transport import Address, ByteLink, Link, Transports
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # Who protects the peers' links lets in peers alone, and is told at once where that protects nothing.
 

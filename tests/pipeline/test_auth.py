@@ -39,6 +39,8 @@ from trioquorum.wire.client import frame, reply
 from trioquorum.wire.records import Acl, ConnectResponse, Op, SaslToken, WhoAmIResponse
 from trioquorum.wire.sasl import DigestClient, DigestServer
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # Who clients are: schemes, SASL, what a server demands; asked of a real server over sockets, frame by frame.
 

@@ -346,6 +346,7 @@ async def test_a_task_that_can_go_on_is_not_kept_waiting(nursery: trio.Nursery, 
     nursery.cancel_scope.cancel()
 
 
+@pytest.mark.realtime
 @needs_epoll
 @pytest.mark.parametrize("busy", ["not", "by the next round", "by calls again"])
 async def test_rounds_leave_when_a_descriptor_of_a_task_is_ready(

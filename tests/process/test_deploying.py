@@ -16,6 +16,8 @@ import pytest
 from tests.backup.test_commands import lay_out
 from trioquorum.local.ensemble import free_ports
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # The first process of a container, here in folders of its own, and in a namespace where that is allowed.
 

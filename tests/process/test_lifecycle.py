@@ -96,6 +96,7 @@ def wait_ready(log: Path) -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.realtime
 def test_a_service_goes_on(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with (
@@ -110,6 +111,7 @@ def test_a_service_goes_on(tmp_path: Path) -> None:
         assert server.wait(10) == 0
 
 
+@pytest.mark.realtime
 @pytest.mark.skipif(shutil.which("setsid") is None, reason="setsid gives a process a terminal")
 def test_a_closed_terminal_ends_it_in_order(tmp_path: Path) -> None:
     log = tmp_path / "log"
@@ -137,6 +139,7 @@ print(*resource.getrlimit(resource.RLIMIT_NOFILE))
 """
 
 
+@pytest.mark.realtime
 def test_a_low_limit_of_open_files_is_raised() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     command = ["prlimit", f"--nofile=256:{hard}", sys.executable, "-c", SHOW]

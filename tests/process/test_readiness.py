@@ -6,12 +6,14 @@ import socket
 import subprocess
 import sys
 
+import pytest
 import trio
 
 from trioquorum.events import PeerStarted
 from trioquorum.process import readiness
 
 
+@pytest.mark.realtime
 def test_systemd_hears_that_a_server_is_ready_and_how_it_is(tmp_path):
     address = str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
@@ -52,6 +54,7 @@ async def test_a_long_start_gets_more_time_and_a_hanging_one_does_not(tmp_path, 
         assert told() == [b"READY=1\nSTATUS=starting"]
 
 
+@pytest.mark.realtime
 def test_a_manager_that_is_gone_disturbs_nobody(tmp_path):
     words = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path), "--port", "0"]
     environment = os.environ | {"NOTIFY_SOCKET": f"@trioquorum-nobody-{os.getpid()}"}

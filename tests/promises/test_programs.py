@@ -64,6 +64,7 @@ def test_every_command_and_option_is_there():
     assert set(lines("options.txt")) - set(options(get_command(app), "trioquorum")) == set()
 
 
+@pytest.mark.realtime
 def test_a_program_of_the_first_version_runs():
     done = subprocess.run([sys.executable, PROGRAM], capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "served, simulated, repeated\n"), done.stderr

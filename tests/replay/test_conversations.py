@@ -15,6 +15,8 @@ from tests.kit.processes import free_ports
 from tests.kit.zookeepers import Zookeeper
 from tests.replay.conversation import hold, load
 
+pytestmark = pytest.mark.realtime
+
 SCENARIOS: Final = sorted((Path(__file__).parent / "recorded").glob("*.jsonl.gz"))
 
 

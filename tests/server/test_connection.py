@@ -2,11 +2,14 @@
 
 import struct
 
+import pytest
 import trio
 
 from tests.kit.raw_clients import AsyncRaw, Server, create, exists, get_data, request, running, set_data, text
 from trioquorum.events import RequestTooLarge
 from trioquorum.wire.records import MultiHeader, Op
+
+pytestmark = pytest.mark.realtime
 
 # ----------------------------------------------------------------------------------------------------------------------
 # What a request may come to follows the longest one that is taken, and a refusal is in the log with its limit.

@@ -26,6 +26,8 @@ from trioquorum.config.settings import FOUR_LETTER_WORDS
 from trioquorum.events import ClientsRefused, WordFailed
 from trioquorum.server import four_letter as words
 
+pytestmark = pytest.mark.realtime
+
 # ----------------------------------------------------------------------------------------------------------------------
 # Four-letter words: answers have the form of ZooKeeper's own, and numbers are what happened.
 

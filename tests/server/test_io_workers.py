@@ -33,6 +33,8 @@ from trioquorum.events import FrontEnded
 from trioquorum.limits import Limits
 from trioquorum.server.io_workers.records import DATA, HEADER, LOST, TAKEN, RecordSplitter
 
+pytestmark = pytest.mark.realtime
+
 LARGE = 1_000_000
 """More than is on its way to a front at a time."""
 

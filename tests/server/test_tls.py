@@ -25,6 +25,8 @@ from trioquorum.transport import Address, Transports
 from trioquorum.wire.certificate import Certificate
 from trioquorum.wire.records import Op
 
+pytestmark = pytest.mark.realtime
+
 HERE = ("ip", "127.0.0.1")
 ALL = 31
 

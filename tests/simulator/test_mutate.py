@@ -66,6 +66,7 @@ def test_a_larger_sample_goes_on_from_the_smaller_one() -> None:
     assert sample(bugs, 30, 7)[:10] == sample(bugs, 10, 7)
 
 
+@pytest.mark.realtime
 @pytest.mark.slow
 def test_a_hunt_finds_a_bug_and_leaves_the_sources_and_this_process_alone() -> None:
     file = "trioquorum/zab/leader.py"
@@ -80,6 +81,7 @@ def test_a_hunt_finds_a_bug_and_leaves_the_sources_and_this_process_alone() -> N
     assert ["all", "1", "1", "0", "0", "0"] in [line.split() for line in table([verdict]).splitlines()]
 
 
+@pytest.mark.realtime
 def test_a_run_that_ends_its_process_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trial, "simulate", lambda _: os.kill(os.getpid(), signal.SIGKILL))
     assert "does not end in order: -9" in hunt(BUGS()[0], [0]).what

@@ -205,6 +205,7 @@ def remains() -> Iterator[None]:
     assert descriptors() - before == set()
 
 
+@pytest.mark.realtime
 async def test_a_real_server_leaves_nothing_but_its_data(tmp_path: Path, remains: None) -> None:
     before = Remains()
     config = standalone(tmp_path, Address("tcp", "127.0.0.1", 0))
@@ -244,6 +245,7 @@ def lay_out(folder: Path) -> list[ServerConfig]:
     ]
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("last", ["looking", "discovery", "synchronization", "broadcast"])
 async def test_a_real_ensemble_leaves_nothing(last: str, tmp_path: Path, remains: None) -> None:
     before = Remains()

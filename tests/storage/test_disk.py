@@ -51,6 +51,7 @@ def real(tmp_path: Path) -> Iterator[RealDisk]:
         yield disk
 
 
+@pytest.mark.realtime
 async def test_append_and_read(disk: Disk) -> None:
     file = await disk.create("log.1")
     assert file.size == 0
@@ -69,6 +70,7 @@ async def test_append_and_read(disk: Disk) -> None:
         await disk.create("log.1")
 
 
+@pytest.mark.realtime
 async def test_open_append_cuts_first(disk: Disk) -> None:
     await disk.write_atomic("log.1", b"good and bad" + bytes(99))
     file = await disk.open_append("log.1", 5)
@@ -188,6 +190,7 @@ async def test_truncate_remove_and_what_is_not_there(disk: Disk) -> None:
     assert await disk.free_bytes() > 1 << 20
 
 
+@pytest.mark.realtime
 async def test_a_cancelled_append_is_still_finished(disk: Disk) -> None:
     file = await disk.create("log.1")
     with trio.CancelScope() as scope:
@@ -201,6 +204,7 @@ async def test_a_cancelled_append_is_still_finished(disk: Disk) -> None:
     assert await disk.read("log.1") == b"all of it, and more"
 
 
+@pytest.mark.realtime
 async def test_space_is_allocated_ahead_and_given_back(real: RealDisk) -> None:
     file = await real.create("log.1")
     sizes = []
@@ -213,6 +217,7 @@ async def test_space_is_allocated_ahead_and_given_back(real: RealDisk) -> None:
     assert await real.size("log.1") == file.size
 
 
+@pytest.mark.realtime
 @pytest.mark.usefixtures("flushing_write")
 async def test_one_failed_flush_is_enough(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next one would succeed and write nothing."""
@@ -234,6 +239,7 @@ def _reserve_nothing(patch: pytest.MonkeyPatch, error: int) -> None:
     patch.setattr(portable, "_FALLOCATE", refuse)
 
 
+@pytest.mark.realtime
 async def test_a_file_system_that_cannot_allocate(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     _reserve_nothing(monkeypatch, errno.EOPNOTSUPP)
     file = await real.create("log.1")
@@ -274,6 +280,7 @@ def flushing_write(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
     return flag
 
 
+@pytest.mark.realtime
 @pytest.mark.usefixtures("flushing_write")
 async def test_a_failed_flush_is_never_tried_again(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     file = await real.create("log.1")
@@ -288,6 +295,7 @@ async def test_a_failed_flush_is_never_tried_again(real: RealDisk, monkeypatch: 
     await file.aclose()
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("force_sync", [True, False])
 async def test_one_call_writes_and_flushes_what_is_reserved(
     tmp_path: Path, flushing_write: int, force_sync: bool, monkeypatch: pytest.MonkeyPatch
@@ -316,6 +324,7 @@ async def test_one_call_writes_and_flushes_what_is_reserved(
     assert calls == [("write", flag)] * 2 + [("flush", 0)] * (force_sync and not flag)
 
 
+@pytest.mark.realtime
 async def test_a_full_disk_is_reported(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -337,6 +346,7 @@ async def test_a_server_can_be_started_on_a_full_disk(tmp_path: Path, monkeypatc
         assert await disk.list() == []
 
 
+@pytest.mark.realtime
 @pytest.mark.usefixtures("flushing_write")
 async def test_what_is_too_much_for_a_flush_is_in_doubt(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     _fail_flushes(monkeypatch, errno.ENOSPC)
@@ -345,6 +355,7 @@ async def test_what_is_too_much_for_a_flush_is_in_doubt(real: RealDisk, monkeypa
     assert not isinstance(failure.value, DiskFull)
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(("keep_free_bytes", "size"), [(0, 1 << 20), (1 << 60, 3)])
 async def test_logs_grow_in_steps_only_where_enough_stays_free(tmp_path: Path, keep_free_bytes: int, size: int) -> None:
     with RealDisk(tmp_path / "data", preallocate_bytes=1 << 20, keep_free_bytes=keep_free_bytes) as disk:
@@ -374,6 +385,7 @@ async def _append(disk: Disk) -> None:
         await file.aclose()
 
 
+@pytest.mark.realtime
 async def test_one_thread_that_ends(tmp_path: Path) -> None:
     with RealDisk(tmp_path) as disk:
         first, second = await disk.create("log.1"), await disk.create("log.2")
@@ -385,6 +397,7 @@ async def test_one_thread_that_ends(tmp_path: Path) -> None:
     assert f"log of {tmp_path}" not in [thread.name for thread in threading.enumerate()]
 
 
+@pytest.mark.realtime
 async def test_the_next_server_comes_when_the_last_flush_is_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -409,6 +422,7 @@ def _descriptors() -> set[Path]:
     return set(Path("/proc/self/fd").iterdir())
 
 
+@pytest.mark.realtime
 async def test_nothing_stays_open(tmp_path: Path) -> None:
     before = _descriptors()
     with RealDisk(tmp_path) as disk:
@@ -425,6 +439,7 @@ async def test_nothing_stays_open(tmp_path: Path) -> None:
     assert _descriptors() == before
 
 
+@pytest.mark.realtime
 def test_a_directory_is_used_by_one_server(tmp_path: Path) -> None:
     with RealDisk(tmp_path):
         code = (
@@ -485,6 +500,7 @@ async def test_a_crash_keeps_what_was_durable_and_the_start_of_what_was_not(
 # What is found at a start
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("doubtful_bytes", [0, 1, 100_000, 1 << 40])
 async def test_settling_changes_no_byte(disk: Disk, doubtful_bytes: int) -> None:
     file = await disk.create("log.1")
@@ -579,6 +595,7 @@ async def stream(disk: RealDisk) -> None:
         await file.write(b"large")
 
 
+@pytest.mark.realtime
 @needs_proc
 @pytest.mark.parametrize(
     "change",
@@ -608,6 +625,7 @@ async def test_a_changed_name_is_durable_when_that_is_told(
         assert durable[-1] == names() != before
 
 
+@pytest.mark.realtime
 @needs_proc
 async def test_what_was_cut_off_a_log_stays_off(tmp_path: Path) -> None:
     """A leader's other history is written behind it next."""

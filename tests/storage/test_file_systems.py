@@ -14,7 +14,7 @@ from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.txn_log import TxnLog
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(120)]
 
 BLOCK_BYTES = 4096
 

@@ -57,6 +57,7 @@ def test_options_that_do_not_go_together(tmp_path: Path) -> None:
     assert half.exit_code == 2
 
 
+@pytest.mark.realtime
 def test_a_server_that_is_not_there_is_not_replaced_in_silence(tmp_path: Path) -> None:
     servers = "".join(f"server.{n}=127.0.0.1:{n}:{n + 1};1\n" for n in (2, 4, 6))
     (tmp_path / "zoo.cfg").write_text(f"dataDir={tmp_path}/data\ninitLimit=5\nsyncLimit=5\n{servers}")

@@ -41,6 +41,7 @@ def client(ensemble: ZooKeeper) -> Iterator[KazooClient]:
     client.close()
 
 
+@pytest.mark.realtime
 def test_writes_go_on_without_the_leader_that_crashed(ensemble: ZooKeeper, client: KazooClient) -> None:
     client.create("/a", b"1")
     leader = ensemble.leader
@@ -52,6 +53,7 @@ def test_writes_go_on_without_the_leader_that_crashed(ensemble: ZooKeeper, clien
     assert ensemble.tree() == {"/a": b"2"}
 
 
+@pytest.mark.realtime
 def test_who_is_cut_off_no_longer_leads(ensemble: ZooKeeper, client: KazooClient) -> None:
     client.create("/a", b"1")
     leader = ensemble.leader
@@ -68,6 +70,7 @@ def test_who_is_cut_off_no_longer_leads(ensemble: ZooKeeper, client: KazooClient
     alone.close()
 
 
+@pytest.mark.realtime
 def test_without_a_quorum_there_is_no_leader(ensemble: ZooKeeper) -> None:
     ensemble.partition([1], [2], [3])
     with pytest.raises(ServerFailed, match="there can be no leader"):
@@ -80,6 +83,7 @@ def test_without_a_quorum_there_is_no_leader(ensemble: ZooKeeper) -> None:
     assert ensemble.leader in (1, 3)
 
 
+@pytest.mark.realtime
 def test_a_paused_leader_is_replaced_and_comes_back(ensemble: ZooKeeper) -> None:
     leader = ensemble.leader
     ensemble.pause(leader)
@@ -90,6 +94,7 @@ def test_a_paused_leader_is_replaced_and_comes_back(ensemble: ZooKeeper) -> None
     assert ensemble.tree() == {"/a": b"1"}
 
 
+@pytest.mark.realtime
 def test_who_stood_still_together_goes_on_as_before(ensemble: ZooKeeper) -> None:
     """So it is when a test holds the interpreter for long, or a laptop sleeps."""
     terms = [server.established for server in ensemble._servers.values()]
@@ -100,6 +105,7 @@ def test_who_stood_still_together_goes_on_as_before(ensemble: ZooKeeper) -> None
     assert [server.established for server in ensemble._servers.values()] == terms
 
 
+@pytest.mark.realtime
 def test_an_observer_serves_and_does_not_vote() -> None:
     with ZooKeeper(1, observers=1) as zookeeper:
         assert zookeeper.leader == 1
@@ -112,6 +118,7 @@ def test_an_observer_serves_and_does_not_vote() -> None:
         assert zookeeper.tree() == {"/a": b"1"}
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("act", "message"),
     [

@@ -10,6 +10,8 @@ import pytest
 
 from trioquorum.testing import ZooKeeper
 
+pytestmark = pytest.mark.realtime
+
 ROOT = Path(__file__).parents[2]
 ENVIRONMENT = {
     "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",

@@ -58,6 +58,7 @@ def descriptors() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
+@pytest.mark.realtime
 def test_a_client_writes_and_the_test_sees_it(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper() as zookeeper:
         client = connect(zookeeper)
@@ -67,6 +68,7 @@ def test_a_client_writes_and_the_test_sees_it(connect: Callable[..., KazooClient
         assert zookeeper.url == f"zookeeper://127.0.0.1:{zookeeper.port}"
 
 
+@pytest.mark.realtime
 def test_a_tree_is_there_before_the_client_comes(connect: Callable[..., KazooClient]) -> None:
     tree: dict[str, bytes | str] = {"/config/a": "1", "/config/a/b": b"2", "/config-old": b""}
     with ZooKeeper() as zookeeper:
@@ -79,6 +81,7 @@ def test_a_tree_is_there_before_the_client_comes(connect: Callable[..., KazooCli
             zookeeper.load({"no path": b""})
 
 
+@pytest.mark.realtime
 def test_many_nodes_are_loaded_in_one_go() -> None:
     tree = {f"/app/{number}": bytes(100) for number in range(10_000)}
     with ZooKeeper() as zookeeper:
@@ -86,6 +89,7 @@ def test_many_nodes_are_loaded_in_one_go() -> None:
         assert zookeeper.tree("/app") == tree
 
 
+@pytest.mark.realtime
 def test_a_restart_keeps_port_data_and_sessions(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper() as zookeeper:
         client = connect(zookeeper)
@@ -100,6 +104,7 @@ def test_a_restart_keeps_port_data_and_sessions(connect: Callable[..., KazooClie
         assert client.client_id == session
 
 
+@pytest.mark.realtime
 def test_what_was_acknowledged_survives_a_crash(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper() as zookeeper:
         client = connect(zookeeper)
@@ -111,6 +116,7 @@ def test_what_was_acknowledged_survives_a_crash(connect: Callable[..., KazooClie
         assert len(zookeeper.tree()) == 20
 
 
+@pytest.mark.realtime
 def test_a_paused_server_answers_when_it_goes_on(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper() as zookeeper:
         client = connect(zookeeper)
@@ -122,6 +128,7 @@ def test_a_paused_server_answers_when_it_goes_on(connect: Callable[..., KazooCli
         zookeeper.pause()  # The end of the block must not wait for it.
 
 
+@pytest.mark.realtime
 def test_a_session_expires_when_the_test_says_so(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper() as zookeeper:
         client, other = connect(zookeeper), connect(zookeeper)
@@ -140,6 +147,7 @@ def test_a_session_expires_when_the_test_says_so(connect: Callable[..., KazooCli
             zookeeper.expire(5)
 
 
+@pytest.mark.realtime
 def test_settings_are_those_of_the_server(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper(settings={"tick_time_ms": 50, "limits": {"client_frame_bytes_max": 2000}}) as zookeeper:
         client = connect(zookeeper)
@@ -148,6 +156,7 @@ def test_settings_are_those_of_the_server(connect: Callable[..., KazooClient]) -
             client.create("/a", bytes(3000))
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -163,6 +172,7 @@ def test_a_wrong_setting_is_named(settings: dict[str, object], message: str) -> 
         ZooKeeper(settings=settings)
 
 
+@pytest.mark.realtime
 def test_a_port_in_use_is_named() -> None:
     with ZooKeeper() as zookeeper, pytest.raises(OSError, match=str(zookeeper.port)):
         ZooKeeper(port=zookeeper.port)
@@ -175,6 +185,7 @@ def break_disk(zookeeper: ZooKeeper) -> None:
         zookeeper.load({"/a": b"1"})
 
 
+@pytest.mark.realtime
 def test_a_server_that_ends_by_itself_fails_the_test() -> None:
     with (
         pytest.raises(ServerFailed, match=r"peer1 of the test's ZooKeeper: .*cannot be written"),
@@ -183,6 +194,7 @@ def test_a_server_that_ends_by_itself_fails_the_test() -> None:
         break_disk(started)
 
 
+@pytest.mark.realtime
 def test_an_error_of_the_test_itself_comes_with_that_of_the_server() -> None:
     with pytest.raises(KeyError) as caught, ZooKeeper() as zookeeper:  # noqa: PT012
         break_disk(zookeeper)
@@ -190,6 +202,7 @@ def test_an_error_of_the_test_itself_comes_with_that_of_the_server() -> None:
     assert "cannot be written" in caught.value.__notes__[0]
 
 
+@pytest.mark.realtime
 def test_no_thread_port_or_file_is_left() -> None:
     with ZooKeeper():
         pass
@@ -209,12 +222,14 @@ def test_no_thread_port_or_file_is_left() -> None:
     assert descriptors() <= files
 
 
+@pytest.mark.realtime
 def test_the_log_is_that_of_the_test(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "trioquorum"), ZooKeeper():
         pass
     assert any("established" in record.getMessage() for record in caplog.records)
 
 
+@pytest.mark.realtime
 async def test_it_works_beside_trio() -> None:
     with ZooKeeper() as zookeeper:
         async with connect_tcp(zookeeper.hosts) as client:
@@ -227,6 +242,7 @@ async def test_it_works_beside_trio() -> None:
             assert (await client.get("/a"))[0] == b"1"
 
 
+@pytest.mark.realtime
 def test_it_works_beside_asyncio() -> None:
     async def main() -> None:
         with ZooKeeper() as zookeeper:
@@ -237,6 +253,7 @@ def test_it_works_beside_asyncio() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.realtime
 def test_no_file_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with ZooKeeper() as zookeeper:
@@ -270,12 +287,14 @@ os.waitpid(stays, 0)
 """
 
 
+@pytest.mark.realtime
 def test_forked_processes_have_no_part_in_it() -> None:
     """One that ends leaves the server alone; one that lives keeps neither its port nor its connections."""
     ran = subprocess.run([sys.executable, "-c", FORKED], capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
 
 
+@pytest.mark.realtime
 def test_programs_on_gevent_are_told_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     def replaced(*_: object) -> None:
         """As ``monkey.patch_all`` leaves one."""

@@ -19,6 +19,8 @@ from trioquorum.testing.server_thread import ThreadNetwork, ThreadTransport
 from trioquorum.transport import ENTRY_POINT_GROUP, Address, Link, Listener, Transport, Transports
 from trioquorum_transports.websocket import WebSocketTransport
 
+pytestmark = pytest.mark.realtime
+
 FRAME_BYTES_MAX = 1 << 20
 QUIET_S = 0.01  # real sockets: nobody woke for this long, so everybody waits for somebody
 BUFFERED_BYTES_MAX = 32 << 20  # what may be under way between two ends, generously

@@ -20,6 +20,8 @@ from trioquorum_transports.memory import MemoryTransport
 from trioquorum_transports.tcp import TcpLink, TcpTransport
 from trioquorum_transports.websocket import WebSocketTransport
 
+pytestmark = pytest.mark.realtime
+
 ADDRESSES = {
     "tcp": Address("tcp", "127.0.0.1"),
     "memory": Address("memory", "here"),

@@ -59,6 +59,7 @@ def test_some_peers_are_reached_by_tcp_and_others_by_websocket(tmp_path: Path, b
         works(ensemble)
 
 
+@pytest.mark.realtime
 def test_a_peer_is_reached_by_both(tmp_path: Path) -> None:
     with Ensemble(tmp_path) as ensemble:
         as_tcp = ensemble.config.read_text()

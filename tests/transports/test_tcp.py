@@ -15,6 +15,8 @@ from trioquorum.transport import Address
 from trioquorum_transports import tcp
 from trioquorum_transports.tcp import TcpLink, TcpListener, TcpTransport
 
+pytestmark = pytest.mark.realtime
+
 LOOPBACK = Address("tcp", "127.0.0.1")
 
 

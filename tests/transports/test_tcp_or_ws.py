@@ -10,6 +10,8 @@ from trioquorum_transports.tcp import TcpTransport
 from trioquorum_transports.tcp_or_ws import EitherTransport
 from trioquorum_transports.websocket import HANDSHAKES_MAX, WebSocketTransport
 
+pytestmark = pytest.mark.realtime
+
 FRAME_BYTES_MAX = 1 << 20
 ANYWHERE = Address("tcp+ws", "127.0.0.1")
 

@@ -33,6 +33,7 @@ async def test_who_listens_everywhere_is_reached_at_the_port_it_was_given(given:
 FRAME_BYTES_MAX = 1000
 
 
+@pytest.mark.realtime
 async def test_the_shown_transport_works() -> None:
     assert transport.__doc__ is not None
     shown = transport.__doc__.partition("::\n")[2].partition("\nIts package")[0]

@@ -10,6 +10,8 @@ from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
 from trioquorum.transport import Address
 from trioquorum_transports.websocket import HANDSHAKES_MAX, RESOURCE, SUBPROTOCOL, WebSocketListener, WebSocketTransport
 
+pytestmark = pytest.mark.realtime
+
 ANYWHERE = Address("ws", "127.0.0.1")
 FRAME_BYTES_MAX = 1000
 

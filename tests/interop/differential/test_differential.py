@@ -8,6 +8,7 @@ from tests.interop.differential.running import Pair, drawn
 from tests.interop.differential.servers import missing
 
 pytestmark = [
+    pytest.mark.realtime,
     pytest.mark.interop,
     pytest.mark.slow,
     pytest.mark.skipif(missing() is not None, reason=str(missing())),

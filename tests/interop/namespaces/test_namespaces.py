@@ -19,7 +19,7 @@ from trioquorum.client import connect
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import MultiTxn, SubTxn, Txn, TxnHeader
 
-pytestmark = pytest.mark.interop
+pytestmark = [pytest.mark.realtime, pytest.mark.interop]
 
 # ----------------------------------------------------------------------------------------------------------------------
 # What a run needs of the machine, and what it makes of logs; no namespaces here.
