@@ -203,5 +203,5 @@ async def test_commands_tell_of_the_ensemble_in_the_terminal(tmp_path: Path) -> 
         one = await command("explain", "--brief", "--admin", str(specs[0].admin))
         assert one.count("\n") == 1
         trees = await command("tasks", "--peers", file)
-        assert trees.count("LogWriter.run") == 3
+        assert trees.count("log writer") == 3
         assert await command("watch", "--peers", file, stop_after_s=0.01) == ""

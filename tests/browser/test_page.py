@@ -203,7 +203,7 @@ def test_charts_read_out_what_is_under_the_pointer(opened: Watched) -> None:
 def test_the_tasks_of_every_peer(opened: Watched) -> None:
     opened.tab("tasks")
     for peer in (1, 2, 3):
-        expect(opened.page.locator(f'.task-tree[data-peer="{peer}"]')).to_contain_text("LogWriter.run")
+        expect(opened.page.locator(f'.task-tree[data-peer="{peer}"]')).to_contain_text("log writer")
 
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -219,12 +219,12 @@ def test_what_was_folded_stays_folded(opened: Watched) -> None:
     page = opened.page
     opened.tab("tasks")
     tree = page.locator('.task-tree[data-peer="1"]')
-    expect(tree.locator("code", has_text="LogWriter.run")).to_be_visible()
+    expect(tree.locator("code", has_text="log writer")).to_be_visible()
     tree.locator("summary").first.click()
-    expect(tree.locator("code", has_text="LogWriter.run")).to_be_hidden()
-    page.fill('[aria-label="Find a task by its name"]', "logwriter")  # draws all anew
-    expect(page.locator('.task-tree[data-peer="2"] code.found')).to_have_text("LogWriter.run")
-    expect(tree.locator("code", has_text="LogWriter.run")).to_be_hidden()
+    expect(tree.locator("code", has_text="log writer")).to_be_hidden()
+    page.fill('[aria-label="Find a task by its name"]', "Log Writer")  # draws all anew
+    expect(page.locator('.task-tree[data-peer="2"] code.found')).to_have_text("log writer")
+    expect(tree.locator("code", has_text="log writer")).to_be_hidden()
 
 
 def test_the_log_is_filtered(opened: Watched) -> None:

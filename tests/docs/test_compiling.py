@@ -39,9 +39,9 @@ def test_what_is_compiled_still_runs_and_keeps_its_lines(compiling: ModuleType, 
     }
     assert {name for name, (before, after) in lengths.items() if before != after} == set()
     program = (
-        "from trioquorum.server import port\n"
-        "from trioquorum.tree import node, nodes\n"
-        "print(nodes.__file__, node.Node.__bases__)"
+        "from trioquorum.server import listener\n"
+        "from trioquorum.tree import data_tree, node\n"
+        "print(data_tree.__file__, node.Node.__bases__)"
     )
     ran = subprocess.run(
         [sys.executable, "-c", program],

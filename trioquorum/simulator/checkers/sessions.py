@@ -100,7 +100,7 @@ def _of_service(service: Any) -> Iterator[tuple[str, object]]:
     held = service.held
     yield "clients", len(service.clients) + len(service.connecting)
     yield "requests", (service.in_flight.requests or 0) + service.in_flight.queued
-    yield "clients_held_back", len(held._held) + len(held._idle) + len(held._kept)
+    yield "clients_held_back", len(held._held) + len(held._idle) + len(held._paused)
     yield "local_sessions", 0 if service.local is None else len(service.local)
     yield "long_work", service.sliced_apply.busy or service.slow_answers.busy
 
@@ -118,7 +118,7 @@ def _of_role(service: Any, role: Any) -> Iterator[tuple[str, object]]:
         yield "questions_to_the_leader", len(service._syncs) + len(service._validating) + len(service._forward)
         if service.feed is not None:
             feed = service.feed
-            yield "observers_fed", len(feed._homes) + len(feed._behind) + len(feed._retained._packets)
+            yield "observers_fed", len(feed._owners) + len(feed._syncing) + len(feed._retained._packets)
 
 
 # A client that reconnects in time still has its session, whatever the servers did meanwhile.
