@@ -54,7 +54,7 @@ class Coverage:
 
 
 class PlanPool:
-    """Yields ``count`` plans with seeds from ``first``: drawn by ``draw``, or mutated from those that ``learn`` kept."""
+    """Yields ``count`` plans with seeds from ``first``: drawn by ``draw``, or mutated from those ``learn`` kept."""
 
     def __init__(self, first: int, count: int, draw: Callable[[int], Plan]) -> None:
         self.reached: set[str] = set()

@@ -66,7 +66,7 @@ class WatchedPeers(ControlledPeers):
         self._codes: dict[int, int] = {}
 
     def failed(self, life: Life, error: Exception) -> bool:
-        """Return whether a peer's exit is tolerated: only after all peers have served, and never for a violated rule."""
+        """Return whether a peer's exit is tolerated: only after all have served, and never for a violated rule."""
         if not self.served or any(isinstance(leaf, InvariantViolation) for leaf in leaves(error)):
             return False
         code, why = explain(error)

@@ -1,4 +1,4 @@
-"""Probes servers with raw protocol conversations, four-letter words and misbehaving clients, which no workload covers."""
+"""Probes servers with raw protocol conversations, four-letter words and misbehaving clients."""
 
 from collections import Counter
 from collections.abc import Awaitable, Iterable, Mapping, Sequence

@@ -149,7 +149,7 @@ class WatchTable:
         del self._by_watcher[watcher]
 
     def remove_watcher(self, watcher: Watcher) -> None:
-        """Remove all watches of a watcher. If there are more than ``WATCHES_PER_SLICE``, ``remove_stale_slice`` removes them later."""
+        """Remove all watches of a watcher; if there are many, leave them to ``remove_stale_slice``."""
         paths = self._by_watcher.pop(watcher, None)
         if paths is None:
             return

@@ -111,7 +111,7 @@ class PersistentWatches:
 # §11).
 #
 # A watch set at one zxid is due at the first change after it. On a reconnect the server sees only the current state, so
-# a catch-up event has no zxid and only says that something happened. ``PersistentWatches`` tracks the persistent watches.
+# a catch-up event has no zxid and only says that something happened. ``PersistentWatches`` tracks the other watches.
 
 """A path, and whether its children are watched instead of its data."""
 

@@ -159,7 +159,7 @@ def heartbeat_timeout_s(plan: Plan) -> float:
 
 @between_peers
 async def torn_link(nemesis: Nemesis, fault: Fault, a: str, b: str) -> None:
-    """Reset connections in the middle of a frame: between two peers, or between clients and a peer (partial delivery)."""
+    """Reset connections mid-frame: between two peers, or between clients and a peer, where a part is delivered."""
     others = [b] if fault.size < 0.5 else list(nemesis.client_nodes)
     rate = 0.1 * fault.b**2
     nemesis.begin(fault, f"{a} - {' '.join(others)}: {rate:.4f} a frame")

@@ -147,7 +147,7 @@ class Mixed(Workload):
         await client.set_acl(self.path(), self.acl(), self.version())
 
     async def _multi(self, client: Client) -> None:
-        """Send a multi on at most two znodes, so that nodes are often touched twice; it often contains a failing check."""
+        """Send a multi on at most two znodes, so that many are touched twice; often it has a failing check."""
         transaction = client.transaction()
         paths = [self.path(), self.path()]
         for _ in range(self.rng.randint(1, PARTS_MAX)):

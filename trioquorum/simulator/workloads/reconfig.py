@@ -174,7 +174,7 @@ class Reconfig(Workload):
         self.wrong.append(str(change))
 
     async def _restore(self, client: Client) -> None:
-        """Restore the full membership in one change, or one peer at a time if the new configuration has no quorum yet."""
+        """Restore the full membership in one change, or one peer at a time if it has no quorum yet."""
         begun = self._enough()
         for peer in begun:
             await self.members.start(peer)
