@@ -1,4 +1,6 @@
+import gc
 import os
+import signal
 
 import pytest
 from hypothesis import settings
@@ -22,6 +24,18 @@ settings.load_profile("untimed")
 
 def pytest_addoption(parser):
     parser.addoption("--rewrite", action="store_true", help="update the expected output in the text scripts")
+
+
+def pytest_configure():
+    # A shell starts background jobs with SIGINT ignored, and child processes inherit that. Tests of Ctrl-C would hang.
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_finish():
+    """Exempt the modules and the test items from garbage collection, which would scan them again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture

@@ -1,8 +1,7 @@
-"""Every plan that ever failed, made as small as it goes, kept in ``failures``; its name says what broke.
+"""Replays every plan that ever failed. The plans are in ``failures``, each named after what went wrong.
 
-``trioquorum simulate --seed N --shrink --save tests/simulator/failures/what_broke.json`` adds one. What was wrong may
-have been the product, a checker or the simulator: all of them must stay mended. A plan that was written down stays
-what it is when seeds come to draw others. Those whose membership changes take longest: they are left to the long run.
+``trioquorum simulate --seed N --shrink --save tests/simulator/failures/what_broke.json`` adds one. The fault may have
+been in the product, in a checker or in the simulator. A saved plan stays the same when seeds begin to draw other plans.
 """
 
 from pathlib import Path
@@ -10,7 +9,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.kit.samples import a_few
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.simulation import simulate
 
@@ -19,8 +17,26 @@ PLANS = {
     for file in sorted((Path(__file__).parent / "failures").glob("*.json"))
 }
 
+KNOWN_BUGS = frozenset()
+"""The plans whose bug is not fixed yet. They must fail, and the manual must list them."""
 
-@pytest.mark.parametrize("name", a_few(PLANS, [name for name, plan in PLANS.items() if not plan.reconfigures]))
-def test_what_once_failed_does_not_fail_again(name: str) -> None:
+QUICK = list(PLANS)[::20]
+"""The plans that ``ops/test`` runs; CI runs all of them."""
+
+
+def case(name):
+    marks = [] if name in QUICK else [pytest.mark.long]
+    if name in KNOWN_BUGS:
+        marks.append(pytest.mark.xfail(reason="a known issue", raises=AssertionError, strict=True))
+    return pytest.param(name, marks=marks)
+
+
+@pytest.mark.parametrize("name", [case(name) for name in PLANS])
+def test_what_once_failed_does_not_fail_again(name):
     report = simulate(PLANS[name])
     assert report.failure is None, report.failure
+
+
+def test_manual_lists_exactly_the_known_bugs():
+    page = (Path(__file__).parents[2] / "ops/docs/known-issues.md").read_text()
+    assert {name for name in PLANS if f"{name}.json" in page} == KNOWN_BUGS
