@@ -1,5 +1,6 @@
 """The admin port itself: who is let in, what is refused, files, commands, bounds."""
 
+import itertools
 from pathlib import Path
 
 import msgspec
@@ -209,7 +210,7 @@ def _upgrade(path: str, protocol: str, *headers: str) -> bytes:
         (_upgrade("/feed", "trioquorum.feed").replace(KEY.encode(), b"Sec-WebSocket-Key: short"), 400),
         (_upgrade("/feed", "trioquorum.feed").replace(b"GET", b"POST"), 400),
     ],
-    ids=range(18),
+    ids=itertools.count(),
 )
 async def test_what_makes_no_sense_is_refused(tmp_path: Path, data: bytes, status: int) -> None:
     async with trio.open_nursery() as nursery:
@@ -328,10 +329,7 @@ def test_a_port_that_zookeepers_file_opens_shows_others_numbers(tmp_path: Path) 
     port = settings_of(server)
     assert port is not None
     assert (port.host, port.port, port.others_get_numbers) == ("0.0.0.0", 8080, True)
-    ruok, stats, dump = (
-        Head(method="GET", path=f"/commands/{name}", headers={}, keep_alive=True, raw=b"")
-        for name in ("ruok", "mntr", "dump")
-    )
+    ruok, stats, dump = (Head(method="GET", path=f"/commands/{name}", headers={}) for name in ("ruok", "mntr", "dump"))
     for head in (ruok, stats, dump, msgspec.structs.replace(ruok, method="POST")):
         access.check_remote_access(head, port, "127.0.0.1")
         access.check_remote_access(head, port, "::1")

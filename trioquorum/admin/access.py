@@ -1,12 +1,14 @@
-"""Which requests the admin port accepts: a known host name, no foreign page, an allowed caller, the token.
+"""Access control of the admin port: Host and Origin checks, local and remote clients, and the token.
 
-A foreign page in the operator's browser can send requests here too, and can make its own name resolve to this machine.
-So two headers are checked: Host must be a name that this port is known by (an IP address always is, as it cannot be
-made to resolve elsewhere), and Origin, if present, must be the page of a peer.
+Any web page in the operator's browser can send requests here, and can rebind its own DNS name to this machine. So Host
+must be a known name of this port or an IP address, which cannot be rebound, and Origin, if present, must be a peer's
+page or a configured one.
 
-Prometheus and health checks call a port by whatever name they were given, so the paths in ``ANY_HOST`` accept every
-name. A foreign page that reaches them learns a few numbers, but no name of a znode, client or session, and changes
-nothing. A port with a token requires it there too.
+Prometheus and health checks use whatever host name they were given, so the paths in ``ANY_HOST`` accept every name.
+They reveal only metrics, no znode, client or session, and change nothing. A token, if set, is required there too.
+
+Without a token, everything else is for local clients. A reverse proxy or sidecar also connects from loopback, so
+``client_ip`` hides the address of any request that shows signs of one.
 """
 
 import hmac
@@ -17,7 +19,8 @@ from urllib.parse import urlsplit
 
 from trioquorum.admin.http import Head, Refused
 from trioquorum.admin.settings import AdminSettings
-from trioquorum.transport import LOOPBACK_HOSTS
+from trioquorum.server.locality import UNKNOWN_IP, is_local
+from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS
 
 TOKEN_PREFIX: Final = "token."
 HOST_CHARS: Final = re.compile(r"[A-Za-z0-9.:\[\]-]{1,256}")
@@ -29,17 +32,35 @@ ANY_HOST: Final = frozenset(
         *(f"/commands/{name}" for name in ("server_stats", "srvr", "dirs", "last_snapshot", "lsnp")),
     )
 )
-"""Paths whose answers consist of numbers, or of one word."""
+"""Paths that return only metrics or a one-word status."""
+
+FORWARDING_HEADERS: Final = re.compile(r"forwarded|via|x-real-ip|x-forwarded-.*|x-envoy-.*|l5d-.*")
+"""Headers that reverse proxies and service meshes add."""
+
+
+def client_ip(head: Head, source_ip: str, local_ip: str) -> str:
+    """Return the client's address for access control: ``UNKNOWN_IP`` if a proxy on this machine relayed the request.
+
+    ``local_ip`` is the address on which the connection arrived. Forwarding headers are only ever used to take
+    privileges away, since any client can set them.
+    """
+    if not is_local(source_ip):
+        return source_ip
+    host = _host_name(head.headers.get("host", ""))
+    is_direct = host in LOOPBACK_HOSTS or host in WILDCARD_HOSTS or is_local(host)
+    if not is_direct or not is_local(local_ip) or any(FORWARDING_HEADERS.fullmatch(name) for name in head.headers):
+        return UNKNOWN_IP
+    return source_ip
 
 
 def check_names(head: Head, settings: AdminSettings) -> None:
-    """Host and Origin.
+    """Check the Host and Origin headers.
 
     Raises:
-        Refused: one of them is not ours.
+        Refused: the host name or the origin is not allowed.
     """
     host = head.headers.get("host", "")
-    if not _is_ours(host, settings) and (head.path not in ANY_HOST or head.wants_websocket):
+    if not _is_known_host(host, settings) and (head.path not in ANY_HOST or head.wants_websocket):
         raise Refused(421, "this port is not known by that name")
     origin = head.headers.get("origin")
     if origin is not None and origin not in settings.origins and origin not in (f"http://{host}", f"https://{host}"):
@@ -47,35 +68,31 @@ def check_names(head: Head, settings: AdminSettings) -> None:
 
 
 def check_remote_access(head: Head, settings: AdminSettings, ip: str) -> None:
-    """Where the caller is, on a port that shows other machines numbers alone.
+    """On a port without a token, restrict remote and proxied clients to the paths in ``ANY_HOST``.
 
     Raises:
-        Refused: it is on another machine, and asks for more.
+        Refused: such a client requests any other path.
     """
-    if not settings.others_get_numbers or (head.path in ANY_HOST and head.method in ("GET", "HEAD")):
+    if settings.token or (head.path in ANY_HOST and head.method in ("GET", "HEAD")):
         return
-    if ip and not ip_address(ip).is_loopback:
-        raise Refused(
-            403,
-            "other machines are answered /metrics and /commands/ruok here; more needs --admin-token-file",
-            fatal=True,
-        )
+    if ip == UNKNOWN_IP or (settings.others_get_numbers and ip and not is_local(ip)):
+        who = "proxied requests" if ip == UNKNOWN_IP else "remote clients"
+        raise Refused(403, f"{who} get only /metrics and /commands/ruok; more needs --admin-token-file", fatal=True)
 
 
 def check_token(head: Head, settings: AdminSettings) -> None:
-    """The token, in ``Authorization: Bearer`` or, for browsers, among the subprotocols of a WebSocket.
+    """Check the token, in ``Authorization: Bearer`` or, for browsers, among the WebSocket subprotocols.
 
     Raises:
-        Refused: it is missing or wrong.
+        Refused: the token is missing or wrong.
     """
     if not settings.token:
         return
-    # The caller's identity may follow a comma, for commands that need it.
-    said = [head.headers.get("authorization", "").removeprefix("Bearer ").partition(",")[0].rstrip()]
-    said += [name.removeprefix(TOKEN_PREFIX) for name in subprotocols(head) if name.startswith(TOKEN_PREFIX)]
-    right = settings.token.encode()
-    if not any(hmac.compare_digest(each.encode(), right) for each in said):
-        raise Refused(401, "a token is required")
+    # Credentials for commands that need them may follow after a comma.
+    offered = [head.headers.get("authorization", "").removeprefix("Bearer ").partition(",")[0].rstrip()]
+    offered += [name.removeprefix(TOKEN_PREFIX) for name in subprotocols(head) if name.startswith(TOKEN_PREFIX)]
+    if not any(hmac.compare_digest(each.encode(), settings.token.encode()) for each in offered):
+        raise Refused(401, "a token is required", headers=(("WWW-Authenticate", "Bearer"),))
 
 
 def subprotocols(head: Head) -> list[str]:
@@ -83,14 +100,17 @@ def subprotocols(head: Head) -> list[str]:
     return [name.strip() for name in head.headers.get("sec-websocket-protocol", "").split(",")]
 
 
-def _is_ours(host: str, settings: AdminSettings) -> bool:
-    if not HOST_CHARS.fullmatch(host):
-        return False
+def _host_name(host: str) -> str:
+    """Return the name or IP address in a Host header, or an empty string if the header is malformed."""
     try:
-        name = urlsplit(f"//{host}").hostname or ""
+        return (urlsplit(f"//{host}").hostname or "") if HOST_CHARS.fullmatch(host) else ""
     except ValueError:
-        return False
-    if name in settings.hosts or (name == "localhost" and settings.host in LOOPBACK_HOSTS):
+        return ""
+
+
+def _is_known_host(host: str, settings: AdminSettings) -> bool:
+    name = _host_name(host)
+    if name in settings.hosts or (name == "localhost" and settings.host in LOOPBACK_HOSTS | WILDCARD_HOSTS):
         return True
     try:
         ip_address(name)

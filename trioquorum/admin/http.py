@@ -1,4 +1,4 @@
-"""HTTP as far as the admin port needs it: requests read with bounds, and whole answers."""
+"""HTTP/1.1 connections of the admin port: h11 parses and frames messages, this module adds I/O, timeouts and limits."""
 
 from __future__ import annotations
 
@@ -8,17 +8,20 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Final, Self
 from urllib.parse import unquote, urlsplit
+from wsgiref.handlers import format_date_time
 
 import h11
 import msgspec
 import trio
 
 from trioquorum.admin.settings import AdminLimits
+from trioquorum.process.clocks import wall_clock_ms
 
-END_OF_HEAD: Final = b"\r\n\r\n"
 RECEIVE_BYTES: Final = 16 << 10
-ONCE: Final = frozenset(("host", "origin", "authorization", "upgrade", "connection", "sec-websocket-protocol"))
-"""Headers that mean something to us and so may not come twice."""
+UNIQUE_HEADERS: Final = frozenset(
+    ("host", "origin", "authorization", "upgrade", "connection", "sec-websocket-protocol")
+)
+"""Headers that access control depends on. A request that repeats one is rejected."""
 
 SAFETY_HEADERS: Final = (
     ("X-Content-Type-Options", "nosniff"),
@@ -32,248 +35,245 @@ JSON: Final = "application/json"
 TEXT: Final = "text/plain; charset=utf-8"
 
 
-class Caller:
-    """A connection: requests are taken off its stream one after the other."""
+class HttpConnection:
+    """The server side of one HTTP connection. Requests are handled one at a time."""
 
     def __init__(self, stream: trio.abc.Stream, limits: AdminLimits) -> None:
         self.stream = stream
         self._limits = limits
-        self._buffer = b""
+        self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.head_bytes_max)
+        self._method = b""
 
-    async def next_head(self) -> Head | None:
-        """The next request; ``None`` when the other end is silent too long or gone.
+    async def receive_head(self) -> Head | None:
+        """Read the next request up to its body. Return ``None`` if the client disconnects or times out.
 
         Raises:
-            Refused: it is no request that can be answered, or too large.
+            Refused: the request is malformed, or its headers are too large.
         """
-        limits = self._limits
-        await trio.lowlevel.checkpoint()
-        if not self._buffer:
-            with trio.move_on_after(limits.idle_s):
-                self._buffer = await self._receive()
-            if not self._buffer:
+        self._method = b""
+        raw = self._h11.trailing_data[0]
+        if not raw:
+            with trio.move_on_after(self._limits.idle_s):
+                raw = await self._receive()
+            if not raw:
                 return None
-        whole = False
-        with trio.move_on_after(limits.head_s):
-            whole = await self._complete_head()
-        if not whole:
-            return None
-        raw, self._buffer = self._buffer, b""
-        head = _parse(raw, limits.head_bytes_max)
-        if not head.wants_websocket:
-            self._buffer = raw[raw.index(END_OF_HEAD) + len(END_OF_HEAD) :]
-        return head
-
-    async def body(self, head: Head, bytes_max: int) -> bytes:
-        """What came with a request.
-
-        Raises:
-            Refused: it is longer than ``bytes_max``, or did not come in time.
-        """
-        await trio.lowlevel.checkpoint()
-        if head.length > bytes_max:
-            raise Refused(413, f"at most {bytes_max} bytes are accepted here", fatal=True)
         with trio.move_on_after(self._limits.head_s):
-            await trio.lowlevel.checkpoint()
-            while len(self._buffer) < head.length:
+            while not isinstance(request := self._next_event(), h11.Request):
                 more = await self._receive()
                 if not more:
-                    break
-                self._buffer += more
-        if len(self._buffer) < head.length:
-            raise Refused(400, "the body is incomplete", fatal=True)
-        body, self._buffer = self._buffer[: head.length], self._buffer[head.length :]
-        return body
+                    return None
+                raw += more
+            self._method = request.method
+            if len(raw) - len(self._h11.trailing_data[0]) > self._limits.head_bytes_max:
+                raise Refused(431, "the request headers are too large", fatal=True)
+            head = _parse(request, raw)
+            if not head.has_body:
+                self._next_event()  # EndOfMessage
+            return head
+        return None
 
-    async def piece(self, bytes_max: int) -> bytes:
-        """What has come of a long body, or comes next.
+    async def receive_body(self, head: Head, bytes_max: int) -> bytes:
+        """Read the whole body of the current request.
 
         Raises:
-            Refused: nothing comes any more.
+            Refused: the body is longer than ``bytes_max``, malformed, or incomplete at the timeout.
+        """
+        too_large = Refused(413, f"at most {bytes_max} bytes are accepted here", fatal=True)
+        if int(head.headers.get("content-length", 0)) > bytes_max:
+            raise too_large
+        body = b""
+        with trio.move_on_after(self._limits.head_s):
+            while chunk := await self.receive_chunk():
+                body += chunk
+                if len(body) > bytes_max:
+                    raise too_large
+            return body
+        raise Refused(400, "the body is incomplete", fatal=True)
+
+    async def receive_chunk(self) -> bytes:
+        """Read the next part of the request body; return empty bytes at its end.
+
+        Raises:
+            Refused: the body is malformed, or the client disconnected or timed out.
         """
         await trio.lowlevel.checkpoint()
-        if not self._buffer:
-            with trio.move_on_after(self._limits.idle_s):
-                self._buffer = await self._receive()
-            if not self._buffer:
-                raise Refused(400, "the body is incomplete", fatal=True)
-        piece, self._buffer = self._buffer[:bytes_max], self._buffer[bytes_max:]
-        return piece
+        with trio.move_on_after(self._limits.idle_s), suppress(trio.BrokenResourceError, trio.TooSlowError):
+            if self._h11.they_are_waiting_for_100_continue:
+                await self._send(h11.InformationalResponse(status_code=100, reason="Continue", headers=[]))
+            while self._h11.their_state is h11.SEND_BODY:
+                event = self._next_event()
+                if isinstance(event, h11.Data):
+                    return bytes(event.data)
+                if event is h11.NEED_DATA and not await self._receive():
+                    break
+            else:
+                return b""
+        raise Refused(400, "the body is incomplete", fatal=True)
 
-    async def send_continue(self) -> None:
-        """Send 100 Continue if the caller waits for it."""
-        await self._send(b"HTTP/1.1 100 Continue\r\n\r\n")
-
-    async def _send(self, data: bytes) -> None:
-        with trio.fail_after(self._limits.send_s):
-            await self.stream.send_all(data)
-
-    async def _complete_head(self) -> bool:
-        """Read until the buffer holds a whole head; false when the other end stops before."""
-        await trio.lowlevel.checkpoint()
-        while END_OF_HEAD not in self._buffer:
-            if len(self._buffer) > self._limits.head_bytes_max:
-                raise Refused(431, "the head of the request is too large", fatal=True)
-            more = await self._receive()
-            if not more:
-                return False
-            self._buffer += more
-        return True
-
-    async def _receive(self) -> bytes:
-        await trio.lowlevel.checkpoint_if_cancelled()
+    async def respond(self, answer: Answer, *, close: bool = False) -> bool:
+        """Send a response, and return whether the connection can be used for another request."""
+        has_unread_input = self._h11.their_state in (h11.SEND_BODY, h11.ERROR)
         try:
-            return bytes(await self.stream.receive_some(RECEIVE_BYTES))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            await trio.lowlevel.cancel_shielded_checkpoint()
-            return b""
-
-    async def answer(self, head: Head | None, answer: Answer, *, close: bool = False) -> bool:
-        """Send an answer; whether the connection is good for another request."""
-        keep = head is not None and head.keep_alive and not close and answer.length >= 0
-        lines = [f"HTTP/1.1 {answer.status} {HTTPStatus(answer.status).phrase}", f"Content-Type: {answer.type}"]
-        lines += [f"{name}: {value}" for name, value in (*SAFETY_HEADERS, *answer.headers)]
-        if answer.length >= 0:
-            lines.append(f"Content-Length: {len(answer.body) + answer.length}")
-        lines.append(f"Connection: {'keep-alive' if keep else 'close'}")
-        data = "\r\n".join(lines).encode("latin-1") + END_OF_HEAD
-        if head is None or head.method != "HEAD":
-            data += answer.body
-        try:
-            await self._send(data)
-            if answer.chunks is not None and head is not None and head.method != "HEAD":
-                async for chunk in answer.chunks:
-                    await self._send(chunk)
+            await self._send_response(answer, close=close or has_unread_input or answer.length < 0)
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
-            keep = False
+            return False
         finally:
             answer.finish()
-        await trio.lowlevel.checkpoint()
-        return keep
+        if has_unread_input:
+            await self._discard_input()
+        if self._h11.states != {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
+            return False
+        self._h11.start_next_cycle()
+        return True
+
+    async def _send_response(self, answer: Answer, *, close: bool) -> None:
+        headers = [("Date", format_date_time(wall_clock_ms() // 1000)), *SAFETY_HEADERS, *answer.headers]
+        if answer.status != HTTPStatus.NOT_MODIFIED:
+            headers.append(("Content-Type", answer.type))
+            if answer.length >= 0:
+                headers.append(("Content-Length", str(len(answer.body) + answer.length)))
+        if close:
+            headers.append(("Connection", "close"))
+        response = h11.Response(status_code=answer.status, reason=HTTPStatus(answer.status).phrase, headers=headers)
+        if self._method == b"HEAD":
+            await self._send(response, h11.EndOfMessage())
+            return
+        await self._send(response, *([h11.Data(data=answer.body)] if answer.body else []))
+        if answer.chunks is not None:
+            async for chunk in answer.chunks:
+                await self._send(h11.Data(data=chunk))
+        await self._send(h11.EndOfMessage())
+
+    async def _discard_input(self) -> None:
+        """Read until the client closes. Closing with unread input resets the connection, which loses the response."""
+        with trio.move_on_after(self._limits.head_s), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            if isinstance(self.stream, trio.abc.HalfCloseableStream):
+                await self.stream.send_eof()
+            while await self.stream.receive_some():
+                pass
+
+    def _next_event(self) -> object:
+        try:
+            return self._h11.next_event()
+        except h11.RemoteProtocolError as error:
+            # h11's message quotes the offending line, which may be a header with credentials.
+            status = HTTPStatus(error.error_status_hint)
+            raise Refused(status.value, f"malformed request: {status.phrase}", fatal=True) from None
+
+    async def _receive(self) -> bytes:
+        """Pass the next bytes from the stream to h11, and return them; empty if the client has disconnected."""
+        try:
+            data = bytes(await self.stream.receive_some(RECEIVE_BYTES))
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            return b""
+        self._h11.receive_data(data)
+        return data
+
+    async def _send(self, *events: h11.Event) -> None:
+        if data := b"".join(self._h11.send(event) or b"" for event in events):
+            with trio.fail_after(self._limits.send_s):
+                await self.stream.send_all(data)
 
 
 class Refused(Exception):
-    """A request that is rejected: the answer's status, and what it says. ``fatal`` ones end the connection."""
+    """A rejected request, with the status and text of the response. ``fatal`` also closes the connection."""
 
-    def __init__(self, status: int, reason: str, *, fatal: bool = False) -> None:
+    def __init__(
+        self, status: int, reason: str, *, fatal: bool = False, headers: tuple[tuple[str, str], ...] = ()
+    ) -> None:
         super().__init__(reason)
         self.status = status
         self.reason = reason
         self.fatal = fatal
+        self.headers = headers
 
 
 class Head(msgspec.Struct, frozen=True, kw_only=True):
-    """A request: ``path`` is decoded and without ``query``, ``headers`` have names in lower case.
+    """An HTTP request. ``path`` is percent-decoded and excludes ``query``; header names are in lower case.
 
-    ``raw`` are its bytes, and what has arrived after them. ``ip`` is where it comes from, empty where that decides
-    nothing. ``length`` is that of its body, which ``Caller.body`` reads.
+    ``raw`` holds the bytes received so far, to be replayed for a WebSocket handshake. ``ip`` is the client's address
+    for access control, or empty if the client has the token or runs in this process.
     """
 
     method: str
     path: str
     headers: dict[str, str]
-    keep_alive: bool
-    raw: bytes
+    raw: bytes = b""
     query: str = ""
     ip: str = ""
-    length: int = 0
     body: bytes = b""
 
     @property
     def wants_websocket(self) -> bool:
-        """Whether it asks for a WebSocket."""
+        """Whether this is a WebSocket upgrade request."""
         upgrade = self.headers.get("upgrade", "").lower() == "websocket"
         tokens = {token.strip().lower() for token in self.headers.get("connection", "").split(",")}
         return upgrade and "upgrade" in tokens
 
     @property
-    def waits_to_send(self) -> bool:
-        """Whether the body comes only when it is asked for, or after a while."""
-        return self.headers.get("expect", "").lower() == "100-continue"
+    def has_body(self) -> bool:
+        """Whether the headers announce a request body."""
+        return "transfer-encoding" in self.headers or int(self.headers.get("content-length", 0)) > 0
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
-    """What is sent back."""
+    """An HTTP response."""
 
     status: int = 200
     body: bytes = b""
     type: str = TEXT
     headers: tuple[tuple[str, str], ...] = ()
     chunks: AsyncIterator[bytes] | None = None
-    """What comes after ``body``: ``length`` bytes, or with -1 as many as come until the connection is closed."""
+    """A stream that follows ``body``: ``length`` bytes, or an unknown number if ``length`` is -1."""
     length: int = 0
     finish: Callable[[], object] = lambda: None
-    """Called when the answer was sent, or cannot be."""
+    """Called after the response has been sent, or sending has failed."""
 
 
 def json_answer(value: Any, status: int = 200, headers: tuple[tuple[str, str], ...] = ()) -> Answer:
-    """``value`` as JSON that no cache keeps."""
+    """Build a non-cacheable JSON response."""
     body = json.dumps(value, indent=2).encode() + b"\n"
     return Answer(status=status, body=body, type=JSON, headers=(*headers, ("Cache-Control", "no-store")))
 
 
-class Pieces:
-    """What comes with a request, however long it is, in the pieces in which it comes."""
+class StreamedBody:
+    """An async iterator over a request body of any length. ``size`` counts the bytes read so far."""
 
-    def __init__(self, caller: Caller, head: Head) -> None:
-        self._caller = caller
-        self._left = head.length
-        self._waits = head.waits_to_send
+    def __init__(self, connection: HttpConnection) -> None:
+        self.size = 0
+        self._connection = connection
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> bytes:
-        await trio.lowlevel.checkpoint()
-        if not self._left:
+        chunk = await self._connection.receive_chunk()
+        if not chunk:
             raise StopAsyncIteration
-        if self._waits:
-            self._waits = False
-            await self._caller.send_continue()
-        piece = await self._caller.piece(self._left)
-        self._left -= len(piece)
-        return piece
-
-    async def drain(self) -> None:
-        """Read the rest, if it comes, for nothing."""
-        self._waits = False
-        await trio.lowlevel.checkpoint()
-        with suppress(Refused):
-            async for _ in self:
-                pass
+        self.size += len(chunk)
+        return chunk
 
 
-def _parse(raw: bytes, head_bytes_max: int) -> Head:
-    """Read a head that is there as a whole.
+def _parse(request: h11.Request, raw: bytes) -> Head:
+    """Convert h11's request to a ``Head``.
 
     Raises:
-        Refused: it makes no sense, or has a body.
+        Refused: the target is malformed, the headers are ambiguous, or a method other than POST has a body.
     """
-    at = raw.index(END_OF_HEAD) + len(END_OF_HEAD)
-    if at > head_bytes_max:
-        raise Refused(431, "the head of the request is too large", fatal=True)
-    connection = h11.Connection(h11.SERVER, max_incomplete_event_size=head_bytes_max)
     try:
-        connection.receive_data(raw[:at])
-        request = connection.next_event()
-        if not isinstance(request, h11.Request):
-            raise Refused(400, "this is not an HTTP request", fatal=True)
-        target = request.target.decode("ascii")
-        parts = urlsplit(target)
+        parts = urlsplit(request.target.decode("ascii"))
         path = unquote(parts.path, errors="strict")
-    except (h11.RemoteProtocolError, UnicodeDecodeError, ValueError) as error:
+    except ValueError as error:
         raise Refused(400, f"malformed request: {error}", fatal=True) from None
     headers: dict[str, str] = {}
     for name, value in request.headers:
         key = name.decode("ascii")
-        if key in ONCE and key in headers:
-            raise Refused(400, f"{key} comes twice", fatal=True)
+        if key in UNIQUE_HEADERS and key in headers:
+            raise Refused(400, f"duplicate header: {key}", fatal=True)
         headers[key] = value.decode("latin-1")
-    length = headers.get("content-length", "0")
-    method = request.method.decode("ascii")
-    if "transfer-encoding" in headers or (length != "0" and method != "POST") or not length.isdecimal():
-        raise Refused(413, "such requests have no body here", fatal=True)
-    keep = request.http_version == b"1.1" and "close" not in headers.get("connection", "").lower()
-    return Head(
-        method=method, path=path, headers=headers, keep_alive=keep, raw=raw, query=parts.query, length=int(length)
-    )
+    if "transfer-encoding" in headers and "content-length" in headers:
+        raise Refused(400, "both Transfer-Encoding and Content-Length are set", fatal=True)
+    head = Head(method=request.method.decode("ascii"), path=path, headers=headers, raw=raw, query=parts.query)
+    if head.has_body and head.method != "POST":
+        raise Refused(413, "only POST requests may have a body", fatal=True)
+    return head

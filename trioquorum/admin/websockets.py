@@ -9,7 +9,7 @@ import trio
 from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_server_stream
 
 from trioquorum.admin.access import subprotocols
-from trioquorum.admin.http import Caller, Head, Refused
+from trioquorum.admin.http import Head, HttpConnection, Refused
 from trioquorum.admin.settings import AdminLimits
 
 T = TypeVar("T")
@@ -85,7 +85,7 @@ def check_handshake(head: Head, subprotocol: str) -> None:
 
 @asynccontextmanager
 async def accepted(
-    caller: Caller, head: Head, subprotocol: str, message_bytes_max: int, limits: AdminLimits
+    http: HttpConnection, head: Head, subprotocol: str, message_bytes_max: int, limits: AdminLimits
 ) -> AsyncIterator[WebSocketConnection]:
     """Accept the WebSocket that ``head`` requests, and close it within ``close_timeout_s`` when the block exits.
 
@@ -99,7 +99,7 @@ async def accepted(
             with trio.move_on_after(limits.head_s):
                 request = await wrap_server_stream(
                     nursery,
-                    ReplayedStream(head.raw, caller.stream),
+                    ReplayedStream(head.raw, http.stream),
                     message_queue_size=1,
                     max_message_size=message_bytes_max,
                     receive_buffer_size=RECEIVE_BYTES,
@@ -118,8 +118,8 @@ async def accepted(
         if connection is not None:
             if connection.closed is not None and connection.closed.code == TOO_BIG:
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + limits.close_timeout_s):
-                    await _drain(caller.stream)
-            await trio.aclose_forcefully(caller.stream)
+                    await _drain(http.stream)
+            await trio.aclose_forcefully(http.stream)
 
 
 async def _drain(stream: trio.abc.Stream) -> None:

@@ -1,0 +1,39 @@
+"""A proxy or sidecar on the server's machine does not make remote clients local."""
+
+import pytest
+
+from trioquorum.admin import access
+from trioquorum.admin.http import Head, Refused
+from trioquorum.admin.settings import AdminSettings
+
+POD = "192.0.2.1"
+PROXY_HEADERS = ["x-forwarded-for", "x-forwarded-proto", "forwarded", "via", "x-real-ip", "x-envoy-attempt-count"]
+
+
+def is_allowed(bound, source, local, headers, path="/commands/dump", token=""):
+    settings = AdminSettings(host=bound, port=8080, token=token, others_get_numbers=bound == "0.0.0.0" and not token)
+    head = Head(method="GET", path=path, headers=headers)
+    try:
+        access.check_remote_access(head, settings, access.client_ip(head, source, local))
+    except Refused:
+        return False
+    return True
+
+
+@pytest.mark.parametrize("bound", ["127.0.0.1", "0.0.0.0"])
+@pytest.mark.parametrize("source", ["127.0.0.1", "127.0.0.6", "::1"])
+def test_only_direct_loopback_requests_are_local(bound, source):
+    for host in ("127.0.0.1:8080", "localhost:8080", "[::1]:8080", "127.0.1.1:9", "0.0.0.0:8080"):
+        assert is_allowed(bound, source, "127.0.0.1", {"host": host})
+    direct = {"host": "127.0.0.1:8080"}
+    proxied = [(POD, direct), *(("127.0.0.1", {"host": host}) for host in (f"{POD}:8080", "zk.example.org", ""))]
+    proxied += [("127.0.0.1", direct | {name: "127.0.0.1"}) for name in PROXY_HEADERS]
+    for local, headers in proxied:
+        assert not is_allowed(bound, source, local, headers), (local, headers)
+        assert is_allowed(bound, source, local, headers, path="/metrics")
+        assert is_allowed(bound, source, local, headers, token="checked-later")
+
+
+def test_forwarding_headers_never_make_a_client_local():
+    headers = {"host": "127.0.0.1:8080"} | dict.fromkeys(PROXY_HEADERS, "127.0.0.1")
+    assert not is_allowed("0.0.0.0", "198.51.100.7", POD, headers)
