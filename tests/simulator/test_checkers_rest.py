@@ -183,7 +183,7 @@ def test_room_that_was_reserved_in_a_log_goes_when_its_peer_stops() -> None:
     files = {"log.1": bytearray(HEADER + bytes(4096)), "log.2": bytearray(HEADER)}
     sessions.check_log(1, files)
     del files["log.2"]
-    with pytest.raises(InvariantViolation, match="leaves no room in its log: peer=1, reserved=4096"):
+    with pytest.raises(InvariantViolation, match="trims the preallocated log: peer=1, reserved=4096"):
         sessions.check_log(1, files)
 
 
@@ -194,7 +194,9 @@ async def test_what_clients_leave_behind_is_found(autojump_clock: MockClock) -> 
             await client.get("/", watch=lambda _: None)
             peers = [ensemble.peers[peer] for peer in ensemble.running()]
             served = next(peer for peer in peers if peer.database.tree.watches)
-            with pytest.raises(InvariantViolation, match=r"has let go of everything: peer=\d, watches=.*clients=1"):
+            with pytest.raises(
+                InvariantViolation, match=r"has released all client and learner state: peer=\d, watches=.*clients=1"
+            ):
                 sessions.check_no_leaks(served.id, served.database)
         await trio.sleep(1.0)
         for peer in peers:

@@ -72,7 +72,7 @@ def test_who_comes_back_is_taken_back_soon() -> None:
     liveness.check(told.history, calm_since=5.0, calm_until=61.0)
     told.history.sessions[0].seen[-1] = StateChange(State.CONNECTED, 5, 63.0)
     with pytest.raises(
-        InvariantViolation, match=r"takes its clients back soon: client='a', lost_at=60.0, back_at=63.0"
+        InvariantViolation, match=r"lets clients reconnect promptly: client='a', lost_at=60.0, back_at=63.0"
     ):
         liveness.check(told.history, calm_since=5.0)
 

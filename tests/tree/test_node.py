@@ -56,7 +56,7 @@ class Walk:
 def test_a_walk_meets_all_that_stay_and_nothing_twice(begin: list[str], steps: list, parts: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "PARTS", parts)
-        patch.setattr(module, "_ROOM_FREE", 0)
+        patch.setattr(module, "_DICT_BYTES_OVERHEAD", 0)
         model: dict[str, bytes] = dict.fromkeys(begin, b"first")
         children = ShardedChildren(model)
         walks: list[Walk] = []

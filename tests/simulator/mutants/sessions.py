@@ -35,7 +35,6 @@ def expired_again_at_every_tick(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "client-protocol §17.4",
     LIVES,
-    "a client that was heard",
     "a client gives up its session before it expires",
     workloads=EPHEMERALS,
     safety_s=20.0,

@@ -39,8 +39,8 @@ def multi_applied_by_half(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "trap 4, ZOOKEEPER-1624",
     "a write is refused for a reason",
-    "compare-and-set",
-    "is what",
+    "a conditional write has the expected version",
+    "a node matches the model",
     workloads=("bank",),
     seeds=4,
 )
