@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio_websocket import wrap_client_stream
 
-from tests.admin.hand import WITHIN_S, SessionStream, controls, seen, snapshot_of, state_of
+from tests.admin.page_client import WITHIN_S, SessionStream, controls, seen, snapshot_of, state_of
 from trioquorum.admin.controls import Heal, Kill, Partition, Pause, Restart, Resume
 from trioquorum.admin.feed import (
     AnyFrame,

@@ -14,7 +14,7 @@ import pytest
 import trio
 from typer.testing import CliRunner
 
-from tests.admin.hand import WITHIN_S, controls, seen, snapshot_of, state_of
+from tests.admin.page_client import WITHIN_S, controls, seen, snapshot_of, state_of
 from trioquorum.admin.controls import Kill, Pause, Restart
 from trioquorum.admin.feed import Snapshot, TaskInfo
 from trioquorum.cli import app

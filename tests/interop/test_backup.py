@@ -11,7 +11,7 @@ import trio
 
 from tests.backup.kit import replayed, told
 from tests.interop.test_crashes import progress
-from tests.kit.doomed import DoomedClient
+from tests.kit.killable_client import DoomedClient
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, four_letter, free_ports, mode, tree_of, wait_until
 from tests.kit.zookeepers import Zookeeper

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.interop.crash_points import ANY_MOMENT, WAITING, crash, some
-from tests.kit.doomed import DoomedClient
+from tests.kit.killable_client import DoomedClient
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, tree_of, wait_until
 

@@ -18,8 +18,8 @@ from kazoo.security import make_acl, make_digest_acl
 
 from tests.interop.test_crashes import leave_an_uncommitted_tail, progress
 from tests.interop.test_reconfig import EXTRA, PASSWORD, server
-from tests.kit.doomed import DoomedClient
 from tests.kit.java_files import CONFIG, PROPERTIES, Judgement, Nodes, dump, judge
+from tests.kit.killable_client import DoomedClient
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, free_ports, wait_until
 from tests.kit.zookeepers import Kind, Zookeeper, java_missing

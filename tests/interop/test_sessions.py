@@ -8,8 +8,8 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionLoss, EphemeralOnLocalSessionError, RolledBackError
 
-from tests.kit.doomed import DoomedClient
 from tests.kit.inside import EnsembleInside
+from tests.kit.killable_client import DoomedClient
 from tests.kit.processes import Ensemble, Served, four_letter, wait_until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop]

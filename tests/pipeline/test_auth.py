@@ -26,7 +26,7 @@ from tests.kit.auth import (
 from tests.kit.certificates import SERVER_NAME, Authority, subject
 from tests.kit.processes import four_letter, free_ports, wait_until
 from tests.kit.raw_clients import AsyncRaw, Server, exists
-from tests.pipeline.auth_questions import CONFIG, DEMANDING, JAAS, answers
+from tests.pipeline.auth_requests import CONFIG, DEMANDING, JAAS, answers
 from tests.server.test_tls import serving as serving_tls, settings
 from trioquorum.client import State, connect, connect_tcp
 from trioquorum.client.core import Core, StateChanged

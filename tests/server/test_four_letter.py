@@ -21,7 +21,7 @@ from tests.kit.raw_clients import (
     request,
     running,
 )
-from tests.server.word_scene import RECORDED, WORDS, answer_file, play, shape
+from tests.server.four_letter_setup import RECORDED, WORDS, answer_file, play, shape
 from trioquorum.config.settings import FOUR_LETTER_WORDS
 from trioquorum.events import ClientsRefused, WordFailed
 from trioquorum.server import four_letter as words

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.kit.samples import a_few
-from tests.simulator.scene import leader_crash, perform
+from tests.simulator.workload_context import leader_crash, perform
 from trioquorum.client import State
 from trioquorum.simulator.history import StateChange
 from trioquorum.simulator.workloads import ALL_WORKLOADS, Reconfig, Resuming

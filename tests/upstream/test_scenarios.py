@@ -411,10 +411,10 @@ ROWS: dict[int, Row] = {
     ),
     63: row(
         "a peer without a quorum serves reads to who asks for that, refuses writes, and gives its clients back",
-        "simulator/test_prompt.py::test_reads_and_watches_but_no_writes",
-        "simulator/test_prompt.py::test_who_asks_for_more_is_not_let_in",
-        "simulator/test_prompt.py::test_a_client_leaves_for_a_server_with_a_leader",
-        "simulator/test_prompt.py::test_a_session_of_the_ensemble_waits_for_it",
+        "simulator/test_liveness.py::test_reads_and_watches_but_no_writes",
+        "simulator/test_liveness.py::test_who_asks_for_more_is_not_let_in",
+        "simulator/test_liveness.py::test_a_client_leaves_for_a_server_with_a_leader",
+        "simulator/test_liveness.py::test_a_session_of_the_ensemble_waits_for_it",
     ),
 }
 

@@ -15,7 +15,7 @@ from tests.interop.namespaces.nemesis import Nemesis
 from tests.interop.namespaces.network import Network
 from tests.interop.namespaces.peers import SESSION_TIMEOUT_MAX_S
 from tests.interop.namespaces.remains import Terms, alarms, counted, examine
-from tests.interop.namespaces.scene import RealScene, Stage
+from tests.interop.namespaces.workload_context import RealScene, Stage
 from trioquorum.client import State
 from trioquorum.simulator.checkers import check_history
 from trioquorum.simulator.history import History, StateChange

@@ -8,13 +8,13 @@ import pytest
 import trio
 
 from tests.interop.namespaces import virtual
-from tests.interop.namespaces.half_sick import missing as missing_for_sickness, status_of
+from tests.interop.namespaces.gray_failures import missing as missing_for_sickness, status_of
 from tests.interop.namespaces.nemesis import KINDS
 from tests.interop.namespaces.network import missing
 from tests.interop.namespaces.remains import as_proposed
 from tests.interop.namespaces.run import play
-from tests.interop.namespaces.scene import shut_down
-from tests.interop.namespaces.sickness import CASES, Patient, longest_pause, measure
+from tests.interop.namespaces.workload_context import shut_down
+from tests.interop.namespaces.write_pauses import CASES, Patient, longest_pause, measure
 from trioquorum.client import connect
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import MultiTxn, SubTxn, Txn, TxnHeader

@@ -1,4 +1,4 @@
-"""The cases of ``sickness.py`` with its clients, but with peers in memory and in virtual time: no machine's noise."""
+"""The cases and clients of ``write_pauses.py`` with in-memory peers in virtual time, free of machine noise."""
 
 import itertools
 import random
@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import trio
 
-from tests.interop.namespaces import sickness
+from tests.interop.namespaces import write_pauses
 from tests.interop.namespaces.alike_peers import INIT_LIMIT_TICKS, SYNC_LIMIT_TICKS, TICK_TIME_MS
 from trioquorum.config import Settings
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
@@ -19,12 +19,12 @@ from trioquorum_transports.memory import MemoryNetwork
 SETTINGS = Settings(tick_time_ms=TICK_TIME_MS, init_limit_ticks=INIT_LIMIT_TICKS, sync_limit_ticks=SYNC_LIMIT_TICKS)
 
 
-def measure(case: str, seconds: float, peers: int = 5) -> sickness.Outcome:
+def measure(case: str, seconds: float, peers: int = 5) -> write_pauses.Outcome:
     """Nothing is healed: lost writes are looked for at the peer that leads in the end."""
     return seeded.run(1, _measure, case, seconds, peers)
 
 
-async def _measure(case: str, seconds: float, peers: int) -> sickness.Outcome:
+async def _measure(case: str, seconds: float, peers: int) -> write_pauses.Outcome:
     network, acknowledged = MemoryNetwork(), dict[str, float]()
     faults = {peer: DiskFaults() for peer in range(1, peers + 1)}
 
@@ -35,12 +35,12 @@ async def _measure(case: str, seconds: float, peers: int) -> sickness.Outcome:
         leader = await ensemble.wait_serving()
         follower = min(faults.keys() - {leader})
         async with ensemble.client(leader) as client:
-            await client.create(sickness.ROOT)
+            await client.create(write_pauses.ROOT)
         async with trio.open_nursery() as nursery:
             for peer in faults:
                 dial = dial_over(network.transport(CLIENT_NODE), ensemble.addresses(peer)[-1])
-                nursery.start_soon(sickness.write, dial, peer, acknowledged)
-            await trio.sleep(sickness.WARM_UP_S)
+                nursery.start_soon(write_pauses.write, dial, peer, acknowledged)
+            await trio.sleep(write_pauses.WARM_UP_S)
             if case.endswith("still"):
                 nursery.start_soon(_stand_still, leader if case == "leader-still" else follower)
             faults[leader].hangs = case == "leader-disk"
@@ -49,10 +49,10 @@ async def _measure(case: str, seconds: float, peers: int) -> sickness.Outcome:
             await trio.sleep(seconds)
             nursery.cancel_scope.cancel()
         async with ensemble.client() as client:
-            await client.sync(sickness.ROOT)
-            written = set(await client.get_children(sickness.ROOT))
+            await client.sync(write_pauses.ROOT)
+            written = set(await client.get_children(write_pauses.ROOT))
         faults[leader].hangs = False
-    return sickness.outcome(acknowledged, written, start, seconds)
+    return write_pauses.outcome(acknowledged, written, start, seconds)
 
 
 async def _strike(case: str, ensemble: MemoryEnsemble, network: MemoryNetwork, leader: int, hub: int) -> None:
@@ -64,7 +64,7 @@ async def _strike(case: str, ensemble: MemoryEnsemble, network: MemoryNetwork, l
     if "behind" in case:
         for other in others(hub):
             network.cut(node(hub), other)
-        await trio.sleep(sickness.BEHIND_S)
+        await trio.sleep(write_pauses.BEHIND_S)
     if case.startswith("hub"):
         for a, b in itertools.combinations(others(hub), 2):
             network.cut(a, b)
@@ -78,14 +78,14 @@ async def _strike(case: str, ensemble: MemoryEnsemble, network: MemoryNetwork, l
         elif case == "leader-mute":
             network.cut_one_way(node(leader), other)
         elif case == "leader-far":
-            network.delay(node(leader), other, sickness.ONE_WAY_S)
+            network.delay(node(leader), other, write_pauses.ONE_WAY_S)
 
 
 async def _stand_still(peer: int) -> None:
     while True:
         seeded.schedule().freeze(node(peer))
         try:
-            await trio.sleep(sickness.STILL_S)
+            await trio.sleep(write_pauses.STILL_S)
         finally:
             seeded.schedule().thaw(node(peer))
-        await trio.sleep(sickness.RUNS_S)
+        await trio.sleep(write_pauses.RUNS_S)

@@ -1,7 +1,7 @@
 """What clients do before the words are asked, and what of an answer must be the same on every server.
 
-``python -m tests.server.word_scene FOLDER standalone=PORT leader=PORT follower=PORT`` records the answers of servers
-that nobody has used yet; ``recorded/`` holds those of ZooKeeper 3.8.0, made so.
+``python -m tests.server.four_letter_setup FOLDER standalone=PORT leader=PORT follower=PORT`` records the answers of
+servers that nobody has used yet; ``recorded/`` holds those of ZooKeeper 3.8.0, made so.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""``python -m tests.interop.namespaces.half_sick [--java] [CASE ...]``: pauses of writes while one part is sick."""
+"""``python -m tests.interop.namespaces.gray_failures [--java] [CASE ...]``: write pauses under gray failures."""
 
 import shutil
 import sys
@@ -11,8 +11,8 @@ import trio
 import typer
 
 from tests.interop.namespaces import network, virtual
-from tests.interop.namespaces.sickness import CASES, Patient, measure
 from tests.interop.namespaces.slow_links import TUN
+from tests.interop.namespaces.write_pauses import CASES, Patient, measure
 from tests.kit.zookeepers import java_missing
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)

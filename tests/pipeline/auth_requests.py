@@ -1,6 +1,6 @@
 """What a client may try to prove, frame by frame; the answers of Apache ZooKeeper 3.8 are in ``recorded``.
 
-``python -m tests.pipeline.auth_questions PORT`` asks a server at a port of loopback, with ``CONFIG`` and perhaps
+``python -m tests.pipeline.auth_requests PORT`` asks a server at a port of loopback, with ``CONFIG`` and perhaps
 ``DEMANDING``.
 """
 
