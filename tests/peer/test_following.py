@@ -186,9 +186,9 @@ async def test_with_an_earlier_version_a_follower_waits_for_the_commit(
     earlier: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if earlier == "follower":
-        monkeypatch.setattr(following, "with_abilities", lambda body, _: body)
+        monkeypatch.setattr(following, "append_capabilities", lambda body, _: body)
     else:
-        monkeypatch.setattr(learner_master, "abilities_in", lambda _: 0)
+        monkeypatch.setattr(learner_master, "decode_capabilities", lambda _: 0)
     found = {it.role: it.round_trips for it in await distance.measure(3)}
     assert found == {"leader": 1.0, "follower": 2.0, "observer": 2.0}
 

@@ -113,7 +113,7 @@ class Port(LearnerPort):
     """Notes who was served."""
 
     def __init__(self) -> None:
-        master: Any = SimpleNamespace(peer=SimpleNamespace(config=SimpleNamespace(limits=Limits())))
+        master: Any = SimpleNamespace(context=SimpleNamespace(config=SimpleNamespace(limits=Limits())))
         super().__init__(master)
         self.served: list[str] = []
 

@@ -42,11 +42,18 @@ class Stage:
         return ""
 
     def ack(self, sid: str, zxid: str) -> str:
-        committed = self.leader.ack(int(sid), self._zxid(zxid))
+        return self._commits(sid, self.leader.ack(int(sid), self._zxid(zxid)))
+
+    def _commits(self, sid, committed):
         assert [proposal.context for proposal in committed] == [str(p.zxid & 0xFFFFFFFF) for p in committed]
-        released = [learner for _, learner in self.leader.released_syncs()]
-        answer = f"{sid}: commits {show_all(proposal.zxid for proposal in committed)}"
-        return answer + (f", syncs of {released} done" if released else "")
+        return f"{sid}: {self._steps(committed) or 'commits nothing'}"
+
+    def _steps(self, committed):
+        steps = []
+        for proposals, answered in self.leader.release_syncs(committed):
+            steps += [f"commits {show_all(proposal.zxid for proposal in proposals)}"] if proposals else []
+            steps += [f"answers {answered}"] if answered is not None else []
+        return ", ".join(steps)
 
     def forward(self, sid: str, behind: str, role: str = "participant") -> str:
         queued = self.leader.start_forwarding(int(sid), self._zxid(behind), participant=role == "participant")
@@ -55,25 +62,33 @@ class Stage:
     def report(self) -> str:
         return "followers may count" if self.leader.early_commit_allowed() else "followers wait for COMMIT"
 
-    def reported(self, zxid: str) -> str:
-        """Followers were told that the leader's log reaches ``zxid``."""
-        self.leader.reported = self._zxid(zxid)
-        return ""
-
     def returns(self, sid: str, zxid: str) -> str:
-        """A voter comes back whose log reaches ``zxid``."""
-        answered = self.leader.maybe_committed_early(self._zxid(zxid))
-        return self.ack(sid, show(answered) if answered else "0.0")
+        """A follower reconnects whose log ends at ``zxid``."""
+        committed = self._commits(sid, self.leader.count_log(int(sid), self._zxid(zxid)))
+        return f"{committed}; {'synchronize' if self.leader.may_synchronize(self._zxid(zxid)) else 'wait'}"
 
     def forget(self, sid: str) -> str:
         self.leader.forget_learner(int(sid))
         return ""
 
     def sync(self, sid: str) -> str:
-        return f"{sid}: {'answer' if self.leader.sync(int(sid)) else 'wait'}"
+        self.leader.sync(int(sid))
+        return f"{sid}: {self._steps([]) or 'wait'}"
+
+    def round(self) -> str:
+        return "a round starts" if self.leader.start_round() else "no round starts"
+
+    def pinged(self, *sids: str) -> str:
+        for sid in sids:
+            self.leader.pinged(int(sid))
+        return ""
+
+    def pong(self, sid: str) -> str:
+        self.leader.ping_answered(int(sid))
+        return f"pong from {sid}: {self._steps([]) or 'nothing'}"
 
     def synced(self, sid: str) -> str:
-        self.leader.start_timing(int(sid))
+        self.leader.follower_synchronized(int(sid))
         return ""
 
     def ping(self, sid: str, now: str) -> str:

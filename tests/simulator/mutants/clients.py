@@ -98,11 +98,7 @@ def sync_answered_at_once(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("quorum-protocol §18", "a sync is answered after", seeds=4)
 def sync_overtakes_what_is_gathered(patch: pytest.MonkeyPatch) -> None:
-    def learner_sync(self: LeaderService, sid: int) -> None:
-        if self.machine.sync(sid):
-            self.answer_sync(sid)
-
-    patch.setattr(LeaderService, "learner_sync", learner_sync)
+    patch.setattr(LeaderService, "begin_sync", lambda self, sid: self.machine.sync(sid))
 
 
 @mutant(

@@ -7,7 +7,6 @@ import pytest
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.learner import LearnerService
-from trioquorum.pipeline.service import Service
 from trioquorum.wire.zxid import counter_of, first_of
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
@@ -21,9 +20,9 @@ TWO: Final = "LOGGED needs a quorum of two"
 def counted_before_the_own_flush(patch: pytest.MonkeyPatch) -> None:
     real = Learner.commit_early
 
-    def counted(self: Learner) -> list[tuple[int, bytes]]:
+    def counted(self: Learner, *, sync_pending: bool) -> list[tuple[int, bytes]]:
         flushed, self._acked = self._acked, self._last_queued
-        commit = real(self)
+        commit = real(self, sync_pending=sync_pending)
         self._acked = flushed
         return commit
 
@@ -40,7 +39,7 @@ def counted_before_the_own_flush(patch: pytest.MonkeyPatch) -> None:
 )
 def counted_with_a_hole(patch: pytest.MonkeyPatch) -> None:
     real = Learner.commit_early
-    patch.setattr(Learner, "commit_early", lambda self: real(self)[-1:])
+    patch.setattr(Learner, "commit_early", lambda self, **more: real(self, **more)[-1:])
 
 
 @mutant("quorum-protocol §27", TWO, workloads=("register", "storm"), seeds=6, joiners=3, kinds=("slow_disk",))
@@ -75,12 +74,16 @@ def counted_by_a_report_of_an_earlier_epoch(patch: pytest.MonkeyPatch) -> None:
     seeds=20,
 )
 def counted_and_cut_off_again(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Leader, "maybe_committed_early", lambda *_: 0)
+    patch.setattr(Leader, "_is_outstanding", lambda *_: False)
 
 
 @mutant("quorum-protocol §18", "a sync", seeds=8, delay_s=0.05)
 def sync_of_a_leader_that_is_behind(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LeaderService, "submit_sync", Service.submit_sync)
+    def submit_sync(self: LeaderService, client: object, xid: int, payload: bytes) -> bool:
+        self.syncs_wait = False
+        return False
+
+    patch.setattr(LeaderService, "submit_sync", submit_sync)
 
 
 @mutant("quorum-protocol §18", "a healthy ensemble replies promptly", seeds=4)

@@ -8,13 +8,13 @@ import trio
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.events import Events
 from trioquorum.peer.learner_master import LearnerPort
-from trioquorum.pipeline.leader import LeaderService
 from trioquorum.storage import snapshot_files
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import PurgeableDisk
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_queue import NowaitWriter
 from trioquorum.zab.election import Effect, Election, Send
+from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
 
 AT_REST: Final[Any] = {"safety_s": 1.0, "settings": {"tick_time_ms": 500, "init_limit_ticks": 10}}
@@ -71,16 +71,16 @@ def end_of_an_old_link_removes_the_new_one(patch: pytest.MonkeyPatch) -> None:
     flush_s=0.002,
     **AT_REST,
 )
-def logged_that_leaves_with_proposals_is_forgotten(patch: pytest.MonkeyPatch) -> None:
-    real = LeaderService._report
+def sync_at_the_leader_ignores_outstanding_proposals(patch: pytest.MonkeyPatch) -> None:
+    real = Leader.sync
 
-    def report(self, zxid):
-        before = self.machine.reported
-        real(self, zxid)
-        if self._report_due:
-            self.machine.reported = before
+    def sync(self, sid):
+        real(self, sid)
+        if sid == self.my_id:
+            self._syncs.pop()
+            self._syncs.appendleft((self.last_committed, 0, sid))
 
-    patch.setattr(LeaderService, "_report", report)
+    patch.setattr(Leader, "sync", sync)
 
 
 @mutant(

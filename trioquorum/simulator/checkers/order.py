@@ -1,7 +1,5 @@
 """Ordering checks: mutual exclusion of locks, linearizability, per-session order and sequence numbers."""
 
-from typing import Final
-
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, parts_of_call
@@ -9,6 +7,7 @@ from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, History, SessionRecord, StateChange
 from trioquorum.simulator.model import parent, parts_of
 from trioquorum.wire.records import Op
+from trioquorum.wire.zxid import counter_of
 
 DIGITS = 10
 
@@ -40,8 +39,6 @@ def check_locks(truth: CommittedHistory, lock: str, fence: str) -> None:
 #
 # Every write has a position in one total order, its zxid. It remains to check that this respects real time, and that
 # each session moves forward in it. That takes a sort instead of a search.
-
-_EPOCH: Final = 32
 
 
 def check(history: History) -> None:
@@ -115,30 +112,28 @@ def _check_writes(history: History) -> None:
 
 
 def _check_syncs(history: History) -> None:
-    """Check that a sync covers every write that was acknowledged to any client before the sync began.
+    """Check that a sync reflects every transaction that any client had seen, by a write or a read, before it began.
 
-    Except by a leader that was deposed and has not noticed (client-protocol §20.4): it knows its own epoch alone.
+    Replies in read-only mode are exempt, because they may show uncommitted writes (client-protocol §19). A zxid with
+    counter 0 marks the start of an epoch, and is not a transaction.
     """
-    done = _acknowledged(history)
-    newest: dict[int, Call] = {}  # by epoch: few
+    replies = [call for call in history.all_calls() if counter_of(max(call.zxid or 0, 0)) and not call.read_only]
+    replies.sort(key=lambda call: call.ended)
+    newest: Call | None = None
     at = 0
     syncs = [call for call in history.all_calls() if call.op == Op.SYNC and call.succeeded]
     for sync in sorted(syncs, key=lambda call: call.began):
-        while at < len(done) and done[at].ended < sync.began:
-            known = done[at]
-            epoch = (known.zxid or 0) >> _EPOCH
-            if epoch not in newest or (known.zxid or 0) > (newest[epoch].zxid or 0):
-                newest[epoch] = known
+        while at < len(replies) and replies[at].ended < sync.began:
+            if newest is None or (replies[at].zxid or 0) > (newest.zxid or 0):
+                newest = replies[at]
             at += 1
-        shown = sync.zxid or 0
-        for epoch, known in newest.items():
-            if epoch <= shown >> _EPOCH:
-                invariant(
-                    shown >= (known.zxid or 0),
-                    "a sync covers all earlier acknowledged writes",
-                    sync=(sync.client, sync.xid, shown, sync.began_at),
-                    done=(known.client, known.xid, known.zxid, known.ended_at),
-                )
+        if newest is not None:
+            invariant(
+                (sync.zxid or 0) >= (newest.zxid or 0),
+                "a sync covers all earlier acknowledged writes",
+                sync=(sync.client, sync.xid, sync.zxid, sync.began_at),
+                done=(newest.client, newest.xid, newest.zxid, newest.ended_at),
+            )
 
 
 # Sequential nodes: under each parent, sequence numbers are unique and increasing.
