@@ -68,7 +68,7 @@ def missed_events_not_made_up_for(patch: pytest.MonkeyPatch) -> None:
             tree.watches.add_child(path, watcher)
         return iter(())
 
-    patch.setattr(slices, "set_watches_slowly", only_set)
+    patch.setattr(slices, "set_watches_in_slices", only_set)
 
 
 @mutant("client-protocol §11", "only requested events are delivered, and only once", workloads=("watching",), seeds=4)
