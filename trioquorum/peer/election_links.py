@@ -24,6 +24,8 @@ Also in this module, and used for learner links too:
 - ``listen`` binds a port, retrying while the previous process still holds it or its host name does not resolve yet.
 """
 
+from __future__ import annotations
+
 import errno
 import math
 import random
@@ -70,214 +72,6 @@ from trioquorum.wire.election import (
 )
 from trioquorum.zab.link_tiebreak import Verdict, is_dead, judge_incoming, keeps_dialled
 from trioquorum.zab.reconfig import SID_MAX
-
-LOG_INTERVAL_S_MAX: Final = 3600.0
-LOG_KEYS_MAX: Final = 256
-
-DUPLICATE_ID_WINDOW_S: Final = 60.0
-"""Connections that alternate between two addresses within this time mean a duplicate id rather than a moved peer."""
-
-
-class Refusals:
-    """Logs rejected links per host and reason: at once, then with a backoff from one minute to one hour."""
-
-    def __init__(self, events: Events, kind: str) -> None:
-        """``kind`` is the link type reported in the events."""
-        self._events = events
-        self._kind = kind
-        self._rate_limiter = LogRateLimiter(trio.current_time, pause_s_max=LOG_INTERVAL_S_MAX, cases_max=LOG_KEYS_MAX)
-        self._claims: dict[int, list[tuple[float, str]]] = {}
-
-    def caller(self, address: str, reason: str) -> None:
-        """Log that an inbound link from ``address`` was rejected."""
-        # Link errors start with the remote address, whose port differs each time.
-        reason = reason.removeprefix(f"{address}: ")
-        if self._rate_limiter.is_due(host_of(address), reason):
-            self._events.emit(LinkRefused(kind=self._kind, address=address, reason=reason))
-
-    def denied(self, peer: int, address: str, reason: str) -> None:
-        """Log that an outbound link to ``peer`` at ``address`` was rejected by either end."""
-        reason = reason.removeprefix(f"{address}: ")
-        if self._rate_limiter.is_due(peer, address, reason):
-            self._events.emit(LinkDenied(kind=self._kind, peer=peer, address=address, reason=reason))
-
-    def claims(self, peer: int, address: str) -> None:
-        """Record that ``address`` claims the id ``peer``, and log if two addresses keep claiming it."""
-        now = trio.current_time()
-        claims = [claim for claim in self._claims.get(peer, ()) if claim[0] > now - DUPLICATE_ID_WINDOW_S]
-        if not claims or claims[-1][1] != address:
-            claims.append((now, address))
-        others = [claim[1] for claim in claims]
-        self._claims[peer] = claims[-3:]
-        if others.count(address) > 1 and self._rate_limiter.is_due(peer, "claimed twice"):
-            self._events.emit(IdClaimedTwice(peer=peer, addresses=tuple(sorted(set(others)))))
-
-
-def host_of(address: str) -> str:
-    """Return ``address`` without its port, which differs for each inbound connection."""
-    scheme, mark, rest = address.partition("://")
-    host, colon, port = rest.rpartition(":")
-    return f"{scheme}{mark}{host}" if colon and port.isdecimal() else address
-
-
-SEND_BATCH_BYTES: Final = 64 << 10
-"""The maximum size of a batch of frames sent in one write."""
-
-
-async def send(link: Link, frame: bytes) -> None:
-    """Send a frame, turning an unsendable frame into a link failure rather than a process failure.
-
-    Raises:
-        LinkClosed: the link is closed or must be closed.
-    """
-    try:
-        await link.send(frame)
-    except LocalProtocolError as error:
-        raise LinkClosed(str(error)) from None
-
-
-class LinkOutbox:
-    """The outgoing frames of one peer link. ``put`` queues without blocking; the ``send_to`` task sends.
-
-    While ``send_to`` is idle, ``put`` sends directly if the link supports that, because waking a task costs several
-    times as much.
-    """
-
-    put: Callable[[bytes], None]
-    """Send or queue one frame. After an overflow, frames are dropped and ``send_to`` raises."""
-
-    def __init__(self, limits: Limits) -> None:
-        self._queue = FrameQueue(limits)
-        self.put = self._queue.put
-
-    def __len__(self) -> int:
-        """Return the number of unsent frames."""
-        return len(self._queue.frames)
-
-    async def send_to(self, link: Link) -> None:
-        """Send queued frames until the link fails.
-
-        Raises:
-            LinkClosed: the link is closed, or the peer lags by more than ``learner_queue_*_max`` allows.
-        """
-        nowait = link if isinstance(link, NowaitLink) else None
-        gathering = link if isinstance(link, GatheringLink) else None
-        queue = self._queue
-        try:
-            with self.unless_full():
-                while True:
-                    if nowait is not None:
-                        await nowait.send_rest()
-                    while queue.frames:
-                        if gathering is None:
-                            await send(link, queue.pop())
-                        else:
-                            await gathering.send_together(queue.pop_batch(SEND_BATCH_BYTES))
-                    queue.filled = trio.Event()
-                    queue.send_nowait = None if nowait is None else nowait.send_nowait
-                    await queue.filled.wait()
-        finally:
-            queue.send_nowait = None
-
-    @contextmanager
-    def unless_full(self) -> Iterator[None]:
-        """Cancel the enclosed block, which drains or blocks the queue, as soon as the queue overflows.
-
-        Raises:
-            LinkClosed: the queue overflowed.
-        """
-        queue = self._queue
-        with trio.CancelScope() as queue.stuck:
-            if queue.overflowed:
-                queue.stuck.cancel(reason=OVERFLOW_REASON)
-            yield
-        if queue.overflowed:
-            raise LinkClosed(OVERFLOW_REASON)
-
-
-# Binding ports
-
-RETRY_S: Final = 0.1
-FIRST_LOG_DELAY_S: Final = 1.0
-BLOCKED_LOG_INTERVAL_S_MAX: Final = 60.0
-"""A blocked port is logged after ``FIRST_LOG_DELAY_S``, then at doubling intervals up to this limit."""
-
-_TRANSIENT_ERRNOS: Final = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL})
-
-
-T = TypeVar("T")
-
-
-async def bind_with_retries(
-    bind: Callable[[], Awaitable[T]],
-    events: Events,
-    *,
-    kind: str,
-    timeout_s: float,
-    resolve_timeout_s: float = math.inf,
-) -> T:
-    """Call ``bind`` with retries and return its result. Its errors must carry the address as ``filename``.
-
-    Raises:
-        OSError: the address stays in use or unavailable for ``timeout_s``, its host name does not resolve for
-            ``resolve_timeout_s``, or it cannot be bound at all.
-    """
-    began = trio.current_time()
-    rate_limiter = LogRateLimiter(trio.current_time, 2 * FIRST_LOG_DELAY_S, BLOCKED_LOG_INTERVAL_S_MAX)
-    while True:
-        try:
-            return await bind()
-        except OSError as error:
-            reason = error.strerror or str(error)
-            now = trio.current_time()
-            if now >= began + (
-                resolve_timeout_s if is_unresolved(error) else timeout_s if _is_transient(error) else 0.0
-            ):
-                raise
-            address = str(error.filename)
-        if now >= began + FIRST_LOG_DELAY_S and rate_limiter.is_due():
-            events.emit(PortBlocked(kind=kind, address=address, reason=reason))
-        await trio.sleep(RETRY_S)
-
-
-async def listen(
-    transports: Transports,
-    address: Address,
-    frame_bytes_max: int,
-    events: Events,
-    *,
-    kind: str,
-    timeout_s: float,
-    resolve_timeout_s: float = math.inf,
-) -> Listener:
-    """Listen on a peer port, retrying as ``bind_with_retries`` does."""
-    transport = transports[address.scheme]
-
-    async def bind() -> Listener:
-        try:
-            return await transport.listen(address, frame_bytes_max=frame_bytes_max)
-        except OSError as error:
-            raise OSError(error.errno, error.strerror or str(error), str(address)) from None
-
-    listener = await bind_with_retries(
-        bind, events, kind=kind, timeout_s=timeout_s, resolve_timeout_s=resolve_timeout_s
-    )
-    if isinstance(listener, GuardedListener):
-        listener.on_refused = Refusals(events, kind).caller
-    return listener
-
-
-def is_unresolved(error: OSError) -> bool:
-    """Return whether ``error`` is a name resolution failure; ``getaddrinfo`` error codes are negative."""
-    return error.errno is not None and error.errno < 0
-
-
-def _is_transient(error: OSError) -> bool:
-    """Return whether a bind error may go away without operator action."""
-    return error.errno in _TRANSIENT_ERRNOS
-
-
-# The election mesh
 
 KIND: Final = "election"
 PROTOCOL: Final = 1
@@ -660,3 +454,213 @@ def _parse_hello(frame: bytes) -> Hello:
     if hello.protocol != PROTOCOL:
         raise PeerProtocolError(f"unsupported protocol {hello.protocol}, expected {PROTOCOL}")
     return hello
+
+
+# Rejected links
+
+LOG_INTERVAL_S_MAX: Final = 3600.0
+LOG_KEYS_MAX: Final = 256
+
+DUPLICATE_ID_WINDOW_S: Final = 60.0
+"""Connections that alternate between two addresses within this time mean a duplicate id rather than a moved peer."""
+
+
+class Refusals:
+    """Logs rejected links per host and reason: at once, then with a backoff from one minute to one hour."""
+
+    def __init__(self, events: Events, kind: str) -> None:
+        """``kind`` is the link type reported in the events."""
+        self._events = events
+        self._kind = kind
+        self._rate_limiter = LogRateLimiter(trio.current_time, pause_s_max=LOG_INTERVAL_S_MAX, cases_max=LOG_KEYS_MAX)
+        self._claims: dict[int, list[tuple[float, str]]] = {}
+
+    def caller(self, address: str, reason: str) -> None:
+        """Log that an inbound link from ``address`` was rejected."""
+        # Link errors start with the remote address, whose port differs each time.
+        reason = reason.removeprefix(f"{address}: ")
+        if self._rate_limiter.is_due(host_of(address), reason):
+            self._events.emit(LinkRefused(kind=self._kind, address=address, reason=reason))
+
+    def denied(self, peer: int, address: str, reason: str) -> None:
+        """Log that an outbound link to ``peer`` at ``address`` was rejected by either end."""
+        reason = reason.removeprefix(f"{address}: ")
+        if self._rate_limiter.is_due(peer, address, reason):
+            self._events.emit(LinkDenied(kind=self._kind, peer=peer, address=address, reason=reason))
+
+    def claims(self, peer: int, address: str) -> None:
+        """Record that ``address`` claims the id ``peer``, and log if two addresses keep claiming it."""
+        now = trio.current_time()
+        claims = [claim for claim in self._claims.get(peer, ()) if claim[0] > now - DUPLICATE_ID_WINDOW_S]
+        if not claims or claims[-1][1] != address:
+            claims.append((now, address))
+        others = [claim[1] for claim in claims]
+        self._claims[peer] = claims[-3:]
+        if others.count(address) > 1 and self._rate_limiter.is_due(peer, "claimed twice"):
+            self._events.emit(IdClaimedTwice(peer=peer, addresses=tuple(sorted(set(others)))))
+
+
+def host_of(address: str) -> str:
+    """Return ``address`` without its port, which differs for each inbound connection."""
+    scheme, mark, rest = address.partition("://")
+    host, colon, port = rest.rpartition(":")
+    return f"{scheme}{mark}{host}" if colon and port.isdecimal() else address
+
+
+# Sending
+
+SEND_BATCH_BYTES: Final = 64 << 10
+"""The maximum size of a batch of frames sent in one write."""
+
+
+async def send(link: Link, frame: bytes) -> None:
+    """Send a frame, turning an unsendable frame into a link failure rather than a process failure.
+
+    Raises:
+        LinkClosed: the link is closed or must be closed.
+    """
+    try:
+        await link.send(frame)
+    except LocalProtocolError as error:
+        raise LinkClosed(str(error)) from None
+
+
+class LinkOutbox:
+    """The outgoing frames of one peer link. ``put`` queues without blocking; the ``send_to`` task sends.
+
+    While ``send_to`` is idle, ``put`` sends directly if the link supports that, because waking a task costs several
+    times as much.
+    """
+
+    put: Callable[[bytes], None]
+    """Send or queue one frame. After an overflow, frames are dropped and ``send_to`` raises."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._queue = FrameQueue(limits)
+        self.put = self._queue.put
+
+    def __len__(self) -> int:
+        """Return the number of unsent frames."""
+        return len(self._queue.frames)
+
+    async def send_to(self, link: Link) -> None:
+        """Send queued frames until the link fails.
+
+        Raises:
+            LinkClosed: the link is closed, or the peer lags by more than ``learner_queue_*_max`` allows.
+        """
+        nowait = link if isinstance(link, NowaitLink) else None
+        gathering = link if isinstance(link, GatheringLink) else None
+        queue = self._queue
+        try:
+            with self.unless_full():
+                while True:
+                    if nowait is not None:
+                        await nowait.send_rest()
+                    while queue.frames:
+                        if gathering is None:
+                            await send(link, queue.pop())
+                        else:
+                            await gathering.send_together(queue.pop_batch(SEND_BATCH_BYTES))
+                    queue.filled = trio.Event()
+                    queue.send_nowait = None if nowait is None else nowait.send_nowait
+                    await queue.filled.wait()
+        finally:
+            queue.send_nowait = None
+
+    @contextmanager
+    def unless_full(self) -> Iterator[None]:
+        """Cancel the enclosed block, which drains or blocks the queue, as soon as the queue overflows.
+
+        Raises:
+            LinkClosed: the queue overflowed.
+        """
+        queue = self._queue
+        with trio.CancelScope() as queue.stuck:
+            if queue.overflowed:
+                queue.stuck.cancel(reason=OVERFLOW_REASON)
+            yield
+        if queue.overflowed:
+            raise LinkClosed(OVERFLOW_REASON)
+
+
+# Binding ports
+
+RETRY_S: Final = 0.1
+FIRST_LOG_DELAY_S: Final = 1.0
+BLOCKED_LOG_INTERVAL_S_MAX: Final = 60.0
+"""A blocked port is logged after ``FIRST_LOG_DELAY_S``, then at doubling intervals up to this limit."""
+
+_TRANSIENT_ERRNOS: Final = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL})
+
+
+T = TypeVar("T")
+
+
+async def bind_with_retries(
+    bind: Callable[[], Awaitable[T]],
+    events: Events,
+    *,
+    kind: str,
+    timeout_s: float,
+    resolve_timeout_s: float = math.inf,
+) -> T:
+    """Call ``bind`` with retries and return its result. Its errors must carry the address as ``filename``.
+
+    Raises:
+        OSError: the address stays in use or unavailable for ``timeout_s``, its host name does not resolve for
+            ``resolve_timeout_s``, or it cannot be bound at all.
+    """
+    began = trio.current_time()
+    rate_limiter = LogRateLimiter(trio.current_time, 2 * FIRST_LOG_DELAY_S, BLOCKED_LOG_INTERVAL_S_MAX)
+    while True:
+        try:
+            return await bind()
+        except OSError as error:
+            reason = error.strerror or str(error)
+            now = trio.current_time()
+            if now >= began + (
+                resolve_timeout_s if is_unresolved(error) else timeout_s if _is_transient(error) else 0.0
+            ):
+                raise
+            address = str(error.filename)
+        if now >= began + FIRST_LOG_DELAY_S and rate_limiter.is_due():
+            events.emit(PortBlocked(kind=kind, address=address, reason=reason))
+        await trio.sleep(RETRY_S)
+
+
+async def listen(
+    transports: Transports,
+    address: Address,
+    frame_bytes_max: int,
+    events: Events,
+    *,
+    kind: str,
+    timeout_s: float,
+    resolve_timeout_s: float = math.inf,
+) -> Listener:
+    """Listen on a peer port, retrying as ``bind_with_retries`` does."""
+    transport = transports[address.scheme]
+
+    async def bind() -> Listener:
+        try:
+            return await transport.listen(address, frame_bytes_max=frame_bytes_max)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror or str(error), str(address)) from None
+
+    listener = await bind_with_retries(
+        bind, events, kind=kind, timeout_s=timeout_s, resolve_timeout_s=resolve_timeout_s
+    )
+    if isinstance(listener, GuardedListener):
+        listener.on_refused = Refusals(events, kind).caller
+    return listener
+
+
+def is_unresolved(error: OSError) -> bool:
+    """Return whether ``error`` is a name resolution failure; ``getaddrinfo`` error codes are negative."""
+    return error.errno is not None and error.errno < 0
+
+
+def _is_transient(error: OSError) -> bool:
+    """Return whether a bind error may go away without operator action."""
+    return error.errno in _TRANSIENT_ERRNOS

@@ -13,8 +13,8 @@ import trio
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.peer.following import Following
 from trioquorum.peer.health import Health
-from trioquorum.peer.leading import LogWatchdog
 from trioquorum.peer.learner_master import LearnerHandler
+from trioquorum.peer.log_watchdog import LogWatchdog
 from trioquorum.simulator import gray_failures
 from trioquorum.simulator.gray_failures import RULE, GrayFailure
 from trioquorum.zab.election import Election
