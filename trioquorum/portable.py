@@ -122,6 +122,9 @@ class Wakeup(Protocol):
             BlockingIOError: the flag is not set.
         """
 
+    async def wait(self) -> None:
+        """Wait until the flag is set."""
+
     def close(self) -> None:
         """Release the descriptors."""
 
@@ -139,6 +142,9 @@ class _DescriptorWakeup:
 
     def clear(self) -> None:
         os.read(self.fd, len(_WAKEUP_VALUE))
+
+    async def wait(self) -> None:
+        await trio.lowlevel.wait_readable(self.fd)
 
     def close(self) -> None:
         for fd in {self.fd, self._writer}:
@@ -159,6 +165,9 @@ class _SocketWakeup:
 
     def clear(self) -> None:
         self._reader.recv(1)
+
+    async def wait(self) -> None:
+        await trio.lowlevel.wait_readable(self.fd)
 
     def close(self) -> None:
         self._reader.close()

@@ -37,7 +37,7 @@ print(report.digest, report.steps, report.calls, report.failure)
 """
 
 
-def simulated_by(python: str, seed: int, hash_seed: str) -> str:
+def simulated_by(python: str, seed: int, hash_seed: str, prelude: str = "") -> str:
     """What another interpreter says of a seed."""
     env = {
         **os.environ,
@@ -45,7 +45,7 @@ def simulated_by(python: str, seed: int, hash_seed: str) -> str:
         "PYTHONPATH": os.pathsep.join((str(ROOT), str(ROOT / "transports"))),
     }
     found = subprocess.run(
-        [python, "-c", SAME, str(seed)], cwd=ROOT, env=env, capture_output=True, text=True, check=False
+        [python, "-c", prelude + SAME, str(seed)], cwd=ROOT, env=env, capture_output=True, text=True, check=False
     )
     assert found.returncode == 0, found.stderr
     return found.stdout
@@ -60,6 +60,12 @@ def test_a_seed_repeats_every_line_whatever_the_hash_seed(seed: int) -> None:
     assert report.steps > 1000
     assert simulated_by(sys.executable, seed, "1") == here
     assert simulated_by(sys.executable, seed, "2") == here
+
+
+@pytest.mark.long
+def test_a_seed_gives_the_same_run_without_epoll_and_eventfd():
+    here = simulated_by(sys.executable, 3, "1")
+    assert simulated_by(sys.executable, 3, "1", "import tests.kit.without_linux\n") == here
 
 
 OTHERS = list(filter(None, os.environ.get("TRIOQUORUM_PYTHONS", "").split(os.pathsep)))

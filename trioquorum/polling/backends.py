@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import trio
 
+from trioquorum.polling.simulated import SimulatedPoll
 from trioquorum.portable import POLLIN, POLLOUT, has_epoll, new_poll
 
 if TYPE_CHECKING:
@@ -182,10 +183,12 @@ def new_epoll() -> "Epoll":
 
 
 @asynccontextmanager
-async def wake_ups(epoll: "Epoll | TrioPoll") -> AsyncIterator[Callable[[], Awaitable[None]]]:
+async def wake_ups(epoll: "Epoll | TrioPoll | SimulatedPoll") -> AsyncIterator[Callable[[], Awaitable[None]]]:
     """Yield an async function that waits until a descriptor in ``epoll`` is ready."""
     if isinstance(epoll, TrioPoll):
         async with epoll.waiting():
             yield epoll.wait
+    elif isinstance(epoll, SimulatedPoll):
+        yield epoll.wakeup.wait
     else:
         yield partial(trio.lowlevel.wait_readable, epoll.fileno())

@@ -30,11 +30,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from time import perf_counter
-from typing import Final
+from typing import Any, Final
 
 import trio
 
 from trioquorum.polling.backends import new_epoll
+from trioquorum.polling.simulated import SimulatedPoll
 
 HOLD_LOOP_S: Final = 0.001
 STAY_S: Final = 0.004
@@ -53,8 +54,8 @@ class Dispatcher:
     much later, unless the epoll watches those too (``polling/backends.py``).
     """
 
-    def __init__(self) -> None:
-        self.epoll = new_epoll()
+    def __init__(self, backend: SimulatedPoll | None = None) -> None:
+        self.epoll: Any = backend or new_epoll()
         self.hold_loop_s = HOLD_LOOP_S
         self.stay_s = STAY_S
         self.linger_s = LINGER_S

@@ -52,8 +52,8 @@ class NowaitFile:
     ) -> None:
         """``flushing_write`` is the ``pwritev`` flag for a synchronous write; 0 if unsupported or not wanted."""
         self.size = at
-        self._wakeup = system.new_wakeup()
-        self.done = self._wakeup.fd
+        self.wakeup = system.new_wakeup()
+        self.done = self.wakeup.fd
         self._path = path
         self._fd = fd
         self._jobs = jobs
@@ -96,7 +96,7 @@ class NowaitFile:
         Raises:
             DiskFailed: the write or flush failed; the file accepts no more writes.
         """
-        self._wakeup.clear()
+        self.wakeup.clear()
         if not self._flushed:
             raise self._failure
         self.size += len(self._data)
@@ -120,7 +120,7 @@ class NowaitFile:
         except OSError as error:
             self._failure = failure(self._path, error, out_of_space=not flush_asked and error.errno in NO_SPACE)
         finally:
-            self._wakeup.set()
+            self.wakeup.set()
 
     def _reserve(self, end: int) -> None:
         if self._preallocate <= 0 or end + PREALLOCATE_MARGIN_BYTES <= self._reserved:
@@ -153,7 +153,7 @@ class NowaitFile:
                 self._system.truncate(fd, self.size)
         finally:
             self._system.close(fd)
-            self._wakeup.close()
+            self.wakeup.close()
 
 
 def flush_all(jobs: "SimpleQueue[NowaitFile | None]") -> None:
