@@ -5,20 +5,22 @@
 
 from collections.abc import Callable
 
+from librt.strings import BytesWriter
+
 from tests.wire.kit import Leaf, leaves
 from trioquorum.errors import PeerProtocolError
 from trioquorum.wire import records
 from trioquorum.wire.client import (
+    MULTI_END,
     REQUEST_HEADER,
-    MultiResult,
     decode_connect,
     decode_multi,
     decode_multi_read,
     encode_connect_response,
-    encode_multi_response,
     event_frame,
     frame,
     reply,
+    write_multi_header,
 )
 from trioquorum.wire.election import (
     decode_java_hello,
@@ -172,19 +174,20 @@ def _reply_body(body: bytes, op: int) -> Dissected:
 
 def _multi_response(body: bytes) -> Dissected:
     fields: list[Leaf] = []
-    results: list[MultiResult] = []
+    out = BytesWriter()
     at = 0
     while True:
         header, at = records.MultiHeader.decode_from(body, at)
         fields += leaves(header)
         if header.done:
-            return fields, encode_multi_response(results)
+            return fields, out.getvalue() + MULTI_END
         encoded = b""
         if header.type in RESPONSES:
             record, at = RESPONSES[header.type].decode_from(body, at)
             fields += leaves(record)
             encoded = record.encode()
-        results.append(MultiResult(header.type, header.err, encoded))
+        write_multi_header(out, header.type, header.err)
+        out.write(encoded)
 
 
 # Quorum port

@@ -4,15 +4,15 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from trioquorum.errors import PeerProtocolError
+from trioquorum.pipeline.service import reply_body
+from trioquorum.tree.apply import Applied
 from trioquorum.wire.client import (
     REQUEST_HEADER,
-    MultiResult,
     decode_connect,
     decode_multi,
     decode_multi_read,
     decode_path_watch,
     encode_connect_response,
-    encode_multi_response,
     event_frame,
     frame,
     reply,
@@ -166,9 +166,9 @@ def test_a_multi_without_an_end_is_refused() -> None:
 
 def test_a_recorded_multi_failure() -> None:
     """Java's answer to a multi whose third part of four had a bad version."""
-    results = [MultiResult(-1, code, code.to_bytes(4, "big", signed=True)) for code in (0, 0, -103, -2)]
-    assert encode_multi_response(results).hex() == (
+    results = [Applied(code, Op.ERROR) for code in (0, 0, -103, -2)]
+    assert reply_body(Op.MULTI, Applied(0, Op.MULTI, parts=results))[1].hex() == (
         "ffffffff000000000000000000ffffffff000000000000000000ffffffff00ffffff99ffffff99ffffffff00fffffffefffffffe"
         "ffffffff01ffffffff"
     )
-    assert encode_multi_response([]).hex() == "ffffffff01ffffffff"
+    assert reply_body(Op.MULTI, Applied(0, Op.MULTI, parts=[]))[1].hex() == "ffffffff01ffffffff"

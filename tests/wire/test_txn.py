@@ -17,6 +17,7 @@ from trioquorum.wire.quorum import decode_request, encode_request
 from trioquorum.wire.records import OPEN_ACL_LIST, Acl, Op
 from trioquorum.wire.txn import (
     RECORD_TYPES,
+    CheckVersionTxn,
     CloseSessionTxn,
     CreateContainerTxn,
     CreateTtlTxn,
@@ -30,8 +31,10 @@ from trioquorum.wire.txn import (
     Txn,
     TxnDigest,
     TxnHeader,
+    decode_part,
     decode_record,
     decode_txn,
+    encode_record,
     payload_zxid,
 )
 
@@ -199,3 +202,34 @@ def test_digests() -> None:
     assert tree.digest == foreseen
     stat = tree.nodes["/a"].stat
     assert tree.nodes["/a"].digest == crc32(b"/a" + DATA + stat[:16] + stat[-8:] + stat[-52:-16])
+
+
+PARTS = [
+    (Op.CREATE, CreateTxn("/ä", b"data", OPEN_ACL_LIST, True, 7)),
+    (Op.CREATE, CreateTxn("/a", None, [Acl(1, "digest", "u:p")], False, -1)),
+    (Op.CREATE_TTL, CreateTtlTxn("/a", b"", OPEN_ACL_LIST, 1, 5)),
+    (Op.SET_DATA, SetDataTxn("/a", None, -(2**31))),
+    (Op.DELETE, DeleteTxn("/a")),
+    (Op.CHECK, CheckVersionTxn("/a", 3)),
+    (Op.ERROR, ErrorTxn(-101)),
+    (Op.MULTI, MultiTxn([SubTxn(Op.DELETE, b"\0\0\0\2/a"), SubTxn(Op.ERROR, None)])),
+    (Op.MULTI, MultiTxn([])),
+    (Op.MULTI, MultiTxn(None)),
+]
+
+
+@pytest.mark.parametrize(("kind", "record"), PARTS)
+def test_the_fast_codecs_agree_with_the_generated_ones_also_when_truncated(kind, record):
+    def outcome(decode):
+        try:
+            return decode()
+        except PeerProtocolError:
+            return "refused"
+
+    encoded = record.encode()
+    assert encode_record(record) == encoded
+    assert decode_part(SubTxn(kind, encoded)) == record
+    for size in range(len(encoded)):
+        cut = encoded[:size]
+        fast = outcome(lambda cut=cut: decode_part(SubTxn(kind, cut)))
+        assert fast == outcome(lambda cut=cut: decode_record(kind, cut)[0])

@@ -1,8 +1,8 @@
 """Requests that a peer handles without the leader: reads, watches, pings (client-protocol §5), and eager ACL checks.
 
 ``ANSWERS`` maps an opcode to a handler that decodes the request and calls ``tree/reads.py``. ``pipeline/service.py``
-runs it once the session's earlier writes are answered. A handler raises ``NeedsSlicing`` for an expensive request, which
-``pipeline/slices.py`` then answers in slices.
+runs it once the session's earlier writes are answered. A handler raises ``NeedsSlicing`` for an expensive request,
+which ``pipeline/slices.py`` then answers in slices.
 """
 
 from collections.abc import Callable
@@ -13,9 +13,10 @@ from trioquorum.errors import Code, NeedsSlicing, PeerProtocolError, RequestFail
 from trioquorum.pipeline.connection_state import Client
 from trioquorum.tree import reads
 from trioquorum.tree.acl import AclRules, check_acl, fixup_acl
+from trioquorum.tree.child_lists import SharedList
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import NodeRecord, data_length
-from trioquorum.tree.paths import SPECIAL, parent_of, roughly_valid
+from trioquorum.tree.paths import ROOT, SPECIAL, parent_of, roughly_valid
 from trioquorum.tree.reads import SLICE_NODES
 from trioquorum.wire.client import decode_path_watch
 from trioquorum.wire.fields import decode_text, encode_text
@@ -42,7 +43,11 @@ CHILD_BYTES: Final = 32
 
 _MAY_BE_LARGE: Final = frozenset(map(int, (Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2)))
 
-Answer = Callable[[DataTree, Client, bytes], NodeRecord]
+SHARED_BYTES_MIN: Final = 8 << 10
+"""From this size on, a child list is sent from the cache instead of being copied into each reply."""
+
+ReplyBody = NodeRecord | SharedList
+Answer = Callable[[DataTree, Client, bytes], ReplyBody]
 
 
 def _exists(tree: DataTree, client: Client, payload: bytes) -> bytes:
@@ -55,14 +60,17 @@ def _get_data(tree: DataTree, client: Client, payload: bytes) -> NodeRecord:
     return reads.get_record(tree, path, client.auth, client if watch else None)
 
 
-def _get_children(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _get_children(tree: DataTree, client: Client, payload: bytes) -> ReplyBody:
     path, watch = decode_path_watch(payload, BODY_AT)
-    return reads.get_children(tree, path, client.auth, client if watch else None, SLICE_NODES)
+    names = reads.get_children(tree, path, client.auth, client if watch else None, SLICE_NODES)
+    return names if len(names) < SHARED_BYTES_MIN else SharedList(names, b"")
 
 
-def _get_children2(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _get_children2(tree: DataTree, client: Client, payload: bytes) -> ReplyBody:
     path, watch = decode_path_watch(payload, BODY_AT)
-    return reads.get_children2(tree, path, client.auth, client if watch else None, SLICE_NODES)
+    names = reads.get_children(tree, path, client.auth, client if watch else None, SLICE_NODES)
+    stat = tree.nodes[path or ROOT].stat
+    return names + stat if len(names) < SHARED_BYTES_MIN else SharedList(names, stat)
 
 
 def path_of(payload: bytes) -> str | None:

@@ -46,7 +46,8 @@ from trioquorum.wire.txn import (
     Txn,
     TxnHeader,
     data_of,
-    decode_record,
+    decode_part,
+    has_failed,
 )
 
 # Plain ints: looking up an enum member takes three times as long.
@@ -86,10 +87,12 @@ def apply_txn(tree: DataTree, txn: Txn) -> Applied:
 
 def apply_part(tree: DataTree, header: TxnHeader, kind: int, record: Record) -> Applied:
     """Apply one record to the tree: a whole transaction, or one operation of a multi."""
-    if type(record) is SetDataTxn:  # Fast path: the two most frequent types skip the table lookup.
+    if type(record) is SetDataTxn:  # Fast path: the most frequent types skip the table lookup.
         return _set_data(tree, header, kind, record)
     if type(record) is CreateTxn:
         return _create(tree, header, kind, record)
+    if type(record) is DeleteTxn:
+        return _delete(tree, header, kind, record)
     apply = _BY_RECORD.get(type(record))
     if apply is None:
         raise PeerProtocolError(f"unknown transaction record type {type(record).__name__}")
@@ -153,14 +156,9 @@ def _create_session(tree: DataTree, header: TxnHeader, kind: int, record: Create
 
 def _multi(tree: DataTree, header: TxnHeader, kind: int, record: MultiTxn) -> Applied:
     """Apply every operation, or none if one is an error: those before it then report 0, those after it −2."""
-    del kind
     parts = record.txns or []
-    if not any(part.type == Op.ERROR for part in parts):
-        return Applied(
-            0,
-            Op.MULTI,
-            parts=[apply_part(tree, header, p.type, decode_record(p.type, p.data or b"")[0]) for p in parts],
-        )
+    if not has_failed(record):
+        return Applied(0, kind, parts=[apply_part(tree, header, part.type, decode_part(part)) for part in parts])
     results = []
     err = Code.OK
     for part in parts:
@@ -193,7 +191,6 @@ def delete_all(tree: "DataTree", paths: Sequence[str], zxid: int) -> None:
 _BY_RECORD: Final[dict[type[Record], Callable[[DataTree, TxnHeader, int, Any], Applied]]] = {
     CreateContainerTxn: _create_container,
     CreateTtlTxn: _create_ttl,
-    DeleteTxn: _delete,
     SetAclTxn: _set_acl,
     CheckVersionTxn: _check,
     MultiTxn: _multi,
@@ -215,7 +212,7 @@ def is_long(tree: DataTree, txn: Txn) -> bool:
     if type(record) is CloseSessionTxn:
         return max(len(record.paths or ()), len(tree.ephemerals.get(txn.header.session, ()))) > NODES_PER_SLICE
     if type(record) is MultiTxn:
-        return is_long_record(record) and not any(part.type == Op.ERROR for part in record.txns or ())
+        return is_long_record(record) and not has_failed(record)
     return is_long_record(record) or (type(record) is CreateTxn and bool(subject_of_stats(record.path)))
 
 
@@ -280,7 +277,7 @@ class LongTxn:
         tree, header = self._tree, self.txn.header
         parts: list[tuple[int, Any, int]] = []
         for number, part in enumerate(record.txns or (), 1):
-            decoded: Any = decode_record(part.type, part.data or b"")[0]
+            decoded: Any = decode_part(part)
             self._touch([decoded.path])
             checksum = -1
             if len(data_of(decoded)) > EAGER_CHECKSUM_BYTES:

@@ -21,6 +21,7 @@ from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, w
 from trioquorum.errors import Code, CorruptSnapshot
 from trioquorum.tree import quotas
 from trioquorum.tree.acl import OPEN_ACL_ID, READ_ACL, AclCache
+from trioquorum.tree.child_lists import ChildListCache
 from trioquorum.tree.digest import large_data_record
 from trioquorum.tree.node import (
     INLINE_MAX,
@@ -60,6 +61,7 @@ class DataTree:
     - ``ephemerals`` (by session), ``containers`` and ``ttls``: the paths of those nodes. ``owners`` decodes a node's
       kind from its ephemeralOwner.
     - ``quotas``: the paths that have a quota.
+    - ``child_lists``: the encoded child lists that clients have read since they last changed.
     - ``data_bytes``: the total length of all paths and data.
     - ``long_reads``: opcodes whose replies may be large, because some node has had large data or many children. They
       are served in slices.
@@ -70,6 +72,7 @@ class DataTree:
 
     __slots__ = (
         "acls",
+        "child_lists",
         "containers",
         "counted",
         "data_bytes",
@@ -99,6 +102,7 @@ class DataTree:
         """Remove all nodes, including the root, before a snapshot is loaded. Watches are kept."""
         self.nodes = NodeTable(self.owners, keeps_digest=self.keeps_digest)
         self.acls = AclCache()
+        self.child_lists = ChildListCache()
         self.ephemerals: dict[int, set[str]] = {}
         self.containers: set[str] = set()
         self.ttls: set[str] = set()
@@ -213,9 +217,8 @@ class DataTree:
         node = nodes.get(path)
         if node is not None:
             if node.children is not None:
-                self._remove_descendants(
-                    node
-                )  # Replay over a fuzzy snapshot: these were created later and will be recreated.
+                # Replay over a fuzzy snapshot: these were created later and will be recreated.
+                self._remove_descendants(node)
             self._remove_node(parent, path, node)
         parent_path = parent_of(path)
         if not more:
@@ -286,6 +289,8 @@ class DataTree:
 
     def _count_added(self, parent: Node | None, path: str, length: int, owner: int) -> None:
         self.data_bytes += len(path) + length
+        if self.child_lists.by_path:
+            self.child_lists.invalidate(parent_of(path))
         if owner:
             self._index_owned(path, owner)
         if (
@@ -328,6 +333,8 @@ class DataTree:
 
     def _remove_node(self, parent: Node, path: str, node: Node) -> None:
         self.nodes.remove(parent, path, node)
+        if self.child_lists.by_path:
+            self.child_lists.invalidate(parent_of(path))
         length = data_length(node)
         self.data_bytes -= len(path) + length
         if node.owner:

@@ -28,7 +28,7 @@ from trioquorum.tree.node import INLINE_MAX, STAT_BYTES, DataAndStat, tail_of, t
 from trioquorum.tree.paths import ROOT, parent_of
 from trioquorum.wire.jute import Record
 from trioquorum.wire.long_txn import BYTES_AT_ONCE, PARTS_AT_ONCE, is_long
-from trioquorum.wire.records import CONTAINER_OWNER, Op
+from trioquorum.wire.records import CONTAINER_OWNER
 from trioquorum.wire.txn import (
     CloseSessionTxn,
     CreateContainerTxn,
@@ -41,7 +41,8 @@ from trioquorum.wire.txn import (
     Txn,
     TxnHeader,
     data_of,
-    decode_record,
+    decode_part,
+    has_failed,
 )
 
 
@@ -147,9 +148,9 @@ class _Overlay:
                 if not path.startswith(HIDDEN):
                     self._node(path).aversion = version
             case MultiTxn(parts):
-                if not any(part.type == Op.ERROR for part in parts or ()):
+                if not has_failed(record):
                     for part in parts or ():
-                        self.apply(header, decode_record(part.type, part.data or b"")[0])
+                        self.apply(header, decode_part(part))
 
     def _create(self, header: TxnHeader, record: CreateTxn | CreateContainerTxn | CreateTtlTxn, owner: int) -> None:
         path, zxid, time_ms = record.path, header.zxid, header.time_ms

@@ -42,7 +42,7 @@ from trioquorum.tree.paths import (
 from trioquorum.tree.quotas import Excess, excesses
 from trioquorum.tree.sessions import LOCAL_SESSION, SessionTracker
 from trioquorum.tree.write_options import PrepOptions as PrepOptions
-from trioquorum.wire.client import decode_create, decode_set_data, parts_of_multi
+from trioquorum.wire.client import decode_create, decode_path_version, decode_set_data, parts_of_multi
 from trioquorum.wire.jute import Record
 from trioquorum.wire.long_txn import encode_in_slices, is_long
 from trioquorum.wire.records import (
@@ -76,6 +76,7 @@ from trioquorum.wire.txn import (
     SubTxn,
     Txn,
     TxnHeader,
+    encode_record,
 )
 
 # The state of nodes after all outstanding proposals are applied (client-protocol §8.1)
@@ -310,6 +311,10 @@ _NO_TTL: Final = -1
 # Plain ints: looking up an enum member takes three times as long.
 _CREATE: Final = int(Op.CREATE)
 _CREATE2: Final = int(Op.CREATE2)
+_CREATE_CONTAINER: Final = int(Op.CREATE_CONTAINER)
+_CONTAINER_FLAG: Final = int(CreateFlag.CONTAINER)
+_MAY_DELETE: Final = int(Perm.DELETE)
+_MAY_READ: Final = int(Perm.READ)
 _MAY_CREATE: Final = int(Perm.CREATE)
 _MAY_WRITE: Final = int(Perm.WRITE)
 
@@ -429,7 +434,7 @@ def delete(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersio
     if path in SPECIAL:
         raise RequestFailed(Code.BADARGUMENTS)
     parent = checks.pending.get(parent_of(path))
-    check_acl(parent.acl, Perm.DELETE, request.auth)
+    check_acl(parent.acl, _MAY_DELETE, request.auth)
     node = checks.pending.get(path)
     next_version(node.version, body.version)
     if node.children:
@@ -487,7 +492,7 @@ def check(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersion
     del op
     checks.sessions.check(request.session, request.owner)
     path, node = _valid_node(checks.pending, body.path)
-    check_acl(node.acl, Perm.READ, request.auth)
+    check_acl(node.acl, _MAY_READ, request.auth)
     return CheckVersionTxn(path, next_version(node.version, body.version))
 
 
@@ -686,7 +691,7 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
             later = SubTxn(Op.ERROR, ErrorTxn(Code.RUNTIMEINCONSISTENCY).encode())
             yield MultiTxn(done + [later] * (len(parts) - len(done)))
             return
-        data = record.encode()
+        data = encode_record(record)
         size += len(data)
         done.append(SubTxn(kind, data))
     yield MultiTxn(done)
@@ -702,7 +707,7 @@ def _kind_of_part(op: int, body: Record) -> int:
         return op
     if body.flags not in _FLAGS:
         raise RequestFailed(Code.MARSHALLINGERROR)
-    return Op.CREATE_CONTAINER if body.flags == CreateFlag.CONTAINER else Op.CREATE
+    return _CREATE_CONTAINER if body.flags == _CONTAINER_FLAG else _CREATE
 
 
 def _create_session(prep: Prep, request: WriteRequest) -> CreateSessionTxn:
@@ -763,7 +768,7 @@ _NODE_OPS: dict[int, tuple[Callable[[bytes], Record], Callable[[WriteChecks, Wri
     Op.CREATE2: (decode_create, create),
     Op.CREATE_CONTAINER: (decode_create, create),
     Op.CREATE_TTL: (CreateTtlRequest.decode, create),
-    Op.DELETE: (PathVersionRequest.decode, delete),
+    Op.DELETE: (decode_path_version, delete),
     Op.SET_ACL: (SetAclRequest.decode, set_acl),
 }
 

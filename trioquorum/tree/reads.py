@@ -24,20 +24,20 @@ from librt.strings import BytesWriter, write_i32_be
 
 from trioquorum.errors import Code, NeedsSlicing, PeerProtocolError, RequestFailed, RequestTooLong
 from trioquorum.tree.acl import OPEN_ACL_ID, Identity, allowed, check_acl, redacted
+from trioquorum.tree.child_lists import CACHED_CHILDREN_MIN
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node, NodeRecord, mzxid_of, pzxid_of
 from trioquorum.tree.paths import ROOT, sorted_in_slices
 from trioquorum.tree.quotas import count_in_slices
 from trioquorum.tree.watches import KINDS, WATCHES_PER_SLICE, Watcher
-from trioquorum.wire.client import MULTI_END, parts_of_multi_read
-from trioquorum.wire.fields import encode_buffer, write_text
+from trioquorum.wire.client import MULTI_END, decode_read_part, write_multi_header
+from trioquorum.wire.fields import encode_buffer, write_buffer, write_text
 from trioquorum.wire.long_txn import PARTS_AT_ONCE
 from trioquorum.wire.records import (
     Acl,
     AclResponse,
     EventType,
     IntResponse,
-    MultiHeader,
     Op,
     Perm,
     SetWatches,
@@ -55,11 +55,16 @@ PERSISTENT_RECURSIVE = 1
 NO_ZXID = -1
 """The zxid of an event that no transaction caused, and of the reply to an unknown opcode."""
 
+_NO_CHILDREN: Final = bytes(4)
+_GET_DATA: Final = int(Op.GET_DATA)
+_ERROR: Final = int(Op.ERROR)
+_MAY_READ: Final = int(Perm.READ)
+
 _BLANKS = "".join(map(chr, range(0x21)))
 """The characters that Java's ``String.trim`` strips."""
 
 
-def node_to_read(tree: DataTree, path: str | None, auth: Auth, perm: int = Perm.READ) -> Node:
+def node_to_read(tree: DataTree, path: str | None, auth: Auth, perm: int = _MAY_READ) -> Node:
     """Return the node at ``path`` after checking that ``auth`` has ``perm`` on it."""
     if path is None:
         raise RequestFailed(Code.MARSHALLINGERROR)
@@ -108,21 +113,39 @@ def get_children(
     """Serve getChildren: return the encoded names of the children.
 
     Raises:
-        TakesLong: there are more than ``at_once``; nothing was done.
+        NeedsSlicing: there are more than ``at_once``, and the list is not cached; nothing was done.
     """
     node = node_to_read(tree, path, auth)
-    children = node.children
-    if children is not None and len(children) > at_once:
+    encoded = _encoded_children(tree, path or ROOT, node, at_once)
+    if encoded is None:
         raise NeedsSlicing
     if watcher is not None and path is not None:
         tree.watches.add_child(path, watcher)
+    return encoded
+
+
+def _encoded_children(tree: DataTree, path: str, node: Node, at_once: int) -> bytes | None:
+    """Return a node's encoded child list, from the cache or by encoding up to ``at_once`` names; else ``None``."""
+    children = node.children
+    if children is None:
+        return _NO_CHILDREN
+    encoded = tree.child_lists.by_path.get(path)
+    if encoded is not None or len(children) > at_once:
+        return encoded
     out = BytesWriter()
-    write_i32_be(out, len(children) if children is not None else 0)
-    if children is not None:
-        start = len(path) + 1 if path is not None and path != ROOT else 1
-        for child in children:
-            write_text(out, child[start:])
-    return out.getvalue()
+    write_i32_be(out, len(children))
+    start = _name_offset(path)
+    for child in children:
+        write_text(out, child[start:])
+    encoded = out.getvalue()
+    if len(children) >= CACHED_CHILDREN_MIN:
+        tree.child_lists.store(path, encoded)
+    return encoded
+
+
+def _name_offset(path: str) -> int:
+    """Return the offset of a child's name in its path."""
+    return 1 if path == ROOT else len(path) + 1
 
 
 def get_children2(
@@ -249,6 +272,7 @@ def _set_recursive_watch(tree: DataTree, path: str, since: int, watcher: Watcher
 
 SLICE_NODES: Final = 2000
 """Number of nodes visited or listed per slice, which takes a millisecond or two."""
+_NAMES_PER_PART: Final = SLICE_NODES // PARTS_AT_ONCE
 
 
 def read_in_slices(
@@ -270,39 +294,49 @@ def multi_read(tree: DataTree, body: bytes, at: int, auth: Auth, bytes_max: int)
         RequestTooLong: MARSHALLINGERROR, if the reply would exceed ``bytes_max``: a small request can read one large
             znode thousands of times.
     """
-    pieces: list[bytes] = []
-    size = 0
-    try:
-        for number, (op, part) in enumerate(parts_of_multi_read(body, at), 1):
-            pieces.append(MultiHeader(op, False, Code.OK).encode())
-            try:
-                for piece in _read_one(tree, op, part.path, auth):
-                    size += len(piece)
-                    if size > bytes_max:
-                        raise RequestTooLong(Code.MARSHALLINGERROR)
-                    pieces.append(piece)
+    out = BytesWriter()
+    size = work = 0
+    while True:
+        try:
+            op, path, at = decode_read_part(body, at)
+        except PeerProtocolError:
+            raise RequestFailed(Code.MARSHALLINGERROR) from None
+        if not op:
+            break
+        try:
+            node = node_to_read(tree, path, auth)
+        except RequestFailed as failure:
+            write_multi_header(out, _ERROR, failure.code)
+            write_i32_be(out, failure.code)
+        else:
+            write_multi_header(out, op, 0)
+            size -= len(out)
+            if op == _GET_DATA:
+                _write_record(out, node.record)
+            else:
+                for piece in _children_in_slices(tree, path or ROOT, node):
+                    out.write(piece)
                     if not piece:
-                        yield b"".join(pieces)
                         yield b""
-                        pieces = []
-            except RequestTooLong:
-                raise
-            except RequestFailed as failure:  # raised before the first piece
-                pieces[-1] = MultiHeader(Op.ERROR, False, failure.code).encode() + IntResponse(failure.code).encode()
-            if number % PARTS_AT_ONCE == 0:
-                yield b"".join(pieces)
-                yield b""
-                pieces = []
-    except PeerProtocolError:
-        raise RequestFailed(Code.MARSHALLINGERROR) from None
-    yield b"".join(pieces) + MULTI_END
+                work += len(node.children or ()) // _NAMES_PER_PART
+            size += len(out)
+            if size > bytes_max:
+                raise RequestTooLong(Code.MARSHALLINGERROR)
+        work += 1
+        if work >= PARTS_AT_ONCE:
+            yield out.getvalue()
+            yield b""
+            out, work = BytesWriter(), 0
+    out.write(MULTI_END)
+    yield out.getvalue()
 
 
-def _read_one(tree: DataTree, op: int, path: str | None, auth: Auth) -> Iterator[bytes]:
-    if op == Op.GET_DATA:
-        yield get_data(tree, path, auth)
+def _write_record(out: BytesWriter, record: NodeRecord) -> None:
+    if isinstance(record, bytes):
+        out.write(record)
     else:
-        yield from _children(tree, path, auth, None, with_stat=False)
+        write_buffer(out, record.data)
+        out.write(record.stat)
 
 
 def _children(
@@ -311,10 +345,24 @@ def _children(
     node = node_to_read(tree, path, auth)
     if watcher is not None and path is not None:
         tree.watches.add_child(path, watcher)
-    children = node.children or ()
-    yield from _encode_strings(children, len(children), len(path) + 1 if path and path != ROOT else 1)
+    yield from _children_in_slices(tree, path or ROOT, node)
     if with_stat:
         yield node.stat
+
+
+def _children_in_slices(tree: DataTree, path: str, node: Node) -> Iterator[bytes]:
+    """Yield a node's encoded child list as one piece, after as many pauses as it takes to encode and cache it."""
+    encoded = _encoded_children(tree, path, node, SLICE_NODES)
+    if encoded is None:
+        children = node.children or ()
+        pieces: list[bytes] = []
+        for piece in _encode_strings(children, len(children), _name_offset(path)):
+            pieces.append(piece)
+            if not piece:
+                yield b""
+        encoded = b"".join(pieces)
+        tree.child_lists.store(path, encoded)
+    yield encoded
 
 
 def _ephemerals(tree: DataTree, session: int, prefix: str | None) -> Iterator[bytes]:

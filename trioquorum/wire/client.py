@@ -1,11 +1,10 @@
 """Client protocol frames that consist of several records: handshake, replies, events and multi (client-protocol)."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from struct import Struct
 from typing import Final
 
-import msgspec
-from librt.strings import BytesWriter, write_i32_be, write_i64_be
+from librt.strings import BytesWriter, read_i32_be, write_i32_be, write_i64_be
 
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.wire.fields import decode_buffer, decode_text, encode_text, length_at
@@ -98,12 +97,7 @@ def decode_create(body: bytes) -> CreateRequest:
     Raises:
         PeerProtocolError: the body is truncated.
     """
-    path, at = decode_text(body, 0)
-    data, at = decode_buffer(body, at)
-    acl_end = at + len(OPEN_ACL_BYTES)
-    if body[at:acl_end] != OPEN_ACL_BYTES:
-        return CreateRequest.decode(body)
-    return CreateRequest(path, data, OPEN_ACL_LIST, length_at(body, acl_end))
+    return _create_at(body, 0)[0]
 
 
 def decode_set_data(body: bytes) -> SetDataRequest:
@@ -112,9 +106,36 @@ def decode_set_data(body: bytes) -> SetDataRequest:
     Raises:
         PeerProtocolError: the body is truncated.
     """
-    path, at = decode_text(body, 0)
+    return _set_data_at(body, 0)[0]
+
+
+def decode_path_version(body: bytes) -> PathVersionRequest:
+    """Decode the body of delete.
+
+    Raises:
+        PeerProtocolError: the body is truncated.
+    """
+    return _path_version_at(body, 0)[0]
+
+
+def _create_at(body: bytes, start: int) -> tuple[CreateRequest, int]:
+    path, at = decode_text(body, start)
     data, at = decode_buffer(body, at)
-    return SetDataRequest(path, data, length_at(body, at))
+    acl_end = at + len(OPEN_ACL_BYTES)
+    if body[at:acl_end] != OPEN_ACL_BYTES:
+        return CreateRequest.decode_from(body, start)
+    return CreateRequest(path, data, OPEN_ACL_LIST, length_at(body, acl_end)), acl_end + 4
+
+
+def _set_data_at(body: bytes, start: int) -> tuple[SetDataRequest, int]:
+    path, at = decode_text(body, start)
+    data, at = decode_buffer(body, at)
+    return SetDataRequest(path, data, length_at(body, at)), at + 4
+
+
+def _path_version_at(body: bytes, start: int) -> tuple[PathVersionRequest, int]:
+    path, at = decode_text(body, start)
+    return PathVersionRequest(path, length_at(body, at)), at + 4
 
 
 def reply(xid: int, zxid: int, err: int, body: bytes = b"") -> bytes:
@@ -159,24 +180,14 @@ def event_frame(event_type: int, path: str, zxid: int) -> bytes:
 # Multi
 
 
-class MultiResult(msgspec.Struct, gc=False):
-    """The result of one operation of a multi; ``body`` is its encoded record."""
-
-    type: int
-    err: int
-    body: bytes
-
-
-_MULTI_WRITES: Final[dict[int, type[Record]]] = {
-    Op.CREATE: CreateRequest,
-    Op.CREATE2: CreateRequest,
-    Op.CREATE_CONTAINER: CreateRequest,
-    Op.CREATE_TTL: CreateTtlRequest,
-    Op.DELETE: PathVersionRequest,
-    Op.SET_DATA: SetDataRequest,
-    Op.CHECK: PathVersionRequest,
-}
-_MULTI_READS: Final[dict[int, type[Record]]] = {Op.GET_CHILDREN: PathWatchRequest, Op.GET_DATA: PathWatchRequest}
+_MULTI_HEADER_BYTES: Final = 9
+_CREATES: Final = frozenset(map(int, (Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER)))
+_CREATE_TTL: Final = int(Op.CREATE_TTL)
+_DELETE: Final = int(Op.DELETE)
+_CHECK: Final = int(Op.CHECK)
+_SET_DATA: Final = int(Op.SET_DATA)
+_GET_DATA: Final = int(Op.GET_DATA)
+_GET_CHILDREN: Final = int(Op.GET_CHILDREN)
 
 
 def decode_multi(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
@@ -196,29 +207,58 @@ def decode_multi_read(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
 
 def parts_of_multi(body: bytes, at: int = 0) -> Iterator[tuple[int, Record]]:
     """Decode the operations of a multi lazily, because there may be thousands."""
-    return _decode_parts(body, at, _MULTI_WRITES)
+    record: Record
+    while not _is_multi_end(body, at):
+        op: int = read_i32_be(body, at)
+        at += _MULTI_HEADER_BYTES
+        if op in _CREATES:
+            record, at = _create_at(body, at)
+        elif op == _SET_DATA:
+            record, at = _set_data_at(body, at)
+        elif op in (_DELETE, _CHECK):
+            record, at = _path_version_at(body, at)
+        elif op == _CREATE_TTL:
+            record, at = CreateTtlRequest.decode_from(body, at)
+        else:
+            raise PeerProtocolError(f"operation {op} is not allowed inside a multi")
+        yield op, record
 
 
 def parts_of_multi_read(body: bytes, at: int = 0) -> Iterator[tuple[int, PathWatchRequest]]:
     """Decode the operations of a multiRead lazily."""
-    for op, part in _decode_parts(body, at, _MULTI_READS):
-        assert isinstance(part, PathWatchRequest)
-        yield op, part
-
-
-def _decode_parts(body: bytes, at: int, allowed: dict[int, type[Record]]) -> Iterator[tuple[int, Record]]:
     while True:
-        header, at = MultiHeader.decode_from(body, at)
-        if header.done:
+        op, path, at = decode_read_part(body, at)
+        if not op:
             return
-        record_type = allowed.get(header.type)
-        if record_type is None:
-            raise PeerProtocolError(f"operation {header.type} is not allowed inside a multi")
-        record, at = record_type.decode_from(body, at)
-        yield header.type, record
+        yield op, PathWatchRequest(path, body[at - 1] != 0)
 
 
-def encode_multi_response(results: Iterable[MultiResult]) -> bytes:
-    """Encode the body of the reply to a multi."""
-    parts = [MultiHeader(result.type, False, result.err).encode() + result.body for result in results]
-    return b"".join(parts) + MULTI_END
+def decode_read_part(body: bytes, at: int) -> tuple[int, str | None, int]:
+    """Decode one operation of a multiRead. Return its opcode (0 after the last one), its path and the next offset.
+
+    Raises:
+        PeerProtocolError: the body is truncated, or the operation is not getData or getChildren.
+    """
+    if _is_multi_end(body, at):
+        return 0, None, at + _MULTI_HEADER_BYTES
+    op: int = read_i32_be(body, at)
+    if op not in (_GET_DATA, _GET_CHILDREN):
+        raise PeerProtocolError(f"operation {op} is not allowed inside a multi")
+    path, at = decode_text(body, at + _MULTI_HEADER_BYTES)
+    if at >= len(body):
+        raise PeerProtocolError("truncated multiRead")
+    return op, path, at + 1
+
+
+def _is_multi_end(body: bytes, at: int) -> bool:
+    """Return the ``done`` flag of the MultiHeader at ``at``, after checking that the header is complete."""
+    if at + _MULTI_HEADER_BYTES > len(body):
+        raise PeerProtocolError("truncated MultiHeader")
+    return body[at + 4] != 0
+
+
+def write_multi_header(out: BytesWriter, op: int, err: int) -> None:
+    """Append the MultiHeader of one result of a multi or multiRead."""
+    write_i32_be(out, op)
+    out.append(0)
+    write_i32_be(out, err)

@@ -54,7 +54,7 @@ def encode_in_slices(txn: Txn) -> Generator[None, None, bytes]:
     return out.getvalue()
 
 
-def _write_in_slices(out: BytesIO, data: bytes) -> Generator[None]:
+def _write_in_slices(out: BytesIO, data: bytes) -> Generator[None, None, None]:
     out.write(len(data).to_bytes(LENGTH_BYTES, "big"))
     rest = memoryview(data)
     for at in range(0, len(data), BYTES_AT_ONCE):

@@ -8,10 +8,11 @@ from typing import Final
 
 import msgspec
 from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
+from msgspec.structs import replace
 
 from trioquorum.errors import PeerProtocolError
 from trioquorum.framing import LONG_BYTES
-from trioquorum.wire.fields import LENGTH_BYTES, decode_buffer, decode_str, write_buffer, write_text
+from trioquorum.wire.fields import LENGTH_BYTES, decode_buffer, decode_str, encode_text, write_buffer, write_text
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import OPEN_ACL_BYTES, OPEN_ACL_LIST, Op
 from trioquorum.wire.txn_records import (
@@ -42,6 +43,10 @@ _TYPE_AT: Final = 28
 _SET_DATA: Final = int(Op.SET_DATA)
 _CREATE: Final = int(Op.CREATE)
 _CREATE2: Final = int(Op.CREATE2)
+_DELETE: Final = int(Op.DELETE)
+_CHECK: Final = int(Op.CHECK)
+_MULTI: Final = int(Op.MULTI)
+_ERROR: Final = int(Op.ERROR)
 _RECONFIG: Final = int(Op.RECONFIG)
 _CONTAINER_OR_TTL: Final = frozenset((int(Op.CREATE_CONTAINER), int(Op.CREATE_TTL)))
 _DIGEST_BYTES: Final = 12
@@ -95,25 +100,11 @@ class Txn(msgspec.Struct, gc=False):
         out = BytesWriter()
         self.header.write(out)
         record = self.record
-        if type(record) is SetDataTxn:  # The two most frequent types are encoded inline.
+        if type(record) is SetDataTxn or type(record) is CreateTxn:
             data = record.data
-            write_text(out, record.path)
             if data is not None and len(data) >= LONG_BYTES:
-                return self._encode_long(data, SetDataTxn(record.path, b"", record.version), len(out))
-            write_buffer(out, data)
-            write_i32_be(out, record.version)
-        elif type(record) is CreateTxn and record.acl is OPEN_ACL_LIST:
-            data = record.data
-            write_text(out, record.path)
-            if data is not None and len(data) >= LONG_BYTES:
-                rest = CreateTxn(record.path, b"", record.acl, record.ephemeral, record.parent_cversion)
-                return self._encode_long(data, rest, len(out))
-            write_buffer(out, data)
-            out.write(OPEN_ACL_BYTES)
-            out.append(1 if record.ephemeral else 0)
-            write_i32_be(out, record.parent_cversion)
-        else:
-            out.write(record.encode())
+                return self._encode_long(data, replace(record, data=b""), HEADER_BYTES + len(encode_text(record.path)))
+        write_record(out, record)
         digest = self.digest
         if digest is not None:
             write_i32_be(out, digest.version)
@@ -124,6 +115,39 @@ class Txn(msgspec.Struct, gc=False):
         """Encode the record ``without`` and splice ``data`` in at offset ``at``, copying the data only once."""
         rest = Txn(self.header, without, self.digest).encode()
         return b"".join((rest[:at], len(data).to_bytes(LENGTH_BYTES, "big"), data, rest[at + LENGTH_BYTES :]))
+
+
+def write_record(out: BytesWriter, record: Record) -> None:
+    """Append an encoded record. The frequent types avoid the generated codecs, which are not compiled."""
+    if type(record) is SetDataTxn:
+        write_text(out, record.path)
+        write_buffer(out, record.data)
+        write_i32_be(out, record.version)
+    elif type(record) is CreateTxn and record.acl is OPEN_ACL_LIST:
+        write_text(out, record.path)
+        write_buffer(out, record.data)
+        out.write(OPEN_ACL_BYTES)
+        out.append(1 if record.ephemeral else 0)
+        write_i32_be(out, record.parent_cversion)
+    elif type(record) is DeleteTxn:
+        write_text(out, record.path)
+    elif type(record) is CheckVersionTxn:
+        write_text(out, record.path)
+        write_i32_be(out, record.version)
+    elif type(record) is MultiTxn and record.txns is not None:
+        write_i32_be(out, len(record.txns))
+        for part in record.txns:
+            write_i32_be(out, part.type)
+            write_buffer(out, part.data)
+    else:
+        out.write(record.encode())
+
+
+def encode_record(record: Record) -> bytes:
+    """Encode a record on its own, as an operation of a multi holds it."""
+    out = BytesWriter()
+    write_record(out, record)
+    return out.getvalue()
 
 
 def payload_zxid(payload: bytes) -> int:
@@ -205,6 +229,56 @@ def _decode_create(data: bytes, at: int) -> tuple[Record, int]:
     return CreateTxn(path, value, OPEN_ACL_LIST, data[acl_end] == 1, read_i32_be(data, acl_end + 1)), acl_end + 5
 
 
+def _decode_multi(data: bytes, start: int) -> tuple[Record, int]:
+    count: int = read_i32_be(data, start)
+    if not 0 <= count <= len(data):
+        return decode_record(_MULTI, data, start)
+    parts: list[SubTxn] = []
+    at = start + 4
+    for _ in range(count):
+        kind: int = read_i32_be(data, at)
+        encoded, at = decode_buffer(data, at + 4)
+        parts.append(SubTxn(kind, encoded))
+    return MultiTxn(parts), at
+
+
+def _decode_frequent(kind: int, data: bytes, start: int) -> tuple[Record, int]:
+    """Like ``decode_record``, but faster for the frequent types. A truncated record may raise ``IndexError``."""
+    if kind == _SET_DATA:
+        return _decode_set_data(data, start)
+    if kind in (_CREATE, _CREATE2):
+        return _decode_create(data, start)
+    if kind == _DELETE:
+        path, at = decode_str(data, start)
+        return DeleteTxn(path), at
+    if kind == _CHECK:
+        path, at = decode_str(data, start)
+        return CheckVersionTxn(path, read_i32_be(data, at)), at + 4
+    if kind == _MULTI:
+        return _decode_multi(data, start)
+    return decode_record(kind, data, start)
+
+
+def decode_part(part: SubTxn) -> Record:
+    """Decode the record of one operation of a multi.
+
+    Raises:
+        PeerProtocolError: the type is unknown or the record is truncated.
+    """
+    try:
+        return _decode_frequent(part.type, part.data or b"", 0)[0]
+    except IndexError:
+        raise PeerProtocolError(f"truncated operation of type {part.type} in a multi") from None
+
+
+def has_failed(multi: MultiTxn) -> bool:
+    """Return whether a multi has failed, so that none of its operations is applied."""
+    for part in multi.txns or []:  # noqa: SIM110 - faster than any() in the interpreted build
+        if part.type == _ERROR:
+            return True
+    return False
+
+
 def decode_txn(payload: bytes) -> Txn:
     """Decode the header, record and digest of a payload.
 
@@ -220,12 +294,7 @@ def decode_txn(payload: bytes) -> Txn:
             read_i64_be(payload, _TIME_AT),
             kind,
         )
-        if kind == _SET_DATA:
-            record, at = _decode_set_data(payload, HEADER_BYTES)
-        elif kind in (_CREATE, _CREATE2):
-            record, at = _decode_create(payload, HEADER_BYTES)
-        else:
-            record, at = decode_record(kind, payload, HEADER_BYTES)
+        record, at = _decode_frequent(kind, payload, HEADER_BYTES)
         if at == len(payload):
             return Txn(header, record, None)
         return Txn(header, record, TxnDigest(read_i32_be(payload, at), read_i64_be(payload, at + 4)))
