@@ -12,7 +12,7 @@ from tests.storage.kit import Heard, content, create, creates, load
 from trioquorum.config import ServerConfig, standalone
 from trioquorum.events import FilesPurged, SnapshotFailed, SnapshotTaken
 from trioquorum.limits import Limits
-from trioquorum.peer import context
+from trioquorum.peer import snapshot_scheduler
 from trioquorum.peer.snapshot_scheduler import SnapshotScheduler
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.log_writer import DiskSpaceMonitor
@@ -74,7 +74,7 @@ async def test_large_trees_are_written_as_seldom_as_they_are_large(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, snap_count: int | None, taken: int
 ) -> None:
     del autojump_clock
-    monkeypatch.setattr(context, "SNAP_COUNT", 20)
+    monkeypatch.setattr(snapshot_scheduler, "SNAP_COUNT", 20)
     heard = Heard()
     disk = MemoryDisk()
     db = await load(disk, heard=heard)
