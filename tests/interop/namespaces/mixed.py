@@ -97,11 +97,11 @@ class Mixed(Workload):
 
     async def _fall_silent(self, name: str, client: Client) -> None:
         """For longer than the session lives: its ephemerals go, and it is told so when it comes back."""
-        self.scene.isolate(name)
+        self.context.isolate(name)
         try:
             await trio.sleep(2 * client.session_timeout_ms / 1000)
         finally:
-            self.scene.rejoin(name)
+            self.context.rejoin(name)
 
     def check(self, truth: CommittedHistory) -> None:
         """Nothing of its own."""
