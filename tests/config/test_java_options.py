@@ -137,7 +137,7 @@ def test_an_option_that_only_a_shell_could_tell_is_refused(
     assert str(caught.value).startswith(f"{tmp_path}/java.env:{line}: only a shell could tell what {what} is; write")
 
 
-@pytest.mark.parametrize("text", ['JVMFLAGS="$(cat /flags)"', 'eval "JVMFLAGS=$X"', ": ${JVMFLAGS:=-Dx=1}"])
+@pytest.mark.parametrize("text", ['JVMFLAGS="$(cat /flags)"', "read JVMFLAGS </flags", ": ${JVMFLAGS:=-Dx=1}"])
 def test_options_that_only_a_shell_could_tell_are_refused(load: Load, tmp_path: Path, text: str) -> None:
     with pytest.raises(ConfigError, match=r"java.env:1: JVMFLAGS holds options that only a shell could tell; write"):
         load({"java.env": text})

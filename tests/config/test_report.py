@@ -145,4 +145,4 @@ def test_ports_that_take_anybody_for_a_peer(tmp_path: Path, host: str, changes: 
         PeerSpec(id=i, quorum=Address("tcp", host, 2888 + i), election=Address("tcp", host, 3888 + i)) for i in (1, 2)
     )
     found = list(config_warnings(written_config(tmp_path, my_id=1, peers=peers, **changes)))
-    assert [line.startswith(f"tcp://{host}:2889 and tcp://{host}:3889 take") for line in found] == [True] * told
+    assert [line.startswith(f"tcp://{host}:2889 and tcp://{host}:3889 accept") for line in found] == [True] * told

@@ -167,8 +167,8 @@ def test_sasl_is_demanded(zoo: Zoo, tmp_path: Path) -> None:
         ),
         ("java.security.auth.login.config={dir}/ldap", "ldap: section Server logs in by a.LdapModule, which is not"),
         ("java.security.auth.login.config={dir}/krb", "krb: section Server needs keyTab="),
-        ("java.security.auth.login.config={dir}/cut", "cut: = was expected, not the end"),
-        ("java.security.auth.login.config={dir}/odd", "odd:2: cannot be read here: '?"),
+        ("java.security.auth.login.config={dir}/cut", "cut:1: expected =, but the file ends"),
+        ("java.security.auth.login.config={dir}/odd", "odd:2: expected a login module or }"),
         ("java.security.auth.login.config={dir}/none;", "none;: there is no such file"),
     ],
 )

@@ -133,6 +133,7 @@ admin.restore.enabled=false
 admin.rateLimiterIntervalInMS=1
 kerberos.removeHostFromPrincipal=true
 kerberos.removeRealmFromPrincipal=true
+security.auth_to_local=RULE:[1:$1]
 """
 
 NO_EFFECT = """
@@ -195,14 +196,12 @@ authProvider.1=org.example.Provider
 kerberos.canonicalizeHostNames=true
 ssl.protocol=TLSv1.2
 ssl.allowReverseDnsLookup=true
-ssl.authProvider=mine
 fips-mode=false
 audit.impl.class=org.example.Audit
 requireClientAuthScheme=sasl
 jaasLoginRenew=3600000
 java.security.krb5.conf=/etc/krb5.conf
 requireKerberosConfig=true
-security.auth_to_local=DEFAULT
 SASLAuthenticationProvider.superPassword=x
 ssl.sslProvider=OPENSSL
 ssl.trustStore.same=true
@@ -214,11 +213,12 @@ admin.idleTimeout=1
 admin.commandURL=/c
 admin.httpVersion=20
 admin.portUnification=true
-admin.forceHttps=true
-admin.needClientAuth=true
 """
 
 REFUSED = """
+ssl.authProvider=mine
+admin.forceHttps=true
+admin.needClientAuth=true
 ssl.context.supplier.class=org.example.Supplier
 ssl.ocsp=true
 ssl.quorum.ocsp=true
@@ -441,3 +441,20 @@ def test_what_a_key_sets_exists() -> None:
 def test_an_unknown_key_is_named_with_what_it_looks_like(load: Load, line: str, warning: str) -> None:
     _, warnings = load(line)
     assert [found.partition(": ")[2] for found in warnings] == [warning]
+
+
+@pytest.mark.parametrize("line", ["ssl.authProvider=x509", "admin.forceHttps=true\nadmin.enableServer=false"])
+def test_protection_that_changes_nothing_is_accepted(load: Load, line: str) -> None:
+    assert load(line)[1] == []
+
+
+def test_auth_to_local_rules_are_read(load: Load) -> None:
+    assert load("security.auth_to_local=RULE:[1:$1] DEFAULT")[0].auth.kerberos_name_rules == "RULE:[1:$1] DEFAULT"
+    with pytest.raises(ConfigError, match=r"zoo.cfg:7: security.auth_to_local is malformed"):
+        load("security.auth_to_local=RULE:1")
+
+
+def test_oversized_jute_maxbuffer_is_lowered_with_a_warning(load: Load) -> None:
+    config, warnings = load("jute.maxbuffer=1073741824")
+    assert config.limits.client_frame_bytes_max == 512 << 20
+    assert f"jute.maxbuffer is 1073741824; using the maximum, {512 << 20}" in warnings[-1]

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from trioquorum.config import ServerConfig, read_text
+from trioquorum.config.secret import SecretStr, wrap_secrets
 from trioquorum.errors import ConfigError
 from trioquorum.transport import LOOPBACK_HOSTS
 
@@ -69,13 +70,16 @@ class AdminSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     host: str
     port: int
-    token: str = ""
+    token: SecretStr = ""
     origins: frozenset[str] = frozenset()
     hosts: frozenset[str] = frozenset()
     past_file: Path | None = None
     needed: bool = False
     others_get_numbers: bool = False
     limits: AdminLimits = AdminLimits()
+
+    def __post_init__(self) -> None:
+        wrap_secrets(self)
 
 
 def settings_of(

@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from trioquorum.config.peers_toml import default_dir, has_tables
+from trioquorum.config.secret import MASK, Secret
 from trioquorum.config.security import (
     DIGEST_ALGORITHMS,
 )
@@ -28,8 +29,6 @@ from trioquorum.zab.reconfig import is_loopback
 
 DEFAULT: Final = "default"
 
-_SECRETS: Final = frozenset(("super_digest", "sasl_users", "users", "password", "key_password", "trust_password"))
-"""Names of secret settings, in any table."""
 _SHOWN_ELSEWHERE: Final = frozenset(("my_id", "peers", "config_version", "admin_host"))
 
 
@@ -44,7 +43,7 @@ class Value(msgspec.Struct, frozen=True, kw_only=True):
 def effective_values(config: ServerConfig, places: Mapping[str, str]) -> Iterator[Value]:
     """Yield every setting under its ``peers.toml`` name, with secrets masked. ``places`` maps names to source lines."""
     for name, value in _flat(config):
-        shown = "(secret)" if name.rpartition(".")[2] in _SECRETS and value else _format_value(value)
+        shown = MASK if _is_secret(value) else _format_value(value)
         yield Value(name=name, value=shown, source=places.get(name, DEFAULT))
 
 
@@ -71,6 +70,10 @@ def _flat(config: ServerConfig) -> Iterator[tuple[str, Any]]:
             yield from ((f"{field}.{name}", getattr(value, name)) for name in value.__struct_fields__)
         elif field not in _SHOWN_ELSEWHERE and value is not None:
             yield field, value
+
+
+def _is_secret(value: object) -> bool:
+    return isinstance(value, Secret) or (isinstance(value, dict) and any(map(_is_secret, value.values())))
 
 
 def _format_value(value: Any) -> str:
@@ -127,9 +130,10 @@ def _warn_standalone_data(config: ServerConfig) -> Iterator[str]:
 
 def _holds_secrets(file: Path, config: ServerConfig) -> bool:
     """Return whether ``file`` itself contains passwords or digests. A ``zoo.cfg`` keeps SASL users in a JAAS file."""
-    if config.super_digest or any(tls.key_password for tls in (config.tls, config.peer_tls) if tls is not None):
+    names = [name for name, value in _flat(config) if _is_secret(value)]
+    if not all("sasl" in name for name in names):
         return True
-    return bool(config.auth.sasl_users or config.peer_sasl) and has_tables(read_java_text(file)[0])
+    return bool(names) and has_tables(read_java_text(file)[0])
 
 
 def warn_world_readable(secrets: Iterable[Path]) -> Iterator[str]:

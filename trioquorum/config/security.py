@@ -4,6 +4,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from trioquorum.config.kerberos_names import NameRules
+from trioquorum.config.secret import SecretStr, wrap_secrets
 from trioquorum.errors import ConfigError
 
 DIGEST_ALGORITHMS: Final = {
@@ -42,7 +44,7 @@ class AuthSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     x509_super_user: str = ""
     """The subject of the super user's certificate, such as ``CN=admin,O=Acme``."""
 
-    sasl_users: dict[str, str] = {}
+    sasl_users: dict[str, SecretStr] = {}
     """User names and passwords for SASL DIGEST-MD5, ``name = "password"``."""
 
     kerberos_keytab: str = ""
@@ -57,6 +59,9 @@ class AuthSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     kerberos_without_realm: bool = False
     """Strip the realm (the part after ``@``) from client principals in ACLs."""
 
+    kerberos_name_rules: str = "DEFAULT"
+    """``auth_to_local`` rules that map principals to names. A principal that no rule matches keeps its full name."""
+
     sasl_super_users: frozenset[str] = frozenset()
     """SASL users that are super users, with all permissions."""
 
@@ -65,6 +70,9 @@ class AuthSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     sasl_failures_allowed: bool = False
     """A client whose SASL authentication fails stays connected, unauthenticated."""
+
+    def __post_init__(self) -> None:
+        wrap_secrets(self)
 
 
 class TlsSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -76,7 +84,7 @@ class TlsSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     key_file: str
     """The server's private key, its certificate, and intermediate certificates."""
 
-    key_password: str = ""
+    key_password: SecretStr = ""
     """The password of ``key_file``."""
 
     key_password_file: str = ""
@@ -85,7 +93,7 @@ class TlsSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     trust_file: str = ""
     """The CA certificates that sign client certificates and, with ``crl``, their revocation lists."""
 
-    trust_password: str = ""
+    trust_password: SecretStr = ""
     """The password of ``trust_file``, if that is a key store."""
 
     trust_password_file: str = ""
@@ -115,6 +123,9 @@ class TlsSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     detection_timeout_ms: int = 5000
     """With port unification, a client that sends nothing for this long is treated as a plaintext client."""
 
+    def __post_init__(self) -> None:
+        wrap_secrets(self)
+
 
 class PeerTlsSettings(TlsSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Mutual TLS between peers at ``tcp://`` addresses: both ends of a link present a certificate."""
@@ -127,7 +138,7 @@ class PeerTlsSettings(TlsSettings, frozen=True, kw_only=True, forbid_unknown_fie
     calls_key_file: str = ""
     """The key and certificates for outbound connections, if each certificate has a single purpose (``clientAuth``)."""
 
-    calls_key_password: str = ""
+    calls_key_password: SecretStr = ""
     """The password of ``calls_key_file``."""
 
     calls_key_password_file: str = ""
@@ -139,7 +150,7 @@ class PeerTlsSettings(TlsSettings, frozen=True, kw_only=True, forbid_unknown_fie
     callers_trust_file: str = ""
     """The CA certificates for inbound connections, if they differ from ``trust_file``."""
 
-    callers_trust_password: str = ""
+    callers_trust_password: SecretStr = ""
     """The password of ``callers_trust_file``, if that is a key store."""
 
     callers_trust_password_file: str = ""
@@ -183,13 +194,13 @@ class PeerTlsSettings(TlsSettings, frozen=True, kw_only=True, forbid_unknown_fie
 class PeerSaslSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """SASL DIGEST-MD5 authentication between peers at ``tcp://`` addresses."""
 
-    users: dict[str, str]
+    users: dict[str, SecretStr]
     """User names and passwords of all peers, ``name = "password"``."""
 
     user: str
     """The user name that this peer authenticates with."""
 
-    password: str
+    password: SecretStr
     """The password that this peer authenticates with."""
 
     proves: bool = True
@@ -197,6 +208,9 @@ class PeerSaslSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
     required: bool = True
     """Require authentication on inbound connections; needs ``proves``."""
+
+    def __post_init__(self) -> None:
+        wrap_secrets(self)
 
 
 def check_peer_sasl(settings: PeerSaslSettings | None, source: str) -> None:
@@ -240,6 +254,10 @@ def check_auth(settings: AuthSettings, source: str, *, certificates: bool = Fals
         raise ConfigError(f"{source}: kerberos_keytab and kerberos_principal go together; give both")
     if settings.kerberos_keytab and settings.sasl_users:
         raise ConfigError(f"{source}: clients log in by Kerberos or as one of sasl_users; drop one of them")
+    try:
+        NameRules(settings.kerberos_name_rules)
+    except ConfigError as error:
+        raise ConfigError(f"{source}: {error}") from None
     if settings.digest_algorithm not in DIGEST_ALGORITHMS:
         names = ", ".join(DIGEST_ALGORITHMS)
         raise ConfigError(f"{source}: auth.digest_algorithm is {settings.digest_algorithm!r}; use one of {names}")

@@ -87,6 +87,7 @@ class ServerConfig(Settings, frozen=True, kw_only=True):
     peer_sasl: PeerSaslSettings | None = None
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if self.min_session_timeout_ms == 0:
             msgspec.structs.force_setattr(self, "min_session_timeout_ms", _MIN_TIMEOUT_TICKS * self.tick_time_ms)
         if self.max_session_timeout_ms == 0:

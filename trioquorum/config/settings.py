@@ -4,6 +4,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from trioquorum.config.secret import SecretStr, wrap_secrets
+
 FOUR_LETTER_WORDS: Final = frozenset(
     ("conf", "cons", "crst", "dirs", "dump", "envi", "gtmk", "hash", "isro", "mntr")
     + ("ruok", "srst", "srvr", "stat", "stmk", "wchc", "wchp", "wchs")
@@ -129,7 +131,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     history_bytes_max: int = 0
     """The maximum disk space for retained history; 0 is unlimited. History is purged if the disk is nearly full."""
 
-    super_digest: str = ""
+    super_digest: SecretStr = ""
     """The digest of the super user, who has all permissions, ``user:BASE64(SHA1("user:password"))``; empty for none."""
 
     acls_checked_early: bool = False
@@ -203,3 +205,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     force_snapshot_sync: bool = False
     """Always synchronize learners by snapshot. For tests."""
+
+    def __post_init__(self) -> None:
+        wrap_secrets(self)

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from trioquorum.config.secret import SecretStr, wrap_secrets
 from trioquorum.config.server import PeerSpec
 from trioquorum.errors import ConfigError
 from trioquorum.transport import ENTRY_POINT_GROUP, Transports
@@ -30,10 +31,13 @@ class LinkSecurity(msgspec.Struct, frozen=True, kw_only=True):
     system's CAs, and inbound connections need no certificate.
     """
 
-    token: str = ""
+    token: SecretStr = ""
     certificate: Path | None = None
     key: Path | None = None
     authority: Path | None = None
+
+    def __post_init__(self) -> None:
+        wrap_secrets(self)
 
 
 def transports_of(security: LinkSecurity) -> Transports:

@@ -10,6 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
+from trioquorum.config.kerberos_names import NameRules
 from trioquorum.config.security import AuthSettings
 from trioquorum.errors import ConfigError
 from trioquorum.wire.sasl import SaslFailed
@@ -103,10 +104,16 @@ class GssServer:
         return None
 
     def _name(self, principal: str) -> str:
-        """As ACLs name it: by ZooKeeper's rule for the server's own realm; who comes from another has none."""
-        name, _, realm = principal.rpartition("@")
-        if realm != self._realm:
-            raise SaslFailed(f"{principal} is of another realm than this server, {self._realm}")
-        if self._settings.kerberos_without_host:
-            name = name.partition("/")[0]
-        return name if self._settings.kerberos_without_realm else f"{name}@{realm}"
+        """Return the client's identity for ACLs, as ZooKeeper's ``SaslServerCallbackHandler`` derives it.
+
+        A principal that no rule matches, by default one of a trusted foreign realm, keeps its full name. Otherwise
+        stripping its realm would turn ``admin@OTHER`` into the local ``admin``.
+        """
+        settings = self._settings
+        name = NameRules(settings.kerberos_name_rules).short_name(principal, self._realm)
+        if name is None:
+            return principal
+        components, _, realm = principal.rpartition("@")
+        _, slash, host = components.partition("/")
+        name += "" if settings.kerberos_without_host else slash + host
+        return name if settings.kerberos_without_realm else f"{name}@{realm}"

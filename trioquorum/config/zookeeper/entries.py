@@ -14,12 +14,14 @@ from typing import Final
 
 from trioquorum.config.text_file import read_java_text
 from trioquorum.config.zookeeper import java_values as java, keys
-from trioquorum.config.zookeeper.java_options import UNKNOWN, java_options
+from trioquorum.config.zookeeper.java_options import java_options
 from trioquorum.config.zookeeper.keys import KEYS, PROTECTIONS, reason_without_effect
 from trioquorum.config.zookeeper.properties import BOOLEANS, Entry, invalid_value, number_of, read_properties
 from trioquorum.config.zookeeper.security import JAAS_FILE, PEER_SECURITY, SECURITY, is_security
 from trioquorum.config.zookeeper.servers import ADMIN, is_server_key
+from trioquorum.config.zookeeper.shell import UNKNOWN
 from trioquorum.errors import ConfigError
+from trioquorum.limits import REQUEST_BYTES_MAX
 
 OVERRIDE: Final = "--set"
 """The source location of entries given on the command line."""
@@ -232,7 +234,7 @@ def read_entries(
     Raises:
         ConfigError: a file or override is unreadable, or two lines define one server differently.
     """
-    options = [(key_of_option(entry, warnings), entry) for entry in java_options(path, environment or {})]
+    options = [(key_of_option(entry, warnings), entry) for entry in java_options(path, environment or {}, warnings)]
     lines = [(key_in_file(entry, warnings), entry) for entry in _file(path, warnings)]
     # The file overrides options, except for keys that ZooKeeper does not read from it.
     options.sort(key=lambda each: each[0] is not None and is_jvm_option_only(each[0]))
@@ -258,6 +260,15 @@ def read_entries(
         if not is_server_key(key):
             raise ConfigError(f"{entry.where}: {entry.key} does not belong in a dynamic file; move it to {path}")
     return found | members
+
+
+def system_properties(
+    path: Path, entries: Mapping[str, Entry], environment: Mapping[str, str] | None = None
+) -> dict[str, str]:
+    """Return the system properties that ZooKeeper's JVM would have, given the result of ``read_entries``."""
+    options = {entry.key: entry.value for entry in java_options(path, environment or {}, [])}
+    lines = {f"{PREFIX}{key}": entry.value for key, entry in entries.items() if key not in _FILE_ONLY}
+    return options | lines | {entry.key: entry.value for entry in entries.values() if entry.where == OVERRIDE}
 
 
 def _warn_differences(found: dict[str, Entry], path: Path, warnings: list[str]) -> None:
@@ -295,6 +306,9 @@ def normalize_entry(entry: Entry, key: str, warnings: list[str]) -> Entry | None
     number = number_of(entry)
     if key in _ZERO_IS_UNSET and number == 0:
         return None
+    if key == "jute.maxbuffer" and number is not None and number > REQUEST_BYTES_MAX:
+        warnings.append(f"{entry.where}: {entry.key} is {entry.value}; using the maximum, {REQUEST_BYTES_MAX}")
+        return entry._replace(value=str(REQUEST_BYTES_MAX))
     minimum = _MINIMUMS.get(key) if key in _MINIMUMS or entry.where == OVERRIDE else _MINIMUMS_IN_FILES.get(key)
     if number is None or minimum is None or number >= minimum:
         return entry
@@ -342,10 +356,13 @@ def _by_key(entries: Iterable[tuple[str | None, Entry]], warnings: list[str]) ->
 
 
 def _format_value(key: str, entry: Entry) -> str:
-    """Return the entry's value for use in a warning, with secrets masked."""
-    if "password" in key.lower() or key.endswith(".superDigest"):
-        return "one secret" if entry.value else "nothing"
+    """Return the entry's value for use in a warning. An unknown key may be a misspelled password, so it is masked."""
+    if entry.value and (not is_known(key, entry) or _SECRET_KEY.search(key)):
+        return "one secret"
     return entry.value.replace(UNKNOWN, "...") or "nothing"
+
+
+_SECRET_KEY: Final = re.compile(r"passw|superDigest", re.IGNORECASE)
 
 
 def _without_zeros(key: str) -> str:

@@ -30,7 +30,7 @@ _NO_WATCH_MANAGER: Final = "there is one kind of watch table, and it never has d
 _NO_BLOCKING: Final = "socket I/O never blocks"
 _NO_SASL: Final = "between peers, SASL is DIGEST-MD5"
 _NO_BUFFER_SIZE: Final = "buffers grow as needed"
-_NO_ADMIN_TLS: Final = "the admin port speaks HTTP on this machine alone; a proxy before it can speak TLS"
+_NO_ADMIN_TLS: Final = "the admin port serves plain HTTP; put a TLS proxy in front of it"
 _NO_ADMIN: Final = "the admin port has no such setting"
 
 WITHOUT_EFFECT: Final[Mapping[str, str]] = {
@@ -78,7 +78,6 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "metricsProvider.*": "metrics are served by HTTP, at the httpPort of PrometheusMetricsProvider",
     "ssl.quorum.*": "between peers TLS has no such setting",
     "ssl.protocol": "ssl.enabledProtocols selects the TLS versions",
-    "ssl.authProvider": "the subject of a client's certificate is its identity",
     "ssl.allowReverseDnsLookup": "forward-confirmed reverse DNS is always used",
     "fips-mode": "FIPS mode is a property of the system's OpenSSL",
     "quorum.auth.kerberos.*": _NO_SASL,
@@ -90,7 +89,6 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "jaasLoginRenew": "ZooKeeper has no such key; the server's keytab needs no renewal",
     "java.security.krb5.conf": "the system's krb5.conf configures Kerberos, or the variable KRB5_CONFIG",
     "requireKerberosConfig": "an unusable keytab always stops the start",
-    "security.auth_to_local": "clients of the server's own realm have names, by the rule DEFAULT",
     "SASLAuthenticationProvider.superPassword": "superUser names the SASL users that are super users",
     "ssl.sslProvider": "TLS is provided by the system's OpenSSL",
     "ssl.trustStore.same": "ssl.trustStore.location sets the CA file",
@@ -99,8 +97,6 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "controllerPort": "ZooKeeper has it for its own tests",
     "intBufferStartingSizeBytes": _NO_BUFFER_SIZE,
     "admin.portUnification": _NO_ADMIN_TLS,
-    "admin.forceHttps": _NO_ADMIN_TLS,
-    "admin.needClientAuth": _NO_ADMIN_TLS,
     "admin.*": _NO_ADMIN,
     "audit.impl.class": "the audit log is part of the log",
 }
@@ -156,13 +152,18 @@ def listed(entry: Entry) -> frozenset[str]:
 # Unsupported security keys, and trioquorum's own keys
 
 
-def refuse_protection(entry: Entry) -> None:
-    """Raise ``ConfigError`` if the entry enables an unsupported protection: running without it is worse than not
-    running.
-    """
-    asks = parse_bool(entry) if entry.value.lower() in BOOLEANS else bool(entry.value)
-    if asks:
-        raise ConfigError(f"{entry.where}: {entry.key} enables a protection that is not supported; remove it")
+def refuse_protection(key: str, found: Mapping[str, Entry]) -> None:
+    """Raise ``ConfigError`` if ``key`` enables an unsupported protection: running without it would be worse."""
+    entry = found[key]
+    enabled = parse_bool(entry) if entry.value.lower() in BOOLEANS else bool(entry.value)
+    if not enabled or (key, entry.value) == ("ssl.authProvider", "x509"):
+        return
+    hint = "remove it"
+    if key.startswith("admin."):
+        if "admin.enableServer" in found and not parse_bool(found["admin.enableServer"]):
+            return
+        hint = "remove it and use a TLS proxy with --admin-token-file, or set admin.enableServer=false"
+    raise ConfigError(f"{entry.where}: {entry.key} enables a protection that is not supported; {hint}")
 
 
 def extension_name(entry: Entry) -> str | None:
@@ -362,6 +363,7 @@ NAMES: Final[Mapping[str, str]] = {each.setting: key for key, each in KEYS.items
 
 PROTECTIONS: Final = frozenset(
     ("sasl.requireKerberosConfig", "ssl.ocsp", "ssl.context.supplier.class")
-    + ("ssl.quorum.ocsp", "ssl.quorum.context.supplier.class")
+    + ("ssl.quorum.ocsp", "ssl.quorum.context.supplier.class", "ssl.authProvider")
+    + ("admin.forceHttps", "admin.needClientAuth")
 )
-"""Keys that enable an unsupported protection, unless their value is ``false`` or empty."""
+"""Keys that enable an unsupported protection, unless their value is ``false``, empty, or ZooKeeper's default."""

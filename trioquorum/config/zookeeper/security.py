@@ -1,14 +1,12 @@
 """The security keys of ``zoo.cfg`` (config §4): authentication and TLS, for clients and between peers."""
 
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from trioquorum.config.security import AuthSettings, PeerSaslSettings, PeerTlsSettings, TlsSettings
-from trioquorum.config.text_file import read_text
-from trioquorum.config.zookeeper.jaas import digest_login, digest_users, has_section, kerberos_login
+from trioquorum.config.zookeeper.jaas import JaasFile
 from trioquorum.config.zookeeper.keys import listed
 from trioquorum.config.zookeeper.properties import Entry, integer, parse_bool
 from trioquorum.errors import ConfigError
@@ -26,6 +24,7 @@ _AUTH: Final = {
     "allowSaslFailedClients": "sasl_failures_allowed",
     "kerberos.removeHostFromPrincipal": "kerberos_without_host",
     "kerberos.removeRealmFromPrincipal": "kerberos_without_realm",
+    "security.auth_to_local": "kerberos_name_rules",
 }
 _BOOLEAN_SETTINGS: Final = frozenset(
     ("skip_acl", "digest_enabled", "sasl_failures_allowed", "kerberos_without_host", "kerberos_without_realm")
@@ -92,7 +91,7 @@ def _is_super_user(key: str) -> bool:
     return key == _SUPER_USER or key.startswith(f"{_SUPER_USER}.")
 
 
-def auth_settings(found: Mapping[str, Entry]) -> AuthSettings:
+def auth_settings(found: Mapping[str, Entry], jaas: JaasFile | None) -> AuthSettings:
     """Build the client authentication settings from the entries.
 
     Raises:
@@ -104,7 +103,7 @@ def auth_settings(found: Mapping[str, Entry]) -> AuthSettings:
             settings[name] = parse_bool(entry) if name in _BOOLEAN_SETTINGS else entry.value
     if names := found.get("ensembleAuthName"):
         settings["ensemble_names"] = listed(names)
-    settings |= _logins(found)
+    settings |= _logins(found, jaas)
     supers = frozenset(entry.value for key, entry in found.items() if _is_super_user(key))
     return AuthSettings(required_schemes=_required(found), sasl_super_users=supers, **settings)
 
@@ -122,33 +121,33 @@ def _required(found: Mapping[str, Entry]) -> frozenset[str]:
     return schemes
 
 
-def _logins(found: Mapping[str, Entry]) -> dict[str, Any]:
+def _logins(found: Mapping[str, Entry], jaas: JaasFile | None) -> dict[str, Any]:
     """Read the SASL users, or the server's keytab and principal, from the JAAS file."""
-    if JAAS_FILE not in found:
-        return {}
-    path = Path(found[JAAS_FILE].value)
-    text = read_text(path)
-    section = found["sasl.serverconfig"].value if "sasl.serverconfig" in found else _JAAS_SECTION
-    if "sasl.serverconfig" not in found and not has_section(text, section, str(path)):
+    section = _client_section(found)
+    if jaas is None or ("sasl.serverconfig" not in found and section not in jaas.sections):
         return {}  # The file may be meant for clients or peers; ``sasl_warnings`` reports this.
-    kerberos = kerberos_login(text, section, str(path))
+    kerberos = jaas.kerberos_login(section)
     if kerberos is None:
-        return {"sasl_users": digest_users(text, section, str(path))}
+        return {"sasl_users": jaas.digest_users(section)}
     return {"kerberos_keytab": kerberos[0], "kerberos_principal": kerberos[1]}
 
 
-def sasl_warnings(found: Mapping[str, Entry], auth: AuthSettings) -> Iterator[str]:
-    """Yield a warning if SASL appears to be configured for clients, but no client can authenticate."""
+def _client_section(found: Mapping[str, Entry]) -> str:
+    return found["sasl.serverconfig"].value if "sasl.serverconfig" in found else _JAAS_SECTION
+
+
+def sasl_warnings(found: Mapping[str, Entry], auth: AuthSettings, jaas: JaasFile | None) -> Iterator[str]:
+    """Yield a warning if SASL appears to be configured for clients that cannot authenticate."""
+    if jaas is not None and auth.kerberos_keytab and len(jaas.sections[section := _client_section(found)]) > 1:
+        yield f"{jaas.path}: section {section} uses Kerberos, so its other login modules have no effect"
     if auth.sasl_users or auth.kerberos_keytab:
         return
     provider = next((it for key, it in found.items() if key.startswith(_PROVIDER) and it.value == _SASL_PROVIDER), None)
-    file = found.get(JAAS_FILE)
-    if file is not None:
-        text = read_text(Path(file.value))
-        if provider is not None or not has_section(text, _PEERS_SECTION, file.value):
+    if jaas is not None:
+        if provider is not None or _PEERS_SECTION not in jaas.sections:
             yield (
-                f"{file.where}: {file.value} has no users in a section {_JAAS_SECTION}, so no client can log in by "
-                f'SASL, and none has to; add the section with user_NAME="password" if they should'
+                f"{jaas.location.where}: {jaas.path} has no users in a section {_JAAS_SECTION}, so no client can log "
+                f'in by SASL, and none has to; add the section with user_NAME="password" if they should'
             )
     elif provider is not None:
         yield (
@@ -289,7 +288,7 @@ def peer_tls_settings(found: Mapping[str, Entry]) -> PeerTlsSettings | None:
     return PeerTlsSettings(**values)
 
 
-def peer_sasl_settings(found: Mapping[str, Entry]) -> PeerSaslSettings | None:
+def peer_sasl_settings(found: Mapping[str, Entry], jaas: JaasFile | None) -> PeerSaslSettings | None:
     """Build the SASL settings for links between peers; ``None`` if SASL is disabled.
 
     Raises:
@@ -301,18 +300,16 @@ def peer_sasl_settings(found: Mapping[str, Entry]) -> PeerSaslSettings | None:
             raise ConfigError(f"{found[key].where}: {key} needs {other}=true; add that")
     if not _is_true(found, _SASL):
         return None
-    if JAAS_FILE not in found:
+    if jaas is None:
         raise ConfigError(
             f"{found[_SASL].where}: {_SASL} needs the users of all peers; add {JAAS_FILE}=FILE, which Java gets on "
             f"its command line"
         )
-    path = Path(found[JAAS_FILE].value)
-    text = read_text(path)
     server = found[_SERVER].value if _SERVER in found else "QuorumServer"
     learner = found[_LEARNER].value if _LEARNER in found else "QuorumLearner"
-    user, password = digest_login(text, learner, str(path))
+    user, password = jaas.digest_login(learner)
     return PeerSaslSettings(
-        users=digest_users(text, server, str(path)),
+        users=jaas.digest_users(server),
         user=user,
         password=password,
         proves=_is_true(found, _LEARNER_REQUIRES),

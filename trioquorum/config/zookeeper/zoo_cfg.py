@@ -17,7 +17,15 @@ from trioquorum.config.report import warn_world_readable
 from trioquorum.config.server import DATA_FOLDER, PeerSpec, ServerConfig
 from trioquorum.config.text_file import read_my_id
 from trioquorum.config.zookeeper import keys as whitelist, security
-from trioquorum.config.zookeeper.entries import ELSEWHERE, KNOWN, is_known, normalize_entry, read_entries
+from trioquorum.config.zookeeper.entries import (
+    ELSEWHERE,
+    KNOWN,
+    is_known,
+    normalize_entry,
+    read_entries,
+    system_properties,
+)
+from trioquorum.config.zookeeper.jaas import JaasFile
 from trioquorum.config.zookeeper.keys import (
     KEYS,
     NAMES,
@@ -175,6 +183,8 @@ def load_zoo_cfg(
             )
         warnings += wildcard_members(peers, my_id, found)
     admin, admin_host = admin_port(found, warnings)
+    location = found.get(security.JAAS_FILE)
+    jaas = None if location is None else JaasFile(location, system_properties(path, written, environment))
     config = ServerConfig(
         my_id=my_id,
         peers=tuple(structs.replace(spec, admin=admin) if spec.id == my_id else spec for spec in peers),
@@ -188,17 +198,17 @@ def load_zoo_cfg(
         config_version=_version(found),
         dynamic_file=_dynamic_paths(path, written),
         limits=Limits(**limits),
-        auth=security.auth_settings(found),
+        auth=security.auth_settings(found, jaas),
         tls=security.tls_settings(found),
         peer_tls=security.peer_tls_settings(found) if peers else None,
-        peer_sasl=security.peer_sasl_settings(found) if peers else None,
+        peer_sasl=security.peer_sasl_settings(found, jaas) if peers else None,
         throttles=Throttles(**throttles),
         **settings,
     )
     _check(config, path, found)
-    if security.JAAS_FILE in found:
-        warnings += warn_world_readable((Path(found[security.JAAS_FILE].value),))
-    warnings += security.sasl_warnings(found, config.auth)
+    if jaas is not None:
+        warnings += warn_world_readable((jaas.path,))
+    warnings += security.sasl_warnings(found, config.auth, jaas)
     return config, warnings
 
 
@@ -262,7 +272,7 @@ def _values(found: Mapping[str, Entry], warnings: list[str]) -> tuple[dict[str, 
             table, _, name = KEYS[key].setting.rpartition(".")
             {"": settings, "limits": limits, "throttles": throttles}[table][name] = KEYS[key].parse(entry)
         elif key in PROTECTIONS:
-            refuse_protection(entry)
+            refuse_protection(key, found)
         elif ours := extension_name(entry):
             (limits if ours in Limits.__struct_fields__ else settings)[ours] = extension_value(entry, ours)
         elif key not in ELSEWHERE and not is_server_key(key) and not security.is_security(key, entry):
