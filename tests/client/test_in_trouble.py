@@ -7,8 +7,8 @@ import trio
 
 from tests.client.trouble import SCENES, play
 from tests.kit.samples import a_few
-from trioquorum.client import recipes
-from trioquorum.client.recipes import barriers, counters, locks, members, queues, retry, waiters
+from trioquorum.client import lease, recipes
+from trioquorum.client.recipes import barriers, counters, locks, members, places, queues, retry, waiters
 from trioquorum.errors import Code, leaves
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -41,10 +41,7 @@ async def nothing(*_):
 
 
 def goes_on_without_a_session(patch):
-    async def lapsed(self):
-        await trio.sleep_forever()
-
-    patch.setattr("trioquorum.client.client.Client.lapsed", lapsed)
+    patch.setattr(lease, "LEASE_SHARE", 1000.0)
 
 
 def forgets_a_node_whose_answer_was_lost(patch):
@@ -62,12 +59,12 @@ def deletes_once_at_most(patch):
         except Exception:  # noqa: BLE001 - as people write it
             await trio.lowlevel.checkpoint()
 
-    for module in (waiters, locks, members, barriers):
+    for module in (places, waiters, locks, members, barriers):
         patch.setattr(module, "remove", remove)
 
 
 def leaves_what_a_cancelled_call_made(patch):
-    patch.setattr(retry, "_take_back", nothing)
+    patch.setattr(retry, "remove_by_prefix", nothing)
 
 
 def looks_at_nobody_after_the_first_wait(patch):
@@ -91,7 +88,14 @@ def takes_what_another_one_claimed(patch):
         await retry.retry_call(partial(self.session.create, path, b"", ephemeral=True), Code.NODEEXISTS)
         return True
 
-    patch.setattr(queues._Claim, "claim", take)
+    real = places.place_at
+
+    async def place_at(session, path):
+        path = await session.create(f"{path}-", ephemeral=True, sequence=True)
+        return await real(session, path)
+
+    patch.setattr(queues._Claim, "acquire", take)
+    patch.setattr(queues, "place_at", place_at)
 
 
 def adds_again_after_a_lost_answer(patch):
@@ -108,7 +112,7 @@ def leaves_before_the_others(patch):
         mine = f"{self._path}/{session.unique_name()}"
         await retry.ensure(session, self._path)
         await session.create(mine, ephemeral=True)
-        return session, mine
+        return session, await places.place_at(session, mine)
 
     patch.setattr(barriers.DoubleBarrier, "_enter", enter)
 

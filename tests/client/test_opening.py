@@ -92,20 +92,19 @@ def test_a_program_that_forgets_to_close_ends(zookeeper):
 
 
 @pytest.mark.realtime
-def test_what_a_watch_raises_comes_with_the_end(zookeeper, caplog):
+def test_an_exception_in_a_watcher_is_logged(zookeeper, caplog):
     def fail(event: WatchEvent) -> None:
         raise ZeroDivisionError(event.path)
 
     async def main() -> None:
         client = await connect_tcp(zookeeper.hosts).start()
         await client.exists("/a", fail)
-        with pytest.raises(ConnectionLoss):
-            await client.create("/a")
-        with pytest.raises(ZeroDivisionError):
-            await client.close()
+        await client.create("/a")
+        assert await client.exists("/a") is not None
+        await client.close()
 
     asyncio.run(main())
-    assert "the client has ended" in caplog.text
+    assert "ZeroDivisionError: /a" in caplog.text
 
 
 # Whom it asks

@@ -23,7 +23,6 @@ class EnsembleScene:
     """Clients come from nodes of their own names."""
 
     quotas_enforced = False
-    leader_sees_clients = True
     has_java = False
 
     def __init__(self, ensemble: MemoryEnsemble, network: MemoryNetwork, seed: int, pause_s: float = 0.1) -> None:

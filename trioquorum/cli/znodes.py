@@ -536,13 +536,20 @@ async def follow(context: CommandContext, path: ZnodePath = "/", as_json: AsJson
         what = "deleted" if node is None else "changed" if path in known else "created"
         (known.discard if node is None else known.add)(path)
         if begun:
-            _print_change(what, path, node, as_json=as_json)
+            try:
+                _print_change(what, path, node, as_json=as_json)
+            except OSError as error:  # The cache would only log it, but a closed pipe must end the command.
+                failures.append(error)
+                following.cancel()
 
-    begun = False
+    begun, following = False, trio.CancelScope()
+    failures: list[OSError] = []
     async with TreeCache(context.client, path, on_change=changed).kept():
         begun = True
         typer.echo(f"following {path}; Ctrl-C ends it", err=True)
-        await context.hold()
+        with following:
+            await context.hold()
+        raise failures[0]
 
 
 def _print_change(what: str, path: str, node: Node | None, *, as_json: bool) -> None:

@@ -6,11 +6,16 @@ their locks. The client's tasks keep running until it is closed, or until it is 
 
 import asyncio
 import logging
+import sys
+import time
 from collections.abc import Callable, Coroutine
-from types import TracebackType
+from contextvars import Context
+from types import FrameType, TracebackType
 from typing import Any, Final, Self
 
 import anyio
+
+from trioquorum.client.tasks import common_reason
 
 NAME: Final = "trioquorum.client"
 
@@ -26,7 +31,7 @@ class _Task(asyncio.Task[None]):
         if msg is not None:
             return super().cancel(msg)
         if self._on_cancelled is not None and not self.done():
-            self._on_cancelled()
+            self.get_loop().call_soon(self._on_cancelled)  # The loop may not be running at this moment.
         return False
 
 
@@ -143,5 +148,44 @@ def _is_cancelled(error: BaseException) -> bool:
 
 def _raise(errors: list[BaseException]) -> None:
     if len(errors) > 1:
-        raise BaseExceptionGroup("several tasks failed", errors)
+        group = BaseExceptionGroup("several tasks failed", errors)
+        raise common_reason(group) or group
     raise errors[0]
+
+
+def current_clock() -> Callable[[], float]:
+    """Return the running loop's clock. uvloop caches its time, which stands still while the loop is blocked."""
+    loop = asyncio.get_running_loop()
+    return time.monotonic if type(loop).__module__.startswith("uvloop") else loop.time
+
+
+def abandoned_contexts() -> list[Context]:
+    """Find ``asyncio.to_thread`` and ``anyio.to_thread`` calls whose thread runs on after its caller was cancelled.
+
+    asyncio has no API for this, so the frames of the worker threads are inspected, without changing anything.
+    """
+    found = []
+    for innermost in sys._current_frames().values():
+        frame: FrameType | None = innermost
+        while frame is not None:
+            if frame.f_code.co_name == "run" and (context := _abandoned_context(frame)) is not None:
+                found.append(context)
+            frame = frame.f_back
+    return found
+
+
+def _abandoned_context(frame: FrameType) -> Context | None:
+    """Return the context of the call that a worker frame executes, if the future that awaited it is cancelled."""
+    module = frame.f_globals.get("__name__")
+    if module == "anyio._backends._asyncio":
+        context, futures = frame.f_locals.get("context"), [frame.f_locals.get("future")]
+    elif module == "concurrent.futures.thread":
+        item = frame.f_locals.get("self")
+        call = getattr(item, "fn", None) or getattr(item, "task", (None,))[0]  # partial(context.run, ...)
+        context = getattr(getattr(call, "func", None), "__self__", None)
+        chained = getattr(getattr(item, "future", None), "_done_callbacks", ())
+        futures = [cell.cell_contents for each in chained for cell in getattr(each, "__closure__", None) or ()]
+    else:
+        return None
+    cancelled = any(asyncio.isfuture(future) and future.cancelled() for future in futures)
+    return context if cancelled and isinstance(context, Context) else None

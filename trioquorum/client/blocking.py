@@ -7,51 +7,70 @@
         with Lock(client, "/locks/app").held(timeout=5) as place:
             print(place.token)
 
-Each client runs the async one in a thread of its own, with every call and recipe under the same name and with the same
-arguments; any thread may use it. ``client/threads.py`` has the machinery.
+Each client runs the async client in a separate thread, and has every call and recipe under the same name and with the
+same arguments. Any thread may use it. ``client/threads.py`` has the machinery.
 
-Watchers and other functions of the program are called in a second thread, one after the other. So they may block and
-make calls themselves, while the first thread keeps the session alive.
+Watchers and other callbacks run in a second thread, one after another. So they may block and make calls themselves,
+while the first thread keeps the session alive.
 
-A thread cannot be cancelled. Where the async client would cancel a block because the session may be over, a block here
-goes on: its ``Holding.lost`` says so. But after that, whatever its thread asks of a client raises SESSIONEXPIRED, and
-so does the end of the block.
+A thread cannot be cancelled. Where the async client would cancel a block because its lock is lost, a block here
+continues, and ``Holding.lost`` is true. From then on, every client call of that thread raises SESSIONEXPIRED, and so
+does the end of the block. The client never deletes the lock's znode before the thread has left the block.
 
-A forked child has the client, but not its threads: its first call begins a session of its own. What the parent holds
-remains the parent's.
+In a forked child, the first call opens a new session, and caches follow the tree again. Locks and candidacies remain
+the parent's: in the child ``lost`` is true and ``leads`` is false.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import ssl
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
-from functools import partial, update_wrapper
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from functools import partial, update_wrapper, wraps
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, overload
 
-import trio
+import anyio
 
 from trioquorum.client import recipes
+from trioquorum.client.callbacks import require_sync
 from trioquorum.client.client import UNKNOWN, Client as AsyncClient
 from trioquorum.client.connector import CONNECT_TIMEOUT_MS, SESSION_TIMEOUT_MS, connect_tcp
-from trioquorum.client.core import Decode, State
+from trioquorum.client.core import REQUEST_BYTES_MAX, Decode, State
+from trioquorum.client.recipes.caches import OnChange
+from trioquorum.client.recipes.counters import Number
+from trioquorum.client.recipes.long_lived import LongLived
+from trioquorum.client.recipes.waiters import Names
 from trioquorum.client.session import Session
-from trioquorum.client.threads import Holding as Holding, SharedClient, blocking_context, in_thread, result_of
+from trioquorum.client.threads import (
+    ClientThread,
+    Holding as Holding,
+    SharedClient,
+    blocking_context,
+    current_place as current_place,
+    in_thread,
+    result_of,
+)
 from trioquorum.client.transaction import Found, Reads as AsyncReads, Result, Transaction as AsyncTransaction
 from trioquorum.client.watches import Watcher
-from trioquorum.errors import RequestFailed
+from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import Op
 
 P = ParamSpec("P")
 T = TypeVar("T")
+R = TypeVar("R")
+L = TypeVar("L", bound=LongLived)
+
+FORK_RELOAD_S: Final = 2.0
+"""How long the first read of a cache in a forked child waits for the reload, before it gets the inherited copy."""
 
 
 def _plain(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Client, P], T]:
-    """A call that waits for one reply, unless it is to do the same for other nodes too."""
+    """Wrap an async method that needs one reply; with ``parents`` or ``recursive`` it runs as a task."""
 
     def call(self: Client, /, *args: Any, **options: Any) -> T:
         args, options = self._as_callbacks(args), dict(zip(options, self._as_callbacks(options.values()), strict=True))
@@ -65,7 +84,7 @@ def _plain(
 def _task(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Client, P], T]:
-    """A call that asks more than once."""
+    """Wrap an async method that sends several requests, and so runs as a task."""
 
     def call(self: Client, /, *args: Any, **options: Any) -> T:
         args, options = self._as_callbacks(args), dict(zip(options, self._as_callbacks(options.values()), strict=True))
@@ -75,10 +94,10 @@ def _task(
 
 
 class Client:
-    """``trioquorum.client.connect_tcp`` for threads: a block, or ``start`` and ``close``.
+    """``trioquorum.client.connect_tcp`` for threads. Use it as a context manager, or call ``start`` and ``close``.
 
-    It has every call of the async client, with the same arguments. ``on_state`` and watchers are called in a thread of
-    their own, one after the other.
+    It has every call of the async client, with the same arguments. ``on_state`` and watchers are called in a separate
+    thread, one after another.
     """
 
     def __init__(
@@ -93,6 +112,8 @@ class Client:
         sasl: tuple[str, str] | None = None,
         tls: ssl.SSLContext | None = None,
         renew: bool | None = None,
+        wait: bool = True,
+        request_bytes_max: int = REQUEST_BYTES_MAX,
     ) -> None:
         connect = partial(
             connect_tcp,
@@ -104,21 +125,26 @@ class Client:
             sasl=sasl,
             tls=tls,
             renew=renew,
+            request_bytes_max=request_bytes_max,
         )
-        self._shared = SharedClient(connect, on_state)
+        self._shared = SharedClient(connect, on_state, wait=wait)
         self._view: Callable[[AsyncClient], AsyncClient] = lambda client: client
 
     def start(self) -> Self:
-        """Open it, if it is not open.
+        """Open the client, unless it is open. With ``wait=False`` it connects in the background.
 
         Raises:
-            ConnectFailed: there is no session in time.
+            ConnectFailed: no session was established within the connect timeout.
         """
         self._shared.start()
         return self
 
     def close(self) -> None:
-        """Close the session; its ephemerals go now. A program that ends does so automatically."""
+        """Close the session, which deletes its ephemeral znodes. This also happens when the program exits.
+
+        Held locks are marked as lost, and queue jobs may finish. The session stays open until that code has returned.
+        This call waits for the work of ``run`` calls, but not for ``with`` blocks, and never for its own caller.
+        """
         self._shared.close()
 
     def __enter__(self) -> Self:
@@ -139,7 +165,7 @@ class Client:
         return self._view(running.client).through(cast("Session", running.direct))
 
     def _as_callbacks(self, values: Any) -> tuple[Any, ...]:
-        """Functions among the arguments are watchers."""
+        """Wrap the functions among ``values``, which are watchers, to run in the callback thread."""
         return tuple(self._shared.running().callbacks.wrap(each) if callable(each) else each for each in values)
 
     def _seen_as(self, view: Callable[[AsyncClient], AsyncClient]) -> Client:
@@ -148,13 +174,19 @@ class Client:
         return other
 
     def below(self, path: str) -> Client:
-        """A client of the same session for which ``path`` is the whole tree; ``ensure("/")`` makes it."""
+        """Return a client of the same session with ``path`` as its chroot; ``ensure("/")`` creates that znode."""
         return self._seen_as(lambda client: self._view(client).below(path))
 
     def this_session(self) -> Client:
-        """A client for what must end with the present session: after that all its calls raise SESSIONEXPIRED."""
-        client = self._client.this_session()
-        return self._seen_as(lambda _: client)
+        """Return a client that is bound to the current session: once that ends, its calls raise SESSIONEXPIRED."""
+        bound = self._client.this_session()
+
+        def view(client: AsyncClient) -> AsyncClient:
+            if client.shared_session is not bound.shared_session:
+                raise RequestFailed(Code.SESSIONEXPIRED, "", "its session was closed, or belongs to the parent process")
+            return bound
+
+        return self._seen_as(view)
 
     create = _plain(AsyncClient.create)
     create2 = _plain(AsyncClient.create2)
@@ -179,44 +211,44 @@ class Client:
     who_am_i = _plain(AsyncClient.who_am_i)
 
     def forget(self, path: str, watcher: Watcher) -> None:
-        """Stop notifying ``watcher``, which was given as ``watch=`` for ``path``; other watchers stay."""
+        """Stop notifying ``watcher``, which was given as ``watch=`` for ``path``; other watchers are kept."""
         client, (callback,) = self._client, self._as_callbacks((watcher,))
         self._shared.call(lambda: client.forget(path, callback))
 
     def call(self, op: Op, body: bytes, decode: Decode[T]) -> T:
-        """Any other request: its encoded record, and what decodes the body of its reply. It knows no chroot.
+        """Send a raw request with the encoded record ``body``, and decode the reply. The chroot is not applied.
 
         Raises:
-            RequestFailed: as every request.
+            RequestFailed: as for every request.
         """
         return result_of(self._direct.call(op, body, decode))
 
     def transaction(self) -> Transaction:
-        """Writes that happen together or not at all."""
+        """Start a transaction: several writes that succeed or fail together."""
         client = self._direct
         return Transaction(client._commit, client._chroot, client._note_owner)
 
     def reads(self) -> Reads:
-        """Many reads in one request."""
+        """Start a batch of reads that is sent as one request."""
         client = self._direct
         return Reads(client._fetch, client._chroot)
 
     def set_hosts(self, hosts: str) -> None:
-        """Ask other servers of the same ensemble from now on, in the session that there is.
+        """Replace the server list with other servers of the same ensemble, keeping the session.
 
         Raises:
-            ConfigError: ``hosts`` is no list of servers, or has another chroot than the client.
+            ConfigError: ``hosts`` is not a valid connect string, or its chroot differs from the client's.
         """
         client = self._client
         self._shared.call(lambda: client.set_hosts(hosts))
 
     def retry(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
-        """Make a call until it is known whether it happened: ``client.retry(client.set, "/a", b"1")``.
+        """Retry a call until its outcome is known: ``client.retry(client.set, "/a", b"1")``.
 
-        A write may happen twice: ``create`` may end with NODEEXISTS and ``delete`` with NONODE though they did it.
+        A write may happen twice: ``create`` may raise NODEEXISTS and ``delete`` NONODE although they succeeded.
 
         Raises:
-            RequestFailed: anything but CONNECTIONLOSS and REQUESTTIMEOUT.
+            RequestFailed: any code except CONNECTIONLOSS and REQUESTTIMEOUT.
         """
         while True:
             try:
@@ -229,356 +261,576 @@ class Client:
     def listen(self, listener: Callable[[State], object]) -> Iterator[None]:
         """Call ``listener`` with each new state of the session during the block."""
         client, (callback,) = self._client, self._as_callbacks((listener,))
-        listening = client.listen(callback)
-        self._shared.call(listening.__enter__)
+        listening, thread = client.listen(callback), self._shared.running()
+        thread.call(listening.__enter__)
         try:
             yield
         finally:
-            self._shared.call(partial(listening.__exit__, None, None, None))
+            thread.call_soon(partial(listening.__exit__, None, None, None))
 
     @property
     def state(self) -> State:
-        """Of the session, as far as known here."""
+        """The last known state of the session."""
         return self._client.state
 
     @property
     def session(self) -> int:
-        """The session's id."""
+        """The session id."""
         return self._client.session
 
     @property
     def session_timeout_ms(self) -> int:
-        """As granted by the server."""
+        """The session timeout negotiated with the server."""
         return self._client.session_timeout_ms
 
     @property
     def last_zxid(self) -> int:
-        """The newest zxid a reply carried."""
+        """The highest zxid seen in a reply."""
         return self._client.last_zxid
 
     @property
     def chroot(self) -> str:
-        """The node that this client calls ``/``; empty if that is the root itself."""
+        """The path of the znode that this client calls ``/``; empty without a chroot."""
         return self._client.chroot
 
     @property
     def failure(self) -> str:
-        """Why there is no connection; empty while there is one."""
+        """The reason why there is no connection; empty while connected."""
         return self._client.failure
 
 
 class Transaction(AsyncTransaction):
-    """Several writes that happen together or not at all: at ``commit``, or at the end of a ``with`` block."""
+    """Collects writes that succeed or fail together. ``commit`` sends them, as does the end of a ``with`` block."""
 
     def __enter__(self) -> Self:
-        """Collect operations in a block."""
+        """Return the transaction, to collect operations in the block."""
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        """Commit them, unless the block has failed."""
+        """Commit the transaction, unless the block raised."""
         if kind is None:
             self.commit()
 
     def commit(self) -> list[Result]:  # type: ignore[override]
-        """Do all of it; one result per operation.
+        """Execute all operations atomically; return one result per operation.
 
         Raises:
-            TransactionFailed: rolled back; it says which operation failed and why.
-            RequestFailed: as every request.
+            TransactionFailed: the transaction was rolled back; the error says which operation failed and why.
+            RequestFailed: as for every request.
         """
         return result_of(super().commit())
 
 
 class Reads(AsyncReads):
-    """Many reads in one request."""
+    """Collects reads that ``fetch`` sends as one request."""
 
     def fetch(self) -> list[Found]:  # type: ignore[override]
-        """Read all of it; one result for each, which is the code where there is nothing to read.
+        """Execute all reads; return one result each, which is an error code if that read failed.
 
         Raises:
-            RequestFailed: as every request; UNIMPLEMENTED by servers before 3.6.
+            RequestFailed: as for every request; UNIMPLEMENTED by servers before 3.6.
         """
         return result_of(super().fetch())
 
 
-# Recipes: those of ``trioquorum.client.recipes``, by the same names.
+# The recipes of ``trioquorum.client.recipes``, under the same names.
 
 
-class _Recipe:
-    """One object of the async recipes, for each time that the client is open."""
+class _Recipe(Generic[R]):
+    """Wraps an async recipe, which is created again whenever the client is opened, also in a forked child."""
 
-    _kind: Callable[..., Any]
-
-    def __init__(self, client: Client, *args: Any, **options: Any) -> None:
+    def __init__(self, client: Client, create: Callable[[AsyncClient], R]) -> None:
+        if not isinstance(client, Client):
+            advice = "for the async client use trioquorum.client.recipes"
+            raise TypeError(f"{type(self).__name__} needs a blocking client, not {client!r}; {advice}")
         self._client = client
-        self._args, self._options = args, options
-        self._made: tuple[AsyncClient | None, Any] = (None, None)
+        self._shared = client._shared
+        self._create = create
+        self._created: tuple[ClientThread, R] | None = None
 
-    @property
-    def _shared(self) -> SharedClient:
-        return self._client._shared
+    def _create_in(self, thread: ClientThread) -> R:
+        return thread.call(partial(self._create, self._client._view(thread.client)))
 
-    @property
-    def _recipe(self) -> Any:
-        opened = self._shared.running().client
-        if self._made[0] is not opened:
-            wrap = self._client._as_callbacks
-            options = dict(zip(self._options, wrap(self._options.values()), strict=True))
-            make = partial(type(self)._kind, self._client._client, *self._args, **options)
-            self._made = opened, self._shared.call(make)
-        return self._made[1]
+    def _recipe_in(self, thread: ClientThread) -> R:
+        created = self._created
+        if created is None or created[0] is not thread:
+            self._created = created = thread, self._create_in(thread)
+        return created[1]
 
 
 def _waits(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
-    """A call of a recipe."""
+    """Wrap an async method of a recipe."""
 
-    def call(self: _Recipe, /, *args: Any, **options: Any) -> T:
-        return self._shared.run(partial(method, self._recipe, *args, **options))
+    def call(self: _Recipe[Any], /, *args: Any, **options: Any) -> T:
+        thread = self._shared.running()
+        return thread.run(partial(method, self._recipe_in(thread), *args, **options))
 
     return cast("Callable[Concatenate[Any, P], T]", update_wrapper(call, method))
 
 
 def _holds(
     method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[Any]],
-    shown: Callable[[Any, Any], T],
+    convert: Callable[[Any], T],
+    *,
+    is_job: bool = False,
 ) -> Callable[Concatenate[Any, P], AbstractContextManager[T]]:
-    """A block of a recipe; the program gets what ``shown`` makes of the recipe here and of what the async one gives."""
+    """Wrap an async context manager of a recipe; the block receives ``convert`` of the async block's value."""
 
-    def block(self: _Recipe, /, *args: Any, **options: Any) -> AbstractContextManager[T]:
-        return blocking_context(self._shared, partial(method, self._recipe, *args, **options), partial(shown, self))
+    @contextmanager
+    def block(self: _Recipe[Any], /, *args: Any, **options: Any) -> Iterator[T]:
+        thread = self._shared.running()
+        make = partial(method, self._recipe_in(thread), *args, **options)
+        with blocking_context(thread, make, convert, is_job=is_job) as value:
+            yield value
 
     return cast("Callable[Concatenate[Any, P], AbstractContextManager[T]]", update_wrapper(block, method))
 
 
-def _holding(_: object, place: recipes.Place) -> Holding:
-    return Holding(place)
-
-
-def _holdings(_: object, places: Mapping[str, recipes.Place]) -> dict[str, Holding]:
+def _holdings(places: Mapping[str, recipes.Place]) -> dict[str, Holding]:
     return {path: Holding(place) for path, place in places.items()}
 
 
-def _as_it_is(_: object, value: T) -> T:
-    return value
+def _entry(data: bytes) -> bytes:
+    return data
 
 
-class _Followed:
-    """Something that is kept up to date during a block."""
-
-    def __init__(self, recipe: _Recipe, real: Any) -> None:
-        self._shared = recipe._shared
-        self._real = real
-
-    def changed(self, timeout: float | None = None) -> bool:
-        """Wait until it changes, with a timeout in seconds; whether it did, since this returned True last."""
-        return _happens(self._shared, self._real.changed, timeout)
-
-
-def _happens(shared: SharedClient, event: Callable[[], Awaitable[object]], timeout: float | None) -> bool:
+def _wait_for(thread: ClientThread, event: Callable[[], Awaitable[object]], timeout: float | None) -> bool:
     async def wait() -> bool:
-        with trio.move_on_after(math.inf if timeout is None else timeout):
+        with anyio.move_on_after(math.inf if timeout is None else timeout):
             await event()
             return True
         return False
 
-    return shared.run(wait)
+    return thread.run(wait)
 
 
-class Lock(_Recipe):
-    """One holder at a time, first come first served."""
+class Lock(_Recipe[recipes.Lock]):
+    """A fair mutual exclusion lock: one holder at a time, in order of arrival."""
 
-    _kind = recipes.Lock
-    held = _holds(recipes.Lock.held, _holding)
+    def __init__(self, client: Client, path: str, *, names: Names = "kazoo") -> None:
+        super().__init__(client, lambda it: recipes.Lock(it, path, names=names))
+
+    held = _holds(recipes.Lock.held, Holding)
     contenders = _waits(recipes.Lock.contenders)
 
 
-class MultiLock(_Recipe):
-    """Several locks, all or none."""
+class MultiLock(_Recipe[recipes.MultiLock]):
+    """Several locks that are held together or not at all."""
 
-    _kind = recipes.MultiLock
+    def __init__(self, client: Client, paths: Iterable[str], *, names: Names = "kazoo") -> None:
+        listed = tuple(paths)
+        super().__init__(client, lambda it: recipes.MultiLock(it, listed, names=names))
+
     held = _holds(recipes.MultiLock.held, _holdings)
 
 
-class ReadWriteLock(_Recipe):
-    """Many readers or one writer."""
+class ReadWriteLock(_Recipe[recipes.ReadWriteLock]):
+    """A lock for any number of readers or one writer."""
 
-    _kind = recipes.ReadWriteLock
-    reading = _holds(recipes.ReadWriteLock.reading, _holding)
-    writing = _holds(recipes.ReadWriteLock.writing, _holding)
+    def __init__(self, client: Client, path: str, *, names: Names = "kazoo") -> None:
+        super().__init__(client, lambda it: recipes.ReadWriteLock(it, path, names=names))
+
+    reading = _holds(recipes.ReadWriteLock.reading, Holding)
+    writing = _holds(recipes.ReadWriteLock.writing, Holding)
     contenders = _waits(recipes.ReadWriteLock.contenders)
 
 
-class Semaphore(_Recipe):
-    """As many holders as there are leases."""
+class Semaphore(_Recipe[recipes.Semaphore]):
+    """A semaphore with at most ``leases`` holders at a time."""
 
-    _kind = recipes.Semaphore
-    held = _holds(recipes.Semaphore.held, _holding)
+    def __init__(self, client: Client, path: str, leases: int, *, names: Names = "kazoo") -> None:
+        super().__init__(client, lambda it: recipes.Semaphore(it, path, leases, names=names))
+
+    held = _holds(recipes.Semaphore.held, Holding)
     holders = _waits(recipes.Semaphore.holders)
 
 
-class Candidacy(_Followed):
-    """Whether a candidate leads."""
+class _Started(Generic[L]):
+    """A recipe that runs in the background of one process, until ``close`` or the end of a ``with`` block."""
+
+    def __init__(self, thread: ClientThread, real: L) -> None:
+        self._thread = thread
+        self._real = real
+        self._closed = False
+
+    def _current(self) -> L:
+        return self._real
+
+    def changed(self, timeout: float | None = None) -> bool:
+        """Wait up to ``timeout`` seconds for a change; return whether there was one since this last returned True.
+
+        Raises:
+            RequestFailed: the recipe has stopped; the error says why.
+        """
+        real = self._current()
+        return _wait_for(self._thread, real._next_change, timeout)
+
+    def close(self) -> None:
+        """Stop it, and remove its watch or znode. Idempotent."""
+        self._closed = True
+        self._thread.on_close.discard(self._real._stop)
+        if self._thread.call_soon(self._real._stop):
+            with suppress(RequestFailed):  # The client is closed, or this thread has lost a lock.
+                self._thread.run(self._real.close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        task = self._real._task
+        failure = None if task is None or self._thread.closing else task.failure
+        self.close()
+        if kind is None and failure is not None:
+            raise failure
+
+
+class Candidacy(_Started[recipes.Candidacy]):
+    """A candidate in an election, as returned by ``Election.start`` and ``Election.standing``."""
 
     @property
     def place(self) -> recipes.Place | None:
-        """With the token, while it leads."""
-        place: recipes.Place | None = self._real.place
-        return place
+        """The place with the fencing token while this candidate leads, and None otherwise."""
+        return None if self._closed or self._thread.closing else self._real.place
 
     @property
     def leads(self) -> bool:
-        """Whether it leads now, as far as known here."""
+        """True if this candidate is the leader at this moment. Always false in a forked child."""
         return self.place is not None
 
+    def leader_only(self, function: Callable[P, T]) -> Callable[P, T | None]:
+        """Decorate a function, so that a call runs it only on the leader and returns None elsewhere.
 
-class Election(_Recipe):
-    """One leader among the candidates; the next in line follows."""
+        The leadership is not released while the function runs. If it is lost, ``current_place().lost`` says so, and the
+        call raises SESSIONEXPIRED at its end.
+        """
+        require_sync(function, "a leader_only function of the blocking client")
 
-    _kind = recipes.Election
-    leading = _holds(recipes.Election.leading, _holding)
-    standing = _holds(recipes.Election.standing, Candidacy)
+        @wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> T | None:
+            if not self.leads:
+                return None
+            with blocking_context(self._thread, self._real._if_leading, lambda place: place) as place:
+                return None if place is None else function(*args, **kwargs)
+
+        return call
+
+
+class Election(_Recipe[recipes.Election]):
+    """Elects one leader among the candidates, in order of arrival."""
+
+    def __init__(self, client: Client, path: str, *, names: Names = "kazoo") -> None:
+        super().__init__(client, lambda it: recipes.Election(it, path, names=names))
+        self._candidacy: Candidacy | None = None
+
+    leading = _holds(recipes.Election.leading, Holding)
     candidates = _waits(recipes.Election.candidates)
     leader = _waits(recipes.Election.leader)
 
     def run(self, work: Callable[[Holding], T], name: bytes = b"") -> T:
-        """Do ``work`` as the leader, in a thread; what it returns.
+        """Run ``work`` as the leader, in a separate thread, and return its result.
 
-        It should end soon once its holding is ``lost``: this candidate stands again when it has.
+        It should return soon after its holding is ``lost``. It is then started again when this candidate leads again.
         """
-        recipe = self._recipe
-        return cast("T", self._shared.run(lambda: recipe.run(in_thread(work, Holding), name)))
+        thread = self._shared.running()
+        return thread.run(partial(self._recipe_in(thread).run, in_thread(thread, work, Holding), name))
+
+    @contextmanager
+    def standing(self, name: bytes = b"") -> Iterator[Candidacy]:
+        """Be a candidate during the block, across sessions; the ``Candidacy`` says whether it leads."""
+        with self._stand(name) as candidacy:
+            yield candidacy
+
+    def start(self, name: bytes = b"") -> Candidacy:
+        """Be a candidate until ``close``, across sessions. A forked child becomes one only by calling this itself."""
+        known = self._candidacy
+        if known is None or known._thread is not self._shared.running() or not known._real._running:
+            self._candidacy = known = self._stand(name)
+        return known
+
+    def close(self) -> None:
+        """End the candidacy that ``start`` began, and resign if it leads. Idempotent."""
+        if self._candidacy is not None:
+            self._candidacy.close()
+
+    def _stand(self, name: bytes) -> Candidacy:
+        thread = self._shared.running()
+        election = self._create_in(thread)
+
+        async def start() -> recipes.Candidacy:
+            candidacy = await election.start(name)
+            thread.on_close.add(candidacy._stop)
+            return candidacy
+
+        return Candidacy(thread, thread.run(start))
 
 
-class Members(_Recipe):
-    """Which members are there."""
+class Members(_Recipe[recipes.Members]):
+    """A group in which each live member has an ephemeral znode."""
 
-    _kind = recipes.Members
-    joined = _holds(recipes.Members.joined, _as_it_is)
+    def __init__(self, client: Client, path: str) -> None:
+        super().__init__(client, lambda it: recipes.Members(it, path))
+
+    joined = _holds(recipes.Members.joined, lambda _: None)
     present = _waits(recipes.Members.present)
 
 
-class Partition(_Recipe):
-    """Divides items among the members present."""
+class Partition(_Recipe[recipes.Partition]):
+    """Divides ``items`` among the current members, and rebalances when they change."""
 
-    _kind = recipes.Partition
+    def __init__(self, client: Client, path: str, items: Iterable[str], *, name: str = "") -> None:
+        listed = tuple(items)
+        super().__init__(client, lambda it: recipes.Partition(it, path, listed, name=name))
 
     def run(self, work: Callable[[Holding], object]) -> None:
-        """Be a member, and do ``work`` for every item of ours, each in a thread, until the client is closed.
+        """Join the group, and run ``work`` for every assigned item, each in its own thread, until the client is closed.
 
-        It gets a holding with the item as ``path``, and must end soon once that is ``lost``: until then nobody else
-        gets the item.
+        ``work`` receives a holding with the item as ``path``, and must return soon after that is ``lost``: no other
+        member gets the item until then.
         """
-        recipe = self._recipe
-        self._shared.run(lambda: recipe.run(in_thread(work, lambda item: Holding(recipes.Place(item, 0)))))
+        thread = self._shared.running()
+        adapted = in_thread(thread, work, lambda item: Holding(recipes.current_place(), item))
+        thread.run(partial(self._recipe_in(thread).run, adapted))
 
 
-class Queue(_Recipe):
-    """Entries with priorities; one comes back when its taker fails."""
+class Queue(_Recipe[recipes.Queue]):
+    """A FIFO queue with priorities, in which an entry is redelivered if its consumer fails."""
 
-    _kind = recipes.Queue
+    def __init__(self, client: Client, path: str) -> None:
+        super().__init__(client, lambda it: recipes.Queue(it, path))
+        self._stopping = False
+        self._running: tuple[ClientThread, recipes.Queue] | None = None
+
     put = _waits(recipes.Queue.put)
     put_all = _waits(recipes.Queue.put_all)
     size = _waits(recipes.Queue.size)
-    taken = _holds(recipes.Queue.taken, _as_it_is)
+    taken = _holds(recipes.Queue.taken, _entry, is_job=True)
 
     def run(self, work: Callable[[bytes], object]) -> None:
-        """Do ``work`` for each entry, one after the other, in a thread, until the client is closed."""
-        recipe = self._recipe
-        self._shared.run(lambda: recipe.run(in_thread(work, lambda entry: entry)))
+        """Run ``work(data)`` for one entry after another, in a separate thread, until ``stop`` is called.
+
+        If the client is closed instead, the current job finishes and is consumed, and this raises SESSIONEXPIRED.
+        """
+        thread = self._shared.running()
+        adapted = in_thread(thread, work, _entry, is_job=True)
+
+        async def run() -> None:
+            queue = self._shared_queue(thread)
+            if self._stopping:
+                queue.stop()
+            try:
+                await queue.run(adapted)
+            finally:
+                self._stopping = self._stopping and queue._runs > 0
+
+        thread.run(run)
+
+    def _shared_queue(self, thread: ClientThread) -> recipes.Queue:
+        """Return the async queue of all ``run`` calls. Called in the Trio thread, so concurrent calls agree."""
+        if self._running is None or self._running[0] is not thread:
+            self._running = thread, self._create(self._client._view(thread.client))
+        return self._running[1]
+
+    def stop(self) -> None:
+        """Make this object's ``run`` calls return after their current entry; safe in a signal handler or a job."""
+        self._stopping = True
+        if (running := self._running) is not None:
+            running[0].call_soon(lambda: running[1].stop() if self._stopping else None)
 
 
-class KeptCounter(_Followed):
-    """A counter that follows every change."""
+class Tree(_Started[recipes.TreeCache]):
+    """A running cache, as returned by ``start`` and ``kept``. In a forked child it follows the tree again."""
 
-    @property
-    def value(self) -> float:
-        """The number as far as known here."""
-        return cast("float", self._shared.call(lambda: self._real.value))
+    def __init__(self, recipe: _Recipe[recipes.TreeCache], *, wait: bool) -> None:
+        thread = recipe._shared.running()
+        super().__init__(thread, recipe._create_in(thread))
+        self._recipe = recipe
+        thread.run(partial(self._real.start, wait=wait))
 
+    def _current(self) -> recipes.TreeCache:
+        if self._thread.pid != os.getpid() and not self._closed:
+            with suppress(RequestFailed):  # The client is closed, so the inherited copy stays, and is not fresh.
+                self._restart_after_fork()
+        return self._real
 
-class Counter(_Recipe):
-    """A number that all change."""
-
-    _kind = recipes.Counter
-    value = _waits(recipes.Counter.value)
-    add = _waits(recipes.Counter.add)
-    set = _waits(recipes.Counter.set)
-    replace = _waits(recipes.Counter.replace)
-    kept = _holds(recipes.Counter.kept, KeptCounter)
-
-
-class TimedLease(_Recipe):
-    """A lease that outlives sessions, for cron jobs."""
-
-    _kind = recipes.TimedLease
-    take = _waits(recipes.TimedLease.take)
-    give_up = _waits(recipes.TimedLease.give_up)
-    holder = _waits(recipes.TimedLease.holder)
-
-
-class Barrier(_Recipe):
-    """Holds everybody up until it is opened."""
-
-    _kind = recipes.Barrier
-    close = _waits(recipes.Barrier.close)
-    open = _waits(recipes.Barrier.open)
-
-    def wait(self, timeout: float | None = None) -> bool:
-        """Wait until it is open, with a timeout in seconds; whether it is."""
-        return _happens(self._shared, self._recipe.wait, timeout)
-
-
-class DoubleBarrier(_Recipe):
-    """Begins and ends together."""
-
-    _kind = recipes.DoubleBarrier
-    together = _holds(recipes.DoubleBarrier.together, _as_it_is)
-
-
-class Tree(_Followed):
-    """A copy that follows every change."""
+    def _restart_after_fork(self) -> None:
+        shared = self._recipe._shared
+        with shared._lock:
+            if self._thread.pid == os.getpid():
+                return
+            thread = shared.running(wait=False)
+            real = self._recipe._create_in(thread)
+            real._inherit(self._real)
+            thread.run(partial(real.start, wait=False))
+            assert real._task is not None
+            _wait_for(thread, real._task.ready.wait, FORK_RELOAD_S)
+            self._real, self._thread = real, thread
 
     @property
     def nodes(self) -> Mapping[str, recipes.Node]:
-        """Path → node, as it is now."""
-        return self._shared.call(lambda: dict(self._real.nodes))
+        """A snapshot of the copy, by path."""
+        return self._current().nodes.copy()
 
     @property
     def fresh(self) -> bool:
-        """Whether it has followed every change so far: not while there is no connection."""
-        return bool(self._real.fresh)
+        """True while the cache is running, its server responds, and every reported change has been read."""
+        return self._current().fresh and not self._closed
 
     def get(self, path: str) -> recipes.Node | None:
-        """One node of it."""
-        return cast("recipes.Node | None", self._real.nodes.get(path))
+        """Return the cached znode at ``path``, or None."""
+        return self._current().get(path)
 
     def children(self, path: str) -> Sequence[str]:
-        """Names of the children."""
-        return cast("Sequence[str]", self._shared.call(lambda: self._real.children(path)))
+        """Return the sorted names of the cached children of ``path``."""
+        return self._current().children(path)
 
     def changes(self) -> Iterator[Mapping[str, recipes.Node]]:
-        """All nodes, now and after every change, until the client is closed."""
+        """Yield ``nodes`` at once and after every change, until the cache or the client is closed."""
         yield self.nodes
         while self.changed():
             yield self.nodes
 
 
-class TreeCache(_Recipe):
-    """A copy of a node with all below it."""
+class TreeCache(_Recipe[recipes.TreeCache]):
+    """A local copy of a znode and all its descendants. ``on_change`` is called in the callback thread."""
 
     _kind = recipes.TreeCache
-    kept = _holds(recipes.TreeCache.kept, Tree)
+
+    def __init__(self, client: Client, path: str, *, on_change: OnChange | None = None) -> None:
+        if on_change is not None:
+            require_sync(on_change, "on_change")
+        super().__init__(client, lambda it: self._kind(it, path))
+        self._on_change = on_change
+        self._tree: Tree | None = None
+
+    def _create_in(self, thread: ClientThread) -> recipes.TreeCache:
+        cache = super()._create_in(thread)
+        cache._on_change = None if self._on_change is None else thread.callbacks.wrap(self._on_change)
+        return cache
+
+    @contextmanager
+    def kept(self, *, wait: bool = True) -> Iterator[Tree]:
+        """Keep the copy up to date during the block, which starts once it is complete, or at once without ``wait``."""
+        with Tree(self, wait=wait) as tree:
+            yield tree
+
+    def start(self, *, wait: bool = True) -> Tree:
+        """Keep the copy up to date until ``close``; return it once it is complete, or at once without ``wait``."""
+        if self._tree is None or self._tree._closed or not self._tree._current()._running:
+            self._tree = Tree(self, wait=wait)
+        return self._tree
+
+    def close(self) -> None:
+        """Stop the copy that ``start`` returned. Idempotent."""
+        if self._tree is not None:
+            self._tree.close()
 
 
-class ChildrenCache(_Recipe):
-    """A copy of a node and its children."""
+class ChildrenCache(TreeCache):
+    """A local copy of a znode and its direct children; otherwise like ``TreeCache``."""
 
     _kind = recipes.ChildrenCache
-    kept = _holds(recipes.ChildrenCache.kept, Tree)
 
 
-class NodeCache(_Recipe):
-    """A copy of one node."""
+class NodeCache(TreeCache):
+    """A local copy of one znode; otherwise like ``TreeCache``."""
 
     _kind = recipes.NodeCache
-    kept = _holds(recipes.NodeCache.kept, Tree)
+
+
+class KeptCounter(Generic[Number]):
+    """A local copy of a counter; reading it needs no request."""
+
+    def __init__(self, tree: Tree, counter: recipes.Counter[Number]) -> None:
+        self._tree = tree
+        self._counter: recipes.Counter[Number] = counter
+
+    @property
+    def value(self) -> Number:
+        """The last known value."""
+        node = self._tree.get(self._counter._path)
+        return self._counter._parse(None if node is None else node.data)
+
+    @property
+    def fresh(self) -> bool:
+        """True while the copy is in sync with its server."""
+        return self._tree.fresh
+
+    def changed(self, timeout: float | None = None) -> bool:
+        """Wait up to ``timeout`` seconds for a change; return whether there was one since this last returned True."""
+        return self._tree.changed(timeout)
+
+
+class Counter(_Recipe[recipes.Counter[Number]]):
+    """A shared integer that starts at 0, or a float with ``default=0.0``."""
+
+    @overload
+    def __init__(self: Counter[int], client: Client, path: str) -> None: ...
+
+    @overload
+    def __init__(self, client: Client, path: str, *, default: Number) -> None: ...
+
+    def __init__(self, client: Client, path: str, *, default: Any = 0) -> None:
+        super().__init__(client, lambda it: recipes.Counter(it, path, default=default))
+        self._path = path
+
+    def _run(self, call: Callable[[recipes.Counter[Number]], Awaitable[T]]) -> T:
+        thread = self._shared.running()
+        return thread.run(partial(call, self._recipe_in(thread)))
+
+    def value(self) -> Number:
+        """Read the current value."""
+        return self._run(lambda counter: counter.value())
+
+    def add(self, change: Number) -> Number:
+        """Add ``change`` atomically, and return the new value. Raises CONNECTIONLOSS if the outcome is unknown."""
+        return self._run(lambda counter: counter.add(change))
+
+    def set(self, value: Number) -> None:
+        """Set the value unconditionally."""
+        self._run(lambda counter: counter.set(value))
+
+    def replace(self, expected: Number, value: Number) -> bool:
+        """Compare and set: store ``value`` if the counter is ``expected``, and return whether it was."""
+        return self._run(lambda counter: counter.replace(expected, value))
+
+    @contextmanager
+    def kept(self) -> Iterator[KeptCounter[Number]]:
+        """Keep a local copy of the value up to date during the block."""
+        with NodeCache(self._client, self._path).kept() as tree:
+            yield KeptCounter(tree, self._recipe_in(self._shared.running()))
+
+
+class TimedLease(_Recipe[recipes.TimedLease]):
+    """A lease that outlives sessions, for cron jobs."""
+
+    def __init__(self, client: Client, path: str) -> None:
+        super().__init__(client, lambda it: recipes.TimedLease(it, path))
+
+    take = _waits(recipes.TimedLease.take)
+    acquire = _waits(recipes.TimedLease.acquire)
+    give_up = _waits(recipes.TimedLease.give_up)
+    holder = _waits(recipes.TimedLease.holder)
+
+
+class Barrier(_Recipe[recipes.Barrier]):
+    """A barrier that is closed while its znode exists."""
+
+    def __init__(self, client: Client, path: str) -> None:
+        super().__init__(client, lambda it: recipes.Barrier(it, path))
+
+    close = _waits(recipes.Barrier.close)
+    open = _waits(recipes.Barrier.open)
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait up to ``timeout`` seconds until the barrier is open; return whether it is."""
+        thread = self._shared.running()
+        return _wait_for(thread, self._recipe_in(thread).wait, timeout)
+
+
+class DoubleBarrier(_Recipe[recipes.DoubleBarrier]):
+    """A block that ``count`` clients enter together and leave together."""
+
+    def __init__(self, client: Client, path: str, count: int) -> None:
+        super().__init__(client, lambda it: recipes.DoubleBarrier(it, path, count))
+
+    together = _holds(recipes.DoubleBarrier.together, Holding)

@@ -23,6 +23,8 @@ class Chroot(msgspec.Struct, frozen=True):
         """
         if path[:1] != "/":
             raise RequestFailed(Code.BADARGUMENTS, path, "a path begins with /")
+        if "//" in path or "/." in path or (path[-1] == "/" and not numbered):
+            _check_segments(path, numbered=numbered)
         if not self.path:
             return path
         return self.path if path == WHOLE and not numbered else self.path + path
@@ -36,6 +38,11 @@ class Chroot(msgspec.Struct, frozen=True):
     def wrap_watcher(self, watcher: Watcher) -> Watcher:
         """Wrap ``watcher`` to receive client-side paths. Wrappers of equal watchers are equal, so it is called once."""
         return ChrootWatcher(self, watcher) if self.path else watcher
+
+
+def _check_segments(path: str, *, numbered: bool) -> None:
+    if path != WHOLE and not {"", ".", ".."}.isdisjoint(path.split("/")[1 : -1 if numbered else None]):
+        raise RequestFailed(Code.BADARGUMENTS, path, "a path cannot contain //, /./ or /../, or end with /")
 
 
 class ChrootWatcher(msgspec.Struct, frozen=True):

@@ -13,9 +13,10 @@ from typing import Final
 
 import anyio
 
+from trioquorum.client.callbacks import require_sync
 from trioquorum.client.chroot import Chroot
 from trioquorum.client.client import CONFIG_NODE as CONFIG_NODE, Client
-from trioquorum.client.core import State
+from trioquorum.client.core import REQUEST_BYTES_MAX, State
 from trioquorum.client.servers import (
     Server,
     listed,
@@ -79,8 +80,15 @@ class Connection(AbstractAsyncContextManager[Client]):
     """
 
     def __init__(
-        self, session: Callable[[], Session], chroot: Chroot, connect_timeout_ms: int, *, follow: bool
+        self,
+        session: Callable[[], Session],
+        chroot: Chroot,
+        connect_timeout_ms: int,
+        *,
+        follow: bool,
+        wait: bool = True,
     ) -> None:
+        self._wait = wait
         self._session = session
         self._chroot = chroot
         self._timeout_s = connect_timeout_ms / 1000
@@ -110,7 +118,8 @@ class Connection(AbstractAsyncContextManager[Client]):
     async def _opened(self, *, alone: bool) -> AsyncIterator[tuple[Session, Client]]:
         session = self._session()
         async with beside(session.run, session.leave, session.on_cancelled, alone=alone):
-            await session.wait_connected(self._timeout_s)
+            if self._wait:
+                await session.wait_connected(self._timeout_s)
             if self._follow:
                 session.go_on(partial(follow_members, session))
             yield session, Client(session, self._chroot)
@@ -127,6 +136,8 @@ def connect(
     sasl: tuple[str, str] | None = None,
     chroot: str = "",
     renew: bool | None = False,
+    wait: bool = True,
+    request_bytes_max: int = REQUEST_BYTES_MAX,
 ) -> Connection:
     """Open a client whose session is closed when the block ends.
 
@@ -134,6 +145,9 @@ def connect(
     at most ``request_timeout_ms`` (None: the negotiated session timeout) for a connection, and as long again for its
     reply. ``on_state`` is called synchronously with each new state. ``observer`` receives all traffic, to record
     histories for checkers (``trioquorum.testing``).
+
+    With ``wait=False`` the block starts at once and the client connects in the background. ``request_bytes_max`` is the
+    servers' ``jute.maxbuffer``. An exception in ``on_state`` or in a watcher is logged, and the client continues.
 
     With ``read_only``, a server without a quorum is accepted until a writable one is found. It serves stale data and
     refuses writes with NOTREADONLY, in a session that ends with the connection; an earlier session is kept for later.
@@ -151,6 +165,8 @@ def connect(
     """
     if not dials:
         raise ConfigError("no server to connect to; give at least one")
+    if on_state is not None:
+        require_sync(on_state, "on_state")
     login = None if sasl is None else partial(_login, *sasl)
     session = partial(
         Session,
@@ -162,8 +178,9 @@ def connect(
         read_only=read_only,
         login=login,
         renew=renew,
+        request_bytes_max=request_bytes_max,
     )
-    return Connection(session, parse_chroot(chroot), connect_timeout_ms, follow=isinstance(dials[0], Server))
+    return Connection(session, parse_chroot(chroot), connect_timeout_ms, follow=isinstance(dials[0], Server), wait=wait)
 
 
 def connect_tcp(
@@ -177,6 +194,8 @@ def connect_tcp(
     sasl: tuple[str, str] | None = None,
     tls: ssl.SSLContext | None = None,
     renew: bool | None = None,
+    wait: bool = True,
+    request_bytes_max: int = REQUEST_BYTES_MAX,
 ) -> Connection:
     """Open a client like ``connect``, from a connect string ``host:port,host:port/chroot``; ``tls`` enables TLS.
 
@@ -202,6 +221,8 @@ def connect_tcp(
         sasl=sasl,
         chroot=chroot.path,
         renew=renew,
+        wait=wait,
+        request_bytes_max=request_bytes_max,
     )
 
 

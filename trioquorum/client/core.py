@@ -58,8 +58,15 @@ class Core:
     """
 
     def __init__(
-        self, timeout_ms: int, *, read_only: bool = False, login: Callable[[], DigestClient] | None = None
+        self,
+        timeout_ms: int,
+        *,
+        read_only: bool = False,
+        login: Callable[[], DigestClient] | None = None,
+        request_bytes_max: int = REQUEST_BYTES_MAX,
     ) -> None:
+        self._request_bytes_max = request_bytes_max
+        self._reply_bytes_max = max(REPLY_BYTES_MAX, request_bytes_max + (64 << 10))
         self._read_only = read_only
         self._login = login
         self._exchange: DigestClient | None = None
@@ -76,14 +83,14 @@ class Core:
         self._watches = Watches()
         self._granted = State.CONNECTED
         self._handshaking = False
-        self._splitter = FrameSplitter(REPLY_BYTES_MAX)
+        self._splitter = FrameSplitter(self._reply_bytes_max)
         self._output: list[bytes] = []
 
     def hello(self) -> bytes:
         """Start a new connection; return its first frame, which requests a new session or resumes the current one."""
         self._handshaking = True
         self._exchange = None
-        self._splitter = FrameSplitter(REPLY_BYTES_MAX)
+        self._splitter = FrameSplitter(self._reply_bytes_max)
         asked = ConnectRequest(0, self.last_zxid, self._timeout_ms_asked, self.session, self.password)
         return frame(asked.encode() + (b"\1" if self._read_only else b"\0"))
 
@@ -97,8 +104,9 @@ class Core:
         self.require_session()
         if not self.state.connected:
             raise RequestFailed(Code.CONNECTIONLOSS)
-        if len(request.body) + 8 > REQUEST_BYTES_MAX:
-            raise LocalProtocolError(f"request of {len(request.body) + 8} bytes; servers take {REQUEST_BYTES_MAX}")
+        size = len(request.body) + 8
+        if size > self._request_bytes_max:
+            raise LocalProtocolError(f"request of {size} bytes; servers take {self._request_bytes_max}")
         if request.op is Op.AUTH:
             request.xid = Xid.AUTH
             self._auths.append(request)
@@ -317,7 +325,12 @@ class Core:
 
     def successor(self) -> Core:
         """Return the ``Core`` of the next session after expiry, with the same credentials and persistent watches."""
-        core = Core(self._timeout_ms_asked, read_only=self._read_only, login=self._login)
+        core = Core(
+            self._timeout_ms_asked,
+            read_only=self._read_only,
+            login=self._login,
+            request_bytes_max=self._request_bytes_max,
+        )
         core.last_zxid = self.last_zxid
         core._credentials = self._credentials
         core._watches = self._watches
@@ -383,7 +396,7 @@ def nothing(data: bytes, at: int) -> tuple[None, int]:
     return None, at
 
 
-def _no_wake(*_: object) -> None:
+def no_wake(*_: object) -> None:
     """Do nothing: the default ``wake`` of a request."""
 
 
@@ -413,7 +426,7 @@ class Request(Generic[T]):
         self.error: Code | None = None
         self.abandoned = False
         self.deadline = 0.0
-        self.wake: Callable[[], object] = _no_wake
+        self.wake: Callable[[], object] = no_wake
 
     def outcome(self) -> T:
         """Return the result of a completed request, or raise ``RequestFailed``."""

@@ -10,7 +10,8 @@ under asyncio.
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, Final, Protocol
+from contextvars import Context
+from typing import Any, Final, Protocol, cast
 
 import anyio
 from anyio.abc import TaskGroup
@@ -32,14 +33,15 @@ async def task_group() -> AsyncIterator[TaskGroup]:
         async with anyio.create_task_group() as tasks:
             yield tasks
     except BaseExceptionGroup as group:
-        alone = group.exceptions[0] if len(group.exceptions) == 1 else _common_reason(group)
+        alone = group.exceptions[0] if len(group.exceptions) == 1 else common_reason(group)
         if alone is None:
             raise
     if alone is not None:  # Raised outside the handler to preserve its own context.
         raise alone
 
 
-def _common_reason(group: BaseExceptionGroup[BaseException]) -> BaseException | None:
+def common_reason(group: BaseExceptionGroup[BaseException]) -> BaseException | None:
+    """Return the most severe error of a group that holds only lost-server errors, and None for any other group."""
     found = {error.code if isinstance(error, RequestFailed) else None: error for error in leaves(group)}
     return found[min(found, key=_MOST_SEVERE_FIRST.index)] if found.keys() <= set(_MOST_SEVERE_FIRST) else None
 
@@ -71,6 +73,37 @@ def on_trio() -> bool:
     """Return whether the caller runs under Trio, without importing Trio."""
     trio = sys.modules.get("trio")
     return trio is not None and bool(trio.lowlevel.in_trio_run())
+
+
+def loop_getter() -> Callable[[], object]:
+    """Return a fast function that identifies the running event loop; without one it raises RuntimeError."""
+    if on_trio():
+        return cast("Callable[[], object]", sys.modules["trio"].lowlevel.current_trio_token)
+    return cast("Callable[[], object]", sys.modules["asyncio"].get_running_loop)
+
+
+def loop_clock() -> Callable[[], float]:
+    """Return the clock of the running event loop, as a function that any thread may call."""
+    if on_trio():
+        return cast("Callable[[], float]", sys.modules["trio"].lowlevel.current_clock().current_time)
+    from trioquorum.client.asyncio_tasks import current_clock
+
+    return current_clock()
+
+
+def task_ended() -> Callable[[], bool]:
+    """Return a function that tells whether the current task has ended, which on Trio cannot happen inside a block."""
+    task = None if on_trio() else sys.modules["asyncio"].current_task()
+    return (lambda: False) if task is None else task.done
+
+
+def abandoned_contexts() -> list[Context]:
+    """Return the contexts of ``to_thread`` calls that are still running although their caller was cancelled."""
+    if on_trio():
+        return []  # Trio waits for the thread, unless the program explicitly abandons it.
+    from trioquorum.client.asyncio_tasks import abandoned_contexts as find
+
+    return find()
 
 
 @asynccontextmanager

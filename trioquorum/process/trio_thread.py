@@ -205,38 +205,38 @@ class ThreadTask(Generic[T]):
 
     def __init__(self, thread: TrioThread[Any]) -> None:
         self._thread = thread
-        self._result: Future[T] = Future()
+        self.future: Future[T] = Future()
         self._scope = trio.CancelScope()
 
     async def run(self, function: Callable[[], Awaitable[T]]) -> None:
         """Run ``function`` and store its result or exception."""
-        await trio.lowlevel.checkpoint()
         try:
+            await trio.lowlevel.checkpoint()
             with self._scope:
-                self._result.set_result(await function())
+                self.future.set_result(await function())
         except Exception as error:  # noqa: BLE001 - re-raised in the calling thread
-            self._result.set_exception(error)
+            self.future.set_exception(error)
         finally:
-            if not self._result.done():
-                self._result.set_exception(ThreadEnded(f"{self._thread.name} ended before the task finished"))
+            if not self.future.done():
+                self.future.set_exception(ThreadEnded(f"{self._thread.name} ended before the task finished"))
 
     def fail(self, error: Exception) -> None:
         """Record that the task could not be started."""
-        self._result.set_exception(error)
+        self.future.set_exception(error)
 
     def done(self) -> bool:
         """Return whether the task has finished."""
-        return self._result.done()
+        return self.future.done()
 
     def result(self) -> T:
         """Wait for the task, and return its result or raise its exception."""
-        return self._result.result()
+        return self.future.result()
 
     def cancel(self) -> None:
         """Cancel the task and wait until it has finished."""
         try:
             self._thread.call_soon(self._scope.cancel)
-            self._result.exception()
+            self.future.exception()
         except ThreadEnded:
             pass
 

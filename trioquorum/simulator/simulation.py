@@ -255,9 +255,7 @@ class Run:
             self.lost_roles.append((now - waited_s, now, peer, event.reason))
 
     def leader_sees_client_activity(self) -> bool:
-        """Whether the leader sees all client activity; otherwise it may expire a session that has just sent a
-        heartbeat.
-        """
+        """Whether no fault between peers is recent; else a deposed leader may log an expiry that it cannot commit."""
         return trio.current_time() > self.nemesis.peer_faults_felt_until and not self.plan.reconfigures
 
     async def _live(self, ensemble: MemoryEnsemble) -> None:

@@ -79,11 +79,6 @@ class SimulatedWorkloadContext:
         return self._run.plan.settings.get("quotas_enforced") is True
 
     @property
-    def leader_sees_clients(self) -> bool:
-        """Whether the leader has been receiving all client activity for a while."""
-        return self._run.leader_sees_client_activity()
-
-    @property
     def has_java(self) -> bool:
         """Whether some peers emulate ZooKeeper servers."""
         return bool(self._run.plan.java)
@@ -152,9 +147,6 @@ class Running(Protocol):
     clients: dict[int, Client]
     calm: bool
     over: bool
-
-    def leader_sees_client_activity(self) -> bool:
-        """Whether the leader sees all client activity."""
 
     def join(self, node: str) -> None:
         """Register a client's network node as a target for faults."""

@@ -59,7 +59,7 @@ class Certificate(NamedTuple):
     purposes: frozenset[str]
 
     def is_for(self, purpose: str) -> bool:
-        """Return whether the certificate allows the extended key usage ``purpose`` (``SERVER_AUTH_OID`` or ``CLIENT_AUTH_OID``)."""
+        """Return whether the certificate allows the extended key usage with the OID ``purpose``."""
         return not self.purposes or purpose in self.purposes or _ANY_PURPOSE in self.purposes
 
 

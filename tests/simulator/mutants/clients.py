@@ -9,8 +9,9 @@ import anyio
 import pytest
 
 from tests.simulator.mutants.mutant import mutant
+from trioquorum.client import lease
 from trioquorum.client.core import Core, Effect, Request
-from trioquorum.client.recipes import ReadWriteLock, TreeCache, waiters
+from trioquorum.client.recipes import ReadWriteLock, TreeCache, places
 from trioquorum.client.session import Session
 from trioquorum.pipeline import slices
 from trioquorum.pipeline.connection_state import Client
@@ -159,7 +160,7 @@ def session_is_proven_by_when_the_answer_came(patch: pytest.MonkeyPatch) -> None
     def perform(self: Session, effect: Effect) -> None:
         real(self, effect)
         if isinstance(effect, Request) and effect.zxid is not None:
-            self._proven_at = anyio.current_time()
+            self.lease.expires_at = anyio.current_time() + lease.LEASE_SHARE * self.lease.timeout_s
 
     patch.setattr(Session, "_perform", perform)
 
@@ -239,7 +240,7 @@ OVERLAP: Final = "a holder stops before the next one begins"
 @mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=8)
 def holder_goes_on_until_a_server_tells_it(patch: pytest.MonkeyPatch) -> None:
     """That its session has expired; but it reaches none."""
-    patch.setattr(waiters, "while_it_lasts", lambda session: nullcontext())
+    patch.setattr(places, "while_held", lambda place: nullcontext())
 
 
 @mutant("trioquorum", OVERLAP, workloads=("sharing",), seeds=10, safety_s=20.0)

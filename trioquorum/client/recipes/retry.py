@@ -1,180 +1,190 @@
-"""What every recipe needs: calls that are repeated until they are known to have happened, or the session is over.
+"""Building blocks of the recipes: requests that are retried until their outcome is known or the session has ended.
 
-A lost connection says nothing about the call that was under way. Reads, and writes that may happen twice, are simply
-asked again; a node with a number is looked for by its name, which is given once.
+A request in flight on a lost connection may or may not have been executed. Reads and idempotent writes are simply sent
+again. A sequential znode is looked up by its unique name prefix, as in Curator's protected mode.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TypeVar
 
 import anyio
-import anyio.lowlevel
 
 from trioquorum.client.client import UNKNOWN as UNKNOWN, Client
 from trioquorum.client.core import State
-from trioquorum.client.session import task_group
+from trioquorum.client.session import CLOSED
 from trioquorum.client.watches import WatchEvent
 from trioquorum.errors import Code, RequestFailed
 
 T = TypeVar("T")
 
 
-async def retry_call(call: Callable[[], Awaitable[T]], *but: Code) -> T | None:
-    """The result of a call that may happen twice; ``None`` when it ends with one of the codes ``but``.
+async def retry_call(call: Callable[[], Awaitable[T]], *ignored: Code) -> T | None:
+    """Retry an idempotent call until its outcome is known; return its result, or None for an ``ignored`` error.
 
-    Every try waits for a connection itself, so this does not spin.
+    Every attempt waits for a connection, so this does not spin.
 
     Raises:
-        RequestFailed: any other code; SESSIONEXPIRED when the session is over.
+        RequestFailed: any other error code; SESSIONEXPIRED when the session has ended.
     """
     while True:
-        await anyio.lowlevel.checkpoint()
         try:
             return await call()
         except RequestFailed as error:
-            if error.code in but:
+            if error.code in ignored:
                 return None
             if error.code not in UNKNOWN:
                 raise
 
 
 class Change:
-    """A change to wait for after a read: ``seen`` is the watcher, which is also notified of the session's end."""
+    """A one-time event: pass ``seen`` as the watcher of a read, then ``wait``. The end of the session also sets it."""
 
     def __init__(self) -> None:
         self._event = anyio.Event()
 
     def seen(self, event: WatchEvent) -> None:
-        """It happened."""
+        """Set the event when the watch fires."""
         del event
         self._event.set()
 
     def on_state(self, state: State) -> None:
-        """The session has another state; closing it notifies no watcher."""
+        """Set the event when the session ends; closing a session fires no watch."""
         if state.ended:
             self._event.set()
 
     async def wait(self) -> None:
-        """Wait for it."""
+        """Wait until the watch fires or the session ends."""
         await self._event.wait()
 
 
 @contextmanager
 def change_of(client: Client, *paths: str) -> Iterator[Change]:
-    """A change to look out for during the block, by a look at each of these nodes or its children."""
+    """Yield a ``Change`` for watches on ``paths``, and remove its watchers at the end of the block."""
     change = Change()
-    with client.listen(change.on_state):
+    with client.shared_session.listened(change.on_state):
         try:
             yield change
         finally:
-            for path in paths:  # Or a watcher would pile up for each check that saw no change.
+            for path in paths:  # Otherwise every check that saw no change would leak a watcher.
                 client.forget(path, change.seen)
 
 
 async def clean_up(client: Client, work: Callable[[], Awaitable[object]]) -> None:
-    """Take away what a session must not leave behind, whatever cancels this: see ``Client.give_back``."""
+    """Run the cleanup ``work`` even if the caller is cancelled; see ``Client.give_back``."""
     await client.give_back(work)
 
 
-@asynccontextmanager
-async def while_it_lasts(client: Client) -> AsyncIterator[None]:
-    """Cancel the block as soon as the servers may have ended the session, and raise SESSIONEXPIRED then."""
-
-    async def watch() -> None:
-        await client.lapsed()
-        raise RequestFailed(Code.SESSIONEXPIRED)
-
-    async with task_group() as tasks:
-        tasks.start_soon(watch)
-        yield
-        tasks.cancel_scope.cancel()
+async def wait_writable(client: Client) -> None:
+    """Wait until ``client`` has a session on a server that accepts writes; raise if the session has ended."""
+    await client.shared_session.wait_writable(client._only)
 
 
-async def in_every_session(client: Client, work: Callable[[Client], Awaitable[T]]) -> T:
-    """What ``work`` returns, which gets a client of the present session; when that is over it begins again in the next.
+async def in_every_session(
+    client: Client,
+    work: Callable[[Client], Awaitable[T]],
+    while_connecting: Callable[[], AbstractContextManager[object]] = nullcontext,
+) -> T:
+    """Run ``work`` with a client bound to the current session, and run it again whenever it loses that session.
+
+    It is also run again after losing its lease or its znode, and after being connected to a read-only server.
+    ``while_connecting`` wraps each wait for a connection, to put a timeout on it.
 
     Raises:
-        RequestFailed: SESSIONEXPIRED when no session follows, as the client is closed; and whatever ``work`` raises.
+        RequestFailed: SESSIONEXPIRED if no further session follows; any other error of ``work``.
     """
     while True:
-        await anyio.lowlevel.checkpoint()
+        with while_connecting():
+            await wait_writable(client)
+        if client.shared_session.closing:
+            raise RequestFailed(Code.SESSIONEXPIRED, "", CLOSED)
         try:
             return await work(client.this_session())
         except RequestFailed as error:
-            if error.code is not Code.SESSIONEXPIRED or client.state.ended:
+            if error.code not in (Code.SESSIONEXPIRED, Code.NOTREADONLY) or client.state.ended:
                 raise
 
 
 async def ensure(client: Client, path: str) -> None:
-    """Make a node without data, and those above it, where there are none.
+    """Create an empty znode and its ancestors, unless they exist.
 
     Raises:
-        RequestFailed: that is forbidden, or the session is over.
+        RequestFailed: permission is denied, or the session has ended.
     """
     await retry_call(partial(client.ensure, path))
 
 
-async def create_numbered(client: Client, folder: str, name: str, data: bytes) -> str:
-    """Create an ephemeral ``name`` with the next number of ``folder``, which is made as well; the whole name.
+async def _ensure_container(client: Client, path: str) -> None:
+    """Create ``path`` as a container, which the servers delete once it is empty. Its ancestors are persistent.
 
-    ``name`` must be unique. When this is cancelled, or fails, a node that was made all the same is removed.
+    ZooKeeper 3.4 has no containers, so there ``path`` is persistent too.
+    """
+    try:
+        await client.create(path, container=True, parents=True)
+    except RequestFailed as error:
+        if error.code is Code.UNIMPLEMENTED:
+            await ensure(client, path)
+        elif error.code is not Code.NODEEXISTS and error.code not in UNKNOWN:
+            raise
+
+
+async def create_numbered(client: Client, folder: str, name: str, data: bytes) -> str:
+    """Create exactly one ephemeral sequential znode with the unique prefix ``name``; return its full name.
+
+    A missing ``folder`` is created as a container. After a cancellation or failure, the znode is deleted if it exists.
 
     Raises:
-        RequestFailed: that is forbidden, or the session is over.
+        RequestFailed: permission is denied, or the session has ended.
     """
-    return (await create_several(client, folder, name, (data,), ephemeral=True))[0]
-
-
-async def create_several(
-    client: Client, folder: str, name: str, entries: Sequence[bytes], *, ephemeral: bool
-) -> list[str]:
-    """The same for a node for each of ``entries``: all of them, with numbers that rise, or none."""
     try:
         while True:
             try:
-                return await _create(client, f"{folder}/{name}", entries, ephemeral=ephemeral)
+                path = await client.create(f"{folder}/{name}", data, ephemeral=True, sequence=True)
+                return path.rpartition("/")[2]
             except RequestFailed as error:
                 if error.code is not Code.NONODE and error.code not in UNKNOWN:
                     raise
-                lacks_folder = error.code is Code.NONODE
-            if lacks_folder:
-                await ensure(client, folder)
+                folder_missing = error.code is Code.NONODE
+            if folder_missing:
+                await _ensure_container(client, folder)
             elif found := await _find(client, folder, name):
-                return found
+                return found[0]
     except BaseException:
-        await clean_up(client, partial(_take_back, client, folder, name))
+        await clean_up(client, partial(remove_by_prefix, client, folder, name))
         raise
 
 
-async def _create(client: Client, path: str, entries: Sequence[bytes], *, ephemeral: bool) -> list[str]:
-    if len(entries) == 1:  # Servers have less work with it.
-        return [(await client.create(path, entries[0], ephemeral=ephemeral, sequence=True)).rpartition("/")[2]]
-    batch = client.transaction()
-    for data in entries:
-        batch.create(path, data, ephemeral=ephemeral, sequence=True)
-    return [str(made).rpartition("/")[2] for made in await batch.commit()]
-
-
 async def remove(client: Client, path: str) -> None:
-    """Delete a node that this session made, if it is there and the session as well."""
-    await retry_call(partial(client.delete, path), Code.NONODE, Code.SESSIONEXPIRED)
+    """Delete a znode that this client created, unless the znode or the session is gone."""
+    while True:
+        try:
+            await retry_call(partial(client.delete, path), Code.NONODE, Code.SESSIONEXPIRED)
+            return
+        except RequestFailed as error:
+            if error.code is not Code.NOTREADONLY:
+                raise
+        await wait_writable(client)
 
 
 async def _find(client: Client, folder: str, name: str) -> list[str]:
-    # What another server was asked may still be on its way, and a sync does not wait for that. A write does, also one
-    # that comes to nothing: what is not there after it never will be.
+    """Return the children of ``folder`` that start with ``name``, after any earlier create has taken effect."""
+    # A create sent to another server may still be in flight, and a sync does not wait for it. A write does, even one
+    # that fails: a znode that does not exist after it never will.
     await retry_call(partial(client.delete, f"{folder}/{name}"), Code.NONODE, Code.NOAUTH)
     names = await retry_call(partial(client.get_children, folder), Code.NONODE) or []
     return sorted(each for each in names if each.startswith(name))
 
 
-async def _take_back(client: Client, folder: str, name: str) -> None:
-    try:
-        found = await _find(client, folder, name)
-    except RequestFailed:
-        found = []  # Over, or forbidden: what is ephemeral goes with the session.
+async def remove_by_prefix(client: Client, folder: str, name: str) -> None:
+    """Delete the sequential znodes that an interrupted create with the prefix ``name`` may have left."""
+    while True:
+        try:
+            found = await _find(client, folder, name)
+            break
+        except RequestFailed as error:
+            if error.code is not Code.NOTREADONLY:
+                return  # The session has ended or permission is denied; ephemeral znodes go with the session.
+        await wait_writable(client)
     for each in found:
         await remove(client, f"{folder}/{each}")
-    await anyio.lowlevel.checkpoint()

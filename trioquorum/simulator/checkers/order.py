@@ -154,6 +154,8 @@ def check_sequences(history: History, truth: CommittedHistory) -> None:
                 asked[txn.header.zxid] = call
     newest: dict[str, tuple[int, int]] = {}
     for zxid, txn in truth.txns:
+        if txn.header.type == Op.DELETE_CONTAINER:  # The counter belongs to the parent, and restarts with a new one.
+            newest.pop(getattr(txn.record, "path", ""), None)
         found = asked.get(zxid)
         if found is None:
             continue

@@ -56,7 +56,7 @@ def check_client_gave_up(client: Client, peer: int) -> None:
     session, now = client._session, trio.current_time()
     core = session.core
     if core.session == client.session and core.state in (State.CONNECTED, State.CONNECTING):
-        sure_until = session._lapses_at(core)
+        sure_until = session.lease.expires_at
         rule = "a client gives up its session before it expires"
         invariant(sure_until <= now, rule, peer=peer, session=core.session, sure_until=sure_until, ended_at=now)
 

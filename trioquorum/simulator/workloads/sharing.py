@@ -3,10 +3,6 @@
 While a client believes that it holds a lock, a lease or the leadership, it uses a resource that only this workload
 tracks. Some holders are cut off from all servers meanwhile, and continue until their recipe cancels them. That must
 happen before the next holder starts.
-
-One kind of overlap is not a bug. A follower that cannot reach its leader still answers pings for a while, so the leader
-may expire a session whose client has no reason to suspect it. Overlaps are therefore excused if a holder's session
-expired shortly after a fault between peers.
 """
 
 from __future__ import annotations
@@ -15,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import ClassVar, Final, Protocol, cast
+from typing import ClassVar, Final
 
 import msgspec
 import trio
@@ -82,8 +78,7 @@ class Sharing(Workload):
         users, mine = self._users[resource], (client.session, share)
         users.append(mine)
         if sum(share for _, share in users) > 1.0:
-            heard = cast("SharingContext", self.context).leader_sees_clients
-            self.overlaps.append(Overlap(resource, [session for session, _ in users], trio.current_time(), heard))
+            self.overlaps.append(Overlap(resource, [session for session, _ in users], trio.current_time()))
         try:
             yield
         finally:
@@ -160,7 +155,7 @@ class Sharing(Workload):
         await trio.lowlevel.checkpoint()
 
     async def _lease(self, name: str, client: Client) -> None:
-        """Take a timed lease. It outlives sessions, so no overlap is excused."""
+        """Take a timed lease, which outlives sessions."""
         lease = recipes.TimedLease(client, f"{BASE}/lease")
         if await lease.take(name, LEASE_S):
             invariant(not self._lessee, "a lease has one holder", holder=self._lessee, too=name)
@@ -197,24 +192,15 @@ class Sharing(Workload):
             )
 
     def check(self, truth: CommittedHistory) -> None:
-        """Check that no resource ever had more users than its capacity, except for excused overlaps."""
-        expired = {session for session, lifetime in truth.lifetimes.items() if lifetime.expired}
+        """Check that no resource ever had more users than its capacity."""
         for overlap in self.overlaps:
             invariant(
-                not overlap.heard and not expired.isdisjoint(overlap.sessions),
+                False,
                 "a holder stops before the next one begins",
                 resource=overlap.resource,
                 sessions=overlap.sessions,
                 told_at=round(overlap.at_s, 3),
             )
-
-
-class SharingContext(WorkloadContext, Protocol):
-    """The additional context that the sharing workload needs."""
-
-    @property
-    def leader_sees_clients(self) -> bool:
-        """Whether the leader has been receiving all client activity for a while."""
 
 
 class Overlap(msgspec.Struct, frozen=True):
@@ -223,7 +209,6 @@ class Overlap(msgspec.Struct, frozen=True):
     resource: str
     sessions: list[int]
     at_s: float
-    heard: bool
 
 
 def _turn() -> int:

@@ -1,0 +1,18 @@
+"""Detects gevent and eventlet, under whose monkey patches Trio cannot run."""
+
+import sys
+
+
+def refuse_green_threads(feature: str) -> None:
+    """Raise RuntimeError if gevent or eventlet has patched the standard library; ``feature`` is named in it."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and any(map(gevent.is_module_patched, ("select", "socket", "threading"))):
+        library = "gevent"
+    elif eventlet is not None and any(map(eventlet.is_monkey_patched, ("select", "socket", "thread"))):
+        library = "eventlet"
+    else:
+        return
+    raise RuntimeError(
+        f"{feature} of trioquorum does not work after {library}'s monkey patching, because it runs Trio in a real "
+        f"thread. Use sync or threaded workers, or connect to a separate server with kazoo and its {library} handler."
+    )

@@ -1,0 +1,86 @@
+"""Four-letter-word probes that tell a session why it cannot use a server."""
+
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+import anyio
+from anyio.abc import ByteStream
+
+from trioquorum.client.four_letter import read_srvr
+from trioquorum.errors import LinkClosed, PeerProtocolError
+
+Dial = Callable[[], Awaitable[ByteStream]]
+"""Opens a connection to one server. Raises OSError or ``LinkClosed`` if the server is unreachable."""
+
+CLOSE_STREAM_TIMEOUT_MS: Final = 200
+PROBE_TIMEOUT_MS: Final = 1_000
+PROBE_BYTES_MAX: Final = 4 << 10
+
+RESET_AFTER_TIMEOUTS: Final = 1.5
+"""Session timeouts after which a serving ensemble has certainly expired a session, including the rounding to ticks."""
+
+LINK_ERRORS: Final = (
+    OSError,
+    LinkClosed,
+    PeerProtocolError,
+    anyio.BrokenResourceError,
+    anyio.ClosedResourceError,
+    anyio.EndOfStream,
+)
+
+
+class DataLossDetector:
+    """Detects servers that have come back with older data or none.
+
+    Such a server closes the connection of a client that has seen a newer zxid, without a reply, just as a server
+    without a quorum does. ``srvr`` tells the two apart. A follower may lag briefly, so the client waits until its
+    session must have expired in any case.
+    """
+
+    def __init__(self) -> None:
+        self._behind_since: dict[int, float] = {}  # by index in the server list
+
+    def clear(self) -> None:
+        """Forget all observations, because a server has accepted the client."""
+        self._behind_since.clear()
+
+    async def probe(self, index: int, dial: Dial, last_zxid: int) -> int | None:
+        """Return the server's zxid if it is serving but has not reached ``last_zxid``, and None otherwise."""
+        status = read_srvr((await _send_word(dial, b"srvr", b"\nNode count")).decode(errors="replace"))
+        if status.role in ("standalone", "leader", "follower", "observer") and 0 <= status.zxid < last_zxid:
+            self._behind_since.setdefault(index, anyio.current_time())
+            return status.zxid
+        self._behind_since.pop(index, None)
+        return None
+
+    def is_lost(self, index: int, timeout_s: float) -> bool:
+        """Return whether the server has been behind for so long that the session cannot exist any more."""
+        return anyio.current_time() - self._behind_since.get(index, math.inf) >= RESET_AFTER_TIMEOUTS * timeout_s
+
+
+async def is_writable(dial: Dial) -> bool:
+    """Return whether a server answers ``isro`` with ``rw`` in time."""
+    return await _send_word(dial, b"isro", b"rw") == b"rw"
+
+
+async def _send_word(dial: Dial, word: bytes, until: bytes) -> bytes:
+    """Send a four-letter word; return the response up to ``until``, the end of the stream or the timeout."""
+    response = b""
+    with anyio.move_on_after(PROBE_TIMEOUT_MS / 1000), suppress(*LINK_ERRORS):
+        async with closing(await dial()) as stream:
+            await stream.send(word)
+            while until not in response and len(response) < PROBE_BYTES_MAX:
+                response += await stream.receive(PROBE_BYTES_MAX)
+    return response
+
+
+@asynccontextmanager
+async def closing(stream: ByteStream) -> AsyncIterator[ByteStream]:
+    """Yield the stream, and always close it afterwards, within a timeout."""
+    try:
+        yield stream
+    finally:
+        with anyio.move_on_after(CLOSE_STREAM_TIMEOUT_MS / 1000, shield=True):
+            await stream.aclose()

@@ -1,0 +1,133 @@
+"""An index of a queue's unclaimed entries, so that taking one does not list and sort a long backlog.
+
+ZooKeeper can only list all children of a znode. The index lists them once and then follows a recursive watch. All
+``Queue`` objects of a client share it, and it is dropped when it is idle or the connection is lost.
+"""
+
+from __future__ import annotations
+
+import heapq
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+import anyio
+
+from trioquorum.client.client import Client
+from trioquorum.client.core import State
+from trioquorum.client.recipes.waiters import number_of
+from trioquorum.client.watches import WatchEvent
+from trioquorum.errors import Code, RequestFailed
+from trioquorum.wire.records import EventType
+
+PRIORITY: Final = 100
+"""The default priority of an entry."""
+
+BACKLOG_MIN: Final = 64
+"""Shorter queues are listed for every take, which is cheaper than following all their events."""
+
+IDLE_S: Final = 10.0
+
+_PRIORITY: Final = re.compile(r"^entry-(\d{3})-")
+
+
+class QueueIndex:
+    """The entries and claims of one queue, with a heap of the entries that may be unclaimed."""
+
+    def __init__(self, session: Client, path: str) -> None:
+        self._session = session
+        self._path = path
+        self._entries: set[str] = set()
+        self._claimed: set[str] = set()
+        self._heap: list[tuple[int, int, str]] = []  # stale items are dropped when they reach the top
+        self._buffered: list[WatchEvent] | None = []  # events that arrive while loading
+        self._scope = anyio.CancelScope()
+
+    @classmethod
+    def find(cls, session: Client, path: str) -> QueueIndex | None:
+        """Return the loaded index of the queue at ``path``, if the client has one, and restart its idle timer."""
+        index: QueueIndex | None = session.shared_session.recipe_state.get(session.chroot + path)
+        if index is None or index._buffered is not None or index._scope.cancel_called:
+            return None
+        index._scope.deadline = anyio.current_time() + IDLE_S
+        return index
+
+    @classmethod
+    def start(cls, session: Client, path: str) -> None:
+        """Load an index of the queue at ``path`` in the background, unless the client has one."""
+        indexes = session.shared_session.recipe_state
+        if session.chroot + path not in indexes:
+            indexes[session.chroot + path] = index = cls(session, path)
+            session.go_on(index._follow)
+
+    def first_unclaimed(self) -> str | None:
+        """Return the name of the next entry to take, or None if all are claimed."""
+        while self._heap:
+            name = self._heap[0][2]
+            if name in self._entries and name not in self._claimed:
+                return name
+            heapq.heappop(self._heap)
+        return None
+
+    def stop(self) -> None:
+        """Drop the index."""
+        self._scope.cancel()
+
+    async def _follow(self) -> None:
+        session, supported = self._session, True
+        try:
+            with self._scope, session.listen(self._on_state):
+                await session.add_watch(self._path, self._on_event, recursive=True)
+                self._entries = set(await session.get_children(f"{self._path}/entries"))
+                self._claimed = set(await session.get_children(f"{self._path}/taken"))
+                self._heap = sorted(map(sort_key, self._entries))
+                buffered, self._buffered = self._buffered or [], None
+                for event in buffered:
+                    self._on_event(event)
+                self._scope.deadline = anyio.current_time() + IDLE_S
+                await anyio.sleep_forever()
+        except RequestFailed as error:
+            supported = error.code is not Code.UNIMPLEMENTED  # Servers before 3.6: keep this entry, and never retry.
+        self.stop()
+        with suppress(RequestFailed):
+            if supported:
+                del session.shared_session.recipe_state[session.chroot + self._path]
+                await session.remove_watch(self._path, recursive=True, watcher=self._on_event)
+
+    def _on_state(self, _: State) -> None:
+        """Drop the index, because a recursive watch does not report changes made during a disconnection."""
+        if self._buffered is None:
+            self.stop()
+
+    def _on_event(self, event: WatchEvent) -> None:
+        if self._buffered is not None:
+            self._buffered.append(event)
+            return
+        folder, _, name = event.path.rpartition("/")
+        if event.type not in (EventType.NODE_CREATED, EventType.NODE_DELETED):
+            return
+        created = event.type is EventType.NODE_CREATED
+        if folder == f"{self._path}/entries":
+            (self._entries.add if created else self._entries.discard)(name)
+        elif folder == f"{self._path}/taken":
+            (self._claimed.add if created else self._claimed.discard)(name)
+        else:
+            return
+        if name in self._entries and name not in self._claimed:
+            heapq.heappush(self._heap, sort_key(name))
+
+
+def in_order(names: Sequence[str]) -> list[str]:
+    """Return entry names in the order in which they are taken."""
+    return sorted(names, key=sort_key)
+
+
+def sort_key(name: str) -> tuple[int, int, str]:
+    """Order entries by priority and sequence number. After 2³¹ entries the numbers are negative, or all equal."""
+    priority = _PRIORITY.match(name)
+    try:
+        number = number_of(name) % 2**32
+    except ValueError:
+        number = 0  # An entry that was created by hand.
+    return int(priority[1]) if priority else PRIORITY, number, name
