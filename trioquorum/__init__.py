@@ -2,6 +2,8 @@
 
 ``serve`` runs a server inside a Trio program, ``Server`` inside any other. ``trioquorum.client`` is a client,
 ``trioquorum.testing`` has servers for tests, and ``trioquorum.config`` reads the files of an ensemble.
+
+PYTEST_DONT_REWRITE: without this word, pytest warns if a package with a plugin was imported before it started.
 """
 
 from importlib import import_module

@@ -90,7 +90,8 @@ def test_with_an_error_of_its_own(zookeeper):
     assert said.count("cannot be written") >= 2
 
 
-def test_settings_come_from_the_ini_file_and_hosts_from_elsewhere(tmp_path: Path) -> None:
+@pytest.mark.parametrize("option", ["--trioquorum-hosts", "--zookeeper-hosts"])
+def test_settings_come_from_the_ini_file_and_hosts_from_the_option(tmp_path: Path, option: str) -> None:
     (tmp_path / "pytest.ini").write_text("[pytest]\nzookeeper_settings =\n    tick_time_ms = 60\n")
     with ZooKeeper() as elsewhere:
         elsewhere.load({"/theirs": b""})
@@ -104,7 +105,7 @@ def test_hosts(zookeeper_session, zookeeper_client):
     assert zookeeper_session.hosts.startswith("{elsewhere.hosts}/test_hosts-")
     zookeeper_client.create("/a/b", makepath=True)
 """,
-            "--zookeeper-hosts",
+            option,
             elsewhere.hosts,
         )
         assert "2 passed" in said, said
@@ -118,6 +119,89 @@ def test_hosts(zookeeper_session, zookeeper_client):
 def test_a_wrong_setting_is_told(tmp_path: Path, line: str, message: str) -> None:
     (tmp_path / "pytest.ini").write_text(f"[pytest]\nzookeeper_settings =\n    {line}\n")
     assert message in run(tmp_path, "def test_it(zookeeper): pass")
+
+
+OWN_OPTIONS = """
+def pytest_addoption(parser):
+    parser.addoption("--zookeeper-hosts", default="theirs:1")
+    parser.addoption("--zookeeper-port", default="any")
+    parser.addini("zookeeper_settings", "", default="theirs")
+"""
+
+
+@pytest.mark.parametrize("place", ["conftest.py", "early_plugin.py", "deep/er/conftest.py"])
+def test_a_project_keeps_its_own_options_and_fixtures(tmp_path: Path, place: str, monkeypatch) -> None:
+    (tmp_path / place).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / place).write_text(OWN_OPTIONS)
+    if place == "early_plugin.py":
+        monkeypatch.setenv("PYTEST_ADDOPTS", "-p early_plugin")
+    given = () if place.startswith("deep") else ("--zookeeper-port=x",)  # pytest finds that file only after parsing
+    said = run(
+        tmp_path,
+        f"""
+import pytest
+
+@pytest.fixture
+def zookeeper_async_client():
+    return "theirs"
+
+@pytest.mark.asyncio
+def test_it(request, zookeeper_async_client):
+    assert zookeeper_async_client == "theirs"
+    assert request.config.getoption("--zookeeper-hosts") == "theirs:1"
+    assert request.config.getoption("--zookeeper-port") == "{"x" if given else "any"}"
+    assert request.config.getini("zookeeper_settings") == "theirs"
+    assert request.config.getoption("--trioquorum-port") is None
+""",
+        *given,
+    )
+    assert "1 passed" in said, said
+
+
+def test_missing_kazoo_is_an_error(tmp_path: Path) -> None:
+    said = run(tmp_path, "import sys\nsys.modules['kazoo'] = None\ndef test_it(zookeeper_client): pass")
+    assert "1 error" in said, said
+    assert "pip install 'trioquorum[testing]'" in said
+
+
+def test_importing_the_package_before_pytest_starts_causes_no_warning(tmp_path: Path) -> None:
+    (tmp_path / "test_it.py").write_text("def test_it(): pass")
+    program = """
+import pytest, trioquorum, trioquorum_transports
+
+class AsForAnInstalledWheel:
+    def pytest_configure(self, config):
+        config.pluginmanager.rewrite_hook.mark_rewrite("trioquorum", "trioquorum_transports")
+
+exit(pytest.main(["-W", "error"], [AsForAnInstalledWheel()]))
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=os.environ | ENVIRONMENT, check=True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("versions", ["pytest==6.2.5 pluggy==0.13.1 py attrs toml", "pytest==7.2.1 pluggy==1.0.0"])
+def test_old_versions_of_pytest(tmp_path: Path, versions: str, monkeypatch) -> None:
+    install = [sys.executable, "-m", "pip", "install", "-q", "--no-compile", "--no-deps", "--target", tmp_path / "old"]
+    subprocess.run([*install, *versions.split()], check=True)
+    monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", f"{tmp_path / 'old'}{os.pathsep}{ENVIRONMENT['PYTHONPATH']}")
+    said = run(
+        tmp_path,
+        f"""
+import pytest
+
+def test_unrelated():
+    assert "pytest==" + pytest.__version__ == "{versions.split()[0]}"
+
+def test_fixture(zookeeper_client):
+    zookeeper_client.create("/a")
+
+def test_server_failure(zookeeper):
+    zookeeper._servers[1].failure = OSError("the disk broke")
+""",
+        "--zookeeper-port=0",
+    )
+    assert "1 failed, 2 passed" in said, said
+    assert "ServerFailed" in said
 
 
 def test_a_run_without_a_server_imports_nothing(tmp_path: Path) -> None:

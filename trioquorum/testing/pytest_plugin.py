@@ -1,6 +1,7 @@
 """pytest fixtures that give each test its own ZooKeeper; available as soon as trioquorum is installed.
 
-Every pytest run imports this module, so it defers all other imports.
+Every pytest run imports this module, so it must never break an unrelated one: it defers all other imports, uses only
+hook styles that every pluggy version has, and claims no name that a project may have chosen for itself.
 """
 
 from __future__ import annotations
@@ -23,16 +24,37 @@ ENSEMBLE_PEERS = 3
 ERROR_CHECK_PLUGIN = "trioquorum-error-check"
 
 
+OPTION_ALIASES = {"--zookeeper-hosts": "--trioquorum-hosts", "--zookeeper-port": "--trioquorum-port"}
+"""These are not registered, because pytest would not start if the project has an option of the same name."""
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Register the command-line options and their ``pytest.ini`` equivalents."""
-    group = parser.getgroup("zookeeper", "ZooKeeper for tests (trioquorum)")
-    hosts = "use the ZooKeeper that runs there for zookeeper_session, as host:port,host:port"
+    group = parser.getgroup("trioquorum", "ZooKeeper for tests (trioquorum)")
+    hosts = "an existing ZooKeeper for zookeeper_session, as host:port,host:port"
     port = "client port of zookeeper, and of the first peer of zookeeper_ensemble; a free one by default"
-    group.addoption("--zookeeper-hosts", metavar="HOSTS", help=hosts)
-    group.addoption("--zookeeper-port", metavar="PORT", type=int, help=port)
-    parser.addini("zookeeper_hosts", hosts, default="")
-    parser.addini("zookeeper_port", port, default="0")
-    parser.addini("zookeeper_settings", "settings of every server, one NAME = VALUE a line", "linelist")
+    group.addoption("--trioquorum-hosts", metavar="HOSTS", help=hosts)
+    group.addoption("--trioquorum-port", metavar="PORT", type=int, help=port)
+    # ``addini`` would silently replace another plugin's definition.
+    taken = getattr(parser, "_inidict", ())
+    if "zookeeper_hosts" not in taken:
+        parser.addini("zookeeper_hosts", hosts, default="")
+    if "zookeeper_port" not in taken:
+        parser.addini("zookeeper_port", port, default="0")
+    if "zookeeper_settings" not in taken:
+        parser.addini("zookeeper_settings", "settings of every server, one NAME = VALUE per line", "linelist")
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_load_initial_conftests(parser: pytest.Parser, args: list[str]) -> Generator[None, object, None]:
+    """Translate the option aliases, unless the project's ``conftest.py`` or another plugin has defined them."""
+    yield
+    if any(arg.partition("=")[0] in OPTION_ALIASES for arg in args):
+        _, unknown = parser.parse_known_and_unknown_args(args)
+        for at, arg in enumerate(args):
+            name, equals, value = arg.partition("=")
+            if name in OPTION_ALIASES and arg in unknown:
+                args[at] = f"{OPTION_ALIASES[name]}{equals}{value}"
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -40,29 +62,27 @@ def pytest_configure(config: pytest.Config) -> None:
     marked = getattr(config.pluginmanager.rewrite_hook, "_must_rewrite", None)
     if isinstance(marked, set):
         marked.discard("trioquorum")
-    config.addinivalue_line(
-        "markers", "zookeeper(peers=1, observers=0, **settings): how the test's ZooKeeper is to be configured"
-    )
+    config.addinivalue_line("markers", "zookeeper(peers=1, observers=0, **settings): configure the test's ZooKeeper")
 
 
 class ServerErrorsFail:
     """Fails a test during which a server failed. Registered with the first server, so that other runs pay nothing."""
 
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_call(self) -> Generator[None, object, object]:
+    @pytest.hookimpl(hookwrapper=True)
+    def pytest_runtest_call(self) -> Generator[None, Any, None]:
         """Check the servers after the test body has run."""
         from trioquorum.testing.zookeeper import ServerFailed, check_all
 
+        outcome = yield
         try:
-            result = yield
-        except BaseException as error:
-            try:
-                check_all()
-            except ServerFailed as failure:
-                error.add_note(str(failure))
-            raise
-        check_all()
-        return result
+            check_all()
+        except ServerFailed as failure:
+            if outcome.excinfo is not None:
+                outcome.excinfo[1].add_note(str(failure))
+            elif hasattr(outcome, "force_exception"):
+                outcome.force_exception(failure)
+            else:  # pluggy before 1.1
+                raise
 
 
 def _start(request: pytest.FixtureRequest, peers: int, port: int = 0) -> Iterator[ZooKeeper]:
@@ -94,7 +114,7 @@ def _settings(config: pytest.Config) -> dict[str, Any]:
 
 def _port(config: pytest.Config) -> int:
     """Return the configured client port, offset by the xdist worker number."""
-    port = config.getoption("--zookeeper-port") or int(config.getini("zookeeper_port"))
+    port = config.getoption("--trioquorum-port") or int(config.getini("zookeeper_port"))
     worker: str = getattr(config, "workerinput", {}).get("workerid", "gw0")
     return port and port + int(worker.removeprefix("gw"))
 
@@ -121,7 +141,7 @@ def zookeeper_proc(request: pytest.FixtureRequest) -> Iterator[ZooKeeper]:
 def _zookeeper_connection(request: pytest.FixtureRequest) -> Iterator[Connection]:
     from trioquorum.testing.zookeeper import Connection
 
-    hosts = request.config.getoption("--zookeeper-hosts") or request.config.getini("zookeeper_hosts")
+    hosts = request.config.getoption("--trioquorum-hosts") or request.config.getini("zookeeper_hosts")
     with Connection(hosts or request.getfixturevalue("zookeeper_proc").hosts) as connection:
         yield connection
 
@@ -145,8 +165,12 @@ def _zookeeper_hosts(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def zookeeper_client(_zookeeper_hosts: str) -> Iterator[KazooClient]:
     """A started ``KazooClient`` for the ZooKeeper fixture that the test requests, by default ``zookeeper``."""
-    kazoo = pytest.importorskip("kazoo.client", reason="zookeeper_client needs kazoo: pip install kazoo")
-    client = kazoo.KazooClient(_zookeeper_hosts)
+    try:
+        from kazoo.client import KazooClient
+    except ImportError as error:
+        # Not a skip: a CI job without kazoo would pass without testing anything.
+        raise ImportError(f"zookeeper_client needs kazoo ({error}); run pip install 'trioquorum[testing]'") from None
+    client = KazooClient(_zookeeper_hosts)
     try:
         client.start()
         yield client
@@ -171,16 +195,21 @@ async def _connected_on_asyncio(_zookeeper_hosts: str) -> AsyncIterator[Client]:
 zookeeper_async_client = pytest.fixture(name="zookeeper_async_client")(_connected)
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
+@pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_fixture_setup(
     fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest
-) -> Generator[None, object, object]:
+) -> Generator[None, object, None]:
     """Adapt the async client fixture to pytest-asyncio, which in strict mode runs only its own fixtures."""
-    if fixturedef.argname != "zookeeper_async_client" or not request.node.get_closest_marker("asyncio"):
-        return (yield)
+    if fixturedef.func is not _connected or not request.node.get_closest_marker("asyncio") or not _has_asyncio(request):
+        yield
+        return
     import pytest_asyncio
 
     pytest_asyncio.fixture(_connected_on_asyncio)
     with pytest.MonkeyPatch.context() as only_here:  # The next test may use pytest-trio.
         only_here.setattr(fixturedef, "func", _connected_on_asyncio)
-        return (yield)
+        yield
+
+
+def _has_asyncio(request: pytest.FixtureRequest) -> bool:
+    return any(map(request.config.pluginmanager.has_plugin, ("asyncio", "pytest_asyncio.plugin")))
