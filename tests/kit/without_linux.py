@@ -1,6 +1,6 @@
 """A pytest plugin that removes from the standard library what macOS lacks: ``-p tests.kit.without_linux``.
 
-No Mac is needed to see that the fallbacks work, though one would be to see that macOS does what it says.
+This tests the fallbacks, not macOS itself. ``tests/platforms/test_macos.py`` imitates single calls that differ there.
 """
 
 import os
@@ -10,6 +10,8 @@ from types import SimpleNamespace
 
 import trio._core._io_epoll as trio_io
 
+from trioquorum import portable
+
 MISSING = {
     os: (
         "eventfd",
@@ -18,6 +20,8 @@ MISSING = {
         "fdatasync",
         "posix_fadvise",
         "pipe2",
+        "memfd_create",
+        "RWF_DSYNC",
     ),
     select: tuple(name for name in vars(select) if name.lower().startswith("epoll")),
 }
@@ -31,6 +35,8 @@ def remove() -> None:
         for name in names:
             if hasattr(module, name):
                 delattr(module, name)
+    portable.LINUX = False
+    portable._FALLOCATE = None
 
 
 remove()

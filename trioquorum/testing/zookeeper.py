@@ -29,7 +29,7 @@ from trioquorum.client.walk import ask_all, remove_tree, walk
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event, SessionClosed, SessionExpired
 from trioquorum.pipeline.leader import LeaderService
-from trioquorum.portable import after_fork
+from trioquorum.portable import after_fork, open_files_max, raise_open_file_limit
 from trioquorum.process.lifecycle import explain
 from trioquorum.process.trio_thread import TrioThread
 from trioquorum.testing.configuration import Given, ReservedPort, configs_of, has_tls
@@ -42,6 +42,9 @@ from trioquorum.wire.records import Op
 
 WAIT_S: Final = 30.0
 """Timeout for electing a leader."""
+
+OPEN_FILES_MIN: Final = 1024
+"""A lower limit on open files, such as macOS's 256, is raised: servers and clients share it in a test process."""
 
 
 class ZooKeeper:
@@ -146,6 +149,8 @@ class ZooKeeper:
         for server in wanted:
             if server.running:
                 raise ValueError(f"{server.name} is already running")
+        if (open_files_max() or OPEN_FILES_MIN) < OPEN_FILES_MIN:
+            raise_open_file_limit()
         _RUNNING.add(self)
         serving = False
         try:
