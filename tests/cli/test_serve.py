@@ -402,7 +402,7 @@ def test_a_standalone_server_answers_and_stops(started: list[Process], tmp_path:
     ready = await_line(process, "ready")
     assert f"ready, clients connect to 127.0.0.1:{port} " in ready
     assert f"data_dir={tmp_path}" in ready
-    assert ("+compiled" if "+" in BUILD else "plain Python, which is slower") in ready
+    assert ("+compiled" if "+" in BUILD else "install from source with TRIOQUORUM_COMPILE=1") in ready
     files = [tmp_path / "version-2", *(tmp_path / "version-2").iterdir()]
     assert [file.name for file in files if file.stat().st_mode & 0o077] == [], "others can read what clients stored"
     status = [sys.executable, "-m", "trioquorum", "status", "--hosts", f"127.0.0.1:{port}"]

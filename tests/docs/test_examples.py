@@ -57,7 +57,7 @@ def initial_identities() -> dict[str, str]:
     active = Path(sys.executable).parent
     path = [folder for folder in os.environ["PATH"].split(os.pathsep) if Path(folder) != active]
     kept = {name: value for name, value in os.environ.items() if name not in ("VIRTUAL_ENV", "PYTHONPATH")}
-    return {**kept, "PATH": os.pathsep.join(path), "TRIOQUORUM_COMPILE": "0"}
+    return {**kept, "PATH": os.pathsep.join(path), "TRIOQUORUM_COMPILE": ""}
 
 
 def is_free(port: int) -> bool:

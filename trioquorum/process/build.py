@@ -11,20 +11,20 @@ BUILD: Final = __version__ if framing.__file__.endswith(".py") else f"{__version
 """The version as servers and commands report it."""
 
 
-def why_plain() -> str | None:
-    """Why this installation has no compiled modules, where the build (``ops/build_hook.py``) has left a word of it."""
-    try:
-        return Path(__file__).with_name("plain.txt").read_text("utf-8").strip()
-    except OSError:
-        return None
+COMPILE_HINT: Final = (
+    "pure Python; for about twice the write throughput, install a platform wheel, "
+    "or install from source with TRIOQUORUM_COMPILE=1"
+)
 
 
 def describe_build() -> str:
-    """The build as the log names it: its version, and if it is plain Python, what was missing."""
-    if __version__ != BUILD:
-        return BUILD
-    reason = why_plain()
-    return f"{BUILD}, plain Python, which is slower{f': {reason}' if reason else ''}"
+    """Describe the build for a server's startup log line; an uncompiled one says how to get the compiled build."""
+    return f"{BUILD}, {COMPILE_HINT}" if __version__ == BUILD else BUILD
+
+
+def why_plain() -> str | None:
+    """Return how to get the compiled build; ``None`` if this is one."""
+    return "install a platform wheel, or from source with TRIOQUORUM_COMPILE=1" if __version__ == BUILD else None
 
 
 def build_date() -> str:
