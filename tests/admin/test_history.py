@@ -133,7 +133,7 @@ def test_a_peer_that_hangs_holds_up_nothing(ensemble: Administered, monkeypatch:
     clients = [ensemble.client(2), ensemble.client(3)]
     clients[0].create("/unheld")
     clients[1].retry(clients[1].set, "/unheld", b"1")
-    monkeypatch.setattr(admin_client, "PAST_PATIENCE_S", None)  # Who waits for the silent one does so for ever.
+    monkeypatch.setattr(admin_client, "HISTORY_TIMEOUT_S", None)  # Who waits for the silent one does so for ever.
     with socket.create_server(("127.0.0.1", 0)) as silent:
         urls = [f"http://127.0.0.1:{port}" for port in (silent.getsockname()[1], ensemble.admin[2], ensemble.admin[3])]
         asked = [word for url in urls for word in ("--admin", url)]
