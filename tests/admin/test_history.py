@@ -19,6 +19,8 @@ from trioquorum.cli import app
 from trioquorum.monitor import admin_client
 from trioquorum.tree.acl import digest_id
 
+pytestmark = pytest.mark.realtime
+
 ANN = {"Authorization": "digest ann:x"}
 
 

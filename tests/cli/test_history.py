@@ -86,7 +86,7 @@ def test_a_subtree_is_given_back_as_it_was_and_the_undoing_undone(server: tuple[
     code, said = run(server, top, "--at", hex(zxid), "--go")
     assert code == 0, said
     assert trio.run(now) == then
-    back = re.search(r"--at (0x[0-9a-f]+) --go` takes it back", said)
+    back = re.search(r"--at (0x[0-9a-f]+) --go .*` takes it back", said)
     if then == later:
         assert f"{top} is as it was" in said
     else:
@@ -110,43 +110,35 @@ def test_it_says_first_what_it_would_do(server: tuple[str, Path]) -> None:
     zxid = trio.run(live)
     code, said = run(server, "/said", "--at", hex(zxid))
     assert code == 0
-    assert said == (
-        "/said  put back\n    -red\n    +blue\n/said/old  created again\n/said/new  deleted\n"
-        "Nothing was changed. --go makes these 3 changes.\n"
+    totals, *steps, last = said.splitlines()
+    assert re.fullmatch(
+        f"Restoring /said to {zxid:#x}, .* UTC would create 1 znode, change 1 znode and delete 1 znode.", totals
     )
+    assert steps == ["would change /said", "    -red", "    +blue", "would create /said/old", "would delete /said/new"]
+    options = f"--ensemble {server[0]} --data-dir {server[1]}"
+    assert last == f"Nothing was changed. `trioquorum undo /said --at {zxid:#x} --go {options}` makes these changes."
     code, said = run(server, "/said", "--at", hex(zxid), "--json")
     steps = [json.loads(line) for line in said.splitlines() if line.startswith("{")]
     assert (code, [each["do"] for each in steps]) == (0, ["set", "create", "delete"])
-
-
-def test_one_change_is_no_plural(server: tuple[str, Path]) -> None:
-    async def live() -> int:
-        async with connect_tcp(server[0]) as client:
-            await client.create("/single", b"blue")
-            zxid = client.last_zxid
-            await client.set("/single", b"red")
-            return zxid
-
-    code, said = run(server, "/single", "--at", hex(trio.run(live)))
-    assert (code, said.splitlines()[-1]) == (0, "Nothing was changed. --go makes this change.")
 
 
 def test_who_may_not_do_all_of_it_is_told_what_is_done(server: tuple[str, Path]) -> None:
     async def live() -> int:
         async with connect_tcp(server[0]) as client:
             await client.create("/locked", b"blue", acl=NO_DELETES)
+            await client.create("/locked/acl")
             zxid = client.last_zxid
-            await client.set("/locked", b"red")
-            await client.set_acl("/locked", OPEN)
+            await client.set_acl("/locked/acl", NAMED)
+            await client.set("/locked/acl", b"red")
             await client.create("/locked/new")
             return zxid
 
     zxid = hex(trio.run(live))
     code, said = run(server, "/locked", "--at", zxid, "--go")
     assert code == 6
-    assert "not allowed" in said
-    assert "1 of 2 transactions are done, and nothing of the others" in said
-    assert f"`trioquorum undo /locked --at {zxid}` shows what is left." in said
+    assert "/locked/new: not allowed" in said
+    assert "1 of 2 transactions done" in said
+    assert re.search(f"`trioquorum undo /locked --at {zxid} --go .*` does the rest", said)
 
 
 def test_a_part_of_what_is_gone_as_a_whole_is_not_given_back_alone(server: tuple[str, Path]) -> None:
@@ -160,7 +152,8 @@ def test_a_part_of_what_is_gone_as_a_whole_is_not_given_back_alone(server: tuple
 
     zxid = hex(trio.run(live))
     code, said = run(server, "/whole/part", "--at", zxid, "--go")
-    assert (code, said) == (2, "trioquorum: /whole is gone, too; give back that, or what is above it\n")
+    assert code == 2
+    assert said.startswith(f"trioquorum: /whole no longer exists either; `trioquorum undo /whole --at {zxid} --go ")
     assert run(server, "/whole", "--at", zxid, "--go")[0] == 0
 
 
@@ -174,8 +167,8 @@ def test_ephemerals_stay_and_are_named(server: tuple[str, Path]) -> None:
             await client.create("/eph/gone")
             code, said = await trio.to_thread.run_sync(partial(run, server, "/eph", "--at", hex(zxid), "--go"))
             assert code == 0, said
-            assert "/eph/group/mine  stays as it is: it is ephemeral" in said
-            assert "/eph/group  stays as it is: something below it stays" in said
+            assert "skipping /eph/group/mine: it is ephemeral" in said
+            assert "skipping /eph/group: it has an ephemeral descendant" in said
             assert sorted(await read_subtree(client, "/eph")) == ["/eph", "/eph/group", "/eph/group/mine"]
 
     trio.run(live)
@@ -226,7 +219,7 @@ def test_what_was_made_anew_at_the_last_moment_is_named(server: tuple[str, Path]
     code, said = run(server, "/anew", "--at", zxid, "--go")
     assert code == 7
     assert "/anew was deleted and created again meanwhile, and is overwritten" in said
-    found = re.search(r"`trioquorum (get /anew --at 0x[0-9a-f]+)` shows what it held", said)
+    found = re.search(r"`trioquorum (get /anew --at 0x[0-9a-f]+) .*` shows what it held", said)
     assert found is not None
     assert CliRunner().invoke(app, [*found[1].split(), "--data-dir", str(server[1])]).output == "theirs"
 

@@ -182,6 +182,7 @@ HISTORY_PAGE = (Path(__file__).parents[2] / "ops/docs/history.md").read_text()
 VARYING = (
     (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}", "TIME"),
     (r"session 0x[0-9a-f]+ from 127\.0\.0\.1:\d+", "SESSION"),
+    (r"--ensemble 127\.0\.0\.1:\d+", "ENSEMBLE"),
 )
 
 
@@ -203,9 +204,7 @@ def test_the_past_is_as_shown(tmp_path: Path) -> None:
             wait_until("it serves", lambda: mode(port) == "standalone")
             for line, output in steps:
                 words = shlex.split(line)
-                past = words[0] in ("history", "undo") or "--at" in words
-                of = ["--admin", url] if past else []
-                done = CliRunner().invoke(cli.app, words + of, env={"ZOOKEEPER_HOSTS": f"127.0.0.1:{port}"})
+                done = CliRunner().invoke(cli.app, words, env={"TRIOQUORUM_ENSEMBLE": f"127.0.0.1:{port}"})
                 assert steady(done.output) == steady(output), line
         finally:
             server.terminate()

@@ -468,7 +468,7 @@ def test_the_command_prints_a_table(found: list[Target]) -> None:
     assert lines[1].split() == ["a:1", "leader", "1", "0x100000001", "0", "2"]
     assert "unreachable" in lines[4]
     assert lines[4].rstrip().endswith("nobody answers")
-    assert lines[5] == "quorum: yes"
+    assert lines[5:] == ["degraded: 1 of 4 servers with a problem", "quorum: yes"]
 
 
 def test_without_a_quorum_the_exit_code_says_so(found: list[Target]) -> None:

@@ -35,46 +35,17 @@ NAMES = "abc"
 DEPTH = 3
 
 
-class RandomHistory:
-    """A server's life: ``trees`` has what was there after each zxid, ``txns`` what was done.
+class RandomWrites:
+    """Draws transactions that are valid for ``tree``."""
 
-    Snapshots are fuzzy: transactions are applied while they are written.
-    """
-
-    def __init__(self, seed: int, folder: Path, length: int = 60) -> None:
-        self.rng = Random(seed)
-        self.folder = folder / "version-2"
-        self.folder.mkdir(parents=True)
+    def __init__(self, rng: Random) -> None:
+        self.rng = rng
         self.tree = DataTree()
         self.zxid = FIRST - 1
-        self.trees: dict[int, dict[str, Any]] = {0: seen_tree(self.tree)}
-        self.txns: list[Txn] = []
-        self._waiting: list[bytes] = []
-        self._log = FIRST
-        self._write_snapshot(0)
-        for _ in range(length):
-            if self.rng.random() < 0.08:
-                self._write_snapshot(self.rng.randrange(6))
-            self.step()
-        self.flush()
 
-    def step(self) -> None:
-        """One more transaction."""
-        if self.rng.random() < 0.03:
-            self.zxid = ((self.zxid >> 32) + 1) << 32
-        self.zxid += 1
-        session = self.rng.randrange(1, 4)
-        kind, record = self._multi(session) if self.rng.random() < 0.15 else self._record(session)
-        header = TxnHeader(session, 0, self.zxid, self.time_ms(self.zxid), kind)
-        txn = Txn(header, record)
-        apply_txn(self.tree, txn)
-        self.trees[self.zxid] = seen_tree(self.tree)
-        self.txns.append(txn)
-        self._waiting.append(txn.encode())
-
-    def time_ms(self, zxid: int) -> int:
-        """When a transaction was made: one every ten seconds, and a while between two leaders."""
-        return BEGAN_MS + ((zxid >> 32) * 1000 + (zxid & 0xFFFFFFFF)) * STEP_MS
+    def draw(self, session: int) -> tuple[int, Record]:
+        """Return the type and record of a transaction by ``session``."""
+        return self._multi(session) if self.rng.random() < 0.15 else self._record(session)
 
     def _record(self, session: int) -> tuple[int, Record]:
         rng, nodes = self.rng, self.tree.nodes
@@ -111,6 +82,46 @@ class RandomHistory:
             if kind in (Op.CREATE, Op.SET_DATA, Op.DELETE) and path and not any(_touch(path, each) for each in parts):
                 parts[path] = SubTxn(int(kind), record.encode())
         return Op.MULTI, MultiTxn(list(parts.values()))
+
+
+class RandomHistory(RandomWrites):
+    """A server's life: ``trees`` has what was there after each zxid, ``txns`` what was done.
+
+    Snapshots are fuzzy: transactions are applied while they are written.
+    """
+
+    def __init__(self, seed: int, folder: Path, length: int = 60) -> None:
+        super().__init__(Random(seed))
+        self.folder = folder / "version-2"
+        self.folder.mkdir(parents=True)
+        self.trees: dict[int, dict[str, Any]] = {0: seen_tree(self.tree)}
+        self.txns: list[Txn] = []
+        self._waiting: list[bytes] = []
+        self._log = FIRST
+        self._write_snapshot(0)
+        for _ in range(length):
+            if self.rng.random() < 0.08:
+                self._write_snapshot(self.rng.randrange(6))
+            self.step()
+        self.flush()
+
+    def step(self) -> None:
+        """One more transaction."""
+        if self.rng.random() < 0.03:
+            self.zxid = ((self.zxid >> 32) + 1) << 32
+        self.zxid += 1
+        session = self.rng.randrange(1, 4)
+        kind, record = self.draw(session)
+        header = TxnHeader(session, 0, self.zxid, self.time_ms(self.zxid), kind)
+        txn = Txn(header, record)
+        apply_txn(self.tree, txn)
+        self.trees[self.zxid] = seen_tree(self.tree)
+        self.txns.append(txn)
+        self._waiting.append(txn.encode())
+
+    def time_ms(self, zxid: int) -> int:
+        """When a transaction was made: one every ten seconds, and a while between two leaders."""
+        return BEGAN_MS + ((zxid >> 32) * 1000 + (zxid & 0xFFFFFFFF)) * STEP_MS
 
     def _write_snapshot(self, meanwhile: int) -> None:
         """As a server does: begin another log, then write the tree while ``meanwhile`` transactions are applied."""

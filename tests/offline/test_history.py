@@ -84,6 +84,8 @@ def test_the_command_shows_what_clients_of_zookeeper_did() -> None:
         "    +again\n"
     )
     assert err == (
+        "trioquorum: transactions after 0x300000000 may never have been committed: the files of a peer do not show "
+        "that; ask a running peer\n"
         "trioquorum: not shown: 2 older changes; --last or --to shows more\n"
         "The logs go back to 2026-11-21 08:02:44.789 UTC, 0x100000001.\n"
     )
@@ -155,7 +157,7 @@ def test_values_and_trees_are_shown_as_they_were() -> None:
     assert b"version    2 (children 0, ACL 0)" in look("stat", "/p", *of, "0x200000003")[1]
     assert json.loads(look("get", "/p", "--json", *of, "0x200000001")[1])["data"] == "epoch2"
     code, out, err = look("get", "/e", *of, "0x200000003")
-    assert (code, out, err) == (5, b"", "trioquorum: there was no znode /e then, or not for you\n")
+    assert (code, out, err) == (5, b"", "trioquorum: there was no znode /e then\n")
 
 
 def test_a_chroot_stands_before_paths_of_the_past_too() -> None:
@@ -166,4 +168,4 @@ def test_a_chroot_stands_before_paths_of_the_past_too() -> None:
 def test_options_of_the_past_want_a_moment() -> None:
     code, _, err = look("get", "/p", "--data-dir", IMAGES / "ens-leader-loss-s3")
     assert code == 2
-    assert "say when, by --at" in err
+    assert "say when with --at" in err

@@ -21,6 +21,7 @@ import msgspec
 
 from trioquorum import events as kinds
 from trioquorum.events import Event
+from trioquorum.refusals import ActiveRefusal
 
 FEED_VERSION: Final = 1
 """Incremented for changes that an older page would misinterpret."""
@@ -140,6 +141,7 @@ class Snapshot(Frame, frozen=True, tag="snapshot"):
     dropped: int
     controls: bool
     past: bool = False
+    refusals: tuple[ActiveRefusal, ...] = ()
 
 
 class EventFrame(Frame, frozen=True, tag="event"):
@@ -196,6 +198,8 @@ class Sample(Frame, frozen=True, tag="sample"):
     unreached: tuple[int, ...] = ()
     slow: tuple[int, ...] = ()
     slow_link_ms: int = 0
+    refusals: tuple[ActiveRefusal, ...] = ()
+    """Why the peer refuses to vote, lead, follow, write or admit clients now, each with its remedy."""
 
 
 class History(Frame, frozen=True, tag="history"):

@@ -135,6 +135,7 @@ class Sampler:
             unreached=stats.unreached,
             slow=tuple(sorted(stats.slow_links)),
             slow_link_ms=max(stats.slow_links.values(), default=0),
+            refusals=self._state.refusals(),
         )
 
     def _fsyncs(self) -> tuple[int, float | None, float | None]:

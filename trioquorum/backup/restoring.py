@@ -27,7 +27,7 @@ from trioquorum.backup.directory import Loaded, load_directory
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import ConfigError, CorruptSnapshot, StorageError
 from trioquorum.offline.folders import files_in
-from trioquorum.offline.history import CLIENTS_FILE
+from trioquorum.offline.known_clients import CLIENTS_FILE
 from trioquorum.offline.snapshots import load
 from trioquorum.storage.database import move_aside
 from trioquorum.storage.disk import RealDisk

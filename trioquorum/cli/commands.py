@@ -1,22 +1,41 @@
-"""The ``trioquorum`` command: registers all commands, in the order of the help text."""
+"""The ``trioquorum`` command: registers all commands. ``cli/prompt.py`` groups them for the help."""
 
 import os
 from typing import Annotated, Final
 
 import typer
 
-from trioquorum.cli import backup, files, history, local, members, monitor, prompt, serve, simulate, takeover, znodes
-from trioquorum.cli.prompt import Root
+from trioquorum.cli import (
+    backup,
+    files,
+    history,
+    local,
+    members,
+    monitor,
+    past,
+    prompt,
+    quotas,
+    serve,
+    sessions,
+    simulate,
+    subtrees,
+    takeover,
+    undo,
+    znodes,
+)
+from trioquorum.cli.connection import ADMIN_ONLY, with_connection
+from trioquorum.cli.prompt import HELP_OPTIONS, Root
 from trioquorum.cli.znodes import as_command
 from trioquorum.process.build import BUILD, why_plain
 
-_PRIVATE: Final = frozenset(("serve", "ensemble", "backup", "restore", "import", "recover"))
+_PRIVATE: Final = frozenset(("serve", "ensemble", "backup", "restore", "export", "import", "recover"))
 """Commands that write files containing every znode. They run with a umask that denies access to other users."""
 
 app = typer.Typer(
     name="trioquorum",
     cls=Root,
     help="A ZooKeeper-compatible coordination server. Run without a command to get an interactive prompt.",
+    context_settings=HELP_OPTIONS,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
@@ -25,33 +44,33 @@ app.command()(serve.serve)
 app.command()(serve.check)
 app.command()(local.ensemble)
 app.command(context_settings={"allow_interspersed_args": False})(local.run)
-app.command()(monitor.status)
-app.command()(monitor.explain)
-app.command()(monitor.watch)
-app.command()(monitor.tasks)
-app.command()(monitor.top)
+for _command in (monitor.status, monitor.explain, monitor.tasks, monitor.top, sessions.sessions, members.handover):
+    app.command()(with_connection(_command, without=ADMIN_ONLY))
+app.command()(with_connection(monitor.watch))
 for _work, _past_work in (
-    (znodes.ls, history.ls),
-    (znodes.get, history.get),
+    (znodes.ls, past.ls),
+    (znodes.get, past.get),
     (znodes.set_, None),
     (znodes.create, None),
     (znodes.delete, None),
-    (znodes.stat, history.stat),
-    (znodes.tree, history.tree),
+    (znodes.stat, past.stat),
+    (znodes.tree, past.tree),
     (znodes.follow, None),
 ):
     app.command(_work.__name__.rstrip("_"))(
-        as_command(_work) if _past_work is None else history.or_past(_work, _past_work)
+        as_command(_work) if _past_work is None else past.or_past(_work, _past_work)
     )
 app.command("acl")(as_command(znodes.acl))
-app.command()(history.history)
-app.command("undo")(history.command())
+app.command()(znodes.digest)
+app.command()(as_command(quotas.quota))
+app.command()(as_command(subtrees.export))
+app.command()(with_connection(history.history))
+app.command()(with_connection(undo.undo))
 app.command("members")(as_command(members.members))
 app.command()(prompt.prompt)
-app.command()(members.handover)
 app.command()(backup.backup)
 app.command()(backup.restore)
-app.command("import")(backup.import_)
+app.command("import")(with_connection(subtrees.import_))
 app.command()(backup.recover)
 app.command()(files.purge)
 app.command()(takeover.takeover)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import trio
 import typer
 
+from trioquorum.cli.connection import ENSEMBLE_VARIABLE
 from trioquorum.cli.shared import BASE_PORT, LogLevel, fail
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
@@ -143,6 +144,7 @@ def _variables(zookeeper: "ZooKeeper", more: Sequence[str]) -> dict[str, str]:
     """
     known = {"hosts": zookeeper.hosts, "host": zookeeper.host, "port": str(zookeeper.port), "url": zookeeper.url}
     found = {f"ZOOKEEPER_{name.upper()}": value for name, value in known.items()}
+    found[ENSEMBLE_VARIABLE] = zookeeper.hosts  # An inherited value would lead the command to a real ensemble.
     for line in more:
         name, equals, text = line.partition("=")
         if not equals:

@@ -4,8 +4,9 @@ from typing import Annotated
 
 import typer
 
-from trioquorum.cli.monitor import Admin, Peers, TokenFile, admin_ports
+from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.shared import (
+    JsonOption,
     print_json,
     reporting_errors,
     zxid,
@@ -61,14 +62,16 @@ def _print(config: QuorumConfig) -> None:
 
 
 def handover(
-    peers: Peers = None,
-    admin: Admin = None,
-    admin_token_file: TokenFile = None,
+    options: ConnectionOptions,
     to: Annotated[int | None, typer.Option(help="The new leader [default: the most up-to-date].")] = None,
+    as_json: JsonOption = False,
 ) -> None:
     """Transfer leadership to an up-to-date follower without an election."""
     from trioquorum.monitor.admin_client import hand_over
 
     with reporting_errors():
-        urls, token = admin_ports(peers, admin, admin_token_file)
-        typer.echo(f"peer {hand_over(urls, token, to)} leads")
+        leader = hand_over(*options.admin_ports(), to)
+    if as_json:
+        print_json({"leader": leader})
+    else:
+        typer.echo(f"peer {leader} leads")

@@ -9,28 +9,21 @@ from collections import deque
 from datetime import UTC, datetime
 from enum import StrEnum
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 import trio
 import typer
 
-from trioquorum.cli.shared import (
-    DEFAULT_CLIENT_PORT,
-    ClientCertificate,
-    ServerCaOption,
-    fail,
-    hosts_of,
-    print_json,
-    reporting_errors,
-    tls_from_options,
-)
+from trioquorum.cli import znodes
+from trioquorum.cli.connection import ENABLE_ADMIN, ConnectionOptions
+from trioquorum.cli.shared import JsonOption, fail, print_json, reporting_errors
 from trioquorum.cli.table import FittingTable, Line, console
-from trioquorum.config import quorum_config, read_peers
+from trioquorum.config import quorum_config
 from trioquorum.errors import ConfigError, ConnectFailed
 from trioquorum.monitor.admin_client import EnsembleLoad, fetch_load
-from trioquorum.monitor.status import EnsembleStatus, PeerStatus, ensemble_status, targets_of
+from trioquorum.monitor.status import EnsembleStatus, PeerStatus, ensemble_status
+from trioquorum.offline.moments import format_time
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import printable
 
@@ -42,8 +35,6 @@ if TYPE_CHECKING:
 
 REFRESH_S: Final = 0.25
 EVENTS_SHOWN: Final = 12
-DEFAULT_ADMIN: Final = "http://127.0.0.1:8081"
-ADMIN_IS_OFF: Final = "a server has an admin port if its file names one, or with `trioquorum serve --admin URL`"
 INDENT: Final = "  "
 
 STATUS_NAMES: Final = ("id", "address", "runs", "role", "member", "epoch", "zxid", "lag", "sessions")
@@ -57,112 +48,97 @@ WATCH_SPARE: Final = ("watches", "loop lag ms", "queued", "leader", "sessions", 
 LAG_SHOWN: Final = 1000
 """Highlight a peer that lags by more transactions than this: about half a second on a busy ensemble."""
 
-Peers = Annotated[Path | None, typer.Option(help="The ensemble, a peers.toml whose peers have admin ports.")]
-Admin = Annotated[
-    list[str] | None, typer.Option(help=f"An admin port, http://host:port; can be repeated [default: {DEFAULT_ADMIN}].")
-]
-TokenFile = Annotated[Path | None, typer.Option(help="A file with the token of the admin ports.")]
+DEGRADED: Final = 3
+"""The exit code of ``status --strict`` for an ensemble that has a quorum and a problem."""
 
 
 def status(
-    peers: Annotated[Path | None, typer.Option(help="The ensemble, a peers.toml.")] = None,
-    hosts: Annotated[
-        str | None, typer.Option(help="Client addresses, host:port,host:port [default: localhost].")
-    ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
-    tls_authority: ServerCaOption = None,
-    tls_certificate: ClientCertificate = None,
+    options: ConnectionOptions,
+    strict: Annotated[bool, typer.Option("--strict", help=f"Exit with {DEGRADED} if any peer has a problem.")] = False,
+    as_json: JsonOption = False,
 ) -> None:
     """Show the state of every peer. Exits with 1 if there is no quorum."""
     try:
-        if peers is not None and hosts is not None:
+        if options.peers is not None and options.hosts is not None:
             raise ConfigError("--peers and --hosts both name the servers; give only one")
-        tls = tls_from_options(tls_authority, tls_certificate, any_server=True)
-        if peers is not None:
-            specs = read_peers(peers)
-            targets, ensemble = targets_of(specs), quorum_config(specs)
-        else:
-            targets, ensemble = hosts_of(hosts or f"127.0.0.1:{DEFAULT_CLIENT_PORT}", tls=tls is not None), None
-        found = trio.run(partial(ensemble_status, targets, ensemble, tls=tls))
+        file = options.file()
+        ensemble = quorum_config(file.peers) if file is not None and file.peers else None
+        found = trio.run(partial(ensemble_status, options.targets(), ensemble, tls=options.probe_tls()))
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
         fail(error)
     if as_json:
         typer.echo(msgspec.json.format(msgspec.json.encode(found)).decode())
     else:
         _print_table(found)
-    raise typer.Exit(0 if found.quorum else 1)
+    raise typer.Exit(1 if not found.quorum else DEGRADED if strict and _troubled(found) else 0)
 
 
 def explain(
-    peers: Peers = None,
-    admin: Admin = None,
-    admin_token_file: TokenFile = None,
+    options: ConnectionOptions,
     last: Annotated[int, typer.Option(help="Number of elections to show.", min=1)] = 1,
     brief: Annotated[bool, typer.Option("--brief", help="One line for each election.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one election per line.")] = False,
 ) -> None:
     """Explain recent elections: each vote, and why it changed or was ignored."""
     from trioquorum.monitor.explaining import elections_of, explain as explain_election, summary
     from trioquorum.monitor.feed_reader import histories
 
     with reporting_errors():
-        urls, token = admin_ports(peers, admin, admin_token_file)
+        urls, token = options.admin_ports()
         found = trio.run(histories, urls, token)
         for history in found:
             if history.problem is not None:
                 typer.echo(f"trioquorum: {history.problem}", err=True)
         if all(history.problem is not None for history in found):
-            raise ConnectFailed(f"no peer answered; {ADMIN_IS_OFF}")
+            raise ConnectFailed(f"no peer answered; {ENABLE_ADMIN}")
     elections = elections_of(event for history in found for event in history.events)
     if not elections:
-        typer.echo("No election since these peers started.")
+        typer.echo("No election since these peers started.", err=as_json)
     for election in elections[-last:]:
-        began = datetime.fromtimestamp(election.began_ms / 1000, UTC)
-        typer.echo(f"{began:%Y-%m-%d %H:%M:%S}.{election.began_ms % 1000:03d} UTC: ", nl=False)
-        typer.echo(summary(election) if brief else "\n".join(explain_election(election)))
+        if as_json:
+            print_json({"summary": summary(election)} | msgspec.to_builtins(election))
+        else:
+            typer.echo(f"{format_time(election.began_ms)}: ", nl=False)
+            typer.echo(summary(election) if brief else "\n".join(explain_election(election)))
+    for history in found:
+        for refusal in history.refusals:
+            if as_json:
+                print_json({"peer": history.peer, "refusal": refusal})
+            else:
+                typer.echo(printable(f"peer {history.peer} refuses to {refusal.action}: {refusal}"))
 
 
-def watch(peers: Peers = None, admin: Admin = None, admin_token_file: TokenFile = None) -> None:
+def watch(
+    options: ConnectionOptions,
+    path: Annotated[str | None, typer.Argument(help="A znode: print its changes instead, like `follow`.")] = None,
+) -> None:
     """Show a live view of the peers and their events."""
+    if path is not None:
+        with znodes.reporting_request_errors(options, path):
+            znodes.run_with_client(options, partial(znodes.follow, path=path))
+        return
     with reporting_errors():
-        urls, token = admin_ports(peers, admin, admin_token_file)
+        urls, token = options.admin_ports()
         try:
             trio.run(_watch, urls, token)
         except* KeyboardInterrupt:
             raise typer.Exit from None
 
 
-def tasks(peers: Peers = None, admin: Admin = None, admin_token_file: TokenFile = None) -> None:
+def tasks(options: ConnectionOptions, as_json: JsonOption = False) -> None:
     """Print the tree of running tasks of each peer, for debugging."""
     with reporting_errors():
-        urls, token = admin_ports(peers, admin, admin_token_file)
+        urls, token = options.admin_ports()
         trees = trio.run(_all_tasks, urls, token)
     for url, tree in trees.items():
-        typer.echo(
-            f"{url}: {tree.removeprefix(f'{url}: ')}"
-            if isinstance(tree, str)
-            else "\n".join([url, *_tree(tree, INDENT)])
-        )
+        if as_json:
+            print_json({"url": url, "error" if isinstance(tree, str) else "tasks": tree})
+        elif isinstance(tree, str):
+            typer.echo(f"{url}: {tree.removeprefix(f'{url}: ')}")
+        else:
+            typer.echo("\n".join([url, *_tree(tree, INDENT)]))
     if all(isinstance(tree, str) for tree in trees.values()):
         raise typer.Exit(Exit.UNEXPECTED)
-
-
-def admin_ports(peers: Path | None, admin: list[str] | None, token_file: Path | None) -> tuple[list[str], str]:
-    """Return the URLs of the admin ports to query, and the admin token.
-
-    Raises:
-        ConfigError: the options conflict, or no peer in the file has an admin port.
-    """
-    from trioquorum.admin.settings import origin_of, read_token
-
-    if peers is not None and admin:
-        raise ConfigError("--peers and --admin both name the servers; give only one")
-    token = read_token(token_file)
-    if peers is None:
-        return [origin_of(url) for url in admin or [DEFAULT_ADMIN]], token
-    urls = [origin_of(spec.admin) for spec in read_peers(peers) if spec.admin is not None]
-    if not urls:
-        raise ConfigError(f"{peers}: no peer has an admin port; give them admin = {DEFAULT_ADMIN!r}")
-    return urls, token
 
 
 # -- status ------------------------------------------------------------------------------------------------------------
@@ -189,7 +165,14 @@ def _print_table(found: EnsembleStatus) -> None:
     ]
     shown = console()
     shown.print(FittingTable(STATUS_NAMES, lines, spare=("runs", "member", "epoch", "sessions")))
+    if found.quorum and (troubled := _troubled(found)):
+        shown.print(f"degraded: {troubled} of {len(found.peers)} servers with a problem", style="yellow")
     shown.print("quorum: yes" if found.quorum else "quorum: no", style="green" if found.quorum else "bold red")
+
+
+def _troubled(found: EnsembleStatus) -> int:
+    """Return the number of peers that have a problem or are read-only."""
+    return sum(bool(peer.problem) or peer.role == "read-only" for peer in found.peers)
 
 
 def _colour(peer: PeerStatus) -> str:
@@ -273,7 +256,7 @@ class Board:
             case EventFrame():
                 peer = "?" if row.snapshot is None else str(row.snapshot.peer)
                 moment = datetime.fromtimestamp(frame.wall_ms / 1000, UTC)
-                self.events.append(f"{moment:%H:%M:%S} peer {peer} {_describe_event(frame.fact)}")
+                self.events.append(f"{moment:%H:%M:%S} UTC peer {peer} {_describe_event(frame.fact)}")
 
     def render(self) -> "Group":
         """Render the peer table and the recent events."""
@@ -344,20 +327,18 @@ class By(StrEnum):
 
 
 def top(
-    peers: Peers = None,
-    admin: Admin = None,
-    admin_token_file: TokenFile = None,
+    options: ConnectionOptions,
     by: Annotated[By, typer.Option(help="Sort the clients by this.")] = By.REQUESTS,
     rows: Annotated[int, typer.Option(help="Rows in each table.", min=1)] = ROWS,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON once, instead of a live view.")] = False,
 ) -> None:
     """Show the busiest clients and znodes, and the slowest requests of the last minute, until Ctrl-C."""
     with reporting_errors():
-        urls, token = admin_ports(peers, admin, admin_token_file)
+        urls, token = options.admin_ports()
         if as_json or not sys.stdout.isatty():
             found = trio.run(partial(fetch_load, urls, token, by))
             if len(found.problems) == len(urls):
-                raise ConnectFailed("; ".join((*found.problems, ADMIN_IS_OFF)))
+                raise ConnectFailed("; ".join((*found.problems, ENABLE_ADMIN)))
             if as_json:
                 print_json(found)
                 return

@@ -11,7 +11,7 @@ import inspect
 import re
 import shlex
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, Final
 
@@ -20,21 +20,30 @@ import typer
 from typer.core import TyperGroup
 from typer.main import get_command
 
-from trioquorum.cli import members, znodes
-from trioquorum.cli.znodes import (
-    CommandContext,
-    ConnectionOptions,
-    Work,
-    command_of,
-    paths,
-    reporting_request_errors,
-    signature_of,
-)
+from trioquorum.cli import members, quotas, subtrees, znodes
+from trioquorum.cli.connection import ConnectionOptions, command_of, signature_of
+from trioquorum.cli.znodes import CommandContext, Work, paths, reporting_request_errors
 from trioquorum.client import Client
 from trioquorum.errors import TrioquorumError, leaves
 from trioquorum.process.trio_thread import ThreadEnded, TrioThread
 
 # Command groups: help formatting and Ctrl-C handling.
+
+HELP_OPTIONS: Final = {"help_option_names": ["-h", "--help"]}
+
+ALIASES: Final = {"rm": "delete"}
+
+SECTIONS: Final = {
+    "Run servers": ("serve", "check", "ensemble", "run", "members", "handover", "takeover", "simulate"),
+    "Monitor": ("status", "watch", "explain", "top", "sessions", "tasks"),
+    "Read and write znodes": (
+        "ls", "tree", "get", "stat", "set", "create", "delete", "follow", "acl", "digest", "quota", "prompt",
+    ),
+    "History and data": (
+        "history", "undo", "export", "import", "backup", "restore", "recover", "purge", "log", "snapshot",
+    ),
+}  # fmt: skip
+"""The top-level commands, as the help groups them."""
 
 INTERRUPTED: Final = 130
 """The conventional exit code after SIGINT."""
@@ -43,19 +52,25 @@ INTERRUPTED: Final = 130
 class Prompt:
     """Reads commands from the terminal and runs them on a client in a background thread."""
 
-    def __init__(self, access: ConnectionOptions) -> None:
-        self._access = access
+    def __init__(self, options: ConnectionOptions) -> None:
+        self._options = options
         self._thread = TrioThread[Client]("prompt")
         self._client = self._thread.start(self._keep_client)
-        self._app = typer.Typer(cls=Commands, add_completion=False, rich_markup_mode=None, help="Available commands:")
+        self._app = typer.Typer(
+            cls=Commands,
+            add_completion=False,
+            rich_markup_mode=None,
+            help="Available commands:",
+            context_settings=HELP_OPTIONS,
+        )
         for name, work in COMMANDS.items():
             self._app.command(name)(command_of(work, partial(self._run_command, work), signature_of(work)))
         self._commands: Any = get_command(self._app)
         self._found: list[str] = []
 
     async def _keep_client(self, *, task_status: trio.TaskStatus[Client]) -> None:
-        async with self._access.client() as client:
-            for scheme, secret in self._access.identities():
+        async with self._options.client() as client:
+            for scheme, secret in self._options.identities():
                 await client.add_auth(scheme, secret)
             task_status.started(client)
             await trio.sleep_forever()
@@ -67,7 +82,7 @@ class Prompt:
     def run(self) -> None:
         """Read and run commands until end of input or ``quit``."""
         read = _reader(self.complete)
-        typer.echo(f"{self._access.where}: help lists the commands, Tab completes, Ctrl-D ends")
+        typer.echo(f"{self._options.label}: help lists the commands, Tab completes, Ctrl-D ends")
         while True:
             try:
                 line = read("> ")
@@ -93,6 +108,7 @@ class Prompt:
             return False
         if words[0] == "help":
             words = [*words[1:2], "--help"]
+        words[0] = ALIASES.get(words[0], words[0])
         try:
             self._commands(args=words, prog_name="")
         except SystemExit:
@@ -100,7 +116,7 @@ class Prompt:
         return True
 
     def _run_command(self, work: Work, **given: Any) -> None:
-        with reporting_request_errors(self._access.where, given.get("path")):
+        with reporting_request_errors(self._options, given.get("path")):
             if self._client.state.ended:
                 typer.echo("trioquorum: the session expired; started a new one", err=True)
                 self._thread.stop()
@@ -152,20 +168,36 @@ class Commands(TyperGroup):
         raise typer.Exit(INTERRUPTED)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the list of commands in registration order."""
-        found = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, _first_sentence(each.help or "")) for name, each in found.items() if each])
+        """Write the list of commands, section by section."""
+        for title, names in self.sections(ctx).items():
+            found = {name: self.get_command(ctx, name) for name in names}
+            with formatter.section(title):
+                formatter.write_dl([(name, _first_sentence(each.help or "")) for name, each in found.items() if each])
+
+    def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
+        """Return the names of the commands by the title of their help section."""
+        return {"Commands": self.list_commands(ctx)}
 
 
 class Root(Commands):
     """The top-level command group. Without a command, on a terminal, it starts the interactive prompt."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse the command line, defaulting to ``prompt`` on a terminal."""
+        """Parse the command line, defaulting to ``prompt`` on a terminal, and resolving aliases."""
         if not args and sys.stdin.isatty() and sys.stdout.isatty():
             args = ["prompt"]
+        elif args[:1] == ["help"]:
+            args = [*(ALIASES.get(word, word) for word in args[1:]), "--help"]
+        elif args == ["version"]:
+            args = ["--version"]
+        elif args:
+            args = [ALIASES.get(args[0], args[0]), *args[1:]]
         return super().parse_args(ctx, args)
+
+    def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
+        """Return the names of the commands by the title of their help section."""
+        del ctx
+        return SECTIONS
 
 
 def _first_sentence(text: str) -> str:
@@ -205,6 +237,8 @@ COMMANDS: Final[dict[str, Work]] = {
     "tree": znodes.tree,
     "follow": znodes.follow,
     "acl": znodes.acl,
+    "export": subtrees.export,
+    "quota": quotas.quota,
     "members": members.members,
     "login": login,
     "whoami": whoami,
@@ -214,9 +248,9 @@ COMMANDS: Final[dict[str, Work]] = {
 
 def _prompt(**given: Any) -> None:
     """Start an interactive prompt that runs all commands in one session."""
-    access = ConnectionOptions(**given)
-    with reporting_request_errors(access.where):
-        session = Prompt(access)
+    options = ConnectionOptions(**given)
+    with reporting_request_errors(options):
+        session = Prompt(options)
         try:
             session.run()
         finally:

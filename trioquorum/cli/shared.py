@@ -46,9 +46,9 @@ def zxid(text: str) -> int:
         raise typer.BadParameter(f"{text!r} is not a zxid or id; write it like 0x100000001") from None
 
 
-def counted(number: int, thing: str) -> str:
-    """Format a count with its noun: ``1 znode``, ``2 znodes``."""
-    return f"{number} {thing}{'' if number == 1 else 's'}"
+def counted(number: int, thing: str, *, grouped: bool = False) -> str:
+    """Format a count with its noun: ``1 znode``, ``2 znodes``. With ``grouped``, separate thousands."""
+    return f"{number:{',' if grouped else 'd'}} {thing}{'' if number == 1 else 's'}"
 
 
 def client_address(text: str) -> Address:
@@ -73,6 +73,8 @@ def hosts_of(text: str, *, tls: bool = False) -> list[Target]:
     return [Target(client=structs.replace(each, scheme="tls") if tls else each) for each in found]
 
 
+DryRun = Annotated[bool, typer.Option("--dry-run", "-n", help="Only show what would be done.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 LogDir = Annotated[Path | None, typer.Option(help="The transaction log directory, if separate.")]
 ServerCaOption = Annotated[
     Path | None, typer.Option("--tls-authority", help="Use TLS, and trust only servers signed by this CA.")

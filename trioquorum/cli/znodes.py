@@ -8,29 +8,35 @@ Znode names and values are untrusted, and a terminal would interpret control cha
 therefore goes through ``printable``. Output to a pipe is unmodified.
 """
 
-import inspect
+import hashlib
 import os
 import re
 import ssl
 import sys
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from enum import IntEnum
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final, NoReturn
 
-import msgspec
 import trio
 import typer
 
-from trioquorum.cli.shared import counted, print_json, reporting_errors, tls_from_options
+from trioquorum.cli.connection import (
+    CONNECTION_PARAMETERS,
+    ConnectionOptions,
+    command_of,
+    signature_of,
+    take_connection_options,
+)
+from trioquorum.cli.shared import DryRun, counted, print_json, reporting_errors
 from trioquorum.client import Client, connect_tcp
+from trioquorum.client.connector import SESSION_TIMEOUT_MS
+from trioquorum.client.export_format import parse_acl_entry
 from trioquorum.client.recipes import Node, TreeCache
-from trioquorum.client.servers import split_hosts
 from trioquorum.client.walk import ask_all, remove_tree, walk
-from trioquorum.config import read_text
 from trioquorum.errors import (
     Code,
     ConfigError,
@@ -44,12 +50,11 @@ from trioquorum.errors import (
 from trioquorum.offline.json_format import describe_acl, describe_data
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import UNSAFE, printable
-from trioquorum.wire.records import Acl, Perm, Stat
+from trioquorum.tree.acl import digest_id
+from trioquorum.wire.records import Stat
 from trioquorum.wire.zxid import hexadecimal
 
 # Tab completion of znode paths.
-
-DEFAULT_HOSTS: Final = "127.0.0.1:2181"
 
 COMPLETION_TIMEOUT_S: Final = 1.0
 """Timeout for the server to respond during tab completion."""
@@ -69,13 +74,14 @@ async def paths(client: Client, text: str) -> list[str]:
 
 def complete_path(ctx: typer.Context, incomplete: str) -> list[str]:
     """Complete a znode path for the shell, using a short-lived session."""
-    hosts = ctx.params.get("hosts")
+    given = {name: ctx.params.get(name) for name in ("ensemble", "hosts", "peers", "config")}
     with suppress(TrioquorumError, OSError, ExceptionGroup):
-        return trio.run(partial(_ask, hosts or DEFAULT_HOSTS, incomplete))
+        options = ConnectionOptions(ensemble=next((str(each) for each in given.values() if each), None))
+        return trio.run(_complete, options.connect_string(), incomplete)
     return []
 
 
-async def _ask(hosts: str, text: str) -> list[str]:
+async def _complete(hosts: str, text: str) -> list[str]:
     async with connect_tcp(hosts, connect_timeout_ms=int(COMPLETION_TIMEOUT_S * 1000)) as client:
         return await paths(client, text)
 
@@ -92,9 +98,10 @@ BRIEF: Final = 60
 _KEPT: Final = re.compile(r"[\n\t]")
 
 
-def print_text(text: str) -> None:
+def print_text(text: str, *, err: bool = False) -> None:
     """Print a line; on a terminal, control characters are escaped."""
-    typer.echo(printable(text) if sys.stdout.isatty() else text.encode(errors="surrogateescape"))
+    terminal = (sys.stderr if err else sys.stdout).isatty()
+    typer.echo(printable(text) if terminal else text.encode(errors="surrogateescape"), err=err)
 
 
 def print_data(data: bytes) -> None:
@@ -165,10 +172,6 @@ def _moment(ms: int) -> str:
 
 # Connecting to an ensemble, and reporting failed requests.
 
-HOSTS_VARIABLE: Final = "ZOOKEEPER_HOSTS"
-WAIT_S: Final = 5.0
-SASL: Final = "sasl"
-
 
 class ClientExit(IntEnum):
     """Exit codes of the client commands. 1 is any other failed request, 2 is a usage error."""
@@ -179,72 +182,6 @@ class ClientExit(IntEnum):
     NOT_ALLOWED = 6
     OTHER_VERSION = 7
     NODE_EXISTS = 8
-
-
-AuthFile = Annotated[Path | None, typer.Option(help="A file with identities, like digest:name:password.")]
-
-
-class ConnectionOptions(msgspec.Struct, frozen=True):
-    """The connection options of every client command: servers, credentials and TLS."""
-
-    hosts: Annotated[
-        str | None,
-        typer.Option(
-            envvar=HOSTS_VARIABLE, help=f"The servers, host:port,host:port, and a chroot [default: {DEFAULT_HOSTS}]."
-        ),
-    ] = None
-    auth_file: AuthFile = None
-    tls_authority: Annotated[
-        Path | None, typer.Option(help="Use TLS; the CA of the servers' certificates, in PEM.")
-    ] = None
-    tls_certificate: Annotated[Path | None, typer.Option(help="Use TLS; a certificate with its key, in PEM.")] = None
-    wait_s: Annotated[float, typer.Option("--wait", metavar="SECONDS", help="Connection timeout.", min=0)] = WAIT_S
-
-    @property
-    def where(self) -> str:
-        """The connect string."""
-        return self.hosts or DEFAULT_HOSTS
-
-    def identities(self) -> list[tuple[str, bytes]]:
-        """Return the (scheme, credentials) pairs to send with addauth.
-
-        Raises:
-            ConfigError: the auth file is unreadable or invalid.
-        """
-        return [(scheme, secret.encode()) for scheme, secret in self._identities() if scheme != SASL]
-
-    def _identities(self) -> list[tuple[str, str]]:
-        """Parse the auth file into (scheme, credentials) pairs.
-
-        Raises:
-            ConfigError: the file is unreadable, or a line is malformed.
-        """
-        text = "" if self.auth_file is None else read_text(self.auth_file)
-        found = [line.partition(":") for line in filter(None, map(str.strip, text.splitlines()))]
-        if not all(colon and secret for _, colon, secret in found):
-            raise ConfigError(f"{self.auth_file}: write each identity like digest:name:password")
-        return [(scheme, secret) for scheme, _, secret in found]
-
-    def _sasl(self) -> tuple[str, str] | None:
-        """Return the SASL user name and password, if the auth file has them.
-
-        Raises:
-            ConfigError: the auth file is unreadable or invalid.
-        """
-        found = [secret.partition(":") for scheme, secret in self._identities() if scheme == SASL]
-        if len(found) > 1 or not all(password for _, _, password in found):
-            raise ConfigError(f"{self.auth_file}: write one identity like sasl:name:password")
-        return (found[0][0], found[0][2]) if found else None
-
-    def client(self) -> AbstractAsyncContextManager[Client]:
-        """Return a context manager that connects a client. The caller adds the ``identities``.
-
-        Raises:
-            ConfigError: the connect string or the auth file is invalid.
-            OSError: a TLS file is unusable.
-        """
-        tls = tls_from_options(self.tls_authority, self.tls_certificate)
-        return connect_tcp(self.where, connect_timeout_ms=int(self.wait_s * 1000), sasl=self._sasl(), tls=tls)
 
 
 class ParentMissing(RequestFailed):
@@ -271,45 +208,29 @@ class CommandContext:
 Work = Callable[..., Awaitable[object]]
 
 
-def signature_of(work: Callable[..., object], *more: inspect.Parameter) -> inspect.Signature:
-    """Return the signature of ``work`` without its first parameter, extended by the options in ``more``."""
-    _, *own = inspect.signature(work, eval_str=True).parameters.values()
-    return inspect.Signature([each.replace(kind=inspect.Parameter.KEYWORD_ONLY) for each in (*own, *more)])
-
-
-def command_of(
-    work: Callable[..., object], run: Callable[..., None], signature: inspect.Signature
-) -> Callable[..., None]:
-    """Wrap ``run`` as a Typer command with the name and help text of ``work`` and the given signature."""
-
-    def command(**given: Any) -> None:
-        run(**given)
-
-    command.__name__, command.__doc__ = getattr(work, "__name__", "").strip("_"), work.__doc__
-    command.__signature__ = signature  # type: ignore[attr-defined]
-    command.__annotations__ = {name: each.annotation for name, each in signature.parameters.items()}
-    return command
-
-
 def as_command(work: Work) -> Callable[..., None]:
     """Wrap ``work`` as a top-level command that connects, runs it and exits."""
-    access = inspect.signature(ConnectionOptions).parameters
 
     def run(**given: Any) -> None:
-        asked = ConnectionOptions(**{name: given.pop(name) for name in access})
-        with reporting_request_errors(asked.where, given.get("path")):
-            _run_once(asked, partial(work, **given))
+        options = take_connection_options(given)
+        with reporting_request_errors(options, given.get("path")):
+            run_with_client(options, partial(work, **given))
 
-    return command_of(work, run, signature_of(work, *access.values()))
+    return command_of(work, run, signature_of(work, *CONNECTION_PARAMETERS.values()))
 
 
-def _run_once(access: ConnectionOptions, work: Callable[[CommandContext], Awaitable[object]]) -> None:
+def run_with_client(
+    options: ConnectionOptions,
+    work: Callable[[CommandContext], Awaitable[object]],
+    session_timeout_ms: int = SESSION_TIMEOUT_MS,
+) -> None:
+    """Open an authenticated session, run ``work``, and close the session."""
+    identities, connection = options.identities(), options.client(session_timeout_ms)
     context: CommandContext | None = None
 
     async def main() -> None:
         nonlocal context
-        identities = access.identities()
-        async with access.client() as client:
+        async with connection as client:
             context = CommandContext(client)
             for scheme, secret in identities:
                 await client.add_auth(scheme, secret)
@@ -324,36 +245,44 @@ def _run_once(access: ConnectionOptions, work: Callable[[CommandContext], Awaita
 
 
 @contextmanager
-def reporting_request_errors(where: str, path: str | None = None) -> Iterator[None]:
+def ungrouped() -> Iterator[None]:
+    """Raise the first cause of an exception group: nurseries wrap request errors and Ctrl-C in one."""
+    try:
+        yield
+    except BaseExceptionGroup as group:
+        raise first_cause(group) from None
+
+
+@contextmanager
+def reporting_request_errors(options: ConnectionOptions, path: str | None = None) -> Iterator[None]:
     """Turn a failed request into a one-line message and an exit code.
 
     ``path`` is the znode that the user named, for the message.
     """
     with reporting_errors():
         try:
-            try:
+            with ungrouped():
                 yield
-            except BaseExceptionGroup as group:  # Nurseries wrap request errors and Ctrl-C in a group.
-                raise first_cause(group) from None
         except ConnectFailed as error:
-            _fail(ClientExit.NO_SERVER, f"no server answers at {where}: {error}")
+            exit_with(ClientExit.NO_SERVER, f"no server answers at {options.label}: {error}")
         except ParentMissing:
-            _fail(ClientExit.NO_ZNODE, f"there is no znode above {path}; --parents makes it")
+            exit_with(ClientExit.NO_ZNODE, f"the parent of {path} does not exist; --parents creates it")
         except RequestFailed as error:
             code, line = explained(error.code, path or "it")
-            chroot = split_hosts(where)[1].path if where else ""
-            _fail(code, f"{line} below {chroot}" if chroot and code is ClientExit.NO_ZNODE else line)
+            chroot = options.chroot
+            exit_with(code, f"{line} below {chroot}" if chroot and code is ClientExit.NO_ZNODE else line)
         except LocalProtocolError as error:
-            _fail(ClientExit.REFUSED, f"too large: {error}")
+            exit_with(ClientExit.REFUSED, f"too large: {error}")
         except ssl.SSLError as error:
-            _fail(Exit.CONFIG, f"the files for TLS cannot be used: {error}")
+            exit_with(Exit.CONFIG, f"the TLS files cannot be used: {error}")
         except OSError as error:
             if error.filename is None:
                 raise
-            _fail(Exit.CONFIG, f"{error.filename}: {error.strerror}")
+            exit_with(Exit.CONFIG, f"{error.filename}: {error.strerror}")
 
 
-def _fail(code: int, line: str) -> NoReturn:
+def exit_with(code: int, line: str) -> NoReturn:
+    """Print ``line`` on standard error, and end the command with ``code``."""
     typer.echo(f"trioquorum: {line}", err=True)
     raise typer.Exit(code) from None
 
@@ -366,41 +295,40 @@ def explained(code: Code, path: str) -> tuple[ClientExit, str]:
         case Code.NOAUTH:
             return (
                 ClientExit.NOT_ALLOWED,
-                f"{path}: not allowed; `trioquorum acl` shows who may, --auth-file says who you are",
+                f"{path}: not allowed; `trioquorum acl` shows the ACL, --auth-file gives your identity",
             )
         case Code.AUTHFAILED:
             return ClientExit.NOT_ALLOWED, "the servers refuse this identity; write it like digest:name:password"
         case Code.SESSIONCLOSEDREQUIRESASLAUTH:
             return (
                 ClientExit.NOT_ALLOWED,
-                "these servers want proof of who you are: --auth-file with sasl:name:password, or --tls-certificate",
+                "these servers require authentication: --auth-file with sasl:name:password, or --tls-certificate",
             )
         case Code.BADVERSION:
             return ClientExit.OTHER_VERSION, f"{path} has another version by now; nothing was changed"
         case Code.NODEEXISTS:
-            return ClientExit.NODE_EXISTS, f"{path} is there already"
+            return ClientExit.NODE_EXISTS, f"{path} already exists"
         case Code.CONNECTIONLOSS | Code.REQUESTTIMEOUT:
-            return ClientExit.NO_SERVER, f"the connection was lost; look whether {path} changed"
+            return ClientExit.NO_SERVER, f"the connection was lost; check whether {path} changed"
     return ClientExit.REFUSED, _REFUSALS.get(code, "{code}").format(path=path, code=code.name)
 
 
 _REFUSALS: Final = {
     Code.NOTEMPTY: "{path} has children; --recursive deletes them, too",
-    Code.BADARGUMENTS: "{path}: that is no path, or it does not go together; a path is like /app/name",
-    Code.INVALIDACL: "{path}: that is no ACL; write it like world:anyone:r",
-    Code.NOCHILDRENFOREPHEMERALS: "{path} cannot be there: the znode above it is ephemeral and has no children",
-    Code.QUOTAEXCEEDED: "{path}: a quota does not allow that",
-    Code.SESSIONEXPIRED: "the session is over",
-    Code.UNIMPLEMENTED: "these servers cannot do that, or are set up not to (extended_types_enabled for --ttl)",
-    Code.RECONFIGDISABLED: "these servers do not change their members; they need reconfig_enabled (reconfigEnabled)",
+    Code.BADARGUMENTS: "{path}: invalid path or combination of options; a path is like /app/name",
+    Code.INVALIDACL: "{path}: invalid ACL; write it like world:anyone:r",
+    Code.NOCHILDRENFOREPHEMERALS: "{path} cannot be created: its parent is ephemeral",
+    Code.QUOTAEXCEEDED: "{path}: quota exceeded",
+    Code.SESSIONEXPIRED: "the session has expired",
+    Code.UNIMPLEMENTED: "these servers do not support that, or have it disabled (extended_types_enabled for --ttl)",
+    Code.RECONFIGDISABLED: "reconfiguration is disabled; the servers need reconfig_enabled (reconfigEnabled)",
     Code.NEWCONFIGNOQUORUM: "too few of the new members are up to date; start them first",
-    Code.RECONFIGINPROGRESS: "another change of the members is under way; try again",
-    Code.NOTREADONLY: "this server has lost its ensemble and takes no writes",
+    Code.RECONFIGINPROGRESS: "another reconfiguration is in progress; try again",
+    Code.NOTREADONLY: "this server has no quorum and is read-only",
 }
 
 STANDARD_INPUT: Final = "-"
 
-_PERMS: Final = {"r": Perm.READ, "w": Perm.WRITE, "c": Perm.CREATE, "d": Perm.DELETE, "a": Perm.ADMIN}
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Version = Annotated[int, typer.Option("--version", help="Require this data version [default: any].")]
@@ -478,11 +406,17 @@ async def delete(
     path: ZnodePath,
     recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Also delete all descendants.")] = False,
     version: Version = -1,
+    dry_run: DryRun = False,
 ) -> None:
     """Delete a znode."""
     if recursive and version != -1:
-        raise ConfigError("--version is of one znode; drop it, or --recursive")
-    if recursive:
+        raise ConfigError("--version applies to a single znode; drop it or --recursive")
+    if dry_run:
+        names, found = await context.client.get_children2(path)
+        if version not in (-1, found.version) or (names and not recursive):
+            raise RequestFailed(Code.NOTEMPTY if version in (-1, found.version) else Code.BADVERSION)
+        print_text(f"would delete {counted(len(await walk(context.client, path)), 'znode', grouped=True)} at {path}")
+    elif recursive:
         await context.client.get_children(path)  # raises NONODE if it does not exist
         await remove_tree(context.client, path)
     else:
@@ -573,7 +507,7 @@ async def acl(
 ) -> None:
     """Show or change the ACL of a znode."""
     if entries:
-        await context.client.set_acl(path, [acl_of(each) for each in entries], version)
+        await context.client.set_acl(path, [parse_acl_entry(each) for each in entries], version)
     found, stat = await context.client.get_acl(path)
     if as_json:
         print_json({"path": path, "acl": describe_acl(found), "aversion": stat.aversion})
@@ -582,17 +516,20 @@ async def acl(
         print_text(line)
 
 
-def acl_of(text: str) -> Acl:
-    """Parse an ACL entry in the format of ``describe_acl``.
-
-    Raises:
-        ConfigError: the entry is malformed.
-    """
-    scheme, colon, rest = text.partition(":")
-    who, last, letters = rest.rpartition(":")
-    if not colon or not last or not letters or set(letters) - set(_PERMS):
-        raise ConfigError(f"{text}: write it like world:anyone:r; the letters are {''.join(_PERMS)}")
-    return Acl(sum(_PERMS[letter] for letter in set(letters)), scheme, who)
+def digest(
+    user: Annotated[str, typer.Argument(help="The user name.")],
+    algorithm: Annotated[str, typer.Option(help="The servers' digest_algorithm, as Python names it.")] = "sha1",
+) -> None:
+    """Print the id of a digest user, for an ACL or for super_digest. The password is read from standard input."""
+    with reporting_errors():
+        if ":" in user or not user:
+            raise ConfigError("give only the user name; the password is read from standard input")
+        if algorithm not in hashlib.algorithms_available or algorithm.startswith("shake"):
+            raise ConfigError(f"unknown algorithm {algorithm!r}; use sha1, sha256 or sha3_256")
+        password = typer.prompt("Password", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline()
+        if not (password := password.rstrip("\r\n")):
+            raise ConfigError("the password is empty")
+        print_text(digest_id(os.fsencode(f"{user}:{password}"), algorithm))
 
 
 def _value(value: str | None, file: Path | None, context: CommandContext) -> bytes:
@@ -603,10 +540,10 @@ def _value(value: str | None, file: Path | None, context: CommandContext) -> byt
     """
     if file is not None:
         if value is not None:
-            raise ConfigError("the value and --file both say what to write; give one of them")
+            raise ConfigError("give either a value or --file")
         return file.read_bytes()
     if value != STANDARD_INPUT:
         return os.fsencode(value or "")
     if context.prompt or sys.stdin.isatty():
-        raise ConfigError("say what to write, or send it: trioquorum set /app < file")
+        raise ConfigError("no value given; pass one, or pipe it in: trioquorum set /app < file")
     return sys.stdin.buffer.read()

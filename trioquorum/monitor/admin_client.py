@@ -14,33 +14,34 @@ import msgspec
 import trio
 
 from trioquorum.errors import DOES_NOT_LEAD, ConfigError, ConnectFailed
+from trioquorum.offline.timeline import HistoryUnavailable
 from trioquorum.process.clocks import wall_clock_ms
 
 
 @contextmanager
 def _request(
-    url: str, path: str, authorization: str, timeout_s: float, order: dict[str, object] | None = None
+    url: str, path: str, authorization: str, timeout_s: float, body: dict[str, object] | None = None
 ) -> Iterator[HTTPResponse]:
     """Send a request and yield the response. With a body it is a POST, otherwise a GET."""
     parts = urlsplit(url)
     connection = HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
     headers = {"Authorization": authorization} if authorization else {}
     try:
-        if order is None:
+        if body is None:
             connection.request("GET", path, headers=headers)
         else:
-            connection.request("POST", path, msgspec.json.encode(order), headers | {"Content-Type": "application/json"})
+            connection.request("POST", path, msgspec.json.encode(body), headers | {"Content-Type": "application/json"})
         yield connection.getresponse()
     finally:
         connection.close()
 
 
 def _request_json(
-    url: str, path: str, authorization: str, timeout_s: float, order: dict[str, object] | None = None
+    url: str, path: str, authorization: str, timeout_s: float, body: dict[str, object] | None = None
 ) -> tuple[int, dict[str, Any]]:
     """Return the status and JSON body of a short response, or status 0 and an ``error`` if the request failed."""
     try:
-        with _request(url, path, authorization, timeout_s, order) as answer:
+        with _request(url, path, authorization, timeout_s, body) as answer:
             return answer.status, _decode_answer(answer.read())
     except (OSError, HTTPException, ValueError) as error:
         return 0, {"error": str(error) or type(error).__name__}
@@ -52,6 +53,11 @@ def _decode_answer(body: bytes) -> dict[str, Any]:
         return msgspec.json.decode(body, type=dict[str, Any])
     except msgspec.DecodeError:
         return {"error": body.decode(errors="replace").strip() or "no answer"}
+
+
+def get_json(url: str, path: str, token: str, timeout_s: float) -> dict[str, Any]:
+    """Return the JSON response of an admin port to a GET. A failure is reported in its ``error`` field."""
+    return _request_json(url, path, _bearer(token), timeout_s)[1]
 
 
 def _bearer(token: str) -> str:
@@ -130,8 +136,8 @@ def hand_over(urls: Sequence[str], token: str, to: int | None) -> int:
         if status == 200:
             return int(reply["leader_id"])
         refusals[url] = reply.get("error")
-    said = [f"{url}: {why}" for url, why in refusals.items() if why != DOES_NOT_LEAD]
-    raise ConnectFailed("; ".join(said) or "none of these peers leads")
+    reasons = [f"{url}: {why}" for url, why in refusals.items() if why != DOES_NOT_LEAD]
+    raise ConnectFailed("; ".join(reasons) or "none of these peers leads")
 
 
 # History queries.
@@ -155,6 +161,13 @@ BUFFERED_MAX: Final = 1000
 KNOWN_MAX: Final = 100_000
 
 REFUSED: Final = range(400, 500)
+NOT_ALLOWED: Final = (401, 403)
+UNAVAILABLE: Final = 409
+"""The status of a peer that cannot prove its response. Another peer may be able to."""
+
+
+class NotAllowed(ConfigError):
+    """An admin port denied a query to this caller."""
 
 
 class _SessionResolver:
@@ -171,20 +184,15 @@ class _SessionResolver:
         self._live = False
         self.has_output = False
 
-    def responsive_first(self) -> list[str]:
-        """Return the peers' URLs, responsive peers first."""
-        found = self._ask_all("/live")
-        return sorted(self._urls, key=lambda url: url not in found)
-
-    def add(self, said: dict[str, Any]) -> None:
+    def add(self, entry: dict[str, Any]) -> None:
         """Buffer one object of a response, and flush if the batch is full or the response is live."""
         self.has_output = True
-        session = said.get("session")
-        if session and "client" not in said and session not in self._known:
-            self._unknown.add(session)
-        self._waiting.append(said)
-        self._live = self._live or "path" not in said  # Objects after the trailer are live changes.
-        if self._live or len(self._unknown) == SESSIONS_MAX or len(self._waiting) == BUFFERED_MAX:
+        for each in (entry, *entry.get("bursts", ())):
+            if (session := each.get("session")) and "client" not in each and session not in self._known:
+                self._unknown.add(session)
+        self._waiting.append(entry)
+        self._live = self._live or "path" not in entry  # Objects after the trailer are live changes.
+        if self._live or len(self._unknown) >= SESSIONS_MAX or len(self._waiting) == BUFFERED_MAX:
             self.flush()
 
     def flush(self) -> None:
@@ -198,66 +206,124 @@ class _SessionResolver:
             for reply in self._ask_all(f"/commands/clients?{query}").values():
                 self._known |= reply["clients"]
         waiting, self._waiting = self._waiting, []
-        for said in waiting:
-            self._on_object(said | self._known.get(said.get("session") or "", {}))
+        for entry in waiting:
+            for burst in entry.get("bursts", ()):
+                burst |= self._known.get(burst["session"] or "", {})
+            self._on_object(entry | self._known.get(entry.get("session") or "", {}))
 
     def _ask_all(self, path: str) -> dict[str, dict[str, Any]]:
         """Send a GET to all peers, and return the successful responses that arrive in time."""
         urls = [url for url in self._urls if self._backoff_until.get(url, 0) <= wall_clock_ms()]
-        found: dict[str, dict[str, Any]] = {}
-
-        async def ask(url: str) -> None:
-            status, reply = await trio.to_thread.run_sync(
-                _request_json, url, path, self._authorization, FAN_OUT_TIMEOUT_S, abandon_on_cancel=True
-            )
-            if status == 200:
-                found[url] = reply
-
-        async def ask_them() -> None:
-            with trio.move_on_after(FAN_OUT_TIMEOUT_S):
-                async with trio.open_nursery() as nursery:
-                    for url in urls:
-                        nursery.start_soon(ask, url)
-
-        trio.run(ask_them)
+        replies = _get_all(urls, path, self._authorization)
+        found = {url: reply for url, (status, reply) in replies.items() if status == 200}
         self._backoff_until |= {url: wall_clock_ms() + BACKOFF_MS for url in urls if url not in found}
         return found
 
 
-def ask_peers(
-    urls: Sequence[str],
-    command: str,
-    said: dict[str, str],
-    token: str,
-    identity: str,
-    on_object: Callable[[dict[str, Any]], object],
-) -> None:
-    """Stream the response of the first responsive peer to ``on_object``.
+def _get_all(urls: Sequence[str], path: str, authorization: str) -> dict[str, tuple[int, dict[str, Any]]]:
+    """Send a GET to all peers, and return the status and body of the responses that arrive in time."""
+    found: dict[str, tuple[int, dict[str, Any]]] = {}
+
+    async def get(url: str) -> None:
+        request = url, path, authorization, FAN_OUT_TIMEOUT_S
+        found[url] = await trio.to_thread.run_sync(_request_json, *request, abandon_on_cancel=True)
+
+    async def get_all() -> None:
+        with trio.move_on_after(FAN_OUT_TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                for url in urls:
+                    nursery.start_soon(get, url, name="admin request")
+
+    trio.run(get_all)
+    return found
+
+
+def _ready_first(urls: Sequence[str]) -> list[str]:
+    """Return the serving peers, then the others that respond. Silent peers are omitted, unless all are silent."""
+    if len(urls) == 1:
+        return list(urls)
+    statuses = {url: status for url, (status, _) in _get_all(urls, "/ready", "").items()}
+    return sorted((url for url in urls if url in statuses), key=lambda url: statuses[url] != 200) or list(urls)
+
+
+def _authorization(token: str, identity: str) -> str:
+    return ", ".join(filter(None, (_bearer(token), identity.replace(":", " ", 1))))
+
+
+def _failure(errors: Sequence[Exception]) -> Exception:
+    """Combine the errors of all peers. It is a refusal if any peer responded."""
+    kind = ConnectFailed if all(isinstance(each, ConnectFailed) for each in errors) else HistoryUnavailable
+    return kind("; ".join(dict.fromkeys(map(str, errors))))
+
+
+def fetch_tree(
+    urls: Sequence[str], token: str, identity: str, parameters: dict[str, str]
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Return the znodes and the trailer of a past subtree, from the first peer that can prove it.
 
     ``identity`` is like ``digest:name:password``, or empty.
 
     Raises:
-        ConfigError: the query was rejected.
+        ConfigError: the query is invalid or not allowed, or no peer can prove the result (``HistoryUnavailable``).
+        ConnectFailed: no peer responded.
+    """
+    errors: list[Exception] = []
+    unproven = None
+    for url in _ready_first(urls):
+        found: list[dict[str, Any]] = []
+        try:
+            _stream_response(
+                url, f"/commands/tree?{urlencode(parameters)}", _authorization(token, identity), found.append
+            )
+        except (ConnectFailed, HistoryUnavailable) as error:
+            errors.append(error)
+            continue
+        *nodes, trailer = found
+        if "verified" in trailer:
+            return nodes, trailer
+        note = f"{url} runs an older version, which does not verify the past"
+        errors.append(HistoryUnavailable(f"{note}; upgrade it, or use --data-dir"))
+        unproven = unproven or (nodes, trailer | {"notes": [*trailer["notes"], note]})
+    if unproven is not None and "session" not in parameters:
+        return unproven
+    raise _failure(errors)
+
+
+def stream_changes(
+    urls: Sequence[str],
+    token: str,
+    identity: str,
+    parameters: dict[str, str],
+    on_object: Callable[[dict[str, Any]], object],
+) -> None:
+    """Stream changes to ``on_object``: from a peer that has all of them, or else from the first that responds.
+
+    Raises:
+        ConfigError: the query is invalid or not allowed.
         ConnectFailed: no peer responded, or the response was truncated.
     """
-    authorization = ", ".join(filter(None, (_bearer(token), identity.replace(":", " ", 1))))
-    path = f"/commands/{command}?{urlencode(said)}"
+    authorization = _authorization(token, identity)
     if len(urls) == 1:
-        _stream_response(urls[0], path, authorization, on_object)
+        _stream_response(urls[0], f"/commands/history?{urlencode(parameters)}", authorization, on_object)
         return
     clients = _SessionResolver(urls, authorization, on_object)
-    failures = []
-    for url in clients.responsive_first():
+    attempts = [(url, {"complete": "1"}) for url in _ready_first(urls)]
+    errors: list[Exception] = []
+    while attempts:
+        url, more = attempts.pop(0)
         try:
-            _stream_response(url, path, authorization, clients.add)
+            _stream_response(url, f"/commands/history?{urlencode(parameters | more)}", authorization, clients.add)
+        except HistoryUnavailable as error:
+            errors.append(error)
+            attempts += [(url, {})] if more else []
         except ConnectFailed as error:
-            failures.append(str(error))
             if clients.has_output:  # Another peer would repeat what was already delivered.
                 clients.flush()
-                break
+                raise
+            errors.append(error)
         else:
             return
-    raise ConnectFailed("; ".join(failures))
+    raise _failure(errors)
 
 
 def _stream_response(url: str, path: str, authorization: str, on_object: Callable[[dict[str, Any]], object]) -> None:
@@ -266,6 +332,10 @@ def _stream_response(url: str, path: str, authorization: str, on_object: Callabl
             if answer.status != 200:
                 reply = _decode_answer(answer.read())
                 reason = f"{url}: {reply.get('error') or reply}"
+                if answer.status == UNAVAILABLE:
+                    raise HistoryUnavailable(reason)
+                if answer.status in NOT_ALLOWED:
+                    raise NotAllowed(reason)
                 raise ConfigError(reason) if answer.status in REFUSED else ConnectFailed(reason)
             ended = False
             for line in answer:
@@ -277,5 +347,7 @@ def _stream_response(url: str, path: str, authorization: str, on_object: Callabl
                     ended = "path" not in found
             if not ended:
                 raise ConnectFailed(f"{url}: the answer is truncated")
+    except BrokenPipeError:
+        raise  # Standard output was closed, as by ``head``.
     except (OSError, HTTPException, msgspec.DecodeError) as error:
         raise ConnectFailed(f"{url}: {str(error) or type(error).__name__}") from None

@@ -26,6 +26,7 @@ from trioquorum.admin.feed import (
 )
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError, first_cause
 from trioquorum.monitor.explaining import PeerEvent
+from trioquorum.refusals import ActiveRefusal
 
 MESSAGE_BYTES_MAX: Final = 8 << 20
 CONNECT_S: Final = 5.0
@@ -170,6 +171,7 @@ class PeerHistory(msgspec.Struct, kw_only=True):
     url: str
     peer: int = -1
     events: list[PeerEvent] = msgspec.field(default_factory=list)
+    refusals: tuple[ActiveRefusal, ...] = ()
     problem: str | None = None
 
 
@@ -186,7 +188,8 @@ async def _ask(history: PeerHistory, token: str) -> None:
     try:
         with trio.fail_after(REQUEST_TIMEOUT_S):
             async with open_feed(history.url, token) as feed:
-                history.peer = (await _snapshot(feed)).peer
+                snapshot = await _snapshot(feed)
+                history.peer, history.refusals = snapshot.peer, snapshot.refusals
                 events, _ = await feed.history()
     except (LinkClosed, PeerProtocolError, trio.TooSlowError) as error:
         history.problem = str(error) or "no answer in time"

@@ -118,7 +118,7 @@ async def ensemble_status(
     peers, configs, unlisted, links = await _ask_all(targets, tls)
     live = max(configs, key=lambda config: config.version, default=None)
     if live is not None:
-        members = _members(live)
+        members = member_targets(live)
         _identify(peers, members)
         known = {peer.id for peer in peers}
         more, _, others, by_others = await _ask_all([it for it in members if it.id not in known], tls)
@@ -140,9 +140,9 @@ async def ensemble_status(
     return EnsembleStatus(quorum=quorum, peers=peers)
 
 
-async def membership_of(targets: Sequence[Target]) -> QuorumConfig | None:
+async def membership_of(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> QuorumConfig | None:
     """Return the newest configuration that any target reports, or ``None``."""
-    _, configs, _, _ = await _ask_all(targets)
+    _, configs, _, _ = await _ask_all(targets, tls)
     return max(configs, key=lambda config: config.version, default=None)
 
 
@@ -224,7 +224,7 @@ def _listed(ids: Iterable[int]) -> str:
     return ", ".join(map(str, sorted(ids)))
 
 
-def _members(config: QuorumConfig) -> list[Target]:
+def member_targets(config: QuorumConfig) -> list[Target]:
     """Return the members that have their own client address in ``config``."""
     found = []
     for sid, member in sorted(config.members.items()):

@@ -1,173 +1,62 @@
-"""Answers questions about the past of a tree, as JSON objects: what changed, who changed it, and what was there.
+"""Runs history queries on one server's files, and returns JSON objects: the changes to a subtree, or its past state.
 
-``answer`` takes a ``HistoryQuery`` and replays the files by ``offline/replay.py``. Before it are its two helpers: the
-parser of moments (a zxid, a time of day, or an age), and ``KnownClients``, which maps sessions to addresses and
-identities. ``cli/history.py`` calls it for a data directory, and ``offline/history_worker.py`` for an admin port.
+``answer`` replays the files with ``offline/replay.py``. ``cli/history.py`` calls it for a data directory, and
+``offline/history_worker.py`` for an admin port.
 """
 
 import difflib
 import hashlib
 import json
-import os
-import re
 from collections import deque
-from collections.abc import Awaitable, Callable, Container
-from contextlib import suppress
-from datetime import UTC, datetime
-from pathlib import Path
+from collections.abc import Awaitable, Callable
 from typing import Final, Literal
 
 import msgspec
-import trio
 
 from trioquorum.errors import ConfigError
-from trioquorum.offline.json_format import Json, describe_acl, describe_data, describe_node, mask_acls, mask_hash
-from trioquorum.offline.replay import Change, Files, HistoryStart, Replay, Subtree, Version, zxid_at
+from trioquorum.offline.bursts import Burst, BurstFinder
+from trioquorum.offline.json_format import Json, describe_acl, describe_data, describe_kind, describe_node, mask_acls
+from trioquorum.offline.log_cursor import Files, HistoryStart, zxid_at
+from trioquorum.offline.moments import ZXID_MAX, Moment, format_time, parse_moment
+from trioquorum.offline.replay import Change, Replay, Subtree, Version
+from trioquorum.offline.timeline import HistoryUnavailable
 from trioquorum.tree.acl import AclList, Identity, allowed
 from trioquorum.tree.paths import validate_path
 from trioquorum.wire.records import Perm
-from trioquorum.wire.zxid import hexadecimal
-
-# When: a transaction, a time of day, or an age, as people write it.
-
-UNITS_MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
-ZXID_MAX: Final = (1 << 63) - 1
-
-_LENGTHS: Final = re.compile(r"(?:(\d+(?:\.\d+)?)\s*([smhdw])[a-z]*\s*)", re.IGNORECASE)
-_AGO: Final = re.compile(rf"{_LENGTHS.pattern}+(?:ago)?", re.IGNORECASE)
-_TIME_ONLY: Final = re.compile(r"\d\d?:\d\d(:\d\d(\.\d+)?)?(\s*UTC|Z)?")
-
-
-def parse_moment(text: str, now_ms: int) -> tuple[int | None, int]:
-    """A zxid, or None and milliseconds since 1970.
-
-    ``0x100000001`` is a zxid, ``2h``, ``1h 30m`` and ``10m ago`` are times before ``now_ms``, ``2026-05-04 13:20`` and
-    ``13:20`` are UTC unless they name an offset.
-
-    Raises:
-        ConfigError: it is none of these.
-    """
-    text = text.strip()
-    if re.fullmatch(r"0x[0-9a-f]+", text, re.IGNORECASE) and int(text, 16) <= ZXID_MAX:
-        return int(text, 16), 0
-    if _AGO.fullmatch(text):
-        lengths = _LENGTHS.findall(text)
-        return None, now_ms - int(sum(float(number) * UNITS_MS[unit.lower()] for number, unit in lengths))
-    try:
-        if _TIME_ONLY.fullmatch(text):
-            text = f"{datetime.fromtimestamp(now_ms / 1000, UTC):%Y-%m-%d} {text.zfill(5)}"
-        moment = datetime.fromisoformat(re.sub(r"\s*UTC$", "Z", text))
-        moment = moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
-        return None, int(moment.timestamp() * 1000)
-    except (ValueError, OverflowError):
-        raise ConfigError(
-            f"{text!r} is not a moment; write a zxid (0x100000001), a time like '2026-05-04 13:20' (UTC), or '10m ago'"
-        ) from None
-
-
-async def zxid_of_moment(text: str, files: Files, now_ms: int) -> int:
-    """The last transaction up to then.
-
-    Raises:
-        ConfigError: it is no moment.
-    """
-    await trio.lowlevel.checkpoint()
-    zxid, time_ms = parse_moment(text, now_ms)
-    return await zxid_at(files, time_ms) if zxid is None else zxid
-
-
-# The client of a session: a server keeps the addresses and identities of its clients in a file beside its data.
-#
-# One JSON object a line, the oldest first, as ``admin/event_file.py`` writes them. The log itself knows sessions only.
-
-CLIENTS_FILE: Final = "clients.jsonl"
-"""Its name in the data directory of a peer."""
-
-BYTES_MAX: Final = 8 << 20
-
-
-class _Client(msgspec.Struct):
-    session: int
-    address: str = ""
-    identities: list[str] = []
-
-
-class _Line(msgspec.Struct):
-    fact: _Client
-
-
-_decoder: Final = msgspec.json.Decoder(_Line)
-
-
-class KnownClients:
-    """What a file says; nothing without it. With ``sessions`` only those are read."""
-
-    def __init__(self, file: Path, sessions: Container[str] | None = None) -> None:
-        self._file = file
-        self._sessions = sessions
-        self._inode = self._at = 0
-        self._by_session: dict[str, _Client] = {}
-        self.refresh()
-
-    def refresh(self) -> None:
-        """Read what was added since."""
-        with suppress(OSError), self._file.open("rb") as opened:
-            if (inode := os.fstat(opened.fileno()).st_ino) != self._inode:  # Its older half was cut off.
-                self._inode, self._at = inode, 0
-            opened.seek(self._at)
-            for line in opened:
-                if not line.endswith(b"\n"):
-                    break  # It is being written.
-                self._at += len(line)
-                self._add(line)
-
-    def _add(self, line: bytes) -> None:
-        try:
-            client = _decoder.decode(line).fact
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            return  # Cut by a crash.
-        session = hexadecimal(client.session)
-        if self._sessions is None or session in self._sessions:
-            known = self._by_session.setdefault(session, client)
-            known.address = client.address or known.address
-            # Earlier versions wrote password hashes into the file.
-            known.identities = [mask_hash(each) for each in client.identities] or known.identities
-
-    def describe(self, entry: Json) -> None:
-        """Add what is known of the session that ``entry`` names."""
-        entry |= self.known(entry.get("session"))
-
-    def known(self, session: str | None) -> Json:
-        """``client`` is the address of a session's client; ``identities`` are there if it proved any."""
-        client = self._by_session.get(session) if session else None
-        if client is None:
-            return {}
-        return {"client": client.address} | ({"identities": client.identities} if client.identities else {})
-
+from trioquorum.wire.zxid import epoch_of, hexadecimal
 
 COUNT: Final = 1000
-"""Changes that are shown unless more are asked for."""
+"""The default number of changes to return."""
 
 HELD_BYTES_MAX: Final = 64 << 20
-"""Data of changes that are held until the newest is found; with more the oldest are left out."""
+"""Memory limit for the changes that are buffered until the newest one is found. The oldest are dropped first."""
 
 DIFF_LINES_MAX: Final = 2000
-"""Longer texts are compared by size and digest only: finding the lines that moved takes the square of this."""
+"""Longer texts are compared by size and digest only, because a diff takes quadratic time."""
 
 DIFF_CHARS_MAX: Final = 64 << 10
 CONTEXT_LINES: Final = 1
 LONG_LINE: Final = 60
 
 
+RECURSIVE_DELETE_MS: Final = 3_600_000
+"""How long before the deletion of a znode the deletion of its descendants is looked for."""
+
+UNCONFIRMED: Final = (
+    "transactions after {} may never have been committed: the files of a peer do not show that; ask a running peer"
+)
+
+
 class HistoryQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What somebody wants to know of ``path``.
+    """A query about the past of ``path``.
 
-    ``changes``: all from the moment ``first`` to ``last``, newest first, the last ``count`` of them (0: all); with
-    ``below`` those of all znodes below it, too. ``tree``: what was there at the moment ``at``, ``depth`` levels of it.
+    ``changes`` returns the last ``count`` changes (0: all) between the moments ``first`` and ``last``, newest first;
+    with ``below``, those of the descendants too. With ``complete`` it fails if the range has a gap. ``tree`` returns
+    ``depth`` levels of the subtree at the moment ``at``.
 
-    Moments are text as ``parse_moment`` reads it, empty for the beginning and the present. ``committed`` is the last
-    transaction that counts: the log of a server that runs may go on with some that never do. ``reader`` is who asks,
-    None for somebody who may read everything.
+    Moments are text for ``parse_moment``; empty means the beginning or the present. ``committed`` is the last zxid that
+    the running server knows to be committed, and ``current`` says whether it is in a quorum, so that nothing newer
+    exists. ``reader`` has the caller's identities, or is None for a caller who may read everything.
     """
 
     want: Literal["changes", "tree"]
@@ -176,137 +65,219 @@ class HistoryQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     first: str = ""
     last: str = ""
     count: int = COUNT
+    complete: bool = False
     at: str = ""
     depth: int | None = None
     committed: int | None = None
+    current: bool = True
     reader: list[Identity] | None = None
 
-    def check(self, now_ms: int) -> None:
-        """Refuse what makes no sense, before any file is read.
+    def check(self, now_ms: int, *, allow_future: bool = False) -> None:
+        """Validate the query without reading any file.
 
         Raises:
-            ConfigError: it does not.
+            ConfigError: it is invalid, or a moment lies in the future.
         """
         if not validate_path(self.path):
             raise ConfigError(f"{self.path!r} is not a znode path; write it like /app/name")
-        for text in filter(None, (self.first, self.last, self.at)):
-            parse_moment(text, now_ms)
+        if self.last:
+            parse_moment(self.last, now_ms)
+        for text in filter(None, (self.first, self.at)):
+            if (time_ms := parse_moment(text, now_ms).time_ms) > now_ms and not allow_future:
+                raise ConfigError(
+                    f"{format_time(time_ms, local=True)} is in the future: it is now {format_time(now_ms, local=True)}"
+                )
         if self.count < 0 or (self.depth is not None and self.depth < 0):
             raise ConfigError("the number of changes or levels must not be negative")
 
 
-# Changes
-
-
-class _Newest:
-    """The newest changes, as many as may be held."""
-
-    def __init__(self, count: int) -> None:
-        self.kept: deque[tuple[Change, int]] = deque()
-        self.left_out = 0
-        self._count = count
-        self._bytes = 0
-
-    def add(self, change: Change) -> None:
-        # What was there before is the data of an older change, or was that.
-        size = len(change.path) + sum(len(each.data or b"") for each in (change.after, change.before) if each)
-        self.kept.append((change, size))
-        self._bytes += size
-        while len(self.kept) > 1 and (self._bytes > HELD_BYTES_MAX or (self._count and len(self.kept) > self._count)):
-            self._bytes -= self.kept.popleft()[1]
-            self.left_out += 1
-
-    def pop_all(self) -> list[Change]:
-        """Them, oldest first; nothing is held then."""
-        taken = [change for change, _ in self.kept]
-        self.kept.clear()
-        self._bytes = 0
-        return taken
-
-
 async def answer(
     files: Files,
-    question: HistoryQuery,
+    query: HistoryQuery,
     now_ms: int,
     on_object: Callable[[Json], object],
     more: Callable[[], Awaitable[int | None]] | None = None,
 ) -> None:
-    """Hand the answer to ``on_object``: an object for each change or znode, then a last one without a ``path`` that
-    has the remaining information.
+    """Run a query. ``on_object`` receives one object per change or znode, then a trailer, which has no ``path``.
 
-    With ``more``, changes come oldest first, and go on to come: it waits until there may be some, and gives the last
-    transaction that is ``committed`` then.
+    With ``more``, changes come oldest first and continue after the trailer. ``more`` waits until there may be new ones,
+    and returns the last committed zxid.
 
     Raises:
-        ConfigError: the question makes no sense, or is about times of which nothing is left.
-        StorageError: nothing can be read.
+        ConfigError: the query is invalid.
+        HistoryUnavailable: these files do not prove the result.
+        StorageError: the files cannot be read.
     """
-    question.check(now_ms)
-    if question.want == "tree":
-        await _tree(files, question, now_ms, on_object)
+    query.check(now_ms)
+    if query.want == "tree":
+        await _tree(files, query, now_ms, on_object)
         return
-    first, last = await _range(files, question, now_ms)
-    newest = _Newest(question.count)
+    first, last = await _range(files, query, now_ms)
+    newest, bursts = _NewestChanges(query.count), BurstFinder()
 
     def add(change: Change) -> None:
         if change.zxid >= first:
             newest.add(change)
+            if query.below:
+                bursts.add(change)
 
-    replay = Replay(files, Subtree(question.path, None if question.below else 0), add, reader=question.reader)
+    replay = Replay(files, Subtree(query.path, None if query.below else 0), add, query.reader, query.committed)
     await replay.load_snapshot(first - 1, exact=True)
     await replay.apply_until(last)
+    notes = await _caveats(replay, query, first, last)
     kept, left_out = newest.pop_all(), newest.left_out
+    found = bursts.finish() if query.below else await _recursive_delete(files, query, kept)
     for change in kept if more is not None else reversed(kept):
-        on_object(describe_change(change, question.reader))
+        on_object(describe_change(change, query.reader))
     begins = await HistoryStart.first(files)
     on_object(
         {
-            "seen_from": None if begins is None else _moment(begins.zxid, begins.time_ms),
-            "seen_to": _moment(replay.zxid, replay.time_ms),
+            "seen_from": None if begins is None else _position(begins.zxid, begins.time_ms),
+            "seen_to": _position(replay.zxid, replay.time_ms),
             "left_out": left_out,
-            "notes": replay.notes,
+            "hidden": replay.hidden,
+            "bursts": [burst.describe() for burst in found],
+            "notes": notes,
         }
     )
     while more is not None:
-        await replay.apply_until(await more())
+        replay.timeline.advance(await more())
+        replay.gaps.clear()
+        await replay.apply_until()
+        if replay.gaps or newest.left_out > left_out:
+            on_object({"notes": [gap.describe() for gap in replay.gaps], "left_out": newest.left_out - left_out})
+            left_out = newest.left_out
         for change in newest.pop_all():
-            on_object(describe_change(change, question.reader))
+            on_object(describe_change(change, query.reader))
 
 
-async def _tree(files: Files, question: HistoryQuery, now_ms: int, on_object: Callable[[Json], object]) -> None:
-    zxid = await zxid_of_moment(question.at, files, now_ms)
-    if question.committed is not None:
-        zxid = min(zxid, question.committed)
-    # The stat of the lowest level counts its children.
-    depth = None if question.depth is None else question.depth + 1
-    replay = Replay(files, Subtree(question.path, depth), reader=question.reader)
-    await replay.begin_at(zxid)
-    shown, hidden = Subtree(question.path, question.depth), 0
+async def _caveats(replay: Replay, query: HistoryQuery, first: int, last: int | None) -> list[str]:
+    """Return notes on everything that the changes from ``first`` to ``last`` lack.
+
+    Raises:
+        HistoryUnavailable: something is missing, and the query demands a complete result.
+    """
+    gaps = [gap for gap in replay.gaps if not gap.before or gap.before >= first]
+    if (last is None or replay.zxid < last) and (end := await replay.gap_after()) is not None:
+        gaps.append(end)
+    missing = [*replay.notes, *(gap.describe() for gap in gaps)]
+    if not query.current:
+        missing.append(f"this server is not in a quorum; changes after {hexadecimal(replay.zxid)} are not shown")
+    if missing and query.complete:
+        raise HistoryUnavailable("; ".join(missing))
+    return missing + await _unconfirmed(replay)
+
+
+async def _unconfirmed(replay: Replay) -> list[str]:
+    if await replay.timeline.is_confirmed(replay.zxid):
+        return []
+    return [UNCONFIRMED.format(hexadecimal((await replay.timeline.end_of(epoch_of(replay.zxid))).committed))]
+
+
+async def _recursive_delete(files: Files, query: HistoryQuery, changes: list[Change]) -> list[Burst]:
+    """Return the burst of deletions that ended in the last deletion of the znode itself, if there was one."""
+    deleted = next((each for each in reversed(changes) if each.what == "deleted" and each.session), None)
+    if deleted is None or deleted.request == "close_session":
+        return []
+    found = BurstFinder()
+    replay = Replay(files, Subtree(query.path), found.add, query.reader, query.committed)
+    await replay.load_snapshot(await zxid_at(files, deleted.time_ms - RECURSIVE_DELETE_MS), exact=True)
+    await replay.apply_until(deleted.zxid)
+    return [each for each in found.finish() if each.last.zxid == deleted.zxid and each.last.what == "deleted"]
+
+
+async def _tree(files: Files, query: HistoryQuery, now_ms: int, on_object: Callable[[Json], object]) -> None:
+    moment = _moment(query.at or "now", files, now_ms)
+    zxid = await _zxid_of(moment, files)
+    committed = query.committed
+    if committed is not None and zxid > committed and moment.zxid is not None:
+        raise HistoryUnavailable(
+            f"{hexadecimal(zxid)} is in the future: the last committed zxid is {hexadecimal(committed)}"
+        )
+    if committed is not None:
+        zxid = min(zxid, committed)
+    # Load one more level, because the stats of the lowest level count its children.
+    depth = None if query.depth is None else query.depth + 1
+    replay = Replay(files, Subtree(query.path, depth), reader=query.reader, committed=committed)
+    await replay.begin_at(zxid, until_next=moment.zxid is None)
+    notes = replay.notes + await _unconfirmed(replay)
+    if not query.current and moment.zxid is None and (replay.next_record or (ZXID_MAX,))[0] > (committed or 0):
+        raise HistoryUnavailable(f"this server is not in a quorum, and knows the past up to {hexadecimal(replay.zxid)}")
+    if committed is None and replay.next_record is None and replay.zxid < zxid:
+        raise HistoryUnavailable(
+            f"{hexadecimal(zxid)} is in the future, or these files are out of date: they end at "
+            f"{hexadecimal(replay.zxid)}"
+        )
+    if committed is None and replay.next_record is None and moment.zxid is None:
+        notes.append(f"these files end at {hexadecimal(replay.zxid)}, {format_time(replay.time_ms)}")
+    shown, hidden = Subtree(query.path, query.depth), 0
     for path in sorted(filter(shown.covers, replay.tree.nodes), key=lambda each: each.split("/")):
         if replay.may_read(path):
             acl = replay.acl_of(path)
             entry = describe_node(path, replay.tree.nodes[path], acl)
-            on_object(entry if _may_see_hashes(question.reader, acl) else mask_acls(entry))
+            on_object(entry if _may_see_hashes(query.reader, acl) else mask_acls(entry))
         else:
             hidden += 1
-    on_object({"at": _moment(replay.zxid, replay.time_ms), "hidden": hidden, "notes": replay.notes})
+    # The tree is that of the moment only in an ensemble whose history includes this zxid.
+    needs = replay.zxid
+    if moment.zxid is None or replay.zxid < zxid:
+        needs = ZXID_MAX if replay.next_record is None else replay.next_record[0]
+    at = _position(replay.zxid, replay.time_ms)
+    on_object({"at": at, "needs": hexadecimal(needs), "hidden": hidden, "notes": notes})
 
 
-def _moment(zxid: int, time_ms: int) -> Json:
+def _position(zxid: int, time_ms: int) -> Json:
     return {"zxid": hexadecimal(zxid), "time_ms": time_ms or None}
 
 
-async def _range(files: Files, question: HistoryQuery, now_ms: int) -> tuple[int, int | None]:
-    """The first and the last zxid that are meant; ``None`` is whatever comes last."""
-    await trio.lowlevel.checkpoint()
-    first, last = 0, question.committed
-    if question.first:
-        zxid, time_ms = parse_moment(question.first, now_ms)
-        first = zxid if zxid is not None else await zxid_at(files, time_ms - 1) + 1
-    if question.last:
-        wanted = await zxid_of_moment(question.last, files, now_ms)
-        last = wanted if last is None else min(last, wanted)
+def _moment(text: str, files: Files, now_ms: int) -> Moment:
+    newest = max((zxid for zxid, _ in (*files.snapshots(), *files.logs())), default=0)
+    return parse_moment(text, now_ms, epoch_of(newest))
+
+
+async def _zxid_of(moment: Moment, files: Files) -> int:
+    """Return the zxid of the last logged transaction at or before ``moment``."""
+    return await zxid_at(files, moment.time_ms) if moment.zxid is None else moment.zxid
+
+
+async def _range(files: Files, query: HistoryQuery, now_ms: int) -> tuple[int, int | None]:
+    """Return the first and last zxid of the requested changes; ``None`` stands for the end of the log."""
+    first, last = 0, None
+    if query.first:
+        moment = _moment(query.first, files, now_ms)
+        first = moment.zxid if moment.zxid is not None else await zxid_at(files, moment.time_ms - 1) + 1
+    if query.last:
+        moment = _moment(query.last, files, now_ms)
+        last = await _zxid_of(moment, files)
+        if moment.zxid is None:  # Stop just before the next record, so that a gap around that time is noticed.
+            following = await HistoryStart.first(files, after=last + 1)
+            last = None if following is None else following.zxid - 1
     return first, last
+
+
+class _NewestChanges:
+    """A buffer of the newest ``count`` changes (0: all), within ``HELD_BYTES_MAX``."""
+
+    def __init__(self, count: int) -> None:
+        self.left_out = 0
+        self._kept: deque[tuple[Change, int]] = deque()
+        self._count = count
+        self._bytes = 0
+
+    def add(self, change: Change) -> None:
+        size = len(change.path) + sum(len(each.data or b"") for each in (change.after, change.before) if each)
+        self._kept.append((change, size))
+        self._bytes += size
+        while len(self._kept) > 1 and (self._bytes > HELD_BYTES_MAX or 0 < self._count < len(self._kept)):
+            self._bytes -= self._kept.popleft()[1]
+            self.left_out += 1
+
+    def pop_all(self) -> list[Change]:
+        """Remove and return the buffered changes, oldest first."""
+        taken = [change for change, _ in self._kept]
+        self._kept.clear()
+        self._bytes = 0
+        return taken
 
 
 def describe_change(change: Change, reader: list[Identity] | None = None) -> Json:
@@ -330,6 +301,8 @@ def _describe_change(change: Change) -> Json:
         "change": change.what,
     }
     before, after = change.before, change.after
+    if (version := after or before) is not None:
+        entry |= {"kind": describe_kind(version.owner)["kind"]}
     if after is not None:
         entry |= {"version": after.version, "aversion": after.aversion}
     if change.what == "acl":
@@ -346,7 +319,7 @@ def _acl(version: Version | None) -> list[str] | None:
 
 
 def describe_difference(before: bytes | None, after: bytes | None) -> Json:
-    """``diff`` has the lines of two texts; of anything else there is ``bytes`` and ``sha256``, first of what was."""
+    """Compare two values: a unified ``diff`` for text, otherwise the size and SHA-256 of each."""
     old, new = _lines(before), _lines(after)
     if old is not None and new is not None and max(len(old), len(new)) <= DIFF_LINES_MAX:
         diff = list(difflib.unified_diff(old, new, n=CONTEXT_LINES, lineterm=""))[2:]
@@ -360,7 +333,7 @@ def _digest(data: bytes | None) -> Json | None:
 
 
 def _lines(data: bytes | None) -> list[str] | None:
-    """A text as lines, JSON that stands on a single long one as it is read best; None for what is no text."""
+    """Split a value into lines, pretty-printing long single-line JSON. Return None for binary data."""
     text = describe_data(data or b"").get("data")
     if text is None:
         return None

@@ -17,9 +17,11 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConfigError, StorageError
-from trioquorum.offline.history import HistoryQuery, KnownClients, answer
+from trioquorum.offline.history import HistoryQuery, answer
 from trioquorum.offline.json_format import Json
-from trioquorum.offline.replay import Files
+from trioquorum.offline.known_clients import KnownClients
+from trioquorum.offline.log_cursor import Files
+from trioquorum.offline.timeline import HistoryUnavailable
 from trioquorum.portable import lower_priority
 from trioquorum.process.printable import json_line
 
@@ -49,10 +51,11 @@ def main() -> None:
     clients = KnownClients(Path(job.clients_file))
 
     def write_with_client(entry: Json) -> None:
-        if job.names_sessions:
-            clients.describe(entry)
-        elif "change" in entry:
-            entry["session"] = None
+        for each in (entry, *entry.get("bursts", ())):
+            if job.names_sessions:
+                clients.describe(each)
+            elif "change" in each:
+                each["session"] = None
         _write(entry)
 
     try:
@@ -62,7 +65,8 @@ def main() -> None:
     except BrokenPipeError:
         os._exit(0)  # The server closed the pipe.
     except (ConfigError, StorageError, OSError) as error:
-        _write({"error": str(error), "asked_wrongly": isinstance(error, ConfigError)})
+        status = 409 if isinstance(error, HistoryUnavailable) else 400 if isinstance(error, ConfigError) else 500
+        _write({"error": str(error), "status": status})
     sys.stdout.flush()
 
 

@@ -121,10 +121,11 @@ def describe_node(path: str, node: Node, acl: tuple[Acl, ...] | None) -> Json:
     fields |= {"data_bytes": stat[8], "children": stat[9], "pzxid": hexadecimal(stat[10]), "acl": describe_acl(acl)}
     fields |= {"czxid": hexadecimal(stat[0]), "mzxid": hexadecimal(stat[1])}
     del fields["owner"]
-    return fields | _kind(node.owner)
+    return fields | describe_kind(node.owner)
 
 
-def _kind(owner: int) -> Json:
+def describe_kind(owner: int) -> Json:
+    """Return the ``kind`` of a znode with this stored owner, and its TTL or session."""
     if not owner:
         return {"kind": "persistent"}
     if owner == CONTAINER_OWNER:

@@ -8,9 +8,9 @@ A snapshot gives the tree at its zxid, and replaying the log gives any later sta
   from ``exact_from`` on. Before that, a znode's previous value is reported only if its version numbers confirm it. This
   also makes a snapshot usable that is newer than the start of the oldest log.
 
-If the log has a gap, as on a peer that received a snapshot from its leader, the next snapshot shows the net changes. If
-there is none, or a file is corrupt, ``notes`` say what is missing and the rest is still read. A server may be running:
-files that disappear and partly written records are not errors.
+``offline/timeline.py`` says which records are committed and where the log has gaps. Uncommitted records are never
+applied. Across a gap, the next snapshot shows the net changes, and ``gaps`` and ``notes`` say what is missing. A server
+may be running: files that disappear and partly written records are not errors.
 """
 
 from __future__ import annotations
@@ -18,28 +18,27 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
 import msgspec
 import trio
 
-from trioquorum.errors import ConfigError, CorruptLog, CorruptSnapshot, PeerProtocolError, StorageError
-from trioquorum.offline.folders import Folder, existing
+from trioquorum.errors import CorruptSnapshot, PeerProtocolError
 from trioquorum.offline.json_format import is_below, name_of
+from trioquorum.offline.log_cursor import Files, HistoryStart, LogCursor, time_of, written_ms
+from trioquorum.offline.moments import ZXID_MAX, format_time
 from trioquorum.offline.snapshots import unpacked
-from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, skip_records
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.offline.timeline import Gap, HistoryUnavailable, Timeline
 from trioquorum.storage.snapshot_format import SnapshotParser
-from trioquorum.storage.txn_log import FileReader, Record, follows
+from trioquorum.storage.txn_log import Record, follows
 from trioquorum.tree.acl import AclList, Identity, allowed
 from trioquorum.tree.apply import apply_part
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.node import Node, both_versions, data_version, mzxid_of
+from trioquorum.tree.node import STAT, Node, both_versions, data_version, mzxid_of, pzxid_of
 from trioquorum.tree.paths import QUOTA, ROOT, parent_of
 from trioquorum.wire.jute import Record as TxnRecord
 from trioquorum.wire.records import Op, Perm
 from trioquorum.wire.txn import (
-    HEADER_BYTES,
     CheckVersionTxn,
     CloseSessionTxn,
     CreateContainerTxn,
@@ -54,13 +53,11 @@ from trioquorum.wire.txn import (
     decode_record,
     decode_txn,
 )
-from trioquorum.wire.zxid import hexadecimal
+from trioquorum.wire.zxid import counter_of, epoch_of, hexadecimal
 
 OLDER_CVERSION: Final = -2
 """A parent cversion that is lower than any real one, so that a create leaves the parent's counter unchanged."""
 
-SKIPPED_BYTES: Final = 256 << 10
-ZXID_MAX: Final = (1 << 63) - 1
 
 CLOCK_SKEW_MS: Final = 2000
 """Allowed clock skew between the server that wrote a snapshot and the leader."""
@@ -68,7 +65,6 @@ CLOCK_SKEW_MS: Final = 2000
 FIRST_ZXIDS: Final = (1, 0x1_0000_0001)
 """The first zxid in the log of a server that started empty: standalone, and in an ensemble."""
 
-_TIME_AT: Final = slice(20, 28)
 _TYPE_AT: Final = slice(28, 32)
 _CLOSE_SESSION: Final = int(Op.CLOSE_SESSION).to_bytes(4, "big", signed=True)
 _CREATES: Final = (CreateTxn, CreateContainerTxn, CreateTtlTxn)
@@ -77,9 +73,10 @@ _CREATES: Final = (CreateTxn, CreateContainerTxn, CreateTtlTxn)
 class Replay:
     """Replays the log over one subtree. The tree is the state after ``zxid``, which was proposed at ``time_ms``.
 
-    Call ``load_snapshot`` first, then ``apply_until`` any number of times. ``report`` is called for every change; with
-    a ``reader``, only for znodes that this client could have listed and read at the time. ``next_time_ms`` is the time
-    of the first transaction after the limit of the last ``apply_until``, if there is one.
+    Call ``begin_at``, or ``load_snapshot`` and then ``apply_until`` any number of times. ``report`` is called for every
+    change; with a ``reader``, only for znodes that this client could have listed and read at the time, and ``hidden``
+    counts the others. ``committed`` is the last zxid that the running server knows to be committed, or None if only its
+    files are available.
     """
 
     def __init__(
@@ -88,11 +85,18 @@ class Replay:
         part: Subtree,
         report: Callable[[Change], object] | None = None,
         reader: Sequence[Identity] | None = None,
+        committed: int | None = None,
     ) -> None:
+        self.timeline = Timeline(files, committed, self._zxids_in)
         self.notes: list[str] = []
+        self.gaps: list[Gap] = []
+        self.hidden = 0
         self.zxid = 0
         self.time_ms = 0
-        self.next_time_ms: int | None = None
+        self.next_record: Record | None = None
+        """The committed record after the limit of the last ``apply_until``, if there is one."""
+        self._dropped = 0
+        self._damaged = False
         self.exact_from = 0
         self._has_digest = False
         self._contiguous = False
@@ -117,14 +121,15 @@ class Replay:
         With ``exact``, prefer a snapshot that contains no change made after ``zxid``.
         """
         found = self._files.snapshots()
-        self.next_time_ms = None
+        self.next_record, self.time_ms, self._dropped, self._damaged = None, 0, 0, False
         for taken, file in reversed([each for each in found if each[0] <= zxid]):
             if self._load(taken, file) and (not exact or self.exact_from <= zxid or taken == found[0][0]):
                 self.zxid, self._contiguous = taken, True
                 break
         else:
             self._begin_before(found)
-        self._cursor = LogCursor(self._files, self.zxid, self._add_note)
+        # Start one record early: the snapshot's own transaction has its time.
+        self._cursor = LogCursor(self._files, self.zxid - 1, self._note_damage)
         await trio.lowlevel.checkpoint()
 
     def _begin_before(self, found: list[tuple[int, Path]]) -> None:
@@ -132,55 +137,151 @@ class Replay:
         self.zxid, self._contiguous = 0, False
         self.tree = _new_tree()
         begins = next((zxid for zxid, _ in self._files.logs()), 0)
-        if begins in FIRST_ZXIDS:
-            return  # The log starts from an empty tree.
+        if self._starts_empty():
+            self._contiguous = True
+            return
         for taken, file in found:
             if self._load(taken, file):
                 if taken < begins:
                     self.zxid, self._contiguous = taken, True
                 return
 
-    async def begin_at(self, zxid: int) -> None:
-        """Reconstruct the tree as of ``zxid``.
+    def _starts_empty(self) -> bool:
+        """Return whether the oldest log starts from an empty tree, and not from imported or restored data."""
+        begins = next((zxid for zxid, _ in self._files.logs()), 0)
+        older = [taken for taken, _ in self._files.snapshots() if taken < begins]
+        return begins in FIRST_ZXIDS and not any(map(counter_of, older))
 
-        If a fuzzy snapshot contains changes made after ``zxid``, use an older one. If there is none, add a note.
+    async def begin_at(self, zxid: int, *, until_next: bool = False) -> None:
+        """Reconstruct the exact tree as of ``zxid``.
+
+        With ``until_next``, also prove that the tree stayed so until the next logged transaction, or until now. A
+        moment that was given as a time needs that.
 
         Raises:
-            ConfigError: the files for that zxid have been purged.
+            HistoryUnavailable: the files do not prove the tree at that zxid.
         """
+        bases = [taken for taken, _ in reversed(self._files.snapshots()) if taken <= zxid]
+        if not bases and self._starts_empty():
+            bases = [-1]
+        for base in bases:
+            self.notes.clear()
+            self.gaps.clear()
+            await self.load_snapshot(base)
+            if not self._contiguous or self.zxid > zxid:
+                break  # No snapshot this old can be loaded.
+            loaded = self.zxid
+            await self.apply_until(zxid)
+            if gap := await self._gap_at(zxid, until_next=until_next):
+                if base != bases[0]:
+                    break
+                raise HistoryUnavailable("; ".join([gap.describe(), *(self.notes if self._damaged else ())]))
+            if self.exact_from <= zxid and not await self._has_later_changes(loaded):
+                return
+        start = await HistoryStart.first(self._files, after=await self._exact_after(zxid))
+        raise HistoryUnavailable(
+            "; ".join([f"the tree at {hexadecimal(zxid)} cannot be rebuilt from these files", *self.notes])
+            if start is None
+            else f"the past is known from {format_time(start.time_ms)} ({hexadecimal(start.zxid)}) on"
+        )
+
+    async def _exact_after(self, zxid: int) -> int:
+        """Return the zxid from which the oldest snapshot that is not entirely before ``zxid`` is exact."""
         await trio.lowlevel.checkpoint()
         found = self._files.snapshots()
-        older = [each for each in found if each[0] <= zxid]
-        if not older:
-            await self.load_snapshot(zxid)
-            if self._contiguous or not self._files.logs() or self._files.logs()[0][0] not in FIRST_ZXIDS:
-                raise ConfigError(
-                    f"nobody knows the tree of {hexadecimal(zxid)} any more: the oldest snapshot is that of "
-                    f"{hexadecimal(found[0][0]) if found else 'none'}"
-                )
-            await self.apply_until(zxid)
-            return
-        while older:
-            taken, file = older.pop()
-            written_ms = _written_ms(file)
-            self.notes.clear()
-            await self.load_snapshot(taken)
-            await self.apply_until(zxid)
-            sure = self._has_digest or self.next_time_ms is None or self.next_time_ms > written_ms + CLOCK_SKEW_MS
-            if self.exact_from <= zxid and (sure or not older):
-                return
-        self._add_note(
-            f"some of this may have changed later, up to {hexadecimal(self.exact_from)}: no older snapshot is left"
-        )
+        for taken, file in [*[each for each in found if each[0] <= zxid][-1:], *[e for e in found if e[0] > zxid]]:
+            if self._load(taken, file) and self.exact_from > zxid:
+                return self.exact_from
+        return ZXID_MAX
+
+    async def _gap_at(self, zxid: int, *, until_next: bool) -> Gap | None:
+        """After ``apply_until(zxid)``, return the gap that keeps the tree from being that of ``zxid``, if any."""
+        if self.gaps:
+            return self.gaps[-1]
+        end = await self.timeline.end_of(epoch_of(self.zxid))
+        if end.broken and self.zxid > end.committed:  # a snapshot from a leader that may never have been established
+            return Gap(after=end.committed, before=end.resumes, before_ms=end.resumes_ms, uncommitted=True)
+        return None if self.zxid == zxid and not until_next else await self.gap_after()
+
+    async def gap_after(self) -> Gap | None:
+        """After ``apply_until``, return the gap that follows the last applied transaction, if there is one."""
+        end = await self.timeline.end_of(epoch_of(self.zxid))
+        if self.next_record is None:
+            later = [taken for taken, _ in self._files.snapshots() if taken > self.zxid and counter_of(taken)]
+            if not (
+                end.broken
+                or later
+                or self._damaged
+                or self._dropped > self.zxid
+                or self.timeline.is_ahead_of(self.zxid)
+            ):
+                return None
+            return self._gap_before(end.resumes or (later[0] if later else 0), end.resumes_ms)
+        following, payload = self.next_record
+        assert self._cursor is not None
+        if await self._continues(self.zxid, following, self._cursor.before):
+            return None
+        return self._gap_before(following, time_of(payload))
+
+    def _gap_before(self, zxid: int, time_ms: int) -> Gap:
+        lost = self._dropped > self.zxid
+        return Gap(after=self.zxid, after_ms=self.time_ms, before=zxid, before_ms=time_ms, uncommitted=lost)
+
+    async def _has_later_changes(self, loaded: int) -> bool:
+        """Return whether the tree shows changes after ``self.zxid`` that the snapshot at ``loaded`` does not declare.
+
+        Without a digest, only stats date a snapshot, and they miss ACL changes and some deletions. So compare the tree
+        with the transactions that were logged while the snapshot was being written.
+        """
+        file = dict(self._files.snapshots()).get(loaded)
+        if self._has_digest or file is None or not loaded:
+            return False
+        cursor, until_ms = LogCursor(self._files, self.zxid, lambda _: None), written_ms(file) + CLOCK_SKEW_MS
+        replaced: set[str] = set()
+        while (batch := await cursor.next_batch()) and time_of(batch[0][1]) <= until_ms:
+            for zxid, payload in batch:
+                if zxid > self.zxid and self._needle in payload:
+                    for record, path in self._touched(payload):
+                        node = self.tree.nodes.get(path)
+                        if path not in replaced and not _precedes(node, record):
+                            return True
+                        if not isinstance(record, SetAclTxn | SetDataTxn):
+                            replaced.add(path)
+        return False
+
+    def _touched(self, payload: bytes) -> list[tuple[TxnRecord, str]]:
+        """Return the operations of a transaction that change the subtree, with their paths."""
+        found: list[tuple[TxnRecord, str]] = []
+        with suppress(PeerProtocolError):
+            for _, record in operations_of(decode_txn(payload)):
+                if isinstance(record, CloseSessionTxn):
+                    found += [(DeleteTxn(path), path) for path in record.paths or ()]
+                elif isinstance(record, (*_CREATES, DeleteTxn, SetAclTxn, SetDataTxn)):
+                    found.append((record, record.path or ""))
+        return [(record, path) for record, path in found if self._loaded.covers(path)]
+
+    def _zxids_in(self, file: Path) -> tuple[list[int], int | None]:
+        """Return the zxids in the stats of a snapshot's subtree, and the digest if it describes the file's own zxid."""
+        tree = _new_tree()
+        try:
+            digest = self._parse(file, tree).digest
+        except (CorruptSnapshot, OSError):
+            return [], None
+        zxids = [z for node in tree.nodes.values() for z in (STAT.unpack(node.stat)[0], mzxid_of(node), pzxid_of(node))]
+        return zxids, None if digest is None or counter_of(digest.zxid) else digest.digest
+
+    def _parse(self, file: Path, tree: DataTree) -> SnapshotParser:
+        parser = SnapshotParser(tree, wanted=self._loaded.needs)
+        for piece in unpacked(file):
+            parser.feed(piece)
+        parser.finish()
+        return parser
 
     def _load(self, zxid: int, file: Path) -> bool:
         """Load the subtree from a snapshot. Return False if the snapshot is unusable."""
         tree = _new_tree()
-        parser = SnapshotParser(tree, wanted=self._loaded.needs)
         try:
-            for piece in unpacked(file):
-                parser.feed(piece)
-            parser.finish()
+            parser = self._parse(file, tree)
         except (CorruptSnapshot, OSError) as error:
             self._add_note(f"{file.name} cannot be used: {error}")
             return False
@@ -190,6 +291,10 @@ class Replay:
         self.exact_from = max(zxid, parser.newest_zxid if parser.digest is None else parser.digest.zxid)
         return True
 
+    def _note_damage(self, text: str) -> None:
+        self._damaged = True
+        self._add_note(text)
+
     def _add_note(self, text: str) -> None:
         if text not in self.notes:
             self.notes.append(text)
@@ -197,84 +302,112 @@ class Replay:
     # Replaying the log
 
     async def apply_until(self, until: int | None = None) -> None:
-        """Apply the log up to the zxid ``until``, or to its end."""
+        """Apply the committed records up to the zxid ``until``, or to the end of the log."""
         if self._cursor is None:
             raise AssertionError("load_snapshot must be called first")
+        committed = self.timeline.committed
+        limit = min(ZXID_MAX if until is None else until, ZXID_MAX if committed is None else committed)
+        self.next_record = None
         while True:
-            await trio.lowlevel.checkpoint()
             if self._contiguous and not self.tree.ephemerals:  # a closeSession deletes ephemerals without naming them
-                zxid, time_ms = await self._cursor.skip(self._needle, self.zxid, ZXID_MAX if until is None else until)
+                last = min(limit, await self.timeline.usable_until(epoch_of(self.zxid)))
+                zxid, time_ms = await self._cursor.skip(self._needle, self.zxid, last)
                 if time_ms:
                     self.zxid, self.time_ms = zxid, time_ms
             batch = await self._cursor.next_batch()
             if not batch:
-                self._bridge(until)
+                await self._bridge(limit)
                 return
-            rest: list[Record] = []
-            if until is not None and batch[-1][0] > until:
-                at = next(at for at, (zxid, _) in enumerate(batch) if zxid > until)
-                batch, rest = batch[:at], batch[at:]
-            if batch:
-                self._apply_batch(batch, self._cursor.before)
-            if rest:
+            at = len(batch) if batch[-1][0] <= limit else next(i for i, each in enumerate(batch) if each[0] > limit)
+            await self._apply_batch(await self._committed(batch[:at]), self._cursor.before)
+            if rest := batch[at:]:
                 self._cursor.put_back(rest)
-                self.next_time_ms = time_of(rest[0][1])
+                if await self._committed(rest[:1]):
+                    self.next_record = rest[0]
+                await self._bridge(limit, rest[0][0] - 1)
                 return
 
-    def _apply_batch(self, batch: list[Record], before: int) -> None:
-        first, last = batch[0][0], batch[-1][0]
-        if first != self.zxid + 1 or last - first != len(batch) - 1:
-            batch = self._in_order(batch, before)
+    async def _committed(self, batch: list[Record]) -> list[Record]:
+        """Return ``batch`` without the records that may never have been committed."""
         if not batch:
+            return batch
+        epochs = range(epoch_of(batch[0][0]), epoch_of(batch[-1][0]) + 1)
+        if len(epochs) == 1 and batch[-1][0] <= await self.timeline.usable_until(epochs[0]):
+            return batch
+        limits = {epoch: await self.timeline.usable_until(epoch) for epoch in {epoch_of(zxid) for zxid, _ in batch}}
+        self._dropped = max([self._dropped, *(zxid for zxid, _ in batch if zxid > limits[epoch_of(zxid)])])
+        return [record for record in batch if record[0] <= limits[epoch_of(record[0])]]
+
+    async def _apply_batch(self, batch: list[Record], before: int) -> None:
+        """Apply ``batch``, skipping duplicates and bridging gaps. ``before`` is from the header of its file."""
+        if batch and self._contiguous and batch[0][0] == self.zxid + 1 == batch[-1][0] + 1 - len(batch):
+            self._apply_run(batch)
             return
+        for record in batch:
+            zxid, payload = record
+            if zxid <= self.zxid:  # Java logs some transactions twice.
+                if zxid == self.zxid:
+                    self.time_ms = time_of(payload)
+                continue
+            if self._contiguous and not await self._continues(self.zxid, zxid, before):
+                await self._bridge(zxid - 1, following=record)
+            self._apply_run([record])
+
+    async def _continues(self, last: int, zxid: int, before: int) -> bool:
+        """Return whether no transaction is missing between ``last`` and ``zxid``."""
+        if zxid == last + 1:
+            return True
+        if not follows(zxid, last) or (last < before and counter_of(before)):
+            return False
+        end = await self.timeline.end_of(epoch_of(last))
+        return not end.broken and end.resumes in (0, zxid)
+
+    def _apply_run(self, run: list[Record]) -> None:
         needle = self._needle
         closing = bool(self.tree.ephemerals)
-        for zxid, payload in batch:
+        for zxid, payload in run:
             if needle in payload or (closing and payload[_TYPE_AT] == _CLOSE_SESSION):
                 try:
                     self._apply(decode_txn(payload))
                 except PeerProtocolError as error:
-                    self._add_note(f"transaction {hexadecimal(zxid)} cannot be decoded: {error}")
+                    self._note_damage(f"transaction {hexadecimal(zxid)} cannot be decoded: {error}")
+                    self.gaps.append(Gap(after=zxid - 1, before=zxid + 1))
                 closing = bool(self.tree.ephemerals)
-        self.zxid, self._contiguous = batch[-1][0], True
-        self.time_ms = time_of(batch[-1][1])
+        self.zxid, self._contiguous = run[-1][0], True
+        self.time_ms = time_of(run[-1][1])
 
-    def _in_order(self, batch: list[Record], before: int) -> list[Record]:
-        """Drop duplicate records from ``batch``. Apply those before a gap, bridge it, and return the rest."""
-        kept: list[Record] = []
-        last = self.zxid
-        for record in batch:
-            zxid = record[0]
-            if zxid <= last:  # Java logs some transactions twice.
-                if zxid == self.zxid:
-                    self.time_ms = time_of(record[1])
-                continue
-            if self._contiguous and (not follows(zxid, last) or last < before):
-                if kept:
-                    self._apply_batch(kept, 0)
-                    kept = []
-                self._bridge(zxid - 1, found_next=zxid)
-            before, last, self._contiguous = 0, zxid, True
-            kept.append(record)
-        return kept
+    async def _bridge(self, until: int, bound: int = ZXID_MAX, following: Record | None = None) -> None:
+        """Load the newest snapshot up to ``until`` and ``bound`` that the log did not lead to, and record the gap.
 
-    def _bridge(self, until: int | None, found_next: int = 0) -> None:
-        """At the end of the log, or at a gap that ends with ``found_next``, load the newest snapshot in between."""
+        ``following`` is the record after a gap that the caller has found.
+        """
         last = self.zxid
+        gap = self._gap_before(*((0, 0) if following is None else (following[0], time_of(following[1]))))
         for taken, file in reversed(self._files.snapshots()):
-            if taken <= last or (until is not None and taken > until):
+            if not last < taken <= min(until, bound) or taken > await self.timeline.usable_until(epoch_of(taken)):
                 continue
+            missing = following or counter_of(taken) or self._dropped > last
+            if not missing and not (await self.timeline.end_of(epoch_of(last))).broken:
+                continue  # This server's own snapshot at the start of an epoch.
             old = self.tree
             if self._load(taken, file):
+                restored_ms = written_ms(file) if taken == last + 1 else 0
                 if self._contiguous:
-                    self._compare(old, taken)
-                self.zxid, self._contiguous, last = taken, True, taken
-                break
-        if found_next and not follows(found_next, last):
-            self._add_note(f"the log has nothing between {hexadecimal(last)} and {hexadecimal(found_next)}")
+                    self._compare(old, taken, restored_ms)
+                    if not restored_ms:
+                        self.gaps.append(gap if following else msgspec.structs.replace(gap, before=taken))
+                self.zxid, self.time_ms, self._contiguous = taken, restored_ms, True
+                if following and not follows(following[0], taken) and restored_ms:
+                    self.gaps.append(gap)
+                return
+        if following:
+            self.gaps.append(gap)
 
-    def _compare(self, old: DataTree, zxid: int) -> None:
-        """Report the differences between ``old`` and the snapshot just loaded, for changes that the log lacks."""
+    def _compare(self, old: DataTree, zxid: int, restored_ms: int) -> None:
+        """Report the differences between ``old`` and the snapshot just loaded, for changes that the log lacks.
+
+        ``restored_ms`` is the time of the snapshot if it replaced the tree as one transaction, and otherwise 0.
+        """
         new, found = self.tree, list[Change]()
         for path in sorted({*old.nodes, *new.nodes}):
             if not self.part.covers(path):
@@ -285,17 +418,18 @@ class Replay:
             if before == after or changed_at > zxid or self._report is None:
                 continue
             if not all(self.may_read(path, tree) for tree, there in ((old, before), (new, after)) if there is not None):
+                self.hidden += 1
                 continue
             what = "created" if before is None else "deleted" if after is None else "changed"
-            if before is not None and after is not None and before.version == after.version:
+            if before and after and (before.version, before.data) == (after.version, after.data):
                 what = "acl"
             moment = 0 if node is None or what == "acl" else int.from_bytes(node.stat[24:32], "big")
             found.append(
                 Change(
-                    zxid=changed_at if moment else zxid,
-                    time_ms=moment,
+                    zxid=changed_at if moment and not restored_ms else zxid,
+                    time_ms=restored_ms or moment,
                     session=0,
-                    request="",
+                    request="restore" if restored_ms else "",
                     path=path,
                     what=what,
                     before=before,
@@ -309,14 +443,8 @@ class Replay:
     # Applying one transaction
 
     def _apply(self, txn: Txn) -> None:
-        record = txn.record
-        if not isinstance(record, MultiTxn):
-            self._apply_part(txn.header, txn.header.type, record)
-            return
-        parts = record.txns or []
-        if not any(part.type == Op.ERROR for part in parts):
-            for part in parts:
-                self._apply_part(txn.header, part.type, decode_record(part.type, part.data or b"")[0])
+        for kind, record in operations_of(txn):
+            self._apply_part(txn.header, kind, record)
 
     def _apply_part(self, header: TxnHeader, kind: int, record: TxnRecord) -> None:
         if isinstance(record, CloseSessionTxn):
@@ -368,6 +496,8 @@ class Replay:
                 known=known,
             )
             self._report(change)
+        elif reports:
+            self.hidden += 1
 
     def _is_known(self, path: str, node: Node, zxid: int) -> bool:
         """Return whether ``node`` holds its value from just before ``zxid``, and no later one."""
@@ -466,168 +596,22 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     known: bool = True
 
 
-class Files:
-    """The snapshot and log files of one server. Every call lists the directories again."""
-
-    def __init__(self, data_dir: Path, log_dir: Path | None = None) -> None:
-        """Locate the files. Directories may be given with or without ``version-2``.
-
-        Raises:
-            StorageError: a directory does not exist, or both are empty.
-        """
-        self.snapshot_dir, self.log_dir = (existing(each) for each in (data_dir, log_dir or data_dir))
-        if not self.snapshots() and not self.logs():
-            raise StorageError(f"{self.snapshot_dir}: there is neither snapshot nor log in it; name the data directory")
-
-    def snapshots(self) -> list[tuple[int, Path]]:
-        """Return the zxid and path of every snapshot, oldest first."""
-        return _found(self.snapshot_dir, SNAPSHOT)
-
-    def logs(self) -> list[tuple[int, Path]]:
-        """Return the first zxid and path of every log, oldest first."""
-        return _found(self.log_dir, LOG)
-
-
-def _found(folder: Path, prefix: str) -> list[tuple[int, Path]]:
-    return [(zxid, folder / name) for zxid, name in sorted_by_zxid([each.name for each in folder.iterdir()], prefix)]
-
-
-class LogCursor:
-    """Reads log records after a given zxid, across files. At the end of the log it can be polled for more.
-
-    ``before`` is the zxid that precedes the current file according to its header, or 0 if the header has none.
-    """
-
-    def __init__(self, files: Files, zxid: int, note: Callable[[str], object]) -> None:
-        self.before = 0
-        self._files = files
-        self._note = note
-        logs = files.logs()
-        self._file = max((each for each in logs if each[0] <= zxid + 1), default=logs[0] if logs else None)
-        self._at = len(HEADER)
-        self._reader: FileReader | None = None
-
-    async def next_batch(self) -> list[Record]:
-        """Return the next records, or an empty list at the current end of the log."""
-        while True:
-            await trio.lowlevel.checkpoint()
-            if self._file is not None and (batch := await self._read(self._file[1])):
-                return batch
-            later = [each for each in self._files.logs() if self._file is None or each[0] > self._file[0]]
-            if not later:
-                return []
-            # Records may have been appended to this file before the server rolled the log.
-            if self._file is not None and (batch := await self._read(self._file[1])):
-                return batch
-            self._file, self._at, self._reader = later[0], len(HEADER), None
-
-    async def skip(self, needle: bytes, zxid: int, last: int) -> tuple[int, int]:
-        """Skip the records after ``zxid``, up to ``last``, that lack ``needle``. Return the last zxid and its time.
-
-        Most of a log is irrelevant to a query, and skipping is three times as fast as reading.
-        """
-        await trio.lowlevel.checkpoint()
-        reader, time_ms = self._reader, 0
-        while reader is not None and self._file is not None and reader.stop is None:
-            try:
-                data = await Folder(self._file[1].parent).read_at(reader.name, reader.at, SKIPPED_BYTES)
-            except OSError:
-                break  # ``next_batch`` reports the error.
-            found = data.find(needle)
-            size, last_at, zxid = skip_records(data if found < 0 else data[:found], zxid, last)
-            if not size:
-                break
-            header_at = last_at + RECORD_OVERHEAD_BYTES - 1
-            time_ms = time_of(data[header_at : header_at + HEADER_BYTES])
-            reader.at = self._at = reader.at + size
-            if found >= 0:
-                break
-        return zxid, time_ms
-
-    def put_back(self, records: Sequence[Record]) -> None:
-        """Rewind so that ``records`` are read from the file again: uncommitted records may be replaced meanwhile."""
-        self._at -= sum(len(payload) + RECORD_OVERHEAD_BYTES for _, payload in records)
-        self._reader = None
-
-    async def _read(self, file: Path) -> list[Record]:
-        if self._reader is None:
-            self._reader = FileReader(Folder(file.parent), file.name)  # type: ignore[arg-type]  # it reads only
-            self._reader.at = self._at
-        reader = self._reader
-        await trio.lowlevel.checkpoint()
-        try:
-            batch = await reader.next_batch()
-        except FileNotFoundError:
-            self._note(f"{file.name} was removed meanwhile")
-            batch = []
-        except (CorruptLog, OSError) as error:
-            self._note(str(error).partition("; restore")[0])
-            return []
-        self.before, self._at = reader.before, reader.at
-        if not batch:
-            self._reader = None
-        return batch
-
-
 def _new_tree() -> DataTree:
     return DataTree(keeps_digest=False)
 
 
-def time_of(payload: bytes) -> int:
-    """Return a transaction's timestamp, by its leader's clock, without decoding the record."""
-    return int.from_bytes(payload[_TIME_AT], "big", signed=True)
+def operations_of(txn: Txn) -> list[tuple[int, TxnRecord]]:
+    """Return the type and record of each operation of a transaction; a failed multi has none."""
+    if not isinstance(txn.record, MultiTxn):
+        return [(txn.header.type, txn.record)]
+    parts = txn.record.txns or []
+    if any(part.type == Op.ERROR for part in parts):
+        return []
+    return [(part.type, decode_record(part.type, part.data or b"")[0]) for part in parts]
 
 
-def _written_ms(file: Path) -> int:
-    try:
-        return int(file.stat().st_mtime * 1000)
-    except OSError:
-        return 0
-
-
-class HistoryStart(msgspec.Struct, frozen=True):
-    """The zxid and time at which the available history starts."""
-
-    zxid: int
-    time_ms: int
-
-    @classmethod
-    async def first(cls, files: Files) -> Self | None:
-        """Return the first transaction of the oldest readable log."""
-        await trio.lowlevel.checkpoint()
-        for _, file in files.logs():
-            if records := await _first_records(file):
-                return cls(records[0][0], time_of(records[0][1]))
-        return None
-
-
-async def _first_records(file: Path) -> list[Record]:
-    await trio.lowlevel.checkpoint()
-    with suppress(CorruptLog, OSError):
-        return await FileReader(Folder(file.parent), file.name).next_batch()  # type: ignore[arg-type]  # it reads only
-    return []
-
-
-async def zxid_at(files: Files, time_ms: int) -> int:
-    """Return the zxid of the last transaction at or before ``time_ms`` (leader's clock), or 0 if all are later."""
-    await trio.lowlevel.checkpoint()
-    inside: Path | None = None
-    begun = 0
-    for _, file in files.logs():
-        records = await _first_records(file)
-        if not records:
-            continue
-        if time_of(records[0][1]) > time_ms:
-            break
-        inside, begun = file, records[0][0]
-    if inside is None:
-        return 0
-    last = begun
-    reader = FileReader(Folder(inside.parent), inside.name)  # type: ignore[arg-type]  # it reads only
-    with suppress(CorruptLog, OSError):
-        while batch := await reader.next_batch():
-            for zxid, payload in batch:
-                if time_of(payload) > time_ms:
-                    return last
-                last = zxid
-    return last
+def _precedes(node: Node | None, record: TxnRecord) -> bool:
+    """Return whether ``node`` can be the state of a znode before ``record`` was applied to it."""
+    if node is None or isinstance(record, _CREATES):
+        return node is None and isinstance(record, _CREATES)
+    return not isinstance(record, SetAclTxn) or both_versions(node)[1] < record.version

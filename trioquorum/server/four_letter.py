@@ -396,6 +396,7 @@ def configuration(shared: ClientSide, service: Service) -> Iterator[str]:
         learners = sorted((service.followers.keys() | service.observers.keys()) - shared.membership().members.keys())
         if unlisted := [sid for sid in learners if 0 <= sid <= SID_MAX]:  # Other ids are not peers, e.g. a backup.
             values["unlistedLearners"] = ",".join(map(str, unlisted))
+    values |= shared.admin_port
     yield "".join(f"{name}={value}\n" for name, value in values.items()) + shared.metrics.refusals.lines()
     if config.peers:
         yield f"membership: \n{shared.membership().text()}"
@@ -433,10 +434,10 @@ def directories(shared: ClientSide, service: Service) -> Iterator[str]:
 
 
 def environment(shared: ClientSide) -> str:
-    """``envi``: the entries of ZooKeeper's environment list that apply without a JVM."""
-    del shared
+    """``envi``: the entries of ZooKeeper's environment list that apply without a JVM, and the admin port."""
     system = platform.uname()
-    return "Environment:\n" + _lines(
+    admin_port = "".join(f"{name}={value}\n" for name, value in shared.admin_port.items())
+    return f"Environment:\n{admin_port}" + _lines(
         {
             "zookeeper.version": lambda: VERSION,
             "host.name": lambda: system.node,

@@ -1,0 +1,282 @@
+"""The options by which every command names an ensemble, and the helpers that add them to a command."""
+
+import inspect
+import os
+import ssl
+from collections.abc import Callable, Collection
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final, Self
+
+import msgspec
+import trio
+import typer
+
+from trioquorum.cli.shared import ClientCertificate, ServerCaOption, hosts_of, tls_from_options
+from trioquorum.client import Client, connect_tcp
+from trioquorum.client.connector import SESSION_TIMEOUT_MS
+from trioquorum.client.servers import split_hosts
+from trioquorum.config import read_text
+from trioquorum.errors import ConfigError, ConnectFailed
+from trioquorum.monitor.status import Target
+from trioquorum.transport import Address
+
+if TYPE_CHECKING:
+    from trioquorum.monitor.discovery import EnsembleFile
+
+ENSEMBLE_VARIABLE: Final = "TRIOQUORUM_ENSEMBLE"
+HOSTS_VARIABLE: Final = "ZOOKEEPER_HOSTS"
+DEFAULT_HOSTS: Final = "127.0.0.1:2181"
+DEFAULT_ADMIN: Final = "http://127.0.0.1:8081"
+ENABLE_ADMIN: Final = "a server has an admin port if its file names one, or with `trioquorum serve --admin URL`"
+WAIT_S: Final = 5.0
+SASL: Final = "sasl"
+
+REQUEST_BYTES_MAX: Final = 512 << 20
+"""The largest ``jute.maxbuffer``. A command cannot know the servers' limit, so it leaves the decision to them."""
+
+ADMIN_ONLY: Final = ("auth_file", "wait_s")
+"""The options to omit from a command that opens no session."""
+
+EnsembleOption = Annotated[
+    str | None,
+    typer.Option(
+        "--ensemble",
+        "-E",
+        metavar="HOSTS|FILE",
+        help="A connect string (host:port,host:port/chroot), a peers.toml or a zoo.cfg; also spelled --hosts, --peers "
+        f"or --config [default: ${ENSEMBLE_VARIABLE}, ${HOSTS_VARIABLE} or {DEFAULT_HOSTS}].",
+    ),
+]
+
+
+class ConnectionOptions(msgspec.Struct, frozen=True):
+    """The connection options of a command: the ensemble, its admin ports, credentials and TLS."""
+
+    ensemble: EnsembleOption = None
+    hosts: Annotated[str | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None
+    peers: Annotated[Path | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None
+    config: Annotated[Path | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None
+    admin: Annotated[
+        list[str] | None,
+        typer.Option(metavar="URL", help="An admin port; can be repeated [default: those of the ensemble]."),
+    ] = None
+    admin_token_file: Annotated[Path | None, typer.Option(help="A file with the token of the admin ports.")] = None
+    auth_file: Annotated[Path | None, typer.Option(help="A file with identities, like digest:name:password.")] = None
+    tls_authority: ServerCaOption = None
+    tls_certificate: ClientCertificate = None
+    wait_s: Annotated[float, typer.Option("--wait", metavar="SECONDS", help="Connection timeout.", min=0)] = WAIT_S
+
+    # Which ensemble
+
+    @property
+    def is_explicit(self) -> bool:
+        """Whether an option, and not the environment or the default, names the ensemble."""
+        return any((self.ensemble, self.hosts, self.peers, self.config))
+
+    def with_environment(self) -> Self:
+        """Return these options with the ensemble that the environment names, even if ``--admin`` is given."""
+        name = os.environ.get(ENSEMBLE_VARIABLE) or os.environ.get(HOSTS_VARIABLE)
+        return self if self.is_explicit or not name else msgspec.structs.replace(self, ensemble=name)
+
+    def names(self) -> tuple[str | None, Path | None]:
+        """Return the connect string and the file that name the ensemble. Either or both may be None.
+
+        Raises:
+            ConfigError: two options name different connect strings, or different files.
+        """
+        self_or_environment = self if self.admin else self.with_environment()
+        given = {"--ensemble": self_or_environment.ensemble, "--hosts": self.hosts}
+        if "" in given.values():  # an unset shell variable must not select the local default
+            raise ConfigError("the name of the ensemble is empty; give a connect string, a peers.toml or a zoo.cfg")
+        strings = {option: text for option, text in given.items() if text and not _is_file(text)}
+        files = {option: Path(text) for option, text in given.items() if text and option not in strings}
+        files |= {option: path for option, path in (("--peers", self.peers), ("--config", self.config)) if path}
+        for found in (strings, files):
+            if len(found) > 1:
+                raise ConfigError(f"{' and '.join(found)} both name the servers; give only one")
+        return next(iter(strings.values()), None), next(iter(files.values()), None)
+
+    def file(self) -> "EnsembleFile | None":
+        """Read the file that names the ensemble, if there is one."""
+        path = self.names()[1]
+        if path is None:
+            return None
+        from trioquorum.monitor.discovery import read_ensemble_file
+
+        return read_ensemble_file(path)
+
+    @property
+    def chroot(self) -> str:
+        """The chroot of the connect string, or an empty string."""
+        hosts = self.names()[0]
+        return split_hosts(hosts)[1].path if hosts and "://" not in hosts else ""
+
+    @property
+    def label(self) -> str:
+        """The name of the ensemble for messages."""
+        hosts, path = self.names()
+        return hosts or str(path or ",".join(self.admin or ()) or DEFAULT_HOSTS)
+
+    def connect_string(self) -> str:
+        """Return the connect string: as given, from the file, or from the admin ports. May block on the network.
+
+        Raises:
+            ConfigError: the file is invalid, or has no suitable client port.
+            ConnectFailed: only admin ports are given, and none reports a client port.
+        """
+        if (hosts := self.names()[0]) is not None:
+            return hosts
+        if (file := self.file()) is not None:
+            secure = self.tls_authority is not None or self.tls_certificate is not None
+            addresses = file.secure_clients or file.clients if secure else file.clients
+            if not addresses:
+                advice = "; --tls-authority connects with TLS" if file.secure_clients else ""
+                raise ConfigError(f"{self.label}: no server has a plain client port{advice}")
+            return _joined(addresses)
+        if not self.admin:
+            return DEFAULT_HOSTS
+        from trioquorum.monitor.discovery import find_client_ports
+
+        return _joined(find_client_ports(*self.admin_ports()))
+
+    def targets(self) -> list[Target]:
+        """Return the client ports to send four-letter words to."""
+        if self.names()[0] is None and (file := self.file()) is not None:
+            return file.targets
+        hosts = self.connect_string()
+        if "://" not in hosts:
+            hosts = ",".join(each.partition("/")[0] for each in hosts.split(","))
+        return hosts_of(hosts, tls=self.tls_authority is not None or self.tls_certificate is not None)
+
+    def probe_tls(self) -> ssl.SSLContext | None:
+        """Return the TLS context for four-letter words. It verifies servers only if a CA is given."""
+        return tls_from_options(self.tls_authority, self.tls_certificate, any_server=True)
+
+    def admin_ports(self) -> tuple[list[str], str]:
+        """Return the URLs of the admin ports, and the token. Call it outside of Trio: it may query the servers.
+
+        Raises:
+            ConfigError: an option or file is invalid.
+            ConnectFailed: no admin port of the named ensemble is known.
+        """
+        from trioquorum.admin.settings import origin_of, read_token
+        from trioquorum.monitor.discovery import find_admin_ports
+
+        token = read_token(self.admin_token_file)
+        if self.admin and self.peers is not None:
+            raise ConfigError("--peers and --admin both name the admin ports; give only one")
+        if self.admin:
+            return [origin_of(url) for url in self.admin], token
+        file = self.file()
+        listed = [] if file is None else [origin_of(url) for url in file.admins]
+        if listed and file is not None and not file.admins_guessed:
+            return listed, token
+        if urls := trio.run(find_admin_ports, self.targets(), self.probe_tls()) or listed:
+            return urls, token
+        if self.names() == (None, None):
+            return [DEFAULT_ADMIN], token
+        if file is not None:
+            raise ConfigError(f"{self.label}: no peer has an admin port, in the file or running; {ENABLE_ADMIN}")
+        raise ConnectFailed(
+            f"no admin port of {self.label} was found: the servers are down, have none that is reachable from here, "
+            f"or allow neither envi nor conf; name one with --admin URL ({ENABLE_ADMIN})"
+        )
+
+    def as_arguments(self) -> list[str]:
+        """Return these options as command-line arguments, for a command that is suggested to the user."""
+        words: list[str] = []
+        for name, value in msgspec.structs.asdict(self.with_environment()).items():
+            option = "--wait" if name == "wait_s" else f"--{name.replace('_', '-')}"
+            if value and (name, value) != ("wait_s", WAIT_S):
+                words += [
+                    word for each in (value if isinstance(value, list) else [value]) for word in (option, str(each))
+                ]
+        return words
+
+    # Sessions
+
+    def identities(self) -> list[tuple[str, bytes]]:
+        """Return the (scheme, credentials) pairs to send with addauth.
+
+        Raises:
+            ConfigError: the auth file is unreadable or invalid.
+        """
+        return [(scheme, secret.encode()) for scheme, secret in self._identities() if scheme != SASL]
+
+    def _identities(self) -> list[tuple[str, str]]:
+        text = "" if self.auth_file is None else read_text(self.auth_file)
+        found = [line.partition(":") for line in filter(None, map(str.strip, text.splitlines()))]
+        if not all(colon and secret for _, colon, secret in found):
+            raise ConfigError(f"{self.auth_file}: write each identity like digest:name:password")
+        return [(scheme, secret) for scheme, _, secret in found]
+
+    def _sasl(self) -> tuple[str, str] | None:
+        """Return the SASL user name and password, if the auth file has them."""
+        found = [secret.partition(":") for scheme, secret in self._identities() if scheme == SASL]
+        if len(found) > 1 or not all(password for _, _, password in found):
+            raise ConfigError(f"{self.auth_file}: write one identity like sasl:name:password")
+        return (found[0][0], found[0][2]) if found else None
+
+    def client(self, session_timeout_ms: int = SESSION_TIMEOUT_MS) -> AbstractAsyncContextManager[Client]:
+        """Return a context manager that connects a client. The caller adds the ``identities``.
+
+        Raises:
+            ConfigError: the ensemble's name or the auth file is invalid.
+            OSError: a TLS file is unusable.
+        """
+        return connect_tcp(
+            self.connect_string(),
+            session_timeout_ms=session_timeout_ms,
+            connect_timeout_ms=int(self.wait_s * 1000),
+            sasl=self._sasl(),
+            tls=tls_from_options(self.tls_authority, self.tls_certificate),
+        )
+
+
+def _is_file(text: str) -> bool:
+    """Return whether ``text`` names a configuration file and not servers."""
+    looks_like_file = text.startswith(("/", ".")) or (text.endswith((".toml", ".cfg")) and ":" not in text)
+    return looks_like_file or os.path.isfile(text)  # noqa: PTH113  (unlike Path, it never raises)
+
+
+def _joined(addresses: list[Address]) -> str:
+    return ",".join(dict.fromkeys(str(each).partition("://")[2] for each in addresses))
+
+
+CONNECTION_PARAMETERS: Final = inspect.signature(ConnectionOptions).parameters
+
+
+def take_connection_options(given: dict[str, Any]) -> ConnectionOptions:
+    """Remove the connection options from the parsed arguments ``given``, and return them."""
+    return ConnectionOptions(**{name: given.pop(name) for name in CONNECTION_PARAMETERS if name in given})
+
+
+def with_connection(work: Callable[..., None], without: Collection[str] = ()) -> Callable[..., None]:
+    """Make a command from ``work``, whose first parameter receives the connection options."""
+
+    def run(**given: Any) -> None:
+        work(take_connection_options(given), **given)
+
+    added = [each for name, each in CONNECTION_PARAMETERS.items() if name not in without]
+    return command_of(work, run, signature_of(work, *added))
+
+
+def signature_of(work: Callable[..., object], *more: inspect.Parameter) -> inspect.Signature:
+    """Return the signature of ``work`` without its first parameter, extended by the options in ``more``."""
+    _, *own = inspect.signature(work, eval_str=True).parameters.values()
+    return inspect.Signature([each.replace(kind=inspect.Parameter.KEYWORD_ONLY) for each in (*own, *more)])
+
+
+def command_of(
+    work: Callable[..., object], run: Callable[..., None], signature: inspect.Signature
+) -> Callable[..., None]:
+    """Wrap ``run`` as a Typer command with the name and help text of ``work`` and the given signature."""
+
+    def command(**given: Any) -> None:
+        run(**given)
+
+    command.__name__, command.__doc__ = getattr(work, "__name__", "").strip("_"), work.__doc__
+    command.__signature__ = signature  # type: ignore[attr-defined]
+    command.__annotations__ = {name: each.annotation for name, each in signature.parameters.items()}
+    return command

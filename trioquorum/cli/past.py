@@ -1,0 +1,384 @@
+"""Where the past comes from, and the ``--at`` option of ``get``, ``ls``, ``stat`` and ``tree``.
+
+The source is a data directory (``offline/history.py``) or the admin ports of running peers
+(``monitor/admin_client.py``). Each source proves that its result is committed and complete. ``PastSource`` can also
+prove that the source belongs to the same ensemble as a client's session.
+"""
+
+import inspect
+import secrets
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import msgspec
+import trio
+import typer
+
+from trioquorum.cli import znodes
+from trioquorum.cli.connection import ENABLE_ADMIN, ConnectionOptions, command_of, take_connection_options
+from trioquorum.cli.shared import counted, print_json
+from trioquorum.client import Client
+from trioquorum.client.connector import SESSION_TIMEOUT_MS
+from trioquorum.client.walk import ask_all
+from trioquorum.config.server import DATA_FOLDER
+from trioquorum.errors import ConfigError, ConnectFailed
+from trioquorum.monitor.admin_client import NotAllowed, fetch_tree, stream_changes
+from trioquorum.offline.history import HistoryQuery, answer
+from trioquorum.offline.json_format import Json
+from trioquorum.offline.known_clients import CLIENTS_FILE, KnownClients
+from trioquorum.offline.log_cursor import Files
+from trioquorum.offline.moments import format_time, local_offset, parse_moment
+from trioquorum.offline.witnesses import find_session, find_witnesses
+from trioquorum.portable import shell_quote
+from trioquorum.process.clocks import wall_clock_ms
+from trioquorum.process.printable import printable
+from trioquorum.wire.records import Stat
+
+POLL_S: Final = 0.5
+"""Interval at which a data directory is polled for new records."""
+
+SESSION_POLLS: Final = 4
+"""How often a data directory is searched for a new session, which a follower may log late."""
+
+DATA: Final = ("data", "data_hex")
+
+WHEN: Final = "a zxid, a time like '2026-05-04 13:20 UTC' or 'yesterday 14:00 CET', or '10m ago'"
+At = Annotated[str | None, typer.Option(metavar="WHEN", help=f"Show the past: {WHEN}.")]
+DataDir = Annotated[
+    Path | None,
+    typer.Option(help="Read the past from this data directory, ZooKeeper's too. Its server may be running."),
+]
+DataLogDir = Annotated[Path | None, typer.Option(help="The transaction log directory, if separate from --data-dir.")]
+
+
+class PastSource:
+    """Runs history queries on a data directory, or else on the ensemble's admin ports.
+
+    Paths in queries and results are relative to the chroot of the connect string.
+    """
+
+    def __init__(self, options: ConnectionOptions, data_dir: Path | None, log_dir: Path | None) -> None:
+        if data_dir is not None and options.admin:
+            raise ConfigError("--data-dir and --admin both name the source of the past; give only one")
+        if data_dir is None and log_dir is not None:
+            raise ConfigError("--log-dir needs --data-dir")
+        self.options = options
+        self._data_dir = data_dir
+        self._log_dir = log_dir
+        self._chroot = options.with_environment().chroot
+
+    def command(self, *words: str) -> str:
+        """Return a complete, quoted ``trioquorum`` command with ``words`` and the options of this source."""
+        files = {"--data-dir": self._data_dir, "--log-dir": self._log_dir}
+        options = [word for option, path in files.items() if path for word in (option, str(path))]
+        return " ".join(map(shell_quote, ["trioquorum", *words, *self.options.as_arguments(), *options]))
+
+    def changes(self, query: HistoryQuery, on_object: Callable[[Json], object], *, follow: bool = False) -> None:
+        """Pass each change, and the trailer, to ``on_object``.
+
+        Raises:
+            ConfigError, StorageError, ConnectFailed: the query is invalid, or no source can run it.
+        """
+        query = self._prepared(query)
+
+        def deliver(entry: Json) -> None:
+            for burst in entry.get("bursts", ()):
+                burst["paths"] = [self._inside(path) for path in burst["paths"]]
+            on_object(entry | {"path": self._inside(entry["path"])} if "path" in entry else entry)
+
+        if self._data_dir is not None:
+            trio.run(partial(self._read_files, query, deliver, follow=follow))
+            return
+        self._verify_admin_option()
+        with self._explaining_failures():
+            stream_changes(*self._admin(), _parameters(query) | ({"follow": "1"} if follow else {}), deliver)
+
+    def tree(self, path: str, at: str, depth: int | None) -> tuple[list[Json], Json]:
+        """Return the znodes of a subtree at the moment ``at``, and the trailer."""
+        query = self._prepared(HistoryQuery(want="tree", path=path, at=at, depth=depth))
+        if self._data_dir is not None:
+            return trio.run(self._tree_in_files, query)
+        self._verify_admin_option()
+        return self._tree_of_peers(query, "")
+
+    async def verified_tree(self, client: Client, path: str, at: str) -> tuple[list[Json], Json]:
+        """Return a whole subtree like ``tree``, after proving that it is the past of ``client``'s ensemble.
+
+        Raises:
+            ConfigError: there is no such proof.
+        """
+        query = self._prepared(HistoryQuery(want="tree", path=path, at=at))
+        await client.sync()
+        await client.exists("/zookeeper")  # The reply to a read carries the server's last zxid.
+        if self._data_dir is None:
+            proof = f"{client.session}:{client.session_timeout_ms}:{client.last_zxid}"
+            return await trio.to_thread.run_sync(self._tree_of_peers, query, proof, abandon_on_cancel=True)
+        files = Files(self._data_dir, self._log_dir)
+        for _ in range(SESSION_POLLS):
+            if (zxid := await find_session(files, client.session, client.session_timeout_ms)) is not None:
+                return await self._tree_in_files(msgspec.structs.replace(query, committed=zxid))
+            await trio.sleep(POLL_S)
+        nodes, trailer = await self._tree_in_files(query)
+        if not await self._has_witness(client, files, int(trailer["needs"], 16)):
+            raise ConfigError(
+                f"nothing proves that {self._data_dir} holds the past of {self.options.label} up to that moment: it "
+                "may belong to another ensemble, or be out of date; use the admin port or directory of a running peer"
+            )
+        return nodes, trailer | {"notes": []}
+
+    async def _has_witness(self, client: Client, files: Files, first: int) -> bool:
+        """Return whether a live znode shows a write that the files logged at or after the zxid ``first``."""
+        witnesses = [each for each in await find_witnesses(files, first) if each.path.startswith(f"{self._chroot}/")]
+        stats = await ask_all(client.exists, [self._inside(each.path) for each in witnesses])
+        return any(
+            stat is not None and (each.zxid, each.time_ms) in ((stat.czxid, stat.ctime), (stat.mzxid, stat.mtime))
+            for each, stat in zip(witnesses, stats, strict=True)
+        )
+
+    def _verify_admin_option(self) -> None:
+        """If options name both an ensemble and admin ports, verify that the ports are that ensemble's."""
+        if not (self.options.admin and self.options.is_explicit):
+            return
+
+        async def verify() -> None:
+            async with self.options.client(random_session_timeout_ms()) as client:
+                query = HistoryQuery(want="tree", path="/zookeeper", at="now", depth=0)
+                proof = f"{client.session}:{client.session_timeout_ms}:0"
+                await trio.to_thread.run_sync(self._tree_of_peers, query, proof, abandon_on_cancel=True)
+
+        try:
+            trio.run(verify)
+        except ConnectFailed:
+            warn(f"cannot verify that --admin belongs to {self.options.label}")
+
+    def _prepared(self, query: HistoryQuery) -> HistoryQuery:
+        """Validate ``query`` and apply the chroot. A server checks for future moments by its own clock."""
+        query.check(wall_clock_ms(), allow_future=self._data_dir is None)
+        return msgspec.structs.replace(query, path=f"{self._chroot}{query.path}".rstrip("/") or "/")
+
+    def _inside(self, path: str) -> str:
+        return path[len(self._chroot) :] or "/"
+
+    def _admin(self) -> tuple[list[str], str, str]:
+        """Return the admin URLs, their token, and the first digest identity: HTTP can carry no other kind."""
+        known = self.options.identities()
+        identity = next((f"{scheme}:{secret.decode()}" for scheme, secret in known if scheme == "digest"), "")
+        return *self.options.admin_ports(), identity
+
+    @contextmanager
+    def _explaining_failures(self) -> Iterator[None]:
+        try:
+            yield
+        except ConnectFailed as error:
+            advice = "" if ENABLE_ADMIN in str(error) else f"; {ENABLE_ADMIN}"
+            raise NoSource(
+                f"the past is read from an admin port, and none answers: {error}{advice}; --data-dir reads a "
+                "server's files instead"
+            ) from None
+
+    def _tree_of_peers(self, query: HistoryQuery, proof: str) -> tuple[list[Json], Json]:
+        with self._explaining_failures():
+            nodes, trailer = fetch_tree(*self._admin(), _parameters(query) | ({"session": proof} if proof else {}))
+        return [node | {"path": self._inside(node["path"])} for node in nodes], trailer
+
+    async def _tree_in_files(self, query: HistoryQuery) -> tuple[list[Json], Json]:
+        found: list[Json] = []
+        await self._read_files(query, found.append)
+        return [node | {"path": self._inside(node["path"])} for node in found[:-1]], found[-1]
+
+    async def _read_files(
+        self, query: HistoryQuery, on_object: Callable[[Json], object], *, follow: bool = False
+    ) -> None:
+        assert self._data_dir is not None
+        files = Files(self._data_dir, self._log_dir)
+        folder = self._data_dir.parent if self._data_dir.name == DATA_FOLDER else self._data_dir
+        clients = KnownClients(folder / CLIENTS_FILE)
+
+        def with_client(entry: Json) -> None:
+            for each in (entry, *entry.get("bursts", ())):
+                clients.describe(each)
+            on_object(entry)
+
+        async def more() -> None:
+            sys.stdout.flush()
+            await trio.sleep(POLL_S)
+            clients.refresh()
+
+        await answer(files, query, wall_clock_ms(), with_client, more if follow else None)
+
+
+class NoSource(Exception):
+    """No admin port answered a history query."""
+
+
+def _parameters(query: HistoryQuery) -> dict[str, str]:
+    """Return the URL parameters of a query."""
+    found = {
+        "path": query.path,
+        "below": "1" if query.below else "",
+        "from": query.first,
+        "to": query.last,
+        "last": str(query.count),
+        "at": query.at,
+        "depth": "" if query.depth is None else str(query.depth),
+    }
+    return {name: text for name, text in found.items() if text}
+
+
+def random_session_timeout_ms() -> int:
+    """Return a session timeout that identifies a session further: two ensembles can issue the same session id."""
+    return SESSION_TIMEOUT_MS + secrets.randbelow(SESSION_TIMEOUT_MS)
+
+
+def resolve_moment(text: str, *, strict: bool = False) -> str:
+    """Convert a time to UTC, because only this machine knows the user's zone. Other moments are left to the source.
+
+    A time without a zone is UTC. If this machine uses another zone, that gets a warning, or with ``strict`` an error.
+
+    Raises:
+        ConfigError: the moment is invalid or ambiguous.
+    """
+    if not text:
+        return text
+    moment = parse_moment(text, wall_clock_ms())
+    if moment.zxid is not None or moment.relative or text.strip().isdecimal():
+        return text
+    if moment.assumed_utc and local_offset(moment.time_ms):
+        if strict:
+            raise ConfigError(
+                f"{text!r} names no time zone, and this machine's is not UTC; write '{text} UTC' or '{text} local'"
+            )
+        warn(f"{text!r} is read as {format_time(moment.time_ms, local=True)}; '{text} local' means this machine's zone")
+    return datetime.fromtimestamp(moment.time_ms / 1000, UTC).isoformat(timespec="milliseconds")
+
+
+def warn(text: str) -> None:
+    """Print a line on standard error."""
+    typer.echo(f"trioquorum: {printable(text)}", err=True)
+
+
+@contextmanager
+def reporting_history_errors(options: ConnectionOptions, path: str) -> Iterator[None]:
+    """Turn a failed history query or request into a one-line message and an exit code."""
+    with znodes.reporting_request_errors(options, path):
+        try:
+            with znodes.ungrouped():
+                yield
+        except NoSource as error:
+            znodes.exit_with(znodes.ClientExit.NO_SERVER, str(error))
+        except NotAllowed as error:
+            znodes.exit_with(znodes.ClientExit.NOT_ALLOWED, f"{error}; --auth-file gives your identity")
+
+
+def data_of(node: Json) -> bytes | None:
+    """Return the value of a znode that is described as JSON."""
+    if "data_hex" in node:
+        return bytes.fromhex(node["data_hex"])
+    text: str | None = node["data"]
+    return None if text is None else text.encode()
+
+
+# -- --at --------------------------------------------------------------------------------------------------------------
+
+Fetch = Callable[[str, int | None], list[Json]]
+"""Returns the past znodes at a path, down to a depth."""
+
+
+def or_past(work: znodes.Work, past_work: Callable[..., None]) -> Callable[..., None]:
+    """Make a command that runs ``work`` on the live tree, or with ``--at`` runs ``past_work`` on a past one."""
+    present = znodes.as_command(work)
+
+    def run(at: str | None, data_dir: Path | None, log_dir: Path | None, **given: Any) -> None:
+        if at is None:
+            if data_dir or log_dir:
+                raise typer.BadParameter("--data-dir reads the past; say when with --at")
+            present(**given)
+            return
+        options = take_connection_options(given)
+        with reporting_history_errors(options, given["path"]):
+            past_work(partial(_fetch, PastSource(options, data_dir, log_dir), resolve_moment(at)), **given)
+
+    signature = inspect.signature(present)
+    added = [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+        for name, annotation in (("at", At), ("data_dir", DataDir), ("log_dir", DataLogDir))
+    ]
+    return command_of(work, run, signature.replace(parameters=[*signature.parameters.values(), *added]))
+
+
+def _fetch(source: PastSource, at: str, path: str, depth: int | None) -> list[Json]:
+    """Return the past znodes and print the caveats. End the command if ``path`` did not exist or is hidden."""
+    if not at.strip():
+        raise ConfigError(f"--at is empty; give {WHEN}")
+    nodes, trailer = source.tree(path, at, depth)
+    if sys.stderr.isatty():
+        typer.echo(f"as of {format_time(trailer['at']['time_ms'], local=True)}, {trailer['at']['zxid']}", err=True)
+    for note in trailer["notes"]:
+        warn(note)
+    if not nodes and trailer["hidden"]:
+        raise NotAllowed(f"not allowed to read {path} as it was then")
+    if not nodes:
+        znodes.exit_with(znodes.ClientExit.NO_ZNODE, f"there was no znode {printable(path)} then")
+    if trailer["hidden"]:
+        warn(f"not shown: {counted(trailer['hidden'], 'znode')} that you may not read")
+    return nodes
+
+
+def ls(fetch: Fetch, path: str, as_json: bool) -> None:
+    """List the past children of a znode."""
+    top, *children = fetch(path, 1)
+    names = sorted(each["path"].rpartition("/")[2] for each in children)
+    if as_json:
+        print_json({"path": path, "names": names} | {name: value for name, value in top.items() if name not in DATA})
+        return
+    for name in names:
+        znodes.print_text(name)
+
+
+def get(fetch: Fetch, path: str, as_json: bool) -> None:
+    """Print the past value of a znode."""
+    (node,) = fetch(path, 0)
+    if as_json:
+        print_json(node)
+    elif data := data_of(node):
+        znodes.print_data(data)
+
+
+def stat(fetch: Fetch, path: str, as_json: bool) -> None:
+    """Print the past stat of a znode."""
+    (node,) = fetch(path, 0)
+    if as_json:
+        print_json({name: value for name, value in node.items() if name not in DATA})
+        return
+    for name, value in znodes.stat_lines(_stat(node)):
+        typer.echo(f"{name:<10} {value}")
+
+
+def tree(fetch: Fetch, path: str, depth: int | None, data: bool, as_json: bool) -> None:
+    """Print a past subtree."""
+    for node in fetch(path, depth):
+        if as_json:
+            print_json(node)
+        else:
+            znodes.print_tree_line(path, node["path"], data_of(node) if data else None)
+
+
+def _stat(node: Json) -> Stat:
+    return Stat(
+        czxid=int(node["czxid"], 16),
+        mzxid=int(node["mzxid"], 16),
+        ctime=node["ctime_ms"],
+        mtime=node["mtime_ms"],
+        version=node["version"],
+        cversion=node["cversion"],
+        aversion=node["aversion"],
+        ephemeral_owner=int(node.get("session", "0"), 16),
+        data_length=node["data_bytes"],
+        num_children=node["children"],
+        pzxid=int(node["pzxid"], 16),
+    )

@@ -1,0 +1,119 @@
+"""The command ``quota``: zkCli's ``setquota``, ``listquota`` and ``delquota`` (client-protocol §15)."""
+
+from contextlib import suppress
+from typing import Annotated, Any
+
+import typer
+
+from trioquorum.cli import znodes
+from trioquorum.cli.shared import print_json
+from trioquorum.cli.table import FittingTable, Line, console
+from trioquorum.client import Client
+from trioquorum.client.walk import walk
+from trioquorum.errors import Code, ConfigError, RequestFailed
+from trioquorum.offline.json_format import is_below
+from trioquorum.process.printable import printable
+from trioquorum.tree import quotas
+from trioquorum.tree.paths import QUOTA, parent_of
+
+COLUMNS = {
+    "path": "path",
+    "count": "znodes",
+    "count_limit": "limit",
+    "count_hard_limit": "hard limit",
+    "bytes": "bytes",
+    "bytes_limit": "byte limit",
+    "bytes_hard_limit": "hard byte limit",
+}
+
+
+async def quota(
+    context: znodes.CommandContext,
+    path: znodes.ZnodePath = "/",
+    count: Annotated[int | None, typer.Option(help="Limit the number of znodes; -1 removes it.", min=-1)] = None,
+    size: Annotated[
+        int | None, typer.Option("--bytes", help="Limit the size of the data; -1 removes it.", min=-1)
+    ] = None,
+    hard: Annotated[
+        bool, typer.Option("--hard", help="Set hard limits, which reject writes if the servers enforce quotas.")
+    ] = False,
+    delete: Annotated[bool, typer.Option("--delete", help="Remove the quota.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one quota per line.")] = False,
+) -> None:
+    """Show, set or remove the quota of a subtree. Without options, list the quotas at, above and below it.
+
+    A soft limit only logs a warning when it is exceeded.
+    """
+    client = context.client
+    if client.chroot:
+        raise ConfigError("quotas are stored under /zookeeper; use a connect string without a chroot")
+    keys = (quotas.COUNT_HARD, quotas.BYTES_HARD) if hard else (quotas.COUNT, quotas.BYTES)
+    limits = {key: value for key, value in zip(keys, (count, size), strict=True) if value is not None}
+    if (delete and limits) or (hard and not limits):
+        raise ConfigError("give --count or --bytes, perhaps with --hard, or else --delete")
+    await client.sync()
+    related = [each for each in await _quota_paths(client) if is_below(each, path) or is_below(path, each)]
+    if delete:
+        await _delete(client, path, related)
+        return
+    if limits:
+        await _set(client, path, limits, related)
+        related = [path]
+    rows = [await _describe(client, each) for each in related]
+    if as_json:
+        for row in rows:
+            print_json(row)
+    elif rows:
+        lines = [Line(cells=[printable(row["path"]), *(row[key] for key in list(COLUMNS)[1:])]) for row in rows]
+        console(highlight=False).print(FittingTable(list(COLUMNS.values()), lines, with_problems=False))
+    else:
+        znodes.print_text(f"no quota applies at or below {path}")
+
+
+async def _quota_paths(client: Client) -> list[str]:
+    found = await walk(client, QUOTA)
+    return sorted(parent_of(each).removeprefix(QUOTA) for each in found if each.endswith(f"/{quotas.LIMITS}"))
+
+
+async def _set(client: Client, path: str, limits: dict[str, int], related: list[str]) -> None:
+    if path == "/" or is_below(path, "/zookeeper"):
+        raise ConfigError(f"{path} cannot have a quota")
+    if await client.exists(path) is None:
+        raise RequestFailed(Code.NONODE)
+    if others := [each for each in related if each != path]:
+        raise ConfigError(f"{others[0]} already has a quota, and quotas cannot be nested")
+    folder = QUOTA + path
+    if related:
+        data, stat = await client.get(f"{folder}/{quotas.LIMITS}")
+        await client.set(f"{folder}/{quotas.LIMITS}", quotas.render(quotas.parse(data) | limits), stat.version)
+        return
+    await client.ensure(folder)
+    async with client.transaction() as batch:
+        batch.create(f"{folder}/{quotas.LIMITS}", quotas.render(limits))
+        batch.create(f"{folder}/{quotas.STATS}", quotas.render({quotas.COUNT: 0, quotas.BYTES: 0}))
+
+
+async def _delete(client: Client, path: str, related: list[str]) -> None:
+    if path not in related:
+        znodes.exit_with(znodes.ClientExit.NO_ZNODE, f"{printable(path)} has no quota")
+    folder = QUOTA + path
+    async with client.transaction() as batch:
+        for name in quotas.QUOTA_NODES.intersection(await client.get_children(folder)):
+            batch.delete(f"{folder}/{name}")
+    with suppress(RequestFailed):  # Remove the empty ancestors, up to one that another quota uses.
+        while folder != QUOTA:
+            await client.delete(folder)
+            folder = parent_of(folder)
+
+
+async def _describe(client: Client, path: str) -> dict[str, Any]:
+    limits = quotas.parse((await client.get(f"{QUOTA}{path}/{quotas.LIMITS}"))[0])
+    usage: dict[str, int] = {}
+    with suppress(RequestFailed):  # zkCli creates the two znodes separately.
+        usage = quotas.parse((await client.get(f"{QUOTA}{path}/{quotas.STATS}"))[0])
+    numbers = [
+        found.get(key, quotas.NO_LIMIT)
+        for soft, hard in ((quotas.COUNT, quotas.COUNT_HARD), (quotas.BYTES, quotas.BYTES_HARD))
+        for found, key in ((usage, soft), (limits, soft), (limits, hard))
+    ]
+    return dict(zip(COLUMNS, [path, *(None if each < 0 else each for each in numbers)], strict=True))

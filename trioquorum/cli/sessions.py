@@ -1,0 +1,54 @@
+"""The command ``sessions``: the sessions of all servers, from the four-letter words ``cons`` and ``dump``."""
+
+from functools import partial
+from typing import Annotated, Final
+
+import trio
+import typer
+
+from trioquorum.cli.connection import ConnectionOptions
+from trioquorum.cli.shared import print_json, reporting_errors
+from trioquorum.cli.table import FittingTable, Line, console
+from trioquorum.cli.znodes import ClientExit
+from trioquorum.offline.moments import format_time
+from trioquorum.process.printable import printable
+
+COLUMNS: Final = ("session", "client", "server", "timeout ms", "requests", "connected since", "ephemerals")
+
+
+def sessions(
+    options: ConnectionOptions,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one session per line, with paths.")] = False,
+) -> None:
+    """List the sessions of all servers, with their clients and ephemerals.
+
+    The servers must allow the four-letter words cons and dump, which by default they do only for their own machine.
+    """
+    from trioquorum.monitor.sessions import list_sessions
+
+    with reporting_errors():
+        found = trio.run(partial(list_sessions, options.targets(), options.probe_tls()))
+    for problem in found.problems:
+        typer.echo(f"trioquorum: {printable(problem)}", err=True)
+    if not found.answered:
+        raise typer.Exit(ClientExit.NOT_ALLOWED if found.refused else ClientExit.NO_SERVER)
+    if as_json:
+        for each in found.sessions:
+            print_json(each)
+        return
+    lines = [
+        Line(
+            cells=(
+                each.session,
+                printable(each.client or "not connected"),
+                each.server,
+                each.timeout_ms,
+                each.requests,
+                each.connected_ms and format_time(each.connected_ms),
+                None if each.ephemerals is None else len(each.ephemerals),
+            )
+        )
+        for each in found.sessions
+    ]
+    spare = ("connected since", "requests", "timeout ms")
+    console(highlight=False).print(FittingTable(COLUMNS, lines, spare=spare, with_problems=False))

@@ -1,0 +1,126 @@
+"""A subtree as a JSON file, as ``trioquorum export`` and the web page (``admin/static/model/export.js``) write it.
+
+::
+
+    {"format": "znodes", "version": 1, "top": "/config", "znodes": [
+      {"path": "", "text": "...", "acl": ["world:anyone:cdrwa"], "sequence": 7},
+      {"path": "/app", "base64": "AP8=", "acl": ["digest:ann:hash:r"]}]}
+
+Paths are relative to ``top``, parents first. Without ``text`` and ``base64`` the data is null. ``sequence`` is the next
+sequence number, if it differs from the number of children in the file.
+"""
+
+import base64
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Final, Literal
+
+import msgspec
+
+from trioquorum.client.undo import Found, Wanted, next_sequence
+from trioquorum.errors import ConfigError
+from trioquorum.wire.records import Acl, Perm
+
+_LETTERS: Final = {"r": Perm.READ, "w": Perm.WRITE, "c": Perm.CREATE, "d": Perm.DELETE, "a": Perm.ADMIN}
+_ACL_ENTRY: Final = re.compile(r"([^:]+):(.*):([rwcda]*)", re.DOTALL)
+_RELATIVE_PATH: Final = re.compile(r"(/(?!\.\.?(/|\Z))[^/\x00-\x1f\x7f-\x9f]+)*")
+_BINARY: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
+
+
+def encode_export(top: str, nodes: Mapping[str, Found]) -> Iterator[str]:
+    """Yield the lines of the file for ``nodes``, which are ``top`` and its descendants, parents first."""
+    children = Counter(path.rpartition("/")[0] or "/" for path in nodes if path != top)
+    yield f'{{"format": "znodes", "version": 1, "top": {json.dumps(top)}, "znodes": [\n'
+    for number, (path, node) in enumerate(nodes.items(), 1):
+        entry: dict[str, object] = {"path": "" if path == top else path.removeprefix(top.rstrip("/"))}
+        entry |= _encode_data(node.data)
+        entry["acl"] = [format_acl_entry(each) for each in node.acl]
+        if (sequence := next_sequence(node.stat.cversion, node.stat.num_children)) != children[path]:
+            entry["sequence"] = sequence
+        yield json.dumps(entry) + (",\n" if number < len(nodes) else "\n")
+    yield "]}\n"
+
+
+def _encode_data(data: bytes | None) -> dict[str, str]:
+    if data is None:
+        return {}
+    text = data.decode(errors="replace")
+    return (
+        {"text": text}
+        if text.encode() == data and not _BINARY.search(text)
+        else {"base64": base64.b64encode(data).decode()}
+    )
+
+
+def decode_export(data: bytes, target: str | None = None) -> tuple[str, dict[str, Wanted]]:
+    """Parse a file. Return its ``top``, or ``target`` if given, and the znodes placed there, parents first.
+
+    Raises:
+        ConfigError: the file is invalid.
+    """
+    try:
+        file = msgspec.json.decode(data.removeprefix(b"\xef\xbb\xbf"), type=_File)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ConfigError(f"not an export of znodes: {error}") from None
+    top = file.top if target is None else target
+    if top != "/" and not (top and _RELATIVE_PATH.fullmatch(top)):
+        raise ConfigError(f"{top!r} is not a znode path; write it like /app/name")
+    if not file.znodes:
+        raise ConfigError("the file has no znodes")
+    nodes: dict[str, Wanted] = {}
+    for number, entry in enumerate(file.znodes, 1):
+        path = top.rstrip("/") + entry.path or "/"
+        try:
+            if not _RELATIVE_PATH.fullmatch(entry.path):
+                raise ConfigError("the path is invalid")
+            if path in nodes:
+                raise ConfigError("it is in the file twice")
+            if entry.path and (path.rpartition("/")[0] or "/") not in nodes:
+                raise ConfigError("its parent must come before it")
+            nodes[path] = _wanted(path, entry)
+        except ConfigError as error:
+            raise ConfigError(f"znode {number} of the file, {entry.path!r}: {error}") from None
+    return top, nodes
+
+
+def _wanted(path: str, entry: "_Entry") -> Wanted:
+    if entry.text is not None and entry.base64 is not None:
+        raise ConfigError('it has both "text" and "base64"')
+    if not entry.acl:
+        raise ConfigError("its ACL is empty")
+    data = entry.base64 if entry.text is None else entry.text.encode()
+    return Wanted(path=path, data=data, acl=[parse_acl_entry(each) for each in entry.acl], sequence=entry.sequence)
+
+
+def format_acl_entry(entry: Acl) -> str:
+    """Format an ACL entry as ``scheme:id:perms``, with zkCli's permission letters."""
+    return f"{entry.scheme}:{entry.id}:{''.join(letter for letter, bit in _LETTERS.items() if entry.perms & bit)}"
+
+
+def parse_acl_entry(text: str) -> Acl:
+    """Parse ``scheme:id:perms``.
+
+    Raises:
+        ConfigError: the entry is malformed.
+    """
+    found = _ACL_ENTRY.fullmatch(text)
+    if found is None:
+        raise ConfigError(f"{text}: write it like world:anyone:r; the letters are {''.join(_LETTERS)}")
+    return Acl(sum(_LETTERS[letter] for letter in set(found[3])), found[1], found[2])
+
+
+class _Entry(msgspec.Struct):
+    path: str
+    acl: list[str]
+    text: str | None = None
+    base64: bytes | None = None
+    sequence: int | None = None
+
+
+class _File(msgspec.Struct):
+    format: Literal["znodes"]
+    version: Literal[1]
+    top: str
+    znodes: list[_Entry]

@@ -1,0 +1,170 @@
+"""Finds the client and admin ports of an ensemble from a connect string, a ``peers.toml`` or a ``zoo.cfg``.
+
+A server advertises its admin port in the four-letter words ``envi`` and ``conf``, with an id of its process. The port
+reports the same id, so an address that leads elsewhere from here (loopback, a tunnel, a port in use) is never used.
+"""
+
+import ssl
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import msgspec
+import trio
+
+from trioquorum.config import PeerSpec, read_peers
+from trioquorum.config.peers_toml import has_tables
+from trioquorum.config.text_file import read_java_text
+from trioquorum.config.zookeeper.entries import read_entries
+from trioquorum.config.zookeeper.servers import address, admin_port, peers_of
+from trioquorum.errors import ConnectFailed
+from trioquorum.monitor.admin_client import get_json
+from trioquorum.monitor.status import Target, four_letter_answer, member_targets, membership_of, targets_of
+from trioquorum.transport import LOOPBACK, LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
+
+TIMEOUT_S: Final = 2.0
+
+
+class EnsembleFile(msgspec.Struct, frozen=True, kw_only=True):
+    """The addresses in a configuration file. ``peers`` is empty for a standalone server.
+
+    ``clients`` and ``secure_clients`` are the plain and TLS client ports. ``admins`` are the URLs of admin ports;
+    ``admins_guessed`` means that the file has only one server's, and the others are assumed to use the same port.
+    """
+
+    peers: tuple[PeerSpec, ...]
+    targets: list[Target]
+    clients: list[Address]
+    secure_clients: list[Address]
+    admins: list[str]
+    admins_guessed: bool = False
+
+
+def is_peers_toml(path: Path) -> bool:
+    """Return whether ``path`` is a ``peers.toml`` and not a ``zoo.cfg``; raise ``ConfigError`` if it is unreadable."""
+    return path.suffix == ".toml" or has_tables(read_java_text(path)[0])
+
+
+def read_ensemble_file(path: Path) -> EnsembleFile:
+    """Read the addresses from a ``peers.toml`` or a ``zoo.cfg``. Files that only a server needs are not opened.
+
+    Raises:
+        ConfigError: the file is unreadable or invalid.
+    """
+    if is_peers_toml(path):
+        peers = read_peers(path)
+        return _of_peers(peers, [spec.admin for spec in peers if spec.admin is not None])
+    found = {key: entry for key, entry in read_entries(path, (), [], None).items() if entry.value}
+    peers = peers_of(found, path)
+    admin, _ = admin_port(found, [])
+
+    def port_of(key: str, host: str, scheme: str) -> Address | None:
+        return address(host, found[key].value, found[key], scheme) if key in found else None
+
+    if not peers:
+        bound = found["clientPortAddress"].value if "clientPortAddress" in found else LOOPBACK
+        host = LOOPBACK if bound in WILDCARD_HOSTS else bound
+        plain, secure = port_of("clientPort", host, "tcp"), port_of("secureClientPort", host, "tls")
+        return EnsembleFile(
+            peers=(),
+            targets=[Target(client=plain or secure)],
+            clients=[plain] if plain else [],
+            secure_clients=[secure] if secure else [],
+            admins=[admin] if admin else [],
+            admins_guessed=True,
+        )
+    peers = tuple(
+        msgspec.structs.replace(
+            spec,
+            client=spec.client or port_of("clientPort", spec.quorum.host, "tcp"),
+            secure_client=spec.secure_client or port_of("secureClientPort", spec.quorum.host, "tls"),
+        )
+        for spec in peers
+    )
+    admins = [] if admin is None else [_on_host(admin, spec.quorum.host) for spec in peers]
+    if admin is not None and "dataDir" in found and Path(found["dataDir"].value, "myid").exists():
+        admins.insert(0, admin)  # This is the server's own machine, where a loopback address is right.
+    return msgspec.structs.replace(_of_peers(peers, list(dict.fromkeys(admins))), admins_guessed=True)
+
+
+def _of_peers(peers: tuple[PeerSpec, ...], admins: list[str]) -> EnsembleFile:
+    def ports(name: str, scheme: str) -> list[Address]:
+        return [
+            msgspec.structs.replace(each, host=spec.quorum.host) if each.host in WILDCARD_HOSTS else each
+            for spec in peers
+            if (each := getattr(spec, name)) is not None and each.scheme == scheme
+        ]
+
+    return EnsembleFile(
+        peers=peers,
+        targets=targets_of(peers),
+        clients=ports("client", "tcp"),
+        secure_clients=ports("secure_client", "tls") + ports("client", "tls"),
+        admins=admins,
+    )
+
+
+def _on_host(url: str, host: str) -> str:
+    host = LOOPBACK if host in WILDCARD_HOSTS else host
+    return f"http://{f'[{host}]' if ':' in host else host}:{urlsplit(url).port}"
+
+
+async def with_members(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> list[Address]:
+    """Return the client addresses of ``targets``, and of the other members that they report."""
+    config = await membership_of(targets, tls)
+    members = [] if config is None else member_targets(config)
+    given = [each.client for each in targets if each.client is not None]
+    remote = not any(each.host in LOOPBACK_HOSTS for each in given)
+    # A remote ensemble's loopback addresses would lead to this machine.
+    others = [it.client for it in members if it.client and not (remote and it.client.host in LOOPBACK_HOSTS)]
+    return list(dict.fromkeys([*given, *others]))
+
+
+async def find_admin_ports(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> list[str]:
+    """Return the verified URLs of the admin ports of ``targets`` and of the other members."""
+    clients = await with_members(targets, tls)
+    found: dict[Address, tuple[str, str]] = {}
+
+    async def find(client: Address) -> None:
+        for word in ("envi", "conf"):
+            lines = (await four_letter_answer(client, word, tls=tls) or "").splitlines()
+            fields = dict(line.split("=", 1) for line in lines if "=" in line)
+            if "adminUrl" in fields:
+                await verify(client, fields["adminUrl"], fields.get("adminInstance", ""))
+            if "adminUrl" in fields or not lines:
+                return
+
+    async def verify(client: Address, advertised: str, instance: str) -> None:
+        try:
+            candidates = [_on_host(advertised, client.host), _on_host(advertised, urlsplit(advertised).hostname or "")]
+        except ValueError:
+            return
+        for url in dict.fromkeys(candidates):
+            reply = await trio.to_thread.run_sync(get_json, url, "/peers.json", "", TIMEOUT_S, abandon_on_cancel=True)
+            if reply.get("instance") == instance:
+                found[client] = (instance, url)
+                return
+
+    async with trio.open_nursery() as nursery:
+        for client in clients:
+            nursery.start_soon(find, client, name="find admin port")
+    return list(dict(found[client] for client in reversed(clients) if client in found).values())[::-1]
+
+
+def find_client_ports(urls: Sequence[str], token: str) -> list[Address]:
+    """Return the plain client addresses of the servers that have these admin ports.
+
+    Raises:
+        ConnectFailed: none of them reports one.
+    """
+    found, problems = [], []
+    for url in urls:
+        reply = get_json(url, "/commands/conf", token, TIMEOUT_S)
+        if isinstance(port := reply.get("client_port"), int) and port > 0:
+            found.append(Address("tcp", urlsplit(url).hostname or "", port))
+        else:
+            problems.append(f"{url}: {reply.get('error') or 'it has no plain client port'}")
+    if not found:
+        raise ConnectFailed(f"no admin port reports a client port ({'; '.join(problems)}); add --ensemble")
+    return found
