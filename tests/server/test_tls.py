@@ -482,7 +482,7 @@ def test_names_of_suites(ca: Authority, suite: str, name: str) -> None:
             {"cipher_suites": ("TLS_RSA_WITH_RC4_128_MD5",)},
             "tls.cipher_suites: TLS_RSA_WITH_RC4_128_MD5 is ",
         ),
-        ({"cipher_suites": ("TLS_AES_128_GCM_SHA256",)}, "tls.cipher_suites: name all of TLS_AES_128_GCM_SHA256, "),
+        ({"cipher_suites": ("TLS_AES_128_GCM_SHA256",)}, "tls.cipher_suites: TLS_AES_128_GCM_SHA256 cannot be used "),
         (
             {"cipher_suites": ("TLS_RSA_WITH_AES_128_GCM_SHA256",), "protocols": frozenset(("TLSv1.3",))},
             "tls.cipher_suites has none for any of tls.protocols",

@@ -117,7 +117,7 @@ async def test_files_must_agree_about_tls(tmp_path: Path) -> None:
         assert await both(tmp_path, one, other) == []
     reasons = await both(tmp_path, [], tls)
     assert "without TLS" in reasons[0]
-    assert "by TLS (sslQuorum)" in reasons[1]
+    assert "with TLS (sslQuorum)" in reasons[1]
 
 
 async def test_files_must_agree_about_sasl(tmp_path: Path) -> None:

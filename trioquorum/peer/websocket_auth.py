@@ -113,10 +113,11 @@ def _server_tls(security: LinkSecurity) -> ssl.SSLContext | None:
 
 
 def _client_tls(security: LinkSecurity) -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    if security.authority is not None:
-        # Trust only this CA, not the system's.
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # Not create_default_context: since Python 3.13 it rejects CAs that Java and our servers accept.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if security.authority is None:
+        context.load_default_certs()
+    else:
         _load_authority(context, security.authority)
     if security.certificate is not None:
         _load_own(context, security)

@@ -1,5 +1,6 @@
 """Startup checks of the server's own keys and certificates, to report problems before others reject them."""
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,7 +12,15 @@ from trioquorum.config import ServerConfig
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
 from trioquorum.pipeline.kerberos import acceptor
-from trioquorum.server.tls import client_context, is_resolvable, own_certificate, server_context, verify_host_name
+from trioquorum.server.cipher_suites import unusable_suites
+from trioquorum.server.tls import (
+    client_context,
+    is_resolvable,
+    own_certificate,
+    server_context,
+    trusted_certificates,
+    verify_host_name,
+)
 from trioquorum.transport import WILDCARD_HOSTS
 from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certificate
 
@@ -24,7 +33,7 @@ _PURPOSES: Final = {SERVER_AUTH_OID: "serverAuth", CLIENT_AUTH_OID: "clientAuth"
 
 
 class Finding(NamedTuple):
-    """A problem with a certificate. ``already`` is false if the certificate is still accepted but expires soon."""
+    """A problem with a certificate. ``already`` is false for a mere warning, such as an upcoming expiry."""
 
     text: str
     already: bool = True
@@ -75,7 +84,36 @@ async def inspect_certificates(config: ServerConfig, now: float, links: Path | N
                         "peer_tls.hostname_verification (ssl.quorum.hostnameVerification) off on all of them"
                     )
                 )
-    return found
+    for settings in filter(None, (config.tls, config.peer_tls)):
+        found += [Finding(text, already=False) for text in unusable_suites(settings)]
+    return found + [Finding(text) for text in dict.fromkeys(_ambiguous_authorities(config))]
+
+
+def _ambiguous_authorities(config: ServerConfig) -> Iterator[str]:
+    """Warn about CAs with the same name and different keys, as during a key rotation, that OpenSSL cannot tell apart.
+
+    Java tries each of them. OpenSSL picks one by the key identifiers, or else the first.
+    """
+    uses = [config.tls] if config.tls is not None and config.asks_for_certificates else []
+    uses += [] if config.peer_tls is None else [config.peer_tls, config.peer_tls.for_callers()]
+    for settings in uses:
+        try:
+            trusted, own = trusted_certificates(settings), own_certificate(settings)
+        except ConfigError:
+            continue  # ``unusable_files`` reports it.
+        by_subject: defaultdict[str, list[Certificate]] = defaultdict(list)
+        for each in trusted:
+            by_subject[each.subject].append(each)
+        for subject, group in by_subject.items():
+            # Certificates that are trusted one by one are found by comparison, whatever their names.
+            if len({each.public_key for each in group}) < 2 or own in group:
+                continue
+            if not all(each.has_key_id for each in group) or (own.issuer == subject and not own.has_issuer_key_id):
+                yield (
+                    f"{settings.trust_file}: has several CAs named {subject}, and without key identifiers only one of "
+                    "them is tried; give the new CA another name, or issue the CAs with subjectKeyIdentifier and "
+                    "their certificates with authorityKeyIdentifier"
+                )
 
 
 def _uses(config: ServerConfig) -> Iterator[_Use]:

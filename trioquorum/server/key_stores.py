@@ -4,6 +4,7 @@
 keytool's default before Java 9, so its entry list and proprietary key encryption are implemented here.
 """
 
+import base64
 import hashlib
 import secrets
 import ssl
@@ -11,8 +12,9 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from trioquorum.errors import ConfigError
+from trioquorum.errors import ConfigError, PeerProtocolError
 from trioquorum.portable import private_file
+from trioquorum.wire.certificate import read_certificate
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
@@ -20,6 +22,8 @@ if TYPE_CHECKING:
 
 _JKS: Final = b"\xfe\xed\xfe\xed"
 _DER_SEQUENCE: Final = 0x30  # the first byte of a PKCS12 file
+_DER_OCTETS: Final = 0x04
+_RSASSA_PSS: Final = bytes.fromhex("06092a864886f70d01010a")  # the OID 1.2.840.113549.1.1.10
 _PRIVATE_KEY, _CERTIFICATE = 1, 2
 _SHA1_BYTES: Final = 20
 _PEPPER: Final = b"Mighty Aphrodite"
@@ -82,8 +86,44 @@ def load_key(context: ssl.SSLContext, path: str, store: KeyStore) -> None:
     password = secrets.token_hex(16)
     protection = BestAvailableEncryption(password.encode())
     private = store.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, protection)
+    if store.chain and (algorithm := _pss_algorithm(store.chain[0])):
+        private = _encrypt_pss_key(store.key, algorithm, password.encode())
     with private_file(private + _pem(store.chain).encode()) as path:
         context.load_cert_chain(path, password=password)
+
+
+def _pss_algorithm(certificate: "Certificate") -> bytes:
+    """Return the DER AlgorithmIdentifier of the certificate's key if it is RSASSA-PSS, otherwise empty bytes."""
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    try:
+        public_key = read_certificate(certificate.public_bytes(Encoding.DER)).public_key
+    except PeerProtocolError:
+        return b""
+    start, end = _der_content(public_key, 0)
+    return public_key[:end] if public_key.startswith(_RSASSA_PSS, start) else b""
+
+
+def _encrypt_pss_key(key: "PrivateKeyTypes", algorithm: bytes, password: bytes) -> bytes:
+    """Return an RSASSA-PSS key as encrypted PEM (RFC 1421).
+
+    ``cryptography`` loads such a key as plain RSA, which OpenSSL does not match with its certificate. So the PKCS #8
+    structure is rebuilt with the certificate's ``algorithm``.
+    """
+    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    def field(tag: int, content: bytes) -> bytes:
+        return bytes((tag, 0x82)) + len(content).to_bytes(2, "big") + content
+
+    rsa = key.private_bytes(Encoding.DER, PrivateFormat.TraditionalOpenSSL, NoEncryption())
+    der = field(_DER_SEQUENCE, b"\x02\x01\x00" + algorithm + field(_DER_OCTETS, rsa))
+    iv, padding = secrets.token_bytes(16), 16 - len(der) % 16
+    encryptor = Cipher(algorithms.AES(hashlib.md5(password + iv[:8]).digest()), modes.CBC(iv)).encryptor()
+    body = base64.b64encode(encryptor.update(der + bytes([padding]) * padding))
+    lines = [b"-----BEGIN PRIVATE KEY-----", b"Proc-Type: 4,ENCRYPTED", b"DEK-Info: AES-128-CBC," + iv.hex().encode()]
+    lines += [b"", *(body[at : at + 64] for at in range(0, len(body), 64)), b"-----END PRIVATE KEY-----", b""]
+    return b"\n".join(lines)
 
 
 def certificates_pem(store: KeyStore) -> str:

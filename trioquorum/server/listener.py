@@ -19,8 +19,8 @@ from trioquorum.pipeline.service import Service
 from trioquorum.polling.dispatch import PolledSockets
 from trioquorum.polling.poller import polled_sockets, run
 from trioquorum.portable import POLLIN, WOULD_BLOCK, accept_connection, open_files_max
-from trioquorum.server.addresses import plain_ip
 from trioquorum.server.admission import ClientSide
+from trioquorum.server.locality import source_ip
 from trioquorum.server.sockets import Polled, Sockets
 from trioquorum.server.tls_clients import TlsAcceptor
 from trioquorum.server.tls_session import TlsSocket
@@ -168,7 +168,7 @@ class Port(ServedSockets):
             self._admit(sock, address)
 
     def _admit(self, sock: socket.socket, address: tuple[str, int]) -> None:
-        ip = plain_ip(address[0])
+        ip = source_ip(sock, address[0])
         name = f"[{ip}]:{address[1]}" if ":" in ip else f"{ip}:{address[1]}"
         admission = self._shared.admission
         if sock.fileno() >= self._descriptor_max:

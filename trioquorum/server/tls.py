@@ -20,16 +20,10 @@ from trioquorum.errors import ConfigError, PeerProtocolError
 from trioquorum.events import CertificatesKept, CertificatesReloaded, CertificateUsed, Events
 from trioquorum.host_names import resolve_host, reverse_lookup
 from trioquorum.server import key_stores
+from trioquorum.server.cipher_suites import apply_cipher_suites
 from trioquorum.wire.certificate import Certificate, read_certificate
 
 _CLIENT_AUTH: Final = {"none": ssl.CERT_NONE, "want": ssl.CERT_OPTIONAL, "need": ssl.CERT_REQUIRED}
-_VERSIONS: Final = {"TLSv1.2": ssl.TLSVersion.TLSv1_2, "TLSv1.3": ssl.TLSVersion.TLSv1_3}
-_TLS13_SUITES: Final = frozenset(("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"))
-_SUITE: Final = re.compile(
-    r"TLS_(?:RSA|(?P<exchange>(?:EC)?DHE_(?:RSA|ECDSA)))_WITH_"
-    r"(?:AES_(?P<aes>128|256)_(?:(?P<gcm>GCM)|CBC)_(?P<mac>SHA[0-9]*)|(?P<chacha>CHACHA20_POLY1305)_SHA256)"
-)
-
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
 
 _Signature = tuple[tuple[int, int, int], ...]
@@ -39,11 +33,11 @@ def server_context(settings: TlsSettings) -> ssl.SSLContext:
     """Build the TLS context for a listening port.
 
     Raises:
-        ConfigError: a file is missing or invalid, or a cipher suite is unknown.
+        ConfigError: a file is missing or invalid, or no cipher suite is usable.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.options |= ssl.OP_NO_RENEGOTIATION
-    _set_ciphers(context, settings)
+    apply_cipher_suites(context, settings)
     _load_key(context, settings)
     context.verify_mode = _CLIENT_AUTH[settings.client_auth]
     if context.verify_mode is not ssl.CERT_NONE:
@@ -55,11 +49,11 @@ def client_context(settings: TlsSettings) -> ssl.SSLContext:
     """Build the TLS context for outbound peer connections. The caller verifies the host name.
 
     Raises:
-        ConfigError: a file is missing or invalid, or a cipher suite is unknown.
+        ConfigError: a file is missing or invalid, or no cipher suite is usable.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    _set_ciphers(context, settings)
+    apply_cipher_suites(context, settings)
     _load_key(context, settings)
     _load_trust(context, settings)
     return context
@@ -143,45 +137,19 @@ def own_certificate(settings: TlsSettings) -> Certificate:
         raise ConfigError(f"{settings.key_file}: holds no certificate that can be read") from None
 
 
-# -- Protocols and ciphers ---------------------------------------------------------------------------------------------
-
-
-def _set_ciphers(context: ssl.SSLContext, settings: TlsSettings) -> None:
-    protocols = sorted(settings.protocols)
-    suites = set(settings.cipher_suites)
-    if suites and not suites & _TLS13_SUITES:
-        protocols = [name for name in protocols if name != "TLSv1.3"]
-    elif suites and suites <= _TLS13_SUITES:
-        protocols = [name for name in protocols if name != "TLSv1.2"]
-    if not protocols:
-        raise ConfigError("tls.cipher_suites has none for any of tls.protocols; add some, or leave it out")
-    if "TLSv1.3" in protocols and suites and not suites >= _TLS13_SUITES:
-        # Python cannot restrict the TLS 1.3 suites, and suites that were not configured must not be used.
-        raise ConfigError(f"tls.cipher_suites: name all of {', '.join(sorted(_TLS13_SUITES))}, or none of them")
-    context.minimum_version, context.maximum_version = _VERSIONS[protocols[0]], _VERSIONS[protocols[-1]]
-    older = [_openssl_name(name) for name in settings.cipher_suites if name not in _TLS13_SUITES]
-    if older:
-        context.set_ciphers(":".join(older))
-
-
-def _openssl_name(suite: str) -> str:
-    """Translate the IANA (Java) name of a TLS 1.2 cipher suite to OpenSSL's name.
+def trusted_certificates(settings: TlsSettings) -> list[Certificate]:
+    """Return the distinct certificates in the trust file of ``settings`` that can be parsed.
 
     Raises:
-        ConfigError: OpenSSL does not support the suite.
+        ConfigError: the trust file is missing or invalid.
     """
-    name = ""
-    if found := _SUITE.fullmatch(suite):
-        aes = found["aes"] and f"AES{found['aes']}"
-        name = "-".join(filter(None, (found["exchange"], aes, found["gcm"], found["mac"], found["chacha"])))
-        name = name.replace("_", "-")
-    try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers(name)
-    except ssl.SSLError:
-        raise ConfigError(
-            f"tls.cipher_suites: {suite} is not supported; use a name like TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
-        ) from None
-    return name
+    store = _key_store(settings.trust_file, settings.trust_password, settings.trust_password_file)
+    text = _read(settings.trust_file).decode("utf-8", "replace") if store is None else key_stores.trusted_pem(store)
+    found = []
+    for pem in _CERTIFICATE.findall(text):
+        with suppress(ValueError, PeerProtocolError):
+            found.append(read_certificate(ssl.PEM_cert_to_DER_cert(pem)))
+    return list(dict.fromkeys(found))
 
 
 # -- Certificates that change ------------------------------------------------------------------------------------------

@@ -34,6 +34,7 @@ _BLANKS: Final = " \r"
 _EXTENSIONS: Final = 0xA3
 _OCTETS: Final = 0x04
 _NAMES, _PURPOSES = "2.5.29.17", "2.5.29.37"
+_SUBJECT_KEY_ID, _AUTHORITY_KEY_ID = "2.5.29.14", "2.5.29.35"
 _DNS_NAME, _IP_ADDRESS = 0x82, 0x87
 _COMMON_NAME: Final = "2.5.4.3"
 _UTC_TIME: Final = 0x17
@@ -57,6 +58,11 @@ class Certificate(NamedTuple):
     begins: int
     ends: int
     purposes: frozenset[str]
+    issuer: str = ""
+    public_key: bytes = b""
+    """The content of the SubjectPublicKeyInfo: the algorithm, then the key."""
+    has_key_id: bool = False
+    has_issuer_key_id: bool = False
 
     def is_for(self, purpose: str) -> bool:
         """Return whether the certificate allows the extended key usage with the OID ``purpose``."""
@@ -77,11 +83,15 @@ def read_certificate(certificate: bytes) -> Certificate:
     names = _names(extensions[_NAMES]) if _NAMES in extensions else ()
     purposes = _elements(_sequence(extensions[_PURPOSES])) if _PURPOSES in extensions else ()
     return Certificate(
-        subject=",".join(reversed([_format_rdn(content) for _, content, _ in subject])),
+        subject=_format_name(fields[4][2]),
         names=names or _common_name(subject),
         begins=_time(validity[0]),
         ends=_time(validity[1]),
         purposes=frozenset(_dotted(oid) for _, oid, _ in purposes),
+        issuer=_format_name(fields[2][2]),
+        public_key=fields[5][1],
+        has_key_id=_SUBJECT_KEY_ID in extensions,
+        has_issuer_key_id=_AUTHORITY_KEY_ID in extensions,
     )
 
 
@@ -91,8 +101,11 @@ def subject_of(certificate: bytes) -> str:
     Raises:
         PeerProtocolError: the input is not a DER-encoded certificate.
     """
-    subject = _elements(_sequence(_fields(certificate)[4][2]))
-    return ",".join(reversed([_format_rdn(content) for _, content, _ in subject]))
+    return _format_name(_fields(certificate)[4][2])
+
+
+def _format_name(name: bytes) -> str:
+    return ",".join(reversed([_format_rdn(content) for _, content, _ in _elements(_sequence(name))]))
 
 
 def _fields(certificate: bytes) -> list[_Element]:
