@@ -101,6 +101,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     log_queue_bytes_max: int = 64 << 20
     """Maximum bytes queued for the log; above it the peer stops reading from other peers."""
 
+    memory_bytes_max: int | None = None
+    """Memory limit of the server; near it, writes that grow the tree are refused. By default the limit of the cgroup or
+    an rlimit applies; 0 means unlimited.
+    """
+
     snap_count: int | None = None
     """Transactions between snapshots; by default 100,000 or the number of znodes, whichever is larger."""
 

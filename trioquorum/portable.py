@@ -524,6 +524,19 @@ def resident_bytes() -> int | None:
         return None
 
 
+def memory_rlimits() -> list[tuple[str, int, int]]:
+    """Return the name, current usage and limit of each finite memory rlimit; empty where there is no ``/proc``."""
+    if sys.platform != "linux":
+        return []
+    try:
+        pages = Path("/proc/self/statm").read_bytes().split()
+    except OSError:
+        return []
+    kinds = (("RLIMIT_AS", resource.RLIMIT_AS, pages[0]), ("RLIMIT_DATA", resource.RLIMIT_DATA, pages[5]))
+    found = [(name, int(used) * mmap.PAGESIZE, resource.getrlimit(kind)[0]) for name, kind, used in kinds]
+    return [each for each in found if each[2] != resource.RLIM_INFINITY]
+
+
 def blocks_read() -> int:
     """Return the number of blocks that this process has read from disk; 0 on Windows."""
     if sys.platform == "win32":

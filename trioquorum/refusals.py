@@ -10,7 +10,17 @@ from typing import Final
 
 import msgspec
 
-from trioquorum.events import DiskHasRoom, DiskIsFull, DiskNearlyFull, Established, Event, Refusal, VotersLackRoom
+from trioquorum.events import (
+    DiskHasRoom,
+    DiskIsFull,
+    DiskNearlyFull,
+    Established,
+    Event,
+    MemoryAvailable,
+    MemoryNearlyFull,
+    Refusal,
+    VotersLackRoom,
+)
 
 CLIENT_REFUSAL_S: Final = 150.0
 """How long a refused client counts as an active refusal. Longer than the log's rate limit, so it does not flap."""
@@ -38,6 +48,8 @@ class ActiveRefusals:
             self._begin(event)
         elif isinstance(event, DiskHasRoom):
             self._end(DiskNearlyFull, DiskIsFull)
+        elif isinstance(event, MemoryAvailable):
+            self._end(MemoryNearlyFull)
         elif isinstance(event, Established):
             self._end(DiskIsFull, VotersLackRoom, *(kind for kind in self._active if kind.action in _ENDED_BY_SERVING))
 

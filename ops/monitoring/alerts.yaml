@@ -56,6 +56,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has hardly any room: its ensemble refuses writes soon, or does so already"
           description: "To resolve it, run `trioquorum purge DATA_DIR`, delete znodes, or enlarge the volume"
+      - alert: ZooKeeperMemoryLow
+        # A warning in advance. Once writes are refused, ZooKeeperServerRefuses fires as well.
+        expr: memory_used_bytes / (memory_limit_bytes > 0) > 0.7
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit: it refuses new znodes soon"
+          description: "To resolve it, delete znodes, or raise the memory limit"
       - alert: ZooKeeperDiskHangs
         expr: pending_flush_ms > 5000
         for: 15s

@@ -14,6 +14,11 @@ HAS_SPACE = events.DiskHasRoom(free_bytes=1)
     [
         (events.DataUntrusted(), HAS_SPACE, SERVES),
         (events.HistoryKept(leader=1, committed=2, reason="why"), HAS_SPACE, SERVES),
+        (
+            events.MemoryNearlyFull(used_bytes=9, limit_bytes=10, limited_by="the cgroup"),
+            SERVES,
+            events.MemoryAvailable(used_bytes=1, limit_bytes=10),
+        ),
         (events.DiskNearlyFull(free_bytes=1, reserve_bytes=2), SERVES, HAS_SPACE),
         (
             events.VotersLackRoom(peers=(1,), refuses_writes=True),

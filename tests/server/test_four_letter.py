@@ -34,6 +34,9 @@ pytestmark = pytest.mark.realtime
 OURS = {"zk_last_zxid", "zk_frames_refused", "zk_connection_token_deficit", "zk_synced_observers"} | {
     "zk_disk_free_bytes",
     "zk_disk_nearly_full",
+    "zk_memory_limit_bytes",
+    "zk_memory_nearly_full",
+    "zk_memory_used_bytes",
     "zk_pending_flush_ms",
     "zk_standstill_ms",
     "zk_unreached_voters",

@@ -23,6 +23,7 @@ MAY_BE_ZERO: Final = frozenset(
         "log_preallocate_bytes",
         "slow_flush_ms",
         "disk_reserve_bytes",
+        "memory_bytes_max",
         "learner_connect_retry_ms",
         "learner_connect_limit_ticks",
     )

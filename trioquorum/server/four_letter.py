@@ -279,6 +279,9 @@ def _process(shared: ClientSide, traffic: Traffic) -> dict[str, object]:
         "connection_drop_probability": shared.admission.throttle.drop,
         "disk_free_bytes": shared.room.free_bytes,
         "disk_nearly_full": int(shared.room.nearly_full),
+        "memory_used_bytes": shared.stats.memory_used_bytes,
+        "memory_limit_bytes": shared.stats.memory_limit_bytes,
+        "memory_nearly_full": int(shared.stats.memory_nearly_full),
         "standstill_ms": shared.stats.standstill_ms,
         "unreached_voters": len(shared.stats.unreached),
     }

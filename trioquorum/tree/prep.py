@@ -29,6 +29,7 @@ import msgspec
 from trioquorum.errors import Code, MemberIdTooLarge, PeerProtocolError, RequestFailed, RequestTooLong
 from trioquorum.tree.acl import OPEN_ACL, AclList, Identity, check_acl, fixup_acl
 from trioquorum.tree.data_tree import DataTree
+from trioquorum.tree.growth import NODE_BYTES, GrowthGuard
 from trioquorum.tree.node import both_versions, data_length, ttl_owner
 from trioquorum.tree.paths import (
     CONFIG,
@@ -277,12 +278,13 @@ class ExcessSink(Protocol):
 class WriteChecks:
     """The state that write validation reads: the tree, the pending changes, the sessions and the options."""
 
-    __slots__ = ("on_excess", "options", "pending", "sessions", "tree")
+    __slots__ = ("growth", "on_excess", "options", "pending", "sessions", "tree")
 
     def __init__(self, tree: DataTree, sessions: SessionTracker, options: PrepOptions, on_excess: ExcessSink) -> None:
         self.tree = tree
         self.sessions = sessions
         self.options = options
+        self.growth: GrowthGuard = options.growth
         self.on_excess = on_excess
         self.pending = PendingChanges(tree)
 
@@ -409,6 +411,7 @@ def create(
     data_bytes = len(data) if data else 0
     if checks.tree.quotas:
         check_quota(checks, path, 1, data_bytes)
+    checks.growth.admit(NODE_BYTES + len(path) + data_bytes)
     cversion = parent.cversion + 1 if parent.cversion != INT_MAX else INT_MIN
     record: CreateTxn | CreateContainerTxn | CreateTtlTxn
     if op in (_CREATE, _CREATE2):
@@ -468,6 +471,8 @@ def set_data(checks: WriteChecks, request: WriteRequest, op: int, body: SetDataR
     if checks.tree.quotas:
         check_quota(checks, path, 0, data_bytes - node.data_bytes)
     version = next_version(node.version, body.version)
+    if data_bytes > node.data_bytes:
+        checks.growth.admit(data_bytes - node.data_bytes)
     change = Change(version, node.aversion, node.cversion, node.children, node.acl, node.owner, data_bytes)
     checks.pending.record(path, change)
     return SetDataTxn(path, data, version)

@@ -5,6 +5,8 @@ from typing import Final
 
 import msgspec
 
+from trioquorum.tree.growth import GrowthGuard
+
 
 class AclRules(msgspec.Struct, frozen=True, kw_only=True):
     """The ``schemes`` that ACLs may use in this ensemble, besides ``world`` and ``auth``.
@@ -25,6 +27,7 @@ class PrepOptions(msgspec.Struct, frozen=True, kw_only=True):
     extended_types: bool = False
     enforces_quotas: bool = False
     acl_rules: AclRules = DEFAULT_RULES
+    growth: GrowthGuard = msgspec.field(default_factory=GrowthGuard)
     txn_bytes_max: int = 4 << 20
     """Maximum size of a multi or closeSession transaction; single writes are bounded by the request size."""
 

@@ -134,6 +134,8 @@ const SENTENCES = {
   stands_still: (fact) => `stalls repeatedly for ${fact.duration_ms} ms`,
   own_log_hangs: (fact) => `steps down: a flush of its own log has not finished after ${fact.duration_ms} ms`,
   disk_nearly_full: (fact) => `has only ${count(fact.free_bytes, "byte")} left on its disk`,
+  memory_nearly_full: (fact) => `uses ${count(fact.used_bytes, "byte")} of memory, close to its limit`,
+  memory_available: () => "has enough memory again",
   disk_has_room: (fact) => `has ${count(fact.free_bytes, "byte")} left on its disk again`,
   disk_full: (fact) => `waits for free disk space: ${fact.reason}`,
   voters_lack_room: (fact) =>
@@ -202,6 +204,7 @@ const WARNINGS = new Set([
   "voters_unreached",
   "snapshot_failed",
   "disk_nearly_full",
+  "memory_nearly_full",
   "disk_full",
   "voters_lack_room",
   "digest_mismatch",
