@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from tests.simulator.mutants.mutant import mutant
-from trioquorum.peer import leading, members
+from trioquorum.peer import members, reconfig_driver
 from trioquorum.peer.following import Following
 from trioquorum.storage.epochs import Membership
 from trioquorum.zab import leader
@@ -60,7 +60,7 @@ def leader_goes_on_without_a_vote(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(leader, "designated_leader", lambda my_id, *_: my_id)
     patch.setattr(members, "outcome", stays)
-    patch.setattr(leading, "keeps_address", lambda *_: True)
+    patch.setattr(reconfig_driver, "keeps_address", lambda *_: True)
 
 
 @mutant("quorum-protocol §19.6", "a membership is on disk before it counts", **STORM, kinds=("crash", "crash_at"))

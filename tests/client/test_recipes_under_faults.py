@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import trio
 
-from tests.client.trouble import SCENES, play
+from tests.client.fault_scenarios import SCENES, play
 from tests.kit.samples import a_few
 from trioquorum.client import lease, recipes
 from trioquorum.client.recipes import barriers, counters, locks, members, places, queues, retry, waiters
