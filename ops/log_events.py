@@ -50,8 +50,13 @@ def _declarations() -> Iterator[tuple[str, type[Event]]]:
     for comment, name in _SECTION_OR_CLASS.findall(inspect.getsource(events)):
         if comment:
             title = comment
-        elif issubclass(kind := getattr(events, name), Event) and kind is not Event:
+        elif issubclass(kind := getattr(events, name), Event) and not _is_base_class(kind):
             yield title, kind
+
+
+def _is_base_class(kind: type[Event]) -> bool:
+    """Return whether ``kind`` declares no event name, in which case msgspec tags it with the class name."""
+    return kind.__struct_config__.tag == kind.__name__
 
 
 def _row(kind: type[Event]) -> str:

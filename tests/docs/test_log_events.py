@@ -23,7 +23,7 @@ def test_the_page_is_current():
 
 def test_every_event_of_a_server_is_listed_with_a_meaning():
     sources = [file for file in (ROOT / "trioquorum").rglob("*.py") if "simulator" not in file.parent.parts[-2:]]
-    declaration = re.compile(r'^class \w+\(\s*(?:\w+\.)?Event\b[^)]*tag="(\w+)"', re.MULTILINE)
+    declaration = re.compile(r'^class \w+\(\s*(?:\w+\.)?(?:Event|Refusal)\b[^)]*tag="(\w+)"', re.MULTILINE)
     declared = [tag for file in sources for tag in declaration.findall(file.read_text())]
     listed = re.findall(r"^\| `(\w+)` \| \w+ \|[^|]*\| \S", log_events.page(), re.MULTILINE)
     assert "established" in declared

@@ -164,7 +164,7 @@ def _text(value: bytes) -> str:
 
 
 def _bytes(text: str) -> bytes:
-    """Encode a user name or password for hashing: ISO 8859-1 if possible, else UTF-8 (RFC 2831 §2.1.2.1)."""
+    """Encode a user name or password for hashing: ISO 8859-1 if possible, else UTF-8 (RFC 2831, section 2.1.2.1)."""
     try:
         return text.encode("iso-8859-1")
     except UnicodeEncodeError:

@@ -181,7 +181,6 @@ def cache_keeps_what_went_while_it_was_away(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "client-protocol §11",
     "a persistent watch reports every change",
-    "what a watch",
     "a cache matches the tree",
     BEFORE,
     workloads=("watching",),
@@ -204,6 +203,7 @@ def event_counts_as_a_transaction_that_was_seen(patch: pytest.MonkeyPatch) -> No
     "servers follow the protocol",
     "a server reports its state correctly",
     "truncated ReplyHeader",
+    "a quorum's disks first, then the answer",  # if the garbage is read as a reply with a huge zxid
     "a healthy ensemble replies promptly",
     workloads=("mixed",),
     seeds=4,
