@@ -79,10 +79,12 @@ def simulate(
     from trioquorum.simulator.campaign import Choice, Summary
     from trioquorum.simulator.plan import kinds_of
     from trioquorum.simulator.workloads import ALL_WORKLOADS
+    from trioquorum.testing.seeded import check_trio
 
     first = secrets.randbelow(FRESH_SEEDS) if seed is None else seed
     try:
         _check_together(ctx, live=live)
+        check_trio()
         if live:
             _live(first, peers or LIVE_PEERS, load, base_port)
         if record is not None and seeds != 1:

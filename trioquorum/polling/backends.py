@@ -172,6 +172,16 @@ def cancel_status() -> object:
     return status if hasattr(status, "effectively_cancelled") else None
 
 
+def missing_trio_internals() -> list[str]:
+    """Return the private Trio names that the poller would use but cannot find; it is slower without them."""
+    missing = [] if cancel_status() is not None else ["Task._cancel_status"]
+    try:
+        _TRIOS_EPOLL(trio)
+    except AttributeError:
+        missing += ["io_manager._epoll"] if has_epoll() else []
+    return missing
+
+
 def new_epoll() -> "Epoll":
     """Create the best poller backend available on this system."""
     if not has_epoll():

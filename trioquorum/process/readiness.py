@@ -9,6 +9,7 @@ from typing import Final
 import trio
 
 from trioquorum.events import ClientsListening, Established, Event, EventSink, PeerStarted, ReadOnlyBegan, StateChanged
+from trioquorum.polling.backends import missing_trio_internals
 from trioquorum.portable import blocks_read, send_unix_datagram
 from trioquorum.process.build import describe_build
 from trioquorum.transport import WILDCARD_HOSTS, Address
@@ -106,6 +107,10 @@ def log_when_ready(server: int, data_dir: Path) -> EventSink:
             if places:
                 ready = f"ready, clients connect to {' and '.join(places)}"
                 log_line("info", ready, server=server, data_dir=str(data_dir.absolute()), build=describe_build())
+            if missing := ", ".join(missing_trio_internals()):
+                log_line(
+                    "warning", f"using a slower poller, because Trio {trio.__version__} lacks {missing}", server=server
+                )
 
     return read
 

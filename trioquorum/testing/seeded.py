@@ -19,6 +19,8 @@ import trio._core._run as scheduler
 import trio._timeouts as timeouts
 from trio.testing import MockClock
 
+from trioquorum.errors import ConfigError
+
 T = TypeVar("T")
 
 NODE: Final[ContextVar[str]] = ContextVar("NODE", default="")
@@ -26,6 +28,9 @@ NODE: Final[ContextVar[str]] = ContextVar("NODE", default="")
 
 STEPS_PER_INSTANT_MAX: Final = 200_000
 """Maximum task steps without virtual time advancing; more indicates a busy loop."""
+
+SUPPORTED_TRIO: Final = "trio==0.35.*"
+"""The newest Trio whose private names are known to match."""
 
 
 class Stuck(Exception):
@@ -215,6 +220,29 @@ def run(seed: int, main: Callable[..., Awaitable[T]], *args: object, until_s: fl
     if own.stuck:
         raise Stuck(own.stuck)
     return result[0]
+
+
+def check_trio() -> None:
+    """Verify with a tiny run that the installed Trio has the private names that this module uses.
+
+    Raises:
+        ConfigError: it does not; every seed would fail for that reason.
+    """
+
+    async def use_all() -> None:
+        await trio.sleep(1)
+        with trio.move_on_after(1):
+            await trio.sleep(1)
+        scheduler.GLOBAL_RUN_CONTEXT.runner.runq.extend(())
+        trio.Cancelled._create(source="deadline")
+
+    try:
+        run(0, use_all)
+    except (AttributeError, TypeError, trio.TrioInternalError) as error:
+        raise ConfigError(
+            f"the simulator does not support the internals of Trio {trio.__version__} ({error.__cause__ or error}); "
+            f"run pip install '{SUPPORTED_TRIO}'"
+        ) from error
 
 
 def schedule() -> Schedule:
