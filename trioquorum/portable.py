@@ -20,7 +20,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -196,6 +196,7 @@ _LOOPBACK: Final = "127.0.0.1"
 _FIXED_PORTS: Final = range(15_000, 32_768)
 """Below the ephemeral ports of every system, so that no outgoing connection takes one as its source port."""
 _PORT_ATTEMPTS: Final = 100
+_RESERVED_PORTS: Final[set[int]] = set()
 
 
 def socket_error(code: int) -> OSError:
@@ -273,12 +274,12 @@ def _reuse_address(sock: socket.socket) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 
 
-def reserve_port(port: int) -> socket.socket:
-    """Reserve a loopback TCP port, a free one if ``port`` is 0, until the returned socket is closed.
+def reserve_port(port: int) -> tuple[int, Callable[[], None]]:
+    """Reserve a loopback TCP port, a free one if ``port`` is 0. Return it and the function that releases it.
 
     A server can listen on the port meanwhile, and while none does, connections are refused immediately. On Linux a
-    bound TCP socket achieves that. macOS would leave connections to such a socket unanswered, so other systems get a
-    port outside the ephemeral range, and a UDP socket of the same number excludes other reservations.
+    bound socket achieves that. macOS would leave connections to such a socket unanswered, so other systems get a
+    random port outside the ephemeral range, which is reserved only within this process.
 
     Raises:
         OSError: the port is in use.
@@ -286,18 +287,16 @@ def reserve_port(port: int) -> socket.socket:
     for _ in range(0 if LINUX or port else _PORT_ATTEMPTS):
         with suppress(OSError):
             return reserve_port(secrets.choice(_FIXED_PORTS))
-    held = socket.socket(socket.AF_INET, socket.SOCK_STREAM if LINUX else socket.SOCK_DGRAM)
-    try:
+    with ExitStack() as stack:
+        sock = stack.enter_context(socket.socket())
+        bind_listener(sock, (_LOOPBACK, port))
+        port = sock.getsockname()[1]
         if LINUX:
-            bind_listener(held, (_LOOPBACK, port))
-        else:
-            held.bind((_LOOPBACK, port))
-            with socket.socket() as probe:
-                bind_listener(probe, held.getsockname())
-    except OSError:
-        held.close()
-        raise
-    return held
+            return port, stack.pop_all().close
+    if port in _RESERVED_PORTS:
+        raise OSError(errno.EADDRINUSE, "Address already in use")
+    _RESERVED_PORTS.add(port)
+    return port, lambda: _RESERVED_PORTS.discard(port)
 
 
 def send_unix_datagram(address: str, data: bytes) -> None:

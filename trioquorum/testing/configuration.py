@@ -106,11 +106,10 @@ class ReservedPort:
         if self._close is not None and self._close.alive:
             return
         try:
-            held = reserve_port(self.port)
+            self.port, release = reserve_port(self.port)
         except OSError as error:
             raise OSError(error.errno, error.strerror, f"tcp://{LOOPBACK}:{self.port}") from None
-        self.port = held.getsockname()[1]
-        self._close = weakref.finalize(self, held.close)
+        self._close = weakref.finalize(self, release)
 
     def close(self) -> None:
         """Release the port."""
