@@ -95,10 +95,9 @@ def test_a_restored_directory_holds_what_was_backed_up(name: str, tmp_path: Path
         assert seen == expected
         expected[CONFIG] = {}
         assert hex(tree.last_zxid) == manifest["zxid"]
-        assert {name: text for name, text in listing(peer / "version-2").items() if "Epoch" in name} == {
-            "acceptedEpoch": b"%d" % CURRENT[name],
-            "currentEpoch": b"%d" % CURRENT[name],
-        }
+        files = listing(peer / "version-2")
+        assert int(files["currentEpoch"]) == max(CURRENT[name], 1)
+        assert int(files["acceptedEpoch"]) >= CURRENT[name] + 100
 
 
 async def test_a_server_loads_what_was_restored(source: Path, tmp_path: Path) -> None:
@@ -240,12 +239,19 @@ def test_a_dry_run_tells_what_is_there(source: Path, tmp_path: Path) -> None:
     assert [file.name for file in tmp_path.iterdir()] == ["source"]
 
 
+def copied_files(target):
+    """Return the files of an import, without the two that it adds."""
+    files = listing(target)
+    del files["version-2/complete"], files["version-2/origin"]
+    return files
+
+
 def test_an_import_is_a_copy(source: Path, tmp_path: Path) -> None:
     (source / "myid").write_text("1\n")
     code, out, err = run("import", source, "--to", tmp_path / "new")
     assert (code, err) == (0, "")
     assert "holds a copy" in out
-    assert listing(tmp_path / "new") == listing(source)
+    assert copied_files(tmp_path / "new") == listing(source)
 
 
 def test_logs_of_their_own_directory_come_along(source: Path, tmp_path: Path) -> None:
@@ -261,7 +267,7 @@ def test_logs_of_their_own_directory_come_along(source: Path, tmp_path: Path) ->
         assert code == 0
         assert report["txns"] > report["replayed"] > 0
         assert run("import", *arguments, "--to", tmp_path / f"new{number}")[0] == 0
-        assert listing(tmp_path / f"new{number}") == whole
+        assert copied_files(tmp_path / f"new{number}") == whole
 
 
 def test_what_a_server_would_say_is_noted(tmp_path: Path) -> None:

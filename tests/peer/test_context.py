@@ -9,9 +9,9 @@ from trioquorum.config import ServerConfig
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
 from trioquorum.peer.context import open_disks
-from trioquorum.storage.database import FRESH, RESYNC_MARKER as RESYNC
 from trioquorum.storage.epochs import ACCEPTED
 from trioquorum.storage.provenance import MARKER as INITIALIZE
+from trioquorum.storage.set_aside import FRESH, RESYNC_MARKER as RESYNC
 
 
 def config(data, logs):

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
+import msgspec
 import pytest
 import trio
 from trio.testing import MockClock
@@ -13,9 +14,20 @@ from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.client import Client
 from trioquorum.config import Settings
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.events import DiskHasRoom, DiskIsFull, DiskNearlyFull, PeerStarted, SnapshotTaken, VotersLackRoom
+from trioquorum.events import (
+    DataUntrusted,
+    DiskHasRoom,
+    DiskIsFull,
+    DiskNearlyFull,
+    Events,
+    FilesPurged,
+    PeerStarted,
+    SnapshotTaken,
+    VotersLackRoom,
+)
 from trioquorum.limits import Limits
 from trioquorum.storage.memory_disk import FREE_BYTES
+from trioquorum.storage.snapshot_files import compact
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum_transports.memory import MemoryNetwork
@@ -60,7 +72,7 @@ async def ensemble_of_disks(
 
 
 async def assert_refused(client: Client) -> None:
-    """Every kind of write fails, for a reason that is the server's."""
+    """Every kind of write except a delete fails with SYSTEMERROR."""
     several = client.transaction()
     several.create("/refused/a")
     several.set("/kept", b"2")
@@ -68,7 +80,6 @@ async def assert_refused(client: Client) -> None:
         client.create("/refused"),
         client.create("/refused", ephemeral=True),
         client.set("/kept", b"2"),
-        client.delete("/kept"),
         several.commit(),
     ):
         with pytest.raises(RequestFailed) as failure:
@@ -217,15 +228,69 @@ async def test_a_server_alone_comes_back_too(autojump_clock: MockClock) -> None:
             await client.create("/again")
 
 
-async def test_a_snapshot_comes_early_where_old_files_could_go(autojump_clock: MockClock) -> None:
-    async with ensemble_of_disks(peers=1, limits=Limits(snap_count=80)) as (ensemble, disks):
+@pytest.mark.parametrize("peers", [1, 3])
+@pytest.mark.parametrize("tree_share", [0.01, 0.2])
+async def test_log_never_fills_a_small_volume(autojump_clock, peers, tree_share):
+    """Three times the volume is written to one znode, next to a tree of some size, and no write is refused."""
+    volume, value = 20 * RESERVE, bytes(RESERVE // 5)
+    async with ensemble_of_disks(peers=peers) as (ensemble, disks):
+        await ensemble.wait_serving()
+        for peer in ensemble.peers:
+            disks.leave(peer, volume)
+        async with ensemble.client() as client:
+            for number in range(int(tree_share * volume / len(value))):
+                await client.create(f"/n{number}", value)
+            await client.create("/state")
+            for _ in range(300):
+                await client.set("/state", value)
+                await trio.sleep(0.1)
+        assert not events_of(ensemble, DiskNearlyFull)
+        await ensemble.crash()
+        await ensemble.start()
+        await ensemble.wait_serving()
+        assert (await assert_all_equal(ensemble)).nodes["/state"].data == value
+        assert not events_of(ensemble, DataUntrusted)
+
+
+@pytest.mark.parametrize("purges", [True, False])
+async def test_nearly_full_disk_is_freed_by_a_snapshot(autojump_clock, purges):
+    """By the server itself; or, if it must not delete files, by the purge that an operator runs."""
+    settings = msgspec.structs.replace(SETTINGS, purge_enabled=purges)
+    async with ensemble_of_disks(peers=1, settings=settings) as (ensemble, disks):
         await ensemble.wait_serving()
         async with ensemble.client() as client:
-            for number in range(25):
-                await client.create(f"/n-{number}", b"x" * 100)
-            await trio.sleep(5)
+            await client.create("/state")
+            for _ in range(100):
+                await client.set("/state", bytes(RESERVE // 50))
             taken = len(events_of(ensemble, SnapshotTaken))
             await full_at(ensemble, disks, 1)
-            await ensemble.wait_until(lambda: len(events_of(ensemble, SnapshotTaken)) > taken)
             await trio.sleep(20)
             assert len(events_of(ensemble, SnapshotTaken)) == taken + 1
+            if not purges:
+                assert not events_of(ensemble, FilesPurged)
+                await compact(ensemble.peers[1].disk, ensemble.peers[1].disk, Events())
+                await trio.sleep(3)
+            await client.set("/state", b"again")
+        await ensemble.crash()
+        await ensemble.start()
+        await ensemble.wait_serving()
+        assert ensemble.peers[1].database.tree.nodes["/state"].data == b"again"
+
+
+async def test_deletes_are_accepted_and_free_a_disk_that_the_tree_fills(autojump_clock):
+    async with ensemble_of_disks() as (ensemble, disks):
+        leader = await ensemble.wait_serving()
+        async with ensemble.client(leader % 3 + 1) as client:
+            await client.create("/kept")
+            for number in range(20):
+                await client.create(f"/n{number}", bytes(RESERVE // 10))
+            await full_at(ensemble, disks, leader)
+            await trio.sleep(5)
+            await assert_refused(client)
+            await client.delete("/n0")
+            several = client.transaction()
+            for number in range(1, 20):
+                several.delete(f"/n{number}")
+            await several.commit()
+            await trio.sleep(5)
+            await client.create("/again")

@@ -19,11 +19,12 @@ from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
 from trioquorum.metrics import Metrics, flat
 from trioquorum.storage.applier import CommittedLog
-from trioquorum.storage.database import FRESH, RESYNC_MARKER, Database, finish_set_aside, set_aside
+from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.epochs import ACCEPTED
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.storage.set_aside import FRESH, RESYNC_MARKER, finish_set_aside, set_aside
 from trioquorum.storage.snapshot_format import body_chunks, snapshot_chunks
 from trioquorum.tree.apply import NODES_PER_SLICE, apply_txn
 from trioquorum.tree.data_tree import DataTree

@@ -47,9 +47,9 @@ async def test_start(last_zxid: int, files: dict[str, str], accepted: int, curre
         (0x300000003, {"acceptedEpoch": "2", "currentEpoch": "2"}, "the database is of epoch 3"),
         (0x100000003, {"acceptedEpoch": "2", "currentEpoch": "3"}, "acceptedEpoch is 2 but currentEpoch is 3"),
         (0x100000003, {"currentEpoch": "3"}, "acceptedEpoch is 1 but currentEpoch is 3"),
-        (0, {"acceptedEpoch": ""}, "acceptedEpoch holds b''"),
-        (0, {"acceptedEpoch": "1", "currentEpoch": "-1"}, "currentEpoch holds b'-1'"),
-        (0, {"acceptedEpoch": "1_0"}, "acceptedEpoch holds b'1_0'"),
+        (0, {"acceptedEpoch": ""}, "acceptedEpoch contains b''"),
+        (0, {"acceptedEpoch": "1", "currentEpoch": "-1"}, "currentEpoch contains b'-1'"),
+        (0, {"acceptedEpoch": "1_0"}, "acceptedEpoch contains b'1_0'"),
     ],
 )
 async def test_contradictions_are_refused(last_zxid: int, files: dict[str, str], message: str) -> None:

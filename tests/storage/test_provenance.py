@@ -32,7 +32,8 @@ async def test_a_new_list_counts_beside_the_old_one_until_its_leader_is_establis
     origin = await Origin.load(disk, 1, 0)
     assert not origin.lists
     await origin.join(listed(1, 2, 3), (listed(1, 2, 3),))
-    await origin.serve(1, 0x100000000, listed(1, 2, 3), born=77)
+    origin.born = 77
+    await origin.serve(1, 0x100000000, listed(1, 2, 3))
     assert (await Origin.load(disk, 1, 5)).committed == 0, "the start of an epoch is no transaction"
     await origin.join(listed(1, 2, 3, 4, 5), origin.lists)
     again = await Origin.load(disk, 1, 0x100000009)

@@ -80,7 +80,8 @@ async def test_a_leader_out_of_view(autojump_clock: MockClock) -> None:
         whole = peer.config
         peer.config = msgspec.structs.replace(whole, peers=whole.peers[:2])
         await ensemble.start()
-        assert await ensemble.wait_serving(2, 3, within_s=1) == 3
+        # A new ensemble waits one tick for a missing voter.
+        assert await ensemble.wait_serving(2, 3, within_s=1 + whole.tick_time_ms / 1000) == 3
         assert await ensemble.wait_serving() == 3
         await ensemble.stop()
         await ensemble.start()

@@ -8,7 +8,7 @@ from tests.scripts.runner import Command, run_script, scripts
 from tests.zab.kit import config, zx
 from trioquorum.errors import PeerProtocolError
 from trioquorum.invariants import InvariantViolation
-from trioquorum.zab.handshake import EPOCH_MAX, EpochAgreement
+from trioquorum.zab.handshake import EPOCH_MAX, EpochAgreement, Obstacle
 from trioquorum.zab.quorum import QuorumConfig
 
 
@@ -277,11 +277,11 @@ def test_who_is_missing_is_named() -> None:
     agreement = EpochAgreement(3, THREE, 9, written_under=(THREE,))
     agreement.set_leader_summary(*LAGS)
     agreement.propose_epoch(3, 9)
-    assert agreement.lacking() is None
+    assert agreement.obstacle() is None
     agreement.propose_epoch(2, 0)
     assert not agreement.ack_epoch(3, *LAGS)
-    assert agreement.lacking() is None
+    assert agreement.obstacle() is None
     assert not agreement.ack_epoch(2, *EMPTY)
-    assert agreement.lacking() == ({2}, {1})
+    assert agreement.obstacle() == Obstacle(incomplete=(2,), missing=(1,), best=3)
     with pytest.raises(PeerProtocolError, match="knows more"):
         agreement.ack_epoch(1, *FULL)

@@ -293,6 +293,8 @@ async def back_up_directory(folder: Path, data_dir: Path, log_dir: Path | None =
     archive.require_empty(folder)
     loaded = await load_directory(data_dir, log_dir)
     await trio.lowlevel.checkpoint()
+    cluster_id = loaded.origin.born if loaded.origin.rolled_back else None
+    source = str(files_in(data_dir))
     return archive.write(
-        folder, loaded.tree, source=str(files_in(data_dir)), epoch=loaded.current, now_ms=wall_clock_ms()
+        folder, loaded.tree, source=source, epoch=loaded.current, now_ms=wall_clock_ms(), cluster_id=cluster_id
     )

@@ -16,7 +16,7 @@ import trio
 from trioquorum.backup import archive
 from trioquorum.backup.archive import Counts, counts_of
 from trioquorum.backup.directory import Loaded, load_directory
-from trioquorum.backup.restoring import ALLOWED_IN_TARGET, MY_ID
+from trioquorum.backup.restoring import MY_ID, require_no_data
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import DatabaseLoaded, DigestMismatch, Event, SnapshotSkipped, TornTailCut
@@ -24,10 +24,12 @@ from trioquorum.offline import snapshots
 from trioquorum.offline.folders import files_in
 from trioquorum.offline.logs import FileReport, verify
 from trioquorum.portable import flush_file
+from trioquorum.storage.completeness import COMPLETE, encode_complete
 from trioquorum.storage.epochs import ACCEPTED, CURRENT
+from trioquorum.storage.provenance import IMPORTED_CLUSTER_ID, ORIGIN, encode_origin
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.paths import CONFIG
-from trioquorum.wire.zxid import hexadecimal
+from trioquorum.wire.zxid import epoch_of, hexadecimal
 
 COPY_BYTES: Final = 1 << 20
 CONFIGS: Final = ("*.cfg", "*.cfg.dynamic*", "*.cfg.bak")
@@ -51,7 +53,8 @@ class Report(msgspec.Struct, kw_only=True):
 
     ``first_zxid`` and ``last_zxid`` span the logs; ``zxid`` and ``counts`` describe the loaded tree, and
     ``from_snapshot`` and ``replayed`` how it was loaded. ``lost_ephemerals`` have no session and will never expire.
-    Epochs are ``None`` if their file is missing. ``notes`` are warnings for the operator.
+    Epochs are ``None`` if their file is missing. ``cluster_id`` and ``loss`` come from the files that
+    only trioquorum writes (``storage/completeness.py``). ``notes`` are warnings for the operator.
     """
 
     data_dir: str
@@ -72,6 +75,8 @@ class Report(msgspec.Struct, kw_only=True):
     replayed: int = 0
     lost_ephemerals: int = 0
     membership: str = ""
+    cluster_id: int | None = None
+    loss: str = ""
     refused: str = ""
     notes: list[str] = []
 
@@ -143,6 +148,7 @@ def _describe(report: Report, loaded: Loaded) -> None:
     tree = loaded.tree
     report.zxid, report.digest, report.counts = hexadecimal(tree.last_zxid), hexadecimal(tree.digest), counts_of(tree)
     report.membership = (tree.nodes[CONFIG].data or b"").decode(errors="replace")
+    report.cluster_id, report.loss = loaded.origin.born or None, loaded.loss
     report.lost_ephemerals = sum(
         len(paths) for session, paths in tree.ephemerals.items() if session not in tree.sessions
     )
@@ -185,7 +191,7 @@ async def take_over(report: Report, data_dir: Path, target: Path, done: Done = l
     """
     if report.refused:
         raise StorageError(report.refused)
-    archive.require_empty(target, ALLOWED_IN_TARGET)
+    require_no_data(target)
     sources = _files(Path(report.data_dir), Path(report.log_dir))
     sources += [file for name in (ACCEPTED, CURRENT) if (file := Path(report.data_dir) / name).is_file()]
     target.mkdir(parents=True, exist_ok=True)
@@ -198,9 +204,24 @@ async def take_over(report: Report, data_dir: Path, target: Path, done: Done = l
                 f"the copy ends at {loaded.zxid:#x} with digest {loaded.tree.digest:#x}, but {report.data_dir} had "
                 f"{report.zxid} with {report.digest}; stop the server that writes there"
             )
+        _write_provenance(partial, loaded, report)
     if report.my_id is not None and not (target / MY_ID).exists():
         shutil.copyfile(data_dir / MY_ID, target / MY_ID)
     await trio.lowlevel.checkpoint()
+
+
+def _write_provenance(folder: Path, loaded: Loaded, report: Report) -> None:
+    """Mark imported data as an ensemble's history, so that empty servers cannot replace it with theirs.
+
+    The tail of the log may never have been committed, so only the snapshot's transactions count as such.
+    """
+    standalone = loaded.zxid and not epoch_of(loaded.zxid)
+    if not standalone:  # A server recognises standalone data by itself.
+        committed = int(report.from_snapshot or "0", 16)
+        cluster_id = report.cluster_id or IMPORTED_CLUSTER_ID
+        origin = encode_origin(epoch_of(loaded.zxid), committed, cluster_id, rolled_back=False)
+        archive.write_durably(folder / ORIGIN, origin)
+    archive.write_durably(folder / COMPLETE, encode_complete(loaded.zxid, report.loss))
 
 
 def _copy(source: Path, target: Path, done: Done) -> None:

@@ -1,46 +1,49 @@
 """Fills the data directories of a new ensemble: ``restore`` from a backup, ``recover`` from the surviving peers.
 
-Each directory gets one snapshot, and the epochs that go with it.
+Each directory gets one snapshot, the epochs, and an ``origin`` file that marks the data as rolled back. Restored data
+has a cluster id of its own, so it never forms a quorum with servers that were not restored.
 
-Sessions are kept, as they are part of the tree. A client that comes back with its id and password keeps its ephemerals.
-A new leader gives every session its whole timeout, so the others expire, and their ephemerals are deleted by
-transactions that every peer sees. To drop sessions here would change the tree without a transaction, or leave
-ephemerals that are never removed.
+Sessions are kept, as they are part of the tree. A client that reconnects keeps its session and ephemerals, unless it
+has seen transactions that the data lacks (``zab/gaps.py``). A new leader gives every session its whole timeout, so the
+others expire, and their ephemerals are deleted by transactions that every peer sees.
 
-A client of the old ensemble that has seen more than the backup holds is refused by peers that are behind it. The new
-ensemble begins with an epoch above the backup's; if the old one has had leaders since, ``epoch`` says above which one
-to begin.
+Servers refuse a client that has seen a higher zxid, so the new ensemble starts at an epoch that the old one cannot have
+reached.
 """
 
+import shutil
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import trio
 
-from trioquorum.admin.event_file import PAST_FILE
 from trioquorum.backup import archive
 from trioquorum.backup.archive import Counts, Manifest, counts_of, flush, require_different
 from trioquorum.backup.directory import Loaded, load_directory
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import ConfigError, CorruptSnapshot, StorageError
 from trioquorum.offline.folders import files_in
-from trioquorum.offline.known_clients import CLIENTS_FILE
 from trioquorum.offline.snapshots import load
-from trioquorum.storage.database import move_aside
+from trioquorum.portable import shell_quote
+from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.epochs import ACCEPTED, COMMITTED, CURRENT
-from trioquorum.storage.snapshot_files import SNAPSHOT, file_name
+from trioquorum.storage.provenance import ORIGIN, RESTORED_CLUSTER_IDS, encode_origin
+from trioquorum.storage.set_aside import RECOVERED, finish_set_aside, move_aside
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name, zxid_of
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import epoch_of
 from trioquorum.zab.handshake import EPOCH_MAX
 from trioquorum.zab.reconfig import parse_config
 
 MY_ID: Final = "myid"
-ALLOWED_IN_TARGET: Final = frozenset((MY_ID, PAST_FILE, CLIENTS_FILE))
-"""Files that may already exist in a target data directory."""
+
+EPOCHS_AHEAD: Final = 100
+BACKUP_AGE_S_MAX: Final = 1 << 28
 
 
 def restore(
@@ -50,39 +53,80 @@ def restore(
     epoch: int = 0,
     done: Callable[[int], object] = lambda _: None,
 ) -> Manifest:
-    """Fill the empty ``data_dirs``, one for each peer of a new ensemble; what was written is read back and compared.
+    """Restore a backup into ``data_dirs``, one for each peer of a new ensemble, and verify what was written.
 
-    ``log_dirs`` are the directories of logs, where peers have such: they must be empty, for a log that lies there
-    would be replayed. ``done`` is called with the number of bytes done.
+    ``log_dirs`` are the peers' separate log directories, if any; they are only checked for old data. The ensemble
+    starts above ``epoch``, by default far ahead of the backup. ``done`` reports progress in bytes. An interrupted call
+    can be repeated.
 
     Raises:
-        ConfigError: ``epoch`` cannot be, or a directory is named twice.
-        StorageError: a directory is not empty, or there is no backup. Nothing was written.
-        CorruptSnapshot: the backup is damaged, or what was written is not what is read.
-        OSError: it cannot be written.
+        ConfigError: ``epoch`` is out of range, or a directory is given twice.
+        StorageError: a directory already has data, or there is no backup. Nothing was written.
+        CorruptSnapshot: the backup is corrupt, or the written snapshot differs from it.
+        OSError: a file cannot be written.
     """
     archive.require_different(data_dirs)
-    for folder in (*data_dirs, *log_dirs):
-        archive.require_empty(folder, ALLOWED_IN_TARGET)
     manifest, tree = archive.read(backup, done)
-    current = max(manifest.epoch, epoch_of(tree.last_zxid))
+    current = max(manifest.epoch, epoch_of(tree.last_zxid), 1)
     if epoch and not current <= epoch <= EPOCH_MAX:
         raise ConfigError(f"--epoch {epoch}: choose {current} to {EPOCH_MAX}")
+    cluster_id = manifest.cluster_id
+    if cluster_id is None:
+        cluster_id = RESTORED_CLUSTER_IDS | int(manifest.sha256[:15], 16)  # The same on every machine.
+    origin = encode_origin(current, tree.last_zxid, cluster_id, rolled_back=True)
+    unfilled = [each for each in data_dirs if not _has_origin(each, origin)]
+    for folder in (*unfilled, *(each for each in log_dirs if each not in data_dirs)):
+        require_no_data(folder)
     # The old membership does not apply; the new ensemble writes its own.
     tree.set_config(b"", 0, 0)
+    accepted = epoch or _epoch_ahead(current, manifest)
     for data_dir in data_dirs:
-        fill(data_dir, tree, accepted=max(epoch, current), current=current)
+        if data_dir in unfilled:
+            fill(data_dir / DATA_FOLDER, tree, origin, accepted=accepted, current=current)
         compare(data_dir / DATA_FOLDER / file_name(SNAPSHOT, tree.last_zxid), tree, done)
     return manifest
 
 
-def fill(data_dir: Path, tree: DataTree, *, accepted: int, current: int) -> None:
-    """Create a data directory with a snapshot of ``tree`` and the given epochs."""
-    data_dir.mkdir(parents=True, exist_ok=True)
-    with archive.put_in_place(data_dir / DATA_FOLDER) as partial:
+def _epoch_ahead(current: int, manifest: Manifest) -> int:
+    """Return an epoch that allows for one election per second since the backup, also after an earlier restore of it."""
+    age_s = 0
+    with suppress(ValueError):
+        age_s = int(wall_clock_ms() / 1000 - datetime.fromisoformat(manifest.made).timestamp())
+    return max(min(current + EPOCHS_AHEAD + min(max(age_s, 0), BACKUP_AGE_S_MAX), EPOCH_MAX - 1), current)
+
+
+def _has_origin(data_dir: Path, origin: bytes) -> bool:
+    """Return True if the same restore has already filled ``data_dir``. A server rewrites the file when it starts."""
+    file = data_dir / DATA_FOLDER / ORIGIN
+    return file.is_file() and file.read_bytes() == origin
+
+
+def require_no_data(data_dir: Path) -> None:
+    """Check that a data or log directory holds no server's data. Other files, such as ``lost+found``, are fine.
+
+    Raises:
+        StorageError: it does, or is not a directory.
+    """
+    if data_dir.exists() and not data_dir.is_dir():
+        raise StorageError(f"{data_dir}: is not a directory; choose a different path")
+    folder = data_dir / DATA_FOLDER
+    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        raise StorageError(
+            f"{data_dir}: is not empty, it contains {DATA_FOLDER}; stop its server and run "
+            f"`mv {shell_quote(str(folder))} {shell_quote(f'{folder}.old')}`, or choose a different path"
+        )
+    for file in data_dir.iterdir() if data_dir.is_dir() else ():
+        if any(zxid_of(file.name, prefix) is not None for prefix in (LOG, SNAPSHOT)):
+            raise StorageError(f"{data_dir}: is not empty, it contains {file.name}; specify an unused data directory")
+
+
+def fill(folder: Path, tree: DataTree, origin: bytes, *, accepted: int, current: int) -> None:
+    """Atomically create ``folder`` with a snapshot of ``tree``, the ``origin`` file and the epochs."""
+    with archive.put_in_place(folder) as partial:
         archive.write_snapshot(partial / file_name(SNAPSHOT, tree.last_zxid), tree)
         archive.write_durably(partial / ACCEPTED, b"%d" % accepted)
         archive.write_durably(partial / CURRENT, b"%d" % current)
+        archive.write_durably(partial / ORIGIN, origin)
 
 
 def compare(file: Path, tree: DataTree, done: Callable[[int], object]) -> None:
@@ -103,7 +147,6 @@ def compare(file: Path, tree: DataTree, done: Callable[[int], object]) -> None:
 # has an older epoch.
 
 KEPT: Final = ".before-recovery"
-EPOCHS_AHEAD: Final = 100
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
@@ -116,6 +159,8 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     accepted_epoch: int
     counts: Counts
     voters: tuple[int, ...] = ()
+    loss: str = ""
+    """Why the data is incomplete, if it is."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,11 +187,13 @@ async def plan_recovery(data_dirs: Sequence[Path], log_dir: Path | None = None) 
     for data_dir in data_dirs:
         folder = data_dir / DATA_FOLDER
         if not folder.is_dir():
+            finish_set_aside(folder)
+        if not folder.is_dir():
             empty.append(data_dir)
             continue
         with closing(RealDisk(folder)):
             try:
-                loaded = await load_directory(data_dir, log_dir)
+                loaded = await load_directory(data_dir, log_dir, salvage=True)
             except StorageError as error:
                 raise type(error)(f"{data_dir} does not count, leave it out: {error}") from None
         found.append(_find_data(data_dir, log_dir, loaded))
@@ -154,7 +201,8 @@ async def plan_recovery(data_dirs: Sequence[Path], log_dir: Path | None = None) 
         raise StorageError(
             f"{data_dirs[0]}: there is no {DATA_FOLDER} in it; name the data directory of a peer that is left"
         )
-    chosen = max(found, key=lambda each: (each.current_epoch, each.zxid))
+    # The currentEpoch of an incomplete replica says nothing about what it still holds.
+    chosen = max(found, key=lambda each: (epoch_of(each.zxid) if each.loss else each.current_epoch, each.zxid))
     epoch = min(max(each.accepted_epoch for each in found) + EPOCHS_AHEAD, EPOCH_MAX - 1)
     return Plan(found=tuple(found), empty=tuple(empty), chosen=chosen, epoch=epoch)
 
@@ -170,6 +218,7 @@ def _find_data(data_dir: Path, log_dir: Path | None, loaded: Loaded) -> Found:
         accepted_epoch=loaded.accepted,
         counts=counts_of(loaded.tree),
         voters=tuple(sorted(voters)),
+        loss=loaded.loss,
     )
 
 
@@ -179,17 +228,30 @@ async def recover(plan: Plan) -> list[Path]:
     Raises:
         StorageError, CorruptSnapshot, OSError: recovery failed; the old data is intact under its old or new name.
     """
-    tree = (await load_directory(plan.chosen.data_dir, plan.chosen.log_dir)).tree
+    loaded = await load_directory(plan.chosen.data_dir, plan.chosen.log_dir, salvage=True)
+    tree = loaded.tree
     # The old membership does not apply; the new ensemble writes its own.
     tree.set_config(b"", 0, 0)
+    origin = encode_origin(plan.epoch, tree.last_zxid, loaded.origin.born, rolled_back=True)
     kept = []
-    for place in [place for each in plan.found for place in (each.data_dir, each.log_dir) if place is not None]:
-        folder = place / DATA_FOLDER
-        with closing(RealDisk(folder)):
-            kept.append(move_aside(folder, KEPT))
-        flush(place)
-        await trio.lowlevel.checkpoint()
     for data_dir in (*(each.data_dir for each in plan.found), *plan.empty):
-        fill(data_dir, tree, accepted=plan.epoch, current=plan.epoch)
-        compare(data_dir / DATA_FOLDER / file_name(SNAPSHOT, tree.last_zxid), tree, lambda _: None)
+        # Written in full before the old data is moved; ``finish_set_aside`` completes the swap after a crash.
+        folder, recovered = data_dir / DATA_FOLDER, data_dir / (DATA_FOLDER + RECOVERED)
+        shutil.rmtree(recovered, ignore_errors=True)
+        fill(recovered, tree, origin, accepted=plan.epoch, current=plan.epoch)
+        compare(recovered / file_name(SNAPSHOT, tree.last_zxid), tree, lambda _: None)
+        kept += _move_aside(folder)
+        finish_set_aside(folder)
+        await trio.lowlevel.checkpoint()
+    if plan.chosen.log_dir is not None and plan.chosen.log_dir.resolve() != plan.chosen.data_dir.resolve():
+        kept += _move_aside(plan.chosen.log_dir / DATA_FOLDER)
     return kept
+
+
+def _move_aside(folder: Path) -> list[Path]:
+    if not folder.is_dir():
+        return []
+    RealDisk(folder).close()  # Raises if a server has started meanwhile.
+    kept = move_aside(folder, KEPT)
+    flush(folder.parent)
+    return [kept]

@@ -107,15 +107,13 @@ def restore(
     log_dirs: Annotated[
         list[Path] | None, typer.Option("--log-dir", help="A peer's separate log directory; it must be empty.")
     ] = None,
-    epoch: Annotated[
-        int, typer.Option(help="Start above this epoch, if the old ensemble kept running [default: the backup's].")
-    ] = 0,
+    epoch: Annotated[int, typer.Option(help="Start above this epoch [default: far ahead].")] = 0,
     as_json: JsonOption = False,
 ) -> None:
     """Create the data directories of a new ensemble, of any size, from a backup.
 
-    Stop all servers first. Restore the directories of all peers, then start them. Sessions are kept: clients can resume
-    them; sessions that are not resumed expire, and their ephemerals are deleted.
+    Stop all servers, restore the directories of all peers, then start them. Sessions are kept: a client can resume
+    its session unless it has seen more than the backup holds. The others expire with their ephemerals.
     """
     from trioquorum.backup.restoring import restore as fill
 
@@ -222,6 +220,8 @@ def recover(
                 f"{each.data_dir}: epoch {each.current_epoch}, last transaction {each.zxid:#x}, "
                 f"{counted(each.counts.znodes, 'znode')}, {counted(each.counts.sessions, 'session')}{voters}"
             )
+            if each.loss:
+                typer.echo(f"  incomplete: {each.loss}")
         for path in plan.empty:
             typer.echo(f"{path}: empty")
         typer.echo(
@@ -237,5 +237,6 @@ def recover(
             for kept in trio.run(start_over, plan):
                 typer.echo(f"the old data is in {kept}")
     typer.echo(
-        "Start these peers with a configuration that lists only them. Never start a lost peer with its old data."
+        "Start these peers. If the others are lost, use a configuration that lists only these. "
+        "Never start a lost peer with its old data."
     )

@@ -207,9 +207,9 @@ def stats_of_snapshot(paths: Paths, as_json: AsJson = False) -> None:
 def purge(
     data_dir: Annotated[Path, typer.Argument(help="A data directory. Its server may be running.")],
     log_dir: LogDir = None,
-    keep: Annotated[int, typer.Option(help="How many snapshots to keep, with the logs after them.", min=3)] = 3,
+    keep: Annotated[int, typer.Option(help="How many snapshots to keep, with the logs after them.", min=1)] = 3,
 ) -> None:
-    """Remove old snapshots and transaction logs."""
+    """Remove old snapshots and transaction logs. If the disk is still nearly full, keep only the newest snapshot."""
     from trioquorum.offline.logs import purge as remove_old
 
     with reporting_errors(), preserve_ownership(data_dir, log_dir):

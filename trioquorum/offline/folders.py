@@ -7,6 +7,7 @@ so that the server's own recovery code can load a directory without modifying it
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import NoReturn
 
 import trio
 
@@ -121,6 +122,10 @@ class Overlay(Folder):
         chunks = _Chunks()
         yield chunks
         await self.write_atomic(name, b"".join(chunks.parts))
+
+    def open_quarantine(self) -> NoReturn:
+        """Raise ``DiskFailed``: loading a database never discards transactions."""
+        raise DiskFailed(f"{self.path} is opened read-only")
 
     async def create(self, name: str) -> AppendFile:
         """Raise ``DiskFailed``: loading a database never creates a log."""

@@ -10,14 +10,16 @@ from typing import Final
 import msgspec
 import trio
 
+from trioquorum.config import Settings
 from trioquorum.errors import CorruptLog, CorruptSnapshot, PeerProtocolError, StorageError
 from trioquorum.events import Event, Events, FilesPurged
 from trioquorum.offline.folders import Folder, existing, files_in
 from trioquorum.offline.json_format import Json, describe_txn, is_below, is_same_session, paths_of
 from trioquorum.offline.snapshots import last_zxid_in
+from trioquorum.storage.completeness import COMPLETE, encode_complete
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, Stop
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, purge as purge_folders, sorted_by_zxid, zxid_of
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, compact, purge as purge_folders, sorted_by_zxid, zxid_of
 from trioquorum.storage.txn_log import FileReader, TxnLog, follows
 from trioquorum.wire.txn import Txn, decode_txn
 
@@ -138,6 +140,10 @@ def _bridged(file: Path, last: int, zxid: int) -> bool:
 # Purging old snapshots and logs. This is safe while a server runs, because it needs none of them.
 
 
+LOW_SPACE_FACTOR: Final = 1.25
+"""A server accepts writes again once this multiple of its reserve is free."""
+
+
 class _Folder(Folder):
     async def remove(self, name: str) -> None:
         """Remove a file."""
@@ -147,6 +153,8 @@ class _Folder(Folder):
 
 async def purge(data_dir: Path, log_dir: Path | None, keep: int) -> list[str]:
     """Remove all but the newest ``keep`` valid snapshots and the logs they need. Return the removed file names.
+
+    On a nearly full disk, where a server would still refuse writes, only the newest snapshot is kept.
 
     Raises:
         StorageError: there is no such directory.
@@ -159,6 +167,11 @@ async def purge(data_dir: Path, log_dir: Path | None, keep: int) -> list[str]:
             removed.extend(event.files)
 
     await purge_folders(snapshots, logs, keep, Events(read))
+    usages = [shutil.disk_usage(folder.path) for folder in (snapshots, logs)]
+    if keep == 1 or any(
+        usage.free < min(Settings().disk_reserve_bytes, usage.total // 4) * LOW_SPACE_FACTOR for usage in usages
+    ):
+        await compact(snapshots, logs, Events(read))
     return removed
 
 
@@ -205,6 +218,8 @@ async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = 
         await trio.to_thread.run_sync(partial(shutil.copytree, folder, kept, copy_function=copy))
         log = TxnLog(disk, Events())
         try:
+            # A server must not vouch for what it may have acknowledged. If all voters are truncated, they still serve.
+            await disk.write_atomic(COMPLETE, encode_complete(0, f"the log was truncated to {zxid:#x} by an operator"))
             await log.truncate(zxid)
             for name, end in reached.items():
                 if end > zxid:

@@ -21,13 +21,22 @@ for the next role, which then needs no election (``pop_next_leader``).
 """
 
 from ipaddress import ip_address
+from typing import Final
 
 import msgspec
 import trio
 
 from trioquorum.config import ServerConfig
 from trioquorum.errors import ConfigError
-from trioquorum.events import Events, MembershipChanged, MembershipKept, MembershipProposed, OwnNameIsLoopback
+from trioquorum.events import (
+    Events,
+    FormerVotersMissing,
+    LogRateLimiter,
+    MembershipChanged,
+    MembershipKept,
+    MembershipProposed,
+    OwnNameIsLoopback,
+)
 from trioquorum.host_names import resolve_host
 from trioquorum.peer.electing import Elections
 from trioquorum.server.client_ports import ClientPorts
@@ -38,6 +47,9 @@ from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import outcome, parse_config
+
+FORMER_POLL_S: Final = 5.0
+FORMER_PAUSE_S_MAX: Final = 3600.0
 
 
 class Members:
@@ -107,15 +119,8 @@ class Members:
         """The cluster id of the local history, or 0 if unknown."""
         return 0 if self.origin is None else self.origin.born
 
-    def begin_history(self, born: int) -> None:
-        """Assign the cluster id of a new ensemble. Called on a leader when no peer has data."""
-        if self.origin is not None:
-            self.origin.born = born
-
-    async def record_established(self, epoch: int, committed: int, config: QuorumConfig | None, born: int = 0) -> None:
+    async def record_established(self, epoch: int, committed: int, config: QuorumConfig | None) -> None:
         """Durably record that the leader of ``epoch`` is established and has committed everything up to ``committed``.
-
-        ``born`` is the leader's cluster id.
 
         Raises:
             DiskFailed: the write failed.
@@ -124,13 +129,29 @@ class Members:
         if self.origin is not None:
             former = self.former
             with trio.CancelScope(shield=True):
-                await self.origin.serve(epoch, committed, config or self.committed, born)
+                await self.origin.serve(epoch, committed, config or self.committed)
             self._follow_lists(former)
 
     def _follow_lists(self, before: tuple[QuorumConfig, ...]) -> None:
         # Lists of one version compare equal, whatever their members.
         if self._listeners is not None and [it.voters for it in before] != [it.voters for it in self.former]:
             self._propagate()
+
+    async def report_missing_former_voters(self) -> None:
+        """Report when a changed server list cannot take effect for lack of a quorum of the old one, until cancelled."""
+        rate_limiter = LogRateLimiter(trio.current_time, pause_s_max=FORMER_PAUSE_S_MAX)
+        await trio.sleep(FORMER_POLL_S)
+        while self.former and self._listeners is not None:
+            reachable = {self._my_id, *self._listeners[0].mesh.linked()}
+            for config in self.former:
+                if not config.contains_quorum(reachable) and rate_limiter.is_due():
+                    voters = tuple(sorted(config.voters))
+                    reason = (
+                        f"this data was written by servers {list(voters)}, and a quorum of that old list must agree to "
+                        f"the new one, but only {sorted(reachable & config.voters)} of them can be reached"
+                    )
+                    self._events.emit(FormerVotersMissing(voters=voters, reason=reason))
+            await trio.sleep(FORMER_POLL_S)
 
     def may_lead(self, sid: int) -> bool:
         """Return True if ``sid`` is a voter in the committed configuration or a former one."""

@@ -130,7 +130,7 @@ def check_snapshots_are_retained(ensemble: MemoryEnsemble, damaged: Container[in
     Raises:
         InvariantViolation: fewer snapshots are left.
     """
-    if isinstance(event, FilesPurged) and peer in ensemble.peers and peer not in damaged:
+    if isinstance(event, FilesPurged) and not event.low_space and peer in ensemble.peers and peer not in damaged:
         it = ensemble.peers[peer]
         check_purged(it.disk.files, event.files, it.config.limits.snapshots_kept, peer)
 

@@ -21,6 +21,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from trioquorum.errors import DiskFailed, DiskFull
+from trioquorum.portable import shell_quote, user_id
 from trioquorum.storage.system import SYSTEM, System
 
 PREALLOCATE_MARGIN_BYTES: Final = 4096
@@ -176,4 +177,19 @@ def failure(path: Path, error: OSError, *, out_of_space: bool) -> DiskFailed:
     """Build the exception for a failed write to ``path``. ``out_of_space``: space ran out before any flush."""
     if out_of_space:
         return DiskFull(f"{path} cannot be written: {error.strerror}")
-    return DiskFailed(f"{path} cannot be written: {error.strerror}; this peer stops, repair the disk")
+    hint = access_hint(path, error) or "; this peer stops, repair the disk"
+    return DiskFailed(f"{path} cannot be written: {error.strerror}{hint}")
+
+
+def access_hint(path: Path, error: OSError) -> str:
+    """Return the end of an error message that says how to fix a denied access, or "" for any other error."""
+    user = user_id()
+    if not isinstance(error, PermissionError) or user is None:
+        return ""
+    try:
+        owner = (path if path.exists() else path.parent).stat().st_uid
+    except OSError:
+        return ""
+    folder = shell_quote(str(path.parent))
+    fix = f"chmod -R u+rwX {folder}" if owner == user else f"chown -R {user} {folder}"
+    return f"; {path.name} belongs to user {owner} and this process runs as user {user}, so run `{fix}`"

@@ -7,7 +7,7 @@ from typing import Final
 import trio
 
 from trioquorum.errors import DiskFailed, StorageError
-from trioquorum.storage.disk import AppendFile, AtomicFile
+from trioquorum.storage.disk import QUARANTINE, AppendFile, AtomicFile
 from trioquorum.storage.epochs import COMMITTED, NEXT
 from trioquorum.storage.log_format import last_record
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
@@ -30,6 +30,7 @@ class MemoryDisk:
         self.files: Files = {name: bytearray(data) for name, data in (files or {}).items()}
         self.flush_latency_s = flush_latency_s
         self.crashed = False
+        self.quarantine: MemoryDisk | None = None
         self._in_flight: dict[str, bytes] = {}
         self._ends: dict[str, tuple[int, int]] = {}
         self._logs: list[str] | None = None
@@ -91,7 +92,9 @@ class MemoryDisk:
         files = {name: bytes(data) for name, data in self.files.items()}
         for name, data in self._in_flight.items():
             files[name] += data[:torn_bytes]
-        return MemoryDisk(files, flush_latency_s=self.flush_latency_s)
+        found = MemoryDisk(files, flush_latency_s=self.flush_latency_s)
+        found.quarantine = self.quarantine and self.quarantine.crash()
+        return found
 
     async def make_durable(self, appended: str, unflushed_bytes_max: int) -> None:
         del unflushed_bytes_max
@@ -144,6 +147,12 @@ class MemoryDisk:
 
     async def remove(self, name: str) -> None:
         await self.change(name, 0, lambda files: _drop(files, name))
+
+    @asynccontextmanager
+    async def open_quarantine(self) -> AsyncGenerator[tuple["MemoryDisk", str], None]:
+        await self.flush(QUARANTINE, 0)
+        self.quarantine = self.quarantine or MemoryDisk(flush_latency_s=self.flush_latency_s)
+        yield self.quarantine, ""
 
     def used_bytes(self) -> int:
         return sum(map(len, self.files.values()))

@@ -1,25 +1,22 @@
-"""The ``origin`` file: which ensemble wrote the history in a data directory (quorum-protocol §21).
+"""The ``origin`` file: which ensemble wrote the history in a data directory (quorum-protocol §21.2).
 
-An acknowledged write is on a quorum *of the list by which its leader counted*. Two things can take that
-away while every single server follows the rules: another list, whose quorums need not meet those of the old one, and an
-empty disk, whose server votes as if nothing had ever been written. Against both a server stores, next to its history:
+``lists`` The server lists under which the history was written. An acknowledged write is on a quorum of the list by
+which its leader counted, and the quorums of another list need not intersect it. So after the operator's file changes,
+both lists count until a leader is established under the new one, as in a reconfiguration (§19.3). Each server records
+the new list before it acknowledges NEWLEADER, so any quorum of an old list has a member that knows the new one.
 
-``lists`` The lists of servers under which the history was written. With a list that is new in the operator's file
-nothing is decided before quorums of the old lists agree as well, and until a leader is established under the new one
-both count. That is what a reconfiguration does (§19.3); here the operator's files are the proposal. A leader is
-established by a quorum of each list, and each server notes the new list before it acknowledges NEWLEADER. So of any
-quorum of an old list at least one knows that list, has the newer epoch, and lets nobody lead without it.
+``born`` The cluster id, drawn by the first leader or derived from a backup; 0 if unknown. Histories with different ids
+have nothing in common, whatever their zxids are.
 
-``born`` The number of the history, which its first leader drew when it began with nothing; 0 if the history is older
-than these numbers, or its first leader drew none. Two that differ have nothing in common, whatever their zxids are.
+``epoch``, ``committed`` The last epoch in which this server served, and a recent transaction that was committed and in
+its log. It does not follow a leader that lacks it, and it is incomplete if it lacks it itself.
 
-``epoch``, ``committed`` The last epoch in which this server served, and a transaction that was committed then, with all
-before it. A leader that wants less to be kept leads another history, or one that was lost: it is not followed.
+``gaps`` See ``zab/gaps.py``. ``rolled_back`` means that the next leader's gap is a rollback.
 
-A server without the file (its data was written by ZooKeeper, by an earlier version, or restored) takes the operator's
-list for the old one, or itself alone if the data is a standalone server's. Losing the file loses a guard, no data.
+``tracked`` The log directory has a ``complete`` file (``storage/completeness.py``).
 
-``Trust``, at the end, is what an operator vouches for when data is missing.
+A server without the file (its data was written by ZooKeeper or an early version) takes the operator's list for the old
+one, or itself alone if the data is a standalone server's. Losing the file loses a safeguard, but no data.
 """
 
 from collections.abc import Sequence
@@ -32,15 +29,22 @@ import trio
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.storage.disk import Disk
 from trioquorum.wire.zxid import counter_of, epoch_of
+from trioquorum.zab.gaps import Gap, fork_of
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import parse_config
 
 ORIGIN: Final = "origin"
+
+IMPORTED_CLUSTER_ID: Final = 1
+STANDALONE_CLUSTER_ID: Final = 2
+RESTORED_CLUSTER_IDS: Final = 1 << 62
+"""The lowest cluster id of restored data. Ids between the two above and this one begin with a timestamp."""
+
 _NOWHERE: Final = "memory://nowhere"
 
 
 class Origin:
-    """The contents of the ``origin`` file. ``lists`` is empty if the history's server lists are unknown."""
+    """The contents of the ``origin`` file. Changes to the attributes are written by ``save``."""
 
     def __init__(
         self, disk: Disk, epoch: int = 0, committed: int = 0, lists: Sequence[QuorumConfig] = (), born: int = 0
@@ -49,7 +53,11 @@ class Origin:
         self.committed = committed
         self.lists = tuple(lists)
         self.born = born
+        self.gaps: tuple[Gap, ...] = ()
+        self.rolled_back = False
+        self.tracked = False
         self._disk = disk
+        self._stored = self._file()
         self._writing = trio.Lock()
 
     @classmethod
@@ -62,37 +70,41 @@ class Origin:
         names = await disk.list()
         if f"{ORIGIN}.tmp" in names:
             await disk.remove(f"{ORIGIN}.tmp")
-        if ORIGIN in names:
-            try:
-                file = msgspec.json.decode(await disk.read(ORIGIN), type=_File)
-                lists = [alone(my_id)] * file.alone + [parse_config(text) for text in file.lists]
-                # A standalone server is its own quorum, so everything it logged is committed.
-                committed = last_zxid if file.alone and not file.lists else int(file.committed, 16)
-                return cls(disk, file.epoch, committed, lists, file.born)
-            except (msgspec.DecodeError, ConfigError, ValueError) as error:
-                raise StorageError(
-                    f"{ORIGIN} cannot be read: {error}; remove it if the list of servers has not changed since this "
-                    "server last ran"
-                ) from None
-        if last_zxid and not epoch_of(last_zxid):
-            # Only a standalone server writes in epoch 0, and all that it wrote is committed.
-            return cls(disk, 0, last_zxid, [alone(my_id)])
-        return cls(disk)
+        try:
+            file = msgspec.json.decode(await disk.read(ORIGIN), type=_File) if ORIGIN in names else _File(0, "0")
+            lists = [alone(my_id)] * file.alone + [parse_config(text) for text in file.lists]
+            origin = cls(disk, file.epoch, int(file.committed, 16), lists, file.born)
+        except (msgspec.DecodeError, ConfigError, ValueError) as error:
+            raise StorageError(
+                f"{ORIGIN} cannot be read: {error}; remove it if the list of servers has not changed since this "
+                "server last ran"
+            ) from None
+        origin.rolled_back, origin.tracked, origin._stored = file.rolled_back, file.tracked, file
+        # Newer files that were copied in may have filled a gap.
+        origin.gaps = tuple(gap for gap in file.gaps if fork_of([gap], last_zxid) is None)
+        if ORIGIN not in names and last_zxid and not epoch_of(last_zxid):
+            origin.lists, origin.born = (alone(my_id),), STANDALONE_CLUSTER_ID  # No ensemble writes in epoch 0.
+        if origin.lists and all(map(_is_alone, origin.lists)):
+            # A standalone server is its own quorum, so everything it logged is committed.
+            origin.committed = max(origin.committed, last_zxid if counter_of(last_zxid) else 0)
+        return origin
 
     async def join(self, config: QuorumConfig, written_under: tuple[QuorumConfig, ...]) -> None:
         """Durably add ``config``, the server list of a leader that is about to be established, to ``written_under``.
 
-        Nothing is written if the list is unchanged.
+        Nothing is written if the list and the cluster id are unchanged.
 
         Raises:
             DiskFailed: the write failed, and the state on disk is unknown.
         """
-        await trio.lowlevel.checkpoint()
         known = any(config.has_same_quorums(each) for each in written_under)
         if not config.version and not (known and self.lists):
-            await self._write(self.epoch, self.committed, written_under if known else (*written_under, config))
+            self.lists = written_under if known else (*written_under, config)
+            await self.save()
+        elif (self.born, self.tracked) != (self._stored.born, self._stored.tracked):
+            await self.save()
 
-    async def serve(self, epoch: int, committed: int, config: QuorumConfig, born: int = 0) -> None:
+    async def serve(self, epoch: int, committed: int, config: QuorumConfig) -> None:
         """Durably record that a leader is established under ``config``, and drop the older server lists.
 
         After a reconfiguration the ensemble manages its membership, and no static list counts.
@@ -100,18 +112,34 @@ class Origin:
         Raises:
             DiskFailed: the write failed, and the state on disk is unknown.
         """
-        self.born = born or self.born
-        # The start of an epoch is not a transaction: a leader may report the last zxid before it.
-        known = max(committed if counter_of(committed) else 0, self.committed)
-        await self._write(epoch, known, () if config.version else (config,))
+        self.epoch, self.rolled_back = epoch, False
+        self.lists = () if config.version else (config,)
+        await self.record_committed(committed)
 
-    async def _write(self, epoch: int, committed: int, lists: tuple[QuorumConfig, ...]) -> None:
+    async def record_committed(self, zxid: int) -> None:
+        """Durably record that ``zxid`` is committed and in the local log."""
+        # The start of an epoch is not a transaction: a leader may report the last zxid before it.
+        self.committed = max(zxid if counter_of(zxid) else 0, self.committed)
+        await self.save()
+
+    async def save(self) -> None:
+        """Write the file, if anything has changed.
+
+        Memory is ahead meanwhile: an interrupted peer is then only stricter, or agrees with a quorum's disks.
+
+        Raises:
+            DiskFailed: the write failed, and the state on disk is unknown.
+        """
         async with self._writing:
-            # Update memory first: an interrupted peer is then only stricter, or agrees with a quorum's disks.
-            self.epoch, self.committed, self.lists = epoch, committed, lists
-            listed = [each.text() for each in lists if not _is_alone(each)]
-            file = _File(epoch, f"{committed:x}", self.born, len(listed) < len(lists), listed)
-            await self._disk.write_atomic(ORIGIN, msgspec.json.format(msgspec.json.encode(file), indent=1))
+            if (file := self._file()) != self._stored:
+                await self._disk.write_atomic(ORIGIN, msgspec.json.encode(file))
+                self._stored = file
+
+    def _file(self) -> "_File":
+        listed = [each.text() for each in self.lists if not _is_alone(each)]
+        is_alone = len(listed) < len(self.lists)
+        committed = f"{self.committed:x}"
+        return _File(self.epoch, committed, self.born, is_alone, listed, self.gaps, self.rolled_back, self.tracked)
 
 
 class _File(msgspec.Struct, frozen=True):
@@ -122,6 +150,25 @@ class _File(msgspec.Struct, frozen=True):
     born: int = 0
     alone: bool = False
     lists: list[str] = []
+    gaps: tuple[Gap, ...] = ()
+    rolled_back: bool = False
+    tracked: bool = False
+
+
+def encode_origin(epoch: int, committed: int, cluster_id: int, *, rolled_back: bool) -> bytes:
+    """Return the ``origin`` file for data that an operator's command wrote, which any list of servers may use."""
+    file = _File(epoch, f"{committed if counter_of(committed) else 0:x}", cluster_id, rolled_back=rolled_back)
+    return msgspec.json.encode(file)
+
+
+def new_cluster_id(now_ms: int, server_id: int) -> int:
+    """Return the cluster id for an ensemble that ``server_id`` founds at ``now_ms``."""
+    return now_ms << 8 | server_id & 0xFF
+
+
+def founded_ms(cluster_id: int) -> int:
+    """Return the time at which an ensemble was founded, or 0 if its cluster id does not say."""
+    return cluster_id >> 8 if cluster_id < RESTORED_CLUSTER_IDS else 0
 
 
 def alone(my_id: int) -> QuorumConfig:

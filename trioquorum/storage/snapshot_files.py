@@ -17,7 +17,8 @@ transaction after the snapshot's zxid is replayed over it, and sets the same val
   first, so a crash leaves no gap. An operator may retain more for the history commands.
 """
 
-from collections.abc import AsyncIterable, Iterable, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -78,20 +79,32 @@ _SIZE_MIN: Final = 10
 
 
 class Loaded(msgspec.Struct):
-    """A loaded snapshot. ``skipped`` holds the zxids of newer snapshots that were unusable."""
+    """A loaded snapshot. ``skipped`` holds the zxids of newer snapshots that were unusable.
+
+    The tree is exact only once the log has been replayed up to ``end``.
+    """
 
     tree: DataTree
     zxid: int
     digest: SnapshotDigest | None
     skipped: set[int]
+    end: int = 0
 
 
 async def write_snapshot(
-    disk: Disk, tree: DataTree, events: Events, chunk_bytes: int, compression: Method = "", *, exact: bool = True
+    disk: Disk,
+    tree: DataTree,
+    events: Events,
+    chunk_bytes: int,
+    compression: Method = "",
+    *,
+    exact: bool = True,
+    before_rename: Callable[[], Awaitable[None]] | None = None,
 ) -> int:
     """Durably write a fuzzy snapshot of ``tree``, and return the zxid in its name.
 
-    For ``exact`` see ``snapshot_chunks``.
+    For ``exact`` see ``snapshot_chunks``. ``before_rename`` is awaited once all is written; if it raises, no file
+    is left.
 
     Raises:
         DiskFailed: the write failed; no partial file is left.
@@ -113,6 +126,8 @@ async def write_snapshot(
         if end := packing.finish():
             size += len(end)
             await file.write(end)
+        if before_rename is not None:
+            await before_rename()
     # Remove an older snapshot of the same zxid with another suffix, which must not be loaded instead.
     for found, other in sorted_by_zxid(await disk.list(), SNAPSHOT):
         if found == zxid and other != name:
@@ -125,7 +140,7 @@ async def write_snapshot(
 async def load_newest(
     disk: Disk, events: Events, new_tree: NewTree = DataTree, zxid_max: int | None = None
 ) -> Loaded | None:
-    """Load the newest valid snapshot at or before ``zxid_max``. Return ``None`` if there is no candidate.
+    """Load the newest valid snapshot that has nothing after ``zxid_max``. Return ``None`` if there is none.
 
     Raises:
         StorageError: all candidates are corrupt, or a decompression library is not installed.
@@ -135,14 +150,16 @@ async def load_newest(
     skipped: set[int] = set()
     for zxid, name in candidates[:CANDIDATES_MAX]:
         try:
-            tree, digest = await _load(disk, name, new_tree())
+            tree = new_tree()
+            parser = await _load(disk, name, tree)
         except CorruptSnapshot as error:
             events.emit(SnapshotSkipped(file=name, reason=str(error)))
             skipped.add(zxid)
         else:
             tree.last_zxid = zxid
-            return Loaded(tree, zxid, digest, skipped)
-    if candidates:
+            if zxid_max is None or parser.end_zxid <= zxid_max:
+                return Loaded(tree, zxid, parser.digest, skipped, parser.end_zxid)
+    if skipped:
         raise StorageError(
             f"none of the {len(candidates)} snapshots can be used; restore one, or start this peer with --resync, "
             "which fetches all data from the leader"
@@ -153,7 +170,7 @@ async def load_newest(
 async def receive(pieces: AsyncIterable[bytes], tree: DataTree, zxid_max: int) -> None:
     """Parse a streamed snapshot file into ``tree``, detecting the compression from its first bytes.
 
-    Node zxids are clamped to ``zxid_max``.
+    Node zxids are clamped to ``zxid_max``. The tree's ``last_zxid`` is the last transaction that the file reflects.
 
     Raises:
         CorruptSnapshot: the data is not a valid snapshot.
@@ -171,9 +188,10 @@ async def receive(pieces: AsyncIterable[bytes], tree: DataTree, zxid_max: int) -
         raise CorruptSnapshot("it is empty")
     unpacking.finish()
     parser.finish()
+    tree.last_zxid = max(parser.end_zxid, 0 if parser.digest is None else parser.digest.zxid)
 
 
-async def _load(disk: Disk, name: str, tree: DataTree) -> tuple[DataTree, SnapshotDigest | None]:
+async def _load(disk: Disk, name: str, tree: DataTree) -> SnapshotParser:
     parser = SnapshotParser(tree)
     unpacking = unpacker(name)
     packed = bool(method_of(name))
@@ -186,7 +204,7 @@ async def _load(disk: Disk, name: str, tree: DataTree) -> tuple[DataTree, Snapsh
                 await trio.lowlevel.checkpoint()
     unpacking.finish()
     parser.finish()
-    return tree, parser.digest
+    return parser
 
 
 async def passes_quick_check(disk: PurgeableDisk, name: str) -> bool:
@@ -212,6 +230,16 @@ async def remove_unfinished(disk: Disk) -> None:
     for name in await disk.list():
         if name.startswith(f"{TEMPORARY}{SNAPSHOT}."):
             await disk.remove(name)
+
+
+async def total_size(snapshots: PurgeableDisk, logs: PurgeableDisk) -> int:
+    """Return the total size of all snapshots and logs."""
+    size = 0
+    for disk, prefix in ((snapshots, SNAPSHOT), (logs, LOG)):
+        for _, name in sorted_by_zxid(await disk.list(), prefix):
+            with suppress(StorageError):  # `trioquorum purge` may have removed it meanwhile.
+                size += await disk.size(name)
+    return size
 
 
 async def size_of_newest(disk: Disk) -> int:
@@ -252,16 +280,36 @@ async def purge(
     begun = sorted_by_zxid(await logs.list(), LOG)
     if history is not None:
         oldest = await _oldest_retained(snapshots, logs, found, begun, oldest, history)
-    first_kept = _first_log_for(begun, oldest)
+    await _remove_before(snapshots, logs, oldest, _first_log_for(begun, oldest), events, low_space=False)
+
+
+async def compact(snapshots: PurgeableDisk, logs: PurgeableDisk, events: Events) -> None:
+    """Delete everything that recovery from the newest valid snapshot does not need. For a nearly full disk.
+
+    Unlike ``purge`` it also deletes the log that ends exactly at the snapshot, which only lagging learners could use.
+
+    Raises:
+        DiskFailed: a file could not be removed.
+    """
+    for zxid, name in reversed(sorted_by_zxid(await snapshots.list(), SNAPSHOT)):
+        if await passes_quick_check(snapshots, name):
+            first_log = _first_log_for(sorted_by_zxid(await logs.list(), LOG), zxid + 1)
+            await _remove_before(snapshots, logs, zxid, first_log, events, low_space=True)
+            return
+
+
+async def _remove_before(
+    snapshots: PurgeableDisk, logs: PurgeableDisk, oldest: int, first_kept: int, events: Events, *, low_space: bool
+) -> None:
     # Oldest first, so that a crash leaves no gap.
-    old_logs = [name for zxid, name in begun if zxid < first_kept]
-    old_snapshots = [name for zxid, name in found if zxid < oldest]
+    old_logs = [name for zxid, name in sorted_by_zxid(await logs.list(), LOG) if zxid < first_kept]
+    old_snapshots = [name for zxid, name in sorted_by_zxid(await snapshots.list(), SNAPSHOT) if zxid < oldest]
     for name in old_snapshots:
         await snapshots.remove(name)
     for name in old_logs:
         await logs.remove(name)
     if old_logs or old_snapshots:
-        events.emit(FilesPurged(files=(*old_snapshots, *old_logs)))
+        events.emit(FilesPurged(files=(*old_snapshots, *old_logs), low_space=low_space))
 
 
 _TIME_AT: Final = len(HEADER) + 12 + 20

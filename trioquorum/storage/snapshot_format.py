@@ -28,10 +28,11 @@ from trioquorum.storage.log_format import RECORD_BYTES_MAX
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import VERSION
 from trioquorum.tree.node import PERSISTED, walked, write_leaf, write_persisted
-from trioquorum.tree.paths import ROOT
+from trioquorum.tree.paths import CONFIG, ROOT
 from trioquorum.tree.table import NodeTable
 from trioquorum.wire.fields import decode_buffer, decode_text, encode_text, write_text
 from trioquorum.wire.records import Acl
+from trioquorum.wire.zxid import counter_of
 
 HEADER: Final = b"ZKSN\x00\x00\x00\x02" + b"\xff" * 8
 MAGIC: Final = HEADER[:4]
@@ -63,7 +64,7 @@ class SnapshotParser:
     must accept the parents of every node that it accepts.
 
     ``digest`` is available after ``finish``. The caller sets the tree's ``last_zxid`` from the file name.
-    ``newest_zxid`` is the highest zxid in any node, kept or not; it is computed only with ``wanted``.
+    ``newest_zxid`` is the highest zxid in any node, kept or not.
     """
 
     def __init__(
@@ -89,6 +90,12 @@ class SnapshotParser:
         self._checksum = 1
         self._step: Callable[[], bool] = self._sessions_count if body else self._header
         self._left = 0
+
+    @property
+    def end_zxid(self) -> int:
+        """The last transaction that the snapshot is known to reflect, at least in part; 0 if that is unknown."""
+        ends = (self.newest_zxid, 0 if self.digest is None else self.digest.zxid)
+        return max([zxid for zxid in ends if counter_of(zxid)], default=0)
 
     def feed(self, chunk: bytes) -> None:
         """Parse the next chunk.
@@ -227,14 +234,15 @@ class SnapshotParser:
             path = decode_text(data, at)[0]
             if path is None or (path and not path.startswith("/")):
                 raise CorruptSnapshot(f"invalid node path {path!r}")
-            if self._wanted_path is not None:
-                stat_at = fixed_at + _ACL_ID_BYTES
-                self.newest_zxid = max(
-                    self.newest_zxid, read_i64_be(data, stat_at + _MZXID_AT), read_i64_be(data, stat_at + _PZXID_AT)
-                )
-                if not self._wanted_path(path or ROOT):
-                    at = end
-                    continue
+            stat_at = fixed_at + _ACL_ID_BYTES
+            mzxid: int = read_i64_be(data, stat_at + _MZXID_AT)
+            pzxid: int = read_i64_be(data, stat_at + _PZXID_AT)
+            # The configuration znode may be written from the membership file, ahead of the log.
+            if (mzxid > self.newest_zxid or pzxid > self.newest_zxid) and (path != CONFIG or self._wanted_path):
+                self.newest_zxid = max(mzxid, pzxid)
+            if self._wanted_path is not None and not self._wanted_path(path or ROOT):
+                at = end
+                continue
             acl_id: int = read_i64_be(data, fixed_at)
             stat = data[fixed_at + _ACL_ID_BYTES : end]
             if self._zxid_max is not None:

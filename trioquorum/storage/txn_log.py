@@ -31,6 +31,7 @@ import trio
 from trioquorum.errors import CorruptLog, PeerProtocolError
 from trioquorum.events import Events, LogTruncated, TornTailCut
 from trioquorum.storage.async_log_file import NowaitFile
+from trioquorum.storage.completeness import Completeness
 from trioquorum.storage.disk import AppendFile, Disk
 from trioquorum.storage.log_format import (
     FRONT,
@@ -221,6 +222,7 @@ class TxnLog:
         self.last_zxid = 0
         self.base = 0
         self.disk = disk
+        self.completeness = Completeness(disk, None)
         self._events = events
         self._append_bytes_max = append_bytes_max
         self._file: AppendFile | None = None
@@ -279,7 +281,7 @@ class TxnLog:
     async def _files(self) -> list[tuple[int, str]]:
         return sorted_by_zxid(await self.disk.list(), LOG)
 
-    async def _files_from(self, zxid: int) -> list[str]:
+    async def files_from(self, zxid: int) -> list[str]:
         """Return the file that may contain ``zxid`` and all later ones, oldest first."""
         files = await self._files()
         first = sum(1 for start, _ in files[1:] if start <= zxid)
@@ -294,7 +296,7 @@ class TxnLog:
         return await self._reader(zxid, with_predecessor=True)
 
     async def _reader(self, zxid: int, *, with_predecessor: bool) -> LogReader:
-        files = await self._files_from(zxid)
+        files = await self.files_from(zxid)
         sizes = self._sizes()
         begun = [name for name in files if sizes.get(name) != 0]
         return LogReader(self.disk, begun, sizes, zxid, with_predecessor=with_predecessor)
@@ -312,9 +314,13 @@ class TxnLog:
         """Return the total size of the file that may contain ``zxid`` and all later ones."""
         sizes = self._sizes()
         total = 0
-        for name in await self._files_from(zxid):
+        for name in await self.files_from(zxid):
             total += sizes[name] if name in sizes else await self.disk.size(name)
         return total
+
+    async def preallocated(self) -> int:
+        """Return the size of the unused space at the end of the open file."""
+        return 0 if self._file is None else max(await self.disk.size(self._name) - self._size, 0)
 
     # Writing
 
@@ -325,14 +331,19 @@ class TxnLog:
             DiskFailed: the state on disk is unknown; the peer stops.
         """
         data = encode_records(payloads)
+        new_file = False
         if self._file is None:
+            await self.completeness.persist_loss()
             if self._end > len(HEADER):
                 self._file = await self.disk.open_append(self._name, self._end)
             else:
                 self._file = await self._begin_file(payload_zxid(payloads[0]))
-                data = header(max(self.last_zxid, self.base)) + data
+                data, new_file = header(max(self.last_zxid, self.base)) + data, True
         await self._file.append(data)
         self.last_zxid = payload_zxid(payloads[-1])
+        if new_file:
+            # Before anything in the file is acknowledged, so that its loss is always noticed.
+            await self.completeness.extend(self.last_zxid)
 
     async def _begin_file(self, zxid: int) -> AppendFile:
         """Open an empty log file. A header-only file is reused and emptied, as its preceding zxid may be stale."""
@@ -353,6 +364,14 @@ class TxnLog:
             await self._forget_file()
         else:
             await trio.lowlevel.checkpoint()
+
+    async def create_next(self) -> None:
+        """Create the next file, with only a header, after ``roll``. Its name shows where the previous file ends."""
+        last = max(self.last_zxid, self.base)
+        if last and not self._name:
+            name = file_name(LOG, last + 1)
+            await self.disk.write_atomic(name, header(last))
+            self._name, self._end = name, len(HEADER)
 
     async def _forget_file(self) -> None:
         file, self._file = self._file, None

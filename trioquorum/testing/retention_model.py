@@ -8,13 +8,14 @@ import msgspec
 
 from trioquorum.errors import PeerProtocolError, StorageError
 from trioquorum.invariants import invariant
-from trioquorum.storage import database, provenance
+from trioquorum.storage import provenance
 from trioquorum.storage.epochs import NEXT
 from trioquorum.storage.log_format import FRONT, HEADER, MAGIC, last_record, parse_records, previous_zxid
 from trioquorum.storage.memory_disk import Files
+from trioquorum.storage.set_aside import RESYNC_MARKER
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid, zxid_of
 
-_TRANSIENT: Final = (NEXT, database.RESYNC_MARKER, provenance.MARKER)
+_TRANSIENT: Final = (NEXT, RESYNC_MARKER, provenance.MARKER)
 
 
 class Damage(msgspec.Struct, frozen=True):

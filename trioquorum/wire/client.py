@@ -12,6 +12,7 @@ from trioquorum.wire.jute import Record
 from trioquorum.wire.records import (
     OPEN_ACL_BYTES,
     OPEN_ACL_LIST,
+    REFUSED_WHEN_DISK_FULL,
     SYNC_CONNECTED,
     ConnectRequest,
     ConnectResponse,
@@ -222,6 +223,17 @@ def parts_of_multi(body: bytes, at: int = 0) -> Iterator[tuple[int, Record]]:
         else:
             raise PeerProtocolError(f"operation {op} is not allowed inside a multi")
         yield op, record
+
+
+def needs_disk_space(op: int, body: bytes, at: int = 0) -> bool:
+    """Return True if a request is refused while disks are nearly full. A multi that only deletes is accepted."""
+    if op != Op.MULTI:
+        return op in REFUSED_WHEN_DISK_FULL
+    try:
+        kinds = {kind for kind, _ in parts_of_multi(body, at)}
+    except PeerProtocolError:
+        return True
+    return not {Op.DELETE} <= kinds <= {Op.DELETE, Op.CHECK}
 
 
 def parts_of_multi_read(body: bytes, at: int = 0) -> Iterator[tuple[int, PathWatchRequest]]:

@@ -66,8 +66,8 @@ WRITES = frozenset(
 )
 """Opcodes that go through the leader and become transactions."""
 
-REFUSED_WHEN_DISK_FULL = WRITES - {Op.CLOSE_SESSION, Op.RECONFIG}
-"""Opcodes refused while disks are nearly full. Session operations and reconfig are still accepted."""
+REFUSED_WHEN_DISK_FULL = WRITES - {Op.CLOSE_SESSION, Op.RECONFIG, Op.DELETE}
+"""Opcodes refused while disks are nearly full. Session operations, reconfig and deletes are still accepted."""
 
 
 class Xid(IntEnum):

@@ -69,7 +69,7 @@ class Terms:
 
         A peer has everything that preceded its current epoch, whether or not a transaction followed.
         """
-        current = self._view.current(peer)
+        current = self._view.claimed(peer)
         return current, max(self._view.logged(peer), first_of(current))
 
     def proposes_epoch(self, epoch: int, leader: int) -> None:
@@ -351,6 +351,8 @@ class SafetyView:
     def __init__(self, peers: Mapping[int, Watched]) -> None:
         self._peers = peers
         self.scripted: set[int] = set()
+        self.incomplete: set[int] = set()
+        """Peers that have reported lost data and not yet synchronized; they must claim epoch 0."""
 
     def logged(self, peer: int) -> int:
         """Return the last zxid that is durable on ``peer``."""
@@ -367,6 +369,10 @@ class SafetyView:
     def current(self, peer: int) -> int:
         """currentEpoch on the disk of ``peer``, −1 without one."""
         return _or_minus_one(self._peers[peer].disk.epoch(CURRENT))
+
+    def claimed(self, peer: int) -> int:
+        """The currentEpoch that ``peer`` may report to others."""
+        return 0 if peer in self.incomplete else self.current(peer)
 
     def membership(self, peer: int) -> int:
         """Return the highest membership version, proposed or committed, on the disk of ``peer``; 0 if there is none."""
@@ -413,6 +419,10 @@ UNTRUSTED: Final = -1
 WATCHED: Final = (events.PeerStarted, events.PhaseChanged, events.StateChanged, events.Established)
 
 
+def _begins_to_lead(event: events.Event) -> bool:
+    return isinstance(event, events.PhaseChanged) and event.phase == "synchronization"
+
+
 class EpochsOnDisk:
     """Checks each peer's epoch files across restarts."""
 
@@ -422,6 +432,10 @@ class EpochsOnDisk:
 
     def event(self, peer: int, event: events.Event) -> None:
         """Check the disk after each event that may follow a write."""
+        if isinstance(event, events.DataUntrusted):
+            self._view.incomplete.add(peer)
+        elif isinstance(event, events.PeerStarted | events.SyncReceived) or _begins_to_lead(event):
+            self._view.incomplete.discard(peer)
         if isinstance(event, WATCHED):
             accepted, current = self._view.accepted(peer), self._view.current(peer)
             had = self._seen.get(peer, (-1, -1))
@@ -440,9 +454,9 @@ class EpochsOnDisk:
         elif isinstance(event, events.SyncReceived):
             self._check_history(peer, event.zxid)
         elif isinstance(event, events.RoundStarted) and event.leader == peer and event.zxid != UNTRUSTED:
-            logged, current = self._view.logged(peer), self._view.current(peer)
+            logged, current = self._view.logged(peer), self._view.claimed(peer)
             invariant(
-                self._view.holds(peer, event.zxid)
+                (self._view.holds(peer, event.zxid) or (event.zxid == 1 and peer in self._view.incomplete))
                 and (event.zxid >= logged or event.zxid == -1)  # it may not vote
                 and event.peer_epoch == current,
                 "a vote matches the disk",

@@ -1,0 +1,130 @@
+"""The ``complete`` file: whether a replica still holds everything that it acknowledged (quorum-protocol §21.1).
+
+Zab is safe only if no voter forgets a transaction. The file, kept next to the log, names a zxid that the data must
+reach. It is raised before anything in a new log file is acknowledged, and before a snapshot allows older files to go,
+so the loss of any file at the end of the history is noticed. A replica is **incomplete** if
+
+- the file is missing although ``origin`` says that it was written: the log directory was lost or is not mounted;
+- the data ends before the zxid in the file, or before one that ``origin`` or the newest snapshot shows to be committed;
+- the file says so, because the replica was found incomplete earlier and has changed since.
+
+Only a synchronization with a leader, an accepted rollback of all voters, or ``restore``, ``import`` and ``recover``
+make it complete again. Data written by ZooKeeper or an earlier version has no such file, and gets one at its first
+start. ``zab/handshake.py`` decides what an incomplete voter counts for.
+"""
+
+from typing import Final, Self
+
+import msgspec
+import trio
+
+from trioquorum.storage.disk import Disk
+
+COMPLETE: Final = "complete"
+
+
+class Completeness:
+    """One replica's ``complete`` file.
+
+    ``loss`` says why the replica is incomplete, and is empty if it is complete. ``usable`` is false if its data must
+    not be served even when no voter has more: it holds part of a transaction, or its log volume may only be unmounted.
+    ``fuzzy`` is true between receiving a leader's snapshot and the transactions that make it exact.
+    """
+
+    def __init__(self, disk: Disk, stored: "_File | None") -> None:
+        self.loss = "" if stored is None else stored.loss
+        self.usable = stored is None or stored.usable
+        self.fuzzy = stored is not None and stored.fuzzy
+        self._disk = disk
+        self._stored = stored
+        self._zxid = 0 if stored is None else int(stored.zxid, 16)
+        self._writing = trio.Lock()
+
+    @classmethod
+    async def load(cls, disk: Disk) -> Self:
+        """Read the file from the log directory. One that cannot be parsed makes the replica incomplete."""
+        names = await disk.list()
+        if f"{COMPLETE}.tmp" in names:
+            await disk.remove(f"{COMPLETE}.tmp")
+        try:
+            return cls(disk, msgspec.json.decode(await disk.read(COMPLETE), type=_File) if COMPLETE in names else None)
+        except (msgspec.DecodeError, ValueError):
+            return cls(disk, _File(loss=f"the file {COMPLETE} is corrupt"))
+
+    @property
+    def exists(self) -> bool:
+        """True if the file is on disk."""
+        return self._stored is not None
+
+    def assess(self, last_zxid: int, *, snapshot_end: int, committed: int, expected: bool, has_log: bool) -> None:
+        """Decide at startup whether the data, which ends at ``last_zxid``, is complete.
+
+        ``snapshot_end`` is the last transaction that the loaded snapshot reflects. ``committed`` and ``expected`` come
+        from ``origin``: a zxid known to be committed and durable, and whether this file was written.
+        """
+        reached = max(self._zxid, committed)
+        if last_zxid < snapshot_end and not self.fuzzy:
+            self.lose(f"the log ends at {last_zxid:#x}, but the newest snapshot needs it up to {snapshot_end:#x}")
+            self.usable = False
+        elif expected and not self.exists:
+            self.lose(f"the log directory was replaced or is not mounted: the file {COMPLETE} is missing")
+            self.usable = has_log
+        elif last_zxid < reached:
+            self.lose(f"the data ends at {last_zxid:#x}, but this server had logged {reached:#x}")
+
+    def lose(self, reason: str) -> None:
+        """Mark the replica as incomplete, in memory only: putting the files back and restarting undoes it."""
+        self.loss = self.loss or reason
+
+    async def persist_loss(self) -> None:
+        """Record a loss on disk. Call before changing the data, which might hide the evidence."""
+        if self.loss:
+            await self._write()
+
+    async def create(self, zxid: int) -> None:
+        """Start tracking a complete replica whose data reaches ``zxid``, unless it is tracked already."""
+        if not self.exists and not self.loss:
+            self._zxid = zxid
+            await self._write()
+
+    async def extend(self, zxid: int) -> None:
+        """Record that everything up to ``zxid`` is durable, if the replica is tracked and complete."""
+        if self.exists and not self.loss and zxid > self._zxid:
+            self._zxid = zxid
+            await self._write()
+
+    async def retract(self, zxid: int, *, fuzzy: bool = False) -> None:
+        """Prepare for a truncation or a snapshot transfer, during which the data may reach only ``zxid``."""
+        self._zxid = min(self._zxid, zxid)
+        self.fuzzy = self.fuzzy or fuzzy
+        if self.exists or self.loss:
+            await self._write()
+
+    async def synchronized(self, zxid: int) -> None:
+        """Record that the replica holds a leader's whole history, up to ``zxid``, which makes it complete."""
+        if self.loss or self.fuzzy:
+            self.loss, self.usable, self.fuzzy, self._zxid = "", True, False, zxid
+            await self._write()
+
+    async def _write(self) -> None:
+        # Shielded: memory must not stay ahead of the disk when a role is cancelled.
+        with trio.CancelScope(shield=True):
+            async with self._writing:
+                file = _File(f"{self._zxid:x}", self.loss, self.usable, self.fuzzy)
+                if file != self._stored:
+                    await self._disk.write_atomic(COMPLETE, msgspec.json.encode(file))
+                    self._stored = file
+
+
+class _File(msgspec.Struct, frozen=True, omit_defaults=True):
+    """JSON schema of the ``complete`` file; ``zxid`` is hexadecimal."""
+
+    zxid: str = "0"
+    loss: str = ""
+    usable: bool = True
+    fuzzy: bool = False
+
+
+def encode_complete(zxid: int, loss: str = "") -> bytes:
+    """Return the contents of the ``complete`` file for data that an operator's command wrote, up to ``zxid``."""
+    return msgspec.json.encode(_File(f"{zxid:x}", loss))

@@ -1,0 +1,91 @@
+"""Saves the transactions that a synchronization is about to discard (disk-format §1).
+
+They were almost always never committed. But after a rollback, or if a disk silently lost data, some may have been
+acknowledged, and the server cannot tell. So they are first copied to ``version-2/quarantine``, as ordinary log and
+snapshot files that ``trioquorum log dump`` and ``trioquorum snapshot dump`` read. Files are named after the zxid and
+the number of the incident, such as ``log.100000005.3``.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from trioquorum.errors import CorruptLog
+from trioquorum.events import DataQuarantined, Events
+from trioquorum.storage.compression import method_of, suffix_of
+from trioquorum.storage.disk import QUARANTINE, Disk
+from trioquorum.storage.log_format import encode_records, header
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name, sorted_by_zxid
+from trioquorum.storage.txn_log import FileReader, TxnLog
+
+BYTES_MAX: Final = 256 << 20
+FILES_MAX: Final = 64
+"""Beyond either limit the oldest incidents are deleted. The newest one is always kept."""
+
+COPY_BYTES: Final = 1 << 20
+
+
+async def quarantine(disk: Disk, log: TxnLog, after: int, snapshots_after: int, events: Events) -> None:
+    """Durably copy the transactions after zxid ``after`` to the quarantine directory of ``disk``, if there are any.
+
+    Snapshots newer than ``snapshots_after`` are copied too, unless the copied transactions cover them.
+
+    Raises:
+        DiskFailed: the copy failed, so nothing may be discarded.
+    """
+    snapshots = [each for each in sorted_by_zxid(await disk.list(), SNAPSHOT) if each[0] > max(after, snapshots_after)]
+    if log.last_zxid <= after and not snapshots:
+        return
+    async with disk.open_quarantine() as (target, path):
+        incident = max(map(_incident_of, await target.list()), default=0) + 1
+        files: list[str] = []
+        count, uncovered = 0, {zxid for zxid, _ in snapshots}
+        if log.last_zxid > after:
+            files.append(f"{file_name(LOG, after + 1)}.{incident}")
+            count = await _copy_log(log, after, target, files[0], uncovered)
+        for zxid, name in [each for each in snapshots if each[0] in uncovered][-1:]:
+            files.append(f"{file_name(SNAPSHOT, zxid)}.{incident}{suffix_of(method_of(name))}")
+            await _copy_file(disk, name, target, files[-1])
+        await _prune(target, await target.list(), incident)
+    events.emit(DataQuarantined(zxid=after, transactions=count, directory=path or QUARANTINE, files=tuple(files)))
+
+
+async def _copy_log(log: TxnLog, after: int, target: Disk, name: str, uncovered: set[int]) -> int:
+    """Copy every readable record after ``after``, remove their zxids from ``uncovered``, and return their number."""
+    count = 0
+    async with target.stream_atomic(name) as file:
+        await file.write(header(after))
+        for source in await log.files_from(after):
+            reader = FileReader(log.disk, source)
+            try:
+                while batch := await reader.next_batch():
+                    if records := [record for record in batch if record[0] > after]:
+                        count += len(records)
+                        uncovered.difference_update(zxid for zxid, _ in records)
+                        await file.write(encode_records([payload for _, payload in records]))
+            except CorruptLog:
+                continue  # The rest of this file is unreadable anyway.
+    return count
+
+
+async def _copy_file(disk: Disk, name: str, target: Disk, new_name: str) -> None:
+    at = 0
+    async with target.stream_atomic(new_name) as file:
+        while chunk := await disk.read_at(name, at, COPY_BYTES):
+            at += len(chunk)
+            await file.write(chunk)
+
+
+async def _prune(target: Disk, names: Sequence[str], newest: int) -> None:
+    """Delete the oldest files beyond the limits, and temporary files left by a crash."""
+    size = 0
+    for count, name in enumerate(sorted(names, key=_incident_of, reverse=True), 1):
+        size += await target.size(name)
+        incident = _incident_of(name)
+        if name.startswith("tmp.") or (0 < incident < newest and (size > BYTES_MAX or count > FILES_MAX)):
+            await target.remove(name)
+
+
+def _incident_of(name: str) -> int:
+    """Return the incident number in the name of a quarantined file, or 0 for any other file."""
+    parts = name.split(".")
+    return int(parts[2]) if parts[0] in (LOG, SNAPSHOT) and len(parts) > 2 and parts[2].isdecimal() else 0

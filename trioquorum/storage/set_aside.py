@@ -1,0 +1,82 @@
+"""Moves a server's data aside for ``serve --resync``, so that it is fetched from the leader (quorum-protocol §21).
+
+The epoch and membership files stay, because they record promises made to other peers. The new directory is prepared
+under a temporary name (``FRESH``) and renamed once the old one has been moved.
+"""
+
+import shutil
+from pathlib import Path
+from typing import Final
+
+from trioquorum.errors import StorageError
+from trioquorum.portable import flush_path
+from trioquorum.storage.disk import RealDisk, sync_folder
+from trioquorum.storage.epochs import ACCEPTED, COMMITTED, CURRENT, NEXT
+
+RESYNC_MARKER: Final = "resync"
+"""Marker file in a data directory that is waiting for the leader's data."""
+
+ASIDE: Final = ".aside"
+FRESH: Final = ".resync"
+RECOVERED: Final = ".recovered"
+"""Suffix of a directory that ``trioquorum recover`` has written in full, and is about to put in place."""
+
+KEPT_FILES: Final = (ACCEPTED, CURRENT, COMMITTED, NEXT)
+
+
+def set_aside(folder: Path, log_folder: Path) -> list[Path]:
+    """Move the snapshot directory and a separate log directory aside, and return their new paths.
+
+    After a crash, calling this function again or ``finish_set_aside`` completes the move.
+
+    Raises:
+        StorageError: a running server holds the lock on the data.
+        OSError: a directory cannot be moved.
+    """
+    finish_set_aside(folder)
+    for each in {folder, log_folder}:
+        if each.is_dir():
+            RealDisk(each).close()  # Raises if another process holds the lock.
+    fresh = folder.with_name(folder.name + FRESH)
+    shutil.rmtree(fresh, ignore_errors=True)
+    fresh.mkdir(parents=True)
+    for name in KEPT_FILES:
+        if (folder / name).is_file():
+            shutil.copyfile(folder / name, fresh / name)
+    (fresh / RESYNC_MARKER).touch()
+    for file in [*fresh.iterdir(), fresh, fresh.parent]:
+        _flush(file)
+    # Move snapshots first: logs without a snapshot are refused, but a snapshot without its log would look complete.
+    moved = [move_aside(folder, ASIDE)] if folder.is_dir() else []
+    fresh.rename(folder)
+    _flush(folder.parent)
+    if log_folder != folder and log_folder.is_dir():
+        moved.append(move_aside(log_folder, ASIDE))
+        _flush(log_folder.parent)
+    return moved
+
+
+def finish_set_aside(folder: Path) -> None:
+    """Finish ``set_aside`` or a recovery that was interrupted between its two renames."""
+    fresh, recovered = folder.with_name(folder.name + FRESH), folder.with_name(folder.name + RECOVERED)
+    if folder.exists():
+        shutil.rmtree(recovered, ignore_errors=True)  # Otherwise it would be put in place at some later time.
+    elif recovered.is_dir() or (fresh / RESYNC_MARKER).is_file():
+        (recovered if recovered.is_dir() else fresh).rename(folder)
+        _flush(folder.parent)
+
+
+def move_aside(folder: Path, mark: str) -> Path:
+    """Rename a directory to its name plus ``mark`` and the first unused number, and return the new path."""
+    number = 1
+    while (aside := folder.with_name(f"{folder.name}{mark}-{number}")).exists():
+        number += 1
+    folder.rename(aside)
+    return aside
+
+
+def _flush(path: Path) -> None:
+    try:
+        (sync_folder if path.is_dir() else flush_path)(path)
+    except OSError as error:
+        raise StorageError(f"{path}: cannot be flushed: {error.strerror}") from None
