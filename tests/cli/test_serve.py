@@ -9,6 +9,7 @@ import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from importlib.metadata import requires
 from pathlib import Path
 from typing import Any
 
@@ -522,4 +523,5 @@ def test_a_server_loads_nothing_heavy_that_it_does_not_use(tmp_path: Path) -> No
     loaded = ran.stdout.split()
     assert loaded[0] == "loaded"
     assert "trioquorum.peer.run" in loaded or "trioquorum.process.log" in loaded
-    assert not set(HEAVY) & set(loaded)
+    needed_by_typer = {"pydantic"} if any(each.startswith("pydantic") for each in requires("typer")) else set()
+    assert set(HEAVY) & set(loaded) <= needed_by_typer

@@ -26,7 +26,7 @@ from trioquorum.cli import (
 from trioquorum.cli.connection import ADMIN_ONLY, with_connection
 from trioquorum.cli.prompt import HELP_OPTIONS, Root
 from trioquorum.cli.znodes import as_command
-from trioquorum.process.build import BUILD, why_plain
+from trioquorum.process.build import BUILD
 
 _PRIVATE: Final = frozenset(("serve", "ensemble", "backup", "restore", "export", "import", "recover"))
 """Commands that write files containing every znode. They run with a umask that denies access to other users."""
@@ -82,8 +82,6 @@ app.add_typer(files.snapshot_app, name="snapshot")
 def _version(wanted: bool) -> None:
     if wanted:
         typer.echo(f"trioquorum {BUILD}")
-        if reason := why_plain():
-            typer.echo(f"plain Python, which is slower: {reason}", err=True)
         raise typer.Exit
 
 

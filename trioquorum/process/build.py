@@ -22,11 +22,6 @@ def describe_build() -> str:
     return f"{BUILD}, {COMPILE_HINT}" if __version__ == BUILD else BUILD
 
 
-def why_plain() -> str | None:
-    """Return how to get the compiled build; ``None`` if this is one."""
-    return "install a platform wheel, or from source with TRIOQUORUM_COMPILE=1" if __version__ == BUILD else None
-
-
 def build_date() -> str:
     """Return the installation's modification time in the format of ZooKeeper's build date, which tools parse."""
     try:
