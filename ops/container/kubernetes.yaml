@@ -43,7 +43,9 @@ spec:
                 labelSelector: {matchLabels: {app: zookeeper}}
       containers:
         - name: zookeeper
-          image: trioquorum
+          # The image built from the Containerfile. For a cluster with a registry, push it there and change this name.
+          image: localhost/trioquorum:latest
+          imagePullPolicy: IfNotPresent
           # Pods are numbered from 0, peers from 1.
           command: ["/bin/sh", "-c", "export ZOO_MY_ID=$((${HOSTNAME##*-} + 1)); exec /entrypoint"]
           env:
