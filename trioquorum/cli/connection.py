@@ -211,7 +211,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             raise ConfigError(f"{self.auth_file}: write each identity like digest:name:password")
         return [(scheme, secret) for scheme, _, secret in found]
 
-    def _sasl(self) -> tuple[str, str] | None:
+    def sasl(self) -> tuple[str, str] | None:
         """Return the SASL user name and password, if the auth file has them."""
         found = [secret.partition(":") for scheme, secret in self._identities() if scheme == SASL]
         if len(found) > 1 or not all(password for _, _, password in found):
@@ -229,7 +229,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             self.connect_string(),
             session_timeout_ms=session_timeout_ms,
             connect_timeout_ms=int(self.wait_s * 1000),
-            sasl=self._sasl(),
+            sasl=self.sasl(),
             tls=tls_from_options(self.tls_authority, self.tls_certificate),
         )
 

@@ -99,9 +99,23 @@ def tls_from_options(
     for file in filter(None, (authority, certificate)):
         file.open("rb").close()  # OpenSSL's own errors do not name the file.
     any_server = any_server and authority is None
-    context = unverified_tls_context() if any_server else ssl.create_default_context(cafile=authority)
+    context = unverified_tls_context() if any_server else _verifying_tls_context(authority)
     if certificate is not None:
         context.load_cert_chain(certificate)
+    return context
+
+
+def _verifying_tls_context(authority: Path | None) -> ssl.SSLContext:
+    """Return a client context with the server's own rules: any certificate in ``authority`` is a trust anchor.
+
+    ``ssl.create_default_context`` is stricter since Python 3.13, and rejects CAs that Java and our servers accept.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    if authority is None:
+        context.load_default_certs()
+    else:
+        context.load_verify_locations(authority)
     return context
 
 

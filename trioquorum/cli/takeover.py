@@ -8,11 +8,12 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from trioquorum.cli.shared import ClientCertificate, ServerCaOption, reporting_errors, tls_from_options
+from trioquorum.cli.connection import ConnectionOptions
+from trioquorum.cli.shared import ClientCertificate, DryRun, ServerCaOption, reporting_errors, tls_from_options
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.errors import ConfigError
 from trioquorum.process.lifecycle import Exit
-from trioquorum.takeover.checks import Kind, read_file
+from trioquorum.takeover.checks import Kind, Login, read_file
 from trioquorum.takeover.rolling_replace import Move, Steps, Stuck, View
 
 NAMES: Final = ("id", "address", "runs", "role", "zxid")
@@ -23,7 +24,8 @@ def takeover(
     files: Annotated[list[Path], typer.Argument(help="A server's zoo.cfg. Further files are compared with the first.")],
     back: Annotated[bool, typer.Option("--back", help="Migrate back to ZooKeeper.")] = False,
     go: Annotated[
-        bool, typer.Option("--go", help="Guide the migration: print each step, and wait until it is done.")
+        bool,
+        typer.Option("--go", "--yes", "-y", help="Guide the migration: print each step, and wait until it is done."),
     ] = False,
     only: Annotated[list[int] | None, typer.Option(help="Replace only this server; can be repeated.")] = None,
     stop: Annotated[
@@ -38,6 +40,10 @@ def takeover(
     ] = None,
     tls_authority: ServerCaOption = None,
     tls_certificate: ClientCertificate = None,
+    auth_file: Annotated[
+        Path | None, typer.Option(help="A file with logins, one per line: sasl:name:password, digest:name:password.")
+    ] = None,
+    dry_run: DryRun = False,
 ) -> None:
     """Migrate a live ZooKeeper ensemble to trioquorum, or back. Without --go, only report what would prevent it."""
     to: Kind = "ZooKeeper" if back else "trioquorum"
@@ -46,8 +52,10 @@ def takeover(
             raise ConfigError("--stop and --start go together, and with --go")
         steps = _steps(to, stop, start)
         tls = tls_from_options(tls_authority, tls_certificate, any_server=True)
+        options = ConnectionOptions(auth_file=auth_file)
+        login = Login(sasl=options.sasl(), identities=tuple(options.identities()))
         try:
-            trio.run(_move, files, overrides or (), to, steps, patience_s, only or (), go, tls)
+            trio.run(_move, files, overrides or (), to, steps, patience_s, only or (), go and not dry_run, tls, login)
         except Stuck as error:
             typer.echo(f"trioquorum: {error}", err=True)
             typer.echo(
@@ -75,8 +83,9 @@ async def _move(
     only: Sequence[int],
     go: bool,
     tls: ssl.SSLContext | None,
+    login: Login,
 ) -> None:
-    move = Move([await read_file(path, overrides) for path in paths], to, typer.echo, patience_s, tls)
+    move = Move([await read_file(path, overrides) for path in paths], to, typer.echo, patience_s, tls, login)
     view = await move.view()
     known = [each.member.id for each in view.servers]
     if unknown := set(only) - set(known):

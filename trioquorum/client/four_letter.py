@@ -2,6 +2,7 @@
 
 import re
 import ssl
+from collections.abc import Callable
 from typing import Final
 
 import anyio
@@ -25,8 +26,12 @@ async def four_letter_word(
     timeout_s: float = QUERY_TIMEOUT_S,
     bytes_max: int = ANSWER_BYTES_MAX,
     tls: ssl.SSLContext | None = None,
+    on_tls_error: Callable[[ssl.SSLError], object] = lambda _: None,
 ) -> str | None:
-    """Send one four-letter word; return the response, or ``None`` on error or timeout. ``tls`` is for a TLS port."""
+    """Send one four-letter word; return the response, or ``None`` on error or timeout.
+
+    ``tls`` is for a TLS port. ``on_tls_error`` is called if TLS was the reason for a failure.
+    """
     answer = b""
     with anyio.move_on_after(timeout_s):
         await anyio.lowlevel.checkpoint()
@@ -37,7 +42,9 @@ async def four_letter_word(
                     answer += await stream.receive()
         except anyio.EndOfStream:
             pass
-        except (OSError, anyio.BrokenResourceError):
+        except (OSError, anyio.BrokenResourceError) as error:
+            if isinstance(error, ssl.SSLError):
+                on_tls_error(error)
             return None
         return answer.decode(errors="replace")
     return None

@@ -2,7 +2,8 @@
 
 import ssl
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -151,9 +152,12 @@ async def _ask_all(
 ) -> tuple[list[PeerStatus], list[QuorumConfig], set[int], dict[int, _Links]]:
     """Query the targets. Return their statuses, their configurations, the unlisted learners and the link probes."""
     answers: dict[tuple[int, str], str | None] = {}
+    tls_problems: dict[int, str] = {}
 
     async def ask_one(index: int, address: Address, word: str) -> None:
-        answers[index, word] = await four_letter_answer(address, word, tls=tls)
+        answers[index, word] = await four_letter_answer(
+            address, word, tls=tls, on_tls_problem=partial(tls_problems.setdefault, index)
+        )
 
     async with trio.open_nursery() as nursery:
         for index, target in enumerate(targets):
@@ -164,6 +168,8 @@ async def _ask_all(
     for index, target in enumerate(targets):
         srvr, mntr, conf = (answers.get((index, word)) for word in _WORDS)
         peers.append(_status(target, srvr, mntr))
+        if srvr is None and index in tls_problems:
+            peers[-1].problem = tls_problems[index]
         peers[-1].refusals = parse_refusals(srvr or "") or parse_refusals(conf or "")
         my_id, config = _configuration(conf or "")
         if peers[-1].id is None:
@@ -253,14 +259,36 @@ def _membership_of(peer: PeerStatus, config: QuorumConfig) -> str | None:
 
 
 async def four_letter_answer(
-    address: Address, word: str, timeout_s: float = ASK_TIMEOUT_S, tls: ssl.SSLContext | None = None
+    address: Address,
+    word: str,
+    timeout_s: float = ASK_TIMEOUT_S,
+    tls: ssl.SSLContext | None = None,
+    on_tls_problem: Callable[[str], object] = lambda _: None,
 ) -> str | None:
-    """Send a four-letter word and return the response, or ``None`` on failure or timeout."""
+    """Send a four-letter word and return the response, or ``None`` on failure or timeout.
+
+    ``on_tls_problem`` is called with a description if TLS was the reason for a failure.
+    """
     if address.scheme == "tls":
         tls = tls or unverified_tls_context()
     return await four_letter_word(
-        address.host, address.port, word, timeout_s=timeout_s, bytes_max=ANSWER_BYTES_MAX, tls=tls
+        address.host,
+        address.port,
+        word,
+        timeout_s=timeout_s,
+        bytes_max=ANSWER_BYTES_MAX,
+        tls=tls,
+        on_tls_error=lambda error: on_tls_problem(_describe_tls_error(error)),
     )
+
+
+def _describe_tls_error(error: ssl.SSLError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is refused: {error.verify_message}; check --tls-authority"
+    reason = str(getattr(error, "reason", None) or error).lower().replace("_", " ")
+    if "certificate" in reason or "unknown ca" in reason:
+        return f"it refuses our certificate: {reason}; check --tls-certificate"
+    return f"the TLS handshake fails: {reason}; if it requires a client certificate, pass --tls-certificate"
 
 
 def _status(target: Target, srvr: str | None, mntr: str | None) -> PeerStatus:

@@ -6,7 +6,9 @@ step.
 """
 
 import ssl
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final, Literal
 
@@ -16,17 +18,18 @@ from msgspec import structs
 
 from trioquorum.backup.archive import Counts, counts_of
 from trioquorum.backup.directory import load_directory
-from trioquorum.client import connect_tcp
+from trioquorum.client import Client, connect_tcp
 from trioquorum.client.four_letter import read_mntr, read_srvr, unverified_tls_context
 from trioquorum.config import ServerConfig
 from trioquorum.config.text_file import read_my_id
 from trioquorum.config.zookeeper.entries import read_entries
 from trioquorum.config.zookeeper.servers import peers_of
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
-from trioquorum.errors import ConfigError, StorageError, TrioquorumError, first_cause
+from trioquorum.errors import Code, ConfigError, RequestFailed, StorageError, TrioquorumError, first_cause
 from trioquorum.monitor.status import ASK_TIMEOUT_S, four_letter_answer, reachable
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.server.certificate_checks import inspect_certificates, unusable_files
+from trioquorum.takeover import needs
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import QuorumConfig
 
@@ -38,6 +41,7 @@ SESSION_S: Final = 10.0
 """The timeout for one server to open a session, sync with the leader and report its configuration."""
 
 NO_ANSWER: Final = "does not answer"
+LOGIN_REQUIRED: Final = "it requires a login; pass one with --auth-file or --tls-certificate"
 
 _HAS_CONFIG: Final = (3, 5, 0)
 
@@ -49,6 +53,16 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     client: Address | None
     votes: bool = True
+
+
+class Login(msgspec.Struct, frozen=True, kw_only=True):
+    """The credentials for sessions on the servers: a SASL user name and password, and addauth schemes and secrets."""
+
+    sasl: tuple[str, str] | None = None
+    identities: Sequence[tuple[str, bytes]] = ()
+
+
+NO_LOGIN: Final = Login()
 
 
 class Server(msgspec.Struct, kw_only=True):
@@ -70,6 +84,19 @@ class Server(msgspec.Struct, kw_only=True):
     refused: str = ""
     silent: str = ""
     tls: ssl.SSLContext | None = None
+    login: Login = NO_LOGIN
+
+    @asynccontextmanager
+    async def session(self, login: Login) -> AsyncIterator[Client]:
+        """Open a session on this server, authenticated with ``login``."""
+        address = self.member.client
+        assert address is not None
+        host = f"[{address.host}]" if ":" in address.host else address.host
+        tls = self.tls or unverified_tls_context() if address.scheme == "tls" else None
+        async with connect_tcp(f"{host}:{address.port}", tls=tls, sasl=login.sasl) as client:
+            for scheme, secret in login.identities:
+                await client.add_auth(scheme, secret)
+            yield client
 
     @property
     def runs(self) -> str:
@@ -84,9 +111,11 @@ class Server(msgspec.Struct, kw_only=True):
         return self.silent == NO_ANSWER
 
 
-async def ask_all(members: Iterable[Member], tls: ssl.SSLContext | None = None) -> list[Server]:
+async def ask_all(
+    members: Iterable[Member], tls: ssl.SSLContext | None = None, login: Login = NO_LOGIN
+) -> list[Server]:
     """Probe all members: read their zxids, have each sync with the leader, and read the zxids again."""
-    servers = [Server(member=member, tls=tls) for member in members]
+    servers = [Server(member=member, tls=tls, login=login) for member in members]
     for question in (_probe_four_letter_words, _probe_session):
         async with trio.open_nursery() as nursery:
             for server in servers:
@@ -100,9 +129,11 @@ async def _probe_four_letter_words(server: Server) -> None:
     if address is None:
         server.silent = "has no known client port"
         return
-    read_words(server, *[await four_letter_answer(address, word, tls=server.tls) for word in ("srvr", "mntr")])
+    problems = ["rejects the TLS handshake; if it requires a client certificate, pass --tls-certificate"]
+    ask = partial(four_letter_answer, address, tls=server.tls, on_tls_problem=problems.append)
+    read_words(server, await ask("srvr"), await ask("mntr"))
     if server.is_down and address.scheme == "tls" and await _accepts_connections(address):
-        server.silent = "rejects the TLS handshake; if it requires a client certificate, pass --tls-certificate"
+        server.silent = f"is up, but {problems[-1]}" if problems[1:] else problems[0]
 
 
 async def _accepts_connections(address: Address) -> bool:
@@ -140,17 +171,17 @@ async def _probe_session(server: Server) -> None:
     await trio.lowlevel.checkpoint()
     if address is None or server.silent:
         return
-    host = f"[{address.host}]" if ":" in address.host else address.host
     try:
         with trio.fail_after(SESSION_S):
-            tls = server.tls or unverified_tls_context() if address.scheme == "tls" else None
-            async with connect_tcp(f"{host}:{address.port}", tls=tls) as client:
+            async with server.session(server.login) as client:
                 await client.sync("/")
                 if server.version >= _HAS_CONFIG:
                     server.config, _ = await client.get_config()
     except* (TrioquorumError, trio.TooSlowError) as group:
         error = first_cause(group)
         server.refused = "no answer in time" if isinstance(error, trio.TooSlowError) else str(error)
+        if isinstance(error, RequestFailed) and error.code in (Code.SESSIONCLOSEDREQUIRESASLAUTH, Code.AUTHFAILED):
+            server.refused = LOGIN_REQUIRED if server.login == NO_LOGIN else "it rejects the login in --auth-file"
     again = Server(member=server.member)
     read_words(again, await four_letter_answer(address, "srvr", tls=server.tls), None)
     server.caught_up = again.zxid
@@ -165,7 +196,7 @@ _FIPS: Final = "fips-mode"
 
 
 class File(msgspec.Struct, kw_only=True):
-    """One server's ``zoo.cfg``. ``my_id`` and ``holds`` are known only if its data directory is on this machine.
+    """One server's ``zoo.cfg``. ``my_id``, ``holds`` and ``data_needs`` are known only if its data is on this machine.
 
     ``refused`` is the reason why trioquorum would not start from the file or the data. ``certificates`` are the reasons
     why others would reject its certificates. ``fips`` is the file's ``fips-mode``.
@@ -176,6 +207,7 @@ class File(msgspec.Struct, kw_only=True):
     warnings: list[str]
     my_id: int | None = None
     holds: Counts | None = None
+    data_needs: needs.DataNeeds | None = None
     refused: str = ""
     certificates: list[str] = []
     pending: bool = False
@@ -207,7 +239,8 @@ async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
     )
     if my_id is not None:
         try:
-            found.holds = counts_of((await load_directory(config.data_dir, config.data_log_dir)).tree)
+            tree = (await load_directory(config.data_dir, config.data_log_dir)).tree
+            found.holds, found.data_needs = counts_of(tree), needs.DataNeeds.of_tree(tree)
         except (StorageError, OSError) as error:
             found.refused = str(error)
         # Checked only for local servers: on another machine the same path may hold a different certificate.
@@ -237,6 +270,53 @@ def members_of(files: Sequence[File]) -> list[Member]:
     return found
 
 
+class Survey(msgspec.Struct, frozen=True):
+    """The needs of a live ensemble's data, and the behaviour of one of its servers."""
+
+    data: needs.DataNeeds
+    behaviour: needs.Behaviour
+
+    def problems(self, files: Sequence[File], to: Kind) -> list[str]:
+        """Return the reasons why servers of kind ``to`` with these files would lock clients out or let others in."""
+        return self._mismatches(files) if to == "trioquorum" else []
+
+    def remarks(self, files: Sequence[File], to: Kind) -> list[str]:
+        """Return the warnings. On the way back mismatches are only warnings: ZooKeeper may have options elsewhere."""
+        found = [line for file in files for line in needs.data_remarks(self.data, file.config)]
+        if to == "ZooKeeper":
+            found += [*self._mismatches(files), *needs.jvm_options_needed(self.data)]
+        return list(dict.fromkeys(found))
+
+    def _mismatches(self, files: Sequence[File]) -> list[str]:
+        return [
+            f"{file.path}: {line}"
+            for file in files
+            for line in (
+                *needs.unmet_needs(self.data, file.config),
+                *needs.changed_behaviour(self.behaviour, file.config),
+            )
+        ]
+
+
+async def survey(servers: Sequence[Server], files: Sequence[File], to: Kind) -> Survey | None:
+    """Survey the ensemble, preferably on a server that is still to be replaced; ``None`` if no server is serving.
+
+    The data directory of a serving member is the better source, since ACLs hide nothing in it.
+    """
+    serving = sorted((each for each in servers if not each.silent), key=lambda each: (each.kind == to, each.refused))
+    if not serving:
+        return None
+    server, ids = serving[0], {each.member.id for each in serving}
+    data = next((file.data_needs for file in files if file.data_needs is not None and file.my_id in ids), None)
+    if data is None:
+        data = await needs.survey_tree(server.session(server.login))
+    behaviour = needs.Behaviour()
+    # A certificate that is needed for the handshake is a login too.
+    if server.tls is None or (server.member.client is not None and server.member.client.scheme != "tls"):
+        behaviour = await needs.probe_anonymously(server.session(NO_LOGIN), data)
+    return Survey(data, structs.replace(behaviour, sasl_login=None if server.refused else server.login.sasl))
+
+
 OLDEST: Final = (3, 4, 0)
 _KNOWS_CONTAINERS: Final = (3, 5, 0)
 NEWEST_TESTED: Final = (3, 9)
@@ -247,7 +327,7 @@ def in_the_way(servers: Sequence[Server], ensemble: QuorumConfig, files: Iterabl
     files = list(files)
     return [
         *_not_serving(servers),
-        *_not_in_sync(servers),
+        *_not_in_sync(servers, can_log_in=not _uses_kerberos(files)),
         *_memberships(servers, files),
         *incompatibilities(servers, files, to),
         *_quorum(servers, ensemble, to),
@@ -275,10 +355,15 @@ def _not_serving(servers: Sequence[Server]) -> Iterator[str]:
         yield f"{' and '.join(leaders)} lead" if leaders else "nobody leads"
 
 
-def _not_in_sync(servers: Sequence[Server]) -> Iterator[str]:
+def _uses_kerberos(files: Sequence[File]) -> bool:
+    """Return whether clients log in by Kerberos, which this command cannot do."""
+    return any(file.config.auth.kerberos_keytab for file in files)
+
+
+def _not_in_sync(servers: Sequence[Server], *, can_log_in: bool) -> Iterator[str]:
     leader = next((each for each in servers if each.role == "leader"), None)
     for each in servers:
-        if each.refused:
+        if each.refused and (can_log_in or each.refused != LOGIN_REQUIRED):
             yield f"{_name(each)} cannot sync a client with its leader: {each.refused}"
         elif leader is not None and not each.silent and each.caught_up < leader.zxid:
             yield f"{_name(each)} is behind: it is at {each.caught_up:#x}, the leader was at {leader.zxid:#x} before"
@@ -352,6 +437,8 @@ def remarks(servers: Sequence[Server], files: Iterable[File]) -> list[str]:
     files = list(files)
     found = [line for file in files for line in file.warnings]
     found += _unverified_host_names(servers, files)
+    if _uses_kerberos(files) and any(each.refused == LOGIN_REQUIRED for each in servers):
+        found.append("the servers require Kerberos, so their zxids are compared without a sync, and members not at all")
     for version in sorted({each.version for each in servers if each.kind == "ZooKeeper"}):
         name = f"ZooKeeper {'.'.join(map(str, version))}"
         if version < (3, 8, 5) or (3, 9, 0) <= version < (3, 9, 2):

@@ -35,6 +35,7 @@ class Move:
         say: Callable[[str], object],
         timeout_s: float,
         tls: ssl.SSLContext | None = None,
+        login: checks.Login = checks.NO_LOGIN,
     ) -> None:
         """``tls`` is used for servers that have no plaintext client port."""
         self._files = files
@@ -42,16 +43,22 @@ class Move:
         self._say = say
         self._timeout_s = timeout_s
         self._tls = tls
+        self._login = login
+        self._survey: checks.Survey | None = None
         self._config: ServerConfig = files[0].config
 
     async def view(self) -> View:
         """Probe the ensemble and run the preflight checks, without changing anything."""
-        servers = await checks.ask_all(checks.members_of(self._files), self._tls)
+        files, to = self._files, self._to
+        servers = await checks.ask_all(checks.members_of(files), self._tls, self._login)
+        survey = self._survey = self._survey or await checks.survey(servers, files, to)
+        unmet = [] if survey is None else survey.problems(files, to)
         return View(
             servers=servers,
-            left=checks.replacement_order(servers, self._to),
-            in_the_way=checks.in_the_way(servers, self._config.quorum_config(), self._files, self._to),
-            remarks=checks.remarks(servers, self._files),
+            left=checks.replacement_order(servers, to),
+            in_the_way=checks.in_the_way(servers, self._config.quorum_config(), files, to) + unmet,
+            remarks=checks.remarks(servers, files) + ([] if survey is None else survey.remarks(files, to)),
+            is_compatible=not unmet and not checks.incompatibilities(servers, files, to),
         )
 
     async def replace_all(self, steps: Steps, only: Sequence[int] = ()) -> None:
@@ -86,7 +93,7 @@ class Move:
         while True:
             view = await self.view()
             down = [each for each in view.left if each.is_down and (not only or each.member.id in only)]
-            if not down or checks.incompatibilities(view.servers, self._files, self._to):
+            if not down or not view.is_compatible:
                 return None
             # A running server that is merely unreachable from here may be needed for the quorum.
             is_followed = down[0].member.votes and checks.followed_by_all(view.servers)
@@ -159,6 +166,8 @@ class View(msgspec.Struct, kw_only=True):
     left: list[checks.Server]
     in_the_way: list[str]
     remarks: list[str]
+    is_compatible: bool
+    """Whether a server of the target kind would work in this ensemble, and serve its clients."""
 
 
 class Steps(msgspec.Struct, frozen=True, kw_only=True):
@@ -183,5 +192,5 @@ class Steps(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def _is_down(server: checks.Server) -> bool:
-    (now,) = await checks.ask_all([server.member], server.tls)
+    (now,) = await checks.ask_all([server.member], server.tls, server.login)
     return now.is_down
