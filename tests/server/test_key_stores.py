@@ -43,6 +43,16 @@ def test_both_ends_of_a_connection_take_a_key_store(kind: str) -> None:
     assert seen["subject"] == ((("commonName", "server.test"),),)
 
 
+def test_jks_certificate_with_a_negative_serial_number_loads_without_a_warning(tmp_path: Path) -> None:
+    """Java's own ``cacerts`` has serial numbers that ``cryptography`` has announced it will reject."""
+    data = bytearray((STORES / "trust.jks").read_bytes())
+    version_then_serial = bytes.fromhex("a00302010202")
+    data[data.index(version_then_serial) + len(version_then_serial) + 1] = 0x80
+    (tmp_path / "trust.jks").write_bytes(data)
+    changed = settings("jks", trust_file=str(tmp_path / "trust.jks"), trust_password="")
+    assert server_context(changed).cert_store_stats()["x509"]
+
+
 def test_certificates_of_a_jks_need_no_password() -> None:
     assert server_context(settings("jks", trust_password="")).cert_store_stats()["x509"]
 

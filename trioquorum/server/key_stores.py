@@ -33,15 +33,16 @@ _PEPPER: Final = b"Mighty Aphrodite"
 class KeyStore(NamedTuple):
     """The content of a key store. ``chain`` is the key's certificate chain; ``trusted`` are the entries without a key.
 
-    Java trusts only ``trusted``. If that is empty, we trust the chain.
+    Java trusts only ``trusted``. If that is empty, we trust the chain. Certificates stay in DER: ``cryptography`` is
+    stricter than OpenSSL, and objects to some in Java's own ``cacerts``.
     """
 
     key: "PrivateKeyTypes | None"
-    chain: "list[Certificate]"
-    trusted: "list[Certificate]"
+    chain: list[bytes]
+    trusted: list[bytes]
 
     @property
-    def certificates(self) -> "list[Certificate]":
+    def certificates(self) -> list[bytes]:
         """All certificates, the key's chain first."""
         return [*self.chain, *self.trusted]
 
@@ -92,12 +93,10 @@ def load_key(context: ssl.SSLContext, path: str, store: KeyStore) -> None:
         context.load_cert_chain(path, password=password)
 
 
-def _pss_algorithm(certificate: "Certificate") -> bytes:
+def _pss_algorithm(certificate: bytes) -> bytes:
     """Return the DER AlgorithmIdentifier of the certificate's key if it is RSASSA-PSS, otherwise empty bytes."""
-    from cryptography.hazmat.primitives.serialization import Encoding
-
     try:
-        public_key = read_certificate(certificate.public_bytes(Encoding.DER)).public_key
+        public_key = read_certificate(certificate).public_key
     except PeerProtocolError:
         return b""
     start, end = _der_content(public_key, 0)
@@ -137,11 +136,9 @@ def own_der(store: KeyStore) -> bytes:
     Raises:
         ValueError: the store has no such certificate.
     """
-    from cryptography.hazmat.primitives.serialization import Encoding
-
     if not store.chain:
         raise ValueError("no certificate belongs to a key")
-    return store.chain[0].public_bytes(Encoding.DER)
+    return store.chain[0]
 
 
 def trusted_pem(store: KeyStore) -> str:
@@ -149,10 +146,8 @@ def trusted_pem(store: KeyStore) -> str:
     return _pem(store.trusted or store.chain)
 
 
-def _pem(certificates: "Iterable[Certificate]") -> str:
-    from cryptography.hazmat.primitives.serialization import Encoding
-
-    return "".join(each.public_bytes(Encoding.PEM).decode() for each in certificates)
+def _pem(certificates: Iterable[bytes]) -> str:
+    return "".join(map(ssl.DER_cert_to_PEM_cert, certificates))
 
 
 def _read_pkcs12(data: bytes, password: str) -> KeyStore:
@@ -162,14 +157,20 @@ def _read_pkcs12(data: bytes, password: str) -> KeyStore:
     store = pkcs12.load_pkcs12(data, password.encode() if password else None)
     others = [each.certificate for each in store.additional_certs]
     if store.cert is None:
-        return KeyStore(store.key, [], others)
+        return KeyStore(store.key, [], _to_der(others))
     chain = [store.cert.certificate]
     while above := next((each for each in others if each.subject == chain[-1].issuer), None):
         others.remove(above)
         chain.append(above)
         if above.subject == above.issuer:
             break
-    return KeyStore(store.key, chain, others)
+    return KeyStore(store.key, _to_der(chain), _to_der(others))
+
+
+def _to_der(certificates: "Iterable[Certificate]") -> list[bytes]:
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    return [each.public_bytes(Encoding.DER) for each in certificates]
 
 
 # -- JKS ---------------------------------------------------------------------------------------------------------------
@@ -199,15 +200,13 @@ class _Fields:
 def _read_jks(data: bytes, password: str) -> KeyStore:
     """Parse a JKS store: the first private key with its chain, and all trusted certificate entries."""
     from cryptography.hazmat.primitives.serialization import load_der_private_key
-    from cryptography.x509 import load_der_x509_certificate
 
     secret = password.encode("utf-16-be")
     # As in Java, certificates can be read without a password.
     if password and hashlib.sha1(secret + _PEPPER + data[:-_SHA1_BYTES]).digest() != data[-_SHA1_BYTES:]:
         raise ValueError("its checksum is wrong")
     found, trusted = KeyStore(None, [], []), []
-    for key, chain in _jks_entries(data[:-_SHA1_BYTES]):
-        certificates = [load_der_x509_certificate(each) for each in chain]
+    for key, certificates in _jks_entries(data[:-_SHA1_BYTES]):
         if not key:
             trusted += certificates
         elif found.key is None:

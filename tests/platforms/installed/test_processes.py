@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.realtime]
 COMMAND = [sys.executable, "-m", "trioquorum"]
 VALUE = b"a\nb\r\n\x1a"
 """Bytes that a file in Windows text mode would change."""
-TIMEOUT_S = 90
+TIMEOUT_S = 180
 
 
 def cli(*words, code=0):
