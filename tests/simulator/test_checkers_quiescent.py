@@ -81,11 +81,10 @@ def test_time_in_which_the_leader_stood_still_does_not_count() -> None:
         sessions.check_sessions_survive(story.history, quiet=ALWAYS, still=((19.0, 28.0),))
 
 
-def test_a_replaced_leader_may_not_know_a_session_that_has_seen_nothing() -> None:
+def test_a_replaced_leader_must_not_expire_a_session_that_has_seen_nothing() -> None:
     story = over(20.0, 20.5)
-    sessions.check_sessions_survive(story.history, quiet=ALWAYS, still=((10.0, 20.4),))
     with pytest.raises(InvariantViolation, match=TOO_EARLY):
-        sessions.check_sessions_survive(story.history, quiet=ALWAYS)
+        sessions.check_sessions_survive(story.history, quiet=ALWAYS, still=((10.0, 20.4),))
 
 
 def test_who_could_not_be_heard_has_nobody_to_blame() -> None:

@@ -65,7 +65,8 @@ class Stage:
     def returns(self, sid: str, zxid: str) -> str:
         """A follower reconnects whose log ends at ``zxid``."""
         committed = self._commits(sid, self.leader.count_log(int(sid), self._zxid(zxid)))
-        return f"{committed}; {'synchronize' if self.leader.may_synchronize(self._zxid(zxid)) else 'wait'}"
+        barrier = self.leader.sync_barrier(int(sid), self._zxid(zxid))
+        return f"{committed}; {'synchronize' if self.leader.may_synchronize(barrier) else f'wait for {show(barrier)}'}"
 
     def forget(self, sid: str) -> str:
         self.leader.forget_learner(int(sid))

@@ -163,10 +163,6 @@ def _check_end(
     heard = any(begin <= max(lost_at - timeout_s, 0.0) and told_at <= end for begin, end in quiet)
     if not heard or history.was_apart(record.client, lost_at):
         return
-    if any(end <= told_at for _, end in still) and not any(call.zxid for call in record.calls):
-        # A paused leader that has been replaced does not know the sessions of its successor. It refuses clients that
-        # have seen a later zxid, but this one has seen none, and has nothing to lose.
-        return
     silent_s = told_at - lost_at - sum(max(min(told_at, end) - max(lost_at, begin), 0.0) for begin, end in still)
     invariant(
         silent_s >= SURVIVAL_SHARE * timeout_s,
