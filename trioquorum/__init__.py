@@ -1,7 +1,8 @@
 """trioquorum: a ZooKeeper-compatible coordination server on Trio.
 
-``serve`` runs a server inside a Trio program, ``Server`` inside any other. ``trioquorum.client`` is a client,
-``trioquorum.testing`` has servers for tests, and ``trioquorum.config`` reads the files of an ensemble.
+``serve`` runs a server inside a Trio program, ``Server`` inside any other, and ``cluster`` makes the instances of a
+service an ensemble. ``trioquorum.client`` is a client, ``trioquorum.testing`` has servers for tests, and
+``trioquorum.config`` reads the files of an ensemble.
 
 PYTEST_DONT_REWRITE: without this word, pytest warns if a package with a plugin was imported before it started.
 """
@@ -10,16 +11,20 @@ from importlib import import_module
 
 TYPE_CHECKING = False  # Avoids importing typing: the CLI installs its signal handlers only after this import.
 if TYPE_CHECKING:
+    from trioquorum.peer.cluster import cluster as cluster
     from trioquorum.peer.embedded import Server as Server, serve as serve
 
 __version__ = "0.1.0"
-__all__ = ["Server", "__version__", "serve"]
+__all__ = ["Server", "__version__", "cluster", "serve"]
+
+_MODULES = {"Server": "embedded", "serve": "embedded", "cluster": "cluster"}
 
 
 def __getattr__(name: str) -> object:
-    """Import ``Server`` and ``serve`` lazily: most programs need only one subpackage."""
-    if name not in ("Server", "serve"):
+    """Import the public names lazily: most programs need only one subpackage."""
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value: object = getattr(import_module("trioquorum.peer.embedded"), name)
+    import_module("trioquorum.client.green_threads").refuse_green_threads("the embedded server")
+    value: object = getattr(import_module(f"trioquorum.peer.{_MODULES[name]}"), name)
     globals()[name] = value
     return value

@@ -443,6 +443,12 @@ def lock_file(fd: int) -> None:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+def unlock_file(fd: int) -> None:
+    """Release the lock of ``lock_file``. Closing ``fd`` is not enough while a forked child has inherited it."""
+    if sys.platform != "win32":
+        fcntl.flock(fd, fcntl.LOCK_UN)
+
+
 def retry_if_in_use(operation: Callable[[], object]) -> None:
     """Run a rename or a deletion. Windows refuses those while a reader has the file open, so retry there. Blocks."""
     for delay_s in _SHARING_RETRIES_S if WINDOWS else ():

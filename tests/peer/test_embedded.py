@@ -1,6 +1,7 @@
 """Servers inside programs: what they keep, and that they end with whoever runs them."""
 
 import asyncio
+import subprocess
 import threading
 from functools import partial
 from pathlib import Path
@@ -84,7 +85,27 @@ def test_a_configuration_says_it_all(tmp_path: Path) -> None:
 
 
 def test_the_package_has_these_names() -> None:
-    assert sorted(trioquorum.__all__) == ["Server", "__version__", "serve"]
+    assert sorted(trioquorum.__all__) == ["Server", "__version__", "cluster", "serve"]
     assert all(getattr(trioquorum, name) for name in trioquorum.__all__)
     with pytest.raises(AttributeError, match="no attribute 'Serve'"):
         trioquorum.Serve  # noqa: B018
+
+
+async def test_the_server_does_not_share_the_programs_thread_limit(tmp_path: Path) -> None:
+    limiter = trio.to_thread.current_default_thread_limiter()
+    limiter.total_tokens = 1
+    async with limiter, trio.open_nursery() as nursery:
+        with trio.fail_after(30):
+            hosts = await nursery.start(partial(trioquorum.serve, tmp_path, ANYWHERE))
+            async with connect_tcp(hosts) as client:
+                assert await client.create("/a") == "/a"
+        nursery.cancel_scope.cancel()
+
+
+def test_a_child_process_does_not_keep_the_data_directory_locked(tmp_path: Path) -> None:
+    with trioquorum.Server(tmp_path, ANYWHERE):
+        # It inherits every descriptor, as a forked process does.
+        descriptors = [int(each.name) for each in Path("/dev/fd").iterdir() if each.is_file()]
+        child = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=descriptors)
+    with child, trioquorum.Server(tmp_path, ANYWHERE) as again:
+        assert again.hosts

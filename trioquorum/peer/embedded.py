@@ -10,6 +10,7 @@ from typing import Any, Final, Self
 import anyio.to_thread
 import trio
 
+from trioquorum.client.green_threads import refuse_green_threads
 from trioquorum.config import STANDALONE_CLIENT, ServerConfig, check
 from trioquorum.config.peers_toml import tables_of
 from trioquorum.events import Events
@@ -57,6 +58,7 @@ class Server:
         Raises:
             Exception: any error of ``serve``.
         """
+        refuse_green_threads("the embedded server")
         self.hosts = self._thread.start(self._serve)
         return self
 
@@ -78,13 +80,13 @@ class Server:
         self.stop()
 
     async def __aenter__(self) -> Self:
-        return await anyio.to_thread.run_sync(self.start)
+        return await anyio.to_thread.run_sync(self.start, limiter=anyio.CapacityLimiter(1))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
     ) -> None:
         with anyio.CancelScope(shield=True):
-            await anyio.to_thread.run_sync(self.stop)
+            await anyio.to_thread.run_sync(self.stop, limiter=anyio.CapacityLimiter(1))
 
 
 async def serve(

@@ -1,0 +1,179 @@
+"""``trioquorum.cluster``: instances that embed their own ensemble."""
+
+import logging
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from itertools import pairwise
+
+import anyio
+import pytest
+
+import trioquorum
+from tests.kit.processes import free_ports, mode, wait_until
+from trioquorum.client import ConfigError, ConnectionLoss, RequestFailed, State, blocking, recipes
+
+pytestmark = pytest.mark.realtime
+
+SMALL = {"log_preallocate_bytes": 1 << 20}
+
+
+@pytest.fixture
+def members():
+    return [f"127.0.0.1:{port}" for port in free_ports(3)]
+
+
+def instance(members, number, folder, **options):
+    return trioquorum.cluster(members[number], members, folder / str(number), settings=SMALL, **options)
+
+
+def test_instances_start_in_any_order_and_keep_their_data(members, tmp_path):
+    with ExitStack() as stack:
+        first = stack.enter_context(instance(members[::-1], 0, tmp_path / "reversed", secret="example"))
+        candidacy = blocking.Election(first, "/leader").start()
+        assert (first.state, candidacy.leads) == (State.CONNECTING, False)
+        second = stack.enter_context(instance(members, 0, tmp_path, secret="example"))
+        wait_until("the first instance leads", lambda: candidacy.leads)
+        second.retry(second.create, "/setting", b"1")
+    with (
+        instance(members, 0, tmp_path, secret="example") as old,
+        instance(members, 1, tmp_path, secret="example") as new,
+        instance(members[::-1], 0, tmp_path / "reversed", secret="example"),
+    ):
+        assert old.retry(old.get, "/setting")[0] == new.retry(new.get, "/setting")[0] == b"1"
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_async_clients(backend, members, tmp_path):
+    async def main():
+        async with (
+            instance(members, 0, tmp_path) as one,
+            instance(members, 1, tmp_path) as other,
+            recipes.Lock(one, "/lock").held(b"one"),
+        ):
+            await other.retry(other.sync)
+            assert [each.name for each in await recipes.Lock(other, "/lock").contenders()] == ["one"]
+
+    anyio.run(main, backend=backend)
+    for member in members:
+        socket.create_server(("127.0.0.1", int(member.rpartition(":")[2]))).close()
+
+
+@pytest.mark.parametrize("difference", ["secret", "members"])
+def test_instances_that_disagree_do_not_form_an_ensemble(difference, members, tmp_path, caplog):
+    caplog.set_level(logging.WARNING)
+    other = (members, "other") if difference == "secret" else ([*members[:2], "127.0.0.1:1"], "example")
+    with (
+        instance(members, 0, tmp_path, secret="example") as one,
+        instance(other[0], 1, tmp_path, secret=other[1]) as two,
+    ):
+        cause = "authentication failed" if difference == "secret" else "different list of members"
+        wait_until("the cause is logged", lambda: cause in caplog.text)
+        assert one.state is two.state is State.CONNECTING
+
+
+def test_a_local_client_needs_the_secret(members, tmp_path):
+    alone = instance(members[:1], 0, tmp_path, secret="example")
+    with alone as client:
+        client.retry(client.create, "/a")
+        with blocking.Client(alone.hosts) as stranger, pytest.raises(RequestFailed):
+            stranger.get("/a")
+        with blocking.Client(alone.hosts, sasl=("cluster", "example")) as operator:
+            assert operator.exists("/a")
+
+
+def test_workers_of_one_host_share_its_peer_and_take_it_over(members, tmp_path):
+    hosting, standby = (instance(members[:1], 0, tmp_path, session_timeout_ms=10_000) for _ in range(2))
+    with hosting as first, standby as second:
+        first.retry(first.create, "/a")
+        with blocking.Lock(second, "/lock").held() as place:
+            hosting.close()
+            assert second.retry(second.exists, "/a")
+            assert not place.lost
+
+
+def test_without_a_majority_a_call_fails_with_its_cause(members, tmp_path, monkeypatch):
+    monkeypatch.setattr("trioquorum.peer.cluster.REQUEST_TIMEOUT_MS", 0)
+    with (
+        instance(members, 0, tmp_path, session_timeout_ms=500) as client,
+        pytest.raises(ConnectionLoss, match="no quorum"),
+    ):
+        client.get("/")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "message"),
+    [
+        (("d", ["a", "b", "c"]), {}, "not among the members"),
+        (("a", []), {}, "not among the members"),
+        (("a", ["a", "a:2888", "c"]), {}, "occurs twice"),
+        (("a", ["a", "0.0.0.0"]), {}, "other instances can reach"),
+        (("a", ["a", "b:http"]), {}, "other instances can reach"),
+        (("a", ["a", "tcp://b:1"]), {}, "other instances can reach"),
+        (("a", ["a"]), {"secret": ""}, "secret is empty"),
+        (("a", ["a"]), {"session_timeout_ms": 2}, "in milliseconds"),
+        (("a", ["a"]), {"settings": {"peer_tls": {}}}, "does not support peer_tls"),
+        (("a", ["a"]), {"settings": {"tick_time": 1}}, "did you mean tick_time_ms"),
+    ],
+)
+def test_invalid_arguments(arguments, options, message, tmp_path):
+    with pytest.raises(ConfigError, match=message):
+        trioquorum.cluster(*arguments, tmp_path, **options)
+
+
+def test_startup_errors_name_their_cause(members, tmp_path):
+    with (
+        socket.create_server(("127.0.0.1", int(members[0].rpartition(":")[2]))),
+        pytest.raises(OSError, match=members[0]),
+    ):
+        instance(members, 0, tmp_path).start()
+    with pytest.raises(ConfigError, match="cluster of 3 members, but 1 were given"):
+        instance(members[:1], 0, tmp_path).start()
+
+
+LEADER = """
+import os, sys, time, trioquorum
+from trioquorum.client.blocking import Election
+
+me, members, folder, log = sys.argv[1:]
+
+def lead(place):
+    while True:
+        now = time.monotonic()
+        place.check()
+        with open(log, "a") as file:
+            file.write(f"{now} {place.token} {me}\\n")
+        place.sleep(0.02)
+
+with trioquorum.cluster(me, members, folder, settings={"log_preallocate_bytes": 1 << 20}) as client:
+    Election(client, "/leader").run(lead)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["SIGKILL", "SIGINT", "SIGSTOP"])
+def test_another_instance_leads_and_never_two(how, members, tmp_path):
+    log = tmp_path / "log"
+    log.touch()
+
+    def terms():
+        return sorted((float(at), int(token), me) for at, token, me in map(str.split, log.read_text().split("\n")[:-1]))
+
+    with ExitStack() as stack:
+        processes = {}
+        for number, me in enumerate(members):
+            command = [sys.executable, "-c", LEADER, me, ",".join(members), tmp_path / str(number), log]
+            processes[me] = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
+            stack.callback(processes[me].kill)
+        ports = [tmp_path / str(number) / "client-port" for number in range(3)]
+        wait_until("all serve", lambda: all(port.exists() and mode(int(port.read_text())) for port in ports), 60)
+        first = wait_until("one leads", terms)[-1][2]
+        processes[first].send_signal(getattr(signal, how))
+        wait_until("another one leads", lambda: terms()[-1][2] != first)
+        if how == "SIGSTOP":
+            processes[first].send_signal(signal.SIGCONT)
+            time.sleep(1)
+        assert all(before[1] <= after[1] for before, after in pairwise(terms()))
