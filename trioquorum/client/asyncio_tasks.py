@@ -15,7 +15,7 @@ from typing import Any, Final, Self
 
 import anyio
 
-from trioquorum.client.tasks import common_reason
+from trioquorum.client.error_groups import common_reason
 
 NAME: Final = "trioquorum.client"
 

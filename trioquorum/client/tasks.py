@@ -11,15 +11,12 @@ import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from contextvars import Context
-from typing import Any, Final, Protocol, cast
+from typing import Any, Protocol, cast
 
 import anyio
 from anyio.abc import TaskGroup
 
-from trioquorum.errors import Code, RequestFailed, leaves
-
-_MOST_SEVERE_FIRST: Final = (Code.SESSIONEXPIRED, Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT)
-"""The errors that one lost server causes in several tasks at once, most severe first."""
+from trioquorum.client.error_groups import common_reason
 
 
 @asynccontextmanager
@@ -38,12 +35,6 @@ async def task_group() -> AsyncIterator[TaskGroup]:
             raise
     if alone is not None:  # Raised outside the handler to preserve its own context.
         raise alone
-
-
-def common_reason(group: BaseExceptionGroup[BaseException]) -> BaseException | None:
-    """Return the most severe error of a group that holds only lost-server errors, and None for any other group."""
-    found = {error.code if isinstance(error, RequestFailed) else None: error for error in leaves(group)}
-    return found[min(found, key=_MOST_SEVERE_FIRST.index)] if found.keys() <= set(_MOST_SEVERE_FIRST) else None
 
 
 class Background(Protocol):
