@@ -28,7 +28,7 @@ NO_DELETES = [Acl(23, "world", "anyone")]
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Path]]:
     folder = tmp_path_factory.mktemp("undo")
-    with Server(folder) as running:
+    with Server(folder, "127.0.0.1:0") as running:
         yield running.hosts, folder
 
 

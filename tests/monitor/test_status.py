@@ -126,13 +126,20 @@ async def test_a_peer_in_an_older_epoch_lags_by_the_new_one_at_least() -> None:
     assert [peer.lag for peer in found.peers] == [0, 4]
 
 
+async def test_followers_of_an_idle_leader_show_its_epoch() -> None:
+    found = await look_at(leading(0x300000000, 2), *2 * [serving("follower", 0x100000005)])
+    assert [(peer.epoch, peer.lag) for peer in found.peers] == [(3, 0)] * 3
+    found = await look_at(leading(0x300000000, 1), *2 * [serving("follower", 0x100000005)])
+    assert [peer.epoch for peer in found.peers] == [3, 1, 1], "one of them follows an older leader"
+
+
 async def test_a_minority_is_no_quorum() -> None:
     found = await look_at(serving("leader", 0x100000001), LOOKING, None)
     assert not found.quorum
     assert [(p.role, p.problem) for p in found.peers] == [
         ("leader", None),
         ("not serving", "looks for a leader"),
-        ("unreachable", "nobody answers"),
+        ("unreachable", "no response"),
     ]
 
 
@@ -281,7 +288,7 @@ async def test_a_hanging_disk_is_a_problem() -> None:
     hangs = {**hangs, "mntr": hangs["mntr"] + "zk_pending_flush_ms\t31000\n"}
     busy = {**busy, "mntr": busy["mntr"] + "zk_pending_flush_ms\t12\n"}
     found = await look_at(hangs, busy)
-    assert [peer.problem for peer in found.peers] == ["its disk has not answered for 31 s", None]
+    assert [peer.problem for peer in found.peers] == ["its disk has not responded for 31 s", None]
     assert found.quorum
 
 
@@ -290,7 +297,7 @@ async def test_peers_that_do_not_reach_each_other_are_named() -> None:
     one, other = {**one, "conf": "unreachedVoters=3,4\n"}, {**other, "conf": "unreachedVoters=2\n"}
     async with peers(leader, one, other) as addresses:
         found = await ensemble_status([Target(client=address, id=sid) for sid, address in enumerate(addresses, 1)])
-    assert [peer.problem for peer in found.peers] == [None, "does not reach peer 3", "does not reach peer 2"]
+    assert [peer.problem for peer in found.peers] == [None, "cannot reach peer 3", "cannot reach peer 2"]
 
 
 async def problems(*answers: Answers) -> list[str | None]:
@@ -306,7 +313,11 @@ def sick(role: str, mntr: str = "", conf: str = "") -> Answers:
 
 async def test_a_hanging_disk_is_named_after_it_has_ended_the_role_of_its_peer() -> None:
     hangs = {**LOOKING, "mntr": NOT_SERVING + "zk_pending_flush_ms\t14200\n"}
-    assert await problems(sick("leader"), hangs, sick("follower")) == [None, "its disk has not answered for 14 s", None]
+    assert await problems(sick("leader"), hangs, sick("follower")) == [
+        None,
+        "its disk has not responded for 14 s",
+        None,
+    ]
 
 
 async def test_a_peer_without_a_leader_that_others_do_not_reach() -> None:
@@ -319,8 +330,8 @@ async def test_slow_links_are_named_next_to_other_problems() -> None:
     other = sick("follower", "zk_slow_link_ms\t1001\n", "slowVoters=2\n")
     assert await problems(sick("leader"), one, other) == [
         None,
-        "its disk is nearly full; slow link to peer 3: an answer takes 1003 ms",
-        "slow link to peer 2: an answer takes 1001 ms",
+        "its disk is nearly full; slow link to peer 3: a round trip takes 1003 ms",
+        "slow link to peer 2: a round trip takes 1001 ms",
     ]
 
 
@@ -329,7 +340,7 @@ async def test_a_peer_that_stands_still_is_named_and_its_links_are_not() -> None
     still = sick("follower", "zk_standstill_ms\t800\n", "unreachedVoters=1,3\n")
     assert await problems(leader, still, sick("follower")) == [
         None,
-        "stands still again and again, for 800 ms or longer",
+        "stalls repeatedly, for 800 ms or longer",
         None,
     ]
 
@@ -375,8 +386,8 @@ async def test_a_peer_that_cannot_be_asked() -> None:
     specs = [spec(1, None), spec(2, Address("ws", "127.0.0.1", 1))]
     found = await ensemble_status(targets_of(specs), quorum_config(specs))
     assert [(p.id, p.role, p.problem) for p in found.peers] == [
-        (1, "unknown", "no client port to ask at"),
-        (2, "unknown", "no client port to ask at"),
+        (1, "unknown", "no client port to query"),
+        (2, "unknown", "no client port to query"),
     ]
 
 
@@ -447,7 +458,7 @@ def found(monkeypatch: pytest.MonkeyPatch) -> list[Target]:
             PeerStatus(id=t.id, address=str(t.client), role="leader", epoch=1, zxid="0x100000001", lag=0, sessions=2)
             for t in targets
         ]
-        rows[-1].role, rows[-1].problem = "unreachable", "nobody answers"
+        rows[-1].role, rows[-1].problem = "unreachable", "no response"
         return EnsembleStatus(quorum=len(rows) > 1, peers=rows)
 
     monkeypatch.setattr(monitor, "ensemble_status", pretend)
@@ -467,8 +478,13 @@ def test_the_command_prints_a_table(found: list[Target]) -> None:
     assert " ".join(lines[0].split()) == "id address runs role member epoch zxid lag sessions problem"
     assert lines[1].split() == ["a:1", "leader", "1", "0x100000001", "0", "2"]
     assert "unreachable" in lines[4]
-    assert lines[4].rstrip().endswith("nobody answers")
+    assert lines[4].rstrip().endswith("no response")
     assert lines[5:] == ["degraded: 1 of 4 servers with a problem", "quorum: yes"]
+
+
+def test_strict_exits_with_3_while_a_peer_is_out(found: list[Target]) -> None:
+    assert CliRunner().invoke(cli.app, ["status", "-E", "a,b", "--strict"]).exit_code == 3
+    assert len(found) == 2
 
 
 def test_without_a_quorum_the_exit_code_says_so(found: list[Target]) -> None:
@@ -483,7 +499,7 @@ def test_json(found: list[Target]) -> None:
     assert [str(target.client) for target in found] == ["tcp://a:2181", "tcp://b:2181"]
     data = json.loads(result.output)
     assert data["quorum"] is True
-    assert data["peers"][1]["problem"] == "nobody answers"
+    assert data["peers"][1]["problem"] == "no response"
 
 
 def test_peers_file(found: list[Target], tmp_path: Path) -> None:
@@ -514,5 +530,5 @@ def test_colours() -> None:
     assert monitor._colour(row(role="leader")) == "bold green"
     assert monitor._colour(row(lag=monitor.LAG_SHOWN + 1)) == "yellow"
     assert monitor._colour(row(role="not serving", problem="looks for a leader")) == "yellow"
-    assert monitor._colour(row(role="unreachable", problem="nobody answers")) == "red"
+    assert monitor._colour(row(role="unreachable", problem="no response")) == "red"
     assert monitor._colour(row(role="leader", problem="is a leader beside the leader of epoch 2")) == "red"

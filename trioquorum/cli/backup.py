@@ -8,7 +8,17 @@ import msgspec
 import trio
 import typer
 
-from trioquorum.cli.shared import LogDir, counted, counting, hosts_of, print_json, progress, reporting_errors
+from trioquorum.cli.connection import ConnectionOptions, EnsembleOption
+from trioquorum.cli.shared import (
+    DryRun,
+    JsonOption,
+    LogDir,
+    counted,
+    counting,
+    print_json,
+    progress,
+    reporting_errors,
+)
 from trioquorum.config import ServerConfig, load_peers_toml, read_peers
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
@@ -17,16 +27,13 @@ from trioquorum.process.lifecycle import Exit
 
 LEADER_TIMEOUT_S: Final = 30.0
 
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-
 
 def backup(
     folder: Annotated[Path, typer.Argument(help="The directory to create. If it exists, it must be empty.")],
-    peers: Annotated[Path | None, typer.Option(help="The ensemble, a peers.toml.")] = None,
-    config: Annotated[Path | None, typer.Option(help="The ensemble, or the standalone server, a zoo.cfg.")] = None,
-    hosts: Annotated[
-        str | None, typer.Option(help="Client addresses, host:port,host:port. The servers must allow `conf`.")
-    ] = None,
+    ensemble: EnsembleOption = None,
+    peers: Annotated[Path | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,
+    config: Annotated[Path | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,
+    hosts: Annotated[str | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,
     data_dir: Annotated[
         Path | None, typer.Option(help="The data directory of a standalone server or of a stopped peer.")
     ] = None,
@@ -62,9 +69,13 @@ def backup(
     from trioquorum.process.clocks import wall_clock_ms
 
     with reporting_errors():
-        if sum(given is not None for given in (peers, config, hosts, data_dir)) != 1:
-            raise ConfigError("name what to back up with one of --peers, --config, --hosts and --data-dir")
-        server = _server(peers, config)
+        options = ConnectionOptions(ensemble=ensemble, hosts=hosts, peers=peers, config=config)
+        hosts, file = (None, None) if data_dir is not None and not options.is_explicit else options.names()
+        if sum(given is not None for given in (hosts, file, data_dir)) != 1:
+            raise ConfigError(
+                "name what to back up with one of --ensemble (or --peers, --config, --hosts) and --data-dir"
+            )
+        server = None if file is None else _server(file)
         if server is not None and not server.peers:
             data_dir, log_dir = server.data_dir, server.data_log_dir
         links = LinkSecurity(
@@ -77,7 +88,7 @@ def backup(
             if data_dir is not None:
                 manifest = trio.run(back_up_directory, folder, data_dir, log_dir)
             else:
-                targets = [] if hosts is None else hosts_of(hosts)
+                targets = [] if hosts is None else options.targets()
                 work = partial(back_up_ensemble, patience_s=patience_s, received=received)
                 manifest = trio.run(work, folder, server, targets, transports_of(links))
         if keep is not None:
@@ -92,11 +103,11 @@ def backup(
     )
 
 
-def _server(peers: Path | None, config: Path | None) -> ServerConfig | None:
-    """Load the configuration of any one server of the given ensemble."""
-    if peers is not None:
-        return load_peers_toml(peers, read_peers(peers)[0].id)
-    return load_zoo_cfg(config)[0] if config is not None else None
+def _server(file: Path) -> ServerConfig:
+    """Load the configuration of any one server from a ``peers.toml`` or a ``zoo.cfg``."""
+    from trioquorum.monitor.discovery import is_peers_toml
+
+    return load_peers_toml(file, read_peers(file)[0].id) if is_peers_toml(file) else load_zoo_cfg(file)[0]
 
 
 def restore(
@@ -129,13 +140,7 @@ def restore(
         typer.echo(f"{data_dir} begins at {manifest.zxid}: {znodes}, digest {manifest.digest}")
 
 
-def import_(
-    source: Annotated[Path, typer.Argument(help="ZooKeeper's dataDir, or the zoo.cfg that names it.")],
-    log_dir: Annotated[Path | None, typer.Option(help="ZooKeeper's dataLogDir, if it has one.")] = None,
-    to: Annotated[Path | None, typer.Option(help="The empty data directory to copy to.")] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only inspect and report; copy nothing.")] = False,
-    as_json: JsonOption = False,
-) -> None:
+def import_(source: Path, *, log_dir: Path | None, to: Path | None, dry_run: bool, as_json: bool) -> None:
     """Verify every file of a ZooKeeper data directory, and copy it. Exits with 10 if a server could not start from it.
 
     Stop the server that uses the directory first. The original is not modified; `trioquorum serve` can use either the
@@ -199,8 +204,9 @@ def recover(
         ),
     ],
     log_dir: LogDir = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print what would be done.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    dry_run: DryRun = False,
+    yes: Annotated[bool, typer.Option("--go", "--yes", "-y", help="Do not ask for confirmation.")] = False,
+    as_json: JsonOption = False,
 ) -> None:
     """Rebuild the ensemble from the surviving peers after a majority is permanently lost.
 
@@ -208,6 +214,7 @@ def recover(
     """
     from trioquorum.backup.restoring import plan_recovery, recover as start_over
 
+    say = partial(typer.echo, err=as_json)
     with reporting_errors():
         if log_dir is not None and len(data_dirs) > 1:
             raise ConfigError(
@@ -216,27 +223,33 @@ def recover(
         plan = trio.run(plan_recovery, data_dirs, log_dir)
         for each in plan.found:
             voters = f", voters {', '.join(map(str, each.voters))}" if each.voters else ""
-            typer.echo(
+            say(
                 f"{each.data_dir}: epoch {each.current_epoch}, last transaction {each.zxid:#x}, "
                 f"{counted(each.counts.znodes, 'znode')}, {counted(each.counts.sessions, 'session')}{voters}"
             )
             if each.loss:
-                typer.echo(f"  incomplete: {each.loss}")
+                say(f"  incomplete: {each.loss}")
         for path in plan.empty:
-            typer.echo(f"{path}: empty")
-        typer.echo(
+            say(f"{path}: empty")
+        say(
             f"All would begin at {plan.chosen.zxid:#x}, from {plan.chosen.data_dir}, in epoch {plan.epoch}.\n"
             "Lost: transactions that only the other peers had, even if they were acknowledged to clients.\n"
             "Kept: the tail of this log, even if it was never committed."
         )
-        if dry_run:
-            return
-        if not yes:
-            typer.confirm("Are the other peers permanently lost, and should these form a new ensemble?", abort=True)
-        with preserve_ownership(*data_dirs, log_dir):
-            for kept in trio.run(start_over, plan):
-                typer.echo(f"the old data is in {kept}")
-    typer.echo(
-        "Start these peers. If the others are lost, use a configuration that lists only these. "
-        "Never start a lost peer with its old data."
-    )
+        kept = []
+        if not dry_run:
+            if not yes:
+                question = "Are the other peers permanently lost, and should these form a new ensemble?"
+                typer.confirm(question, abort=True, err=as_json)
+            with preserve_ownership(*data_dirs, log_dir):
+                kept = [str(each) for each in trio.run(start_over, plan)]
+    if as_json:
+        chosen = {"from": str(plan.chosen.data_dir), "zxid": f"{plan.chosen.zxid:#x}", "epoch": plan.epoch}
+        print_json(chosen | {"old_data": kept, "dry_run": dry_run})
+    for folder in kept:
+        say(f"the old data is in {folder}")
+    if not dry_run:
+        say(
+            "Start these peers. If the others are lost, use a configuration that lists only these. "
+            "Never start a lost peer with its old data."
+        )

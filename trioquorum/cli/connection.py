@@ -231,6 +231,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             connect_timeout_ms=int(self.wait_s * 1000),
             sasl=self.sasl(),
             tls=tls_from_options(self.tls_authority, self.tls_certificate),
+            request_bytes_max=REQUEST_BYTES_MAX,
         )
 
 

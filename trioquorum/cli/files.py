@@ -9,7 +9,7 @@ import trio
 import typer
 
 from trioquorum.cli.prompt import Commands
-from trioquorum.cli.shared import LogDir, counted, print_json, progress, reporting_errors, zxid
+from trioquorum.cli.shared import DryRun, LogDir, counted, print_json, progress, reporting_errors, zxid
 from trioquorum.process.file_ownership import preserve_ownership
 from trioquorum.process.lifecycle import Exit
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT
@@ -208,10 +208,20 @@ def purge(
     data_dir: Annotated[Path, typer.Argument(help="A data directory. Its server may be running.")],
     log_dir: LogDir = None,
     keep: Annotated[int, typer.Option(help="How many snapshots to keep, with the logs after them.", min=1)] = 3,
+    dry_run: DryRun = False,
+    as_json: AsJson = False,
 ) -> None:
-    """Remove old snapshots and transaction logs. If the disk is still nearly full, keep only the newest snapshot."""
+    """Remove old snapshots and transaction logs. If the disk is still nearly full, keep only the newest snapshot.
+
+    This also removes what history_hours retains, so `history` and `undo` reach back less far.
+    """
     from trioquorum.offline.logs import purge as remove_old
 
     with reporting_errors(), preserve_ownership(data_dir, log_dir):
-        removed = trio.run(remove_old, data_dir, log_dir, keep)
-    typer.echo("\n".join(["removed:", *removed]) if removed else "nothing to remove")
+        removed = trio.run(partial(remove_old, data_dir, log_dir, keep, dry_run=dry_run))
+    if as_json:
+        print_json({"files": removed, "dry_run": dry_run})
+    else:
+        typer.echo(
+            "\n".join(["would remove:" if dry_run else "removed:", *removed]) if removed else "nothing to remove"
+        )

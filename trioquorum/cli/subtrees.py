@@ -15,7 +15,7 @@ from trioquorum.cli.past import warn
 from trioquorum.cli.plans import ListAll, NoSequences, PlanRunner, caller_of, exit_code_of
 from trioquorum.cli.shared import DryRun, counted
 from trioquorum.client.export_format import decode_export, encode_export
-from trioquorum.client.undo import SYSTEM, Wanted, make_plan, read_subtree, read_znodes
+from trioquorum.client.undo import SYSTEM, Wanted, make_plan, read_subtree, read_znodes, with_parent
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.offline.json_format import is_below
 from trioquorum.tree.paths import parent_of
@@ -131,6 +131,7 @@ async def _import_znodes(
     ]
     for path in kept:
         wanted[path] = msgspec.structs.replace(wanted[path], data=found[path].data, acl=None)
+    wanted, found = await with_parent(client, top, wanted, found)
     plan = make_plan(wanted, found, await caller_of(client, options), sequences=sequences)
     plan.left.update(dict.fromkeys(kept, "it exists with other data or another ACL; --overwrite replaces them"))
     runner = new_runner(plan)

@@ -23,7 +23,7 @@ from trioquorum.cli.plans import ListAll, NoSequences, PlanRunner, caller_of, ex
 from trioquorum.cli.shared import DryRun, counted
 from trioquorum.client import Client
 from trioquorum.client.export_format import parse_acl_entry
-from trioquorum.client.undo import SYSTEM, Overwritten, Wanted, make_plan, next_sequence, read_subtree
+from trioquorum.client.undo import SYSTEM, Overwritten, Wanted, make_plan, next_sequence, read_subtree, with_parent
 from trioquorum.errors import ConfigError, RequestFailed
 from trioquorum.monitor.admin_client import NotAllowed
 from trioquorum.offline.json_format import Json, is_below
@@ -95,6 +95,7 @@ async def _undo(
     before = hexadecimal(client.last_zxid)
     if wanted and not found and (top := await _topmost_missing(client, path)) != path:
         raise ConfigError(f"{top} no longer exists either; `{command(top, zxid)}` restores it")
+    wanted, found = await with_parent(client, path, wanted, found)
     caller = await caller_of(client, source.options)
     plan = await trio.to_thread.run_sync(partial(make_plan, wanted, found, caller, sequences=sequences))
     runner = PlanRunner(plan, as_json=as_json, everything=everything)

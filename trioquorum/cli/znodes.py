@@ -384,6 +384,7 @@ async def create(
     ttl_ms: Annotated[
         int | None, typer.Option("--ttl", metavar="MS", help="Delete it after this long without a change.")
     ] = None,
+    as_json: AsJson = False,
 ) -> None:
     """Create a znode and print its path."""
     data = b"" if value is None and file is None else _value(value, file, context)
@@ -395,7 +396,10 @@ async def create(
         )
     except RequestFailed as refused:
         raise ParentMissing if refused.code is Code.NONODE else refused from None
-    print_text(made)
+    if as_json:
+        print_json({"path": made})
+    else:
+        print_text(made)
     if ephemeral and not context.prompt:
         sys.stdout.flush()
         await context.hold()

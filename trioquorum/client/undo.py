@@ -184,6 +184,17 @@ async def read_znodes(client: "Client", paths: Sequence[str]) -> dict[str, Found
     }
 
 
+async def with_parent(
+    client: "Client", top: str, wanted: Mapping[str, Wanted], found: Mapping[str, Found]
+) -> tuple[dict[str, Wanted], dict[str, Found]]:
+    """If the sequential znode ``top`` is to be created, add its parent unchanged, so that its counter is advanced."""
+    parent = _parent(top)
+    if top in wanted and top not in found and _SEQUENCE_SUFFIX.search(top) and (stat := await client.exists(parent)):
+        wanted = {parent: Wanted(path=parent, data=None, acl=None), **wanted}
+        found = {parent: Found(path=parent, data=None, stat=stat, acl=[]), **found}
+    return dict(wanted), dict(found)
+
+
 # Planning
 
 

@@ -136,7 +136,7 @@ async def ensemble_status(
     _add_link_problems(peers, links)
     quorum = _has_quorum(peers, ensemble)
     for sid in sorted(unlisted - {peer.id for peer in peers}):
-        problem = "follows the leader, though no list of members has it"
+        problem = "follows the leader, but is in no list of members"
         peers.append(PeerStatus(id=sid, address="-", role="unlisted", member="no", problem=problem))
     return EnsembleStatus(quorum=quorum, peers=peers)
 
@@ -218,9 +218,9 @@ def _add_link_problems(peers: Sequence[PeerStatus], links: Mapping[int, _Links])
         if peer.id is not None and peer.id in serving:
             own = steady[peer.id]
             if cut := own.unreached & serving:
-                found.append(f"does not reach peer {_listed(cut)}")
+                found.append(f"cannot reach peer {_listed(cut)}")
             if slow := own.slow & serving:
-                found.append(f"slow link to peer {_listed(slow)}: an answer takes {own.slow_ms} ms")
+                found.append(f"slow link to peer {_listed(slow)}: a round trip takes {own.slow_ms} ms")
         elif peer.problem == _LOOKING and (by := [sid for sid in steady if peer.id in steady[sid].unreached]):
             found.append(f"peer {_listed(by)} cannot reach it")
         peer.problem = "; ".join([*found, *map(str, peer.refusals)]) or None
@@ -295,9 +295,9 @@ def _status(target: Target, srvr: str | None, mntr: str | None) -> PeerStatus:
     """Build a peer's status from its ``srvr`` and ``mntr`` output."""
     status = PeerStatus(id=target.id, address="-" if target.client is None else str(target.client), role="unknown")
     if target.client is None:
-        status.problem = "no client port to ask at"
+        status.problem = "no client port to query"
     elif srvr is None:
-        status.role, status.problem = "unreachable", "nobody answers"
+        status.role, status.problem = "unreachable", "no response"
     elif "not currently serving" in srvr:
         status.role, status.problem = "not serving", _local_problems(read_mntr(mntr or "")) or _LOOKING
     elif not (parsed := read_srvr(srvr)).role:
@@ -321,9 +321,9 @@ def _local_problems(numbers: Mapping[str, int]) -> str | None:
     if numbers.get("disk_nearly_full"):
         found.append("its disk is nearly full")
     if (hangs_ms := numbers.get("pending_flush_ms", 0)) > HANGING_FLUSH_MS:
-        found.append(f"its disk has not answered for {hangs_ms // 1000} s")
+        found.append(f"its disk has not responded for {hangs_ms // 1000} s")
     if stall_ms := numbers.get("standstill_ms"):
-        found.append(f"stands still again and again, for {stall_ms} ms or longer")
+        found.append(f"stalls repeatedly, for {stall_ms} ms or longer")
     return "; ".join(found) or None
 
 
@@ -350,12 +350,17 @@ def _compare_peers(peers: Sequence[PeerStatus]) -> None:
                     peer.problem = "takes no clients: it leads with leaderServes=no, or looks for a leader"
         return
     latest = _zxid(leader) or 0
+    # Until an epoch has a transaction, its learners report a zxid of an earlier one.
+    followers = sum(peer.role == "follower" for peer in peers)
+    all_follow = sum(peer.role == "leader" for peer in peers) == 1 and leader.synced_followers in (None, followers)
     for peer in peers:
         zxid = _zxid(peer)
         if zxid is None:
             continue
         if peer is not leader and peer.role in ("leader", "standalone"):
             peer.problem = f"is a {peer.role} beside the leader of epoch {leader.epoch}"
+        if peer.role in _LEARNER_ROLES and all_follow and not counter_of(latest):
+            peer.epoch = leader.epoch
         same_epoch = epoch_of(zxid) == epoch_of(latest)
         peer.lag = max(0, latest - zxid if same_epoch else counter_of(latest) if zxid < latest else 0)
 

@@ -151,15 +151,32 @@ class _Folder(Folder):
         (self.path / name).unlink(missing_ok=True)  # The server may have purged it first.
 
 
-async def purge(data_dir: Path, log_dir: Path | None, keep: int) -> list[str]:
+class _DryRunFolder(Folder):
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self._removed: set[str] = set()
+
+    async def list(self) -> list[str]:
+        """Return the names of the files that would be left."""
+        return [name for name in await super().list() if name not in self._removed]
+
+    async def remove(self, name: str) -> None:
+        """Only hide the file."""
+        await trio.lowlevel.checkpoint()
+        self._removed.add(name)
+
+
+async def purge(data_dir: Path, log_dir: Path | None, keep: int, *, dry_run: bool = False) -> list[str]:
     """Remove all but the newest ``keep`` valid snapshots and the logs they need. Return the removed file names.
 
-    On a nearly full disk, where a server would still refuse writes, only the newest snapshot is kept.
+    On a nearly full disk, where a server would still refuse writes, only the newest snapshot is kept. With
+    ``dry_run`` nothing is removed; the result then assumes that a nearly full disk stays so.
 
     Raises:
         StorageError: there is no such directory.
     """
-    snapshots, logs = (_Folder(existing(place)) for place in (data_dir, log_dir or data_dir))
+    kind = _DryRunFolder if dry_run else _Folder
+    snapshots, logs = (kind(existing(each)) for each in (data_dir, log_dir or data_dir))
     removed: list[str] = []
 
     def read(event: Event) -> None:

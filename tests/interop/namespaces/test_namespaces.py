@@ -98,7 +98,7 @@ def test_writes_go_on_in_virtual_time(case: str) -> None:
 @pytest.mark.namespaces
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("case", "named"), [("hub", "does not reach peer"), ("leader-disk", "its disk has not answered")]
+    ("case", "named"), [("hub", "cannot reach peer"), ("leader-disk", "its disk has not responded")]
 )
 async def test_writes_go_on_and_the_sick_part_is_named(tmp_path: Path, case: str, named: str) -> None:
     if (reason := missing_for_sickness()) is not None:
