@@ -353,7 +353,16 @@ def sync_write_flag(folder: Path) -> int:
     """
     if sys.platform == "win32":
         return 0
-    return int(getattr(os, "RWF_DSYNC", 0)) if os.major(folder.stat().st_dev) else 0
+    flag = int(getattr(os, "RWF_DSYNC", 0))
+    if not flag or not os.major(folder.stat().st_dev):
+        return 0
+    try:
+        os.pwritev(-1, [b"\0"], 0, flag)
+    except OSError as error:
+        # Only a kernel that has pwritev2 (Linux 4.7, and no seccomp filter against it) looks at the descriptor.
+        if error.errno != errno.EBADF:
+            return 0
+    return flag
 
 
 def flush_file(fd: int) -> None:

@@ -272,6 +272,17 @@ def test_no_write_is_trusted_to_flush_where_no_block_device_is_below() -> None:
     assert portable.sync_write_flag(Path("/proc")) == 0
 
 
+@pytest.mark.parametrize("code", [errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM])
+def test_kernel_without_pwritev2_gets_separate_flushes(tmp_path, monkeypatch, code) -> None:
+    def unsupported(*_):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "major", lambda _: 8)
+    assert portable.sync_write_flag(tmp_path) == os.RWF_DSYNC
+    monkeypatch.setattr(os, "pwritev", unsupported)
+    assert portable.sync_write_flag(tmp_path) == 0
+
+
 @pytest.fixture(params=[0, os.RWF_DSYNC], ids=["two calls", "one call"])
 def flushing_write(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
     """Whether writes can flush as well, whatever is below the temporary directory."""

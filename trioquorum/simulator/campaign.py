@@ -1,6 +1,5 @@
 """Runs many seeds on all cores, aggregates their reports, and shrinks failing plans."""
 
-import os
 import signal
 import time
 from collections import Counter
@@ -14,6 +13,7 @@ import msgspec
 
 from trioquorum.errors import leaves
 from trioquorum.portable import signal_blocked
+from trioquorum.process.cores import usable_cores
 from trioquorum.simulator.plan import KINDS, Plan, draw
 from trioquorum.simulator.simulation import Report, simulate
 from trioquorum.simulator.workloads import WORKLOADS
@@ -87,7 +87,7 @@ def campaign(
     """
     began = time.monotonic()
     summary = Summary()
-    jobs = jobs or os.cpu_count() or 1
+    jobs = jobs or usable_cores()
 
     def within_limit() -> Iterator[int | Plan]:
         for seed in seeds:
