@@ -233,6 +233,9 @@ SERVER, CLIENT = f"zookeeper/127.0.0.1@{REALM}", f"client@{REALM}"
 LOCALHOST = f"zookeeper/localhost@{REALM}"
 """Java looks the name of an address up, and has a ticket for that."""
 
+TRUSTED = "TRUSTED.ORG"
+"""A second realm, whose clients the first one trusts."""
+
 TOOLS = ("krb5kdc", "kdb5_util", "kadmin.local", "kinit")
 
 needs_kdc = pytest.mark.skipif(
@@ -249,13 +252,15 @@ def realm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mapping[str, str
     (folder / "krb5.conf").write_text(
         f"[libdefaults]\ndefault_realm = {REALM}\nrdns = false\ndns_canonicalize_hostname = false\n"
         f"dns_lookup_kdc = false\n[realms]\n{REALM} = {{\n kdc = 127.0.0.1:{port}\n}}\n"
+        f"{TRUSTED} = {{\n kdc = 127.0.0.1:{port}\n}}\n"
     )
     # Packages that were unpacked somewhere else have their modules there too.
     modules = next(Path(shutil.which("krb5kdc") or "").parents[1].glob("lib/*/krb5/plugins/kdb"))
     (folder / "kdc.conf").write_text(
         f"[kdcdefaults]\nkdc_listen = 127.0.0.1:{port}\nkdc_tcp_listen = 127.0.0.1:{port}\n[realms]\n{REALM} = {{\n"
         f" database_name = {folder}/principal\n key_stash_file = {folder}/stash\n acl_file = {folder}/acl\n"
-        f" default_principal_flags = +postdateable\n}}\n[dbmodules]\n db_module_dir = {modules}\n"
+        f" default_principal_flags = +postdateable\n}}\n{TRUSTED} = {{\n database_name = {folder}/trusted\n"
+        f" key_stash_file = {folder}/trusted.stash\n}}\n[dbmodules]\n db_module_dir = {modules}\n"
         f"[logging]\nkdc = FILE:{folder}/kdc.log\n"
     )
     more = {
@@ -276,7 +281,12 @@ def realm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mapping[str, str
     for principal, name in ((SERVER, "server"), (LOCALHOST, "localhost"), (CLIENT, "client")):
         call("kadmin.local", "-q", f"addprinc -randkey {principal}")
         call("kadmin.local", "-q", f"ktadd -k {folder}/{name}.keytab {principal}")
-    with subprocess.Popen(["krb5kdc", "-n"], env=environment) as centre:
+    call("kdb5_util", "create", "-s", "-r", TRUSTED, "-P", "secret")
+    for each in (REALM, TRUSTED):
+        call("kadmin.local", "-r", each, "-q", f"addprinc -pw shared krbtgt/{REALM}@{TRUSTED}")
+    call("kadmin.local", "-r", TRUSTED, "-q", "addprinc -randkey client")
+    call("kadmin.local", "-r", TRUSTED, "-q", f"ktadd -k {folder}/trusted.keytab client")
+    with subprocess.Popen(["krb5kdc", "-n", "-r", REALM, "-r", TRUSTED], env=environment) as centre:
         ends_at = time.monotonic() + 20
         while "commencing operation" not in (folder / "kdc.log").read_text() and time.monotonic() < ends_at:
             time.sleep(0.05)
@@ -399,3 +409,12 @@ def test_without_the_extra_the_server_says_so(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setitem(__import__("sys").modules, "gssapi", None)
     with pytest.raises(ConfigError, match=r"trioquorum\[kerberos\]"):
         acceptor(AuthSettings(kerberos_keytab="k", kerberos_principal=SERVER))
+
+
+@needs_kdc
+def test_client_of_a_trusted_realm_is_not_mistaken_for_a_local_user(realm: Mapping[str, str], tmp_path: Path) -> None:
+    keytabs, strip = realm["KRB5_TEST_ENV"], "kerberos.removeRealmFromPrincipal=true\n"
+    subprocess.run(["kinit", "-kt", f"{keytabs}/trusted.keytab", f"client@{TRUSTED}"], check=True)
+    assert login(configured(tmp_path, f"{keytabs}/server.keytab", strip).auth) == f"client@{TRUSTED}"
+    rules = "security.auth_to_local=RULE:[1:$1@$0](.*@TRUSTED.ORG)s/@.*/-guest/ DEFAULT"
+    assert login(configured(tmp_path, f"{keytabs}/server.keytab", strip + rules).auth) == "client-guest"
