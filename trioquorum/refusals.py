@@ -16,9 +16,12 @@ from trioquorum.events import (
     DiskNearlyFull,
     Established,
     Event,
+    LinkDenied,
+    LinkUp,
     MemoryAvailable,
     MemoryNearlyFull,
     Refusal,
+    StateChanged,
     VotersLackRoom,
 )
 
@@ -39,6 +42,8 @@ class ActiveRefusals:
         self._clock = clock
         self._active: dict[type[Refusal], ActiveRefusal] = {}
         self._reported_at: dict[type[Refusal], float] = {}
+        self._certificate_problems: dict[int, ActiveRefusal] = {}
+        self._serving = False
 
     def read(self, event: Event) -> None:
         """Update the active refusals from one event."""
@@ -50,14 +55,23 @@ class ActiveRefusals:
             self._end(DiskNearlyFull, DiskIsFull)
         elif isinstance(event, MemoryAvailable):
             self._end(MemoryNearlyFull)
+        elif isinstance(event, LinkDenied) and "certificate" in event.reason:
+            reason, remedy = f"peer {event.peer}: {event.reason}", "run `trioquorum check` on both servers"
+            self._certificate_problems[event.peer] = ActiveRefusal("vote", "link_denied", reason, remedy)
+        elif isinstance(event, LinkUp):
+            self._certificate_problems.pop(event.peer, None)
+        elif isinstance(event, StateChanged) and event.new == "looking":
+            self._serving = False
         elif isinstance(event, Established):
+            self._serving = True
             self._end(DiskIsFull, VotersLackRoom, *(kind for kind in self._active if kind.action in _ENDED_BY_SERVING))
 
     def current(self) -> list["ActiveRefusal"]:
         """Return the refusals that apply now, oldest first."""
         expired = self._clock() - CLIENT_REFUSAL_S
         self._end(*(kind for kind in self._active if kind.action == "admit" and self._reported_at[kind] < expired))
-        return list(self._active.values())
+        # A refused certificate explains a missing quorum. In a quorum, it is the other peer's problem.
+        return [*self._active.values(), *(() if self._serving else self._certificate_problems.values())]
 
     def lines(self) -> str:
         """Return the active refusals as lines for a four-letter word."""

@@ -1,10 +1,15 @@
 """A proxy or sidecar on the server's machine does not make remote clients local."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from trioquorum.admin import access
 from trioquorum.admin.http import Head, Refused
 from trioquorum.admin.settings import AdminSettings
+from trioquorum.config import Settings
+from trioquorum.server.four_letter import refusal
+from trioquorum.server.locality import source_ip
 
 POD = "192.0.2.1"
 PROXY_HEADERS = ["x-forwarded-for", "x-forwarded-proto", "forwarded", "via", "x-real-ip", "x-envoy-attempt-count"]
@@ -37,3 +42,21 @@ def test_only_direct_loopback_requests_are_local(bound, source):
 def test_forwarding_headers_never_make_a_client_local():
     headers = {"host": "127.0.0.1:8080"} | dict.fromkeys(PROXY_HEADERS, "127.0.0.1")
     assert not is_allowed("0.0.0.0", "198.51.100.7", POD, headers)
+
+
+@pytest.mark.parametrize(
+    ("source", "local", "is_local"),
+    [
+        ("127.0.0.1", "127.0.0.1", True),
+        ("::ffff:127.0.0.6", "::ffff:127.0.1.1", True),
+        ("::1", "::1", True),
+        ("127.0.0.6", POD, False),
+        ("::ffff:127.0.0.1", f"::ffff:{POD}", False),
+        ("::1", "2001:db8::1", False),
+        (POD, POD, False),
+    ],
+)
+def test_four_letter_words_follow_the_same_rule(source, local, is_local):
+    ip = source_ip(SimpleNamespace(getsockname=lambda: (local, 2181)), source)
+    assert ip == source.removeprefix("::ffff:"), "ACLs see the address as ZooKeeper does"
+    assert (refusal(Settings(), "dump", ip) == "") is is_local

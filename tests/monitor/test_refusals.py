@@ -52,3 +52,17 @@ def test_client_refusal_expires_and_keeps_its_first_reason():
 def test_prometheus_labels_are_escaped():
     labels = ActiveRefusal("vote", "cause", 'a "b"\nc\\', "fix").labels()
     assert labels == r'action="vote",cause="cause",reason="a \"b\"\nc\\",remedy="fix"'
+
+
+def test_refused_peer_certificate_is_shown_while_there_is_no_quorum():
+    refusals = ActiveRefusals(lambda: 0.0)
+    refusals.read(events.LinkDenied(kind="election", peer=2, address="a", reason="its certificate is refused"))
+    looking = events.StateChanged(old="following", new="looking", reason="")
+    for event, count in (
+        (HAS_SPACE, 1),
+        (SERVES, 0),
+        (looking, 1),
+        (events.LinkUp(kind="election", peer=2, address="a"), 0),
+    ):
+        refusals.read(event)
+        assert [each.cause for each in refusals.current()] == ["link_denied"] * count

@@ -3,10 +3,15 @@
 import ssl
 
 import pytest
+import trustme
+from typer.testing import CliRunner
 
-from tests.kit.certificates import Authority
+from tests.kit.certificates import Authority, peer_tls
+from tests.kit.mixed import MixedEnsemble
+from tests.kit.processes import wait_until
 from tests.server.test_organisation_tls import negotiate, openssl
 from tests.server.test_tls import serving
+from trioquorum import cli
 from trioquorum.cli.shared import tls_from_options
 from trioquorum.config.security import TlsSettings
 from trioquorum.monitor.status import Target, ensemble_status
@@ -47,3 +52,13 @@ def test_ca_without_key_usage_is_accepted_on_every_python(tmp_path):
     assert not client.verify_flags & ssl.VERIFY_X509_STRICT
     client.check_hostname = False
     assert negotiate(server_context(TlsSettings(key_file=str(tmp_path / "a.pem"), client_auth="none")), client)
+
+
+@pytest.mark.slow
+def test_status_names_the_certificate_that_keeps_peers_from_a_quorum(tmp_path):
+    lines = ["sslQuorum=true", *peer_tls(tmp_path, "127.0.0.1", "127.0.0.2", signed_by=trustme.CA())]
+    with MixedEnsemble(tmp_path, {1: "ours", 2: "ours"}, lines) as ensemble:
+        ensemble.start()
+        command = ["status", "--json", "--hosts", f"127.0.0.1:{ensemble.ports[1]}"]
+        expected = "peer 2: its certificate is refused"
+        wait_until("status names it", lambda: expected in CliRunner().invoke(cli.app, command).output, 60)

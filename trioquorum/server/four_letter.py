@@ -12,7 +12,6 @@ import getpass
 import platform
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +28,7 @@ from trioquorum.portable import open_files_max, user_id
 from trioquorum.process.build import BUILD, build_date
 from trioquorum.process.printable import printable
 from trioquorum.server.admission import ClientSide
+from trioquorum.server.locality import is_local
 from trioquorum.storage.database import Database
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import UNSHARDED_PATHS_MAX
@@ -71,7 +71,7 @@ def names_clients(settings: Settings, ip: str) -> bool:
 
 def _is_local_default(settings: Settings, ip: str) -> bool:
     """Return whether no whitelist is configured and the request comes from this machine."""
-    return settings.four_letter_words == OPEN_WORDS and (not ip or ip_address(ip.partition("%")[0]).is_loopback)
+    return settings.four_letter_words == OPEN_WORDS and (not ip or is_local(ip))
 
 
 # Request counts by type, and latency quantiles, under ZooKeeper's metric names.
