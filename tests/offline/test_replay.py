@@ -1,5 +1,6 @@
 """The tree as it was, and every change, from a server's files: equal to what was copied at that moment."""
 
+import os
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import trio
 from tests.offline.histories import RandomHistory, shown
 from tests.storage.kit import create, seen_tree, set_data
 from trioquorum.offline.replay import Change, Files, Replay, Subtree
+from trioquorum.offline.timeline import HistoryUnavailable
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.tree.apply import apply_txn
@@ -108,3 +110,35 @@ def test_what_a_peer_got_from_its_leader_shows_as_seen_in_the_snapshot(tmp_path:
     assert found[-1].before is not None
     assert found[-1].before.data == b"2"
     assert replay.notes == []
+
+
+def test_a_restore_is_shown_as_one_transaction_with_its_time(tmp_path: Path) -> None:
+    (tmp_path / "log.1").write_bytes(HEADER + encode_records([create(1, "/a"), create(2, "/a/undone")]))
+    tree = DataTree()
+    apply_txn(tree, decode_txn(create(1, "/a")))
+    (tmp_path / "snapshot.3").write_bytes(b"".join(snapshot_chunks(tree, 3, 9999)))
+    os.utime(tmp_path / "snapshot.3", (1_800_000_000, 1_800_000_000))
+    found: list[Change] = []
+    replay = Replay(Files(tmp_path), Subtree("/a"), found.append)
+
+    async def run() -> None:
+        await replay.load_snapshot(-1)
+        await replay.apply_until()
+
+    trio.run(run)
+    last = found[-1]
+    assert (last.zxid, last.time_ms, last.what, last.request) == (3, 1_800_000_000_000, "deleted", "restore")
+    assert replay.gaps == []
+
+
+def test_a_moment_before_the_oldest_snapshot_is_refused_with_the_earliest_known_time(tmp_path: Path) -> None:
+    history = RandomHistory(3, tmp_path, 80)
+    files = Files(tmp_path)
+    kept = files.snapshots()[-1][0]
+    for zxid, file in (*files.snapshots(), *files.logs()[:1]):
+        if zxid < kept:
+            file.unlink()
+    with pytest.raises(HistoryUnavailable, match=r"the past is known from 2023-.* UTC \(0x\w+\) on") as refused:
+        tree_at(tmp_path, Subtree("/"), 0)
+    named = int(str(refused.value).partition("(")[2].partition(")")[0], 16)
+    assert shown(tree_at(tmp_path, Subtree("/"), named)[0], "/") == shown(history.trees[named], "/")

@@ -65,7 +65,7 @@ class Timeline:
         return not counter_of(zxid) or zxid <= (await self.end_of(epoch_of(zxid))).committed
 
     async def end_of(self, epoch: int) -> "EpochEnd":
-        """Return how the records of ``epoch`` end. This reads the log from the epoch's last snapshot on."""
+        """Return how the records of ``epoch`` end. This reads only the epoch's last log file."""
         if self.committed is not None and epoch >= epoch_of(self.committed):
             return EpochEnd(committed=self.committed, last=self.committed)
         if epoch not in self._ends:
@@ -75,7 +75,8 @@ class Timeline:
     async def _find_end(self, epoch: int) -> "EpochEnd":
         snapshots = self._files.snapshots()
         inside = [taken for taken, _ in snapshots if epoch_of(taken) == epoch]
-        scan = await self._scan(epoch, inside[-1] if inside else epoch << 32)
+        starts = [first for first, _ in self._files.logs() if epoch_of(first) == epoch]
+        scan = await self._scan(epoch, max([epoch << 32, *inside, *starts]))
         last = max([scan.last_zxid, epoch << 32, *inside])
         resumes = ZXID_MAX if scan.following is None else scan.following[0]
         between = [(taken, file) for taken, file in snapshots if last < taken < resumes]
