@@ -4,7 +4,7 @@
 
     python -m bench.cores --rounds 2 --seconds 2
 
-One peer serves alone, or a front holds its clients' sockets, or an observer on the same machine takes half of the
+One peer serves alone, or an I/O worker holds its clients' sockets, or an observer on the same machine takes half of the
 clients. What a peer can do where there are cores enough follows from its own µs.
 """
 
@@ -25,7 +25,7 @@ LOADS: Final = {
     "get, 200 clients one by one": ({"get": 1}, 200, 1),
     "set, 200 clients one by one": ({"set": 1}, 200, 1),
     "four gets and a set, the same": ({"get": 4, "set": 1}, 200, 1),
-    "get, 16 clients with 64 under way": ({"get": 1}, 16, 64),
+    "get, 16 clients with 64 in flight": ({"get": 1}, 16, 64),
 }
 
 
@@ -40,10 +40,10 @@ class Alone(Trioquorum):
         return []
 
 
-class Fronted(Alone):
-    """One peer with a front."""
+class WithWorker(Alone):
+    """One peer with an I/O worker."""
 
-    name = "with a front"
+    name = "with an I/O worker"
 
     def write_files(self) -> None:
         super().write_files()
@@ -70,7 +70,7 @@ class Observed(Alone):
         return [self.processes[2].pid]
 
 
-KINDS: Final[Sequence[type[Alone]]] = (Alone, Fronted, Observed)
+KINDS: Final[Sequence[type[Alone]]] = (Alone, WithWorker, Observed)
 Measured = dict[tuple[str, str], list[tuple[float, ...]]]
 
 

@@ -16,6 +16,7 @@ _JARS: Final = Path("/usr/share/java")
 _OTHER_JARS: Final = "ZOOKEEPER_JARS"
 _CLASS_PATH: Final = "BENCH_JAVA_CLASSPATH"
 _MAIN: Final = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
+_NETTY: Final = "netty-*[a-z].jar"  # for TLS; the links without a version
 _LOGGING: Final = ("slf4j-log4j12.jar", "log4j-1.2.jar")
 _HEAP: Final = "-Xmx1000m"  # what upstream's own start script passes
 _LOG4J: Final = """\
@@ -62,7 +63,7 @@ def _class_path(folder: Path) -> str:
         given = f"{_jars()}/*"
     if given is not None:
         return f"{folder}:{given}"
-    jars = [_JARS / "zookeeper.jar", *(_JARS / jar for jar in _LOGGING)]
+    jars = [_JARS / "zookeeper.jar", *(_JARS / jar for jar in _LOGGING), *sorted(_JARS.glob(_NETTY))]
     return ":".join(str(it) for it in (folder, *jars) if it.exists())
 
 

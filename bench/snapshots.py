@@ -12,12 +12,12 @@ from typing import Any, Final
 
 import trio
 
+from bench.machine import resident_bytes
 from bench.micro.tree import TIME_MS
 from bench.report import number, table
 from bench.results import Lines
 from trioquorum.events import Events
 from trioquorum.limits import Limits
-from trioquorum.process.huge_pages import resident_bytes
 from trioquorum.storage.compression import Method
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk

@@ -8,9 +8,9 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
+from bench.machine import resident_bytes
 from bench.report import number, table
 from bench.results import Lines
-from trioquorum.process.huge_pages import resident_bytes
 from trioquorum.tree.acl import OPEN_ACL, Identity
 from trioquorum.tree.watches import WatchTables
 

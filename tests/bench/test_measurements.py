@@ -23,7 +23,7 @@ pytestmark = pytest.mark.realtime
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [cores.Fronted, cores.Observed])
+@pytest.mark.parametrize("kind", [cores.WithWorker, cores.Observed])
 def test_both_processes_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[cores.Alone]) -> None:
     monkeypatch.setattr(cores, "LOADS", {"some gets": ({"get": 1}, 4, 1)})
     found: cores.Measured = {}

@@ -421,3 +421,10 @@ def test_what_passes_against_the_referee_passes_against_us() -> None:
 def test_differences_are_of_tests_that_the_referee_passes() -> None:
     passed = {test for test, outcome in referee().items() if outcome == "passed"}
     assert differences().keys() <= passed
+
+
+@pytest.mark.interop
+@pytest.mark.nightly
+@pytest.mark.timeout(1800)
+def test_kazoos_whole_suite_passes_over_tls() -> None:
+    assert judge(run("ours", tls=True)) == []

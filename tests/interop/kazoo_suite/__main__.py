@@ -18,6 +18,7 @@ def main() -> None:
     parser.add_argument("kind", choices=("ours", "inside", "java"), help="the servers under test")
     parser.add_argument("files", nargs="*", help="test_<file>.py of kazoo; all by default")
     parser.add_argument("--short", action="store_true", help="what runs with each run of our own tests")
+    parser.add_argument("--tls", action="store_true", help="connect every client over TLS (not with inside)")
     parser.add_argument("-k", dest="only", default="", help="pytest's -k")
     parser.add_argument("--record", action="store_true", help="keep the outcomes as the referee's")
     arguments = parser.parse_args()
@@ -26,7 +27,7 @@ def main() -> None:
     files, only = arguments.files, arguments.only
     if arguments.short:
         files, only = FOR_EVERY_RUN, NOT_FOR_EVERY_RUN
-    found = run(arguments.kind, files, only)
+    found = run(arguments.kind, files, only, tls=arguments.tls)
     for outcome in found.values():
         if outcome.outcome != "passed":
             print(f"{outcome.outcome} {outcome.test}\n    {outcome.why[-300:]}")

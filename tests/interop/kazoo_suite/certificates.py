@@ -1,5 +1,6 @@
 """Keys and certificates that both sides of a TLS test trust."""
 
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,6 +35,12 @@ class Certificates:
         key.write_bytes(self.server.key + self.server.certificate)
         trust.write_bytes(self.authority)
         return [f"ssl.keyStore.location={key}", f"ssl.trustStore.location={trust}"]
+
+
+@cache
+def certificates() -> Certificates:
+    """Return the certificates that all ensembles and clients of this process share."""
+    return Certificates()
 
 
 def _pair(cert: trustme.LeafCert) -> Pair:

@@ -11,11 +11,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, cast
 
-from tests.interop.kazoo_suite.certificates import Certificates
+from tests.interop.kazoo_suite.certificates import certificates
 from tests.kit.processes import free_ports
 from tests.kit.zookeepers import Kind, Zookeeper
 
 KIND: Final = "SUITE_KIND"
+TLS: Final = "SUITE_TLS"
+"""If set in the environment, every client connects over TLS."""
 _NETTY: Final = "serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory"
 _PER_SERVER: Final = 4
 
@@ -34,11 +36,11 @@ class Server:
 
     @property
     def client_port(self) -> int:
-        return self._server.port
+        return self._secure_port if os.environ.get(TLS) else self._server.port
 
     @property
     def address(self) -> str:
-        return f"127.0.0.1:{self._server.port}"
+        return f"127.0.0.1:{self.client_port}"
 
     @property
     def secure_address(self) -> str:
@@ -83,7 +85,7 @@ class ZookeeperCluster:
         kind = cast("Kind", os.environ[KIND])
         self._folder = Path(tempfile.mkdtemp(prefix="kazoo-suite-"))
         atexit.register(shutil.rmtree, self._folder, ignore_errors=True)
-        self._certificates = Certificates()
+        self._certificates = certificates()
         properties = dict(entry.removeprefix("-D").split("=", 1) for entry in java_system_properties)
         if jaas_config is not None:
             (self._folder / "jaas.conf").write_text(jaas_config)

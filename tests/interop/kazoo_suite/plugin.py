@@ -6,11 +6,14 @@
 import json
 import os
 import sys
+from functools import partialmethod
 from pathlib import Path
 
 import pytest
+from kazoo.client import KazooClient
 
 from tests.interop.kazoo_suite import cluster
+from tests.interop.kazoo_suite.certificates import certificates
 
 OUTCOMES = "SUITE_OUTCOMES"
 
@@ -20,6 +23,19 @@ if os.environ.get(cluster.KIND) == "inside":
     sys.modules["kazoo.testing"] = stand_in
 else:
     sys.modules["kazoo.testing.common"] = cluster
+
+
+@pytest.fixture(autouse=True)
+def _tls_by_default(monkeypatch, tmp_path):
+    """In a run over TLS, give every ``KazooClient`` a certificate, unless the test configures TLS itself."""
+    if not os.environ.get(cluster.TLS):
+        return
+    shared, key, ca = certificates(), tmp_path / "client.pem", tmp_path / "ca.pem"
+    key.write_bytes(shared.client.key + shared.client.certificate)
+    ca.write_bytes(shared.authority)
+    options = {"use_ssl": True, "keyfile": str(key), "certfile": str(key), "ca": str(ca)}
+    monkeypatch.setattr(KazooClient, "__init__", partialmethod(KazooClient.__init__, **options))
+
 
 _notes: dict[str, dict[str, object]] = {}
 

@@ -12,7 +12,7 @@ from typing import Final, Literal, NamedTuple
 
 import kazoo
 
-from tests.interop.kazoo_suite.cluster import KIND
+from tests.interop.kazoo_suite.cluster import KIND, TLS
 from tests.interop.kazoo_suite.plugin import OUTCOMES
 from tests.kit.zookeepers import Kind
 
@@ -42,20 +42,25 @@ class Outcome(NamedTuple):
     why: str
 
 
-def run(kind: Kind | Literal["inside"], files: Sequence[str] = (), only: str = "") -> dict[str, Outcome]:
+def run(
+    kind: Kind | Literal["inside"], files: Sequence[str] = (), only: str = "", *, tls: bool = False
+) -> dict[str, Outcome]:
     """Run ``test_<file>.py`` of kazoo (all by default), and once more by themselves the tests that failed.
 
-    With ``inside`` the servers are those of ``trioquorum.testing.kazoo``, in the process of the tests.
+    With ``inside`` the servers are those of ``trioquorum.testing.kazoo``, in the process of the tests. With ``tls``
+    every client connects over TLS.
 
     kazoo's tests wait for fixed times here and there: what fails twice, fails.
     """
     tests = [f"tests/test_{file}.py" for file in files] or ["tests"]
-    found = _run(kind, tests, only)
+    found = _run(kind, tests, only, tls=tls)
     failed = [name for name, outcome in found.items() if outcome.outcome == "failed"]
-    return found | _run(kind, failed) if failed else found
+    return found | _run(kind, failed, tls=tls) if failed else found
 
 
-def _run(kind: Kind | Literal["inside"], tests: Iterable[str], only: str = "") -> dict[str, Outcome]:
+def _run(
+    kind: Kind | Literal["inside"], tests: Iterable[str], only: str = "", *, tls: bool = False
+) -> dict[str, Outcome]:
     with tempfile.TemporaryDirectory() as name:
         settings, outcomes = Path(name, "pytest.ini"), Path(name, "outcomes")
         settings.write_text(_SETTINGS)
@@ -63,6 +68,7 @@ def _run(kind: Kind | Literal["inside"], tests: Iterable[str], only: str = "") -
         environment = {key: value for key, value in os.environ.items() if key != "CI"}  # there kazoo sleeps longer
         environment |= {
             KIND: kind,
+            TLS: "1" if tls else "",
             OUTCOMES: str(outcomes),
             "ZOOKEEPER_VERSION": _AS_VERSION,
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",

@@ -1,0 +1,127 @@
+"""Measure production workloads on this server and on ZooKeeper, in alternating rounds."""
+
+import statistics
+import tempfile
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+import typer
+
+from bench import java, machine
+from bench.production import measure
+from bench.production.ensembles import TLS_MODES, JavaEnsemble, OurEnsemble
+from bench.production.workloads import STEADY
+from bench.report import number, spread, table
+from bench.results import Lines
+from trioquorum.portable import raise_open_file_limit
+
+WORKLOADS: Final = (*STEADY, "storm", "join")
+
+Samples = dict[tuple[str, str], dict[str, list[float]]]
+"""The values of each round, by workload and figure, and then by server."""
+
+
+class Plan(msgspec.Struct, kw_only=True):
+    """The options of ``main``."""
+
+    tls: str = "none"
+    peers: int = 3
+    rounds: int = 3
+    seconds: float = 5.0
+    warm_up_s: float = 30.0
+    sessions: int = 10_000
+    znodes: int = 1_000_000
+    writes_per_s: float = 5000.0
+
+
+def run(kinds: Sequence[type[JavaEnsemble]], names: Sequence[str], plan: Plan, folder: Path, lines: Lines) -> Samples:
+    """Start one ensemble of each kind, and measure each workload on them in turn: A B, then B A."""
+    samples: Samples = defaultdict(lambda: defaultdict(list))
+    with ExitStack() as stack:
+        ensembles = [stack.enter_context(kind(folder / kind.name, plan.peers, plan.tls)) for kind in kinds]
+        for ensemble in ensembles:
+            ensemble.start()
+        for name in names:
+            for round_number in range(plan.rounds):
+                for ensemble in ensembles[:: -1 if round_number % 2 else 1]:
+                    figures = _measure(ensemble, name, plan, first=round_number == 0)
+                    lines.add({"workload": name, "server": ensemble.name, "round": round_number, "figures": figures})
+                    for figure, value in figures.items():
+                        samples[name, figure][ensemble.name].append(value)
+    return samples
+
+
+def _measure(ensemble: JavaEnsemble, name: str, plan: Plan, *, first: bool) -> measure.Figures:
+    if name == "storm":
+        return measure.storm(ensemble, plan.sessions)
+    if name == "join":
+        if first:
+            measure.fill(ensemble, plan.znodes)
+        return measure.join(ensemble, plan.writes_per_s)
+    return measure.steady(ensemble, name, plan.seconds, plan.warm_up_s if first and ensemble.heats_up else 0.3)
+
+
+def summary(samples: Samples) -> str:
+    """Return a table of the medians, their ratio, and the range of the ratio by round."""
+    rows = []
+    for (name, figure), by_server in samples.items():
+        ours, theirs = by_server[OurEnsemble.name], by_server.get(JavaEnsemble.name, [])
+        row = [name, figure, number(statistics.median(ours)), number(statistics.median(theirs)) if theirs else "–"]
+        if theirs and all(theirs):
+            by_round = [a / b for a, b in zip(ours, theirs, strict=True)]
+            rows.append([*row, number(statistics.median(ours) / statistics.median(theirs)), spread(by_round)])
+        else:
+            rows.append([*row, "–", "–"])
+    return table(["workload", "figure", "ours", "ZooKeeper", "ours ÷ ZooKeeper", "by round"], rows)
+
+
+def main(
+    names: Annotated[list[str] | None, typer.Argument(help=f"{', '.join(WORKLOADS)} [default: all].")] = None,
+    *,
+    tls: Annotated[str, typer.Option(help=f"Where TLS is used: {', '.join(TLS_MODES)}.")] = "none",
+    peers: Annotated[int, typer.Option(min=1, help="Servers per ensemble.")] = 3,
+    rounds: Annotated[int, typer.Option(min=1, help="Rounds per workload.")] = 3,
+    seconds: Annotated[float, typer.Option(min=0.1, help="Measured seconds per round of a steady workload.")] = 5.0,
+    warm_up_s: Annotated[float, typer.Option(min=0, help="Seconds per steady workload for Java's JIT.")] = 30.0,
+    sessions: Annotated[int, typer.Option(min=1, help="Sessions in the storm.")] = 10_000,
+    znodes: Annotated[int, typer.Option(min=1, help="Size of the tree for join.")] = 1_000_000,
+    writes_per_s: Annotated[float, typer.Option(min=1, help="Write rate during join.")] = 5000.0,
+    alone: Annotated[bool, typer.Option("--alone", help="Leave ZooKeeper out.")] = False,
+    out: Annotated[Path | None, typer.Option(help="Append JSON lines here [default: standard output].")] = None,
+) -> None:
+    """Measure production workloads on this server and on ZooKeeper, in alternating rounds."""
+    names = names or [name for name in WORKLOADS if peers >= 3 or name in STEADY]
+    if unknown := set(names) - set(WORKLOADS):
+        raise typer.BadParameter(f"unknown workload {min(unknown)}; choose from {', '.join(WORKLOADS)}")
+    if peers < 3 and not set(names) <= set(STEADY):
+        raise typer.BadParameter("storm and join need at least three peers")
+    if tls not in TLS_MODES:
+        raise typer.BadParameter(f"--tls must be one of {', '.join(TLS_MODES)}")
+    kinds: list[type[JavaEnsemble]] = [OurEnsemble]
+    if not alone and (missing := java.why_missing()):
+        typer.echo(missing, err=True)
+    elif not alone:
+        kinds.append(JavaEnsemble)
+    plan = Plan(
+        tls=tls,
+        peers=peers,
+        rounds=rounds,
+        seconds=seconds,
+        warm_up_s=warm_up_s,
+        sessions=sessions,
+        znodes=znodes,
+        writes_per_s=writes_per_s,
+    )
+    raise_open_file_limit()
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
+        lines = Lines(out)
+        lines.add({"machine": machine.description(Path(folder)), "plan": plan})
+        typer.echo(summary(run(kinds, names, plan, Path(folder), lines)))
+
+
+if __name__ == "__main__":
+    typer.run(main)

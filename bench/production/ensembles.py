@@ -1,0 +1,81 @@
+"""Both servers with the same ``zoo.cfg``, optionally with mutual TLS for clients and between peers."""
+
+import ssl
+import sys
+from pathlib import Path
+from typing import Final
+
+import trustme
+from cryptography.hazmat.primitives import serialization
+
+from bench import machine
+from bench.java import JavaZooKeeper
+from bench.production.client import Load
+from bench.servers import HOST, followers_first
+from trioquorum.local.ensemble import free_ports
+
+TLS_MODES: Final = ("none", "clients", "peers", "all")
+
+
+class JavaEnsemble(JavaZooKeeper):
+    """ZooKeeper. ``tls`` is one of ``TLS_MODES``; for clients it needs Netty, and otherwise the default NIO is used."""
+
+    def __init__(self, folder: Path, count: int, tls: str) -> None:
+        super().__init__(folder, count, many_clients=True)
+        self._client_tls = None
+        self._secure_ports = {}
+        settings = {"admin.enableServer": "false"}
+        if tls != "none":
+            context = self._write_certificates()
+        for prefix in {"none": (), "clients": ("ssl",), "peers": ("ssl.quorum",), "all": ("ssl", "ssl.quorum")}[tls]:
+            settings[f"{prefix}.keyStore.location"] = str(folder / "server.pem")
+            settings[f"{prefix}.trustStore.location"] = str(folder / "ca.pem")
+        if tls in ("peers", "all"):
+            settings["sslQuorum"] = "true"
+        if tls in ("clients", "all"):
+            settings["serverCnxnFactory"] = "org.apache.zookeeper.server.NettyServerCnxnFactory"
+            taken = {port for ports in self.peers.values() for port in vars(ports).values()}
+            spare = [port for port in free_ports(5 * count) if port not in taken]
+            self._client_tls, self._secure_ports = context, dict(zip(self.peers, spare, strict=False))
+        for i in self.peers:
+            own = (
+                {"secureClientPort": self._secure_ports[i], "secureClientPortAddress": HOST} if self._client_tls else {}
+            )
+            with (self.peer_folder(i) / "zoo.cfg").open("a") as file:
+                file.writelines(f"{key}={value}\n" for key, value in (settings | own).items())
+
+    def _write_certificates(self) -> ssl.SSLContext:
+        """Write a CA and an RSA-2048 server certificate, and return a client context with a certificate of that CA."""
+        ca = trustme.CA(key_type=trustme.KeyType.RSA)
+        ca.cert_pem.write_to_path(self.folder / "ca.pem")
+        server = ca.issue_cert(HOST, "localhost", key_type=trustme.KeyType.RSA)
+        key = serialization.load_pem_private_key(server.private_key_pem.bytes(), None).private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        )  # Java reads only PKCS #8.
+        (self.folder / "server.pem").write_bytes(key + server.cert_chain_pems[0].bytes())
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # The generator's CPU time is scarce.
+        ca.issue_cert("client", common_name="client").configure_cert(context)
+        return context
+
+    def new_load(self) -> Load:
+        """Return a load generator for the running peers, followers first."""
+        peers = followers_first(self.wait_serving())
+        return Load([self._secure_ports.get(i, self.peers[i].client) for i in peers], self._client_tls)
+
+    def cpu_s(self) -> float:
+        """Return the CPU time that the running peers have used together."""
+        return sum(map(machine.cpu_s, self.pids().values()))
+
+
+class OurEnsemble(JavaEnsemble):
+    """This server, from this checkout."""
+
+    name = "trioquorum"
+    heats_up = False
+
+    def command(self, i: int) -> list[str]:
+        return [sys.executable, "-m", "trioquorum", "serve", "--config", str(self.peer_folder(i) / "zoo.cfg")]
+
+    def environment(self) -> dict[str, str]:
+        return super().environment() | {"PYTHONPATH": f"{machine.REPOSITORY}:{machine.REPOSITORY / 'transports'}"}

@@ -1,0 +1,98 @@
+"""One measurement of a running ensemble: a steady workload, a reconnect storm, or a follower that joins under load."""
+
+import itertools
+import time
+from contextlib import closing
+from typing import Final
+
+from bench import machine
+from bench.production.ensembles import JavaEnsemble
+from bench.production.workloads import STEADY, VALUE, create, get, multi, set_data, sync
+from bench.servers import followers_first
+
+Figures = dict[str, float]
+
+WATCHES_PER_SESSION: Final = 10
+JOIN_TIMEOUT_S: Final = 1200.0
+_WRITE_INTERVAL_S: Final = 0.01
+_PER_PARENT: Final = 1000
+_roots = (f"/run-{n}" for n in itertools.count())
+
+
+def steady(ensemble: JavaEnsemble, name: str, seconds: float, warm_up_s: float) -> Figures:
+    """Run a steady workload. Return the CPU time of all servers per unit of work, and the rate."""
+    with closing(ensemble.new_load()) as load:
+        STEADY[name](load, next(_roots))
+        load.run(warm_up_s)
+        cpu_s, done, began = ensemble.cpu_s(), load.done, time.monotonic()
+        load.run(seconds)
+        load.wait(lambda: load.done > done)
+        units = load.done - done
+        return {
+            "CPU µs per unit": 1e6 * (ensemble.cpu_s() - cpu_s) / units,
+            "units/s": units / (time.monotonic() - began),
+        }
+
+
+def storm(ensemble: JavaEnsemble, count: int) -> Figures:
+    """Kill the leader under ``count`` sessions with watches, and wait until each has reconnected or expired."""
+    with closing(ensemble.new_load()) as load:
+        root, sessions = next(_roots), load.open(count)
+        paths = [f"{root}/{n}" for n in range(WATCHES_PER_SESSION)]
+        sessions[0].call_all(map(create, [root, *paths]))
+        for session in sessions:
+            session.watched = paths
+            session.call_all([sync(root), *(get(path, watch=True) for path in paths)])
+        leader = followers_first(ensemble.wait_serving())[-1]
+        ensemble.kill(leader)
+        cpu_s, began = ensemble.cpu_s(), time.monotonic()
+        load.wait(lambda: all(session.expired or (session.reconnects and session.connected) for session in sessions))
+        figures = {
+            "s until all are back": time.monotonic() - began,
+            "CPU s": ensemble.cpu_s() - cpu_s,
+            "expired sessions": sum(session.expired for session in sessions),
+        }
+    ensemble.start_peer(leader)
+    return figures
+
+
+def fill(ensemble: JavaEnsemble, znodes: int) -> None:
+    """Create about ``znodes`` znodes of 100 bytes, a thousand per parent."""
+    root = next(_roots)
+    parents = [f"{root}-{n}" for n in range(max(znodes // _PER_PARENT, 1))]
+    with closing(ensemble.new_load()) as load:
+        [session] = load.open(1)
+        for parent in parents:
+            session.call_all([create(parent), multi(create(f"{parent}/{n}", VALUE) for n in range(_PER_PARENT))])
+
+
+def join(ensemble: JavaEnsemble, writes_per_s: float) -> Figures:
+    """Replace a follower with an empty one while writes continue at a fixed rate, and wait until it serves."""
+    follower = followers_first(ensemble.wait_serving())[0]
+    ensemble.kill(follower)
+    ensemble.wipe(follower)
+    with closing(ensemble.new_load()) as load:
+        root, [writer] = next(_roots), load.open(1)
+        writer.call_all([create(root)])
+        began, sent = time.monotonic(), 0
+
+        def count(_: bytes) -> None:
+            load.done += 1
+
+        def write_due() -> None:
+            nonlocal sent
+            while sent < (time.monotonic() - began) * writes_per_s:
+                writer.send(set_data(root), count)
+                sent += 1
+            load.call_later(_WRITE_INTERVAL_S, write_due)
+
+        write_due()
+        ensemble.start_peer(follower)
+        while ensemble.mode(follower) is None:
+            ensemble.check_alive()
+            if time.monotonic() > began + JOIN_TIMEOUT_S:
+                raise TimeoutError(f"the follower did not join within {JOIN_TIMEOUT_S:.0f} s")
+            load.run(0.1)
+        took_s = time.monotonic() - began
+        rss_mib = machine.rss_kib(ensemble.pids()[follower]) / 1024
+        return {"s until it serves": took_s, "writes/s meanwhile": load.done / took_s, "its RSS, MiB": rss_mib}
