@@ -204,7 +204,7 @@ def test_streams_that_lie_are_refused_at_once(stream: str) -> None:
 def test_a_packet_as_large_as_the_limit() -> None:
     packet = QuorumPacket(PacketType.PROPOSAL, 1, bytes(100))
     assert JuteSplitter(120).feed(encode_jute(packet)) == [packet]
-    with pytest.raises(PeerProtocolError, match="at most 119"):
+    with pytest.raises(PeerProtocolError, match="exceeds the limit of 119"):
         JuteSplitter(119).feed(encode_jute(packet))
 
 

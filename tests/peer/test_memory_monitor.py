@@ -1,0 +1,192 @@
+"""Near the memory limit the tree stops growing, everything else continues, and deleting data lifts the refusal."""
+
+import subprocess
+import sys
+
+import pytest
+import trio
+
+from tests.kit.processes import free_ports
+from trioquorum.client import connect_tcp
+from trioquorum.errors import Code, RequestFailed
+from trioquorum.events import Events, MemoryAvailable, MemoryNearlyFull
+from trioquorum.limits import Limits
+from trioquorum.peer.memory_monitor import MemoryMonitor
+from trioquorum.pipeline.stats import ServerStats
+from trioquorum.process import memory
+from trioquorum.process.memory import MemoryUsage, cgroup_limits, measure_memory
+from trioquorum.testing import open_ensemble
+from trioquorum.tree.data_tree import DataTree
+from trioquorum.tree.growth import GrowthGuard
+from trioquorum_transports.memory import MemoryNetwork
+
+MIB = 1 << 20
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="not applicable: needs Linux's RLIMIT_DATA")
+
+
+class Process:
+    """A model of a process of ``base`` bytes plus its tree, whose allocator never returns memory to the system."""
+
+    def __init__(self, limit, base=0):
+        self.tree, self.guard, self.stats, self.seen = DataTree(), GrowthGuard(), ServerStats(), []
+        self.limit, self.base, self.peak = limit, base, 0
+        self.monitor = MemoryMonitor(self.usage, lambda: self.tree, self.guard, self.stats, Events(self.seen.append))
+        self.monitor.check()
+
+    def usage(self):
+        self.peak = max(self.peak, self.tree.data_bytes)
+        return MemoryUsage(self.base + self.peak, self.limit, "a test")
+
+    def fill(self, size):
+        """Write without any timer until a write is refused; return the bytes accepted."""
+        before = self.tree.data_bytes
+        with pytest.raises(RequestFailed):  # noqa: PT012
+            while self.tree.data_bytes < 2 * self.limit:
+                self.guard.admit(size)
+                self.tree.data_bytes += size
+        return self.tree.data_bytes - before
+
+
+@pytest.mark.parametrize(
+    ("limit", "reserve"), [(160 * MIB, 40 * MIB), (1536 * MIB, 256 * MIB), (8192 * MIB, 1024 * MIB)]
+)
+@pytest.mark.parametrize("size", [100_000, MIB])
+def test_growth_stops_at_the_reserve_however_fast_clients_write(limit, reserve, size):
+    process = Process(limit, base=50 * MIB)
+    process.fill(size)
+    assert limit - reserve <= process.usage().used_bytes <= limit - reserve + limit // 100 + 2 * size
+    assert [type(event) for event in process.seen] == [MemoryNearlyFull]
+    assert (process.stats.memory_nearly_full, process.stats.writes_refused) == (True, 1)
+
+
+def test_freed_memory_is_reused_repeatedly_although_the_process_does_not_shrink():
+    process = Process(1000 * MIB)
+    process.fill(MIB)
+    for _ in range(20):
+        process.tree.data_bytes -= 50 * MIB
+        process.monitor.check()
+        assert process.guard.closed
+        process.tree.data_bytes -= 100 * MIB
+        process.monitor.check()
+        assert isinstance(process.seen[-1], MemoryAvailable)
+        assert process.fill(MIB) >= 100 * MIB
+        assert process.usage().used_bytes <= 890 * MIB
+
+
+def test_growth_stops_again_if_freed_memory_cannot_be_reused():
+    process = Process(1000 * MIB)
+    process.fill(MIB)
+    process.tree.data_bytes //= 2
+    process.monitor.check()
+    assert not process.guard.closed
+    process.base += 20 * MIB
+    process.monitor.check()
+    assert process.guard.closed
+
+
+def test_a_raised_or_removed_limit_lifts_the_refusal():
+    for limit in (2000 * MIB, 0):
+        process = Process(1000 * MIB)
+        process.fill(MIB)
+        process.limit = limit
+        process.monitor.check()
+        process.guard.admit(MIB)
+        assert not process.stats.memory_nearly_full
+
+
+@pytest.mark.parametrize(
+    ("membership", "files", "limits"),
+    [
+        ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": "100"}, [100]),
+        ("0::/", {"memory.max": "200"}, [200]),
+        ("5:cpu:/x\n4:memory:/docker/1\n0::/", {"memory/memory.limit_in_bytes": "300"}, [300]),
+        ("4:memory:/x", {"memory/x/memory.limit_in_bytes": "9223372036854771712"}, []),
+        ("", {}, []),
+    ],
+)
+def test_cgroup_limits_of_both_versions_and_of_ancestors(tmp_path, membership, files, limits):
+    for name, text in {"cgroup": membership, **files}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n" if text else "")
+    assert list(cgroup_limits(tmp_path / "cgroup", tmp_path)) == limits
+
+
+def test_the_limit_with_the_least_headroom_applies_unless_one_is_configured(monkeypatch):
+    monkeypatch.setattr(memory, "resident_bytes", lambda: 100)
+    monkeypatch.setattr(memory, "cgroup_limits", lambda: [500])
+    monkeypatch.setattr(memory, "memory_rlimits", lambda: [("RLIMIT_AS", 800, 900)])
+    assert measure_memory(None) == MemoryUsage(800, 900, "RLIMIT_AS")
+    assert measure_memory(0).limit_bytes == 0
+
+
+async def refused(call):
+    with pytest.raises(RequestFailed) as failure:
+        await call
+    return failure.value.code == Code.SYSTEMERROR
+
+
+@pytest.mark.parametrize("peers", [1, 3])
+async def test_only_writes_that_grow_the_tree_are_refused(autojump_clock, monkeypatch, peers):
+    resident = [10 * MIB]
+    monkeypatch.setattr(memory, "resident_bytes", lambda: resident[0])
+    async with open_ensemble(MemoryNetwork(), peers=peers, limits=Limits(memory_bytes_max=100 * MIB)) as ensemble:
+        await ensemble.wait_serving()
+        async with ensemble.client() as client:
+            for path in ("/a", "/b"):
+                await client.create(path, b"value")
+            resident[0] = 90 * MIB
+            await trio.sleep(2)
+            assert await refused(client.create("/c"))
+            assert await refused(client.set("/a", b"longer value"))
+            assert await refused(client.transaction().delete("/b").create("/c").commit())
+            await client.set("/a", b"other")
+            await client.delete("/b")
+            async with ensemble.client() as newcomer:
+                assert (await newcomer.get("/a"))[0] == b"other"
+            resident[0] = 10 * MIB
+            await trio.sleep(2)
+            await client.create("/c")
+
+
+CAPPED = """
+import resource
+from trioquorum.wire.quorum import QuorumPacket, encode_packets
+from trioquorum.portable import memory_rlimits
+packet = QuorumPacket(2, 1, bytes(64 << 20))
+resource.setrlimit(resource.RLIMIT_DATA, (1 << 40, 1 << 40))
+[used] = [used for name, used, _ in memory_rlimits() if name == "RLIMIT_DATA"]
+resource.setrlimit(resource.RLIMIT_DATA, (used + (8 << 20),) * 2)
+try:
+    encode_packets([packet])
+except MemoryError:
+    raise SystemExit(42)
+"""
+
+
+@linux_only
+@pytest.mark.realtime
+def test_encoding_a_proposal_without_memory_raises_instead_of_crashing():
+    assert subprocess.run([sys.executable, "-c", CAPPED], check=False).returncode == 42
+
+
+@linux_only
+@pytest.mark.long
+@pytest.mark.realtime
+async def test_a_real_server_under_an_rlimit_survives_being_filled_twice(tmp_path):
+    [port] = free_ports(1)
+    serve = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", tmp_path, "--client", f"tcp://127.0.0.1:{port}"]
+    with subprocess.Popen(["prlimit", f"--data={256 * MIB}", *serve], stderr=subprocess.DEVNULL) as server:
+        try:
+            async with connect_tcp(f"127.0.0.1:{port}", connect_timeout_ms=60_000) as client:
+                for _ in range(2):
+                    created = []
+                    with pytest.raises(RequestFailed) as failure:  # noqa: PT012
+                        while len(created) < 600:
+                            created.append(await client.create(f"/{len(created)}", bytes(500_000)))
+                    assert failure.value.code == Code.SYSTEMERROR
+                    assert len(created) > 20
+                    for path in created:
+                        await client.delete(path)
+                    await trio.sleep(2)
+        finally:
+            server.kill()
