@@ -114,13 +114,13 @@ class Origin:
         """
         self.epoch, self.rolled_back = epoch, False
         self.lists = () if config.version else (config,)
-        await self.record_committed(committed)
+        self.note_committed(committed)
+        await self.save()
 
-    async def record_committed(self, zxid: int) -> None:
-        """Durably record that ``zxid`` is committed and in the local log."""
+    def note_committed(self, zxid: int) -> None:
+        """Note, for the next ``save``, that ``zxid`` is committed and in the local log."""
         # The start of an epoch is not a transaction: a leader may report the last zxid before it.
         self.committed = max(zxid if counter_of(zxid) else 0, self.committed)
-        await self.save()
 
     async def save(self) -> None:
         """Write the file, if anything has changed.

@@ -1,0 +1,1 @@
+"""Lost files, restores and imports, in every combination (quorum-protocol §21)."""

@@ -1,0 +1,255 @@
+"""Every combination of disk states, in every start order: the ensemble serves the right data, or says what to run.
+
+The test plays the operator. It reads the refusals that the servers expose, and runs the command that they suggest.
+"""
+
+import random
+from contextlib import suppress
+from itertools import combinations_with_replacement
+
+import pytest
+import trio
+
+from tests.kit.budget import NIGHTLY
+from tests.recovery.disks import PAIR, WRITES, disk_states, files_of, recovered, resynced, unchecked_ensemble
+from trioquorum.events import BestReplicaIncomplete, DataUntrusted, HistoryKept, Refusal
+from trioquorum.peer import history_guard, quorum_peer
+from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.testing.seeded import run
+
+STATES = (
+    *("current", "behind", "empty", "log directory lost", "logs and snapshots removed", "newest log lost"),
+    *("newest snapshot lost", "restored", "imported", "truncated", "standalone", "another ensemble"),
+)
+MORE_STATES = ("torn snapshot", "older files copied in", "ZooKeeper's directory")
+
+UNKNOWABLE = ({"empty"}, {"restored"}, {"another ensemble"}, {"standalone"}, {"standalone", "empty"}, {"behind"})
+"""Quorums that cannot know of newer data on a server that is down, as ops/docs/differences.md lists them."""
+
+COMMANDS_MAX = 6
+LOADING_S = 6.0
+
+
+class SlowToLoad(MemoryDisk):
+    slow = True
+
+    async def make_durable(self, appended, unflushed_bytes_max):
+        if self.slow:
+            self.slow = False
+            await trio.sleep(LOADING_S)
+
+
+class Operator:
+    """Starts servers, waits until they serve or say why not, and follows their advice."""
+
+    def __init__(self, ensemble, states):
+        self.ensemble = ensemble
+        self.states = dict(enumerate(states, 1))
+        self.disks = {peer: disk_states(len(states))[state] for peer, state in self.states.items()}
+        self.most = max(disk.holds for disk in self.disks.values())
+        self.refusals = []
+        self.commands = []
+        self._right = None
+        for peer, disk in self.disks.items():
+            ensemble.peers[peer].disk = MemoryDisk(disk.files)
+        ensemble.subscribe(self._read)
+
+    def _read(self, peer, event):
+        if isinstance(event, Refusal) and not isinstance(event, DataUntrusted):
+            assert event.reason
+            assert "`trioquorum " in event.remedy
+            self.refusals.append((peer, event))
+
+    def _serve(self, peers):
+        return self.ensemble._common_leader(tuple(peers)) is not None
+
+    def _tree(self, peer):
+        return self.ensemble.peers[peer].database.tree
+
+    def _holds(self, peer):
+        return sum(path in self._tree(peer).nodes for path in WRITES)
+
+    async def start_without(self, late):
+        """Start the others. If they serve, they have everything, unless they cannot know; otherwise they say why."""
+        early = [peer for peer in self.states if peer not in late]
+        await self.ensemble.start(*early)
+        await self.ensemble.wait_until(lambda: self._serve(early) or self.refusals)
+        serving = [peer for peer in early if self.ensemble.peers[peer].established]
+        if serving and self._holds(serving[0]) < self.most:
+            states = [self.states[peer] for peer in serving]
+            unknowing = max(
+                sum(state in each for state in states) for each in UNKNOWABLE if each <= set(states) or len(each) == 1
+            )
+            assert 2 * unknowing > len(self.states), f"{states} forgot acknowledged writes"
+            async with self.ensemble.client(*serving) as client:
+                await client.create("/diverged")
+
+    async def start_while_loading(self, slow):
+        """No client sees an empty tree while a server is still loading its data."""
+        self.ensemble.peers[slow].disk = SlowToLoad(self.disks[slow].files)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.ensemble.start)
+            await trio.sleep(LOADING_S - 0.1)
+            leader = self.ensemble.leader()
+            assert leader is None or not self.disks[slow].files or not self.ensemble.peers[leader].database.untouched
+
+    async def resolve(self):
+        """Run the suggested commands until all servers serve."""
+        while True:
+            await self.ensemble.wait_until(lambda: self._serve(self.states) or self._advice() is not None, 120)
+            if self._serve(self.states):
+                return
+            assert len(self.commands) < COMMANDS_MAX, self.commands
+            peer, refusal = self._advice()
+            if isinstance(refusal, BestReplicaIncomplete):
+                await self._run(refusal, "trioquorum recover DATA_DIR", recovered, [refusal.peer])
+            else:
+                await self._run(refusal, "trioquorum serve --resync", resynced, self._wrong_side(peer, refusal.leader))
+
+    def _advice(self):
+        """voters_without_data says to start the missing servers, which all run by now, and to look for history_kept."""
+        return next((it for it in self.refusals if isinstance(it[1], HistoryKept | BestReplicaIncomplete)), None)
+
+    def _wrong_side(self, refuser, leader):
+        """The operator prefers the server that has most of the ensemble's writes."""
+        peers = self.ensemble.peers
+        if self._right is None:
+            self._right = max(self.disks, key=lambda peer: (self.disks[peer].holds, bool(self._tree(peer).last_zxid)))
+        cluster_ids = {peer: it.database.origin.born for peer, it in peers.items()}
+        if leader == self._right or cluster_ids[refuser] != cluster_ids[self._right]:
+            return [refuser]
+        return [leader, *(peer for peer, it in peers.items() if it.established and it.established.leader == leader)]
+
+    async def _run(self, refusal, text, command, peers):
+        assert f"`{text}`" in refusal.remedy
+        peers = sorted(set(peers))
+        self.commands.append((text, peers))
+        await self.ensemble.stop(*peers)
+        for peer in peers:
+            self.ensemble.peers[peer].disk = MemoryDisk(await command(files_of(self.ensemble.peers[peer])))
+        await self.ensemble.start(*peers)
+        # A refusal that still applies is repeated, at the latest after a minute.
+        self.refusals = [
+            (peer, it) for peer, it in self.refusals if it is not refusal and not _concerns(peer, it, peers)
+        ]
+
+    async def check(self):
+        """All serve one tree, which takes writes and has every acknowledged write that any server had."""
+        async with self.ensemble.client() as client:
+            await client.create("/afterwards")
+        await trio.sleep(0.1)
+        trees = [self._tree(peer) for peer in self.states]
+        assert len({(tree.last_zxid, tree.digest) for tree in trees}) == 1
+        assert self._holds(1) == self.most
+        assert len({trees[0].nodes[path].data for path in PAIR if path in trees[0].nodes}) <= 1, "half of a multi"
+
+
+def _concerns(peer, refusal, restarted):
+    return peer in restarted or getattr(refusal, "leader", getattr(refusal, "peer", None)) in restarted
+
+
+async def _scenario(states, order, which):
+    async with unchecked_ensemble(len(states)) as ensemble:
+        await trio.sleep(1000)  # A new ensemble is younger than the old data.
+        operator = Operator(ensemble, states)
+        if order == "late":
+            await operator.start_without(which)
+            await ensemble.start(*which)
+            with suppress(trio.TooSlowError):  # The first step of every remedy is to start the servers that are down.
+                await ensemble.wait_serving(within_s=history_guard.REPORT_AFTER_S)
+        elif order == "loading":
+            await operator.start_while_loading(*which)
+        else:
+            await ensemble.start()
+        await operator.resolve()
+        await operator.check()
+        return operator.commands
+
+
+def play(states, order="together", which=(), seed=0):
+    """Run one case, and return the commands that the operator had to run."""
+    disk_states(len(states))
+    try:
+        return run(seed, _scenario, states, order, which)
+    except BaseException as error:
+        error.add_note(f"reproduce with: play({states!r}, {order!r}, {which!r}, {seed})")
+        raise
+
+
+def cases_of(combination):
+    """Yield the start orders that differ for three disks. Ids only break ties, so they are shuffled.
+
+    A server that is loading differs from one that is down only if the others could found a new ensemble.
+    """
+    states = list(combination)
+    random.Random(str(combination)).shuffle(states)
+    yield tuple(states), "together", ()
+    for late in sorted({states.index(state) + 1 for state in states}):
+        yield tuple(states), "late", (late,)
+        if NIGHTLY or set(states[: late - 1] + states[late:]) <= {"empty", "logs and snapshots removed"}:
+            yield tuple(states), "loading", (late,)
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    """Refusals are reported after fewer retries, on which the matrix would spend most of its time."""
+    if not NIGHTLY:
+        monkeypatch.setattr(quorum_peer, "BACKOFF_FIRST_S", quorum_peer.BACKOFF_MAX_S)
+        monkeypatch.setattr(history_guard, "REPORT_AFTER_S", 1.5)
+
+
+def combinations_beginning_with(first, others):
+    return [(first, *rest) for rest in combinations_with_replacement(others, 2)]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("first", STATES)
+def test_every_combination_of_three_disks(first, impatient):
+    for combination in combinations_beginning_with(first, STATES[STATES.index(first) :]):
+        for case in cases_of(combination):
+            play(*case)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("first", MORE_STATES)
+def test_further_states_with_the_others(first, impatient):
+    others = (first, *(STATES if NIGHTLY else ("current", "behind", "empty", "newest log lost")))
+    for combination in combinations_beginning_with(first, others):
+        for case in cases_of(combination):
+            play(*case)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_sample_of_five_disks(impatient):
+    rng = random.Random(5)
+    for seed in range(400 if NIGHTLY else 25):
+        states = tuple(rng.choices(rng.sample(STATES, 3), k=5))
+        late = tuple(rng.sample(range(1, 6), rng.randrange(3)))
+        play(states, "late" if late else "together", late, seed)
+
+
+@pytest.mark.parametrize(
+    ("states", "order", "commands"),
+    [
+        (("behind", "log directory lost", "current"), "late", []),
+        (("behind", "logs and snapshots removed", "current"), "late", []),
+        (("behind", "newest log lost", "current"), "late", []),
+        (("behind", "torn snapshot", "current"), "late", []),
+        (("empty", "logs and snapshots removed", "current"), "late", []),
+        (("empty", "empty", "standalone"), "loading", []),
+        (("empty", "empty", "imported"), "late", ["trioquorum serve --resync"]),
+        (("empty", "empty", "ZooKeeper's directory"), "late", ["trioquorum serve --resync"]),
+        (3 * ("restored",), "together", []),
+        (3 * ("truncated",), "together", []),
+        (3 * ("older files copied in",), "together", []),
+        (3 * ("logs and snapshots removed",), "together", []),
+        (3 * ("log directory lost",), "together", ["trioquorum recover DATA_DIR"]),
+        (3 * ("torn snapshot",), "together", ["trioquorum recover DATA_DIR"]),
+    ],
+    ids=str,
+)
+def test_commands_are_needed_only_where_the_runbook_says(states, order, commands):
+    assert [command for command, _ in play(states, order, (3,))] == commands
