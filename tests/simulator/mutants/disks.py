@@ -176,20 +176,20 @@ FAR_BEHIND: Final[Any] = {"kinds": ("crash", "stop"), "limits": SNAPSHOTS, "sett
 def snapshot_of_the_leader_not_written(patch: pytest.MonkeyPatch) -> None:
     replace, write = Database.replace, snapshot_files.write_snapshot
 
-    async def taking_over(self: Database, chunks: AsyncIterable[bytes], zxid: int) -> None:
+    async def taking_over(self: Database, chunks: AsyncIterable[bytes], zxid: int, fork: int | None = None) -> None:
         token = _TAKING_OVER.set(True)
         try:
-            await replace(self, chunks, zxid)
+            await replace(self, chunks, zxid, fork)
         finally:
             _TAKING_OVER.reset(token)
 
     async def unless(
-        disk: Disk, tree: DataTree, events: Events, chunk_bytes: int, compression: Method, *, exact: bool
+        disk: Disk, tree: DataTree, events: Events, chunk_bytes: int, compression: Method, **options: Any
     ) -> int:
         if _TAKING_OVER.get():
             await trio.lowlevel.checkpoint()
             return tree.last_zxid
-        return await write(disk, tree, events, chunk_bytes, compression, exact=exact)
+        return await write(disk, tree, events, chunk_bytes, compression, **options)
 
     patch.setattr(Database, "replace", taking_over)
     patch.setattr(snapshot_files, "write_snapshot", unless)
@@ -208,7 +208,7 @@ def snapshot_of_the_leader_not_written(patch: pytest.MonkeyPatch) -> None:
 )
 def fuzzy_snapshot_named_by_its_end(patch: pytest.MonkeyPatch) -> None:
     async def write(
-        disk: Disk, tree: DataTree, events: Events, chunk_bytes: int, compression: Method, *, exact: bool
+        disk: Disk, tree: DataTree, events: Events, chunk_bytes: int, compression: Method, *, exact: bool, **_: Any
     ) -> int:
         assert not compression
         chunks = []

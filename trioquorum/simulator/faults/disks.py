@@ -16,6 +16,8 @@ STALL_S: Final = 1.5
 """Extra flush latency of all disks but one, so that nothing is committed meanwhile."""
 LOST_S: Final = 0.1
 """Link latency of the follower: whatever it sent this recently is lost when its link breaks."""
+BULK_LOSS_SHARE: Final = 0.15
+"""The share of ``lost_file`` faults that remove the log directory, and of those that remove all data files."""
 
 
 async def slow_disk(nemesis: Nemesis, fault: Fault) -> None:
@@ -67,18 +69,22 @@ async def flipped_bit(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def lost_file(nemesis: Nemesis, fault: Fault) -> None:
-    """Delete a log or snapshot while the peer is down."""
-    await _damage(nemesis, fault, lambda disk: disk.lose_file(nemesis.rng))
+    """Delete a log or a snapshot while the peer is down; sometimes the whole log directory, or all of both kinds."""
+    if fault.b < 1 - 2 * BULK_LOSS_SHARE:
+        await _damage(nemesis, fault, lambda disk: disk.lose_file(nemesis.rng))
+    else:
+        await _damage(
+            nemesis, fault, SimDisk.lose_data_files if fault.b < 1 - BULK_LOSS_SHARE else SimDisk.lose_log_directory
+        )
 
 
 async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], object]) -> None:
-    """Power a peer off, damage its disk and restart it, if every other voter has all that it ever acknowledged.
+    """Power a peer off, damage its disk and restart it, whichever other peers are down or behind.
 
-    Then no quorum can lack anything, whatever this peer loses; no other peer is damaged until it serves again. It must
-    also not be the only peer in its epoch: the epoch outranks any zxid in elections, so it would win without its log.
+    No other peer is damaged until it serves again, so every acknowledged write is still on some disk.
     """
     peer = nemesis.peer(fault.a)
-    if nemesis.damaged or not _is_spare(nemesis, peer):
+    if nemesis.damaged or not _is_replicated(nemesis, peer):
         return
     ensemble = nemesis.ensemble
     nemesis.damaged.add(peer)
@@ -102,18 +108,19 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], objec
     nemesis.damaged.discard(peer)
 
 
-def _is_spare(nemesis: Nemesis, peer: int) -> bool:
-    ensemble = nemesis.ensemble
-    if nemesis.plan.peers == 1:
-        return False  # With an empty disk it would start a new ensemble.
-    # Consider the voters of every membership that any peer knows, running or not.
-    known = [config for it in nemesis.begun() for config in ensemble.peers[it].configs]
-    if any(len(ensemble.peers[it].configs) > 1 for it in nemesis.begun()):
-        return False  # A pending change may have been committed with its ACK, and not be announced yet.
-    voters = sorted({voter for config in known for voter in config.voters})
-    if peer not in voters:
+def _is_replicated(nemesis: Nemesis, peer: int) -> bool:
+    """Return False if the peer may hold the only copy of an acknowledged write, whose loss no protocol can prevent."""
+    peers, begun = nemesis.ensemble.peers, nemesis.begun()
+    if nemesis.plan.peers == 1 or nemesis.changing or any(len(peers[it].configs) > 1 for it in begun):
+        return False  # During a change of members, its ACK may have decided a change that no other peer knows of yet.
+    # Consider every membership that any peer knows, running or not.
+    known = [config for it in begun for config in (*peers[it].configs, *peers[it].former)]
+    others = [nemesis.disk(it) for it in sorted({voter for config in known for voter in config.voters} - {peer})]
+    decides_alone = "oracle_path" in nemesis.plan.settings or any(it.contains_quorum({peer}) for it in known)
+    # Together with a voter that never had data, a wiped peer would found a new ensemble.
+    if not decides_alone and all(other.epoch(CURRENT) for other in others):
         return True
-    mine, others = nemesis.disk(peer), [nemesis.disk(other) for other in voters if other != peer]
+    mine = nemesis.disk(peer)
     return bool(others) and all(
         other.logged_zxid() >= mine.logged_zxid()
         and all((other.epoch(name) or 0) >= (mine.epoch(name) or 0) for name in (ACCEPTED, CURRENT))
