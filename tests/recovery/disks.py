@@ -125,7 +125,7 @@ def disk_states(peers=3):
         "logs and snapshots removed": Disk(without(current, LOG, SNAPSHOT), 0),
         "newest log lost": Disk(without_newest(current, LOG), 4),
         "newest snapshot lost": Disk(without_newest(current, SNAPSHOT), everything),
-        "restored": Disk(restored(copies["backup"]), 1),
+        "restored": Disk(trio.run(restored, copies["backup"]), 1),
         "imported": Disk(imported(without(current, "origin", "complete")), everything),
         "truncated": Disk(on_directory(current, truncate, copies["backup zxid"]), 1),
         "standalone": Disk(run(1, _other_data, peers, True), 0),
@@ -166,13 +166,12 @@ def on_directory(files, command, *arguments):
         return files_in(data_dir)
 
 
-def restored(files):
-    async def back_up_and_restore(data_dir):
+async def restored(files):
+    """`trioquorum backup` and `trioquorum restore`, which use no thread and so do not disturb virtual time."""
+    with directory_with(files) as data_dir:
         await back_up_directory(data_dir.with_name("backup"), data_dir)
-        shutil.rmtree(data_dir)
-        restoring.restore(data_dir.with_name("backup"), [data_dir])
-
-    return on_directory(files, back_up_and_restore)
+        restoring.restore(data_dir.with_name("backup"), [data_dir.with_name("restored")])
+        return files_in(data_dir.with_name("restored"))
 
 
 def imported(files):
@@ -196,7 +195,7 @@ def _resynced(files):
 
 
 async def recovered(files):
-    """`trioquorum recover DATA_DIR`, which uses no thread and so does not disturb virtual time."""
+    """`trioquorum recover DATA_DIR`."""
     with directory_with(files) as data_dir:
         await restoring.recover(await restoring.plan_recovery([data_dir]))
         return files_in(data_dir)

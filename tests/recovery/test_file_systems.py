@@ -1,0 +1,59 @@
+"""File systems that lack a feature, and files that belong to another user."""
+
+import errno
+import os
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+from trioquorum.errors import DiskFailed
+from trioquorum.storage import async_log_file, disk
+from trioquorum.storage.disk import RealDisk
+
+pytestmark = pytest.mark.realtime
+
+
+def fail_with(number):
+    def fail(*_):
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "replacement", "feature"),
+    [
+        (disk, "flush_path", fail_with(errno.EINVAL), "directory fsync"),
+        (disk, "lock_file", fail_with(errno.ENOLCK), "file locks"),
+        (shutil, "disk_usage", lambda _: SimpleNamespace(total=0, free=0), "a reported size"),
+        (shutil, "disk_usage", fail_with(errno.ENOSYS), "a reported size"),
+    ],
+)
+async def test_missing_feature_is_reported_and_the_disk_works(
+    module, name, replacement, feature, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(module, name, replacement)
+    with RealDisk(tmp_path / "data") as real:
+        assert list(real.limitations()) == [feature]
+        await real.write_atomic("file", b"data")
+        assert await real.read("file") == b"data"
+        assert await real.free_bytes() > 0
+
+
+async def test_failed_directory_fsync_is_still_fatal(tmp_path, monkeypatch):
+    with RealDisk(tmp_path) as real:
+        monkeypatch.setattr(disk, "flush_path", fail_with(errno.EIO))
+        with pytest.raises(DiskFailed, match="repair the disk"):
+            await real.write_atomic("file", b"data")
+
+
+def test_file_of_another_user_is_named_with_the_fix(tmp_path, monkeypatch):
+    (tmp_path / "log.1").touch()
+    owner = (tmp_path / "log.1").stat().st_uid
+    monkeypatch.setattr(async_log_file, "user_id", lambda: owner + 1)
+    message = str(
+        async_log_file.failure(tmp_path / "log.1", PermissionError(errno.EACCES, "denied"), out_of_space=False)
+    )
+    assert f"log.1 belongs to user {owner}" in message
+    assert f"`chown -R {owner + 1} {tmp_path}`" in message
