@@ -81,6 +81,8 @@ async def _history(peers):
             await client.create(WRITES[3])
             await peer.database.take_snapshot()
             await client.create(WRITES[4])
+            copies["just written"] = files_of(peer)
+            await trio.sleep(3)
             copies["current"] = files_of(peer)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(peer.database.take_snapshot)
@@ -117,13 +119,14 @@ def disk_states(peers=3):
     """Return every state of a disk by name. The files do not depend on the server's id."""
     copies = run(1, _history, peers)
     current, everything = copies["current"], len(WRITES)
+    crashed = copies["just written"]  # Its last write is acknowledged, but only `complete` shows that there was one.
     return {
         "current": Disk(current, everything),
         "behind": Disk(copies["behind"], 3),
         "empty": Disk({}, 0),
-        "log directory lost": Disk(without(current, LOG, "complete"), 4),
+        "log directory lost": Disk(without(crashed, LOG, "complete"), 4),
         "logs and snapshots removed": Disk(without(current, LOG, SNAPSHOT), 0),
-        "newest log lost": Disk(without_newest(current, LOG), 4),
+        "newest log lost": Disk(without_newest(crashed, LOG), 4),
         "newest snapshot lost": Disk(without_newest(current, SNAPSHOT), everything),
         "restored": Disk(trio.run(restored, copies["backup"]), 1),
         "imported": Disk(imported(without(current, "origin", "complete")), everything),
@@ -131,6 +134,7 @@ def disk_states(peers=3):
         "standalone": Disk(run(1, _other_data, peers, True), 0),
         "another ensemble": Disk(run(1, _other_data, peers, False), 0),
         # Beyond the twelve above, which are combined exhaustively:
+        "just crashed": Disk(crashed, everything),
         "torn snapshot": Disk(without_newest(copies["fuzzy"], LOG), everything),
         "older files copied in": Disk(without(current, LOG, SNAPSHOT) | _data_files(copies["backup"]), 1),
         "ZooKeeper's directory": Disk(without(current, "origin", "complete"), everything),

@@ -28,6 +28,7 @@ UNKNOWABLE = ({"empty"}, {"restored"}, {"another ensemble"}, {"standalone"}, {"s
 
 COMMANDS_MAX = 6
 LOADING_S = 6.0
+SETTLE_S = 10.0
 
 
 class SlowToLoad(MemoryDisk):
@@ -84,6 +85,14 @@ class Operator:
             async with self.ensemble.client(*serving) as client:
                 await client.create("/diverged")
 
+    async def start_the_rest(self, late):
+        """Start the servers that are down, the first step of every remedy, and give them time to resolve a refusal."""
+        refusals = len(self.refusals)
+        await self.ensemble.start(*late)
+        if self._advice() is not None:
+            with suppress(trio.TooSlowError):
+                await self.ensemble.wait_until(lambda: self._serve(self.states) or self._advice(refusals), SETTLE_S)
+
     async def start_while_loading(self, slow):
         """No client sees an empty tree while a server is still loading its data."""
         self.ensemble.peers[slow].disk = SlowToLoad(self.disks[slow].files)
@@ -106,9 +115,11 @@ class Operator:
             else:
                 await self._run(refusal, "trioquorum serve --resync", resynced, self._wrong_side(peer, refusal.leader))
 
-    def _advice(self):
+    def _advice(self, since=0):
         """voters_without_data says to start the missing servers, which all run by now, and to look for history_kept."""
-        return next((it for it in self.refusals if isinstance(it[1], HistoryKept | BestReplicaIncomplete)), None)
+        return next(
+            (it for it in self.refusals[since:] if isinstance(it[1], HistoryKept | BestReplicaIncomplete)), None
+        )
 
     def _wrong_side(self, refuser, leader):
         """The operator prefers the server that has most of the ensemble's writes."""
@@ -154,9 +165,7 @@ async def _scenario(states, order, which):
         operator = Operator(ensemble, states)
         if order == "late":
             await operator.start_without(which)
-            await ensemble.start(*which)
-            with suppress(trio.TooSlowError):  # The first step of every remedy is to start the servers that are down.
-                await ensemble.wait_serving(within_s=history_guard.REPORT_AFTER_S)
+            await operator.start_the_rest(which)
         elif order == "loading":
             await operator.start_while_loading(*which)
         else:

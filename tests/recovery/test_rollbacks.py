@@ -6,7 +6,7 @@ import msgspec
 import pytest
 import trio
 
-from tests.recovery.disks import disk_states, files_of, recovered, restored, unchecked_ensemble, without
+from tests.recovery.disks import WRITES, disk_states, files_of, recovered, restored, unchecked_ensemble, without
 from tests.simulator.kit import events_of
 from trioquorum.client import State
 from trioquorum.config import Settings
@@ -238,3 +238,21 @@ def test_gaps_are_bounded_and_survive_encoding():
     assert decode_gaps(encode_gaps(gaps) + b"later fields") == gaps
     assert decode_gaps(encode_gaps(gaps)[:20]) == gaps[:1]
     assert decode_gaps(b"") == ()
+
+
+def test_acknowledged_writes_are_quarantined_if_a_majority_was_rolled_back_unnoticed():
+    """The limit in ops/docs/differences.md: the third server crashed before it had noted these writes as committed."""
+    disks = disk_states()
+
+    async def scenario():
+        async with unchecked_ensemble() as ensemble:
+            for peer, state in enumerate(("behind", "behind", "just crashed"), 1):
+                ensemble.peers[peer].disk = MemoryDisk(disks[state].files)
+            await ensemble.start(1, 2)
+            await ensemble.wait_serving()
+            await ensemble.start(3)
+            await ensemble.wait_serving()
+            saved = b"".join(ensemble.peers[3].disk.quarantine.files.values())
+            assert all(path.encode() in saved for path in WRITES[disks["behind"].holds :])
+
+    run(0, scenario)
