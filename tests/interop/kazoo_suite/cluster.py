@@ -97,6 +97,8 @@ class ZookeeperCluster:
         client, secure, quorum, election = (ports[i * size : (i + 1) * size] for i in range(_PER_SERVER))
         lines = ["tickTime=2000", "initLimit=4", "syncLimit=2", "maxClientCnxns=0", _NETTY, *configuration_entries]
         lines += self._certificates.write(self._folder)
+        if os.environ.get(TLS):
+            lines.append("ssl.clientAuth=none")  # A shared x509 identity would defeat the tests of `auth` ACLs.
         for i in ids:
             role = "observer" if 0 <= observer_start_id <= i else "participant"
             lines.append(f"server.{i}=127.0.0.1:{quorum[i - 1]}:{election[i - 1]}:{role}")

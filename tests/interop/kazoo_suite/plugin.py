@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from kazoo.client import KazooClient
+from kazoo.handlers import utils
 
 from tests.interop.kazoo_suite import cluster
 from tests.interop.kazoo_suite.certificates import certificates
@@ -35,6 +36,9 @@ def _tls_by_default(monkeypatch, tmp_path):
     ca.write_bytes(shared.authority)
     options = {"use_ssl": True, "keyfile": str(key), "certfile": str(key), "ca": str(ca)}
     monkeypatch.setattr(KazooClient, "__init__", partialmethod(KazooClient.__init__, **options))
+    # For four-letter words, kazoo passes the port as the TLS host name, which fails with any server.
+    connect = utils.create_tcp_connection
+    monkeypatch.setattr(utils, "create_tcp_connection", lambda *args, **how: connect(*args, **how | {"hostname": None}))
 
 
 _notes: dict[str, dict[str, object]] = {}
