@@ -331,18 +331,13 @@ def _stream_response(url: str, path: str, authorization: str, on_object: Callabl
         with _request(url, path, authorization, HISTORY_TIMEOUT_S) as answer:
             if answer.status != 200:
                 reply = _decode_answer(answer.read())
-                reason = f"{url}: {reply.get('error') or reply}"
-                if answer.status == UNAVAILABLE:
-                    raise HistoryUnavailable(reason)
-                if answer.status in NOT_ALLOWED:
-                    raise NotAllowed(reason)
-                raise ConfigError(reason) if answer.status in REFUSED else ConnectFailed(reason)
+                raise _error_for(answer.status, f"{url}: {reply.get('error') or reply}")
             ended = False
             for line in answer:
                 if line.strip():
                     found = msgspec.json.decode(line)
-                    if "error" in found:
-                        raise ConnectFailed(f"{url}: {found['error']}")
+                    if "error" in found:  # After a keepalive it is too late for an HTTP status.
+                        raise _error_for(found.get("status", 500), f"{url}: {found['error']}")
                     on_object(found)
                     ended = "path" not in found
             if not ended:
@@ -351,3 +346,11 @@ def _stream_response(url: str, path: str, authorization: str, on_object: Callabl
         raise  # Standard output was closed, as by ``head``.
     except (OSError, HTTPException, msgspec.DecodeError) as error:
         raise ConnectFailed(f"{url}: {str(error) or type(error).__name__}") from None
+
+
+def _error_for(status: int, reason: str) -> Exception:
+    if status == UNAVAILABLE:
+        return HistoryUnavailable(reason)
+    if status in NOT_ALLOWED:
+        return NotAllowed(reason)
+    return ConfigError(reason) if status in REFUSED else ConnectFailed(reason)
