@@ -112,6 +112,8 @@ def test_a_named_ensemble_never_gets_its_past_from_another(server, tmp_path, mon
             assert (alone.exit_code, f"no admin port of {production.hosts}" in alone.stderr) == (4, True)
             mixed = run(*command, "--hosts", production.hosts, "--admin", server.admin)
             assert (mixed.exit_code, "another ensemble" in mixed.stderr) == (2, True)
+        files = run("ls", "/", "--at", "now", "-E", production.hosts, "--data-dir", server.folder)
+        assert (files.exit_code, "another ensemble" in files.stderr) == (2, True)
         assert run("get", "/app", "-E", production.hosts).stdout == "production"
     assert run("rm", "/app", "-E", "").exit_code == 2
 

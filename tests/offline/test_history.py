@@ -162,7 +162,8 @@ def test_values_and_trees_are_shown_as_they_were() -> None:
 
 def test_a_chroot_stands_before_paths_of_the_past_too() -> None:
     of = ("--data-dir", IMAGES / "standalone-plain", "--at", "0x1c", "--hosts", "127.0.0.1:1/m")
-    assert look("get", "/", *of) == (0, b"mm", "")
+    warning = "trioquorum: 127.0.0.1:1/m does not respond, so it is not verified that this is its past\n"
+    assert look("get", "/", *of, "--wait", 0.1) == (0, b"mm", warning)
 
 
 def test_options_of_the_past_want_a_moment() -> None:

@@ -45,6 +45,9 @@ POLL_S: Final = 0.5
 SESSION_POLLS: Final = 4
 """How often a data directory is searched for a new session, which a follower may log late."""
 
+VERIFY_WAIT_S: Final = 2.0
+"""Connection timeout when a session is opened only to verify a source."""
+
 DATA: Final = ("data", "data_hex")
 
 WHEN: Final = "a zxid, a time like '2026-05-04 13:20 UTC' or 'yesterday 14:00 CET', or '10m ago'"
@@ -91,19 +94,19 @@ class PastSource:
                 burst["paths"] = [self._inside(path) for path in burst["paths"]]
             on_object(entry | {"path": self._inside(entry["path"])} if "path" in entry else entry)
 
+        self._verify_named_source()
         if self._data_dir is not None:
             trio.run(partial(self._read_files, query, deliver, follow=follow))
             return
-        self._verify_admin_option()
         with self._explaining_failures():
             stream_changes(*self._admin(), _parameters(query) | ({"follow": "1"} if follow else {}), deliver)
 
     def tree(self, path: str, at: str, depth: int | None) -> tuple[list[Json], Json]:
         """Return the znodes of a subtree at the moment ``at``, and the trailer."""
         query = self._prepared(HistoryQuery(want="tree", path=path, at=at, depth=depth))
+        self._verify_named_source()
         if self._data_dir is not None:
             return trio.run(self._tree_in_files, query)
-        self._verify_admin_option()
         return self._tree_of_peers(query, "")
 
     async def verified_tree(self, client: Client, path: str, at: str) -> tuple[list[Json], Json]:
@@ -119,10 +122,8 @@ class PastSource:
             proof = f"{client.session}:{client.session_timeout_ms}:{client.last_zxid}"
             return await trio.to_thread.run_sync(self._tree_of_peers, query, proof, abandon_on_cancel=True)
         files = Files(self._data_dir, self._log_dir)
-        for _ in range(SESSION_POLLS):
-            if (zxid := await find_session(files, client.session, client.session_timeout_ms)) is not None:
-                return await self._tree_in_files(msgspec.structs.replace(query, committed=zxid))
-            await trio.sleep(POLL_S)
+        if (zxid := await _logged_session(client, files)) is not None:
+            return await self._tree_in_files(msgspec.structs.replace(query, committed=zxid))
         nodes, trailer = await self._tree_in_files(query)
         if not await self._has_witness(client, files, int(trailer["needs"], 16)):
             raise ConfigError(
@@ -140,21 +141,34 @@ class PastSource:
             for each, stat in zip(witnesses, stats, strict=True)
         )
 
-    def _verify_admin_option(self) -> None:
-        """If options name both an ensemble and admin ports, verify that the ports are that ensemble's."""
-        if not (self.options.admin and self.options.is_explicit):
+    def _verify_named_source(self) -> None:
+        """If options name both an ensemble and a source of the past, verify that the source is that ensemble's.
+
+        The past stays readable while the ensemble is down, with a warning.
+        """
+        if not (self.options.is_explicit and (self.options.admin or self._data_dir)):
             return
+        options = msgspec.structs.replace(self.options, wait_s=min(self.options.wait_s, VERIFY_WAIT_S))
 
         async def verify() -> None:
-            async with self.options.client(random_session_timeout_ms()) as client:
-                query = HistoryQuery(want="tree", path="/zookeeper", at="now", depth=0)
-                proof = f"{client.session}:{client.session_timeout_ms}:0"
-                await trio.to_thread.run_sync(self._tree_of_peers, query, proof, abandon_on_cancel=True)
+            async with options.client(random_session_timeout_ms()) as client:
+                if self._data_dir is None:
+                    query = HistoryQuery(want="tree", path="/zookeeper", at="now", depth=0)
+                    proof = f"{client.session}:{client.session_timeout_ms}:0"
+                    await trio.to_thread.run_sync(self._tree_of_peers, query, proof, abandon_on_cancel=True)
+                    return
+                files = Files(self._data_dir, self._log_dir)
+                recent = min((zxid for zxid, _ in files.logs()[-2:]), default=0)
+                if not await self._has_witness(client, files, recent) and await _logged_session(client, files) is None:
+                    raise ConfigError(
+                        f"nothing shows that {self._data_dir} belongs to {options.label}: it may be from another "
+                        "ensemble; to read it anyway, do not name an ensemble"
+                    )
 
         try:
             trio.run(verify)
         except ConnectFailed:
-            warn(f"cannot verify that --admin belongs to {self.options.label}")
+            warn(f"{options.label} does not respond, so it is not verified that this is its past")
 
     def _prepared(self, query: HistoryQuery) -> HistoryQuery:
         """Validate ``query`` and apply the chroot. A server checks for future moments by its own clock."""
@@ -214,6 +228,15 @@ class PastSource:
 
 class NoSource(Exception):
     """No admin port answered a history query."""
+
+
+async def _logged_session(client: Client, files: Files) -> int | None:
+    """Return the zxid at which ``files`` log the creation of the client's session, or None if they do not."""
+    for _ in range(SESSION_POLLS):
+        if (zxid := await find_session(files, client.session, client.session_timeout_ms)) is not None:
+            return zxid
+        await trio.sleep(POLL_S)
+    return None
 
 
 def _parameters(query: HistoryQuery) -> dict[str, str]:
