@@ -100,7 +100,7 @@ def test_the_compiler_reads_what_modules_import_and_no_more(
 ) -> None:
     monkeypatch.chdir(ROOT)
     read = compiling.imported_by(["trioquorum/metrics.py"])
-    assert read == ["trioquorum/events.py"]
+    assert read == ["trioquorum/events.py", "trioquorum/refusals.py"]
 
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -532,3 +532,12 @@ def test_colours() -> None:
     assert monitor._colour(row(role="not serving", problem="looks for a leader")) == "yellow"
     assert monitor._colour(row(role="unreachable", problem="no response")) == "red"
     assert monitor._colour(row(role="leader", problem="is a leader beside the leader of epoch 2")) == "red"
+
+
+async def test_refusals_are_shown_with_their_remedy() -> None:
+    line = 'refusal={"action":"lead","cause":"former_voters_missing","reason":"old list","remedy":"run `recover`"}\n'
+    waiting = {word: text + line for word, text in LOOKING.items()}
+    refusing = {**serving("leader", 5), "conf": line}
+    for peer in (await look_at(waiting, refusing)).peers:
+        assert [each.cause for each in peer.refusals] == ["former_voters_missing"]
+        assert "former_voters_missing: old list. To resolve it, run `recover`" in peer.problem
