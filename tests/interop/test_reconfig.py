@@ -205,7 +205,7 @@ def test_empty_disks_never_win(tmp_path: Path) -> None:
         ensemble.start(1, 2).wait_serving()
         ensemble.start(3)
         (told,) = wait_until("the third says why it does not join", lambda: ensemble.events(3, "history_kept"))
-        assert "version-2" in told["remedy"]
+        assert "--resync" in told["remedy"]
         ensemble.lose_disk(1)
         ensemble.lose_disk(2)
         # The two must not find each other first, or they begin anew once more.
