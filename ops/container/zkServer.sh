@@ -1,6 +1,6 @@
 #!/bin/sh
-# "zkServer.sh status", as health checks for ZooKeeper's own image ask it: the mode of this server, and 1 if it serves nobody.
-# The entry point knows "zkServer.sh start-foreground".
+# "zkServer.sh status", for health checks written for ZooKeeper's image: prints the mode, or exits with 1 if not serving.
+# The entry point handles "zkServer.sh start-foreground".
 set -eu
 
 if [ "${1:-}" != status ]; then

@@ -35,6 +35,7 @@ from trioquorum.config.peers_toml import Tables
 from trioquorum.config.secret import Secret, secret_fields
 from trioquorum.config.zookeeper.zoo_cfg import ZOOKEEPER_KEYS, load_zoo_cfg
 from trioquorum.errors import ConfigError
+from trioquorum.offline.known_clients import KnownClients
 from trioquorum.peer.websocket_auth import LinkSecurity
 from trioquorum.tree.acl import digest_id
 
@@ -203,6 +204,12 @@ def test_errors_in_damaged_files_do_not_quote_secrets(tmp_path, write):
                 errors[f"{file.name} {found.start()} {len(damaged)}"] = repr(result).encode()
         file.write_text(text)
     assert leaks(errors) == []
+
+
+def test_hashes_that_earlier_versions_stored_are_not_shown(tmp_path):
+    line = {"wall_ms": 1, "fact": {"session": 1, "address": "a", "identities": ["digest:root:aGFzaA==", "sasl:a"]}}
+    (tmp_path / "clients.jsonl").write_text(f"{json.dumps(line)}\n")
+    assert KnownClients(tmp_path / "clients.jsonl").known("0x1")["identities"] == ["digest:root:x", "sasl:a"]
 
 
 # A running ensemble

@@ -19,7 +19,7 @@ def is_allowed(bound, source, local, headers, path="/commands/dump", token=""):
     settings = AdminSettings(host=bound, port=8080, token=token, others_get_numbers=bound == "0.0.0.0" and not token)
     head = Head(method="GET", path=path, headers=headers)
     try:
-        access.check_remote_access(head, settings, access.client_ip(head, source, local))
+        access.check_remote_access(head, settings, access.client_ip(head, settings, source, local))
     except Refused:
         return False
     return True
@@ -37,6 +37,10 @@ def test_only_direct_loopback_requests_are_local(bound, source):
         assert not is_allowed(bound, source, local, headers), (local, headers)
         assert is_allowed(bound, source, local, headers, path="/metrics")
         assert is_allowed(bound, source, local, headers, token="checked-later")
+
+
+def test_own_host_name_that_resolves_to_loopback_is_local():
+    assert is_allowed("zk1", "127.0.0.1", "127.0.1.1", {"host": "zk1:8080"})
 
 
 def test_forwarding_headers_never_make_a_client_local():

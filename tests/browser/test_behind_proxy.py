@@ -71,7 +71,7 @@ def running(port: int, log: Path, *command: str) -> Iterator[None]:
 
 
 @pytest.fixture
-def proxy(tmp_path: Path) -> Iterator[tuple[str, ssl.SSLContext]]:
+def proxy(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[str, ssl.SSLContext]]:
     """A standalone server behind nginx: the URL, and a context that trusts its certificate."""
     authority, (tls_port, admin_port) = trustme.CA(), free_ports(2)
     issued, context = authority.issue_cert("localhost"), ssl.create_default_context()
@@ -83,12 +83,23 @@ def proxy(tmp_path: Path) -> Iterator[tuple[str, ssl.SSLContext]]:
     url = f"https://localhost:{tls_port}"
     serve = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path / "data"), "--port", "0"]
     serve += ["--admin", f"http://127.0.0.1:{admin_port}", "--admin-origin", url]
-    serve += ["--admin-token-file", str(tmp_path / "token")]
+    serve += ["--admin-token-file", str(tmp_path / "token")] if getattr(request, "param", "token") == "token" else []
     with (
         running(admin_port, tmp_path / "server.log", *serve),
         running(tls_port, tmp_path / "nginx.log", str(NGINX), "-p", str(tmp_path), "-c", str(tmp_path / "nginx.conf")),
     ):
         yield url, context
+
+
+@pytest.mark.parametrize("proxy", ["no token"], indirect=True)
+def test_proxied_requests_are_not_local_if_the_token_was_forgotten(proxy: tuple[str, ssl.SSLContext]) -> None:
+    url, trust = proxy
+    with urlopen(f"{url}/metrics", context=trust, timeout=10) as answer:
+        assert answer.status == 200
+    for headers in ({}, {"Host": "127.0.0.1"}):
+        with pytest.raises(HTTPError, match="403") as refused:
+            urlopen(Request(f"{url}/commands/connections", headers=headers), context=trust, timeout=10)
+        refused.value.close()
 
 
 def test_a_large_snapshot_gets_through_to_be_restored(proxy: tuple[str, ssl.SSLContext]) -> None:

@@ -267,3 +267,10 @@ def test_numbers_out_of_bounds_and_other_spellings(tmp_path: Path, line: str, sa
 def test_every_switch_and_number_has_its_reading() -> None:
     assert [key for key, each in KEYS.items() if each.parse in (parse_bool, integer) and not each.reading] == []
     assert KEYS.keys() - KNOWN == set()
+
+
+def test_tls_options_of_the_jvm_are_not_skipped_silently(load: Load) -> None:
+    _, (warning,) = load({}, JVMFLAGS="-Djavax.net.ssl.trustStorePassword=s3cret")
+    assert ("trustStorePassword has no effect here" in warning, "s3cret" in warning) == (True, False)
+    with pytest.raises(ConfigError, match="checkRevocation is not supported"):
+        load({}, JVMFLAGS="-Dcom.sun.net.ssl.checkRevocation=true")

@@ -273,7 +273,7 @@ class WebSocketTransport:
         dialled = trio.SocketStream(trio.socket.from_stdlib_socket(connected))
         below: Stream = dialled
         if address.scheme == "wss":
-            tls = self._client_tls or ssl.create_default_context()
+            tls = self._client_tls or _system_tls()
             below = trio.SSLStream(dialled, tls, server_hostname=address.host, https_compatible=True)
         stream = WatchedStream(below)
         host = str(address).partition("://")[2]
@@ -350,3 +350,10 @@ async def bind(address: Address) -> tuple[list[trio.SocketListener], Address]:
     sockets = await listening_sockets(address)
     listening = [trio.SocketListener(trio.socket.from_stdlib_socket(each)) for each in sockets]
     return listening, Address(address.scheme, address.host, sockets[0].getsockname()[1])
+
+
+def _system_tls() -> ssl.SSLContext:
+    """Return a context that trusts the system's CAs, without the strict checks that Python 3.13 turned on."""
+    context = ssl.create_default_context()
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context

@@ -38,7 +38,7 @@ FORWARDING_HEADERS: Final = re.compile(r"forwarded|via|x-real-ip|x-forwarded-.*|
 """Headers that reverse proxies and service meshes add."""
 
 
-def client_ip(head: Head, source_ip: str, local_ip: str) -> str:
+def client_ip(head: Head, settings: AdminSettings, source_ip: str, local_ip: str) -> str:
     """Return the client's address for access control: ``UNKNOWN_IP`` if a proxy on this machine relayed the request.
 
     ``local_ip`` is the address on which the connection arrived. Forwarding headers are only ever used to take
@@ -47,7 +47,7 @@ def client_ip(head: Head, source_ip: str, local_ip: str) -> str:
     if not is_local(source_ip):
         return source_ip
     host = _host_name(head.headers.get("host", ""))
-    is_direct = host in LOOPBACK_HOSTS or host in WILDCARD_HOSTS or is_local(host)
+    is_direct = host in {*LOOPBACK_HOSTS, *WILDCARD_HOSTS, settings.host.lower()} or is_local(host)
     if not is_direct or not is_local(local_ip) or any(FORWARDING_HEADERS.fullmatch(name) for name in head.headers):
         return UNKNOWN_IP
     return source_ip

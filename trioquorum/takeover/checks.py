@@ -21,6 +21,7 @@ from trioquorum.backup.directory import load_directory
 from trioquorum.client import Client, connect_tcp
 from trioquorum.client.four_letter import read_mntr, read_srvr, unverified_tls_context
 from trioquorum.config import ServerConfig
+from trioquorum.config.secret import MASK, Secret
 from trioquorum.config.text_file import read_my_id
 from trioquorum.config.zookeeper.entries import read_entries
 from trioquorum.config.zookeeper.servers import peers_of
@@ -60,6 +61,9 @@ class Login(msgspec.Struct, frozen=True, kw_only=True):
 
     sasl: tuple[str, str] | None = None
     identities: Sequence[tuple[str, bytes]] = ()
+
+    def __repr__(self) -> str:
+        return MASK
 
 
 NO_LOGIN: Final = Login()
@@ -314,7 +318,10 @@ async def survey(servers: Sequence[Server], files: Sequence[File], to: Kind) -> 
     # A certificate that is needed for the handshake is a login too.
     if server.tls is None or (server.member.client is not None and server.member.client.scheme != "tls"):
         behaviour = await needs.probe_anonymously(server.session(NO_LOGIN), data)
-    return Survey(data, structs.replace(behaviour, sasl_login=None if server.refused else server.login.sasl))
+    if server.login.sasl is not None and not server.refused:
+        user, password = server.login.sasl
+        behaviour = structs.replace(behaviour, sasl_login=(user, Secret(password)))
+    return Survey(data, behaviour)
 
 
 OLDEST: Final = (3, 4, 0)

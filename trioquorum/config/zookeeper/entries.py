@@ -154,6 +154,7 @@ _WITHOUT_PREFIX: Final = frozenset(
     + ("java.security.krb5.conf",)
     + ("znode.container.checkIntervalMs", "znode.container.maxPerMinute", "znode.container.maxNeverUsedIntervalMs")
 )
+_JVM_SECURITY_PREFIXES: Final = ("javax.net.ssl.", "jdk.tls.", "java.security.properties")
 _PREFIX_OPTIONAL: Final = frozenset(("fsync.warningthresholdms",))
 
 
@@ -181,8 +182,16 @@ def key_in_file(entry: Entry, warnings: list[str]) -> str | None:
 
 
 def key_of_option(entry: Entry, warnings: list[str]) -> str | None:
-    """Return the key that a JVM ``-D`` option sets, or ``None`` if the option has no effect here."""
+    """Return the key that a JVM ``-D`` option sets, or ``None`` if the option has no effect here.
+
+    Raises:
+        ConfigError: the option enables a protection of the JVM that is not supported.
+    """
     key = entry.key.removeprefix(PREFIX)
+    if entry.key == "com.sun.net.ssl.checkRevocation" and entry.value.lower() != "false":
+        raise ConfigError(f"{entry.where}: -D{entry.key} is not supported; use ssl.crl and ssl.quorum.crl instead")
+    if entry.key.startswith(_JVM_SECURITY_PREFIXES):
+        warnings.append(f"{entry.where}: -D{entry.key} has no effect here: TLS is configured only by the keys ssl.*")
     if not is_known(key, entry):
         return None
     if key in _PREFIX_OPTIONAL:
