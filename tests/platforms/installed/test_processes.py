@@ -137,6 +137,9 @@ def test_run_passes_the_address_and_the_exit_code():
 ENSEMBLE = """
 import signal, sys, threading
 from trioquorum.cli import main
+from trioquorum.local import ensemble
+
+ensemble.START_TIMEOUT_S = 180  # Processes start slowly under Wine on a busy machine.
 
 def interrupt():  # Ctrl-C, which cannot be sent to another process on Windows
     sys.stdin.readline()
