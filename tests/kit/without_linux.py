@@ -37,6 +37,8 @@ def remove() -> None:
                 delattr(module, name)
     portable.LINUX = False
     portable._FALLOCATE = None
+    # The probe for overlapping listeners assumes the bind rules of BSD; a Linux kernel would report our own listeners.
+    portable._overlapping_hosts = lambda *_: ()
 
 
 remove()
