@@ -117,12 +117,22 @@ def leaves_before_the_others(patch):
     patch.setattr(barriers.DoubleBarrier, "_enter", enter)
 
 
+def adds_leases_without_the_lock_or_a_recount(patch):
+    """Either safeguard alone keeps the limit."""
+
+    async def is_within_limit(*_):
+        return True
+
+    looks_at_nobody_after_the_first_wait(patch)
+    patch.setattr(locks.Semaphore, "_is_within_limit", is_within_limit)
+
+
 PLANTED = [
     ("lock", goes_on_without_a_session),
     ("lock", forgets_a_node_whose_answer_was_lost),
     ("lock", deletes_once_at_most),
     ("lock", leaves_what_a_cancelled_call_made),
-    ("semaphore", looks_at_nobody_after_the_first_wait),
+    ("semaphore", adds_leases_without_the_lock_or_a_recount),
     ("members", deletes_once_at_most),
     ("lock", looks_at_nobody_after_the_first_wait),
     ("readers_and_writers", writers_overlook_readers),

@@ -118,8 +118,7 @@ class Connection(AbstractAsyncContextManager[Client]):
     async def _opened(self, *, alone: bool) -> AsyncIterator[tuple[Session, Client]]:
         session = self._session()
         async with beside(session.run, session.leave, session.on_cancelled, alone=alone):
-            if self._wait:
-                await session.wait_connected(self._timeout_s)
+            await (session.wait_connected(self._timeout_s) if self._wait else session.started.wait())
             if self._follow:
                 session.go_on(partial(follow_members, session))
             yield session, Client(session, self._chroot)
