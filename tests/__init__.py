@@ -7,6 +7,7 @@ Beside them:
 ``browser``     the live page in a real browser
 ``coverage``    which branches of the protocol the stories and the simulator take
 ``docs``        the pages, the rules of the house, the compiled build
+``explorer``    exhaustive search over the state machines of the protocol
 ``fuzz``        decoders and ports against mutated bytes
 ``hostile``     clients and strangers that hold to no protocol, at every port
 ``interop``     programs that others wrote: clients, and Apache ZooKeeper itself

@@ -1,0 +1,551 @@
+"""One peer of the replication model: a disk, and the production machines of its role.
+
+This file stands in for the drivers in ``peer/`` and ``pipeline/``: it moves packets, and writes to the disk what the
+machines ask for. Everything observable goes to ``outputs``, which ``replication.py`` routes and checks.
+"""
+
+from tests.explorer.processes import Constant
+from tests.explorer.search import require
+from tests.zab.kit import payload, reconfig_payload, show
+from trioquorum.errors import PeerProtocolError, RequestFailed
+from trioquorum.wire.quorum import (
+    PacketType as P,
+    QuorumPacket,
+    decode_ack_epoch,
+    decode_learner_info,
+    encode_successor,
+)
+from trioquorum.wire.records import ReconfigRequest
+from trioquorum.wire.txn import is_reconfig
+from trioquorum.wire.zxid import epoch_of, first_of
+from trioquorum.zab import handshake, learner_effects as effects
+from trioquorum.zab.handshake import EpochAgreement, Handover
+from trioquorum.zab.history_transfer import HistoryTransfer
+from trioquorum.zab.leader import Leader
+from trioquorum.zab.learner import Learner
+from trioquorum.zab.quorum import Member, QuorumConfig
+from trioquorum.zab.reconfig import next_config, outcome
+from trioquorum.zab.sync_plan import SyncView, plan_sync
+
+DURABLE = (
+    effects.SetAcceptedEpoch,
+    effects.SetCurrentEpoch,
+    effects.Truncate,
+    effects.LoadSnapshot,
+    effects.FlushLog,
+    effects.SetLastSeen,
+    effects.Activate,
+)
+"""A crash can separate these effects from the next one."""
+
+
+def configuration(voters, version=1):
+    return QuorumConfig([Member(sid, f"tcp://p{sid}:1", f"tcp://p{sid}:2") for sid in voters], version)
+
+
+def packet(kind, zxid=-1, data=None):
+    return kind, zxid, data
+
+
+class RoleOver(Exception):
+    """The role ends in the middle of an input."""
+
+
+class Replica:
+    """A peer. ``log`` holds (zxid, payload) records, of which ``flushed`` are durable."""
+
+    def __init__(self, sid, config):
+        self.sid = sid
+        self.accepted = self.current = self.flushed = 0
+        self.complete = True
+        self.log = Constant()
+        self.epoch_start = 0  # a leader's last zxid before its first transaction; lost in a crash
+        self.committed = self.last_seen = config
+        self.role = None
+        self.outputs = []
+
+    @property
+    def last_zxid(self):
+        return max(self.log[-1][0] if self.log else 0, self.epoch_start)
+
+    @property
+    def epoch(self):
+        """The currentEpoch that this peer reports; 0 if it is empty or has lost data."""
+        return handshake.reported_epoch(self.current, complete=self.complete)
+
+    @property
+    def leads(self):
+        return isinstance(self.role, Leading)
+
+    def __str__(self):
+        log = " ".join(show(zxid) + "?" * (at >= self.flushed) for at, (zxid, _) in enumerate(self.log)) or "empty"
+        log += "" if self.complete else ", incomplete"
+        return f"{self.sid} {self.role or 'looks'} e{self.accepted}/{self.current} [{log}]"
+
+    # The disk
+
+    def set_epochs(self, accepted, current):
+        require(self.accepted <= accepted and self.current <= current <= accepted, f"the epochs of {self.sid} go back")
+        self.accepted, self.current = accepted, current
+
+    def append(self, records):
+        self.log = Constant((*self.log, *records))
+
+    def replace_log(self, records, epoch):
+        self.outputs.append(("discarded", epoch, frozenset(self.log) - frozenset(records)))
+        self.log, self.flushed, self.epoch_start = Constant(records), len(records), 0
+
+    def propose_config(self, config):
+        if config.version >= self.last_seen.version:
+            self.adopt_config(config)
+
+    def adopt_config(self, config):
+        self.last_seen = config if config.version > self.committed.version else self.committed
+
+    def activate_config(self, config, leader, designated):
+        """Commit ``config``, and return whether that ends the role."""
+        old = self.committed
+        if config.version > old.version:
+            self.committed = config
+            self.adopt_config(self.last_seen)
+        return outcome(self.sid, leader, old, config, designated).ends_role
+
+    def history_for(self, zxid, committed, snapshots):
+        """Return the plan and the packets that synchronize a learner at ``zxid`` with the records ``committed``."""
+        last = max(committed[-1][0] if committed else 0, self.epoch_start)
+        plan = plan_sync(zxid, SyncView(last_processed=last, committed=committed, force_snapshot=snapshots))
+        frame = [packet(P[plan.mode], plan.zxid, Constant(committed) if plan.mode == "SNAP" else None)]
+        for zxid, data in plan.proposals:
+            frame += [packet(P.PROPOSAL, zxid, data), packet(P.COMMIT, zxid)]
+        return plan, frame
+
+    # Inputs
+
+    def leave(self):
+        """End the role. The log is drained before the next one begins."""
+        if self.role is not None:
+            self.outputs.append(("left",))
+        self.role, self.flushed = None, len(self.log)
+
+    def crash(self):
+        """Lose the unflushed records, and restart."""
+        self.log, self.epoch_start = Constant(self.log[: self.flushed]), 0
+        self.leave()
+        self.current = max(self.current, epoch_of(self.last_zxid))
+        if self.last_seen.version > self.last_zxid:
+            self.last_seen = self.committed
+
+    def lose_disk(self, voters):
+        self.leave()
+        self.accepted = self.current = self.flushed = self.epoch_start = 0
+        self.log = Constant()
+        self.committed = self.last_seen = configuration(voters)
+
+    def lose_log(self):
+        """Lose every record but the first, and keep the epoch files."""
+        self.crash()
+        self.log, self.flushed, self.complete = Constant(self.log[:1]), min(self.flushed, 1), False
+
+    def learn_config(self, voters, version):
+        """Adopt the newer committed configuration in another peer's vote."""
+        self.activate_config(configuration(voters, version), self.sid, None)
+
+    def lead(self, role, snapshots):
+        self.leave()
+        self.role = role(self, snapshots)
+        self.role.advance(self)
+
+    def join(self, leader):
+        self.leave()
+        self.role = Following(self, leader)
+
+    def on(self, event, *arguments):
+        """Pass an input to the role."""
+        try:
+            getattr(self.role, event)(self, *arguments)
+        except RoleOver:
+            self.leave()
+
+    def fetch_history(self, source, epoch, frame, steps, interruption):
+        """Receive ``frame`` from a history source; after ``steps`` durable effects, ``leave`` or ``crash``."""
+        self.leave()
+        transfer = HistoryTransfer(self.sid, source, epoch, **self.learner_state())
+        self.role = Following(self, source, transfer.learner)
+        try:
+            self.role.handshake(self, transfer, frame, steps)
+            require(transfer.done, "a history transfer stops short")
+        except RoleOver:
+            getattr(self, interruption)()
+        self.leave()
+        self.outputs = [output for output in self.outputs if output[0] != "up"]
+
+    def learner_state(self):
+        return {
+            "accepted_epoch": self.accepted,
+            "current_epoch": self.epoch,
+            "last_zxid": self.last_zxid,
+            "config_version": self.committed.version,
+        }
+
+
+class Following:
+    """The follower role. ``applied`` counts the records in the tree, and ``syncs`` the forwarded syncs."""
+
+    def __init__(self, peer, leader, machine=None):
+        self.leader = leader
+        self.machine = machine or Learner(peer.sid, observer=False, **peer.learner_state())
+        self.applied = len(peer.log)
+        self.syncs = 0
+        self.send(peer, self.machine.first_packet())
+
+    def __str__(self):
+        return f"{'follows' if self.machine.serving else 'joins'} {self.leader}"
+
+    def send(self, peer, sent):
+        peer.outputs.append(("up", self.leader, (packet(P(sent.type), sent.zxid, sent.data),)))
+
+    def receive(self, peer, frame, crash_after=None):
+        try:
+            self.handshake(peer, self.machine, frame, crash_after)
+        except PeerProtocolError:
+            kind, zxid, _ = frame[0]
+            if kind != P.LEADERINFO or epoch_of(zxid) >= peer.accepted:
+                raise
+            raise RoleOver from None  # A lower epoch is the only thing that a learner may refuse from a correct leader.
+        except RoleOver:
+            if crash_after is not None:
+                peer.crash()
+            raise
+        self.commit_early(peer)
+
+    def handshake(self, peer, machine, frame, steps=None):
+        """Execute the effects of each packet, and stop after ``steps`` durable ones."""
+        for kind, zxid, data in frame:
+            for effect in machine.receive_batch([QuorumPacket(kind, zxid, None if kind == P.SNAP else data)]):
+                self.execute(peer, effect, zxid, data)
+                if steps is not None and isinstance(effect, DURABLE):
+                    steps -= 1
+                    if not steps:
+                        raise RoleOver
+        if steps is not None:
+            peer.outputs.append(("disabled",))
+
+    def execute(self, peer, effect, packet_zxid, packet_data):
+        machine = self.machine
+        match effect:
+            case effects.SetAcceptedEpoch(epoch):
+                peer.set_epochs(epoch, peer.current)
+            case effects.SetCurrentEpoch(epoch):
+                peer.set_epochs(peer.accepted, epoch)
+                peer.complete = True
+            case effects.SendPacket(sent):
+                if not machine.serving:  # The leader ignores the second ACK of NEWLEADER.
+                    self.send(peer, sent)
+            case effects.Truncate(zxid):
+                peer.replace_log([record for record in peer.log if record[0] <= zxid], machine.epoch)
+                self.applied = len(peer.log)
+            case effects.LoadSnapshot():
+                peer.replace_log(packet_data, machine.epoch)
+                self.applied = len(peer.log)
+                machine.snapshot_loaded()
+            case effects.Log(records):
+                peer.append(records)
+            case effects.FlushLog():
+                peer.flushed = len(peer.log)
+            case effects.Commit(records):
+                self.apply(peer, records)
+            case effects.Established():
+                # These only feed a log event. Without them, followers that were synchronized differently are equal.
+                machine.sync_mode, machine.sync_zxid, machine.synced_proposals = "", -1, 0
+                self.apply(peer, [])
+            case effects.SetLastSeen(config):
+                peer.propose_config(config)
+            case effects.TakeConfig(config):
+                peer.adopt_config(config)
+            case effects.Activate(config, designated, data):
+                ends = peer.activate_config(config, self.leader, designated)
+                if data is not None:
+                    self.apply(peer, [(config.version, data)])
+                if ends:
+                    raise RoleOver
+            case effects.AnswerPing(zxid):
+                self.send(peer, QuorumPacket(P.PING, zxid))
+            case effects.SyncDone():
+                self.syncs -= 1
+                answer_sync(peer, self.applied, packet_zxid)
+            case effects.AskedToLead():
+                self.flush(peer)
+                self.send(peer, machine.handover_reply())
+            case effects.HandedOver():
+                raise RoleOver
+
+    def apply(self, peer, records):
+        end = self.applied + len(records)
+        require(list(peer.log[self.applied : end]) == records, f"{peer.sid} applies something other than its log")
+        self.applied = end
+        if self.machine.serving:
+            peer.outputs.append(("delivered", peer.log[:end]))
+
+    def commit_early(self, peer):
+        if records := self.machine.commit_early(sync_pending=self.syncs > 0):
+            self.apply(peer, records)
+
+    def flush(self, peer):
+        peer.flushed = len(peer.log)
+        if ack := self.machine.acknowledge(peer.log[-1][0] if peer.log else 0):
+            self.send(peer, ack)
+        self.commit_early(peer)
+
+    def sync(self, peer):
+        self.syncs += 1
+        self.send(peer, QuorumPacket(P.REQUEST, -1))
+
+
+def answer_sync(peer, applied, position):
+    """``position`` is the leader's last proposal when the sync arrived; the client's next write may follow it."""
+    overtaken = any(zxid > position for zxid, _ in peer.log[:applied])
+    require(not overtaken, f"a write that followed a sync at {peer.sid} is applied before the sync is answered")
+    peer.outputs.append(("synced", applied))
+
+
+class Leading:
+    """The leader role. ``learners`` maps each connected learner to its step in the handshake.
+
+    ``syncs`` holds (peer, last proposal on arrival) for each pending sync. ``candidates`` are the replies to a handover
+    query, and ``successor`` is set once this leader has resigned.
+    """
+
+    def __init__(self, peer, snapshots):
+        self.snapshots = snapshots
+        self.agreement = new_agreement(peer)
+        self.agreement.propose_epoch(peer.sid, peer.accepted)
+        self.epoch = None
+        self.machine = None
+        self.applied = len(peer.log)
+        self.learners = {}
+        self.log_ends = {}
+        self.barriers = {}
+        self.syncs = []
+        self.candidates = None
+        self.successor = None
+
+    def __str__(self):
+        return "leads" if self.serving else "is elected"
+
+    @property
+    def serving(self):
+        return self.agreement is None
+
+    def at(self, *steps):
+        return [sid for sid, step in sorted(self.learners.items()) if step in steps]
+
+    def send(self, peer, sids, *frame):
+        peer.outputs += [("down", sid, frame) for sid in sids]
+
+    def broadcast(self, peer, *frame):
+        self.send(peer, self.at("syncing", "synced", "serving"), *frame)
+
+    def receive(self, peer, sid, frame):
+        ((kind, zxid, data),) = frame
+        if kind == P.FOLLOWERINFO:
+            self.on_learner(peer, sid, epoch_of(zxid), decode_learner_info(data).config_version)
+        elif kind == P.ACKEPOCH:
+            self.on_promise(peer, sid, decode_ack_epoch(data), zxid)
+        elif kind == P.ACK and self.learners[sid] == "syncing":
+            self.learners[sid] = "synced"
+            self.machine.follower_synchronized(sid)
+        elif kind == P.ACK:
+            self.deliver(peer, self.machine.ack(sid, zxid))
+        elif kind == P.PING:
+            self.machine.ping_answered(sid)
+        elif kind == P.REQUEST:
+            self.sync(peer, sid)
+        elif kind == P.HANDOVER:
+            self.candidates[sid] = zxid
+        self.advance(peer)
+
+    def disconnect(self, peer, sid):
+        self.learners.pop(sid, None)
+        self.log_ends.pop(sid, None)
+        self.barriers.pop(sid, None)
+        self.syncs = [sync for sync in self.syncs if sync[0] != sid]
+        if self.candidates:
+            self.candidates.pop(sid, None)
+        if self.machine is not None:
+            self.machine.forget_learner(sid)
+
+    def reject(self, peer, sid):
+        self.disconnect(peer, sid)
+        peer.outputs.append(("rejected", sid))
+
+    # Discovery and synchronization
+
+    def on_learner(self, peer, sid, accepted, config_version):
+        self.disconnect(peer, sid)
+        if config_version > peer.committed.version:
+            self.reject(peer, sid)
+            return
+        self.learners[sid] = "connected"
+        if not self.serving:
+            self.agreement.propose_epoch(sid, accepted)
+
+    def on_promise(self, peer, sid, current, zxid):
+        if self.machine is None:
+            try:
+                self.agreement.ack_epoch(sid, current, zxid)
+            except PeerProtocolError:
+                self.reject(peer, sid)  # It has a better history.
+                return
+        self.learners[sid], self.log_ends[sid] = "promised", zxid
+        if self.machine is not None:
+            self.deliver(peer, self.machine.count_log(sid, zxid))
+            self.barriers[sid] = self.machine.sync_barrier(sid, zxid)
+
+    def advance(self, peer):
+        """Take every step that the machines allow now."""
+        agreement = self.agreement
+        if self.epoch is None and agreement.epoch is not None:
+            self.epoch = agreement.epoch
+            peer.set_epochs(self.epoch, peer.current)
+        if self.epoch is None:
+            return
+        self.send(peer, self.at("connected"), packet(P.LEADERINFO, first_of(self.epoch)))
+        self.learners |= dict.fromkeys(self.at("connected"), "promising")
+        if self.machine is None and agreement.ack_epoch(peer.sid, peer.epoch, peer.last_zxid):
+            peer.set_epochs(peer.accepted, self.epoch)
+            peer.complete = True
+            peer.outputs.append(("began", self.epoch))
+            self.machine = Leader(peer.sid, peer.committed, peer.last_seen, epoch=self.epoch)
+        if self.machine is None:
+            return
+        for sid in self.at("promised"):
+            if self.machine.may_synchronize(self.barriers.get(sid, 0)):
+                self.barriers.pop(sid, None)
+                self.synchronize(peer, sid, self.log_ends.pop(sid))
+        if not self.serving and any(
+            agreement.ack_new_leader(sid, first_of(self.epoch)) for sid in (peer.sid, *self.at("synced"))
+        ):
+            self.establish(peer)
+        if self.serving:
+            self.send(peer, self.at("synced"), packet(P.UPTODATE, -1, peer.committed.version.to_bytes(8)))
+            self.learners |= dict.fromkeys(self.at("synced"), "serving")
+            self.advance_syncs(peer)
+
+    def synchronize(self, peer, sid, zxid):
+        plan, frame = peer.history_for(zxid, peer.log[: self.applied], self.snapshots)
+        outstanding = self.machine.start_forwarding(sid, plan.current, participant=True)
+        frame += [packet(P.PROPOSAL, proposal.zxid, proposal.payload) for proposal in outstanding]
+        self.send(peer, [sid], *frame, packet(P.NEWLEADER, first_of(self.epoch), peer.last_seen.text().encode()))
+        self.learners[sid] = "syncing"
+
+    def establish(self, peer):
+        if peer.last_seen.version > peer.committed.version:
+            ends = peer.activate_config(peer.last_seen, peer.sid, None)
+            self.machine.complete()
+            if ends:
+                raise RoleOver
+        self.agreement = None
+        peer.epoch_start = first_of(self.epoch)
+        peer.outputs += [("established", self.epoch, peer.log), ("delivered", peer.log)]
+
+    # Broadcast
+
+    def write(self, peer, voters=None):
+        """Propose a write, or a change to these ``voters``."""
+        machine = self.machine
+        zxid, config = machine.last_proposed + 1, None
+        if voters is not None:
+            request = ReconfigRequest(None, None, configuration(voters).text().rpartition("\n")[0], -1)
+            synced = [peer.sid, *self.at("serving")]
+            try:
+                config = next_config(request, zxid, machine.config, machine.last_seen, synced, voters_min=1)
+            except RequestFailed:
+                peer.outputs.append(("disabled",))
+                return
+        data = payload(zxid, peer.sid) if config is None else reconfig_payload(zxid, config)
+        machine.propose(zxid, data, None, config)
+        self.broadcast(peer, packet(P.PROPOSAL, zxid, data))
+        peer.append([(zxid, data)])
+
+    def flush(self, peer, *report_to):
+        """Flush the log, and send LOGGED to those of ``report_to`` that may commit early."""
+        peer.flushed = len(peer.log)
+        self.deliver(peer, self.machine.ack(peer.sid, peer.last_zxid))
+        if report_to:
+            allowed = self.machine.early_committers(peer.last_zxid, report_to)
+            self.send(peer, allowed, packet(P.LOGGED, peer.last_zxid))
+            if not allowed:
+                peer.outputs.append(("disabled",))
+        self.advance(peer)
+
+    def persist_config(self, peer):
+        """Write the proposed configuration, or else the decided one, which commits it."""
+        machine = self.machine
+        if machine.last_seen.version > peer.last_seen.version:
+            peer.propose_config(machine.last_seen)
+            return
+        ends = peer.activate_config(machine.decided, peer.sid, machine.designated)
+        self.deliver(peer, machine.activate())
+        if ends:
+            raise RoleOver
+        self.advance(peer)
+
+    def deliver(self, peer, committed):
+        for proposals, sid in self.machine.release_syncs(committed):
+            if proposals:
+                self.announce(peer, proposals)
+                self.applied += len(proposals)
+                peer.outputs.append(("delivered", peer.log[: self.applied]))
+            if sid is not None:
+                _, position = self.syncs.pop(0)
+                if sid == peer.sid:
+                    answer_sync(peer, self.applied, position)
+                else:
+                    self.send(peer, [sid], packet(P.SYNC, position))  # Learners ignore the zxid.
+
+    def announce(self, peer, proposals):
+        if is_reconfig(proposals[0].payload):
+            designated = self.machine.designated.to_bytes(8, signed=True)
+            self.broadcast(peer, packet(P.COMMITANDACTIVATE, proposals[0].zxid, designated))
+            proposals = proposals[1:]
+        if proposals:
+            self.broadcast(peer, packet(P.COMMIT, proposals[-1].zxid))
+
+    def sync(self, peer, sid=None):
+        self.syncs.append((sid or peer.sid, self.machine.last_proposed))
+        self.machine.sync(sid or peer.sid)
+        self.advance_syncs(peer)
+
+    def advance_syncs(self, peer):
+        if self.machine.start_round():
+            self.heartbeat(peer)
+        self.deliver(peer, [])
+
+    def heartbeat(self, peer):
+        for sid in self.at("serving"):
+            self.send(peer, [sid], packet(P.PING))
+            self.machine.pinged(sid)
+
+    def hand_over(self, peer):
+        """Take the next step of a handover: query the followers, resign, announce the successor."""
+        if self.candidates is None:
+            self.candidates = {}
+            self.send(peer, self.at("serving"), packet(P.HANDOVER))
+            return
+        handover, last = Handover(self.machine), self.machine.last_proposed
+        handover.answers(self.candidates)
+        if self.successor is None and (successor := handover.successor()):
+            self.successor = successor
+            handover.resign()
+        elif self.successor in self.candidates and handover.complete(self.successor, last):
+            peer.outputs.append(("handed_over", self.successor, peer.log))
+            self.send(peer, self.at("serving"), packet(P.HANDOVER, last, encode_successor(self.successor)))
+            self.successor = -1
+        else:
+            peer.outputs.append(("disabled",))
+
+
+def new_agreement(peer):
+    agreement = EpochAgreement(peer.sid, peer.committed, peer.accepted, peer.last_seen, written_under=(peer.committed,))
+    agreement.set_leader_summary(peer.epoch, peer.last_zxid, complete=peer.complete)
+    return agreement

@@ -1,0 +1,272 @@
+"""The safeguards of the protocol, each with a patch that removes it and the search that must then find a violation."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from trioquorum.errors import PeerProtocolError
+from trioquorum.zab import election, handshake, history_transfer, learner_effects as effects
+from trioquorum.zab.election import Election
+from trioquorum.zab.handshake import EpochAgreement, Handover, knowledge
+from trioquorum.zab.history_transfer import HistoryTransfer
+from trioquorum.zab.leader import Leader
+from trioquorum.zab.learner import Learner
+
+
+@dataclass(frozen=True)
+class Safeguard:
+    """Without it, the search of ``scenario`` ends with ``violation`` in its message."""
+
+    remove: Callable
+    scenario: str
+    violation: str
+
+
+SAFEGUARDS = {}
+
+
+def safeguard(scenario, violation):
+    def register(remove):
+        SAFEGUARDS[remove.__name__] = Safeguard(remove, scenario, violation)
+        return remove
+
+    return register
+
+
+def wrap(patch, owner, name):
+    """Replace a method with the decorated function, which gets the original as its first argument."""
+    real = getattr(owner, name)
+    return lambda replacement: patch.setattr(owner, name, lambda *args, **options: replacement(real, *args, **options))
+
+
+# Discovery and synchronization (quorum-protocol §7, §11)
+
+
+@safeguard("two-terms", "second leader")
+def a_promise_counts_once(patch):
+    @wrap(patch, Learner, "_accept_epoch")
+    def promise_again(real, self, epoch, todo):
+        self._accepted_epoch -= epoch == self._accepted_epoch
+        real(self, epoch, todo)
+
+
+@safeguard("two-terms", "go back")
+def a_promise_excludes_older_epochs(patch):
+    @wrap(patch, Learner, "_accept_epoch")
+    def accept_any(real, self, epoch, todo):
+        self._accepted_epoch = min(self._accepted_epoch, epoch)
+        real(self, epoch, todo)
+
+
+@safeguard("new-term", "without delivered writes")
+def rule_a_compares_histories(patch):
+    @wrap(patch, EpochAgreement, "ack_epoch")
+    def no_better(real, self, sid, epoch, zxid):
+        return real(self, sid, *min((epoch, zxid), self._summary))
+
+
+@safeguard("two-terms", "without delivered writes")
+def rule_n_needs_a_quorum(patch):
+    patch.setattr(EpochAgreement, "ack_new_leader", lambda *_: True)
+
+
+def move_before_the_log(patch, kind):
+    @wrap(patch, Learner, "_on_new_leader")
+    def reorder(real, self, packet, todo):
+        real(self, packet, todo)
+        todo.sort(key=lambda effect: not isinstance(effect, kind))
+
+
+@safeguard("crash-in-synchronization", "without delivered writes")
+def the_history_is_flushed_before_the_epoch(patch):
+    move_before_the_log(patch, effects.SetCurrentEpoch)
+
+
+@safeguard("new-term", "without delivered writes")
+def the_history_is_flushed_before_the_ack(patch):
+    @wrap(patch, Learner, "_on_new_leader")
+    def skip_flush(real, self, packet, todo):
+        real(self, packet, todo)
+        todo.remove(effects.FlushLog())
+
+
+# Broadcast and early commit (§16, §27)
+
+
+@safeguard("early-commit", "without delivered writes")
+def a_commit_needs_a_quorum(patch):
+    patch.setattr(Leader, "_commit_point", lambda self: max(self._acked.values()))
+
+
+@safeguard("early-commit", "without delivered writes")
+def early_commit_needs_the_own_flush(patch):
+    @wrap(patch, Learner, "commit_early")
+    def unflushed(real, self, **options):
+        acked, self._acked = self._acked, self._last_queued
+        try:
+            return real(self, **options)
+        finally:
+            self._acked = acked
+
+
+@safeguard("five-early-commit", "without delivered writes")
+def early_commit_needs_three_voters(patch):
+    patch.setattr(Leader, "early_commit_allowed", lambda self: True)
+
+
+@safeguard("reconfig-early-commit", "LOGGED")
+def early_commit_pauses_during_a_reconfiguration(patch):
+    patch.setattr(Leader, "early_commit_allowed", lambda self: True)
+
+
+@safeguard("early-commit-sync", "is applied before the sync")
+def early_commit_waits_for_a_sync(patch):
+    wrap(patch, Learner, "commit_early")(lambda real, self, sync_pending: real(self))
+
+
+@safeguard("early-commit", "truncates delivered writes")
+def a_log_is_not_truncated_in_its_epoch(patch):
+    patch.setattr(Leader, "_is_outstanding", lambda *_: False)
+
+
+@safeguard("five-interrupted-transfer", "without delivered writes")
+def only_a_synchronized_log_counts(patch):
+    patch.setattr(
+        Leader, "count_log", lambda self, sid, zxid: self.ack(sid, zxid) if self._is_outstanding(zxid) else []
+    )
+
+
+# Sync (§18)
+
+
+@safeguard("deposed-sync", "a sync at 1 misses")
+def a_quorum_confirms_a_sync(patch):
+    patch.setattr(Leader, "_is_confirmed", lambda *_: True)
+
+
+@safeguard("handover", "a sync at 1 misses")
+def a_quorum_confirms_a_sync_after_a_handover(patch):
+    wrap(patch, Leader, "_is_confirmed")(lambda real, self, number: not self.accepts_proposals or real(self, number))
+
+
+@safeguard("deposed-sync", "a sync at 1 misses")
+def only_later_pings_confirm_a_sync(patch):
+    @wrap(patch, Leader, "ping_answered")
+    def any_reply(real, self, sid):
+        real(self, sid)
+        self._answered_round[sid] = self._round
+
+
+@safeguard("five-deposed-sync", "a sync at 2 misses")
+def a_forwarded_sync_is_one_confirmation(patch):
+    patch.setattr(Leader, "sync", lambda self, sid: self._syncs.append((self.last_proposed, 0, sid)))
+
+
+@safeguard("early-commit-sync", "misses")
+def a_sync_waits_for_earlier_proposals(patch):
+    @wrap(patch, Leader, "sync")
+    def at_once(real, self, sid):
+        real(self, sid)
+        self._syncs.append((self.last_committed, *self._syncs.pop()[1:]))
+
+
+# Handover (§22) and reconfiguration (§19)
+
+
+@safeguard("handover", "which lacks writes")
+def the_successor_has_every_proposal(patch):
+    patch.setattr(Handover, "complete", lambda self, successor, last: self.settled(last))
+
+
+@safeguard("reconfig", "without delivered writes")
+def a_reconfiguration_needs_the_old_quorum(patch):
+    wrap(patch, Leader, "_quorum_zxid")(lambda real, self, configs, end: real(self, configs[-1:], end))
+
+
+@safeguard("reconfig", "without delivered writes")
+def a_reconfiguration_needs_the_new_quorum(patch):
+    wrap(patch, Leader, "_quorum_zxid")(lambda real, self, configs, end: real(self, configs[:1], end))
+
+
+@safeguard("reconfig", "without delivered writes")
+def discovery_needs_the_pending_quorum(patch):
+    patch.setattr(EpochAgreement, "_decide", lambda self, sids: self._configs[0].contains_quorum(sids))
+
+
+# Lost disks (§21.1) and history transfer (§5.3)
+
+
+@safeguard("lost-disk", "without delivered writes")
+def an_empty_voter_proves_nothing(patch):
+    patch.setattr(EpochAgreement, "_knows_all", lambda self: True)
+
+
+@safeguard("lost-disk-rejoin", "without delivered writes")
+def a_learner_that_lost_data_waits_for_every_proposal(patch):
+    patch.setattr(Leader, "sync_barrier", lambda self, sid, zxid: zxid)
+
+
+@safeguard("lost-log", "without delivered writes")
+def an_incomplete_replica_reports_no_epoch(patch):
+    patch.setattr(handshake, "reported_epoch", lambda epoch, complete: epoch)
+
+
+def fetch_if(patch, condition):
+    for module in (history_transfer, election):
+        patch.setattr(module, "may_fetch", condition)
+
+
+@safeguard("lost-disk", "without delivered writes")
+def an_empty_voter_fetches_no_history(patch):
+    fetch_if(patch, lambda mine, theirs: knowledge(*theirs) > knowledge(*mine))
+
+
+@safeguard("transfer", "truncates delivered writes")
+def only_a_better_history_is_fetched(patch):
+    fetch_if(patch, lambda mine, theirs: 0 < mine[0] <= theirs[0] and mine != theirs)
+    patch.setattr(HistoryTransfer, "_check", lambda *_: None)
+
+
+@safeguard("reconfig", "changes the members")
+def a_transfer_copies_reconfigurations(patch):
+    @wrap(patch, HistoryTransfer, "_check")
+    def refuse(real, self, effect):
+        if isinstance(effect, effects.SetLastSeen):
+            raise PeerProtocolError("the history changes the members")
+        real(self, effect)
+
+
+# The election (§5)
+
+
+@safeguard("election", "have a better history")
+def votes_are_ordered_by_history(patch):
+    patch.setattr(Election, "_beats", lambda self, new, old: new.leader > old.leader)
+
+
+@safeguard("election-cuts", "without the votes of a quorum")
+def an_election_needs_a_quorum(patch):
+    patch.setattr(Election, "_has_all_quorums", lambda self, sids: True)
+
+
+@safeguard("five-election-hub", "no leader is elected")
+def voters_consider_connectivity(patch):
+    patch.setattr(Election, "supports_strict_mode", lambda self: False)
+
+
+@safeguard("five-election-hub", "no leader is elected")
+def a_hub_fetches_the_best_history(patch):
+    patch.setattr(Election, "_may_exchange_history", lambda self: False)
+
+
+@safeguard("election-pending-voter", "no leader is elected")
+def a_pending_voter_offers_its_history(patch):
+    @wrap(patch, Election, "_exchange_history")
+    def only_with_candidates(real, self, sender, note):
+        return [] if note.leader == election.NO_VOTE else real(self, sender, note)
+
+
+@safeguard("election-lost-disk", "follows the deposed leader")
+def an_empty_voter_trusts_no_single_leader(patch):
+    @wrap(patch, Election, "_may_join_directly")
+    def trust(real, self, note):
+        return real(self, note) or (self._strict and self._committed.contains_quorum(self._reported_followers(note)))
