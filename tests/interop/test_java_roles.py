@@ -48,6 +48,17 @@ def write_through(ensemble: MixedEnsemble, i: int) -> None:
     ensemble.wait_equal()
 
 
+def test_a_java_follower_confirms_our_leaders_syncs(tmp_path: Path) -> None:
+    with MixedEnsemble(tmp_path, {1: "java", 2: "java", 3: "ours"}) as ensemble:
+        assert ensemble.start(3, 2).wait_serving()[3] == "leader"
+        write_through(ensemble, 3)
+        client = ensemble.client(3)
+        for result in [client.sync_async("/") for _ in range(500)]:
+            assert result.get(timeout=30) == "/"
+        client.stop()
+        client.close()
+
+
 @pytest.mark.parametrize(("voters", "observer"), [("java", "ours"), ("ours", "java")])
 def test_an_observer_of_the_other_kind(tmp_path: Path, voters: Kind, observer: Kind) -> None:
     with MixedEnsemble(tmp_path, {1: voters, 2: voters, 3: observer}, observers=[3]) as ensemble:

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from tests.scripts.ensemble_stage import EnsembleStage
-from tests.scripts.runner import Command, run_script_async, scripts
+from tests.scripts.runner import HERE, Command, run_script_async, scripts
 from tests.scripts.tree_stage import TreeStage
 from tests.zab.test_election import Stage as ElectionStage
 from tests.zab.test_handshake import Stage as HandshakeStage
@@ -21,16 +21,16 @@ from tests.zab.test_learner import Stage as LearnerStage
 from tests.zab.test_sync_plan import stage as sync_stage
 from trioquorum.testing.seeded import run
 
-ELSEWHERE: dict[int, str] = {
-    3: "half-done reconfigurations: scripts/reconfig/pending, reconfig/test_crashes",
-    10: "the config node after SNAP: reconfig/test_joining",
-    20: "our peers speak one version of msgpack frames; a frame may get more fields: wire/test_election, test_quorum",
-    29: "texts are UTF-8 by msgpack; SASL has tests of its own",
-    30: "two peers and an oracle: scripts/election/oracle, sim/test_oracle",
-    31: "names are resolved at every dial: transports/test_tcp",
-    35: "a designated leader that is somebody else: scripts/reconfig/designated",
+ELSEWHERE = {
+    3: ("scripts/reconfig/pending.txt", "reconfig/test_crashes.py"),
+    10: ("reconfig/test_config_znode.py",),
+    20: ("wire/test_election.py", "interop/test_rolling_upgrade.py"),
+    29: ("wire/test_election.py",),
+    30: ("scripts/election/oracle.txt",),
+    31: ("transports/test_host_names.py",),
+    35: ("scripts/reconfig/designated.txt",),
 }
-"""Traps without a script here, and where they are looked after."""
+"""The traps without a script here, and the files below ``tests`` that cover them."""
 
 
 class Stages:
@@ -70,3 +70,4 @@ def test_every_trap_has_a_story() -> None:
     told = {int(path.name.partition("-")[0]) for path in scripts("traps")}
     assert told | ELSEWHERE.keys() == set(range(1, 36))
     assert told.isdisjoint(ELSEWHERE)
+    assert [name for names in ELSEWHERE.values() for name in names if not (HERE.parent / name).exists()] == []

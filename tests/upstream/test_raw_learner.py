@@ -200,6 +200,13 @@ async def test_a_handshake_out_of_turn(autojump_clock: MockClock) -> None:
         assert refused(ensemble) == ["expected ACKEPOCH, got [3]"]
 
 
+async def confirm_until_revalidated(raw) -> None:
+    """Answer pings until the reply to REVALIDATE: a leader calls no session expired without a quorum's confirmation."""
+    while (packet := await raw.receive()).type == P.PING:
+        await raw.send(P.PING, packet.zxid)
+    assert packet.type == P.REVALIDATE
+
+
 async def test_what_a_leader_does_not_know_it_passes_over(autojump_clock: MockClock) -> None:
     """A packet of a later version, from a follower that serves; the one behind it is heard."""
     async with leader() as (ensemble, raw):
@@ -209,7 +216,7 @@ async def test_what_a_leader_does_not_know_it_passes_over(autojump_clock: MockCl
         await raw.send(P.ACK, zx("1.0"))
         await raw.take(P.UPTODATE)
         await raw.send_frame([QuorumPacket(99, 0), QuorumPacket(P.REVALIDATE, 0, encode_revalidate(7, 10_000))])
-        await raw.take(P.REVALIDATE)
+        await confirm_until_revalidated(raw)
         assert ensemble.leader() == LEADER
 
 
@@ -260,7 +267,7 @@ async def test_a_follower_on_a_new_link(autojump_clock: MockClock) -> None:
         await follow(second, zx("1.0"))
         await first.hung_up()
         await second.send(P.REVALIDATE, 0, encode_revalidate(7, 10_000))
-        await second.take(P.REVALIDATE)
+        await confirm_until_revalidated(second)
         assert left(ensemble) == ["the learner reconnected on a new link"]
 
 

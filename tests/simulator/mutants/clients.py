@@ -99,7 +99,12 @@ def sync_answered_at_once(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("quorum-protocol §18", "a sync is answered after", seeds=4)
 def sync_overtakes_what_is_gathered(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LeaderService, "begin_sync", lambda self, sid: self.machine.sync(sid))
+    def begin_sync(self: LeaderService, sid: int) -> None:
+        self.machine.sync(sid)
+        if sid != self.machine.my_id:
+            self._deliver_with_syncs([])
+
+    patch.setattr(LeaderService, "begin_sync", begin_sync)
 
 
 @mutant(

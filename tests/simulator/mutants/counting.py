@@ -60,7 +60,8 @@ def counted_by_a_report_of_an_earlier_epoch(patch: pytest.MonkeyPatch) -> None:
 
     def begin(self: Learner, data: bytes | None, effects: list[object]) -> None:
         establish(self, data, effects)  # type: ignore[arg-type]
-        self._leader_logged = first_of(self.epoch) + heard.get(self._my_id, 0)
+        if self._my_id in heard:
+            self._leader_logged = first_of(self.epoch) + heard[self._my_id]
 
     patch.setattr(Learner, "_on_logged", remember)
     patch.setattr(Learner, "_establish", begin)
