@@ -122,8 +122,14 @@ class Watched:
         assert found is not None
         return int(found.get_attribute("data-peer") or 0)
 
+    def show_ensemble(self) -> None:
+        """Expand the diagram and the controls, which the Tree tab collapses by default."""
+        if self.page.locator("body.folded #fold").is_visible():
+            self.page.click("#fold")
+
     def order(self, peer: int, what: str) -> None:
         """Press a button of the controls."""
+        self.show_ensemble()
         self.page.click(f'#controls tr[data-peer="{peer}"] button[data-do="{what}"]')
 
     def mend(self) -> None:

@@ -47,8 +47,14 @@ def take(page: Page, url: str, folder: Path) -> None:
     page.screenshot(path=folder / "election-light.png")
     page.click("#theme")
     page.screenshot(path=folder / "election-dark.png")
-    page.click(f'#controls tr[data-peer="{leader}"] [data-do="restart"]')
-    page.wait_for_selector(f'.peer[data-peer="{leader}"].serving')
+    second = page.locator(".peer.role-leading.serving:not(.gone)").get_attribute("data-peer")
+    page.click(f'#controls tr[data-peer="{second}"] [data-do="kill"]')
+    page.wait_for_selector('#health[data-level="down"]:has-text("no quorum")')
+    page.wait_for_timeout(SETTLED_MS)
+    page.screenshot(path=folder / "down-dark.png")
+    for peer in (leader, second):
+        page.click(f'#controls tr[data-peer="{peer}"] [data-do="restart"]')
+    page.wait_for_selector('#health[data-level="healthy"]')
     page.click("#tab-tree")
     for path in ("/", "/services", "/services/orders"):
         page.locator(f'.label[data-path="{path}"]').click()

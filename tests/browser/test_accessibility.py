@@ -7,7 +7,7 @@ from tests.browser.conftest import RunningEnsemble, Watched
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
-TABS = ("election", "charts", "tree/zookeeper/config", "clients", "tasks", "events")
+TABS = ("election", "charts", "tree/zookeeper/config", "clients", "top", "tasks", "events")
 PHONE = {"width": 390, "height": 844}
 
 FAINT = """() => {

@@ -81,7 +81,7 @@ def test_a_path_is_completed_and_found(tree: Watched) -> None:
     go_nowhere = "/many/nobody"
     page.fill("#path", go_nowhere)
     page.keyboard.press("Enter")
-    expect(page.locator(".znode .problem")).to_contain_text("no such node")
+    expect(page.locator(".znode .problem")).to_contain_text("never existed")
 
 
 @pytest.mark.parametrize(("name", "seen"), [(LONG, LONG), (MARKUP, MARKUP), (RTL, RTL.replace("\u202e", "⟨202e⟩"))])
@@ -143,13 +143,13 @@ def test_an_acl_is_changed(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/guarded", b"")
     go(tree, "/guarded")
-    page.click(".acl summary")
+    page.click("#znode-acl")
     page.get_by_label("Add an entry").click()
     row = page.locator(".acl tbody tr").last
     row.get_by_label("Scheme").select_option("digest")
     row.get_by_label("Id").fill("ann:secret")
     page.click("#save-acl")
-    expect(page.locator(".acl summary")).to_contain_text("digest:ann:")
+    expect(page.locator(".acl-summary")).to_contain_text("digest:ann:")
     entries, _ = client.get_acls("/guarded")
     assert entries[1] == make_acl("digest", make_digest_acl_credential("ann", "secret"), read=True)
     client.delete("/guarded")

@@ -1,6 +1,7 @@
 """The past on the page: a znode's history beside its value, an old version put back, and the tree as it was."""
 
 import re
+import shlex
 from collections.abc import Iterator
 from typing import Any
 
@@ -35,7 +36,7 @@ def test_an_old_version_is_found_and_put_back(tree: Watched, client: Any) -> Non
     client.set("/limits", b"max = 500")
     choose(tree, "/limits")
     page = tree.page
-    page.click(".past summary")
+    page.click("#znode-history")
     entries = page.locator(".changes li")
     expect(entries).to_have_count(2)
     expect(entries.first.locator(".went")).to_have_text("-max = 5")
@@ -56,7 +57,7 @@ def test_clients_are_named_whichever_peer_they_were_connected_to(tree: Watched, 
         client.stop()
         client.close()
     choose(tree, "/turns")
-    tree.page.click(".past summary")
+    tree.page.click("#znode-history")
     entries = tree.page.locator(".changes li")
     expect(entries).to_have_count(4)
     for entry, number in zip(entries.all(), (2, 1, 0, 0), strict=True):
@@ -67,13 +68,39 @@ def test_what_was_deleted_is_made_again(tree: Watched, client: Any) -> None:
     client.create("/gone", b"\xff\x00")
     choose(tree, "/gone")
     page = tree.page
-    page.click(".past summary")
+    page.click("#znode-history")
     client.delete("/gone")
     expect(page.locator(".changes li")).to_have_count(2)
     page.locator(".changes li button").click()
     expect(page.locator(".data-hex")).to_have_value("ff 00")
     client.sync("/gone")
     assert client.get("/gone")[0] == b"\xff\x00"
+
+
+def test_an_ephemeral_cannot_be_put_back(tree: Watched, client: Any) -> None:
+    client.create("/leader", b"host-a", ephemeral=True)
+    choose(tree, "/leader")
+    client.delete("/leader")
+    tree.page.click("#znode-history")
+    expect(tree.page.locator(".changes li")).to_have_count(2)
+    expect(tree.page.locator(".changes li").last).to_contain_text("ephemeral")
+    expect(tree.page.locator(".changes button")).to_have_count(0)
+
+
+def test_a_recursive_delete_is_summarized_and_a_queue_keeps_its_counter(tree: Watched, client: Any, tmp_path) -> None:
+    client.create("/it's", b"jobs")
+    for _ in range(12):
+        client.create("/it's/job-", sequence=True)
+    choose(tree, "/it's")
+    client.delete("/it's", recursive=True)
+    page = tree.page
+    page.click("#znode-history")
+    expect(page.locator(".past .burst")).to_contain_text(re.compile(r"deleted 13 znodes between .* UTC and .* UTC"))
+    assert shlex.split(page.locator(".past .command").inner_text())[:4] == ["trioquorum", "undo", "/it's", "--at"]
+    page.screenshot(path=tmp_path / "history.png")
+    page.get_by_role("button", name="Put this version back").click()
+    expect(page.locator(".toast").last).to_contain_text("was created again")
+    assert client.create("/it's/job-", sequence=True) == "/it's/job-0000000012"
 
 
 def test_a_slider_goes_through_the_past_of_a_part_of_the_tree(tree: Watched, client: Any) -> None:
@@ -83,7 +110,7 @@ def test_a_slider_goes_through_the_past_of_a_part_of_the_tree(tree: Watched, cli
     client.delete("/park/tree")
     choose(tree, "/park")
     page = tree.page
-    page.click(".past-tree summary")
+    page.click("#znode-subtree")
     slider, rows = page.locator(".past-tree .time"), page.locator(".old-tree li")
     expect(rows).to_have_text(["/park "])
     slider.press("ArrowLeft")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from kazoo.client import KazooClient
-from kazoo.security import make_digest_acl
+from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from playwright.sync_api import expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
@@ -233,11 +233,34 @@ def test_a_bad_file_is_explained_and_nothing_is_written(tree: Watched, client: A
     assert held(client, "/shop") == SHOP
 
 
+def test_a_copy_behaves_like_the_original(tree: Watched, client: Any) -> None:
+    """Sequence numbers continue, a read-only parent gets its children, and a value at the size limit fits."""
+    client.create("/shop/jobs")
+    jobs = [client.create("/shop/jobs/job-", sequence=True) for _ in range(10)]
+    for job in jobs[:6]:
+        client.delete(job)
+    client.set("/shop/empty/deep", bytes(1_048_535))
+    read_only = [make_acl("world", "anyone", read=True, admin=True)]
+    client.set_acls("/shop/empty", read_only)
+    try:
+        press(tree, "Copy or move…")
+        tree.page.locator("dialog input").fill("/copy")
+        press(tree, "Copy 10 znodes")
+        expect(tree.page.locator(".toast").last).to_contain_text("10 znodes copied")
+        assert held(client, "/copy") == held(client, "/shop")
+        assert client.get_acls("/copy/empty")[0] == read_only
+        assert client.get_acls("/copy/jobs")[0] == OPEN_ACL_UNSAFE
+        assert client.create("/copy/jobs/job-", sequence=True) > "/copy/jobs/job-0000000009"
+    finally:
+        for path in filter(client.exists, ("/shop/empty", "/copy/empty")):
+            client.set_acls(path, OPEN_ACL_UNSAFE)
+
+
 def test_one_acl_for_all_below(tree: Watched, client: Any) -> None:
     page = tree.page
     dialog = page.locator("dialog")
     entry = page.locator(".acl tbody tr").first
-    page.click(".acl summary")
+    page.click("#znode-acl")
     entry.get_by_label("Scheme").select_option("digest")
     entry.get_by_label("Id").fill("ben:secret")
     asked: list[str] = []
@@ -255,7 +278,7 @@ def test_one_acl_for_all_below(tree: Watched, client: Any) -> None:
     expect(dialog).not_to_contain_text("lock yourself out")
     press(tree, "Save for 5 znodes")
     expect(page.locator(".toast").last).to_contain_text("5 znodes have the new ACL")
-    expect(page.locator(".acl summary")).to_contain_text("digest:ann:")
+    expect(page.locator(".acl-summary")).to_contain_text("digest:ann:")
     client.sync("/shop")
     for part in SHOP:
         assert client.get_acls(f"/shop{part}")[0] == [make_digest_acl("ann", "secret", all=True)]
@@ -284,7 +307,7 @@ def test_a_search_can_be_stopped(tree: Watched) -> None:
             const { Session } = await import("/net/session.js");
             const { getData } = Session.prototype;
             Session.prototype.getData = async function (path, watch) {
-                if (path === "/shop/empty/deep") await new Promise((go) => setTimeout(go, 300));
+                if (path === "/shop/empty/deep") await new Promise((go) => { window.goOn = go; });
                 return getData.call(this, path, watch);
             };
         }"""
@@ -293,7 +316,9 @@ def test_a_search_can_be_stopped(tree: Watched) -> None:
     page.fill("#find", "open")
     page.keyboard.press("Enter")
     expect(page.locator(".found li")).to_have_count(1)
+    page.wait_for_function("() => window.goOn !== undefined")
     press(tree, "Stop the search")
+    page.evaluate("goOn()")
     expect(page.locator(".results")).to_contain_text("stopped")
     expect(page.locator(".found li")).to_have_count(1)
 
@@ -311,6 +336,8 @@ def test_ephemeral_znodes_are_marked(tree: Watched, client: Any) -> None:
 def test_the_picture_is_hidden_until_it_is_wanted_again(tree: Watched) -> None:
     page = tree.page
     stage = page.locator("#stage")
+    expect(stage).to_be_hidden()  # The znode gets the space by default.
+    press(tree, "Show the ensemble")
     narrow = page.locator("#side").bounding_box()
     press(tree, "Hide the ensemble")
     expect(stage).to_be_hidden()
@@ -325,5 +352,6 @@ def test_the_picture_is_hidden_until_it_is_wanted_again(tree: Watched) -> None:
     tree.tab("ensemble")
     expect(stage).to_be_visible()
     page.set_viewport_size({"width": 1280, "height": 800})
+    tree.tab("tree")
     press(tree, "Show the ensemble")
     expect(stage).to_be_visible()

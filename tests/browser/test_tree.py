@@ -116,6 +116,7 @@ def test_who_is_connected_and_what_goes_with_whom(tree: Watched, client: Any) ->
     client.create("/mine", ephemeral=True)
     session = f"{client.client_id[0]:#x}"
     choose(tree, "/mine")
+    page.click("#znode-metadata")
     page.get_by_role("link", name=f"session {session}").click()
     row = page.locator(".clients tbody tr")
     expect(row).to_have_count(1)
@@ -142,7 +143,7 @@ def test_a_watched_znode_is_seen_to_change(tree: Watched, client: Any) -> None:
     client.create("/watched/child", b"")
     expect(page.locator(".watch-news li").first).to_contain_text("had its children changed")
     client.delete("/watched", recursive=True)
-    expect(page.locator(".znode")).to_contain_text("there is no such node")
+    expect(page.locator(".znode")).to_contain_text("is deleted, or never existed")
 
 
 def test_an_acl_refuses_until_the_right_login(tree: Watched, client: Any) -> None:

@@ -281,6 +281,8 @@ class ClientInfo(msgspec.Struct, frozen=True, kw_only=True):
     requests: int
     ephemerals: int
     paths: list[str]
+    identities: list[str] = []
+    watches: int | None = None
 
 
 class Clients(Frame, frozen=True, tag="clients"):

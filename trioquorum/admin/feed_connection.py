@@ -25,6 +25,7 @@ from trioquorum.admin.settings import AdminLimits
 from trioquorum.admin.state import PeerState
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.four_letter import names_clients
+from trioquorum.tree.acl import identity_names
 
 
 class PageTask:
@@ -136,6 +137,8 @@ class PageTask:
 
 # Connected clients, and the ephemeral znodes of each
 
+IDENTITIES_MAX: Final = 4
+IDENTITY_CHARS_MAX: Final = 100
 CLIENTS_MAX: Final = 500
 PATHS_MAX: Final = 20
 """The maximum number of ephemeral paths listed per client."""
@@ -159,10 +162,11 @@ def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
         return Problem(what="clients", reason=NOT_NAMED)
     owned, bytes_left = shared.service.tree.ephemerals, PATH_BYTES_MAX
     found = [client for client in shared.clients() if client.session and not client.closing]
-    infos = []
+    infos, watches = [], shared.service.tree.watches
     for client in found[:CLIENTS_MAX]:
         paths = owned.get(client.session, ())
         shown = sorted(paths)[:PATHS_MAX] if len(paths) <= PATHS_MAX else []
+        identities = [each[:IDENTITY_CHARS_MAX] for each in identity_names(client.auth)[:IDENTITIES_MAX]]
         bytes_left -= sum(map(len, shown))
         infos.append(
             ClientInfo(
@@ -172,6 +176,8 @@ def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
                 requests=client.traffic.received,
                 ephemerals=len(paths),
                 paths=shown if bytes_left > 0 else [],
+                identities=identities,
+                watches=watches.data.watched_by(client) + watches.child.watched_by(client),
             )
         )
     return Clients(clients=infos, left_out=len(found) - len(infos))

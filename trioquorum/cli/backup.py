@@ -2,7 +2,7 @@
 
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 import trio
@@ -24,6 +24,9 @@ from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.process.file_ownership import preserve_ownership
 from trioquorum.process.lifecycle import Exit
+
+if TYPE_CHECKING:
+    from trioquorum.backup.archive import Manifest
 
 LEADER_TIMEOUT_S: Final = 30.0
 
@@ -95,7 +98,11 @@ def backup(
             remove_old(backups_dir, keep)
     if as_json:
         print_json(manifest)
-        return
+    else:
+        _print_backup(folder, manifest)
+
+
+def _print_backup(folder: Path, manifest: "Manifest") -> None:
     counts = manifest.counts
     typer.echo(
         f"{folder} holds the tree at {manifest.zxid} from {manifest.source}: {counted(counts.znodes, 'znode')}, "

@@ -1,4 +1,7 @@
-"""The command ``simulate``: run seeds of the deterministic simulator."""
+"""The command ``simulate``: run seeds of the deterministic simulator.
+
+The simulator and the server are imported lazily, so that --help starts quickly.
+"""
 
 import secrets
 import subprocess
@@ -74,7 +77,6 @@ def simulate(
     base_port: Annotated[int, typer.Option(help="--live: first client port; 0 picks free ports.")] = BASE_PORT,
 ) -> None:
     """Simulate ensembles under faults. A seed reproduces a run exactly. Exits with 1 if a run violates an invariant."""
-    # Import the simulator and the server lazily, so that --help starts quickly.
     from trioquorum.errors import ConfigError
     from trioquorum.simulator.campaign import Choice, Summary
     from trioquorum.simulator.plan import kinds_of

@@ -5,6 +5,7 @@ import { leaderOf, diagnose } from "./model/diagnosis.js";
 import { tokenFor } from "./net/token.js";
 import { el } from "./views/dom.js";
 import { ElectionCache } from "./model/election_cache.js";
+import { mount as banner } from "./views/banner.js";
 import { mount as news } from "./views/status.js";
 import { mount as hints } from "./views/hints.js";
 import { mount as picture } from "./views/picture.js";
@@ -14,6 +15,7 @@ import { mount as election } from "./views/election.js";
 import { mount as charts } from "./views/charts.js";
 import { mount as tree } from "./views/tree.js";
 import { mount as clients } from "./views/clients.js";
+import { mount as top } from "./views/top.js";
 import { mount as tasks } from "./views/tasks.js";
 import { mount as events } from "./views/events.js";
 
@@ -22,10 +24,12 @@ const TABS = [
   ["charts", "Charts", charts],
   ["tree", "Tree", tree],
   ["clients", "Clients", clients],
+  ["top", "Top", top],
   ["tasks", "Tasks", tasks],
   ["events", "Events", events],
 ];
 const STAGE = "ensemble"; // the tab for the diagram and controls, on screens too narrow to show them beside the tabs
+const TREE_STAGE = "ensemble-beside-tree";
 const TOAST_MS = 6000;
 const TICK_MS = 1000;
 const ALONE = [{ id: 1, admin: location.origin }]; // a standalone server has no members
@@ -45,20 +49,29 @@ function themed() {
   show();
 }
 
-/** Let the user collapse the diagram and the controls; the choice is kept in local storage. */
+/**
+ * Let the user collapse the diagram and the controls; the choice is kept in local storage. The Tree tab has its own
+ * choice, and starts collapsed. Returns a function that expands them for the Tree tab.
+ */
 function foldable() {
   const fold = document.getElementById("fold");
+  const key = () => (/^#tree(\/|$)/.test(location.hash) ? TREE_STAGE : STAGE);
   const show = () => {
-    const hidden = localStorage.getItem(STAGE) === "hidden";
+    const hidden = (localStorage.getItem(key()) ?? (key() === TREE_STAGE ? "hidden" : "shown")) === "hidden";
     document.body.classList.toggle("folded", hidden);
     fold.textContent = hidden ? "Show the ensemble" : "Hide the ensemble";
     fold.setAttribute("aria-expanded", String(!hidden));
   };
   fold.addEventListener("click", () => {
-    localStorage.setItem(STAGE, document.body.classList.contains("folded") ? "shown" : "hidden");
+    localStorage.setItem(key(), document.body.classList.contains("folded") ? "shown" : "hidden");
     show();
   });
+  addEventListener("hashchange", show);
   show();
+  return () => {
+    localStorage.setItem(TREE_STAGE, "shown");
+    show();
+  };
 }
 
 function toast(text) {
@@ -147,7 +160,7 @@ function summary(model) {
 
 async function begin() {
   themed();
-  foldable();
+  const showBesideTree = foldable();
   const model = new Model();
   let peersInfo = { self: null, controls: false, token: false, peers: [] };
   try {
@@ -157,7 +170,8 @@ async function begin() {
   }
   const token = peersInfo.token ? await tokenFor() : "";
   const feeds = new Feeds(model, token, peersInfo.self);
-  const context = { model, feeds, peersInfo, token, toast, book: new ElectionCache(model) };
+  const context = { model, feeds, peersInfo, token, toast, showBesideTree, book: new ElectionCache(model) };
+  banner(document.getElementById("health"), context);
   picture(document.getElementById("picture"), context);
   news(document.getElementById("news"), context);
   history(document.getElementById("history"), context);

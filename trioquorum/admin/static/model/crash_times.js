@@ -22,3 +22,20 @@ export function missedIn(frames, leader = -1) {
   }
   return found;
 }
+
+const SAME_LOSS_MS = 15000; // links to a lost peer time out at different moments
+
+/**
+ * When each peer was last lost by the others, and whether it led until then.
+ * @param {object[][]} logs the frames of each peer, by time
+ * @returns {Map<number, {ms: number, led: boolean}>}
+ */
+export function lastLosses(logs) {
+  const isRoleChange = ({ fact }) => ["established", "state_changed"].includes(fact?.event);
+  const latest = (found) => new Map(found.toSorted((a, b) => a[1] - b[1]));
+  const asLeader = latest(logs.flatMap((frames) => missedIn(frames.filter(isRoleChange))));
+  return new Map([...latest(logs.flatMap((frames) => missedIn(frames)))].map(([id, ms]) => {
+    const led = ms - asLeader.get(id) < SAME_LOSS_MS;
+    return [id, { ms: led ? asLeader.get(id) : ms, led }];
+  }));
+}

@@ -1,6 +1,6 @@
 // Diagnoses a peer: its problem, since when it has had it, and what it is waiting for. Pure.
 import { arePartitioned, isQuorum, quorumText } from "./quorum.js";
-import { lasted, peersText } from "./words.js";
+import { lasted, peersText, timeText } from "./words.js";
 
 const LEARNS = new Set(["following", "observing"]);
 const JOIN_MS = 5000; // a peer joins a reachable leader much sooner than this
@@ -13,12 +13,13 @@ const HANGING_FLUSH_MS = 2000; // the same threshold as in `trioquorum status`
  * @property {Map<number, object>} states of `state.js`
  * @property {number[][]} groups the sides of a partition, none: []
  * @property {number} parted_ms when the partition began
+ * @property {Map<number, {ms: number, led: boolean}>} [losses] when the others last lost each peer
  */
 
 /** @typedef {{kind: string, known: string, since_ms: number, awaited: string}} Diagnosis
  * `kind`: gone (unresponsive), alone (a leader without a quorum, or a peer without a leader), waits (recovering) */
 
-const isResponsive = (state) => state.alive && !state.paused && !state.silent;
+export const isResponsive = (state) => state.alive && !state.paused && !state.silent;
 const diskHangs = (state) => state.pending_flush_ms > HANGING_FLUSH_MS;
 
 /** A leader's supporters: itself, and the reachable peers that report following it. */
@@ -46,6 +47,10 @@ export function leaderOf(scene) {
 export function diagnose(scene, id) {
   const state = scene.states.get(id);
   if (state.paused) return gone("is paused: it does not respond, but its connections stay open", state.paused_ms, "be resumed");
+  const loss = !state.alive && state.role === "unknown" && scene.losses?.get(id);
+  if (loss && ![...scene.states.values()].some(({ election, quorum }) => election.has(id) || quorum.has(id))) {
+    return gone(`${loss.led ? "led" : "was connected"} until ${timeText(loss.ms)}, when the others lost it`, 0, "be restarted");
+  }
   if (!state.alive && state.role === "unknown") return gone("has not responded yet", 0, "respond on its admin port");
   if (!state.alive) return gone(state.role === "stopped" ? "has stopped" : "has been unreachable", state.since_ms, "be restarted");
   if (state.silent) return gone("keeps its connection open but has been silent", state.received_ms, "respond");

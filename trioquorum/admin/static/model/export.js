@@ -6,7 +6,9 @@
 //
 // Paths are those below the top, parents first. Without `text` and `base64`, the data is null. That a znode is a
 // container or has a time to live is not in the file, since servers do not report that to clients.
+// `sequence` is a znode's next sequence number, if that differs from the number of its children in the file.
 import { asText, encoded } from "./bytes.js";
+import { parentOf } from "./paths.js";
 
 const FORMAT = "znodes";
 const VERSION = 1;
@@ -23,10 +25,12 @@ const CHUNK = 0x8000; // bytes that become arguments of one call
  */
 export function written(top, nodes) {
   const above = top === "/" ? 0 : top.length;
-  const lines = nodes.map(({ path, data, acl }) => JSON.stringify({
+  const children = Map.groupBy(nodes.filter(({ path }) => path !== top), ({ path }) => parentOf(path));
+  const lines = nodes.map(({ path, data, acl, sequence }) => JSON.stringify({
     path: path === "/" ? "" : path.slice(above),
     ...dataOf(data),
     acl: acl.map(({ scheme, id, perms }) => `${scheme}:${id}:${BITS.filter(([, bit]) => perms & bit).map(([letter]) => letter).join("")}`),
+    ...(sequence === (children.get(path)?.length ?? 0) ? {} : { sequence }),
   }));
   const head = `{"format": "${FORMAT}", "version": ${VERSION}, "top": ${JSON.stringify(top)}, "znodes": [\n`;
   return [head, ...lines.map((line, at) => `${line}${at < lines.length - 1 ? "," : ""}\n`), "]}\n"];
@@ -76,10 +80,11 @@ const isPath = (path) => path === "" ||
   (path.startsWith("/") && !LONE_SURROGATE.test(path) && path.slice(1).split("/").every((name) => !["", ".", ".."].includes(name)));
 
 function nodeOf(entry) {
-  const { path, text, base64, acl } = entry ?? {};
+  const { path, text, base64, acl, sequence } = entry ?? {};
   if (typeof path !== "string" || !isPath(path)) throw new Error('"path" is not a path below the top');
   if (!Array.isArray(acl) || !acl.length) throw new Error('"acl" must be a list of entries like "world:anyone:cdrwa"');
-  return { path, data: bytesOf(text, base64), acl: acl.map(aclEntry) };
+  if (sequence !== undefined && !Number.isSafeInteger(sequence)) throw new Error('"sequence" must be a whole number');
+  return { path, data: bytesOf(text, base64), acl: acl.map(aclEntry), sequence };
 }
 
 function bytesOf(text, base64) {

@@ -1,5 +1,5 @@
 // Everything that peers reported, and the state derived from it for the selected time. No sockets, no elements.
-import { missedIn } from "./crash_times.js";
+import { lastLosses, missedIn } from "./crash_times.js";
 import { HISTORY_MS, PeerLog, after, firstFrom } from "./log.js";
 import { blank, fold, crashedBy } from "./state.js";
 
@@ -20,6 +20,7 @@ export class Model extends EventTarget {
   #shown_ms = null;
   #due = false;
   #scrubbed = new Map();
+  #losses = new Map(); // from the events that peers retained, for peers that were gone before the page opened
 
   /** Ids of members, and of every peer that sent a frame, ascending. */
   ids() {
@@ -74,7 +75,7 @@ export class Model extends EventTarget {
   /** All peers at the shown time, as input for `diagnosis.js`. */
   scene() {
     const { groups, parted_ms } = this.state(PAGE);
-    return { members: this.members, states: new Map(this.ids().map((id) => [id, this.state(id)])), groups, parted_ms };
+    return { members: this.members, states: new Map(this.ids().map((id) => [id, this.state(id)])), groups, parted_ms, losses: this.live ? this.#losses : new Map() };
   }
 
   /** The first and last time for which there is data. */
@@ -177,6 +178,7 @@ export class Model extends EventTarget {
     for (const each of events) each.peer = peer.id;
     peer.log.remember(events, samples);
     for (const { log } of this.#peers.values()) this.#missed(missedIn(log.frames));
+    this.#losses = lastLosses([...this.#peers.values()].map(({ log }) => log.frames));
     this.#scrubbed.clear();
     this.dispatchEvent(new Event("history"));
   }

@@ -22,7 +22,7 @@ export function blank(id) {
     leader: -1, epoch: 0, zxid: -1n, zxid_ms: 0, round: 0, vote: null,
     election: new Set(), quorum: new Set(), learners: new Map(), sessions: 0, watches: 0, znodes: 0,
     groups: [], parted_ms: 0, silent: false, received_ms: 0, runs: "", version: "",
-    pending_flush_ms: 0, standstill_ms: 0, unreached: [], slow: [], slow_link_ms: 0,
+    pending_flush_ms: 0, standstill_ms: 0, unreached: [], slow: [], slow_link_ms: 0, refusals: [],
   };
 }
 
@@ -145,6 +145,7 @@ function adopt(state, snapshot) {
   Object.assign(state, blank(state.id), { alive: true, role, phase, serving, reason, leader, epoch, round, sessions, watches, znodes });
   state.since_ms = snapshot.since_wall_ms;
   state.version = snapshot.server;
+  state.refusals = snapshot.refusals ?? [];
   reached(state, snapshot.zxid, snapshot.wall_ms);
   state.vote = snapshot.vote?.leader ?? null;
   for (const link of snapshot.links) linksOf(state, link.kind).add(link.peer);
@@ -155,8 +156,8 @@ function adopt(state, snapshot) {
 export function measure(state, sample) {
   reached(state, sample.zxid, sample.wall_ms);
   const { sessions, watches, znodes } = sample;
-  const { pending_flush_ms = 0, standstill_ms = 0, unreached = [], slow = [], slow_link_ms = 0 } = sample; // not in older recordings
-  Object.assign(state, { sessions, watches, znodes, pending_flush_ms, standstill_ms, unreached, slow, slow_link_ms });
+  const { pending_flush_ms = 0, standstill_ms = 0, unreached = [], slow = [], slow_link_ms = 0, refusals = [] } = sample; // not in older recordings
+  Object.assign(state, { sessions, watches, znodes, pending_flush_ms, standstill_ms, unreached, slow, slow_link_ms, refusals });
 }
 
 /** The sides of a partition as a simulation writes them, `1 2 | 3`; none once it is over, which heals every pair. */

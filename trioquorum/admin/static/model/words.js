@@ -18,6 +18,12 @@ const candidate = (vote) =>
 /** "1 byte", "2 bytes". */
 export const count = (number, what) => `${number} ${what}${Number(number) === 1 ? "" : "s"}`;
 
+/** A date and time as the terminal prints it. */
+export const dateText = (ms) => (ms ? `${new Date(ms).toISOString().slice(0, 19).replace("T", " ")} UTC` : "an unknown time");
+
+/** A time of day; for a simulation, the seconds since its start. */
+export const timeText = (ms) => (ms < 1e9 ? `${(ms / 1000).toFixed(3)} s` : dateText(ms).slice(11));
+
 /** A duration in readable units. */
 export function lasted(ms) {
   if (ms < 10_000) return `${ms} ms`;
@@ -170,6 +176,7 @@ const SENTENCES = {
 export function sentence(fact, mine = null) {
   const known = Object.hasOwn(SENTENCES, fact.event) ? SENTENCES[fact.event] : null;
   if (known) return known(fact, mine);
+  if (fact.reason && fact.remedy) return `${fact.event.replaceAll("_", " ")}: ${fact.reason}. To resolve it, ${fact.remedy}`;
   const { event, ...fields } = fact;
   const told = Object.entries(fields).map(([name, value]) => `${name.replaceAll("_", " ")} ${fieldText(name, value)}`);
   return `${event.replaceAll("_", " ")}${told.length ? `: ${told.join(", ")}` : ""}`;
@@ -191,6 +198,16 @@ const WARNINGS = new Set([
   "dynamic_file_not_written",
   "membership_kept",
   "data_untrusted",
+  "history_kept",
+  "voters_without_data",
+  "former_voters_missing",
+  "best_replica_incomplete",
+  "client_ahead",
+  "clients_refused",
+  "data_rolled_back",
+  "data_quarantined",
+  "session_rolled_back",
+  "file_system_limited",
   "torn_tail_cut",
   "snapshot_skipped",
   "log_truncated",

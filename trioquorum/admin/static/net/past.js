@@ -3,6 +3,7 @@ import { protocols, socketUrl } from "./feed.js";
 import { fromHex, encoded } from "../model/bytes.js";
 
 const LOST = "the peer's response was incomplete";
+const UNAVAILABLE = 409; // the status of a peer that cannot prove its response
 const OTHERS_MS = 2000; // timeout for the other peers, so that a hung one does not delay the result
 
 /**
@@ -21,7 +22,7 @@ export function askPast(admin, token, question) {
     const read = (line) => {
       if (!line) return;
       const said = JSON.parse(line);
-      if (said.error) reject(new Error(said.error));
+      if (said.error) reject(Object.assign(new Error(said.error), { status: said.status }));
       else if ("path" in said) found.push(said);
       else rest = said;
     };
@@ -41,7 +42,7 @@ export function askPast(admin, token, question) {
  * @param {string[]} others admin ports of the other peers
  */
 export async function askPastOfAll(admin, others, token, question) {
-  const answer = await askPast(admin, token, question);
+  const answer = await askAny([admin, ...others], token, question);
   const nameless = answer.found.filter(({ session, client }) => session && !client);
   const sessions = [...new Set(nameless.map(({ session }) => session))];
   if (!sessions.length) return answer;
@@ -67,4 +68,20 @@ export function aclOf(node) {
     const perms = [...entry.slice(last + 1)].reduce((all, letter) => all | bits[letter], 0);
     return { perms, scheme: entry.slice(0, first), id: entry.slice(first + 1, last) };
   });
+}
+
+/** The response of the first peer that can prove it. If all have a gap in the changes, that of the first, with its notes. */
+async function askAny(admins, token, question) {
+  const strict = question.want === "changes" && admins.length > 1 ? { ...question, complete: true } : question;
+  let first = null;
+  for (const admin of admins) {
+    try {
+      return await askPast(admin, token, strict);
+    } catch (error) {
+      if (error.status && error.status !== UNAVAILABLE) throw error;
+      first ??= error;
+    }
+  }
+  if (strict === question) throw first;
+  return askPast(admins[0], token, question);
 }

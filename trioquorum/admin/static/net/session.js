@@ -12,7 +12,7 @@ const LOGINS_MAX = 20;
 const WATCHES_MAX = 1000; // paths in one message
 
 const XID = { watch: -1, ping: -2, auth: -4, setWatches: -8 };
-const OP = { create: 15, delete: 2, exists: 3, getData: 4, setData: 5, getACL: 6, setACL: 7, getChildren: 12, ping: 11, auth: 100, setWatches: 101, close: -11 };
+const OP = { create: 15, plainCreate: 1, createContainer: 19, createTtl: 21, multi: 14, delete: 2, exists: 3, getData: 4, setData: 5, getACL: 6, setACL: 7, getChildren: 12, ping: 11, auth: 100, setWatches: 101, close: -11 };
 
 export const ERRORS = {
   "-2": "the server cannot process the request now", "-4": "the connection was lost", "-6": "not implemented", "-8": "bad arguments", "-101": "there is no such node",
@@ -22,6 +22,8 @@ export const ERRORS = {
 };
 
 const LOST = -4;
+const END_OF_MULTI = -1;
+const ROLLED_BACK = -2; // the result of the operations after the one that failed
 const TOO_LARGE = "too large";
 const MESSAGE_TOO_BIG = 1009; // the WebSocket close code for an oversized message
 ERRORS[TOO_LARGE] = "it is larger than the server accepts (jute.maxbuffer, by default just under 1 MiB); nothing was changed";
@@ -226,9 +228,27 @@ export class Session extends EventTarget {
     return this.#call(OP.setData, (w) => w.string(path).buffer(data).int(version), (r) => ({ stat: r.stat() }));
   }
 
-  /** Flags: 0 persistent, 1 ephemeral, 2 sequential, 3 both. */
-  create(path, data, flags, acl) {
-    return this.#call(OP.create, (w) => written(w.string(path).buffer(data), acl).int(flags), (r) => ({ path: r.string() }));
+  /** Flags: 0 persistent, 1 ephemeral, 2 sequential, 3 both, 4 a container, 5 with the time to live `ttl_ms`. */
+  create(path, data, flags, acl, ttl_ms) {
+    const op = { 4: OP.createContainer, 5: OP.createTtl }[flags] ?? OP.create;
+    return this.#call(op, (w) => {
+      written(w.string(path).buffer(data), acl).int(flags);
+      return op === OP.createTtl ? w.long(BigInt(ttl_ms)) : w;
+    }, (r) => ({ path: r.string() }));
+  }
+
+  /** Create and delete `path` that many times in one multi, which advances the sequence counter of its parent. */
+  async createAndDelete(path, acl, times) {
+    const header = (w, op) => w.int(op).bool(op === END_OF_MULTI).int(-1);
+    const { codes } = await this.#call(OP.multi, (w) => {
+      for (let done = 0; done < times; done++) {
+        written(header(w, OP.plainCreate).string(path).buffer(null), acl).int(0);
+        header(w, OP.delete).string(path).int(-1);
+      }
+      return header(w, END_OF_MULTI);
+    }, (r) => ({ codes: failuresOf(r) }));
+    const code = codes.find((each) => each !== 0 && each !== ROLLED_BACK);
+    if (code) throw new ZooKeeperError(code);
   }
 
   delete(path, version) {
@@ -260,4 +280,14 @@ export class Session extends EventTarget {
 
 function written(writer, acl) {
   return writer.vector(acl, (out, { perms, scheme, id }) => out.int(perms).string(scheme).string(id));
+}
+
+/** The error codes in the reply to a multi; none if it succeeded. A failed multi has only error results. */
+function failuresOf(reader) {
+  const codes = [];
+  while (reader.int() === END_OF_MULTI && !reader.bool()) {
+    reader.int();
+    codes.push(reader.int());
+  }
+  return codes;
 }

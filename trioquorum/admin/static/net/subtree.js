@@ -4,7 +4,11 @@
 // its children. A request whose reply was lost with the connection is sent again: its error then says whether it had
 // been carried out. If a create fails, the znodes created so far are removed again; a move removes the
 // old znodes last, each only in the version that was copied.
+//
+// Created znodes behave like the originals, by the rules of `trioquorum undo` (client/undo.py): sequence counters are
+// advanced before the children return, and ACLs that would deny the rest of the work are applied last.
 import { joined, parentOf } from "../model/paths.js";
+import { nextSequence, sequenceSkips } from "../model/sequences.js";
 
 export const NODES_MAX = 100_000;
 export const BYTES_MAX = 64_000_000;
@@ -13,6 +17,14 @@ const BYTES_AT_ONCE = 4_000_000;
 const TRIES = 5; // each waits for a connection first
 const RESERVED = "/zookeeper"; // the servers' own znodes
 const HIDDEN_HASH = /:x$/; // a redacted digest id, as shown to clients without ADMIN
+
+const LARGE_BYTES = 1_040_000; // a larger value is written by setData, the shortest request for it
+const PLACEHOLDER = "trioquorum-sequence-placeholder";
+const PAIRS_AT_ONCE = 250; // creates and deletes of the placeholder in one multi
+const PAIR_BYTES_MAX = 100_000; // of their paths
+const [READ, WRITE, CREATE, DELETE, ADMIN] = [1, 2, 4, 8, 16];
+const FLAGS = { container: 4, ttl: 5 };
+const OPEN_ACL = [{ perms: 31, scheme: "world", id: "anyone" }];
 
 const LOST = -4;
 const NO_NODE = -101;
@@ -132,23 +144,68 @@ export async function readSubtree(session, top, progress) {
     if (acl.some(({ scheme, id }) => scheme === "digest" && HIDDEN_HASH.test(id))) {
       throw new Error(`${path}: its ACL is shown in full only to those who may change it; log in first`);
     }
-    Object.assign(node, { data, stat, acl });
+    Object.assign(node, { data, stat, acl, sequence: nextSequence(stat) });
   }, progress);
   return { nodes, ephemerals };
 }
 
-/** Create znodes, given parents first. If one fails, those that were created are removed again. */
-export async function createAll(session, nodes, progress) {
-  const created = [];
+/**
+ * Create znodes, given parents first. If one fails, those that were created are removed again.
+ * @param {Map<string, number>} sequences the original counters of parents that exist already
+ * @returns {Promise<{finish: function(): Promise<void>, undo: function(): Promise<Error[]>}>} `finish` applies the
+ *   restrictive ACLs; until then, `undo` can remove the znodes
+ */
+export async function createAll(session, nodes, { signal, told } = {}, sequences = new Map()) {
+  const [created, restricted] = [[], []];
+  const undo = () => removeAllOf(session, created);
+  const [paths, parents] = [(path) => path, parentOf].map((of) => new Set(nodes.map(({ path }) => of(path))));
   try {
-    await forAll(nodes, async ({ path, data, acl }) => {
-      await withRetries(path, () => session.create(path, data, 0, acl), NODE_EXISTS);
-      created.push({ path, stat: { version: 0 } });
-    }, progress);
+    const outer = [...new Set([...parents, ...sequences.keys()])].filter((path) => !paths.has(path));
+    const stats = await existing(session, outer.map((path) => ({ path })), { signal });
+    const skips = sequenceSkips(nodes, new Map([...stats].map(([path, stat]) => [path, { now: nextSequence(stat), sequence: sequences.get(path) }])));
+    const advanceAll = (some) => forAll(some.filter((path) => skips.has(path)), (path) => advance(session, path, skips.get(path), signal), { signal });
+    await advanceAll(outer);
+    const levels = Map.groupBy(nodes, ({ path }) => path.split("/").length);
+    for (const [, level] of [...levels].sort(([a], [b]) => a - b)) {
+      await forAll(level, async (node) => {
+        const { path, data, kind, ttl_ms } = node;
+        const large = sizeOf(node) + path.length > LARGE_BYTES;
+        const acl = workableAcl(session, node.acl, (parents.has(path) || skips.has(path) ? CREATE | DELETE : 0) | (large ? WRITE : 0));
+        await withRetries(path, () => session.create(path, large ? null : data, FLAGS[kind] ?? 0, acl, ttl_ms), NODE_EXISTS);
+        const entry = { path, stat: { version: 0 } };
+        created.push(entry);
+        if (acl !== node.acl) restricted.push(node);
+        if (!large) return;
+        await withRetries(path, () => session.setData(path, data, 0), OTHER_VERSION);
+        entry.stat.version = 1;
+      }, { signal, told: () => told?.(created.length) });
+      await advanceAll(level.map(({ path }) => path));
+    }
   } catch (error) {
-    const left = await removeAllOf(session, created);
+    const left = await undo();
     const rest = left.length ? `, except for ${left.length.toLocaleString("en")}: ${left[0].message}` : "";
     throw new Error(`${error.message}. ${created.length ? `The created znodes were removed again${rest}` : "Nothing was created"}`);
+  }
+  const finish = () => forAll(restricted.toReversed(), ({ path, acl }) => withRetries(path, () => session.setACL(path, acl, 0), OTHER_VERSION))
+    .catch((error) => { throw new Error(`${error.message}. All znodes were created, but some ACLs still have a temporary entry`); });
+  return { finish, undo };
+}
+
+/** `acl` if it grants `needed` to everyone, or else with a temporary entry that grants it to this session. */
+function workableAcl(session, acl, needed) {
+  const granted = acl.reduce((all, { scheme, perms }) => all | (scheme === "world" ? perms : 0), 0);
+  if (!(needed & ~granted)) return acl;
+  const own = session.logins.length ? { perms: needed | ADMIN | READ, scheme: "auth", id: "" } : { perms: needed | ADMIN, scheme: "world", id: "anyone" };
+  return [...acl, own];
+}
+
+/** Skip `count` sequence numbers below `path`. A repeated attempt only skips more. */
+async function advance(session, path, count, signal) {
+  const placeholder = joined(path, PLACEHOLDER);
+  const step = Math.max(1, Math.min(PAIRS_AT_ONCE, Math.floor(PAIR_BYTES_MAX / placeholder.length)));
+  for (let done = 0; done < count; done += step) {
+    if (signal?.aborted) throw new Error("it was cancelled");
+    await withRetries(path, () => session.createAndDelete(placeholder, OPEN_ACL, Math.min(step, count - done)));
   }
 }
 
@@ -168,15 +225,16 @@ export async function copySubtree(session, top, target, move, { signal, say }) {
   const part = (text) => ({ signal, told: (count) => say(`${count.toLocaleString("en")} znodes ${text}…`) });
   const { nodes, ephemerals } = await readSubtree(session, top, part("read"));
   const copies = nodes.map((node) => ({ ...node, path: target + node.path.slice(top.length) }));
-  await createAll(session, copies, part("created"));
-  if (!move) return { copied: nodes.length, left: [] };
+  const { finish, undo } = await createAll(session, copies, part("created"));
+  if (!move) return finish().then(() => ({ copied: nodes.length, left: [] }));
   const needed = new Set(ephemerals.flatMap(above));
   try {
     await forAll(nodes, (node) => unchanged(session, node, needed.has(node.path)), { signal });
   } catch (error) {
-    const left = await removeAllOf(session, copies.map(({ path }) => ({ path, stat: { version: 0 } })));
+    const left = await undo();
     throw new Error(`${error.message}. Nothing was moved${left.length ? `, but a part of the copy is left: ${left[0].message}` : ""}`);
   }
+  await finish();
   const { told } = part("removed from the source");
   return { copied: nodes.length, left: await removeAllOf(session, nodes.filter(({ path }) => !needed.has(path)), { told }) };
 }
@@ -197,11 +255,13 @@ export async function existing(session, nodes, progress) {
  */
 export async function importSubtree(session, nodes, stats, overwrite, { signal, say }) {
   const part = (text) => ({ signal, told: (count) => say(`${count.toLocaleString("en")} znodes ${text}…`) });
-  await createAll(session, nodes.filter(({ path }) => !stats.has(path)), part("created"));
+  const sequences = new Map(nodes.filter(({ path, sequence }) => stats.has(path) && sequence !== undefined).map(({ path, sequence }) => [path, sequence]));
+  const { finish } = await createAll(session, nodes.filter(({ path }) => !stats.has(path)), part("created"), sequences);
+  await finish();
   if (!overwrite) return;
   let count = 0;
   try {
-    await forAll(nodes.filter(({ path }) => stats.has(path)), async ({ path, data, acl }) => {
+    await forAll(nodes.filter(({ path }) => stats.get(path)?.ephemeralOwner === 0n), async ({ path, data, acl }) => {
       const { version, aversion } = stats.get(path);
       await Promise.all([withRetries(path, () => session.setData(path, data, version), OTHER_VERSION),
         withRetries(path, () => session.setACL(path, acl, aversion), OTHER_VERSION)]);

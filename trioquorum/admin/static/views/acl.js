@@ -29,8 +29,8 @@ export function aclEditor(acl, save, tell, digest = "SHA1", saveAll = null) {
     Promise.all([...rows.children].map((row) => read(row, digest))).then(use, (error) => tell(`The ACL is not saved: ${error.message}`));
   };
   const heads = [["scheme"], ["id"], ...PERMISSIONS.map(([, name]) => [name[0], name]), [""]];
-  return el("details", { class: "acl" },
-    el("summary", {}, "ACL: ", el("span", { class: "dim" }, acl.map(inWords).join("; ") || "no permissions")),
+  return el("div", { class: "acl" },
+    el("p", { class: "dim acl-summary" }, acl.map(inWords).join("; ") || "no permissions"),
     el("table", {}, el("thead", {}, el("tr", {}, heads.map(([name, title]) => el("th", { scope: "col", title, "aria-label": title }, name)))), rows),
     el("p", { class: "row" }, button("Save ACL", () => keep(save), { id: "save-acl" }), saveAll && button("Save for the subtree…", () => keep(saveAll)), add, el("span", { class: "dim" }, "digest: user:password, which is stored as its hash")));
 }

@@ -10,10 +10,10 @@ const OWN = /^admin:/; // this page's session, and those of others like it
 
 /** The view; its address may name a session. */
 export function mount(root, { model, feeds }) {
-  const words = el("input", { type: "search", placeholder: "address, session or path", "aria-label": "Find a client" });
+  const words = el("input", { type: "search", placeholder: "address, identity, session or path", "aria-label": "Find a client" });
   const count = el("span", { class: "dim num", role: "status" });
   const rows = el("tbody");
-  const heads = ["Session", "Peer", "Address", "Timeout", "Requests", "Ephemeral znodes"].map((name) => el("th", { scope: "col" }, name));
+  const heads = ["Session", "Peer", "Address", "Identity", "Timeout", "Requests", "Watches", "Ephemeral znodes"].map((name) => el("th", { scope: "col" }, name));
   root.append(el("div", { class: "row" }, words, count), el("div", { class: "scrolled" }, el("table", { class: "clients" }, el("thead", {}, el("tr", {}, heads)), rows)));
   let timer = null;
   let last = "";
@@ -25,7 +25,7 @@ export function mount(root, { model, feeds }) {
     const part = words.value.trim().toLowerCase();
     const told = model.ids().filter((id) => model.link(id) === "live").map((id) => ({ id, ...model.clients(id) }));
     const all = told.flatMap(({ id, clients }) => clients.map((client) => ({ id, ...client, name: sessionText(client.session) })));
-    const found = all.filter(({ name, address, paths }) => [name, address, ...paths].some((text) => text.toLowerCase().includes(part)));
+    const found = all.filter(({ name, address, paths, identities = [] }) => [name, address, ...identities, ...paths].some((text) => text.toLowerCase().includes(part)));
     const left_out = told.reduce((sum, each) => sum + each.left_out, 0);
     const reason = told.find((each) => each.reason)?.reason ?? "";
     const said = model.recording ? "a recording holds no clients" : reason ||
@@ -52,10 +52,12 @@ export function mount(root, { model, feeds }) {
   };
 }
 
-function row({ id, name, address, timeout_ms, requests, ephemerals, paths }) {
+function row({ id, name, address, timeout_ms, requests, ephemerals, paths, identities = [], watches = null }) {
   const links = paths.flatMap((path) => [el("a", { href: `#tree${asAddress(path)}` }, visible(path)), " "]);
   return el("tr", {},
     el("td", { class: "mono" }, name), el("td", {}, who(id)), el("td", { class: "mono" }, OWN.test(address) ? "a web page session" : address),
+    el("td", { class: "mono" }, visible(identities.join(", "))),
     el("td", { class: "num" }, `${timeout_ms / 1000} s`), el("td", { class: "num" }, requests.toLocaleString("en")),
+    el("td", { class: "num" }, watches?.toLocaleString("en")),
     el("td", { class: "mono" }, links.length || !ephemerals ? links : ephemerals.toLocaleString("en")));
 }

@@ -46,11 +46,11 @@ export const dash = (id) => DASHES[(id - 1 + DASHES.length) % DASHES.length];
 
 const pad = (number, digits) => String(number).padStart(digits, "0");
 
-/** Time of day with milliseconds; of a simulation, seconds since its beginning. */
+/** Time of day in UTC, as in the terminal and the logs, with milliseconds; of a simulation, seconds since its beginning. */
 export function clock(ms) {
   if (ms < 1e9) return `${(ms / 1000).toFixed(3)} s`;
   const at = new Date(ms);
-  return `${pad(at.getHours(), 2)}:${pad(at.getMinutes(), 2)}:${pad(at.getSeconds(), 2)}.${pad(at.getMilliseconds(), 3)}`;
+  return `${pad(at.getUTCHours(), 2)}:${pad(at.getUTCMinutes(), 2)}:${pad(at.getUTCSeconds(), 2)}.${pad(at.getUTCMilliseconds(), 3)}`;
 }
 
 /** Call `render` on changes of the model while shown, and when it becomes shown. */

@@ -1,6 +1,7 @@
 // Three things to try for a first-time visitor; only for an ensemble with controls.
 import { button, el } from "./dom.js";
 import { leaderOf } from "../model/diagnosis.js";
+import { timeText } from "../model/words.js";
 
 const KEPT_AS = "hints";
 const WRITTEN = "/hello";
@@ -20,8 +21,9 @@ export function mount(root, context) {
     context.replay();
   };
   const follow = () => {
+    context.showBesideTree();
     location.hash = "tree";
-    context.write(WRITTEN, `It is ${new Date().toLocaleTimeString()}.`);
+    context.write(WRITTEN, `It is ${timeText(Date.now())}.`);
   };
   const steps = [
     ["Kill the leader", kill, "The others elect a new one in a moment"],

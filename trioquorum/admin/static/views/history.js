@@ -16,6 +16,7 @@ export function mount(root, context) {
   const { model, feeds, toast } = context;
   const slider = el("input", { type: "range", id: "scrub", min: 0, max: 0, value: 0, step: 1, "aria-label": "Time shown" });
   const shown = el("output", { class: "mono num", for: "scrub" });
+  const zone = el("span", { class: "dim wide", title: "All times on this page are in UTC" }, "UTC");
   const speed = el("select", { id: "speed", "aria-label": "Playback speed" },
     SPEEDS.map((times) => el("option", { value: times, selected: times === 1 }, `${times}×`)));
   const file = el("input", { type: "file", hidden: true, id: "recording", accept: ".rec", "aria-label": "Recording" });
@@ -38,7 +39,7 @@ export function mount(root, context) {
   root.append(
     el("div", { class: "row playing" }, live, play, replay, speed),
     el("div", { class: "track grow" }, timeline.root, slider),
-    el("div", { class: "row keeping" }, shown, save, open, file));
+    el("div", { class: "row keeping" }, shown, zone, save, open, file));
 
   slider.addEventListener("input", () => {
     const wanted_ms = Number(slider.value); // before anything renders the bar again
@@ -67,6 +68,7 @@ export function mount(root, context) {
       slider.value = model.live ? newest : model.now_ms;
     }
     shown.textContent = model.live ? "now" : clock(Math.round(model.now_ms));
+    zone.hidden = model.now_ms < 1e9; // a simulation has virtual time
     slider.setAttribute("aria-valuetext", shown.textContent);
     play.textContent = player.playing ? "❚❚ Stop" : "▶ Play";
     play.disabled = model.live;

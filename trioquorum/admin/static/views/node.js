@@ -1,19 +1,23 @@
-// The view of one znode: its data, stat, ACL and actions.
+// The view of one znode: tabs for its data, ACL, metadata and history.
 import { EVENTS } from "../net/session.js";
+import { createAll } from "../net/subtree.js";
+import { dateText } from "../model/words.js";
 import { sessionText, zxidParts, zxidText } from "../model/state.js";
 import { encoded } from "../model/bytes.js";
-import { joined, nameOf, visible } from "../model/paths.js";
+import { joined, nameOf, parentOf, visible } from "../model/paths.js";
 import { aclEditor, letsChange, OPEN_ACL, OWN_ACL } from "./acl.js";
 import { button, clock, download, el } from "./dom.js";
-import { PastView } from "./past.js";
+import { PastTree, PastView } from "./past.js";
 import { removed } from "./removal.js";
 import { askAcl, subtreeButtons } from "./subtree.js";
+import { TabList } from "./tab_list.js";
 import { ValueEditor } from "./value.js";
 
 const NEWS_MAX = 50;
 const DELETED = 2; // the type of an event
 const NO_NODE = -101;
 const OTHER_VERSION = -103;
+const TABS = { data: "Data", acl: "ACL", metadata: "Metadata", history: "History", subtree: "Subtree history" };
 const LOCKED_OUT = "You may lock yourself out: no entry grants the admin permission to everyone or to one of your logins. Save this ACL?";
 
 export class NodeView {
@@ -28,17 +32,27 @@ export class NodeView {
   #drafts = new Map(); // path -> {bytes, version}
   #typed = new Map(); // path -> its parts, while something is typed in them
   #parts = null;
-  #past = null;
+  #past;
+  #pastTree;
+  #tabs;
+  #name = el("h2", { class: "mono path" });
   #notice = el("p", { class: "problem", role: "alert", hidden: true });
   #editor = new ValueEditor(() => this.#changed());
   #save = button("Save", () => this.#keep(), { class: "main" });
 
   /**
    * `tell`: {toast(text), changed(path): its children may have changed, gone(path)}; `digest`: how passwords are hashed;
-   * `ask`: questions about the past, if a peer can answer them.
+   * `ask` runs history queries, and `options()` are the command-line options that name this ensemble.
    */
-  constructor(root, follower, tell, digest, ask = null) {
-    if (ask) this.#past = new PastView(ask, (path, bytes, acl) => this.#restore(path, bytes, acl));
+  constructor(root, follower, tell, digest, ask, options) {
+    this.#past = new PastView(ask, (version) => this.#restore(version), options);
+    this.#pastTree = new PastTree(ask, () => this.#path, options);
+    this.#tabs = new TabList("znode", "Parts of the znode", TABS, (name) => {
+      this.#past.root.open = name === "history";
+      this.#pastTree.root.open = name === "subtree";
+    });
+    this.#tabs.panel("history").append(this.#past.root);
+    this.#tabs.panel("subtree").append(this.#pastTree.root);
     this.#root = root;
     this.#follower = follower;
     this.#tell = tell;
@@ -53,35 +67,46 @@ export class NodeView {
 
   /** Show a znode, or why it is forbidden or missing. Unsaved edits are kept. */
   async show(path) {
-    if (path !== this.#path) this.#turnTo(path);
+    if (path !== this.#path) {
+      this.#turnTo(path);
+      this.#pastTree.begin();
+    }
     const watch = this.#watching.has(path);
     const [data, acl] = await Promise.allSettled([this.session.getData(path, watch), this.session.getACL(path)]);
     if (watch) this.session.getChildren(path, true).catch(() => {});
     if (this.#path !== path) return;
     this.#place(path);
     if (data.status === "rejected") {
-      this.#parts.data.replaceChildren(el("p", { class: "problem", role: "alert" }, data.reason.message));
-      for (const part of [this.#parts.actions, this.#parts.stat]) part.replaceChildren();
+      this.#parts.data.replaceChildren(el("p", { class: "problem", role: "alert" },
+        data.reason.code === NO_NODE ? `${visible(path)} is deleted, or never existed; the History tab shows which.` : data.reason.message));
+      this.#parts.actions.replaceChildren();
+      this.#parts.stat.replaceChildren(el("p", { class: "dim" }, data.reason.message));
     } else {
       this.#fill(path, data.value);
     }
     this.#parts.creation.hidden = data.reason?.code === NO_NODE;
     this.#guard(path, acl);
-    this.#past?.show(path);
+    this.#past.show(path);
   }
 
-  /** Restore an earlier value of a znode, recreating the znode if it was deleted. */
-  async #restore(path, bytes, acl) {
-    const done = await this.#write(path, async () => {
-      try {
-        const { stat } = await this.session.exists(path);
-        return await this.session.setData(path, bytes, stat.version);
-      } catch (error) {
-        if (error.code !== NO_NODE) throw error;
-        return this.session.create(path, bytes, 0, acl);
-      }
+  /** Restore an earlier value of a znode, recreating the znode if it was deleted. Ephemerals are never touched. */
+  async #restore(version) {
+    const { path, data, acl, kind } = version;
+    const stat = await this.session.exists(path).then((found) => found.stat, (error) => {
+      if (error.code !== NO_NODE) throw error;
     });
-    if (done) this.#tell.toast(`${visible(path)} was restored; its previous value remains in its history.`);
+    if (kind === "ephemeral" || stat?.ephemeralOwner) throw new Error("it is ephemeral, so it belongs to a session");
+    if (stat) {
+      if (await this.#write(path, () => this.session.setData(path, data, stat.version))) {
+        this.#tell.toast(`${visible(path)} was restored; its previous value remains in its history.`);
+      }
+      return;
+    }
+    if (!acl) throw new Error("its ACL at that time is unknown, or has password hashes that are hidden from you");
+    await (await createAll(this.session, [version])).finish();
+    this.#tell.changed(parentOf(path));
+    if (path === this.#path) await this.show(path);
+    this.#tell.toast(`${visible(path)} was created again, without any children that it had.`);
   }
 
   /** Lay out a node's view. Its elements persist while it is shown, so that an update does not discard typed input. */
@@ -93,15 +118,18 @@ export class NodeView {
       { path, version: null, data: part(), actions: part(), stat: part(), acl: part(), creation: this.#creation(path) };
     this.#typed.delete(path);
     const { data, actions, stat, acl, creation } = this.#parts;
-    const name = el("h2", { class: "mono path" }, el("bdi", {}, visible(path)));
-    this.#root.replaceChildren(...[name, data, actions, this.#follower.root, stat, acl, this.#past?.root, creation].filter(Boolean));
+    this.#name.replaceChildren(el("bdi", {}, visible(path)));
+    this.#tabs.panel("data").replaceChildren(data, actions, this.#follower.root, creation);
+    this.#tabs.panel("acl").replaceChildren(acl);
+    this.#tabs.panel("metadata").replaceChildren(stat);
+    if (!this.#root.contains(this.#name)) this.#root.replaceChildren(this.#name, this.#tabs.root);
     this.#follower.at(visible(path));
   }
 
-  #guard(path, { status, value }) {
+  #guard(path, { status, value, reason }) {
     if (status === "rejected") {
       this.#parts.version = null;
-      return this.#parts.acl.replaceChildren();
+      return this.#parts.acl.replaceChildren(el("p", { class: "dim" }, reason.message));
     }
     const { aversion } = value.stat;
     if (this.#parts.version === aversion) return;
@@ -160,6 +188,7 @@ export class NodeView {
   /** Write text to a node, creating it if necessary, and show the write's timeline. */
   async put(path, text) {
     const data = encoded(text);
+    this.#tabs.select("data");
     this.#follower.root.open = true;
     await this.#write(path, () => this.session.setData(path, data, -1).catch((error) => {
       if (error.code !== NO_NODE) throw error;
@@ -249,11 +278,9 @@ export class NodeView {
   async #remove(path, stat) {
     if (!(await removed(this.session, path, stat, this.#tell.toast))) return;
     this.#editor.dirty = false;
-    this.#path = null;
     this.#parts = null;
     this.#tell.gone(path);
-    this.#root.replaceChildren(el("p", { class: "dim" }, `${visible(path)} is deleted.`), this.#past?.root ?? "");
-    this.#past?.show(path);
+    await this.show(path);
   }
 
   #creation(path) {
@@ -299,8 +326,8 @@ function isTypedIn({ acl, creation }) {
 function statTable(stat) {
   const zxid = (value) => el("span", { title: zxidParts(value) }, zxidText(value));
   const rows = {
-    created: [zxid(stat.czxid), ` at ${new Date(stat.ctime).toLocaleString()}`],
-    changed: [zxid(stat.mzxid), ` at ${new Date(stat.mtime).toLocaleString()}`],
+    created: [zxid(stat.czxid), ` at ${dateText(stat.ctime)}`],
+    changed: [zxid(stat.mzxid), ` at ${dateText(stat.mtime)}`],
     "children changed": [zxid(stat.pzxid)],
     "versions (data, children, ACL)": [`${stat.version}, ${stat.cversion}, ${stat.aversion}`],
     "size, children": [`${stat.dataLength} B, ${stat.numChildren}`],

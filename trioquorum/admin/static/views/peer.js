@@ -82,7 +82,7 @@ export class PeerShape {
       lag: this.#progress(state, behind),
     };
     const gone = !state.alive || state.paused || silence_ms > 0 || alone;
-    const classes = `peer role-${state.role}${gone ? " gone" : ""}${alone ? " alone" : ""}${state.serving ? " serving" : ""}${behind > 0n ? " late" : ""}`;
+    const classes = `peer role-${state.role}${gone ? " gone" : ""}${alone ? " alone" : ""}${state.serving ? " serving" : ""}${behind >= BEHIND_FULL ? " late" : ""}`;
     const program = state.runs || (state.version && `trioquorum ${state.version}`);
     const description = [describe(state, silence_ms, matter), place && `at ${place}`, program].filter(Boolean).join(", ");
     const key = `${classes}|${description}|${Object.values(told).join("|")}|${state.reason}|${state.paused}`;

@@ -1,13 +1,13 @@
 // The status at the shown time: the leader, each peer's problem and what it waits for, and the last election.
-import { button, clock, el } from "./dom.js";
+import { button, el } from "./dom.js";
 import { paced, who } from "./event_text.js";
 import { degradationsOf, leaderOf, diagnose, partitionText } from "../model/diagnosis.js";
 import { newestOf } from "../model/replay.js";
-import { lasted } from "../model/words.js";
+import { lasted, timeText } from "../model/words.js";
 
 const FRESH_MS = 20000; // the replay button is highlighted for this long after an election
 
-const time = (ms) => (ms > 0 ? `since ${clock(ms).replace(/\.\d+$/, "")}` : "");
+const time = (ms) => (ms > 0 ? `since ${timeText(ms)}` : "");
 
 /** Mount the status area under the diagram; its space is always reserved, so that the layout does not shift. */
 export function mount(root, context) {
@@ -46,6 +46,9 @@ function news(scene, live) {
   for (const id of scene.states.keys()) {
     const degradations = degradationsOf(scene, id);
     if (degradations.length) found.push(line(`${id}`, "sick", [who(id), ` ${degradations.join("; ")}.`]));
+    for (const { action, reason, remedy } of scene.states.get(id).refusals) {
+      found.push(line(`${id}`, "sick", [who(id), ` refuses to ${action}: ${reason}. To resolve it, ${remedy}.`]));
+    }
     const matter = diagnose(scene, id);
     if (!matter || isImplied(scene, id, matter)) continue;
     const { kind, known, since_ms, awaited } = matter;

@@ -1,12 +1,12 @@
 // The tree browser: a real client session, so ACLs count and watches fire.
 import { Session } from "../net/session.js";
 import { asAddress, ofAddress, parentOf } from "../model/paths.js";
+import { addressOf } from "../model/quorum.js";
 import { BranchList } from "./branches.js";
 import { el } from "./dom.js";
 import { Follower } from "./follow.js";
 import { NodeView } from "./node.js";
 import { askPastOfAll } from "../net/past.js";
-import { PastTree } from "./past.js";
 import { pathField, searchField } from "./search.js";
 import { styled } from "./event_text.js";
 
@@ -20,24 +20,24 @@ export function mount(root, context) {
   const detail = el("div", { class: "znode" });
   const news = el("ol", { class: "watch-news", "aria-live": "polite" });
   let session = null;
-  let chosen = "/";
   const ask = (question) => {
     const others = feeds.heard().filter((id) => id !== session.peer).map((id) => feeds.adminOf(id));
     return askPastOfAll(feeds.adminOf(session.peer), others, token, { ...question, logins: session.logins });
   };
-  const past = new PastTree(ask, () => chosen);
+  const options = () => {
+    const hosts = model.members.filter(({ client }) => client?.startsWith("tcp:")).map(addressOf);
+    return hosts.length ? ["--ensemble", hosts.join(",")] : ["--admin", feeds.adminOf(session.peer)];
+  };
 
   const node = new NodeView(detail, new Follower(model, feeds, peersInfo), {
     toast,
     changed: (path) => list.again(path),
     gone: (path) => list.again(parentOf(path)),
-  }, peersInfo.digest, ask);
+  }, peersInfo.digest, ask, options);
   const field = pathField(() => session, (path) => list.reveal(path));
   let at = null; // the node named in the URL
   const list = new BranchList(() => session, (path) => {
     node.show(path);
-    chosen = path;
-    past.begin();
     field.is(path);
     if (path === at) return;
     at = path;
@@ -77,8 +77,7 @@ export function mount(root, context) {
   root.append(
     el("div", { class: "row" }, field.root, search.root, login(() => session, node, toast)),
     el("div", { class: "browser" }, el("div", { class: "left" }, list.root, search.results),
-      el("div", { class: "right" }, detail, el("h3", {}, "Watches that fired"), news)),
-    past.root,
+      el("div", { class: "right" }, detail, el("div", { class: "watches" }, el("h3", {}, "Watches that fired"), news))),
     el("div", { class: "row foot" }, el("label", {}, "At ", via), status));
 
   let known = "";

@@ -1,0 +1,147 @@
+"""The page leads with health: a banner says whether the ensemble is healthy, degraded or down, why, and what to do."""
+
+import colorsys
+import re
+
+import pytest
+from kazoo.client import KazooClient
+from playwright.sync_api import expect
+
+from tests.browser.test_accessibility import FAINT
+
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
+
+HUES = {"healthy": (90, 180), "degraded": (30, 55), "down": (0, 10)}
+
+
+def hue(color):
+    parts = [float(each) for each in re.findall(r"[\d.]+", color)[:3]]
+    return 360 * colorsys.rgb_to_hls(*(each / (1 if color.startswith("color(") else 255) for each in parts))[0]
+
+
+def check_banner(page, level, pattern, folder):
+    """The banner is readable and has the level's color in both themes. The screenshots are for people."""
+    banner = page.locator("#health")
+    expect(banner).to_have_attribute("data-level", level)
+    expect(banner).to_contain_text(re.compile(pattern))
+    for theme in ("light", "dark"):
+        page.emulate_media(color_scheme=theme)
+        expect(page.locator("html")).to_have_attribute("data-theme", theme)
+        page.screenshot(path=folder / f"{level}-{theme}.png")
+        colored = banner.locator("strong") if level == "healthy" else banner
+        color = colored.evaluate(f"(it) => getComputedStyle(it).{'color' if level == 'healthy' else 'backgroundColor'}")
+        assert HUES[level][0] <= hue(color) <= HUES[level][1]
+        assert page.evaluate(FAINT) == []
+
+
+def test_banner_follows_the_ensemble_from_healthy_to_down_and_back(opened, tmp_path):
+    page, leader = opened.page, opened.leader()
+    check_banner(page, "healthy", f"Healthy: all 3 peers serve, and peer {leader} leads", tmp_path)
+    opened.order(leader, "kill")
+    reason = rf"peer {leader} has not responded since \d\d:\d\d:\d\d UTC, so one more failure stops the ensemble"
+    check_banner(page, "degraded", f"Degraded: {reason}. Start peer {leader},", tmp_path)
+    second = opened.leader()
+    opened.order(second, "kill")
+    both = "{}, {}".format(*sorted((leader, second)))
+    check_banner(
+        page, "down", f"Down: there is no quorum, because peers {both} do not .* Start peers {both},", tmp_path
+    )
+    expect(page).to_have_title("Down · trioquorum")
+    for peer in (leader, second):
+        opened.order(peer, "restart")
+    expect(page.locator("#health")).to_have_attribute("data-level", "healthy")
+
+
+def test_no_peer_has_a_health_color(opened):
+    for theme in ("light", "dark"):
+        opened.page.emulate_media(color_scheme=theme)
+        expect(opened.page.locator("html")).to_have_attribute("data-theme", theme)
+        for number in range(1, 8):
+            script = f"(it) => {{ it.style.color = 'var(--p{number})'; return getComputedStyle(it).color; }}"
+            assert 180 < hue(opened.page.locator(".skip").evaluate(script)) < 310
+
+
+def test_top_and_clients_name_a_busy_client(opened, running, tmp_path):
+    client = KazooClient(hosts=running.hosts, auth_data=[("digest", "<b>ann:secret")])
+    client.start(30)
+    try:
+        page = opened.page
+        client.create("/busy", ephemeral=True)
+        client.exists("/watched", watch=print)
+        opened.tab("top")
+        for _ in range(600):
+            client.set("/busy", b"x")
+            if page.locator(".top-paths a", has_text="/busy").count():
+                break
+            page.wait_for_timeout(50)
+        expect(page.locator(".top-paths")).to_contain_text("/busy")
+        page.screenshot(path=tmp_path / "top.png")
+        page.locator(".top-clients tr", has_text="digest:<b>ann:x").locator("a").click()
+        cells = page.locator(".clients tbody tr td")
+        expect(cells.nth(3)).to_have_text("digest:<b>ann:x")
+        expect(cells.nth(6)).to_have_text("1")
+    finally:
+        client.stop()
+        client.close()
+
+
+HEALTH = """async ([changes, more]) => {
+    const { healthOf } = await import("/model/health.js");
+    const { blank } = await import("/model/state.js");
+    const members = [1, 2, 3].map((id) => ({ id, role: "participant", weight: 1, group: null }));
+    const states = new Map(members.map(({ id }) => {
+        const { learners = [], ...change } = changes[id] ?? {};
+        const serving = { alive: true, serving: true, leader: 3, role: id === 3 ? "leading" : "following" };
+        const synced = new Map(learners.map((learner) => [learner, { synced: true }]));
+        return [id, { ...blank(id), ...serving, ...change, learners: synced }];
+    }));
+    const { level, reason, remedy } = healthOf({ members, states, groups: [], parted_ms: 0, ...more });
+    return `${level}: ${reason}. ${remedy}`;
+}"""
+UNSEEN = {"alive": False, "serving": False, "role": "unknown", "leader": -1}
+DEAD = UNSEEN | {"role": "unreachable"}
+LOOKING = {"serving": False, "role": "looking", "leader": -1}
+REFUSAL = {"refusals": [{"action": "follow", "reason": "its history differs", "remedy": "run `this`"}]}
+
+
+@pytest.mark.parametrize(
+    ("changes", "groups", "expected"),
+    [
+        ({1: UNSEEN, 2: UNSEEN, 3: {"learners": [1, 2]}}, [], "healthy: .* cannot reach the admin port of peers 1, 2"),
+        ({1: UNSEEN, 2: UNSEEN, 3: {"learners": [2]}}, [], "degraded: peer 1 has not responded"),
+        ({2: UNSEEN, 3: UNSEEN}, [], "healthy: .* peer 3 leads"),
+        ({1: {"unreached": [2]}, 2: UNSEEN, 3: UNSEEN}, [], "degraded: peer 2 has not responded"),
+        ({1: LOOKING, 2: UNSEEN, 3: UNSEEN}, [], "down: there is no quorum, because peers 2, 3"),
+        ({1: DEAD, 2: DEAD}, [], "down: there is no quorum, because peers 1, 2"),
+        ({1: DEAD, 2: DEAD, 3: DEAD}, [], "down: no peer is reachable"),
+        ({1: LOOKING, 2: LOOKING, 3: LOOKING}, [], "down: .* election is in progress.*trioquorum explain"),
+        ({1: LOOKING, 2: LOOKING, 3: LOOKING}, [[1], [2], [3]], "down: the network is partitioned"),
+        ({1: LOOKING}, [[1], [2, 3]], "degraded: peer 1 is cut off"),
+        ({1: LOOKING}, [], "degraded: peer 1 has not joined the leader"),
+        ({1: {"paused": True}}, [], "degraded: .* Resume peer 1"),
+        ({3: {"pending_flush_ms": 9000}}, [], "degraded: peer 3 has a disk .* Check the disk .*handover"),
+        ({1: LOOKING | REFUSAL}, [], "degraded: peer 1 refuses to follow: its history differs. .*run `this`"),
+        ({1: LOOKING | REFUSAL, 2: LOOKING, 3: DEAD}, [], "down: there is no leader, and peer 1 refuses .*run `this`"),
+    ],
+)
+def test_health_of_a_scene(modules, changes, groups, expected):
+    assert re.match(
+        expected, modules.evaluate(HEALTH, [{str(id_): it for id_, it in changes.items()}, {"groups": groups}])
+    )
+
+
+def test_a_leader_that_was_lost_before_the_page_opened_is_named(modules):
+    known = modules.evaluate(
+        """async () => {
+            const { lastLosses } = await import("/model/crash_times.js");
+            const { diagnose } = await import("/model/diagnosis.js");
+            const { blank } = await import("/model/state.js");
+            const at = Date.UTC(2026, 0, 1, 6, 58, 52);
+            const losses = lastLosses([[
+                { wall_ms: at - 9e4, fact: { event: "established", leader: 3 } },
+                { wall_ms: at, fact: { event: "state_changed", old: "following", new: "looking" } },
+                { wall_ms: at + 1200, fact: { event: "link_down", peer: 3 } }]]);
+            return diagnose({ members: [], states: new Map([[3, blank(3)]]), groups: [], losses }, 3).known;
+        }"""
+    )
+    assert known == "led until 06:58:52 UTC, when the others lost it"

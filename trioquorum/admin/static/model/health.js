@@ -1,0 +1,123 @@
+// The health of the whole ensemble: healthy, degraded or down, the reason, and what to do. Pure.
+import { degradationsOf, isResponsive, leaderOf } from "./diagnosis.js";
+import { arePartitioned, isQuorum, quorumText } from "./quorum.js";
+import { peersText, timeText } from "./words.js";
+
+const LEARNS = new Set(["following", "observing"]);
+
+/** @typedef {{level: "healthy" | "degraded" | "down" | "unknown", reason: string, remedy: string}} Health
+ * Commands in `remedy` are in backticks. */
+
+/**
+ * @param {import("./diagnosis.js").Scene} scene
+ * @returns {Health}
+ */
+export function healthOf(scene) {
+  const all = [...scene.states.values()];
+  if (all.every(({ role }) => role === "unknown")) return { level: "unknown", reason: "no peer has responded yet", remedy: "" };
+  if (!all.some(isResponsive)) {
+    return down("no peer is reachable from this page", "Check that the servers run and that this machine reaches their admin ports.");
+  }
+  const ids = scene.members.length ? scene.members.map(({ id }) => id) : all.map(({ id }) => id);
+  const unseen = ids.filter((id) => isVouchedFor(scene, id));
+  const leader = effectiveLeader(scene, unseen);
+  const refusal = firstRefusal(all);
+  if (leader === null) return refusal ? down(`there is no leader, and ${refusal.reason}`, refusal.remedy) : withoutLeader(scene, ids, unseen);
+  const problem = refusal ?? missingPeers(scene, ids, unseen, leader) ?? degradedPeer(scene, ids);
+  if (problem) return { level: "degraded", ...problem };
+  const reason = ids.length === 1 ? "the server is serving clients" : `all ${ids.length} peers serve, and peer ${leader} leads`;
+  return { level: "healthy", reason, remedy: unseen.length ? `This page cannot reach the admin port of ${peersText(unseen)}.` : "" };
+}
+
+const down = (reason, remedy) => ({ level: "down", reason, remedy });
+const agree = (ids, one, many) => `${peersText(ids)} ${ids.length === 1 ? one : many}`;
+
+/** Whether a peer that this page cannot reach is serving, according to the peers that it can reach. */
+function isVouchedFor({ states, groups }, id) {
+  const state = states.get(id);
+  if (state.alive || state.paused || state.role === "stopped" || groups.length) return false;
+  const witnesses = [...states.values()].filter((it) => isResponsive(it) && it.serving && !it.runs);
+  if (!witnesses.length || witnesses.some(({ unreached }) => unreached.includes(id))) return false;
+  if (witnesses.some(({ learners }) => learners.get(id)?.synced)) return true;
+  // Only a leader knows its learners. Without it, trust the followers about a peer that was never seen to fail.
+  return state.role === "unknown" && !witnesses.some(({ role }) => role === "leading");
+}
+
+/** The id of the server that accepts writes; null if there is none. */
+function effectiveLeader(scene, unseen) {
+  const serving = [...scene.states.values()].filter((it) => isResponsive(it) && (it.serving || it.role === "standalone"));
+  const own = serving.find(({ role }) => role === "standalone") ?? leaderOf(scene);
+  if (own) return own.id;
+  const supported = (id) => isQuorum(scene.members, [id, ...unseen, ...serving.filter((it) => it.leader === id).map((it) => it.id)]);
+  const candidates = serving.map((it) => (it.role === "leading" ? it.id : unseen.includes(it.leader) ? it.leader : null));
+  return (unseen.length ? candidates.find((id) => id !== null && supported(id)) : null) ?? null;
+}
+
+function firstRefusal(states) {
+  const all = states.filter(isResponsive).flatMap(({ id, refusals }) => refusals.map((refusal) => ({ id, ...refusal })));
+  const found = all.find(({ action }) => action !== "admit") ?? all[0];
+  if (!found) return null;
+  const action = { write: "writes", admit: "clients" }[found.action] ?? `to ${found.action}`;
+  return { reason: `peer ${found.id} refuses ${action}: ${found.reason}`, remedy: `To resolve it, ${found.remedy}.` };
+}
+
+function withoutLeader(scene, ids, unseen) {
+  const { members, states, groups } = scene;
+  const voters = members.filter(({ role }) => role === "participant").map(({ id }) => id);
+  const running = ids.filter((id) => isResponsive(states.get(id)) || unseen.includes(id));
+  if (members.length && !isQuorum(members, running)) {
+    const missing = voters.filter((id) => !running.includes(id));
+    return down(
+      `there is no quorum, because ${agree(missing, "does", "do")} not respond and a leader needs ${quorumText(members)}`,
+      `${bringBack(states, missing)} If a majority is permanently lost, use \`trioquorum recover\`.`);
+  }
+  if (groups.length && !running.some((id) => isQuorum(members, running.filter((other) => !arePartitioned(groups, id, other))))) {
+    return down("the network is partitioned, and no side has a quorum", "Restore the connections between the peers.");
+  }
+  const degraded = degradedPeer(scene, ids);
+  if (degraded) return down(`there is no leader, and ${degraded.reason}`, degraded.remedy);
+  const starting = running.filter((id) => states.get(id).role === "starting");
+  if (starting.length) return down(`${agree(starting, "is", "are")} still loading data`, "Wait; the log shows the progress.");
+  return down("there is no leader while an election is in progress", "Wait a few seconds. If it lasts, `trioquorum explain` shows why.");
+}
+
+function bringBack(states, ids) {
+  const paused = ids.filter((id) => states.get(id).paused);
+  if (paused.length === ids.length) return `Resume ${peersText(ids)}.`;
+  return `Start ${peersText(ids)}, or check ${ids.length === 1 ? "its machine" : "their machines"} and network.`;
+}
+
+/** The problem of the peers that are down, or that do not follow `leader`. */
+function missingPeers({ members, states, groups, losses }, ids, unseen, leader) {
+  const follows = (it) => isResponsive(it) && it.serving && LEARNS.has(it.role) && !arePartitioned(groups, it.id, leader);
+  const well = ids.filter((id) => id === leader || unseen.includes(id) || follows(states.get(id)));
+  if (well.length === ids.length) return null;
+  const fragile = well.some((lost) => !isQuorum(members, well.filter((id) => id !== lost)));
+  const margin = fragile ? ", so one more failure stops the ensemble" : "";
+  const others = ids.filter((id) => !well.includes(id));
+  const gone = others.filter((id) => !isResponsive(states.get(id)));
+  if (gone.length) {
+    const state = states.get(gone[0]);
+    const since_ms = state.paused ? state.paused_ms : state.silent ? state.received_ms : state.since_ms || losses?.get(state.id)?.ms;
+    const since = gone.length === 1 && since_ms ? ` since ${timeText(since_ms)}` : "";
+    return { reason: `${agree(gone, "has", "have")} not responded${since}${margin}`, remedy: bringBack(states, gone) };
+  }
+  const cut = others.filter((id) => arePartitioned(groups, id, leader));
+  if (cut.length) return { reason: `${agree(cut, "is", "are")} cut off from the leader${margin}`, remedy: "Restore the connections between the peers." };
+  return {
+    reason: `${agree(others, "has", "have")} not joined the leader${margin}`,
+    remedy: "Wait for the synchronization. If it lasts, `trioquorum explain` shows why.",
+  };
+}
+
+/** The problem of the first peer with a degraded disk, process or link. */
+function degradedPeer(scene, ids) {
+  for (const id of ids) {
+    const [first] = degradationsOf(scene, id);
+    if (!first) continue;
+    const part = first.includes("disk") ? "disk" : first.startsWith("stalls") ? "CPU and memory" : "network";
+    const leads = scene.states.get(id).role === "leading" ? " `trioquorum handover` moves the leadership away." : "";
+    return { reason: `peer ${id} ${first}`, remedy: `Check the ${part} of its machine.${leads}` };
+  }
+  return null;
+}

@@ -1,0 +1,30 @@
+// The health banner at the top of the page, also reflected in the title of the browser's tab.
+import { el } from "./dom.js";
+import { healthOf } from "../model/health.js";
+
+const LEVELS = { healthy: ["✓", "Healthy"], degraded: ["⚠", "Degraded"], down: ["✕", "Down"], unknown: ["…", "Connecting"] };
+const CONNECT_MS = 2500; // peers that have not responded by then count as unreachable
+
+export function mount(root, { model }) {
+  const opened_ms = Date.now();
+  let last = "";
+  const draw = () => {
+    const connecting = model.live && Date.now() - opened_ms < CONNECT_MS && model.ids().some((id) => model.link(id) === "dialling");
+    const { level, reason, remedy } = connecting ? { level: "unknown", reason: "waiting for the peers", remedy: "" } : healthOf(model.scene());
+    const key = [level, reason, remedy, model.live].join("|");
+    if (key === last) return;
+    last = key;
+    const [sign, name] = LEVELS[level];
+    root.dataset.level = level;
+    root.replaceChildren(
+      el("span", { "aria-hidden": "true" }, `${sign} `),
+      el("strong", {}, model.live ? name : `${name} at the time shown`), `: ${reason}. `,
+      el("span", { class: "remedy" }, model.live ? withCode(remedy) : ""));
+    document.title = model.live && ["degraded", "down"].includes(level) ? `${name} · trioquorum` : "trioquorum";
+  };
+  for (const kind of ["change", "time", "loaded"]) model.addEventListener(kind, draw);
+  draw();
+}
+
+/** Text whose parts in backticks become code elements. */
+const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? el("code", {}, part) : part));
