@@ -75,10 +75,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Maximum backoff between connection attempts to a peer."""
 
     learner_queue_packets_max: int = 100_000
-    """Maximum packets queued for one learner; above it the learner is disconnected and resynchronizes."""
+    """Maximum frames queued for one learner; above it, the learner catches up from the log on disk."""
 
     learner_queue_bytes_max: int = 256 << 20
-    """Maximum bytes queued for one learner; above it the learner is disconnected and resynchronizes."""
+    """Maximum bytes queued for one learner; above it, the learner catches up from the log on disk."""
 
     observer_master_bytes_max: int = 32 << 20
     """Bytes of transactions that an observer master retains for lagging observers."""

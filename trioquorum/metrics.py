@@ -22,6 +22,7 @@ from trioquorum.events import (
     SlowFlush,
     SnapshotTaken,
     StateChanged,
+    SyncProgress,
 )
 from trioquorum.refusals import ActiveRefusals
 
@@ -40,6 +41,8 @@ class Metrics:
         self.refusals = ActiveRefusals(clock)
         self.led_since: float | None = None
         """When this peer became the leader; ``None`` if it is not the leader."""
+        self.sync_received_bytes = 0
+        """The progress of a long synchronization with the leader; 0 if there is none."""
         self._electing_since: float | None = None
         self._syncing_since: float | None = None
         self._flush_since: float | None = None
@@ -78,7 +81,7 @@ class Metrics:
 
     def _state_changed(self, event: StateChanged) -> None:
         now = self._clock()
-        self.led_since = None
+        self.led_since, self.sync_received_bytes = None, 0
         if event.new == "looking":
             self._counters["looking_count"] += 1
             self._electing_since = now if self._electing_since is None else self._electing_since
@@ -99,6 +102,10 @@ class Metrics:
             if event.role == "leader":
                 self._summaries["leader_unavailable_time"].add(unavailable_ms)
         self._electing_since = self._syncing_since = None
+        self.sync_received_bytes = 0
+
+    def _sync_progress(self, event: SyncProgress) -> None:
+        self.sync_received_bytes = event.received_bytes
 
     def _learner_syncing(self, event: LearnerSyncing) -> None:
         if event.mode in ("DIFF", "SNAP"):
@@ -193,6 +200,7 @@ _READERS: Final[dict[type[Event], Callable[[Metrics, Any], None]]] = {
     StateChanged: Metrics._state_changed,
     SlowFlush: Metrics._slow_flush,
     PeerStopped: Metrics._stopped,
+    SyncProgress: Metrics._sync_progress,
     Elected: Metrics._elected,
     Established: Metrics._established,
     LearnerSyncing: Metrics._learner_syncing,

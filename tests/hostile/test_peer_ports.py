@@ -1,5 +1,6 @@
 """Strangers and broken peers at the election and quorum ports: the ensemble goes on, and nobody loses a role."""
 
+import math
 import random
 import struct
 from itertools import product
@@ -20,6 +21,7 @@ from trioquorum.events import (
     SessionExpired,
     StateChanged,
 )
+from trioquorum.peer.learner_master import LearnerPort
 from trioquorum.transport import Link
 from trioquorum.wire.election import Hello, Notification, PeerState, encode_hello, encode_notification
 from trioquorum.wire.quorum import (
@@ -300,8 +302,9 @@ async def test_a_learner_that_stops_reading_is_dropped_alone() -> None:
         assert changes(around) == before
 
 
-async def test_a_learner_that_never_takes_its_snapshot_is_dropped_when_its_queue_is_full() -> None:
-    limit = 4 << 20
+async def test_a_learner_that_never_reads_its_snapshot_has_its_full_queue_discarded(monkeypatch) -> None:
+    limit, handlers, joined = 4 << 20, {}, LearnerPort.joined
+    monkeypatch.setattr(LearnerPort, "joined", lambda port, it: joined(port, handlers.setdefault(it.sid, it) and it))
     async with quorum(learner_queue_bytes_max=limit) as around:
         client = await around.peers[around.leader].client()
         for number in range(4):
@@ -316,9 +319,13 @@ async def test_a_learner_that_never_takes_its_snapshot_is_dropped_when_its_queue
             await client.send(set_data(number, "/big0", bytes(900_000)))
             assert await client.reply() == (number, 0)
         await trio.testing.wait_all_tasks_blocked(0.01)
+        # It may still catch up from the log; tests/peer/test_catch_up.py covers the timeout for lack of progress.
+        outbox = handlers[STRANGER].outbox
+        assert (outbox.used_fraction, len(outbox)) == (math.inf, 0)
+        await deaf.aclose()
+        await trio.testing.wait_all_tasks_blocked(0.01)
         [left] = around.events(around.leader, LearnerLeft)
         assert left.learner == STRANGER
-        await deaf.aclose()
 
 
 async def test_silent_callers_do_not_keep_a_learner_out() -> None:

@@ -13,7 +13,7 @@ from tests.upstream.kit import PROTOCOL, dial, raw_voter
 from trioquorum.client import Client
 from trioquorum.errors import ConnectFailed
 from trioquorum.limits import Limits
-from trioquorum.peer import following, learner_master
+from trioquorum.peer import following, history_sender, learner_master
 from trioquorum.peer.learner_master import LearnerPort, disk_records
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
@@ -42,7 +42,7 @@ async def write(client: Client, count: int) -> None:
 
 
 async def test_nobody_waits_for_a_long_history_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (following, learner_master):
+    for module in (following, history_sender, learner_master):
         monkeypatch.setattr(module, "TXNS_PER_CHECKPOINT", AT_ONCE)
     limits = Limits(committed_log_txns_max=2 * MISSED)
     frames: list[int] = []

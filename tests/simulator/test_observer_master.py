@@ -242,8 +242,8 @@ async def test_an_observer_without_any_master_comes_back_with_one(autojump_clock
         assert {"/a", "/b"} <= tree.nodes.keys()
 
 
-async def test_an_observer_that_falls_too_far_behind_comes_back(autojump_clock: MockClock) -> None:
-    """More is committed during its snapshot than is kept: it is dropped, and takes the rest from the snapshot on."""
+async def test_an_observer_that_falls_too_far_behind_gets_the_rest_from_the_log(autojump_clock: MockClock) -> None:
+    """More is committed during its snapshot than its master retains in memory."""
     network = MemoryNetwork()
     async with open_ensemble(
         network, observers=1, observer_masters=[1], settings=SNAPSHOTS_ONLY, limits=LITTLE_KEPT
@@ -260,11 +260,8 @@ async def test_an_observer_that_falls_too_far_behind_comes_back(autojump_clock: 
             for number in range(100, 120):
                 await client.create(f"/{number}", bytes(1000))
             await ensemble.wait_serving()
-            reasons = [it.event.reason for it in events_of(ensemble, LearnerLeft, 1)]
-            assert reasons[0] == "the observer fell behind the retained transactions during synchronization"
-            modes = [it.event.mode for it in events_of(ensemble, LearnerSyncing, 1)]
-            assert modes[0] == "SNAP"
-            assert len(modes) == len(reasons) + 1
+            assert not events_of(ensemble, LearnerLeft, 1)
+            assert [it.event.mode for it in events_of(ensemble, LearnerSyncing, 1)] == ["SNAP"]
             await client.create("/last")
         tree = await assert_all_equal(ensemble)
         assert {"/0", "/119", "/last"} <= tree.nodes.keys()

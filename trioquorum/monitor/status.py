@@ -318,6 +318,8 @@ def _status(target: Target, srvr: str | None, mntr: str | None) -> PeerStatus:
 def _local_problems(numbers: Mapping[str, int]) -> str | None:
     """Describe the local problems (disk, stalls) that a peer's ``mntr`` output shows."""
     found = []
+    if received := numbers.get("sync_received_bytes"):
+        found.append(f"is catching up: has received {received / (1 << 20):,.1f} MiB so far")
     if numbers.get("disk_nearly_full"):
         found.append("its disk is nearly full")
     if (hangs_ms := numbers.get("pending_flush_ms", 0)) > HANGING_FLUSH_MS:

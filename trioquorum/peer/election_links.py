@@ -543,6 +543,15 @@ class LinkOutbox:
         """Return the number of unsent frames."""
         return len(self._queue.frames)
 
+    @property
+    def used_fraction(self) -> float:
+        """How full the queue is; infinite once it has overflowed."""
+        return math.inf if self._queue.overflowed else self._queue.used_fraction()
+
+    def reset(self) -> None:
+        """Discard everything queued, and recover from an overflow. Only valid before ``send_to``."""
+        self._queue.reset()
+
     async def send_to(self, link: Link) -> None:
         """Send queued frames until the link fails.
 
@@ -553,7 +562,7 @@ class LinkOutbox:
         gathering = link if isinstance(link, GatheringLink) else None
         queue = self._queue
         try:
-            with self.unless_full():
+            with self._unless_full():
                 while True:
                     if nowait is not None:
                         await nowait.send_rest()
@@ -569,7 +578,7 @@ class LinkOutbox:
             queue.send_nowait = None
 
     @contextmanager
-    def unless_full(self) -> Iterator[None]:
+    def _unless_full(self) -> Iterator[None]:
         """Cancel the enclosed block, which drains or blocks the queue, as soon as the queue overflows.
 
         Raises:

@@ -8,7 +8,9 @@ import trio
 
 from trioquorum.limits import Limits
 
-OVERFLOW_REASON: Final = "send queue overflow: the peer is not reading"
+OVERFLOW_REASON: Final = (
+    "send queue overflow (learner_queue_bytes_max, learner_queue_packets_max): the peer is too slow"
+)
 
 
 class FrameQueue:
@@ -44,11 +46,21 @@ class FrameQueue:
         if self._bytes + len(frame) > self._bytes_max or len(self.frames) >= self._frames_max:
             self.overflowed = True
             self.frames.clear()
+            self._bytes = 0
             self.stuck.cancel(reason=OVERFLOW_REASON)
         else:
             self.frames.append(frame)
             self._bytes += len(frame)
         self.filled.set()
+
+    def used_fraction(self) -> float:
+        """Return how full the queue is, by the tighter of its two bounds."""
+        return max(self._bytes / self._bytes_max, len(self.frames) / self._frames_max)
+
+    def reset(self) -> None:
+        """Discard all frames, and accept new ones again after an overflow."""
+        self.frames.clear()
+        self._bytes, self.overflowed = 0, False
 
     def pop(self) -> bytes:
         """Remove and return the oldest frame; the queue must not be empty."""

@@ -18,7 +18,7 @@ from trioquorum.events import Events, MemoryAvailable, MemoryNearlyFull
 from trioquorum.pipeline.stats import ServerStats
 from trioquorum.process.memory import MemoryUsage
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.growth import NODE_BYTES, GrowthGuard
+from trioquorum.tree.growth import GrowthGuard
 
 POLL_S: Final = 1.0
 RESERVE_BYTES: Final = 256 << 20
@@ -74,8 +74,7 @@ class MemoryMonitor:
     def _is_nearly_full(self, usage: MemoryUsage) -> bool:
         used, limit = usage.used_bytes, usage.limit_bytes
         reserve = max(limit // 8, min(limit // 4, RESERVE_BYTES))
-        tree = self._tree()
-        tree_bytes = tree.data_bytes + NODE_BYTES * len(tree.nodes)
+        tree_bytes = self._tree().estimated_bytes
         if used < limit - reserve - reserve // 4:
             self._full_tree_bytes = self._full_used_bytes = 0
             return False

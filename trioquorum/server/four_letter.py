@@ -700,14 +700,22 @@ def answer(shared: ClientSide, word: str, service: Service | None, *, ip: str = 
     elif word in _ALWAYS:
         yield _ALWAYS[word](shared)
     elif service is None:
-        # A stalled disk ends the peer's role, so only this reply can report it.
-        hangs_ms = shared.metrics.hanging_flush_ms() if word == "mntr" else 0
-        refusals = shared.metrics.refusals.lines() if word in ("srvr", "conf") else ""
-        yield NOT_SERVING + (f"zk_pending_flush_ms\t{hangs_ms}\n" if hangs_ms else refusals)
+        yield NOT_SERVING + _why_not_serving(shared, word)
     elif word == "stat":
         yield from statistics(shared, service, names_clients=names_clients(shared.config, ip))
     else:
         yield from _SERVING[word](shared, service)
+
+
+def _why_not_serving(shared: ClientSide, word: str) -> str:
+    """Return the lines after ZooKeeper's "not serving": refusals, a hung flush, or the progress of a sync."""
+    if word != "mntr":
+        return shared.metrics.refusals.lines() if word in ("srvr", "conf") else ""
+    values = {
+        "pending_flush_ms": shared.metrics.hanging_flush_ms(),
+        "sync_received_bytes": shared.metrics.sync_received_bytes,
+    }
+    return "".join(f"zk_{name}\t{value}\n" for name, value in values.items() if value)
 
 
 def _imok(shared: ClientSide) -> str:

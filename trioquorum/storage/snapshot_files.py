@@ -19,7 +19,7 @@ transaction after the snapshot's zxid is replayed over it, and sets the same val
 
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, Self
 
 import msgspec
 import trio
@@ -71,8 +71,13 @@ def sorted_by_zxid(names: Iterable[str], prefix: str) -> list[tuple[int, str]]:
 
 
 CANDIDATES_MAX: Final = 100
-READ_BYTES: Final = 32 << 10
+READ_BYTES: Final = 1 << 20
+"""Each read goes through a thread, so it should be large."""
+PARSE_BYTES: Final = 32 << 10
 """Small enough that parsing a chunk of small nodes blocks the event loop for about a millisecond."""
+
+INCOMING: Final = "incoming-snapshot"
+"""The temporary file that holds a leader's snapshot until it is complete, if the tree in memory is large."""
 
 _TAIL: Final = b"\0\0\0\1/"
 _SIZE_MIN: Final = 10
@@ -195,16 +200,36 @@ async def _load(disk: Disk, name: str, tree: DataTree) -> SnapshotParser:
     parser = SnapshotParser(tree)
     unpacking = unpacker(name)
     packed = bool(method_of(name))
-    at = 0
-    while chunk := await disk.read_at(name, at, READ_BYTES):
-        at += len(chunk)
-        for piece in unpacking.unpack(chunk):
-            parser.feed(piece)
-            if packed:
+    async for chunk in FileChunks(disk, name):
+        for at in range(0, len(chunk), PARSE_BYTES):
+            if at:
                 await trio.lowlevel.checkpoint()
+            for piece in unpacking.unpack(chunk[at : at + PARSE_BYTES]):
+                parser.feed(piece)
+                if packed:
+                    await trio.lowlevel.checkpoint()
     unpacking.finish()
     parser.finish()
     return parser
+
+
+class FileChunks:
+    """Iterates over the content of a file in chunks of ``READ_BYTES``."""
+
+    def __init__(self, disk: Disk, name: str) -> None:
+        self._disk = disk
+        self._name = name
+        self._at = 0
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        chunk = await self._disk.read_at(self._name, self._at, READ_BYTES)
+        if not chunk:
+            raise StopAsyncIteration
+        self._at += len(chunk)
+        return chunk
 
 
 async def passes_quick_check(disk: PurgeableDisk, name: str) -> bool:
@@ -228,7 +253,7 @@ async def remove_after(disk: Disk, zxid: int) -> None:
 async def remove_unfinished(disk: Disk) -> None:
     """Remove temporary snapshot files left by a crash."""
     for name in await disk.list():
-        if name.startswith(f"{TEMPORARY}{SNAPSHOT}."):
+        if name.startswith(f"{TEMPORARY}{SNAPSHOT}.") or name.endswith(INCOMING):
             await disk.remove(name)
 
 
@@ -259,11 +284,16 @@ class History(msgspec.Struct, frozen=True):
 
 
 async def purge(
-    snapshots: PurgeableDisk, logs: PurgeableDisk, keep: int, events: Events, history: History | None = None
+    snapshots: PurgeableDisk,
+    logs: PurgeableDisk,
+    keep: int,
+    events: Events,
+    history: History | None = None,
+    logs_after: int | None = None,
 ) -> None:
     """Delete all but the newest ``keep`` valid snapshots and the logs needed to replay from the oldest of them.
 
-    Older files are also kept if ``history`` retains them.
+    Older files are also kept if ``history`` retains them, and so are the logs after the zxid ``logs_after``.
 
     Raises:
         DiskFailed: a file could not be removed.
@@ -280,7 +310,8 @@ async def purge(
     begun = sorted_by_zxid(await logs.list(), LOG)
     if history is not None:
         oldest = await _oldest_retained(snapshots, logs, found, begun, oldest, history)
-    await _remove_before(snapshots, logs, oldest, _first_log_for(begun, oldest), events, low_space=False)
+    first_log = _first_log_for(begun, oldest if logs_after is None else min(oldest, logs_after))
+    await _remove_before(snapshots, logs, oldest, first_log, events, low_space=False)
 
 
 async def compact(snapshots: PurgeableDisk, logs: PurgeableDisk, events: Events) -> None:

@@ -57,6 +57,8 @@ CHUNK_BYTES: Final = 64 << 10
 
 Record = tuple[int, bytes]
 """zxid and payload."""
+FileOffset = tuple[str, int]
+"""The name of a log file, and an offset between two of its records."""
 
 
 def follows(zxid: int, last: int) -> bool:
@@ -65,15 +67,15 @@ def follows(zxid: int, last: int) -> bool:
 
 
 class FileReader:
-    """Reads the records of one log file, up to ``size`` bytes if given.
+    """Reads the records of one log file, from the record at offset ``start`` and up to ``size`` bytes, if given.
 
     ``at`` is the offset after the last record read. ``before`` is the preceding zxid from the header (0 if absent),
     available after the first read.
     """
 
-    def __init__(self, disk: Disk, name: str, size: int | None = None) -> None:
+    def __init__(self, disk: Disk, name: str, size: int | None = None, start: int = 0) -> None:
         self.name = name
-        self.at = len(HEADER)
+        self.at = max(start, len(HEADER))
         self.before = 0
         self.stop: Stop | None = None
         self._disk = disk
@@ -132,9 +134,20 @@ class LogReader:
     """
 
     def __init__(
-        self, disk: Disk, files: Sequence[str], sizes: Mapping[str, int], zxid: int, *, with_predecessor: bool
+        self,
+        disk: Disk,
+        files: Sequence[str],
+        sizes: Mapping[str, int],
+        zxid: int,
+        *,
+        with_predecessor: bool,
+        skip: FileOffset = ("", 0),
     ) -> None:
-        """Read the records after ``zxid``; ``with_predecessor`` adds the newest record at or before it."""
+        """Read the records after ``zxid``; ``with_predecessor`` adds the newest record at or before it.
+
+        ``skip`` is a position before which there is no wanted record.
+        """
+        self._skip = skip
         self._disk = disk
         self._files = list(reversed(files))
         self._sizes = sizes
@@ -153,7 +166,8 @@ class LogReader:
                 if not self._files:
                     break
                 name = self._files.pop()
-                self._file = FileReader(self._disk, name, self._sizes.get(name))
+                start = self._skip[1] if name == self._skip[0] else 0
+                self._file = FileReader(self._disk, name, self._sizes.get(name), start)
             batch = await self._file.next_batch()
             last = self._held[-1][0] if self._held else self._last
             if not batch:
@@ -287,24 +301,28 @@ class TxnLog:
         first = sum(1 for start, _ in files[1:] if start <= zxid)
         return [name for _, name in files[first:]]
 
-    async def read_after(self, zxid: int) -> LogReader:
+    async def read_after(self, zxid: int, skip: FileOffset = ("", 0)) -> LogReader:
         """Return a reader for all durable records after ``zxid``, which must continue from it without a gap."""
-        return await self._reader(zxid, with_predecessor=False)
+        return await self._reader(zxid, with_predecessor=False, skip=skip)
 
     async def read_from(self, zxid: int) -> LogReader:
         """Return a reader for the newest record at or before ``zxid``, if any, and all later durable records."""
         return await self._reader(zxid, with_predecessor=True)
 
-    async def _reader(self, zxid: int, *, with_predecessor: bool) -> LogReader:
+    async def _reader(self, zxid: int, *, with_predecessor: bool, skip: FileOffset = ("", 0)) -> LogReader:
         files = await self.files_from(zxid)
         sizes = self._sizes()
         begun = [name for name in files if sizes.get(name) != 0]
-        return LogReader(self.disk, begun, sizes, zxid, with_predecessor=with_predecessor)
+        return LogReader(self.disk, begun, sizes, zxid, with_predecessor=with_predecessor, skip=skip)
 
     @property
     def _size(self) -> int:
         """The durable size of the last file."""
         return self._end if self._file is None else self._file.size
+
+    def durable_end(self) -> FileOffset:
+        """Return the position after the last durable record, for a later ``read_after``."""
+        return self._name, self._size
 
     def _sizes(self) -> dict[str, int]:
         """Return the read limit for the open file, which excludes data in flight."""

@@ -23,6 +23,7 @@ from trioquorum.tree import quotas
 from trioquorum.tree.acl import OPEN_ACL_ID, READ_ACL, AclCache
 from trioquorum.tree.child_lists import ChildListCache
 from trioquorum.tree.digest import large_data_record
+from trioquorum.tree.growth import NODE_BYTES
 from trioquorum.tree.node import (
     INLINE_MAX,
     PERSISTED,
@@ -119,6 +120,11 @@ class DataTree:
     def digest(self) -> int:
         """The current digest of all nodes (disk-format §7); 0 unless ``keeps_digest`` is set."""
         return self.nodes.digest
+
+    @property
+    def estimated_bytes(self) -> int:
+        """The approximate memory that the tree takes."""
+        return self.data_bytes + NODE_BYTES * len(self.nodes)
 
     # Loading a snapshot
 

@@ -34,13 +34,13 @@ CUT_BACK: Final[Any] = {
 
 @mutant("quorum-protocol §9", NEXT, "NEWLEADER comes after the history", "no peer skips a commit", kinds=AWAY, seeds=8)
 def sync_leaves_a_transaction_out(patch: pytest.MonkeyPatch) -> None:
-    real = LearnerHandler._send_plan
+    real = LearnerHandler.send_history
 
-    async def leave_out(self: LearnerHandler, plan: SyncPlan) -> None:
+    async def leave_out(self: LearnerHandler, plan: SyncPlan, learner_zxid: int) -> None:
         plan.proposals = plan.proposals[:-2] + plan.proposals[-1:]
-        await real(self, plan)
+        await real(self, plan, learner_zxid)
 
-    patch.setattr(LearnerHandler, "_send_plan", leave_out)
+    patch.setattr(LearnerHandler, "send_history", leave_out)
 
 
 @mutant("quorum-protocol §10", NEXT, "commits follow proposal order", kinds=AWAY, seeds=6, flush_s=0.02)
@@ -58,11 +58,11 @@ def outstanding_proposals_not_forwarded(patch: pytest.MonkeyPatch) -> None:
     "trap 14, ZOOKEEPER-3104", "NEWLEADER comes after the history", "no peer skips a commit", NEXT, kinds=AWAY, seeds=8
 )
 def newleader_overtakes_the_history(patch: pytest.MonkeyPatch) -> None:
-    real = LearnerHandler._send_plan
+    real = LearnerHandler.send_history
 
-    async def overtaken(self: LearnerHandler, plan: SyncPlan) -> None:
+    async def overtaken(self: LearnerHandler, plan: SyncPlan, learner_zxid: int) -> None:
         late, plan.proposals = plan.proposals, []
-        await real(self, plan)
+        await real(self, plan, learner_zxid)
         packets = [
             QuorumPacket(kind, zxid, payload if kind == PacketType.PROPOSAL else None)
             for zxid, payload in late
@@ -71,7 +71,7 @@ def newleader_overtakes_the_history(patch: pytest.MonkeyPatch) -> None:
         if packets:
             self.outbox.put(encode_packets([QuorumPacket(PacketType.NEWLEADER, self._master.service.db.last_zxid)]))
 
-    patch.setattr(LearnerHandler, "_send_plan", overtaken)
+    patch.setattr(LearnerHandler, "send_history", overtaken)
 
 
 @mutant("trap 9, ZOOKEEPER-2355", HISTORY, "history first", "PrefixConsistency", kinds=AWAY, seeds=8)
