@@ -134,3 +134,32 @@ def test_time_in_which_nobody_could_be_heard_is_not_held_against_sessions() -> N
     assert tracker.expired(24_999) == []
     assert tracker.touch(1, 24_500)
     assert tracker.expired(30_000) == [3, 1, 2]
+
+
+@pytest.mark.parametrize("tick_ms", [100, 2000])
+def test_no_session_expires_while_a_reconnect_storm_lasts_and_dead_ones_do_afterwards(tick_ms) -> None:
+    """10,000 clients with a timeout of 10 s return at 200 per second. Session 0 is dead, and so is a new one."""
+    tracker, expired_at, returned = SessionTracker(tick_ms), {}, 0
+    for session in range(10_001):
+        tracker.inherit(session, 10_000, 0)
+    tracker.add(-1, 10_000, 0)
+    for now_ms in range(tick_ms, 60_000, tick_ms):
+        due = min(now_ms // 5, 10_000)
+        # The clients that are back send a ping every four seconds.
+        for session in range(1 if now_ms % 4000 == 0 else returned + 1, due + 1):
+            assert tracker.touch(session, now_ms)
+        returned = due
+        expired_at |= dict.fromkeys(tracker.expired_excluding_pauses(now_ms), now_ms)
+    assert expired_at.keys() == {-1, 0}
+    assert expired_at[-1] == 10_000 + tick_ms
+    assert 50_000 < expired_at[0] <= 50_000 + max(2000, 2 * tick_ms) + tick_ms
+
+
+def test_busy_and_new_sessions_do_not_keep_a_dead_inherited_one_alive() -> None:
+    tracker = SessionTracker(1000)
+    for session in range(10):
+        tracker.inherit(session, 4000, 0)
+    for now_ms in range(1000, 6000, 1000):
+        for session in [*range(1, 10), *range(now_ms, now_ms + 100)] * 5:
+            tracker.add(session, 4000, now_ms)
+        assert tracker.expired_excluding_pauses(now_ms) == ([0] if now_ms == 5000 else [])

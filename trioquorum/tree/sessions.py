@@ -11,12 +11,16 @@ outlive its session.
 A session's owner is the peer that validated it last. Requests through any other peer are refused; otherwise requests
 from an old connection could overtake those from the new one.
 
+After an election, thousands of TLS handshakes may take longer than a session timeout. So the sessions that a new leader
+has inherited do not expire while a reconnect storm lasts. Each session counts only once, so the storm always ends.
+
 A timer per session would have to be reset by every request. Deadlines are rounded up to ticks instead, so most touches
 change nothing.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Final
 
 import msgspec
@@ -26,6 +30,10 @@ from trioquorum.wire.records import CONTAINER_OWNER
 
 LOCAL_SESSION: Final[object] = "a session that only its peer knows"
 """The owner of requests from local sessions, which the leader does not track (§17.9); compared by ``is``."""
+
+STORM_RECONNECTS: Final = 20
+STORM_WINDOW_MS: Final = 2000
+"""A reconnect storm lasts while that many inherited sessions return within this time, or two ticks if that is more."""
 
 
 class SessionTracker:
@@ -40,6 +48,7 @@ class SessionTracker:
         self._sessions: dict[int, _Session] = {}
         self._buckets: dict[int, set[int]] = {}
         self._checked_ms = 0
+        self._returns_ms: deque[int] = deque(maxlen=STORM_RECONNECTS)  # when inherited sessions last reconnected
 
     def __contains__(self, session: int) -> bool:
         return session in self._sessions
@@ -56,11 +65,19 @@ class SessionTracker:
         self._sessions[session] = _Session(timeout_ms, deadline)
         self._buckets.setdefault(deadline, set()).add(session)
 
+    def inherit(self, session: int, timeout_ms: int, now_ms: int) -> None:
+        """Start tracking a session of an earlier term, whose client has yet to reconnect."""
+        self.add(session, timeout_ms, now_ms)
+        self._sessions[session].inherited = True
+
     def touch(self, session: int, now_ms: int, timeout_ms: int | None = None) -> bool:
         """Extend the deadline of an active session. Return False if it is unknown, expired or closing."""
         known = self._sessions.get(session)
         if known is None or known.closing:
             return False
+        if known.inherited:
+            known.inherited = False
+            self._returns_ms.append(now_ms)
         if timeout_ms is None:
             timeout_ms = known.timeout_ms
         else:
@@ -108,7 +125,20 @@ class SessionTracker:
         if paused_ms > self._tick_ms:
             self.postpone(paused_ms, now_ms)
         self._checked_ms = now_ms
+        returns = self._returns_ms
+        if len(returns) == STORM_RECONNECTS and now_ms - returns[0] <= max(STORM_WINDOW_MS, 2 * self._tick_ms):
+            self._spare_inherited(now_ms)
         return self.expired(now_ms)
+
+    def _spare_inherited(self, now_ms: int) -> None:
+        """Move the passed deadlines of inherited sessions to the next tick."""
+        next_tick = self._deadline(now_ms)
+        for deadline in [due for due in self._buckets if due <= now_ms]:
+            for session in [each for each in self._buckets[deadline] if self._sessions[each].inherited]:
+                known = self._sessions[session]
+                self._leave_bucket(session, known)
+                known.deadline_ms = next_tick
+                self._buckets.setdefault(next_tick, set()).add(session)
 
     def postpone(self, by_ms: int, now_ms: int) -> None:
         """Extend all deadlines by a process pause of ``by_ms``, but no further than a touch would."""
@@ -186,6 +216,7 @@ class _Session(msgspec.Struct, gc=False):
     deadline_ms: int
     closing: bool = False
     owner: object = None
+    inherited: bool = False
 
 
 class TouchTable:
