@@ -33,6 +33,8 @@ EVALUATED = [
     "[ -f {file}.missing ] && . {file}.missing",
     "# JVMFLAGS={o}\necho JVMFLAGS={o} >&2; ulimit -n 100",
     'case "$HOSTNAME" in\n  a|b) Y=1 ;;\n  *) Y=2 ;;\nesac\nJVMFLAGS={o}',
+    'if [[ "$A" == a || ( "$B" < b && $C =~ ^(c|d)$ ) ]]; then Y=1; fi\nJVMFLAGS={o}',
+    '"$JAVA_HOME/no/java" -version 2>&1 | grep 17\nJVMFLAGS={o}',
     "function unused {{ Y=1; }}\nJVMFLAGS={o}",
 ]
 NOT_EVALUATED = [

@@ -102,7 +102,7 @@ class Shell:
             self._exports_all = True
         elif name in _RUNS_CODE or name in self._functions:
             raise _cannot_evaluate(where, name)
-        elif UNKNOWN in name or UNSET in name or name.split() != [name] or _ELEMENT_ASSIGNMENT.match(name):
+        elif _may_be_builtin(name) or _ELEMENT_ASSIGNMENT.match(name):
             raise _cannot_evaluate(where, "this command")
 
     def _include(self, path: str, where: str, *, conditional: bool) -> None:
@@ -187,6 +187,11 @@ class Shell:
         return _PART.sub(replace, text)
 
 
+def _may_be_builtin(name: str) -> bool:
+    """Return whether an expanded command name is too uncertain to rule out a builtin. A path names a program."""
+    return UNKNOWN in name or name.split() != [name] or (UNSET in name and "/" not in name)
+
+
 def _cannot_evaluate(where: str, what: str) -> ConfigError:
     return ConfigError(
         f"{where}: only a shell could tell what {what} does, and it may set security options; write them out as "
@@ -233,6 +238,7 @@ _PART: Final = re.compile(
 )
 _TOKEN: Final = re.compile(
     r"(?P<blank>(?:[ \t\r]|\\\r?\n)+)|(?P<comment>\#[^\n]*)|(?P<heredoc>\d?<<(?!<))"
+    r"|(?P<test>\[\[\s.*?\s\]\])"
     rf"|(?P<function>(?:function\s+)?(?P<function_name>[\w.:-]+)[ \t]*\([ \t]*\))"
     r"|(?P<redirection>&>>?|\d?(?:<<<|[<>]&|>>|[<>]))|(?P<operator>&&|\|\||;;|[;&|()\n])"
     rf"|(?P<word>(?:{re.sub(r'[?]P<[a-z]+>', '?:', _PART.pattern)}|[^\s;&|()<>'\"\\`])+)|(?P<invalid>.)",
@@ -262,6 +268,8 @@ def _commands(text: str, source: str) -> Iterator[_Command]:
             raise _cannot_evaluate(f"{source}:{line}", "a here-document" if kind == "heredoc" else "an unmatched quote")
         if kind == "function":
             yield _Command(f"{source}:{line}", ["function", token["function_name"]], is_conditional)
+        elif kind == "test":  # Its operators are not the shell's, but its words are expanded.
+            words += ["[[", token[0]]
         elif kind == "word" and not is_redirected:
             words.append(token[0])
         elif kind == "operator":
