@@ -446,8 +446,8 @@ def lock_file(fd: int) -> None:
         os.lseek(fd, _LOCK_OFFSET, os.SEEK_SET)
         try:
             msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
-        except PermissionError as error:
-            raise BlockingIOError(errno.EAGAIN, error.strerror) from None
+        except OSError:  # Windows reports EACCES, and Wine no error number at all.
+            raise BlockingIOError(errno.EAGAIN, "the file is locked") from None
     else:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 

@@ -11,8 +11,12 @@ from contextlib import contextmanager
 import pytest
 import trio
 from kazoo.client import KazooClient
+from typer.testing import CliRunner
 
+from trioquorum.cli import app
+from trioquorum.errors import StorageError
 from trioquorum.local.ensemble import PeerProcesses, lay_out, peers_toml
+from trioquorum.storage.disk import RealDisk
 
 pytestmark = [pytest.mark.long, pytest.mark.realtime]
 
@@ -116,8 +120,21 @@ def test_three_durable_peers_survive_a_killed_leader(tmp_path, serve):
         assert [client.get(path)[0] for path in paths] == [VALUE] * len(paths)
     assert "znode_count" in get(f"{old.admin}/metrics")
     assert len(list((tmp_path / f"data {old.id}").rglob("snapshot.*"))) > 1
-    assert re.search(rb"is in use by process \d+", cli("serve", "--port", 0, "--data-dir", tmp_path / "data 1", code=3))
-    cli("backup", "--peers", tmp_path / "peers.toml", tmp_path / "backup")
+
+
+def test_running_server_holds_its_data_directory_and_can_be_backed_up(tmp_path, serve):
+    (spec,) = lay_out(1, 0)
+    (tmp_path / "peers.toml").write_text(peers_toml([spec]))
+    serve(spec)
+    wait_for(lambda: role(spec))
+    with connected(spec) as client:
+        client.create("/a", VALUE)
+    with pytest.raises(StorageError, match=r"is in use by process \d+"):
+        RealDisk(tmp_path / "data 1" / "version-2")
+    options = ["--data-dir", tmp_path / "data 1", tmp_path / "backup"]
+    result = CliRunner().invoke(app, ["backup", *map(str, options)], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    assert list((tmp_path / "backup").rglob("snapshot.*"))
 
 
 def test_znode_commands(zookeeper):
