@@ -19,6 +19,7 @@ LONGEST_TURN_S = 8
 TROUBLE_S = 15
 CLIENTS = 4
 CALM_S = 10
+LONG_TURN_RATE = 0.08
 BREAK_RATE = 0.03
 FLUSH_S = 0.01
 """So writes take a while, and some are given up meanwhile."""
@@ -46,7 +47,7 @@ class World:
 
     def moment(self):
         """Mostly short; sometimes longer than a session that hears nothing."""
-        return 4 if self.random.random() < 0.08 and self.changing else 0.05
+        return 4 if self.random.random() < LONG_TURN_RATE and self.changing else 0.05
 
     def client(self, number):
         return self.ensemble.client(node=f"c{number}", session_timeout_ms=8000 if self.gentle else 2000)

@@ -213,6 +213,10 @@ def test_leader_only_runs_on_the_leader_alone(backend, zookeeper):
         on_first, on_second = (each.leader_only(api.work(token)) for each in (first, second))
         before = first.place.token
         assert (await api.do(on_first()), await api.do(on_second())) == (before, None)
+        listeners = len(first.place._hold.listeners)
+        for _ in range(3):
+            await api.do(on_first())
+        assert len(first.place._hold.listeners) == listeners
         await api.do(first.close())
         await until(api, lambda: second.leads)
         assert await api.do(on_first()) is None
@@ -298,6 +302,25 @@ def test_closed_clients_are_freed(zookeeper):
             blocking.Election(client, "/leader").start()
     del listener, client
     wait_until("they are freed", lambda: gc.collect() >= 0 and not listeners)
+
+
+def test_a_program_exits_although_a_daemon_thread_holds_a_lock(zookeeper):
+    """The session is left to expire, because that thread runs until the process is gone."""
+    program = """if True:
+        import contextlib, sys, threading
+        from trioquorum.client.blocking import Client, Lock, TreeCache
+        client, stack = Client(sys.argv[1], session_timeout_ms=40_000).start(), contextlib.ExitStack()
+        stack.enter_context(TreeCache(client, "/").kept())
+        def hold(client, held, never):
+            with Lock(client, "/lock").held():
+                held.set()
+                never.wait()
+        held = threading.Event()
+        threading.Thread(target=hold, args=(client, held, threading.Event()), daemon=True).start()
+        held.wait()
+    """
+    subprocess.run([sys.executable, "-c", program, zookeeper.hosts], timeout=30, check=True)
+    assert len(zookeeper.tree("/lock")) == 1
 
 
 def test_a_program_that_never_leaves_its_block_releases_its_lock_at_exit(zookeeper):

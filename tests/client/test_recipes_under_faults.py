@@ -42,6 +42,7 @@ async def nothing(*_):
 
 def goes_on_without_a_session(patch):
     patch.setattr(lease, "LEASE_SHARE", 1000.0)
+    patch.setattr("tests.client.fault_scenarios.LONG_TURN_RATE", 1.0)  # Only a long turn can outlast its session.
 
 
 def forgets_a_node_whose_answer_was_lost(patch):

@@ -11,7 +11,7 @@ import math
 import os
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from os import PathLike
 from pathlib import Path
@@ -39,7 +39,7 @@ from trioquorum.peer.run import Surroundings
 from trioquorum.peer.shared_port import ELECTION, QUORUM, open_shared_port
 from trioquorum.portable import lock_file, open_file, unlock_file
 from trioquorum.process.program_log import LOGGER, log_events
-from trioquorum.process.trio_thread import TrioThread
+from trioquorum.process.trio_thread import ThreadEnded, TrioThread
 from trioquorum.transport import LOOPBACK, WILDCARD_HOSTS, Address
 from trioquorum.wire.sasl import DigestClient
 
@@ -55,6 +55,8 @@ INIT_LIMIT_MS: Final = 60_000
 RECONNECT_DELAY_MS: Final = 100
 STANDBY_POLL_S: Final = 0.1
 REBIND_DELAY_S: Final = 1.0
+STOP_DELAY_S: Final = 0.1
+"""Time for the successor of a lock that this instance has released to confirm its lease, before a handover."""
 
 SASL_USER: Final = "cluster"
 LOCK_FILE: Final = "cluster.lock"
@@ -193,12 +195,16 @@ class _PeerHost:
     def __init__(self, config: ServerConfig) -> None:
         self._config = config
         self._failure: BaseException | None = None
+        self._serving = False
         self._thread = TrioThread[None]("trioquorum cluster", self._on_ended)
 
     def start(self) -> None:
         self._thread.start(self._main)
 
     def stop(self) -> None:
+        if self._serving:
+            with suppress(ThreadEnded):
+                self._thread.run(partial(trio.sleep, STOP_DELAY_S))
         self._thread.stop()
 
     def _on_ended(self, failure: BaseException | None) -> None:
@@ -267,6 +273,7 @@ class _PeerHost:
                 addresses: list[Address] = await nursery.start(serve_with_handover, config, events, env, name="peer")
                 unfinished.write_text(f"{addresses[0].port}\n", encoding="utf-8")
                 unfinished.replace(port_file)
+                self._serving = True
                 report_started()
         finally:
             port_file.unlink(missing_ok=True)
