@@ -34,7 +34,7 @@ class Api:
         self.r = blocking if backend == "threads" else recipes
 
     async def sleep(self, seconds):
-        await self.do(time.sleep(seconds) if self.backend == "threads" else anyio.sleep(seconds))
+        await self.do((time.sleep if self.backend == "threads" else anyio.sleep)(seconds))
 
     async def do(self, result):
         return await result if inspect.isawaitable(result) else result
@@ -259,7 +259,7 @@ class Program:
                 self.note(path, "child", statuses={cell: status() for cell, status in self.statuses.items()})
             finally:
                 os._exit(0)
-        os.waitpid(child, 0)
+        await api.in_thread(partial(os.waitpid, child, 0))
 
     async def closes(self, api, path):
         await self.until(api, "close outside")

@@ -151,7 +151,7 @@ class Cluster:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
-        return await self._block.__aexit__(kind, error, trace)
+        return await self._block.__aexit__(kind, error, trace)  # noqa: ASYNC102 - has its own timeouts
 
     @asynccontextmanager
     async def _open(
@@ -186,7 +186,7 @@ class Cluster:
             async with Connection(session, WHOLE_TREE, REQUEST_TIMEOUT_MS, follow=False, wait=wait) as client:
                 yield client
         finally:
-            await call(host.stop)
+            await call(host.stop)  # noqa: ASYNC102 - shielded; the handover has a timeout
 
 
 class _PeerHost:

@@ -122,7 +122,7 @@ async def serve(
         task_status.started(",".join(str(address).partition("://")[2] for address in addresses))
 
 
-async def serve_with_handover(
+async def serve_with_handover(  # noqa: ASYNC128 - ``serve_peer`` reports the start
     config: ServerConfig,
     events: Events,
     env: Surroundings,

@@ -51,6 +51,7 @@ class SharedPort:
             ConnectFailed: the member is down or does not accept such links now; ``CallRefused`` if its members differ.
         """
         link = await self._tcp.connect(Address("tcp", address.host, address.port), frame_bytes_max=frame_bytes_max)
+        accepted = False
         try:
             await cast("ByteLink", link).write(_KINDS[address.scheme] + self._fingerprint)
             reply = await cast("ByteLink", link).read(1)
@@ -58,11 +59,14 @@ class SharedPort:
                 raise CallRefused(f"{address} has a different list of members; give every instance the same list")
             if reply != _ACCEPTED:
                 raise ConnectFailed(f"{address} does not accept such links now")
-        except BaseException as error:
-            await link.aclose()
-            if type(error) is LinkClosed:
-                raise ConnectFailed(str(error)) from None
+            accepted = True
+        except ConnectFailed:
             raise
+        except LinkClosed as error:
+            raise ConnectFailed(str(error)) from None
+        finally:
+            if not accepted:
+                await link.aclose()
         return link
 
     async def serve(self, listener: Listener) -> None:
@@ -129,7 +133,7 @@ async def open_shared_port(me: Address, members: Sequence[Address], frame_bytes_
         raise OSError(error.errno, error.strerror or str(error), str(me)) from None
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(port.serve, listener, name="shared port")
+            nursery.start_soon(port.serve, listener, name="shared port")  # noqa: ASYNC113 - already bound
             yield transports.extended(**dict.fromkeys(_KINDS, port))
             nursery.cancel_scope.cancel()
     finally:

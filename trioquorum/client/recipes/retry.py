@@ -123,10 +123,13 @@ async def _ensure_container(client: Client, path: str) -> None:
     try:
         await client.create(path, container=True, parents=True)
     except RequestFailed as error:
-        if error.code is Code.UNIMPLEMENTED:
-            await ensure(client, path)
-        elif error.code is not Code.NODEEXISTS and error.code not in UNKNOWN:
+        if error.code is Code.NODEEXISTS or error.code in UNKNOWN:
+            return
+        if error.code is not Code.UNIMPLEMENTED:
             raise
+    else:
+        return
+    await ensure(client, path)
 
 
 async def create_numbered(client: Client, folder: str, name: str, data: bytes) -> str:
