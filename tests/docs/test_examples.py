@@ -2,11 +2,13 @@
 
 import os
 import re
+import select
 import shlex
 import signal
-import socket
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -20,10 +22,7 @@ from trioquorum.testing import ZooKeeper
 pytestmark = pytest.mark.realtime
 
 # ----------------------------------------------------------------------------------------------------------------------
-# What the README's first screen tells a newcomer to type works, in a checkout and an environment that are new.
-#
-# It installs plain Python, which takes seconds: ``ops/wheels`` tries what is compiled. The last commands, ``ops/demo``
-# and ``ops/test``, are only looked at.
+# The README's first screen works as printed, in a new checkout and a new virtual environment. Only ports are replaced.
 
 ROOT = Path(__file__).parents[2]
 SHELL = ["bash", "-eu", "-c"]
@@ -52,7 +51,7 @@ def checkout(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def initial_identities() -> dict[str, str]:
+def clean_environment() -> dict[str, str]:
     """The environment of somebody who has installed nothing: no virtual environment is active."""
     active = Path(sys.executable).parent
     path = [folder for folder in os.environ["PATH"].split(os.pathsep) if Path(folder) != active]
@@ -60,47 +59,38 @@ def initial_identities() -> dict[str, str]:
     return {**kept, "PATH": os.pathsep.join(path), "TRIOQUORUM_COMPILE": ""}
 
 
-def is_free(port: int) -> bool:
-    """Whether a server can have ``port``. Nothing is sent to one that has it."""
-    try:
-        socket.create_server(("", port)).close()
-    except OSError:
-        return False
-    return True
-
-
-def python(program: str, checkout: Path) -> bytes:
-    """What a shown program prints."""
-    run = [*SHELL, f"{ACTIVATE}exec python -"]
-    ran = subprocess.run(
-        run, cwd=checkout, env=initial_identities(), input=program.encode(), check=True, stdout=subprocess.PIPE
-    )
-    return ran.stdout
-
-
-def serve_to(client: str, command: str, checkout: Path) -> None:
-    """Start the server that the first screen shows, run the client that it shows, and stop the server."""
-    command = f"{ACTIVATE}exec {command}"
-    with subprocess.Popen([*SHELL, command], cwd=checkout, env=initial_identities(), stderr=subprocess.PIPE) as process:
-        assert process.stderr is not None
-        assert any(b"established" in line for line in process.stderr), "the server ended"
+@contextmanager
+def running(command: str, checkout: Path) -> Iterator[subprocess.Popen[str]]:
+    """Run a command in the new environment, and stop it with Ctrl-C."""
+    words = [*SHELL, f"{ACTIVATE}exec {command}"]
+    with subprocess.Popen(words, cwd=checkout, env=clean_environment(), stdout=subprocess.PIPE, text=True) as process:
         try:
-            assert python(client, checkout) == b"['report']\n"
+            yield process
         finally:
-            process.send_signal(signal.SIGTERM)
-            process.stderr.read()
-    assert process.returncode == 0
+            process.send_signal(signal.SIGINT)
+            process.communicate(timeout=60)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)  # an index far away
-def test_the_first_screen_works_as_printed(checkout: Path) -> None:
-    (_, install), (_, program), (_, serve), (_, client), (_, scripts) = first_screen()
-    subprocess.run([*SHELL, install], cwd=checkout, env=initial_identities(), check=True)
-    assert python(program, checkout) == b"['leader-0000000000']\n"
-    if is_free(2181):  # else this machine has a server, which is left alone
-        serve_to(client, serve.strip(), checkout)
-    assert re.findall(r"^ops/\w+", scripts, re.MULTILINE) == ["ops/demo", "ops/test"]
+def test_first_screen_works_as_printed(checkout: Path) -> None:
+    (_, start), (_, tests), (_, run_tests), (_, service) = first_screen()
+    install, ensemble = start.splitlines()
+    (checkout / "test_config.py").write_text(tests)
+    script = f"{sys.executable} -m venv .venv; {ACTIVATE}{install}; mkdir user; mv test_config.py user; cd user"
+    # An empty pytest.ini keeps pytest from reading the checkout's configuration.
+    script += f"; touch pytest.ini; {run_tests}"
+    subprocess.run([*SHELL, script], cwd=checkout, env=clean_environment(), check=True)
+
+    with running(f"{ensemble} --base-port 0", checkout) as process:
+        assert any("http://" in line for line in process.stdout)
+    assert process.returncode == 0
+
+    members = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    (checkout / "service.py").write_text(re.sub(r"members = .*", f"members = {members}", service))
+    with ExitStack() as stack:
+        outputs = [stack.enter_context(running(f"python service.py {me}", checkout)).stdout for me in members]
+        (leader,), _, _ = select.select(outputs, [], [], 120)
+        assert leader.readline().startswith(f"{members[outputs.index(leader)]} leads with fencing token")
 
 
 # ----------------------------------------------------------------------------------------------------------------------
