@@ -263,8 +263,8 @@ OFTEN: Final = {"snap_count": 8, "snapshots_kept": 1, "snapshot_chunk_bytes": 25
 
 @mutant("disk-format §6", "every snapshot that stays", seeds=4, limits=OFTEN, flush_s=0.02)
 def purge_of_the_log_that_leads_on_from_the_snapshot(patch: pytest.MonkeyPatch) -> None:
-    async def purge(snapshots: Disk, logs: Disk, keep: int, events: Events, history: object) -> None:
-        del events, history
+    async def purge(snapshots: Disk, logs: Disk, keep: int, events: Events, *retained: object) -> None:
+        del events, retained
         *old, (oldest, _) = sorted_by_zxid(await snapshots.list(), SNAPSHOT)
         assert keep == 1
         for _, name in old:

@@ -108,9 +108,9 @@ def one_snapshot_is_enough(patch: pytest.MonkeyPatch) -> None:
     """Until it is damaged."""
     real = snapshot_files.purge
 
-    async def purge(files: PurgeableDisk, logs: PurgeableDisk, keep: int, events: Events, history: Any = None) -> None:
+    async def purge(files: PurgeableDisk, logs: PurgeableDisk, keep: int, events: Events, *retained: Any) -> None:
         del keep
-        await real(files, logs, 1, events, history)
+        await real(files, logs, 1, events, *retained)
 
     patch.setattr(snapshot_files, "purge", purge)
 
