@@ -11,8 +11,9 @@ from playwright.sync_api import Page, sync_playwright
 from tests.browser.conftest import CHROMIUM, RunningEnsemble
 
 LOAD_MS = 25_000
+TIMEOUT_MS = 120_000
 SETTLED_MS = 1500
-WRITES_PER_S = 150
+WRITES_PER_S = 20
 SERVICES = ("orders", "payments", "search")
 
 
@@ -33,6 +34,7 @@ def write(hosts: str, halt: threading.Event) -> None:
 
 def take(page: Page, url: str, folder: Path) -> None:
     """The whole set."""
+    page.set_default_timeout(TIMEOUT_MS)
     page.goto(url)
     leading = page.wait_for_selector(".peer.role-leading.serving")
     assert leading is not None
