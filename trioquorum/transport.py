@@ -70,9 +70,9 @@ class Address(msgspec.Struct, frozen=True, order=True):
         except ValueError as error:
             raise ConfigError(f"{text!r} is not an address: {error}") from None
         if not parts.scheme or not host:
-            raise ConfigError(f"{text!r} is not an address; write it like tcp://127.0.0.1:2181")
+            raise ConfigError(f"{text!r} is not an address; expected a value like tcp://127.0.0.1:2181")
         if port is None and parts.scheme != "memory":
-            raise ConfigError(f"{text!r} has no port; write it like {parts.scheme}://{host}:2181")
+            raise ConfigError(f"{text!r} has no port; expected a value like {parts.scheme}://{host}:2181")
         return cls(parts.scheme, host, port or 0)
 
     def __str__(self) -> str:
@@ -281,7 +281,7 @@ class Transports:
             found = entry_points(group=ENTRY_POINT_GROUP, name=scheme)
             if not found:
                 names = sorted({point.name for point in entry_points(group=ENTRY_POINT_GROUP)})
-                raise ConfigError(f"no transport for {scheme}://; installed are {', '.join(names)}")
+                raise ConfigError(f"no transport for {scheme}://; installed transports: {', '.join(names)}")
             self._by_scheme[scheme] = next(iter(found)).load()()
         return self._by_scheme[scheme]
 

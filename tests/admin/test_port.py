@@ -314,7 +314,7 @@ def test_where_the_port_is(tmp_path: Path) -> None:
         "127.0.0.1:80",
         "http://127.0.0.1:x",
     ):
-        with pytest.raises(ConfigError, match="is not like"):
+        with pytest.raises(ConfigError, match="is not a valid admin URL"):
             settings_of(peer, url=url)
     with pytest.raises(ConfigError, match="must be 8 to 256"):
         settings_of(peer, token="short")

@@ -319,7 +319,7 @@ def test_where_to_must_be_said(source: Path, tmp_path: Path) -> None:
     for empty in (tmp_path, tmp_path / "nowhere"):
         code, _, err = run("import", empty, "--dry-run")
         assert code == 3
-        assert "there is n" in err
+        assert ("no snapshot or log found" if empty.exists() else "no such directory") in err
 
 
 def test_the_images_are_what_they_are() -> None:

@@ -48,14 +48,14 @@ def test_all_begin_with_the_newest_history_and_the_old_one_is_kept(tmp_path: Pat
 def test_damage_is_told_with_the_directory_that_has_it(tmp_path: Path) -> None:
     newest, damaged = lay_out(NEWEST, tmp_path / "a"), lay_out("damaged/flip-middle-txn", tmp_path / "b")
     code, _, err = run("recover", newest, damaged, "--dry-run")
-    assert (code, f"{damaged} does not count, leave it out: log." in err) == (10, True)
+    assert (code, f"{damaged} cannot be used, omit it: log." in err) == (10, True)
 
 
 def test_a_directory_that_is_named_twice_stays_as_it_is(tmp_path: Path) -> None:
     newest = lay_out(NEWEST, tmp_path / "a")
     (tmp_path / "same").symlink_to(newest)
     code, _, err = run("recover", newest, tmp_path / "same", "--yes")
-    assert (code, "same: is named twice" in err) == (2, True)
+    assert (code, "same: is specified twice" in err) == (2, True)
     assert [folder.name for folder in newest.iterdir()] == ["version-2"]
 
 

@@ -198,8 +198,8 @@ def test_options_behind_the_command_are_its_own() -> None:
         (["no-such-command"], 127, "there is no command no-such-command"),
         ([str(Path(__file__))], 126, "cannot be executed"),
         (["--set", "tick_tim_ms=5", "true"], 2, "did you mean tick_time_ms?"),
-        (["--set", "tick_time_ms", "true"], 2, "write it as NAME=VALUE"),
-        (["--env", "A", "true"], 2, "write it as NAME=TEXT"),
+        (["--set", "tick_time_ms", "true"], 2, "expected NAME=VALUE"),
+        (["--env", "A", "true"], 2, "expected NAME=TEXT"),
     ],
 )
 def test_what_cannot_be_run_is_told(words: list[str], code: int, message: str) -> None:

@@ -267,9 +267,9 @@ def test_import_keeps_what_exists_unless_told_to_overwrite(scene, tmp_path):
     [
         ([], "has no znodes"),
         ([{"path": "/a"}], "its parent must come before it"),
-        ([{"path": ""}, {"path": ""}], "in the file twice"),
+        ([{"path": ""}, {"path": ""}], "duplicate path"),
         ([{"path": ""}, {"path": "/../x"}], "the path is invalid"),
-        ([{"path": ""}, {"path": "/a", "acl": ["world"]}], "write it like world:anyone:r"),
+        ([{"path": ""}, {"path": "/a", "acl": ["world"]}], "expected an ACL like world:anyone:r"),
         ([{"path": "", "text": "a", "base64": "YQ=="}], "both"),
         ([{"path": "", "base64": "?"}], "not an export"),
     ],

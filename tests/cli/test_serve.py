@@ -184,13 +184,13 @@ def test_options_that_do_not_go_together(file: str) -> None:
     path = Path(file)
     refused: list[tuple[tuple[Any, ...], str]] = [
         ((7, None, None, None, None), "--peers is missing"),
-        ((None, path, None, None, None), f"--id is missing; say which peer of {file} this is: 7"),
+        ((None, path, None, None, None), f"--id is missing; specify one of the peers in {file}: 7"),
         ((8, path, None, None, None), "there is no peer 8; choose --id from: 7"),
-        ((7, path, path, None, None), "drop --id, --peers and --data-dir"),
-        ((None, None, path, path, None), "drop --id, --peers and --data-dir"),
-        ((7, path, None, None, "tcp://h:1"), "--client and --port are for a standalone server; .* drop them"),
+        ((7, path, path, None, None), "remove --id, --peers and --data-dir"),
+        ((None, None, path, path, None), "remove --id, --peers and --data-dir"),
+        ((7, path, None, None, "tcp://h:1"), "--client and --port are for a standalone server; .* remove them"),
         ((None, None, None, None, "h:one"), "'tcp://h:one' is not an address"),
-        ((7, path, None, None, None, ["tickTime=1"]), "--set is for the keys of a zoo.cfg"),
+        ((7, path, None, None, None, ["tickTime=1"]), "--set overrides keys of a zoo.cfg"),
     ]
     for options, message in refused:
         with pytest.raises(ConfigError, match=message.replace("[", r"\[")):
@@ -208,7 +208,7 @@ def test_a_client_address_needs_no_scheme(text: str, address: str) -> None:
 def test_a_port_alone_is_one_of_loopback() -> None:
     assert serve._client(None, 9) == "tcp://127.0.0.1:9"
     assert serve._client("h:1", None) == "h:1"
-    with pytest.raises(ConfigError, match="--client names a port already; drop --port"):
+    with pytest.raises(ConfigError, match="--client already includes a port; remove --port"):
         serve._client("h:1", 9)
 
 
@@ -225,7 +225,7 @@ def test_set_is_spelt_as_java_spells_it(tmp_path: Path) -> None:
     zoo_cfg.write_text(f"dataDir={tmp_path}\nclientPort=5\n")
     for options, message in [
         (["-Dzookeeper.tickTime=2s"], "--set: zookeeper.tickTime is '2s'; write a whole number"),
-        (["--set", "tickTime"], "--set tickTime: write name=value"),
+        (["--set", "tickTime"], "--set tickTime: expected name=value"),
     ]:
         result = CliRunner().invoke(cli.app, ["serve", "--config", str(zoo_cfg), *options])
         assert (result.exit_code, result.stdout, result.stderr) == (2, "", f"trioquorum: {message}\n")
@@ -359,7 +359,7 @@ def test_no_password_is_shown(tmp_path: Path) -> None:
 def test_what_would_be_refused_ends_with_2(zoo_cfg: Path, tmp_path: Path) -> None:
     result = check(zoo_cfg)
     assert (result.exit_code, result.stdout) == (2, "")
-    assert result.stderr.startswith(f"trioquorum: {tmp_path}/data/myid: is missing; write this server's number")
+    assert result.stderr.startswith(f"trioquorum: {tmp_path}/data/myid: is missing; create it with this server's id")
     assert check(tmp_path / "nothing.toml").exit_code == 2
     wrong = check(zoo_cfg, "--id", 9)
     assert (wrong.exit_code, wrong.stderr) == (2, f"trioquorum: {zoo_cfg}: there is no server.9; choose from 1, 2, 3\n")

@@ -230,7 +230,7 @@ async def test_it_is_watched_struck_and_stopped(tmp_path: Path) -> None:
         await hand.until(state_of(2, "paused"))
         assert await run.stop() == 0
         assert run.said().splitlines() == [
-            "trioquorum: simulating 3 peers in this process, seed 5; what they store is gone at the end"
+            "trioquorum: simulating 3 peers in this process, seed 5; their data is discarded on exit"
         ]
 
 
@@ -278,11 +278,11 @@ async def test_a_port_that_is_taken_at_the_start_ends_it(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        (["--live", "--shrink"], "--shrink does not go with --live"),
-        (["--live", "--minutes", "1"], "--minutes does not go with --live"),
+        (["--live", "--shrink"], "--shrink cannot be combined with --live"),
+        (["--live", "--minutes", "1"], "--minutes cannot be combined with --live"),
         (["--live", "--base-port", "65000"], "choose 1 to"),
-        (["--load", "2"], "--load is for --live"),
-        (["--base-port", "0"], "--base-port is for --live"),
+        (["--load", "2"], "--load requires --live"),
+        (["--base-port", "0"], "--base-port requires --live"),
     ],
 )
 def test_options_that_do_not_go_together(words: list[str], says: str) -> None:

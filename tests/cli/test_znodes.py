@@ -77,7 +77,7 @@ def test_a_tree_is_made_shown_and_deleted(ask):
         (("get", "/a", "--tls-authority", "/none/x"), 2, "/none/x: No such file or directory"),
         (("get", "/a", "--tls-certificate", "/none/x"), 2, "/none/x: No such file or directory"),
         (("get", "/\udcff"), 5, "no znode"),
-        (("acl", "/a", "anyone:r"), 2, "write it like world:anyone:r"),
+        (("acl", "/a", "anyone:r"), 2, "expected an ACL like world:anyone:r"),
         (("set", "/fixed", "1"), 6, "not allowed"),
         (("ls", "a"), 1, "invalid path"),
         (("ls", "--hosts", "nowhere:1:2/"), 2, "is not a server address"),

@@ -171,9 +171,9 @@ def test_a_thread_does_not_wait_for_itself(client):
     with Lock(client, "/lock").held(), Semaphore(client, "/s", 1).held():
         with pytest.raises(TimedOut), Lock(client, "/lock").held(timeout=0.05):
             raise AssertionError
-        with pytest.raises(RuntimeError, match="wait for itself"), Lock(client, "/lock").held():
+        with pytest.raises(RuntimeError, match="would deadlock"), Lock(client, "/lock").held():
             raise AssertionError
-        with pytest.raises(RuntimeError, match="wait for itself"), Semaphore(client, "/s", 1).held():
+        with pytest.raises(RuntimeError, match="would deadlock"), Semaphore(client, "/s", 1).held():
             raise AssertionError
     assert is_free(Lock(client, "/lock").held)
 

@@ -191,7 +191,7 @@ def test_other_servers_while_it_runs(run, zookeeper_ensemble):
             client.set_hosts(",".join(others))
             await client.retry(client.create, "/a")
             assert (client.session, str(client._session.server) in others) == (session, True)
-            with pytest.raises(ConfigError, match="another chroot"):
+            with pytest.raises(ConfigError, match="different chroot"):
                 client.set_hosts("a/app")
 
     run(main)
@@ -225,7 +225,7 @@ def test_errors_name_the_node_and_the_reason(run, zookeeper):
 def test_what_is_no_path_and_no_watch_is_refused_at_once(run, zookeeper):
     async def main() -> None:
         async with connect_tcp(zookeeper.hosts) as client:
-            with pytest.raises(RequestFailed, match="BADARGUMENTS: app: a path begins with /"):
+            with pytest.raises(RequestFailed, match="BADARGUMENTS: app: a path must begin with /"):
                 await client.exists("app")
             with pytest.raises(TypeError, match="not True"):
                 await client.get("/", watch=True)

@@ -299,7 +299,7 @@ def test_without_any_server_a_call_ends_in_time(backend: str) -> None:
 def test_connecting_to_nobody_fails_in_time_and_says_why(backend: str) -> None:
     async def use(server: Server) -> None:
         server.down = True
-        with pytest.raises(ConnectFailed, match=r"no session within 3 s; last try: ConnectFailed: down"):
+        with pytest.raises(ConnectFailed, match=r"no session within 3 s; last attempt: ConnectFailed: down"):
             async with connect(server.dial, server.dial, connect_timeout_ms=3_000):
                 pytest.fail("there is no session")
         assert server.dialled[-1] <= 3
@@ -615,7 +615,7 @@ def test_connect_strings() -> None:
 
 @pytest.mark.parametrize("hosts", ["", "a,,b", "::1", "a:b", "a:1/chroot", ":1", "a:0", "a:65536"])
 def test_bad_connect_strings_are_named(hosts: str) -> None:
-    with pytest.raises(ConfigError, match="write it like"):
+    with pytest.raises(ConfigError, match="expected a value like"):
         parse_hosts(hosts)
 
 

@@ -110,7 +110,7 @@ def test_the_first_line_of_myid_counts(load: Load, tmp_path: Path, text: str) ->
 @pytest.mark.parametrize("text", ["", "one", '"1"', "1 2", "-1", "1.0"])
 def test_a_myid_without_a_number_is_refused(load: Load, tmp_path: Path, text: str) -> None:
     (tmp_path / "data" / "myid").write_text(text)
-    assert refusal(load, tmp_path, ENSEMBLE) == f"data/myid: says {text!r}; write this server's number into it"
+    assert refusal(load, tmp_path, ENSEMBLE) == f"data/myid: contains {text!r}; expected this server's id"
 
 
 # -- The whitelist -----------------------------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ def test_what_zookeeper_passes_over_is_named(load: Load, line: str, message: str
 def test_a_server_that_two_lines_describe_is_refused(load: Load, tmp_path: Path) -> None:
     text = "server.1=zoo1:2888:3888\nserver.1=zoo2:2888:3888\n"
     message = (
-        "zoo.cfg:4: server.1 is zoo2:2888:3888, but zoo.cfg:3 says zoo1:2888:3888; give each a number of its own, or "
+        "zoo.cfg:4: server.1 is zoo2:2888:3888, but zoo.cfg:3 says zoo1:2888:3888; use distinct numbers, or "
         "remove one line"
     )
     assert refusal(load, tmp_path, text) == message
@@ -291,7 +291,7 @@ def test_a_role_may_be_in_capitals(tmp_path: Path) -> None:
     assert me.role == "observer"
     file.write_text(PEER + 'role = "boss"\n')
     with pytest.raises(
-        ConfigError, match=r"peers.toml: peer\[0\].role: 'boss' of peer 1; write participant or observer"
+        ConfigError, match=r"peers.toml: peer\[0\].role: 'boss' of peer 1; expected participant or observer"
     ):
         load_peers_toml(file, 1, tmp_path)
 

@@ -134,12 +134,12 @@ def test_an_option_that_only_a_shell_could_tell_is_refused(
 ) -> None:
     with pytest.raises(ConfigError) as caught:
         load({"java.env": text})
-    assert str(caught.value).startswith(f"{tmp_path}/java.env:{line}: only a shell could tell what {what} is; write")
+    assert str(caught.value).startswith(f"{tmp_path}/java.env:{line}: {what} requires shell evaluation; use")
 
 
 @pytest.mark.parametrize("text", ['JVMFLAGS="$(cat /flags)"', "read JVMFLAGS </flags", ": ${JVMFLAGS:=-Dx=1}"])
 def test_options_that_only_a_shell_could_tell_are_refused(load: Load, tmp_path: Path, text: str) -> None:
-    with pytest.raises(ConfigError, match=r"java.env:1: JVMFLAGS holds options that only a shell could tell; write"):
+    with pytest.raises(ConfigError, match=r"java.env:1: JVMFLAGS holds options that require shell evaluation; write"):
         load({"java.env": text})
 
 

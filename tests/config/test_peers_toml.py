@@ -130,19 +130,31 @@ def test_standalone_is_loopback_with_zookeepers_timeouts() -> None:
         ("= 500", "= 0", "peers.toml: tick_time_ms is 0; it must be at least 1"),
         ("[limits]\nsnap_count = 7", "[throttles]\nconnect_fill_time_ms = 0", TOO_SMALL),
         ("= 7", "= 0", "peers.toml: limits.snap_count is 0; it must be at least 1"),
-        ("= 500", "= ", "peers.toml: is not TOML: Invalid value (at line 3, column 16)"),
+        ("= 500", "= ", "peers.toml: invalid TOML: Invalid value (at line 3, column 16)"),
         ("id = 3", "id = 2", "peers.toml: peer id 2 is used twice; give each peer its own id"),
         ("id = 3", "id = 2147483648", "peers.toml: peer id 2147483648 is out of range; use 0 to 2147483647"),
-        ("id = 3", "id = 257", "peers.toml: peers 1 and 257 would give the same session ids"),
+        ("id = 3", "id = 257", "peers.toml: peers 1 and 257 would generate the same session ids"),
         (":2883", ":3881", "peers.toml: tcp://127.0.0.1:3881 is both election of peer 1 and quorum of peer 3"),
         (":2181", ":2883", "peers.toml: tcp://127.0.0.1:2883 is both client of peer 1 and quorum of peer 3"),
         (":2892", ":2882", "peers.toml: tcp://[::1]:2882 is both quorum of peer 2 and observer master of peer 2"),
-        (":2892", "", "peers.toml: peer[2].observer_master: 'tcp://[::1]' has no port; write it like"),
-        (":2883", "", "peers.toml: peer[0].quorum: 'tcp://127.0.0.1' has no port; write it like tcp://127.0.0.1:2181"),
+        (":2892", "", "peers.toml: peer[2].observer_master: 'tcp://[::1]' has no port; expected a value like"),
+        (
+            ":2883",
+            "",
+            "peers.toml: peer[0].quorum: 'tcp://127.0.0.1' has no port; expected a value like tcp://127.0.0.1:2181",
+        ),
         (":2883", ":0", "peers.toml: quorum of peer 3 is tcp://127.0.0.1 without a port"),
-        ("http:", "ftp:", "peers.toml: peer[1].admin: 'ftp://127.0.0.1:8081' is not like http://127.0.0.1:8081"),
+        (
+            "http:",
+            "ftp:",
+            "peers.toml: peer[1].admin: 'ftp://127.0.0.1:8081' is not a valid admin URL; use e.g. http://127.0.0.1:8081",
+        ),
         ("weight = 2", "weight = -1", "peers.toml: peer 2 has weight -1; it must not be negative"),
-        ("weight = 2", "group = 1", "peers.toml: peer 1 has no group, others have; give every participant one or none"),
+        (
+            "weight = 2",
+            "group = 1",
+            "peers.toml: peer 1 has no group, but others do; assign a group to all participants or to none",
+        ),
         ('["ruok"]', '["ruck"]', "peers.toml: ruck is not a four-letter word of ZooKeeper; remove it"),
     ],
 )
@@ -191,7 +203,7 @@ def test_the_data_of_another_peer(tmp_path: Path) -> None:
 
 
 def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="there is no such file"):
+    with pytest.raises(ConfigError, match="no such file"):
         config.load_peers_toml(tmp_path / "nowhere.toml", 1)
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         config.load_peers_toml(tmp_path, 1)

@@ -156,10 +156,10 @@ def test_sasl_is_demanded(zoo: Zoo, tmp_path: Path) -> None:
         ("enforce.auth.enabled=true", "zoo.cfg:3: enforce.auth.enabled needs enforce.auth.schemes; add"),
         ("enforce.auth.enabled=maybe", "zoo.cfg:3: enforce.auth.enabled is 'maybe'; write true or false"),
         ("sessionRequireClientSASLAuth=true", "zoo.cfg:3: clients must authenticate with the scheme 'sasl'"),
-        ("java.security.auth.login.config={dir}/none", "none: there is no such file"),
+        ("java.security.auth.login.config={dir}/none", "none: no such file"),
         (
             "sasl.serverconfig=Zk\njava.security.auth.login.config={dir}/jaas",
-            "jaas: there is no section Zk; add it, or name another",
+            "jaas: there is no section Zk; add it, or specify a different one",
         ),
         (
             "sessionRequireClientSASLAuth=true\njava.security.auth.login.config={dir}/jaas",
@@ -169,7 +169,7 @@ def test_sasl_is_demanded(zoo: Zoo, tmp_path: Path) -> None:
         ("java.security.auth.login.config={dir}/krb", "krb: section Server needs keyTab="),
         ("java.security.auth.login.config={dir}/cut", "cut:1: expected =, but the file ends"),
         ("java.security.auth.login.config={dir}/odd", "odd:2: expected a login module or }"),
-        ("java.security.auth.login.config={dir}/none;", "none;: there is no such file"),
+        ("java.security.auth.login.config={dir}/none;", "none;: no such file"),
     ],
 )
 def test_zoo_cfg_refused(zoo: Zoo, tmp_path: Path, lines: str, message: str) -> None:
@@ -231,10 +231,10 @@ def test_a_port_for_tls(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ('secure_client = "tls://a:4"', "a client port for TLS needs a key; name its file in tls.key_file"),
+        ('secure_client = "tls://a:4"', "a client port for TLS needs a key; specify its file in tls.key_file"),
         (
             f'secure_client = "tcp://a:4"\n{TLS}',
-            "peer[0].secure_client: 'tcp://a:4'; only secure_client is like tls://",
+            "peer[0].secure_client: 'tcp://a:4'; only secure_client takes an address like tls://",
         ),
         (f"{TLS}client_auth = 'maybe'", "tls.client_auth: 'maybe'; write need, none or want"),
         (f"{TLS}protocols = ['TLSv1.1']", "tls.protocols[0]: 'TLSv1.1'; write TLSv1.2 or TLSv1.3"),
@@ -258,7 +258,10 @@ def test_tls_refused(tmp_path: Path, text: str, message: str) -> None:
 def test_plain_clients_at_an_address_for_tls(tmp_path: Path) -> None:
     (tmp_path / "peers.toml").write_text(PEER.replace("tcp://a:3", "tls://a:3") + TLS)
     message = refusal(lambda: load_peers_toml(tmp_path / "peers.toml", 1, tmp_path), tmp_path)
-    assert message == "peers.toml: peer[0].client: 'tls://a:3'; only secure_client is like tls://127.0.0.1:2281"
+    assert (
+        message
+        == "peers.toml: peer[0].client: 'tls://a:3'; only secure_client takes an address like tls://127.0.0.1:2281"
+    )
 
 
 ZOO_TLS = "ssl.keyStore.location=/key.pem\nssl.trustStore.location=/ca.pem\n"
@@ -315,7 +318,10 @@ def test_zookeepers_defaults_of_tls(zoo: Zoo) -> None:
 @pytest.mark.parametrize(
     ("lines", "message"),
     [
-        ("client.portUnification=true", "zoo.cfg:3: client.portUnification needs a key for TLS; name its file in ssl."),
+        (
+            "client.portUnification=true",
+            "zoo.cfg:3: client.portUnification needs a key for TLS; specify its file in ssl.",
+        ),
         (f"{ZOO_TLS}ssl.clientAuth=maybe", "zoo.cfg:5: ssl.clientAuth is 'maybe'; write none or want or need"),
         (
             f"{ZOO_TLS}ssl.enabledProtocols=TLSv1",
@@ -406,10 +412,16 @@ def test_the_steps_to_sasl(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("sslQuorum=true", "sslQuorum needs a file; name it in ssl.quorum.keyStore.location"),
+        ("sslQuorum=true", "sslQuorum needs a file; specify it in ssl.quorum.keyStore.location"),
         (SASL, "enableSasl needs the users of all peers; add java.security.auth.login.config=FILE"),
-        ("quorum.auth.serverRequireSasl=true", "serverRequireSasl needs quorum.auth.learnerRequireSasl=true; add that"),
-        (f"{SASL}java.security.auth.login.config=/jaas", "there is no section QuorumLearner; add it, or name another"),
+        (
+            "quorum.auth.serverRequireSasl=true",
+            "serverRequireSasl needs quorum.auth.learnerRequireSasl=true; add that setting",
+        ),
+        (
+            f"{SASL}java.security.auth.login.config=/jaas",
+            "there is no section QuorumLearner; add it, or specify a different one",
+        ),
     ],
 )
 def test_what_is_missing_is_named(tmp_path: Path, text: str, message: str) -> None:

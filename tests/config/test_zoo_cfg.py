@@ -311,7 +311,7 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
     config, warnings = load(limits + lines)
     assert warnings == []
     assert {str(spec.client) for spec in config.peers} == {"tcp://127.0.0.1:12181"}
-    message = "zoo.cfg: tcp://127.0.0.1:12181 is both client of peer 1 and client of peer 2; give each its own port"
+    message = "zoo.cfg: tcp://127.0.0.1:12181 is both client of peer 1 and client of peer 2; use distinct ports"
     assert refusal(load, limits + lines.replace("zoo2:2888:3888", "zoo1:2889:3889"), tmp_path) == message
     here = lines.replace("zoo1", "localhost").replace("zoo2:2888:3888", "127.0.0.1:2889:3889")
     assert refusal(load, limits + here, tmp_path) == message
@@ -322,20 +322,20 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
     [
         ("tickTime=2s", "zoo.cfg:11: tickTime is '2s'; write a whole number"),
         ("autopurge.purgeInterval=often", "zoo.cfg:11: autopurge.purgeInterval is 'often'; write hours"),
-        ("electionAlg=1", "zoo.cfg:11: electionAlg is 1; only 3 exists any more"),
+        ("electionAlg=1", "zoo.cfg:11: electionAlg is 1; only 3 is supported"),
         ("ssl.ocsp=true", "zoo.cfg:11: ssl.ocsp enables a protection that is not supported; remove it"),
         (
             "server.four=zoo4:2888:3888",
-            "zoo.cfg:11: server.four names no server or group; write a number after the dot",
+            "zoo.cfg:11: server.four has no server or group id; expected a number after the dot",
         ),
         ("server.4=zoo4:2888", "zoo.cfg:11: server.4 is 'zoo4:2888'; write host:2888:"),
-        ("server.4=zoo4:2888:3888:boss", "zoo.cfg:11: 'boss' is not a role; write participant or observer"),
+        ("server.4=zoo4:2888:3888:boss", "zoo.cfg:11: 'boss' is not a role; expected participant or observer"),
         ("server.4=zoo4:2888:99999", "zoo.cfg:11: 99999 is not a port; use 1 to 65535"),
         (
             "server.4=a:1:2:observer|b:1:2:participant",
-            "zoo.cfg:11: server.4 is observer and participant; write one role",
+            "zoo.cfg:11: server.4 is observer and participant; specify only one role",
         ),
-        ("server.4=a:1:2:boss|b:1:2", "zoo.cfg:11: 'boss' is not a role; write participant or observer"),
+        ("server.4=a:1:2:boss|b:1:2", "zoo.cfg:11: 'boss' is not a role; expected participant or observer"),
         ("server.4=a:1:2|zoo1:2888:2", "zoo.cfg: tcp://zoo1:2888 is both quorum of peer 1 and quorum of peer 4"),
         (
             "server.4=a:1:2;3;4;5",
@@ -345,14 +345,17 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
             "server.4=a:1:2;x:y;4",
             "zoo.cfg:11: server.4 is 'a:1:2;x:y;4'; write host:2888:3888[:observer][;2181[;2281]]",
         ),
-        ("secureClientPort=2281", "zoo.cfg: a client port for TLS needs a key; name its file in ssl.keyStore.location"),
+        (
+            "secureClientPort=2281",
+            "zoo.cfg: a client port for TLS needs a key; specify its file in ssl.keyStore.location",
+        ),
         ("ssl.keyStore.location=k", "zoo.cfg: client certificates need a CA to verify them; set the"),
         ("secureClientPortAddress=h", "zoo.cfg:11: secureClientPortAddress needs a secureClientPort; add"),
         ("server.4=zoo1:2888:3889", "zoo.cfg: tcp://zoo1:2888 is both quorum of peer 1 and quorum of peer 4"),
         ("server.4294967296=a:1:2", "zoo.cfg: peer id 4294967296 is out of range; use 0 to 2147483647"),
-        ("group.1=1:2:9", "zoo.cfg: a group or weight names server 9, but there is no server.9; add or remove it"),
-        ("group.1=1:2\ngroup.2=2", "zoo.cfg:12: server 2 is in two groups; leave it in one"),
-        ("group.1=1", "zoo.cfg: peer 2 has no group, others have; give every participant one or none"),
+        ("group.1=1:2:9", "zoo.cfg: a group or weight refers to server 9, but there is no server.9; add or remove it"),
+        ("group.1=1:2\ngroup.2=2", "zoo.cfg:12: server 2 is in two groups; only one is allowed"),
+        ("group.1=1", "zoo.cfg: peer 2 has no group, but others do; assign a group to all participants or to none"),
         ("maxSessionTimeout=1", "zoo.cfg: the smallest session timeout (4000 ms) is above the largest (1 ms)"),
         ("tickTime=0", "zoo.cfg:11: tickTime is 0; it must be at least 1"),
         ("leader.maxTimeToWaitForEpoch=-2", "zoo.cfg:11: leader.maxTimeToWaitForEpoch is -2; it must be at least -1"),
@@ -364,7 +367,7 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
         ),
         ("DigestAuthenticationProvider.superDigest=s", "zoo.cfg:11: DigestAuthenticationProvider.superDigest is not "),
         ("DigestAuthenticationProvider.digestAlg=X", "zoo.cfg:11: DigestAuthenticationProvider.digestAlg is 'X'; use"),
-        ("peerType=boss", "zoo.cfg:11: peerType is 'boss'; write participant or observer"),
+        ("peerType=boss", "zoo.cfg:11: peerType is 'boss'; expected participant or observer"),
         ("clientPort=none", "zoo.cfg:11: clientPort is 'none'; write a whole number"),
         ("=3", "zoo.cfg:11: has no key before the ="),
         ("a=\\u12", "zoo.cfg:11: \\u is not followed by four hexadecimal digits"),
@@ -418,9 +421,9 @@ def test_observers_need_an_ensemble(load: Loader, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("myid", "message"),
     [
-        (None, "data/myid: is missing; write this server's number"),
-        ("one", "data/myid: says 'one'; write this server's number into it"),
-        ("9", "zoo.cfg: there is no server.9, which data/myid says this is; correct one"),
+        (None, "data/myid: is missing; create it with this server's id"),
+        ("one", "data/myid: contains 'one'; expected this server's id"),
+        ("9", "zoo.cfg: there is no server.9, but data/myid contains that id; correct one of them"),
     ],
 )
 def test_myid(load: Loader, tmp_path: Path, myid: str | None, message: str) -> None:

@@ -395,10 +395,10 @@ def test_every_setting_and_limit_can_be_set_in_both_files(
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("trioquorum.tick_time_ms=1", "trioquorum.tick_time_ms has a name in ZooKeeper; write tickTime"),
-        ("trioquorum.snap_count=1", "trioquorum.snap_count has a name in ZooKeeper; write snapCount"),
+        ("trioquorum.tick_time_ms=1", "trioquorum.tick_time_ms has a ZooKeeper equivalent; use tickTime"),
+        ("trioquorum.snap_count=1", "trioquorum.snap_count has a ZooKeeper equivalent; use snapCount"),
         ("trioquorum.speed=1", "there is no setting 'speed'; remove trioquorum.speed or correct its spelling"),
-        ("trioquorum.redial_ms_min=x", "trioquorum.redial_ms_min is 'x'; write a value of type int"),
+        ("trioquorum.redial_ms_min=x", "trioquorum.redial_ms_min is 'x'; expected a value of type int"),
     ],
 )
 def test_a_wrong_house_name_is_refused(load: Load, line: str, message: str) -> None:

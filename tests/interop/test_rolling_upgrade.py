@@ -72,7 +72,7 @@ def test_nothing_acknowledged_is_lost_and_writes_pause_for_moments(
             gaps["handover"] = writing.longest_ms(began)
             successor = ensemble.leader()
         assert any(
-            "has given its leadership to" in event["reason"] for event in ensemble.events(successor, "state_changed")
+            "has transferred leadership to" in event["reason"] for event in ensemble.events(successor, "state_changed")
         )
         client: KazooClient = ensemble.client(successor)
         client.sync("/")

@@ -42,7 +42,7 @@ def test_nothing_free_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(ensemble, "LOWEST", taken.getsockname()[1])
         monkeypatch.setattr(ensemble, "_EPHEMERAL_RANGE", Path("/nowhere"))
         monkeypatch.setattr(ensemble, "_EPHEMERAL_START", taken.getsockname()[1] + 1)
-        with pytest.raises(OSError, match="no 1 ports are free"):
+        with pytest.raises(OSError, match="cannot find 1 free ports"):
             ensemble.free_ports(1)
 
 

@@ -100,7 +100,7 @@ def test_elections_are_told_apart() -> None:
 
 
 def test_a_leadership_that_was_given_away_is_no_election_without_a_quorum() -> None:
-    told = at((0, 1, looks("leader 2 has given its leadership to peer 3")), (60, 1, serves("follower")))
+    told = at((0, 1, looks("leader 2 has transferred leadership to peer 3")), (60, 1, serves("follower")))
     (election,) = elections_of(told)
     assert summary(election) == "peer 2 took the leadership over; epoch 2 began after 60 ms"
 

@@ -512,8 +512,8 @@ def test_peers_file(found: list[Target], tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        (["--peers", "nowhere.toml"], "nowhere.toml: there is no such file; create it or correct the path"),
-        (["--peers", "a", "--hosts", "b"], "--peers and --hosts both name the servers; give only one"),
+        (["--peers", "nowhere.toml"], "nowhere.toml: no such file; create it or correct the path"),
+        (["--peers", "a", "--hosts", "b"], "--peers and --hosts both specify the servers; use only one"),
         (["--hosts", "a:99999"], "'tcp://a:99999' is not an address: Port out of range 0-65535"),
     ],
 )

@@ -145,7 +145,7 @@ def test_truncate_keeps_what_was(tmp_path: Path) -> None:
     assert dump(kept) == whole
     code, _, err = run("log", "truncate", tmp_path, "--to", goal)
     assert code == 3
-    assert "there already" in err
+    assert "already exists" in err
 
 
 @pytest.mark.parametrize("place", [8, 20], ids=["length", "content"])
@@ -274,7 +274,7 @@ def test_what_is_not_there_is_said(tmp_path: Path) -> None:
     assert "no such file" in err
     code, _, err = run("log", "dump", tmp_path)
     assert code == 3
-    assert "no log in it" in err
+    assert "no log found" in err
 
 
 # ----------------------------------------------------------------------------------------------------------------------

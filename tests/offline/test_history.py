@@ -111,9 +111,9 @@ def test_a_range_is_given_by_zxids_and_times(arguments: tuple[str, ...], zxids: 
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (("p",), "'p' is not a znode path; write it like /app/name"),
-        (("/p", "--from", "yesterday"), "'yesterday' is not a moment; write a zxid (0x100000001)"),
-        (("/p", "--from", "1h", "--since", "1h"), "--since and --from both say where to begin"),
+        (("p",), "'p' is not a znode path; expected a value like /app/name"),
+        (("/p", "--from", "yesterday"), "'yesterday' is not a valid time; expected a zxid (0x100000001)"),
+        (("/p", "--from", "1h", "--since", "1h"), "--since and --from both set the start"),
     ],
 )
 def test_what_makes_no_sense_is_refused(arguments: tuple[str, ...], reason: str) -> None:
@@ -169,4 +169,4 @@ def test_a_chroot_stands_before_paths_of_the_past_too() -> None:
 def test_options_of_the_past_want_a_moment() -> None:
     code, _, err = look("get", "/p", "--data-dir", IMAGES / "ens-leader-loss-s3")
     assert code == 2
-    assert "say when with --at" in err
+    assert "specify the time with --at" in err

@@ -100,7 +100,7 @@ def test_the_local_zone_counts_only_when_it_is_named(local_zone, capsys):
     local_zone("America/Chicago")
     for zone in ("local", "CST"):
         assert resolve_moment(f"2026-01-04 07:00 {zone}", strict=True) == "2026-01-04T13:00:00.000+00:00"
-    with pytest.raises(ConfigError, match="names no time zone"):
+    with pytest.raises(ConfigError, match="has no time zone"):
         resolve_moment("2026-01-04 07:00", strict=True)
     assert resolve_moment("2026-01-04 07:00") == "2026-01-04T07:00:00.000+00:00"
     assert "07:00:00.000 UTC (2026-01-04 01:00:00 CST)" in capsys.readouterr().err

@@ -318,11 +318,11 @@ async def test_a_newer_link_replaces_an_older_one(autojump_clock: MockClock) -> 
 @pytest.mark.parametrize(
     ("first", "reason"),
     [
-        (b"", "not an introduction"),
-        (b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", "not an introduction"),
-        (b"\xff" * 2000, "not an introduction"),
+        (b"", "malformed initial message"),
+        (b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", "malformed initial message"),
+        (b"\xff" * 2000, "malformed initial message"),
         (b"\x00" * 5000, "5000 bytes"),
-        (encode_notification(note(2)), "not an introduction"),
+        (encode_notification(note(2)), "malformed initial message"),
         (encode_hello(Hello(sid=1, address="memory://p1", protocol=2)), "protocol 2"),
         (hello(1), "it claims this peer's own id"),
         (hello(1 << 31), "peer 2147483648: not in the configuration"),

@@ -203,7 +203,7 @@ async def test_both_ends_must_be_of_the_ensemble(tmp_path: Path) -> None:
 @pytest.mark.parametrize("elsewhere", ["10.9.8.7", "10.0.0.0/8"])
 async def test_a_certificate_must_name_its_peer_unless_that_is_switched_off(tmp_path: Path, elsewhere: str) -> None:
     other = tls(tmp_path, elsewhere)
-    with pytest.raises(LinkClosed, match="does not name its address"):
+    with pytest.raises(LinkClosed, match="does not match its address"):
         async with linked(other, other):
             pass
     lenient = tls(tmp_path, elsewhere, hostname_verification=False)
@@ -354,7 +354,7 @@ async def test_a_common_name_counts_where_no_other_is_listed(tmp_path: Path) -> 
     nameless, elsewhere = issued(tmp_path / "a", names=()), issued(tmp_path / "b", names=("10.9.8.7",))
     async with linked(nameless, nameless) as (accepted, _):
         assert await accepted.receive() == b"hello"
-    with pytest.raises(LinkClosed, match=r"its certificate is for 10\.9\.8\.7, and does not name its address"):
+    with pytest.raises(LinkClosed, match=r"its certificate is for 10\.9\.8\.7, and does not match its address"):
         async with linked(elsewhere, elsewhere):
             pass
 

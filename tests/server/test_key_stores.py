@@ -60,9 +60,12 @@ def test_certificates_of_a_jks_need_no_password() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"key_password": "other"}, "key.jks: cannot be used: its checksum is wrong; is the password right?"),
-        ({"key_password": ""}, "key.jks: cannot be used: the key has a different password; is the password right?"),
-        ({"key_file": str(STORES / "trust.jks")}, "trust.jks: holds no private key"),
+        ({"key_password": "other"}, "key.jks: cannot be used: checksum mismatch; check the password"),
+        (
+            {"key_password": ""},
+            "key.jks: cannot be used: the key password differs from the store password; check the password",
+        ),
+        ({"key_file": str(STORES / "trust.jks")}, "trust.jks: contains no private key"),
         ({"trust_file": str(STORES / "trust.p12"), "trust_password": "other"}, "trust.p12: cannot be used: "),
     ],
 )
@@ -82,7 +85,7 @@ def test_without_the_library_its_name_is_told(monkeypatch: pytest.MonkeyPatch) -
 def test_a_store_that_was_cut_off_is_damaged(tmp_path: Path, size: int) -> None:
     cut = tmp_path / "cut.jks"
     cut.write_bytes((STORES / "key.jks").read_bytes()[:size])
-    with pytest.raises(ConfigError, match=r"cut.jks: (cannot be used|holds no private key)"):
+    with pytest.raises(ConfigError, match=r"cut.jks: (cannot be used|contains no private key)"):
         server_context(settings("jks", key_file=str(cut), key_password=""))
 
 

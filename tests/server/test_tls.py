@@ -202,7 +202,7 @@ async def test_certificates_are_not_asked_for(ca: Authority) -> None:
 async def test_a_certificate_may_have_to_name_the_address(ca: Authority) -> None:
     async with serving(settings(ca, client_hostname_verification=True)) as server:
         await (await server.client(ca.client(ca.issue("here.pem", "10.0.0.1", "127.0.0.1")))).assert_alive()
-        reason = "the client's certificate does not name its address"
+        reason = "the client's certificate does not match its address"
         assert await server.is_refused(ca.client(ca.issue("elsewhere.pem", "10.0.0.1"))) == reason
         assert await server.is_refused(ca.client(ca.issue("named.pem", "nowhere.invalid"))) == reason
         await (await server.client(ca.client(ca.issue("local.pem", "localhost")))).assert_alive()
@@ -214,7 +214,7 @@ async def test_a_certificate_may_have_to_name_the_address(ca: Authority) -> None
 async def test_revoked_certificates(ca: Authority, tmp_path: Path) -> None:
     good, bad = ca.issue("good.pem"), ca.issue("bad.pem")
     tls = settings(ca, crl=True)
-    with pytest.raises(ConfigError, match="holds no revocation list"):
+    with pytest.raises(ConfigError, match="contains no revocation list"):
         server_context(tls)
     vouchers = ca.file.read_bytes()
     ca.file.write_bytes(vouchers + ca.revocations(bad))
@@ -374,7 +374,7 @@ async def test_a_handshake_has_its_time(ca: Authority) -> None:
         stream = await server.silent()
         await stream.send_all(b"\x16\x03\x01")
         assert await AsyncRaw(stream).rest() == b""
-        assert server.reasons() == ["no TLS handshake in time"]
+        assert server.reasons() == ["TLS handshake timed out"]
 
 
 async def test_connections_are_counted_with_the_plain_ones(ca: Authority) -> None:

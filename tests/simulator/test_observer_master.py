@@ -327,7 +327,7 @@ async def test_a_silent_observer_is_given_up(autojump_clock: MockClock) -> None:
         await ensemble.wait_serving()
         assert fed_by(ensemble, 4) == ensemble.leader()
         lost = [it.event.reason for it in events_of(ensemble, StateChanged, 4) if it.event.old == "observing"]
-        assert lost[0].startswith("master 1 was silent")
+        assert lost[0].startswith("no heartbeat from master 1")
         ensemble.heal()
         await ensemble.wait_serving()
         await assert_all_equal(ensemble)

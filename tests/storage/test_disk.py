@@ -300,7 +300,7 @@ async def test_a_failed_flush_is_never_tried_again(real: RealDisk, monkeypatch: 
         _fail_flushes(patch, errno.EIO)
         with pytest.raises(DiskFailed, match=r"log\.1 cannot be written: Input/output error"):
             await file.append(b"def")
-    with pytest.raises(DiskFailed, match="failed before"):
+    with pytest.raises(DiskFailed, match="failed earlier"):
         await file.append(b"def")
     assert file.size == 3
     await file.aclose()

@@ -44,7 +44,7 @@ async def test_start(last_zxid: int, files: dict[str, str], accepted: int, curre
 @pytest.mark.parametrize(
     ("last_zxid", "files", "message"),
     [
-        (0x300000003, {"acceptedEpoch": "2", "currentEpoch": "2"}, "the database is of epoch 3"),
+        (0x300000003, {"acceptedEpoch": "2", "currentEpoch": "2"}, "the database is at epoch 3"),
         (0x100000003, {"acceptedEpoch": "2", "currentEpoch": "3"}, "acceptedEpoch is 2 but currentEpoch is 3"),
         (0x100000003, {"currentEpoch": "3"}, "acceptedEpoch is 1 but currentEpoch is 3"),
         (0, {"acceptedEpoch": ""}, "acceptedEpoch contains b''"),

@@ -122,7 +122,7 @@ def test_an_observer_serves_and_does_not_vote() -> None:
 @pytest.mark.parametrize(
     ("act", "message"),
     [
-        (lambda it: it.stop(4), "there is no peer 4; there are 1, 2, 3"),
+        (lambda it: it.stop(4), "there is no peer 4; choose from 1, 2, 3"),
         (lambda it: it.start(1), "peer1 is already running"),
         (lambda it: it.partition([1], [1, 2]), "in two groups"),
         (lambda it: it.wipe(1), "peer1 is running; stop it first"),

@@ -166,7 +166,7 @@ async def test_jitter_comes_from_the_given_random_and_keeps_order(
     first, again, other = await arrivals(1), await arrivals(1), await arrivals(2)
     assert first == again != other
     assert 1.0 <= first[0] < first[-1] <= 1.5
-    with pytest.raises(ValueError, match="Random"):
+    with pytest.raises(ValueError, match="random number generator"):
         network.delay("a", "b", 1.0, jitter_s=0.5)
 
 

@@ -175,10 +175,10 @@ def refused(ensemble: MemoryEnsemble) -> list[str]:
 @pytest.mark.parametrize(
     ("first", "reason"),
     [
-        ([QuorumPacket(P.PING, 0)], "first packet of type 5"),
+        ([QuorumPacket(P.PING, 0)], "unexpected first packet of type 5"),
         ([], "empty frame"),
         ([QuorumPacket(P.FOLLOWERINFO, 0, LearnerInfo(LEADER, 0x10000, 0).encode())], "this peer's own id 2"),
-        ([QuorumPacket(P.FOLLOWERINFO, 0, LearnerInfo(FOLLOWER, 0x10000, 7).encode())], "knows a newer configuration"),
+        ([QuorumPacket(P.FOLLOWERINFO, 0, LearnerInfo(FOLLOWER, 0x10000, 7).encode())], "has a newer configuration"),
     ],
 )
 async def test_who_begins_with_anything_else_is_sent_away(
@@ -240,7 +240,7 @@ async def test_an_observer_that_does_not_fit_its_master(autojump_clock: MockCloc
             if it.peer == 1 and isinstance(it.event, LinkRefused | LearnerLeft) and it.event.reason.startswith("obs")
         ]
         assert reasons == [
-            "observer 4 accepted epoch 9, here it is 1",
+            "observer 4 accepted epoch 9, but this peer is in epoch 1",
             "observer 4 acknowledged 0x700000000 in epoch 1",
         ]
 

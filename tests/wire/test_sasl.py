@@ -124,7 +124,7 @@ def test_wrong_passwords() -> None:
 
 
 def test_a_huge_token() -> None:
-    with pytest.raises(SaslFailed, match="at most"):
+    with pytest.raises(SaslFailed, match="exceeds the limit"):
         challenged().step(GOOD + b"," * TOKEN_BYTES_MAX)
 
 

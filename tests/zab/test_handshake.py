@@ -167,7 +167,7 @@ def test_the_leader_itself_must_have_acknowledged() -> None:
 def test_a_more_recent_learner_is_refused(epoch: int, zxid: int) -> None:
     agreement = decided()
     agreement.ack_epoch(1, 4, 0x400000007)
-    with pytest.raises(PeerProtocolError, match="peer 2 knows more"):
+    with pytest.raises(PeerProtocolError, match="peer 2 is ahead"):
         agreement.ack_epoch(2, epoch, zxid)
     assert agreement.ack_epoch(3, 4, 0x400000007)
     assert agreement.ack_epoch(2, epoch, zxid)  # the question is settled: now it is truncated like everybody
@@ -283,5 +283,5 @@ def test_who_is_missing_is_named() -> None:
     assert agreement.obstacle() is None
     assert not agreement.ack_epoch(2, *EMPTY)
     assert agreement.obstacle() == Obstacle(incomplete=(2,), missing=(1,), best=3)
-    with pytest.raises(PeerProtocolError, match="knows more"):
+    with pytest.raises(PeerProtocolError, match="is ahead of this leader"):
         agreement.ack_epoch(1, *FULL)

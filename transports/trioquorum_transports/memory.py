@@ -57,7 +57,7 @@ class MemoryNetwork:
             ValueError: jitter without ``random``.
         """
         if jitter_s and random is None:
-            raise ValueError("jitter needs a Random to draw from")
+            raise ValueError("jitter requires a random number generator")
         for path in (self._path(a, b), self._path(b, a)):
             path.delay_s, path.jitter_s, path.random = delay_s, jitter_s, random
 
@@ -193,7 +193,7 @@ class MemoryNetwork:
             if not (there.cut or back.cut):
                 listener = self._listeners.get((address.host, address.port))
                 if listener is None:
-                    raise ConnectFailed(f"{address}: nobody listens")
+                    raise ConnectFailed(f"{address}: connection refused")
                 if not listener.full:
                     break
             await self._diallers.park()
@@ -231,7 +231,9 @@ class MemoryLink:
             LocalProtocolError: the frame is larger than the link's limit.
         """
         if len(frame) > self._frame_bytes_max:
-            raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
+            raise LocalProtocolError(
+                f"a frame of {len(frame)} bytes exceeds the link's limit of {self._frame_bytes_max}"
+            )
         await trio.lowlevel.checkpoint()
         invariant(not self._outbox.sender, "one task sends on a link at a time", remote=self._remote)
         while self.send_nowait(frame) is None:
@@ -266,7 +268,7 @@ class MemoryLink:
         """
         inbox = self._inbox
         if inbox.receiver.waiting:
-            raise broken("one task receives on a link at a time", remote=self._remote)
+            raise broken("another task is already receiving on this link", remote=self._remote)
         if self._is_readable():
             await trio.lowlevel.checkpoint()
         else:
@@ -302,7 +304,7 @@ class MemoryLink:
         if len(frame) > self._frame_bytes_max:
             self._close()
             raise PeerProtocolError(
-                f"{self._remote}: a frame of {len(frame)} bytes came, at most {self._frame_bytes_max} are allowed"
+                f"{self._remote}: a frame of {len(frame)} bytes exceeds the receive limit of {self._frame_bytes_max}"
             )
         return frame
 

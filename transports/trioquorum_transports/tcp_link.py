@@ -56,7 +56,7 @@ class TcpLink:
         """
         framed, size = self._framed, len(frame)
         if size > framed.frame_bytes_max:
-            raise LocalProtocolError(f"a frame of {size} bytes for a link that carries {framed.frame_bytes_max}")
+            raise LocalProtocolError(f"a frame of {size} bytes exceeds the link's limit of {framed.frame_bytes_max}")
         await self._charge_burst(size)
         if framed.rest:
             await self.send_rest()

@@ -71,7 +71,9 @@ class WebSocketLink:
             LocalProtocolError: the frame is larger than the link's limit.
         """
         if len(frame) > self._frame_bytes_max:
-            raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
+            raise LocalProtocolError(
+                f"a frame of {len(frame)} bytes exceeds the link's limit of {self._frame_bytes_max}"
+            )
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
             await self._connection.send_message(frame)
@@ -259,7 +261,7 @@ class WebSocketTransport:
                 no certificate.
         """
         if address.scheme == "wss" and self._server_tls is None:
-            raise OSError(errno.EINVAL, "wss:// needs a certificate and its key to listen with")
+            raise OSError(errno.EINVAL, "wss:// needs a certificate and its key to listen")
         listening, bound = await bind(address)
         return WebSocketListener(self, listening, bound, frame_bytes_max)
 

@@ -61,10 +61,10 @@ def check_names(head: Head, settings: AdminSettings) -> None:
     """
     host = head.headers.get("host", "")
     if not _is_known_host(host, settings) and (head.path not in ANY_HOST or head.wants_websocket):
-        raise Refused(421, "this port is not known by that name")
+        raise Refused(421, "the Host header is not allowed")
     origin = head.headers.get("origin")
     if origin is not None and origin not in settings.origins and origin not in (f"http://{host}", f"https://{host}"):
-        raise Refused(403, "pages of that origin are not accepted")
+        raise Refused(403, "requests from this origin are not allowed")
 
 
 def check_remote_access(head: Head, settings: AdminSettings, ip: str) -> None:

@@ -42,7 +42,7 @@ class InProcessListener:
         try:
             await self._offers.send(link)
         except (trio.ClosedResourceError, trio.BrokenResourceError):
-            raise LinkClosed("the peer does not serve clients any more") from None
+            raise LinkClosed("the peer is no longer serving clients") from None
 
     async def accept(self) -> Link:
         """Wait for the next link from the admin port.
@@ -102,7 +102,7 @@ class AdminTransport:
         with trio.move_on_after(within_s):
             await self._listener.offer(link)
             return
-        raise LinkClosed("the peer does not accept new clients now")
+        raise LinkClosed("the peer is not accepting new clients")
 
     def added_to(self, others: Transports) -> Transports:
         """Return ``others`` extended with this transport."""
@@ -155,7 +155,7 @@ class WebSocketClientLink:
         if message is None:
             raise LinkClosed(f"{self._remote}: gone")
         if isinstance(message, str):
-            raise PeerProtocolError(f"{self._remote}: a text message, requests are binary")
+            raise PeerProtocolError(f"{self._remote}: unexpected text message; requests must be binary")
         return len(message).to_bytes(LENGTH_BYTES, "big") + message
 
     async def aclose(self) -> None:

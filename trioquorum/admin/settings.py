@@ -104,11 +104,11 @@ def settings_of(
     if url is None:
         return None
     if token and not TOKEN_CHARS.fullmatch(token):
-        raise ConfigError("the admin token must be 8 to 256 letters, digits or -._~; make another one")
+        raise ConfigError("the admin token must be 8 to 256 letters, digits or -._~; generate a new one")
     host, port = _parse(url)
     if host not in LOOPBACK_HOSTS and not token and not place:
         raise ConfigError(
-            f"{url}: an admin port that others can reach needs a token; give --admin-token-file, or use 127.0.0.1"
+            f"{url}: an admin port that others can reach needs a token; specify --admin-token-file, or use 127.0.0.1"
         )
     known = {origin_of(spec.admin) for spec in config.peers if spec.admin is not None}
     named = {page_origin(each) for each in origins}
@@ -135,7 +135,7 @@ def read_token(file: Path | None) -> str:
         return ""
     token = read_text(file).strip()
     if not token:
-        raise ConfigError(f"{file}: holds no token; write one into it")
+        raise ConfigError(f"{file}: contains no token; add one to the file")
     return token
 
 
@@ -171,5 +171,5 @@ def _parse(url: str) -> tuple[str, int]:
     except ValueError:
         host = port = None
     if not host or port is None or parts.scheme != "http" or parts.path not in ("", "/"):
-        raise ConfigError(f"{url!r} is not like http://127.0.0.1:8081")
+        raise ConfigError(f"{url!r} is not a valid admin URL; use e.g. http://127.0.0.1:8081")
     return host, port

@@ -80,7 +80,7 @@ def check_handshake(head: Head, subprotocol: str) -> None:
     if headers.get("sec-websocket-version") != VERSION or len(headers.get("sec-websocket-key", "")) != KEY_CHARS:
         raise Refused(400, "this is not a WebSocket 13 handshake", fatal=True)
     if subprotocol not in subprotocols(head):
-        raise Refused(400, f"the subprotocol here is {subprotocol}", fatal=True)
+        raise Refused(400, f"expected the subprotocol {subprotocol}", fatal=True)
 
 
 @asynccontextmanager

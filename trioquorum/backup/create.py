@@ -115,7 +115,7 @@ async def _copy_from(
     with trio.move_on_after(CONNECT_LIMIT_S) as limit:
         link = await transports[address.scheme].connect(address, frame_bytes_max=frame_bytes_max)
     if limit.cancelled_caught:
-        raise ConnectFailed("does not answer")
+        raise ConnectFailed("no response")
     try:
         if proofs is not None and isinstance(link, ByteLink):
             await proofs.prove(link)

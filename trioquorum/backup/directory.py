@@ -62,19 +62,19 @@ async def load_directory(data_dir: Path, log_dir: Path | None = None, *, salvage
         except StorageError:
             if not left:
                 raise
-    raise AssertionError("the last try returns or raises")
+    raise AssertionError("unreachable: the last attempt returns or raises")
 
 
 async def _load(folder: Path, log_folder: Path, *, salvage: bool) -> Loaded:
     for each in (folder, log_folder):
         if not each.is_dir():
-            raise StorageError(f"{each}: there is no such directory")
+            raise StorageError(f"{each}: no such directory")
     emitted: list[Event] = []
     events = Events(emitted.append)
     disk = Overlay(folder)
     log_disk = disk if log_folder == folder else Overlay(log_folder)
     if not sorted_by_zxid(await disk.list(), SNAPSHOT) and not sorted_by_zxid(await log_disk.list(), LOG):
-        raise StorageError(f"{folder}: there is neither snapshot nor log in it; specify the data directory")
+        raise StorageError(f"{folder}: no snapshot or log found; specify the data directory")
     load = partial(Database.load, disk, log_disk, Limits(), events, slow_flush_ms=_SLOW_FLUSH_MS)
     db = await load()
     loss = db.completeness.loss

@@ -90,7 +90,7 @@ def _files(data_dir: Path, log_dir: Path | None) -> list[Path]:
     found = []
     for folder, kind in ((files_in(data_dir), SNAPSHOT), (files_in(log_dir or data_dir), LOG)):
         if not folder.is_dir():
-            raise StorageError(f"{folder}: there is no such directory")
+            raise StorageError(f"{folder}: no such directory")
         found += [folder / name for _, name in sorted_by_zxid((file.name for file in folder.iterdir()), kind)]
     return found
 
@@ -105,7 +105,7 @@ async def inspect(data_dir: Path, log_dir: Path | None = None, done: Done = lamb
     """
     files = _files(data_dir, log_dir)
     if not files:
-        raise StorageError(f"{files_in(data_dir)}: there is neither snapshot nor log in it; specify the data directory")
+        raise StorageError(f"{files_in(data_dir)}: no snapshot or log found; specify the data directory")
     logs = await verify([file for file in files if file.name.startswith(LOG)], done)
     report = Report(
         data_dir=str(files_in(data_dir)),

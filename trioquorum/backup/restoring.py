@@ -195,12 +195,10 @@ async def plan_recovery(data_dirs: Sequence[Path], log_dir: Path | None = None) 
             try:
                 loaded = await load_directory(data_dir, log_dir, salvage=True)
             except StorageError as error:
-                raise type(error)(f"{data_dir} does not count, leave it out: {error}") from None
+                raise type(error)(f"{data_dir} cannot be used, omit it: {error}") from None
         found.append(_find_data(data_dir, log_dir, loaded))
     if not found:
-        raise StorageError(
-            f"{data_dirs[0]}: there is no {DATA_FOLDER} in it; name the data directory of a peer that is left"
-        )
+        raise StorageError(f"{data_dirs[0]}: {DATA_FOLDER} not found; specify the data directory of a surviving peer")
     # The currentEpoch of an incomplete replica says nothing about what it still holds.
     chosen = max(found, key=lambda each: (epoch_of(each.zxid) if each.loss else each.current_epoch, each.zxid))
     epoch = min(max(each.accepted_epoch for each in found) + EPOCHS_AHEAD, EPOCH_MAX - 1)

@@ -76,7 +76,7 @@ def backup(
         hosts, file = (None, None) if data_dir is not None and not options.is_explicit else options.names()
         if sum(given is not None for given in (hosts, file, data_dir)) != 1:
             raise ConfigError(
-                "name what to back up with one of --ensemble (or --peers, --config, --hosts) and --data-dir"
+                "specify the backup source with one of --ensemble (or --peers, --config, --hosts) and --data-dir"
             )
         server = None if file is None else _server(file)
         if server is not None and not server.peers:
@@ -157,7 +157,7 @@ def import_(source: Path, *, log_dir: Path | None, to: Path | None, dry_run: boo
 
     with reporting_errors():
         if (to is None) != dry_run:
-            raise ConfigError("give the target with --to, or use --dry-run")
+            raise ConfigError("specify the target with --to, or use --dry-run")
         warnings: list[str] = []
         data_dir = source
         if source.is_file():
@@ -225,7 +225,7 @@ def recover(
     with reporting_errors():
         if log_dir is not None and len(data_dirs) > 1:
             raise ConfigError(
-                "--log-dir goes with one DATA_DIR; recover the newest, and restore a backup of it elsewhere"
+                "--log-dir requires a single DATA_DIR; recover the newest, and restore a backup of it elsewhere"
             )
         plan = trio.run(plan_recovery, data_dirs, log_dir)
         for each in plan.found:

@@ -88,13 +88,13 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         self_or_environment = self if self.admin else self.with_environment()
         given = {"--ensemble": self_or_environment.ensemble, "--hosts": self.hosts}
         if "" in given.values():  # an unset shell variable must not select the local default
-            raise ConfigError("the name of the ensemble is empty; give a connect string, a peers.toml or a zoo.cfg")
+            raise ConfigError("the name of the ensemble is empty; specify a connect string, a peers.toml or a zoo.cfg")
         strings = {option: text for option, text in given.items() if text and not _is_file(text)}
         files = {option: Path(text) for option, text in given.items() if text and option not in strings}
         files |= {option: path for option, path in (("--peers", self.peers), ("--config", self.config)) if path}
         for found in (strings, files):
             if len(found) > 1:
-                raise ConfigError(f"{' and '.join(found)} both name the servers; give only one")
+                raise ConfigError(f"{' and '.join(found)} both specify the servers; use only one")
         return next(iter(strings.values()), None), next(iter(files.values()), None)
 
     def file(self) -> "EnsembleFile | None":
@@ -165,7 +165,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
 
         token = read_token(self.admin_token_file)
         if self.admin and self.peers is not None:
-            raise ConfigError("--peers and --admin both name the admin ports; give only one")
+            raise ConfigError("--peers and --admin both specify the admin ports; use only one")
         if self.admin:
             return [origin_of(url) for url in self.admin], token
         file = self.file()
@@ -180,7 +180,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             raise ConfigError(f"{self.label}: no peer has an admin port, in the file or running; {ENABLE_ADMIN}")
         raise ConnectFailed(
             f"no admin port of {self.label} was found: the servers are down, have none that is reachable from here, "
-            f"or allow neither envi nor conf; name one with --admin URL ({ENABLE_ADMIN})"
+            f"or allow neither envi nor conf; specify one with --admin URL ({ENABLE_ADMIN})"
         )
 
     def as_arguments(self) -> list[str]:
@@ -208,14 +208,14 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         text = "" if self.auth_file is None else read_text(self.auth_file)
         found = [line.partition(":") for line in filter(None, map(str.strip, text.splitlines()))]
         if not all(colon and secret for _, colon, secret in found):
-            raise ConfigError(f"{self.auth_file}: write each identity like digest:name:password")
+            raise ConfigError(f"{self.auth_file}: expected identities like digest:name:password")
         return [(scheme, secret) for scheme, _, secret in found]
 
     def sasl(self) -> tuple[str, str] | None:
         """Return the SASL user name and password, if the auth file has them."""
         found = [secret.partition(":") for scheme, secret in self._identities() if scheme == SASL]
         if len(found) > 1 or not all(password for _, _, password in found):
-            raise ConfigError(f"{self.auth_file}: write one identity like sasl:name:password")
+            raise ConfigError(f"{self.auth_file}: expected one identity like sasl:name:password")
         return (found[0][0], found[0][2]) if found else None
 
     def client(self, session_timeout_ms: int = SESSION_TIMEOUT_MS) -> AbstractAsyncContextManager[Client]:

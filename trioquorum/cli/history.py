@@ -48,7 +48,7 @@ def history(
     """
     with reporting_history_errors(options, path):
         if since and first:
-            raise ConfigError("--since and --from both say where to begin; give one of them")
+            raise ConfigError("--since and --from both set the start; use only one")
         first, last = resolve_moment(since or first), resolve_moment(last)
         query = HistoryQuery(want="changes", path=path, below=below, first=first, last=last, count=count)
         source = PastSource(options, data_dir, log_dir)

@@ -128,7 +128,7 @@ def _settings(lines: Sequence[str]) -> dict[str, Any]:
     for line in lines:
         name, equals, value = line.partition("=")
         if not equals:
-            raise ConfigError(f"--set {line}: write it as NAME=VALUE")
+            raise ConfigError(f"--set {line}: expected NAME=VALUE")
         try:
             found[name.strip()] = tomllib.loads(f"value = {value}")["value"]
         except tomllib.TOMLDecodeError:
@@ -148,7 +148,7 @@ def _variables(zookeeper: "ZooKeeper", more: Sequence[str]) -> dict[str, str]:
     for line in more:
         name, equals, text = line.partition("=")
         if not equals:
-            raise ConfigError(f"--env {line}: write it as NAME=TEXT")
+            raise ConfigError(f"--env {line}: expected NAME=TEXT")
         for word, value in known.items():
             text = text.replace(f"{{{word}}}", value)
         found[name] = text

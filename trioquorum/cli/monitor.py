@@ -60,7 +60,7 @@ def status(
     """Show the state of every peer. Exits with 1 if there is no quorum."""
     try:
         if options.peers is not None and options.hosts is not None:
-            raise ConfigError("--peers and --hosts both name the servers; give only one")
+            raise ConfigError("--peers and --hosts both specify the servers; use only one")
         file = options.file()
         ensemble = quorum_config(file.peers) if file is not None and file.peers else None
         found = trio.run(partial(ensemble_status, options.targets(), ensemble, tls=options.probe_tls()))

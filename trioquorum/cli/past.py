@@ -51,10 +51,10 @@ VERIFY_WAIT_S: Final = 2.0
 DATA: Final = ("data", "data_hex")
 
 WHEN: Final = "a zxid, a time like '2026-05-04 13:20 UTC' or 'yesterday 14:00 CET', or '10m ago'"
-At = Annotated[str | None, typer.Option(metavar="WHEN", help=f"Show the past: {WHEN}.")]
+At = Annotated[str | None, typer.Option(metavar="WHEN", help=f"Read the state at an earlier time: {WHEN}.")]
 DataDir = Annotated[
     Path | None,
-    typer.Option(help="Read the past from this data directory, ZooKeeper's too. Its server may be running."),
+    typer.Option(help="Read history from this data directory (ours or ZooKeeper's). Its server may be running."),
 ]
 DataLogDir = Annotated[Path | None, typer.Option(help="The transaction log directory, if separate from --data-dir.")]
 
@@ -67,7 +67,7 @@ class PastSource:
 
     def __init__(self, options: ConnectionOptions, data_dir: Path | None, log_dir: Path | None) -> None:
         if data_dir is not None and options.admin:
-            raise ConfigError("--data-dir and --admin both name the source of the past; give only one")
+            raise ConfigError("--data-dir and --admin both specify the history source; use only one")
         if data_dir is None and log_dir is not None:
             raise ConfigError("--log-dir needs --data-dir")
         self.options = options
@@ -127,7 +127,7 @@ class PastSource:
         nodes, trailer = await self._tree_in_files(query)
         if not await self._has_witness(client, files, int(trailer["needs"], 16)):
             raise ConfigError(
-                f"nothing proves that {self._data_dir} holds the past of {self.options.label} up to that moment: it "
+                f"cannot verify that {self._data_dir} has the history of {self.options.label} up to that time: it "
                 "may belong to another ensemble, or be out of date; use the admin port or directory of a running peer"
             )
         return nodes, trailer | {"notes": []}
@@ -161,8 +161,8 @@ class PastSource:
                 recent = min((zxid for zxid, _ in files.logs()[-2:]), default=0)
                 if not await self._has_witness(client, files, recent) and await _logged_session(client, files) is None:
                     raise ConfigError(
-                        f"nothing shows that {self._data_dir} belongs to {options.label}: it may be from another "
-                        "ensemble; to read it anyway, do not name an ensemble"
+                        f"cannot verify that {self._data_dir} belongs to {options.label}: it may be from another "
+                        "ensemble; to read it anyway, do not specify an ensemble"
                     )
 
         try:
@@ -191,7 +191,7 @@ class PastSource:
         except ConnectFailed as error:
             advice = "" if ENABLE_ADMIN in str(error) else f"; {ENABLE_ADMIN}"
             raise NoSource(
-                f"the past is read from an admin port, and none answers: {error}{advice}; --data-dir reads a "
+                f"history is read from an admin port, but none responds: {error}{advice}; --data-dir reads a "
                 "server's files instead"
             ) from None
 
@@ -274,7 +274,7 @@ def resolve_moment(text: str, *, strict: bool = False) -> str:
     if moment.assumed_utc and local_offset(moment.time_ms):
         if strict:
             raise ConfigError(
-                f"{text!r} names no time zone, and this machine's is not UTC; write '{text} UTC' or '{text} local'"
+                f"{text!r} has no time zone, and the local one is not UTC; use '{text} UTC' or '{text} local'"
             )
         warn(f"{text!r} is read as {format_time(moment.time_ms, local=True)}; '{text} local' means this machine's zone")
     return datetime.fromtimestamp(moment.time_ms / 1000, UTC).isoformat(timespec="milliseconds")
@@ -319,7 +319,7 @@ def or_past(work: znodes.Work, past_work: Callable[..., None]) -> Callable[..., 
     def run(at: str | None, data_dir: Path | None, log_dir: Path | None, **given: Any) -> None:
         if at is None:
             if data_dir or log_dir:
-                raise typer.BadParameter("--data-dir reads the past; say when with --at")
+                raise typer.BadParameter("--data-dir reads history; specify the time with --at")
             present(**given)
             return
         options = take_connection_options(given)
@@ -337,7 +337,7 @@ def or_past(work: znodes.Work, past_work: Callable[..., None]) -> Callable[..., 
 def _fetch(source: PastSource, at: str, path: str, depth: int | None) -> list[Json]:
     """Return the past znodes and print the caveats. End the command if ``path`` did not exist or is hidden."""
     if not at.strip():
-        raise ConfigError(f"--at is empty; give {WHEN}")
+        raise ConfigError(f"--at is empty; specify {WHEN}")
     nodes, trailer = source.tree(path, at, depth)
     if sys.stderr.isatty():
         typer.echo(f"as of {format_time(trailer['at']['time_ms'], local=True)}, {trailer['at']['zxid']}", err=True)

@@ -50,7 +50,7 @@ async def quota(
     keys = (quotas.COUNT_HARD, quotas.BYTES_HARD) if hard else (quotas.COUNT, quotas.BYTES)
     limits = {key: value for key, value in zip(keys, (count, size), strict=True) if value is not None}
     if (delete and limits) or (hard and not limits):
-        raise ConfigError("give --count or --bytes, perhaps with --hard, or else --delete")
+        raise ConfigError("specify --count or --bytes (optionally with --hard), or --delete")
     await client.sync()
     related = [each for each in await _quota_paths(client) if is_below(each, path) or is_below(path, each)]
     if delete:

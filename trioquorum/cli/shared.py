@@ -43,7 +43,7 @@ def zxid(text: str) -> int:
     try:
         return int(text, 0)
     except ValueError:
-        raise typer.BadParameter(f"{text!r} is not a zxid or id; write it like 0x100000001") from None
+        raise typer.BadParameter(f"{text!r} is not a zxid or id; expected a value like 0x100000001") from None
 
 
 def counted(number: int, thing: str, *, grouped: bool = False) -> str:

@@ -90,7 +90,7 @@ def simulate(
         if live:
             _live(first, peers or LIVE_PEERS, load, base_port)
         if record is not None and seeds != 1:
-            raise ConfigError("--record is for a single run; drop --seeds")
+            raise ConfigError("--record is for a single run; remove --seeds")
         choice = Choice(
             peers=peers,
             safety_s=None if minutes is None else minutes * 60,
@@ -128,9 +128,11 @@ def _check_together(ctx: typer.Context, *, live: bool) -> None:
         if source is None or source.name != "COMMANDLINE":
             continue
         if live and option.name not in (*FOR_BOTH, *FOR_LIVE):
-            raise ConfigError(f"{option.opts[0]} does not go with --live, which runs until Ctrl-C; drop one of them")
+            raise ConfigError(
+                f"{option.opts[0]} cannot be combined with --live, which runs until Ctrl-C; remove one of them"
+            )
         if not live and option.name in FOR_LIVE:
-            raise ConfigError(f"{option.opts[0]} is for --live; add that, or drop it")
+            raise ConfigError(f"{option.opts[0]} requires --live; add --live, or remove the option")
 
 
 def _live(seed: int, peers: int, load: float, base_port: int) -> NoReturn:
@@ -145,7 +147,7 @@ def _live(seed: int, peers: int, load: float, base_port: int) -> NoReturn:
     from trioquorum.testing.seeded import run_in_real_time
 
     specs = lay_out(peers, base_port)
-    notice(f"simulating {counted(peers, 'peer')} in this process, seed {seed}; what they store is gone at the end")
+    notice(f"simulating {counted(peers, 'peer')} in this process, seed {seed}; their data is discarded on exit")
 
     def serving(page: str) -> None:
         hosts = ",".join(f"{spec.client.host}:{spec.client.port}" for spec in specs if spec.client is not None)

@@ -49,7 +49,7 @@ def takeover(
     to: Kind = "ZooKeeper" if back else "trioquorum"
     with reporting_errors():
         if (stop is None) != (start is None) or (stop is not None and not go):
-            raise ConfigError("--stop and --start go together, and with --go")
+            raise ConfigError("--stop and --start must be used together, and require --go")
         steps = _steps(to, stop, start)
         tls = tls_from_options(tls_authority, tls_certificate, any_server=True)
         options = ConnectionOptions(auth_file=auth_file)

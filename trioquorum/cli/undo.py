@@ -51,7 +51,7 @@ def undo(
     options = options.with_environment()
     with reporting_history_errors(options, path):
         if not at.strip():
-            raise ConfigError(f"--at is empty; give {WHEN}")
+            raise ConfigError(f"--at is empty; specify {WHEN}")
         if is_below(options.chroot + path, SYSTEM):
             raise ConfigError(f"{path} belongs to the servers and cannot be restored")
         source, moment = PastSource(options, data_dir, log_dir), resolve_moment(at, strict=True)

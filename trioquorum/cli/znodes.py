@@ -298,7 +298,10 @@ def explained(code: Code, path: str) -> tuple[ClientExit, str]:
                 f"{path}: not allowed; `trioquorum acl` shows the ACL, --auth-file gives your identity",
             )
         case Code.AUTHFAILED:
-            return ClientExit.NOT_ALLOWED, "the servers refuse this identity; write it like digest:name:password"
+            return (
+                ClientExit.NOT_ALLOWED,
+                "the servers refuse this identity; expected a value like digest:name:password",
+            )
         case Code.SESSIONCLOSEDREQUIRESASLAUTH:
             return (
                 ClientExit.NOT_ALLOWED,
@@ -316,7 +319,7 @@ def explained(code: Code, path: str) -> tuple[ClientExit, str]:
 _REFUSALS: Final = {
     Code.NOTEMPTY: "{path} has children; --recursive deletes them, too",
     Code.BADARGUMENTS: "{path}: invalid path or combination of options; a path is like /app/name",
-    Code.INVALIDACL: "{path}: invalid ACL; write it like world:anyone:r",
+    Code.INVALIDACL: "{path}: invalid ACL; expected a value like world:anyone:r",
     Code.NOCHILDRENFOREPHEMERALS: "{path} cannot be created: its parent is ephemeral",
     Code.QUOTAEXCEEDED: "{path}: quota exceeded",
     Code.SESSIONEXPIRED: "the session has expired",
@@ -414,7 +417,7 @@ async def delete(
 ) -> None:
     """Delete a znode."""
     if recursive and version != -1:
-        raise ConfigError("--version applies to a single znode; drop it or --recursive")
+        raise ConfigError("--version applies to a single znode; it cannot be combined with --recursive")
     if dry_run:
         names, found = await context.client.get_children2(path)
         if version not in (-1, found.version) or (names and not recursive):
@@ -527,7 +530,7 @@ def digest(
     """Print the id of a digest user, for an ACL or for super_digest. The password is read from standard input."""
     with reporting_errors():
         if ":" in user or not user:
-            raise ConfigError("give only the user name; the password is read from standard input")
+            raise ConfigError("specify only the user name; the password is read from standard input")
         if algorithm not in hashlib.algorithms_available or algorithm.startswith("shake"):
             raise ConfigError(f"unknown algorithm {algorithm!r}; use sha1, sha256 or sha3_256")
         password = typer.prompt("Password", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline()
@@ -544,7 +547,7 @@ def _value(value: str | None, file: Path | None, context: CommandContext) -> byt
     """
     if file is not None:
         if value is not None:
-            raise ConfigError("give either a value or --file")
+            raise ConfigError("specify either a value or --file")
         return file.read_bytes()
     if value != STANDARD_INPUT:
         return os.fsencode(value or "")

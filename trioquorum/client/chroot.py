@@ -22,7 +22,7 @@ class Chroot(msgspec.Struct, frozen=True):
             RequestFailed: BADARGUMENTS: the path is invalid. A server would only report NONODE.
         """
         if path[:1] != "/":
-            raise RequestFailed(Code.BADARGUMENTS, path, "a path begins with /")
+            raise RequestFailed(Code.BADARGUMENTS, path, "a path must begin with /")
         if "//" in path or "/." in path or (path[-1] == "/" and not numbered):
             _check_segments(path, numbered=numbered)
         if not self.path:

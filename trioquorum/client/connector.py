@@ -163,7 +163,7 @@ def connect(
         ConnectFailed: no session was established within ``connect_timeout_ms``.
     """
     if not dials:
-        raise ConfigError("no server to connect to; give at least one")
+        raise ConfigError("no server to connect to; specify at least one")
     if on_state is not None:
         require_sync(on_state, "on_state")
     login = None if sasl is None else partial(_login, *sasl)

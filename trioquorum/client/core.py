@@ -106,7 +106,7 @@ class Core:
             raise RequestFailed(Code.CONNECTIONLOSS)
         size = len(request.body) + 8
         if size > self._request_bytes_max:
-            raise LocalProtocolError(f"request of {size} bytes; servers take {self._request_bytes_max}")
+            raise LocalProtocolError(f"request of {size} bytes exceeds the server limit of {self._request_bytes_max}")
         if request.op is Op.AUTH:
             request.xid = Xid.AUTH
             self._auths.append(request)

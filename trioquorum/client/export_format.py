@@ -66,7 +66,7 @@ def decode_export(data: bytes, target: str | None = None) -> tuple[str, dict[str
         raise ConfigError(f"not an export of znodes: {error}") from None
     top = file.top if target is None else target
     if top != "/" and not (top and _RELATIVE_PATH.fullmatch(top)):
-        raise ConfigError(f"{top!r} is not a znode path; write it like /app/name")
+        raise ConfigError(f"{top!r} is not a znode path; expected a value like /app/name")
     if not file.znodes:
         raise ConfigError("the file has no znodes")
     nodes: dict[str, Wanted] = {}
@@ -76,7 +76,7 @@ def decode_export(data: bytes, target: str | None = None) -> tuple[str, dict[str
             if not _RELATIVE_PATH.fullmatch(entry.path):
                 raise ConfigError("the path is invalid")
             if path in nodes:
-                raise ConfigError("it is in the file twice")
+                raise ConfigError("duplicate path")
             if entry.path and (path.rpartition("/")[0] or "/") not in nodes:
                 raise ConfigError("its parent must come before it")
             nodes[path] = _wanted(path, entry)
@@ -107,7 +107,7 @@ def parse_acl_entry(text: str) -> Acl:
     """
     found = _ACL_ENTRY.fullmatch(text)
     if found is None:
-        raise ConfigError(f"{text}: write it like world:anyone:r; the letters are {''.join(_LETTERS)}")
+        raise ConfigError(f"{text}: expected an ACL like world:anyone:r; the letters are {''.join(_LETTERS)}")
     return Acl(sum(_LETTERS[letter] for letter in set(found[3])), found[1], found[2])
 
 

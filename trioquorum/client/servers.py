@@ -58,7 +58,7 @@ def split_hosts(text: str) -> tuple[list[tuple[str, int]], Chroot]:
         parts = [part.partition("/") for part in text.split(",")]
         chroots = {f"{slash}{path}".rstrip("/") for _, slash, path in parts}
         if len(chroots) > 1:
-            raise ConfigError(f"{text!r} has several chroots; write one, after the last server")
+            raise ConfigError(f"{text!r} has several chroots; specify only one, after the last server")
         servers, chroot = ",".join(server for server, _, _ in parts), parts[0][2]
     return parse_hosts(servers), parse_chroot(slash + chroot)
 
@@ -67,7 +67,7 @@ def parse_chroot(path: str) -> Chroot:
     """Parse a chroot; raise ``ConfigError`` if it is not a valid path."""
     whole = path.rstrip("/")
     if whole and (not whole.startswith("/") or "//" in whole):
-        raise ConfigError(f"{path!r} is not a valid chroot; write it like /app")
+        raise ConfigError(f"{path!r} is not a valid chroot; expected a value like /app")
     return Chroot(whole)
 
 
@@ -84,7 +84,9 @@ def parse_hosts(hosts: str) -> list[tuple[str, int]]:
             host, port = server.strip(), str(CLIENT_PORT)
         bracketed = host.startswith("[") and host.endswith("]")
         if not host or "/" in server or (":" in host and not bracketed) or not _is_port(port):
-            raise ConfigError(f"{server.strip()!r} in {hosts!r} is not a server address; write it like 127.0.0.1:2181")
+            raise ConfigError(
+                f"{server.strip()!r} in {hosts!r} is not a server address; expected a value like 127.0.0.1:2181"
+            )
         servers.append((host[1:-1] if bracketed else host, int(port)))
     return servers
 

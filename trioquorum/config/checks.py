@@ -58,7 +58,7 @@ def check(config: ServerConfig, source: str) -> None:
             "pip install 'trioquorum[snappy]', or use gz or no compression"
         )
     if config.super_digest.count(":") != (1 if config.super_digest else 0):
-        raise ConfigError(f"{source}: super_digest is not user:digest; make one from the password, or remove it")
+        raise ConfigError(f"{source}: super_digest is not user:digest; generate one from the password, or remove it")
     if config.emulate_353_ttl_nodes and any(spec.id & 0xFF > PEER_ID_353_MAX for spec in config.peers):
         raise ConfigError(
             f"{source}: emulate_353_ttl_nodes mistakes session ids of peers above {PEER_ID_353_MAX} for TTLs; give "
@@ -90,7 +90,8 @@ def check_peers(peers: Iterable[PeerSpec], source: str) -> None:
     peers = tuple(peers)
     if alike := colliding_session_ids(spec.id for spec in peers):
         raise ConfigError(
-            f"{source}: peers {alike[0]} and {alike[1]} would give the same session ids, which begin with the lowest "
+            f"{source}: peers {alike[0]} and {alike[1]} would generate the same session ids, which begin with "
+            "the lowest "
             "byte of the peer's id; change one of them"
         )
     ids: set[int] = set()
@@ -126,7 +127,7 @@ def check_peers(peers: Iterable[PeerSpec], source: str) -> None:
     ungrouped = [spec.id for spec in voters if spec.group is None]
     if ungrouped and len(ungrouped) < len(voters):
         raise ConfigError(
-            f"{source}: peer {ungrouped[0]} has no group, others have; give every participant one or none"
+            f"{source}: peer {ungrouped[0]} has no group, but others do; assign a group to all participants or to none"
         )
 
 
@@ -142,5 +143,5 @@ def _claim(used: dict[str, str], address: Address, machine: str, use: str, sourc
         return
     place = f"{address} of {machine}" if is_loopback(address.host) and not is_loopback(machine) else str(address)
     if place in used:
-        raise ConfigError(f"{source}: {address} is both {used[place]} and {use}; give each its own port")
+        raise ConfigError(f"{source}: {address} is both {used[place]} and {use}; use distinct ports")
     used[place] = use

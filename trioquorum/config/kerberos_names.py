@@ -23,7 +23,7 @@ class NameRules:
         self._rules = list(_RULE.finditer(text))
         try:
             if "".join(rule[0] for rule in self._rules) != text.rstrip():
-                raise ValueError("write DEFAULT or RULE:[n:format](filter)s/old/new/")
+                raise ValueError("expected DEFAULT or RULE:[n:format](filter)s/old/new/")
             for rule in self._rules:
                 _validate(rule)
         except (ValueError, re.error) as error:

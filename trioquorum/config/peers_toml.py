@@ -189,7 +189,7 @@ def _decode(path: Path) -> _PeersFile:
         raise ConfigError(f"{path}: {explain_invalid(str(error))}") from None
     except msgspec.DecodeError as error:
         other = "" if has_tables(text) else "; a zoo.cfg is named with --config"
-        raise ConfigError(f"{path}: is not TOML: {error}{other}") from None
+        raise ConfigError(f"{path}: invalid TOML: {error}{other}") from None
 
 
 def has_tables(text: str) -> bool:
@@ -204,15 +204,19 @@ def _peer_spec(path: Path, index: int, table: _Peer) -> PeerSpec:
         except ConfigError as error:
             raise ConfigError(f"{path}: peer[{index}].{key}: {error}") from None
         if (found.scheme == "tls") != (key == "secure_client"):
-            raise ConfigError(f"{path}: peer[{index}].{key}: {text!r}; only secure_client is like tls://127.0.0.1:2281")
+            raise ConfigError(
+                f"{path}: peer[{index}].{key}: {text!r}; only secure_client takes an address like tls://127.0.0.1:2281"
+            )
         return found
 
     if table.admin is not None and not _is_http(table.admin):
-        raise ConfigError(f"{path}: peer[{index}].admin: {table.admin!r} is not like http://127.0.0.1:8081")
+        raise ConfigError(
+            f"{path}: peer[{index}].admin: {table.admin!r} is not a valid admin URL; use e.g. http://127.0.0.1:8081"
+        )
     role = table.role.lower()
     if role not in get_args(Role):
         choices = " or ".join(get_args(Role))
-        raise ConfigError(f"{path}: peer[{index}].role: {table.role!r} of peer {table.id}; write {choices}")
+        raise ConfigError(f"{path}: peer[{index}].role: {table.role!r} of peer {table.id}; expected {choices}")
     return PeerSpec(
         id=table.id,
         quorum=address("quorum", table.quorum),

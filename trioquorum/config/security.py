@@ -231,7 +231,7 @@ def check_tls(settings: TlsSettings | None, source: str, *, wanted: bool) -> Non
     """
     if settings is None:
         if wanted:
-            raise ConfigError(f"{source}: a client port for TLS needs a key; name its file in tls.key_file")
+            raise ConfigError(f"{source}: a client port for TLS needs a key; specify its file in tls.key_file")
         return
     if settings.client_auth != "none" and not settings.trust_file:
         raise ConfigError(
@@ -251,9 +251,9 @@ def check_auth(settings: AuthSettings, source: str, *, certificates: bool = Fals
         ConfigError: the settings contradict each other.
     """
     if bool(settings.kerberos_keytab) != bool(settings.kerberos_principal):
-        raise ConfigError(f"{source}: kerberos_keytab and kerberos_principal go together; give both")
+        raise ConfigError(f"{source}: kerberos_keytab and kerberos_principal must be set together")
     if settings.kerberos_keytab and settings.sasl_users:
-        raise ConfigError(f"{source}: clients log in by Kerberos or as one of sasl_users; drop one of them")
+        raise ConfigError(f"{source}: Kerberos and sasl_users are mutually exclusive; remove one of them")
     try:
         NameRules(settings.kerberos_name_rules)
     except ConfigError as error:

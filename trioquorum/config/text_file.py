@@ -49,7 +49,7 @@ def read_my_id(data_dir: Path) -> int | None:
     first = read_text(file).strip().partition("\n")[0].strip()
     found = _MY_ID.fullmatch(first)
     if found is None:
-        raise ConfigError(f"{file}: says {first!r}; write this server's number into it")
+        raise ConfigError(f"{file}: contains {first!r}; expected this server's id")
     return int(found[1])
 
 
@@ -57,7 +57,7 @@ def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        raise ConfigError(f"{path}: there is no such file; create it or correct the path") from None
+        raise ConfigError(f"{path}: no such file; create it or correct the path") from None
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
 

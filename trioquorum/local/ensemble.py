@@ -215,7 +215,7 @@ def free_ports(count: int) -> list[int]:
             else:
                 found.append(sock.getsockname()[1])
         else:
-            raise OSError(errno.EADDRINUSE, f"no {count} ports are free", LOOPBACK)
+            raise OSError(errno.EADDRINUSE, f"cannot find {count} free ports", LOOPBACK)
     return found
 
 

@@ -341,7 +341,7 @@ def _stream_response(url: str, path: str, authorization: str, on_object: Callabl
                     on_object(found)
                     ended = "path" not in found
             if not ended:
-                raise ConnectFailed(f"{url}: the answer is truncated")
+                raise ConnectFailed(f"{url}: the response is truncated")
     except BrokenPipeError:
         raise  # Standard output was closed, as by ``head``.
     except (OSError, HTTPException, msgspec.DecodeError) as error:

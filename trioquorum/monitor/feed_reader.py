@@ -67,7 +67,7 @@ class FeedReader:
         try:
             return frames_of(message.encode() if isinstance(message, str) else message)
         except msgspec.DecodeError:
-            raise PeerProtocolError(f"{self.url}: the answer is not a feed") from None
+            raise PeerProtocolError(f"{self.url}: the response is not an event stream") from None
 
     async def history(self, since_seq: int = 0) -> tuple[list[EventFrame], list[Sample]]:
         """Fetch the events and samples that the peer retains. Live frames received meanwhile are dropped.

@@ -26,11 +26,11 @@ def existing(data_dir: Path) -> Path:
     """Return the directory that holds the data files, which must exist.
 
     Raises:
-        StorageError: there is no such directory.
+        StorageError: no such directory.
     """
     folder = files_in(data_dir)
     if not folder.is_dir():
-        raise StorageError(f"{folder}: there is no such directory")
+        raise StorageError(f"{folder}: no such directory")
     return folder
 
 
@@ -172,12 +172,12 @@ def files_of(paths: list[Path], prefix: str) -> list[Path]:
             found.append(path)
             continue
         if not path.is_dir():
-            raise StorageError(f"{path}: there is no such file or directory")
+            raise StorageError(f"{path}: no such file or directory")
         folder = files_in(path)
         inside = [(zxid, file) for file in folder.iterdir() if (zxid := zxid_of(file.name, prefix)) is not None]
         if not inside:
             kind = {LOG: "log", SNAPSHOT: "snapshot"}[prefix]
-            raise StorageError(f"{folder}: there is no {kind} in it; name the file or the data directory")
+            raise StorageError(f"{folder}: no {kind} found; specify the file or the data directory")
         found += [file for _, file in sorted(inside)]
     return found
 

@@ -79,7 +79,7 @@ class HistoryQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             ConfigError: it is invalid, or a moment lies in the future.
         """
         if not validate_path(self.path):
-            raise ConfigError(f"{self.path!r} is not a znode path; write it like /app/name")
+            raise ConfigError(f"{self.path!r} is not a znode path; expected a value like /app/name")
         if self.last:
             parse_moment(self.last, now_ms)
         for text in filter(None, (self.first, self.at)):
@@ -202,7 +202,7 @@ async def _tree(files: Files, query: HistoryQuery, now_ms: int, on_object: Calla
     await replay.begin_at(zxid, until_next=moment.zxid is None)
     notes = replay.notes + await _unconfirmed(replay)
     if not query.current and moment.zxid is None and (replay.next_record or (ZXID_MAX,))[0] > (committed or 0):
-        raise HistoryUnavailable(f"this server is not in a quorum, and knows the past up to {hexadecimal(replay.zxid)}")
+        raise HistoryUnavailable(f"this server is not in a quorum, and its history ends at {hexadecimal(replay.zxid)}")
     if committed is None and replay.next_record is None and replay.zxid < zxid:
         raise HistoryUnavailable(
             f"{hexadecimal(zxid)} is in the future, or these files are out of date: they end at "

@@ -31,7 +31,7 @@ class Files:
         """
         self.snapshot_dir, self.log_dir = (existing(each) for each in (data_dir, log_dir or data_dir))
         if not self.snapshots() and not self.logs():
-            raise StorageError(f"{self.snapshot_dir}: there is neither snapshot nor log in it; name the data directory")
+            raise StorageError(f"{self.snapshot_dir}: no snapshot or log found; specify the data directory")
 
     def snapshots(self) -> list[tuple[int, Path]]:
         """Return the zxid and path of every snapshot, oldest first."""

@@ -173,7 +173,7 @@ async def purge(data_dir: Path, log_dir: Path | None, keep: int, *, dry_run: boo
     ``dry_run`` nothing is removed; the result then assumes that a nearly full disk stays so.
 
     Raises:
-        StorageError: there is no such directory.
+        StorageError: no such directory.
     """
     kind = _DryRunFolder if dry_run else _Folder
     snapshots, logs = (kind(existing(each)) for each in (data_dir, log_dir or data_dir))
@@ -215,7 +215,7 @@ async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = 
     folder = files_in(data_dir)
     kept = folder.with_name(f"{folder.name}.{KEPT}-{zxid:x}")
     if kept.exists():
-        raise StorageError(f"{kept} is there already; move it away")
+        raise StorageError(f"{kept} already exists; move it away")
     with closing(RealDisk(folder)) as disk:
         names = await disk.list()
         reached = _reached(folder, names, zxid)
@@ -226,7 +226,9 @@ async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = 
                 f"{'missing' if oldest is None else hex(oldest)}"
             )
         if not sorted_by_zxid(names, LOG):
-            raise StorageError(f"{folder}: there is no log in it; logs in a folder of their own are cut there")
+            raise StorageError(
+                f"{folder}: no log found; if the logs are in a separate directory, specify that directory"
+            )
 
         def copy(source: str, target: str) -> None:
             shutil.copy2(source, target)

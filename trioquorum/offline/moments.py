@@ -81,7 +81,7 @@ def parse_moment(text: str, now_ms: int, epoch: int = 0) -> Moment:
     except (ValueError, OverflowError, OSError):
         pass
     raise ConfigError(
-        f"{text[:_TEXT_CHARS_MAX]!r} is not a moment; write a zxid (0x100000001), a time like "
+        f"{text[:_TEXT_CHARS_MAX]!r} is not a valid time; expected a zxid (0x100000001), a time like "
         "'2026-05-04 13:20 UTC' or 'yesterday 14:00 CET', or '10m ago'"
     )
 
@@ -121,10 +121,10 @@ def _parse_number(text: str, epoch: int) -> Moment | None:
     if number in _UNIX_MS:
         if epoch_of(number) > epoch:
             return Moment(time_ms=number)
-        raise ConfigError(f"{text} may be a zxid or a time; write {hexadecimal(number)} or @{number / 1000:.3f}")
+        raise ConfigError(f"{text} may be a zxid or a time; use {hexadecimal(number)} or @{number / 1000:.3f}")
     if re.fullmatch(r"20\d\d(0[1-9]|1[0-2])[0-3]\d", text):
         raise ConfigError(
-            f"{text} may be a zxid or a date; write {hexadecimal(number)} or {text[:4]}-{text[4:6]}-{text[6:]}"
+            f"{text} may be a zxid or a date; use {hexadecimal(number)} or {text[:4]}-{text[4:6]}-{text[6:]}"
         )
     return Moment(zxid=number)
 
@@ -237,7 +237,7 @@ def _zone(name: str) -> tzinfo | None:
         return timezone(timedelta(hours=_ZONES[upper][0]))
     if "/" in name and (place := _place(name)) is not None:
         return place
-    raise ConfigError(f"the time zone {name!r} is unknown or ambiguous; write an offset like +02:00")
+    raise ConfigError(f"the time zone {name!r} is unknown or ambiguous; use an offset like +02:00")
 
 
 def _place(name: str) -> ZoneInfo | None:
@@ -260,5 +260,5 @@ def _timestamp(wall: datetime, zone: tzinfo | None, name: str) -> int:
     elif upper in _ZONES and (place := _place(_ZONES[upper][1])) is not None:
         found &= {int(wall.replace(tzinfo=place, fold=fold).timestamp()) for fold in (0, 1)}
     if len(found) != 1:
-        raise ConfigError(f"{wall} {name} is ambiguous because of summer time; write an offset like +02:00")
+        raise ConfigError(f"{wall} {name} is ambiguous because of daylight saving time; use an offset like +02:00")
     return found.pop()

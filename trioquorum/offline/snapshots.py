@@ -74,7 +74,7 @@ def _load(file: Path, read: Callable[[int], object]) -> tuple[DataTree, Snapshot
         tree.last_zxid = zxid_of(file.name, SNAPSHOT) or 0
         stored = parser.digest
         if stored is not None and stored.zxid == tree.last_zxid and stored.digest != tree.digest:
-            raise CorruptSnapshot(f"its digest is {stored.digest:#x}, its nodes have {tree.digest:#x}")
+            raise CorruptSnapshot(f"digest mismatch: stored {stored.digest:#x}, computed {tree.digest:#x}")
     except CorruptSnapshot as error:
         raise CorruptSnapshot(f"{file}: {error}") from None
     return tree, stored

@@ -91,13 +91,13 @@ def cluster(
     if on_state is not None:
         require_sync(on_state, "on_state")
     if secret is not None and not secret:
-        raise ConfigError("the secret is empty; give a long random text, or None for no authentication")
+        raise ConfigError("the secret is empty; use a long random string, or None for no authentication")
     own, addresses = _parse(me), sorted(map(_parse, members))
     if len(set(addresses)) < len(addresses):
-        raise ConfigError("an address occurs twice in members; give each instance its own")
+        raise ConfigError("an address occurs twice in members; each instance needs its own")
     if own not in addresses:
         listed = ", ".join(_format(each) for each in addresses)
-        raise ConfigError(f"me is {me!r}, which is not among the members ({listed}); write it the same way")
+        raise ConfigError(f"me is {me!r}, which is not among the members ({listed}); it must match one of them exactly")
     config = _configuration(own, addresses, Path(data_dir).absolute(), secret, session_timeout_ms, settings or {})
     return Cluster(config, secret, session_timeout_ms, on_state)
 
@@ -315,7 +315,9 @@ def _parse(text: str) -> Address:
     except ConfigError:
         address = None
     if address is None or address.others or not address.port or address.host in WILDCARD_HOSTS or "/" in text:
-        raise ConfigError(f"{text!r} is not an address that other instances can reach; write it like 10.0.0.1:{PORT}")
+        raise ConfigError(
+            f"{text!r} is not an address that other instances can reach; expected a value like 10.0.0.1:{PORT}"
+        )
     return address
 
 

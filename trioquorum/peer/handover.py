@@ -62,7 +62,7 @@ class HandoverDriver:
         if self._successor is None:
             raise RoleEnded("the leadership could not be handed over in time")
         self._context.members.designate(self._successor)
-        raise RoleEnded(f"peer {self._successor} has taken the leadership over")
+        raise RoleEnded(f"peer {self._successor} has taken over leadership")
 
     async def hand_over(self, to: int | None, *, leaves: bool) -> int:
         """See ``Leadership.hand_over``."""
@@ -70,7 +70,7 @@ class HandoverDriver:
         if to == self._context.config.my_id:
             return to
         if self._in_progress:
-            raise NotHandedOver("the leadership is being handed over already")
+            raise NotHandedOver("a leadership handover is already in progress")
         self._in_progress = True
         try:
             return await self._hand_over(to, leaves=leaves)
@@ -83,7 +83,7 @@ class HandoverDriver:
         successor = handover.successor()
         if successor is None or self._role_ended:
             whom = "no follower can" if to is None else f"peer {to} cannot"
-            raise NotHandedOver(f"{whom} take the leadership over now: it must follow, be in sync, and have a quorum")
+            raise NotHandedOver(f"{whom} take over leadership now: it must follow, be in sync, and have a quorum")
         handover.resign()
         try:
             # Wait until everything is committed and in the successor's log.

@@ -48,7 +48,7 @@ class SharedPort:
         """Open a link of the kind that the scheme of ``address`` names.
 
         Raises:
-            ConnectFailed: the member is down or does not accept such links now; ``CallRefused`` if its members differ.
+            ConnectFailed: the member is down or rejects this type of link; ``CallRefused`` if its members differ.
         """
         link = await self._tcp.connect(Address("tcp", address.host, address.port), frame_bytes_max=frame_bytes_max)
         accepted = False
@@ -58,7 +58,7 @@ class SharedPort:
             if reply == _OTHER_MEMBERS:
                 raise CallRefused(f"{address} has a different list of members; give every instance the same list")
             if reply != _ACCEPTED:
-                raise ConnectFailed(f"{address} does not accept such links now")
+                raise ConnectFailed(f"{address} is not accepting links of this type")
             accepted = True
         except ConnectFailed:
             raise

@@ -99,7 +99,7 @@ class PeerTls:
             if not await verify_host_name(certificate, host):
                 names = (", ".join(filter(None, certificate.names)) or "nobody")[:NAMES_CHARS_MAX]
                 raise (CallRefused if dialled else LinkClosed)(
-                    f"{remote}: its certificate is for {names}, and does not name its address, {host}"
+                    f"{remote}: its certificate is for {names}, and does not match its address, {host}"
                 )
 
 

@@ -42,7 +42,9 @@ class TlsLink:
     async def send(self, frame: bytes) -> None:
         """Encrypt and send one frame."""
         if len(frame) > self._frame_bytes_max:
-            raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
+            raise LocalProtocolError(
+                f"a frame of {len(frame)} bytes exceeds the link's limit of {self._frame_bytes_max}"
+            )
         await self.write(len(frame).to_bytes(4) + frame)
 
     async def write(self, data: bytes) -> None:

@@ -49,7 +49,7 @@ def transports_of(security: LinkSecurity) -> Transports:
     if security == LinkSecurity():
         return Transports()
     if security.key is not None and security.certificate is None:
-        raise ConfigError(f"{security.key}: a key needs its certificate; give that too")
+        raise ConfigError(f"{security.key}: a key needs its certificate; specify both")
     server_tls, client_tls = _server_tls(security), _client_tls(security)
     found = {point.name: point for point in entry_points(group=ENTRY_POINT_GROUP) if point.name in SCHEMES}
     given: dict[str, Any] = {

@@ -33,7 +33,7 @@ def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[
     try:
         gssapi: Any = import_module("gssapi")
     except ImportError as error:
-        raise ConfigError(f"kerberos_keytab needs trioquorum[kerberos]; install that ({error})") from None
+        raise ConfigError(f"kerberos_keytab needs trioquorum[kerberos]; install it ({error})") from None
     try:
         name = gssapi.Name(settings.kerberos_principal, gssapi.NameType.kerberos_principal)
         store = {"keytab": f"FILE:{settings.kerberos_keytab}"}

@@ -67,7 +67,7 @@ def read(path: str, data: bytes, password: str) -> KeyStore:
     try:
         return _read_jks(data, password) if data.startswith(_JKS) else _read_pkcs12(data, password)
     except (ValueError, struct.error, IndexError) as error:
-        raise ConfigError(f"{path}: cannot be used: {error}; is the password right?") from None
+        raise ConfigError(f"{path}: cannot be used: {error}; check the password") from None
 
 
 def load_key(context: ssl.SSLContext, path: str, store: KeyStore) -> None:
@@ -83,7 +83,7 @@ def load_key(context: ssl.SSLContext, path: str, store: KeyStore) -> None:
     from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 
     if store.key is None:
-        raise ConfigError(f"{path}: holds no private key")
+        raise ConfigError(f"{path}: contains no private key")
     password = secrets.token_hex(16)
     protection = BestAvailableEncryption(password.encode())
     private = store.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, protection)
@@ -137,7 +137,7 @@ def own_der(store: KeyStore) -> bytes:
         ValueError: the store has no such certificate.
     """
     if not store.chain:
-        raise ValueError("no certificate belongs to a key")
+        raise ValueError("no certificate matches a private key")
     return store.chain[0]
 
 
@@ -204,7 +204,7 @@ def _read_jks(data: bytes, password: str) -> KeyStore:
     secret = password.encode("utf-16-be")
     # As in Java, certificates can be read without a password.
     if password and hashlib.sha1(secret + _PEPPER + data[:-_SHA1_BYTES]).digest() != data[-_SHA1_BYTES:]:
-        raise ValueError("its checksum is wrong")
+        raise ValueError("checksum mismatch")
     found, trusted = KeyStore(None, [], []), []
     for key, certificates in _jks_entries(data[:-_SHA1_BYTES]):
         if not key:
@@ -224,7 +224,7 @@ def _jks_entries(data: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
         fields.counted("H")  # alias
         fields.number("Q")  # creation time
         if kind not in (_PRIVATE_KEY, _CERTIFICATE):
-            raise ValueError(f"an entry of kind {kind}")
+            raise ValueError(f"unsupported entry type {kind}")
         key = fields.counted("I") if kind == _PRIVATE_KEY else b""
         chain = []
         for _ in range(fields.number("I") if key else 1):
@@ -249,7 +249,7 @@ def _decrypt_jks_key(protected: bytes, secret: bytes) -> bytes:
         stream += last
     key = bytes(a ^ b for a, b in zip(hidden, stream, strict=False))
     if hashlib.sha1(secret + key).digest() != checksum:
-        raise ValueError("the key has a different password")
+        raise ValueError("the key password differs from the store password")
     return key
 
 

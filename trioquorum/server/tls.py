@@ -78,7 +78,7 @@ def _load_key(context: ssl.SSLContext, settings: TlsSettings) -> None:
 def _load_trust(context: ssl.SSLContext, settings: TlsSettings) -> None:
     store = _key_store(settings.trust_file, settings.trust_password, settings.trust_password_file)
     if store is not None and not store.certificates:
-        raise ConfigError(f"{settings.trust_file}: holds no certificate")
+        raise ConfigError(f"{settings.trust_file}: contains no certificate")
     try:
         if store is not None:
             context.load_verify_locations(cadata=key_stores.trusted_pem(store))
@@ -89,7 +89,7 @@ def _load_trust(context: ssl.SSLContext, settings: TlsSettings) -> None:
     if settings.crl:
         if not context.cert_store_stats()["crl"]:
             raise ConfigError(
-                f"{settings.trust_file}: holds no revocation list, which tls.crl requires; append the CRL of every "
+                f"{settings.trust_file}: contains no revocation list, which tls.crl requires; append the CRL of every "
                 f"CA to the file, in PEM format"
             )
         # OpenSSL requires a CRL for every CA in the chain, up to the root.
@@ -134,7 +134,7 @@ def own_certificate(settings: TlsSettings) -> Certificate:
         found = _CERTIFICATE.search(_read(settings.key_file).decode("utf-8", "replace"))
         return read_certificate(ssl.PEM_cert_to_DER_cert(found[0] if found else ""))
     except (ValueError, PeerProtocolError):
-        raise ConfigError(f"{settings.key_file}: holds no certificate that can be read") from None
+        raise ConfigError(f"{settings.key_file}: contains no readable certificate") from None
 
 
 def trusted_certificates(settings: TlsSettings) -> list[Certificate]:

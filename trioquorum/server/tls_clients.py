@@ -114,15 +114,15 @@ class TlsAcceptor:
             try:
                 await tls_handshake(_SocketStream(sock), session, step=partial(self._step, timeout))
             except HandshakeFailed as failure:
-                raise PeerProtocolError(f"no TLS handshake: {failure}") from None
+                raise PeerProtocolError(f"TLS handshake failed: {failure}") from None
             certificate = session.remote_certificate()
             if certificate is None:
                 return session, ""
             verifies_name = self._certificates.settings.client_hostname_verification
             if verifies_name and not await verify_host_name(read_certificate(certificate), ip):
-                raise PeerProtocolError("the client's certificate does not name its address")
+                raise PeerProtocolError("the client's certificate does not match its address")
             return session, subject_of(certificate)
-        raise PeerProtocolError("no TLS handshake in time")
+        raise PeerProtocolError("TLS handshake timed out")
 
     @asynccontextmanager
     async def _step(self, timeout: trio.CancelScope) -> AsyncIterator[None]:

@@ -86,7 +86,7 @@ class NowaitFile:
         """
         if not self._flushed:
             # After a failed flush the kernel may have dropped the pages and cleared the error, so never retry.
-            raise DiskFailed(f"{self._path} failed before and accepts no more writes")
+            raise DiskFailed(f"{self._path} failed earlier and accepts no more writes")
         self._flushed = False
         self._data, self._make = data, make
         self._jobs.put(self)

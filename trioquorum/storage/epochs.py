@@ -160,7 +160,7 @@ def _current_epoch(unfinished: bytes, epoch: int, current: int, accepted: int) -
     if accepted >= epoch:
         return epoch
     raise StorageError(
-        f"the database is of epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED} {accepted}: they were lost or "
+        f"the database is at epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED} {accepted}: they were lost or "
         "come from another peer; move this peer's data away so that it fetches all data from the leader"
     )
 

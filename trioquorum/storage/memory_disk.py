@@ -206,7 +206,7 @@ class _MemoryAppendFile:
 
     async def append(self, data: bytes) -> None:
         if self._failed:
-            raise DiskFailed(f"{self._name} failed before and accepts no more writes")
+            raise DiskFailed(f"{self._name} failed earlier and accepts no more writes")
         self._failed = True
         await self._disk.append(self._name, data)
         self._failed = False

@@ -228,7 +228,9 @@ async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
     entries = read_entries(path, overrides, [])
     peers = peers_of(entries, path)
     if not peers:
-        raise ConfigError(f"{path}: lists no servers; a standalone server is moved by a stop and a start")
+        raise ConfigError(
+            f"{path}: lists no servers; to migrate a standalone server, stop it and start its replacement"
+        )
     data = entries.get("dataDir")
     my_id = None if data is None or not Path(data.value).is_dir() else read_my_id(Path(data.value))
     config, warnings = load_zoo_cfg(path, overrides, my_id=peers[0].id if my_id is None else my_id)

@@ -100,7 +100,7 @@ class Move:
             if trio.current_time() >= began + DOWN_S and not is_followed:
                 return down[0]
             if trio.current_time() >= began + self._timeout_s:
-                raise Stuck(f"server {down[0].member.id} does not answer here, and its leader reports it in sync")
+                raise Stuck(f"server {down[0].member.id} is unreachable from here, but its leader reports it in sync")
             await trio.sleep(POLL_S)
 
     async def _wait_until_up(self, server: checks.Server) -> None:

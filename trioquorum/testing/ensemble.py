@@ -154,7 +154,7 @@ class MemoryEnsemble:
             await trio.lowlevel.checkpoint()
             return
         states = ", ".join(f"peer {peer.id} is {peer.state}" for peer in self.peers.values())
-        raise trio.TooSlowError(f"not within {within_s:g} s; {states}")
+        raise trio.TooSlowError(f"timed out after {within_s:g} s; {states}")
 
     async def wait_serving(self, *ids: int, within_s: float = WAIT_S) -> int:
         """Wait until the given peers, by default all running ones, serve under one leader among them; return its id.

@@ -253,7 +253,7 @@ def schedule() -> Schedule:
     """
     found = scheduler._r
     if not isinstance(found, Schedule):
-        raise RuntimeError("only a run of trioquorum.testing.seeded has a schedule of its own")
+        raise RuntimeError("a seeded schedule is available only in a trioquorum.testing.seeded run")
     return found
 
 

@@ -268,7 +268,9 @@ class _ThreadLink:
 
     async def send(self, frame: bytes) -> None:
         if len(frame) > self._frame_bytes_max:
-            raise LocalProtocolError(f"a frame of {len(frame)} bytes for a link that carries {self._frame_bytes_max}")
+            raise LocalProtocolError(
+                f"a frame of {len(frame)} bytes exceeds the link's limit of {self._frame_bytes_max}"
+            )
         await trio.lowlevel.checkpoint()
         while self.send_nowait(frame) is None:
             if reason := self._ended or self.other._ended:
@@ -290,7 +292,9 @@ class _ThreadLink:
         self.other._sleeper.wake()
         if len(frame) > self._frame_bytes_max:
             self.end("closed")
-            raise PeerProtocolError(f"a frame of {len(frame)} bytes came, at most {self._frame_bytes_max} are allowed")
+            raise PeerProtocolError(
+                f"a frame of {len(frame)} bytes exceeds the receive limit of {self._frame_bytes_max}"
+            )
         return frame
 
     async def aclose(self) -> None:

@@ -212,7 +212,7 @@ class SimSocket:
             BlockingIOError: no data is available.
         """
         if not (self._inbox or self.gone):
-            raise BlockingIOError(errno.EAGAIN, "nothing has arrived")
+            raise BlockingIOError(errno.EAGAIN, "no data available")
         size = self._maybe_shorten(min(size, len(self._inbox)))
         data, self._inbox = self._inbox[:size], self._inbox[size:]
         if not self._inbox:
@@ -227,7 +227,7 @@ class SimSocket:
             OSError: the client has disconnected.
         """
         if self.gone:
-            raise BrokenPipeError(errno.EPIPE, "the client has gone")
+            raise BrokenPipeError(errno.EPIPE, "the client has disconnected")
         now = trio.current_time()
         size = self._maybe_shorten(min(len(data), CHUNK_BYTES_MAX))
         full = now < self.full_until and self._rng.random() >= EARLY_SHARE

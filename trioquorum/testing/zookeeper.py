@@ -327,7 +327,7 @@ class ZooKeeper:
     def _select(self, *peers: int) -> list[ServerThread]:
         for peer in peers:
             if peer not in self._servers:
-                raise ValueError(f"there is no peer {peer}; there are {', '.join(map(str, self._servers))}")
+                raise ValueError(f"there is no peer {peer}; choose from {', '.join(map(str, self._servers))}")
         return [self._servers[peer] for peer in peers or self._servers]
 
     # Sessions and data
@@ -453,7 +453,7 @@ def session_id(session: object) -> int:
     if isinstance(known, tuple):
         known = known[0]
     if not isinstance(known, int) or not known:
-        raise ValueError(f"{session!r} has no session; give its id or a client that is connected")
+        raise ValueError(f"{session!r} has no session; pass a session id or a connected client")
     return known
 
 

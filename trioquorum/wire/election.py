@@ -89,7 +89,7 @@ def decode_notification(frame: bytes) -> Notification:
     try:
         return _NOTIFICATION.decode(frame)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise PeerProtocolError(f"not a notification: {error}") from None
+        raise PeerProtocolError(f"malformed notification: {error}") from None
 
 
 def encode_hello(hello: Hello) -> bytes:
@@ -106,7 +106,7 @@ def decode_hello(frame: bytes) -> Hello:
     try:
         return _HELLO.decode(frame)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise PeerProtocolError(f"not an introduction: {error}") from None
+        raise PeerProtocolError(f"malformed initial message: {error}") from None
 
 
 # ZooKeeper's binary format (without the 4-byte length prefix of each frame)
@@ -177,7 +177,7 @@ def with_connectivity(note: Notification, data: bytes) -> Notification:
     try:
         return msgspec.structs.replace(note, connectivity=_CONNECTIVITY.decode(added))
     except (msgspec.DecodeError, RecursionError) as error:
-        raise PeerProtocolError(f"not a notification: {error}") from None
+        raise PeerProtocolError(f"malformed notification: {error}") from None
 
 
 def encode_java_hello(sid: int, addresses: list[str]) -> bytes:

@@ -77,7 +77,7 @@ def length_at(data: bytes, at: int) -> int:
 def reject_length(what: str, size: int, left: int) -> None:
     """Raise PeerProtocolError for an invalid length prefix of a ustring or buffer."""
     if size == -1:
-        raise PeerProtocolError(f"null where a {what} is needed")
+        raise PeerProtocolError(f"unexpected null, expected a {what}")
     raise PeerProtocolError(f"{what} of length {size}" if size < 0 else f"{what} of {size} bytes in {left}")
 
 

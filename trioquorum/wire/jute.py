@@ -43,7 +43,7 @@ def _decode_vector(
         return None, at
     # Every item takes at least one byte, so this bounds the allocation by the size of the input.
     if not 0 <= count <= len(data) - at:
-        raise PeerProtocolError(f"vector of {count} items in {len(data) - at} bytes")
+        raise PeerProtocolError(f"invalid vector length: {count} items in {len(data) - at} bytes")
     items = []
     for _ in range(count):
         item, at = decode(data, at)

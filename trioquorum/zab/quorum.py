@@ -45,7 +45,9 @@ class QuorumConfig:
         self._groups = {sid: group for sid in sorted(self.voters) if (group := self.members[sid].group) is not None}
         ungrouped = self.voters - self._groups.keys()
         if self._groups and ungrouped:
-            raise ConfigError(f"peer {min(ungrouped)} has no group, others have; give every participant one or none")
+            raise ConfigError(
+                f"peer {min(ungrouped)} has no group, but others do; assign a group to all participants or to none"
+            )
         self.hierarchical = bool(self._groups)
         self._group_weights = self._weights_by_group(self._groups)
 

@@ -75,7 +75,7 @@ def parse_config(text: str) -> QuorumConfig:
             for word in value.split(":"):
                 sid = _number(word, line)
                 if sid in groups:
-                    raise ConfigError(f"server {sid} is in two groups; leave it in one")
+                    raise ConfigError(f"server {sid} is in two groups; only one is allowed")
                 groups[sid] = _number(number, line)
         elif kind == "weight" and equals:
             weights[_number(number, line)] = _number(value, line)
@@ -83,7 +83,7 @@ def parse_config(text: str) -> QuorumConfig:
             raise ConfigError(f"{line!r} is not a configuration line")
     for sid in sorted(groups.keys() | weights.keys()):
         if sid not in members:
-            raise ConfigError(f"a group or weight names server {sid}, but there is no server.{sid}")
+            raise ConfigError(f"a group or weight refers to server {sid}, but there is no server.{sid}")
     grouped = [
         msgspec.structs.replace(member, group=groups.get(sid), weight=weights.get(sid, 1))
         for sid, member in members.items()
@@ -93,7 +93,7 @@ def parse_config(text: str) -> QuorumConfig:
 
 def _add_unique(members: dict[int, Member], member: Member) -> None:
     if member.id in members:
-        raise ConfigError(f"server {member.id} is listed twice; give each its own id")
+        raise ConfigError(f"server {member.id} is listed twice; ids must be unique")
     members[member.id] = member
 
 
@@ -159,7 +159,7 @@ def _role(text: str) -> Literal["participant", "observer"]:
         return "participant"
     if text.lower() == "observer":
         return "observer"
-    raise ConfigError(f"{text!r} is not a role; write participant or observer")
+    raise ConfigError(f"{text!r} is not a role; expected participant or observer")
 
 
 # From a request to the next configuration
@@ -205,7 +205,7 @@ def next_config(
             members = _apply_incremental(request, last_seen)
         config = QuorumConfig(members, zxid)
         if shared := colliding_session_ids(config.members):
-            raise ConfigError(f"servers {shared} would give the same session ids")
+            raise ConfigError(f"servers {shared} would generate the same session ids")
     except ConfigError:
         raise RequestFailed(Code.BADARGUMENTS) from None
     if max(config.members, default=0) > SMALL_SID_MAX >= max(last_seen.members):
@@ -225,7 +225,7 @@ def _apply_incremental(request: ReconfigRequest, old: QuorumConfig) -> list[Memb
         RequestFailed: MARSHALLINGERROR, an id is not a number.
     """
     if old.hierarchical:
-        raise ConfigError("members with groups are changed all at once, by a list of new members")
+        raise ConfigError("incremental reconfiguration does not support groups; specify the full list of new members")
     members = dict(old.members)
     for sid in _split(request.leaving):
         members.pop(_sid(sid), None)
@@ -263,7 +263,7 @@ def _reject_duplicate_addresses(members: Iterable[Member]) -> None:
                     continue
                 key = (scheme, endpoint, machine if is_loopback(host) and not is_loopback(machine) else "")
                 if key in used:
-                    raise ConfigError(f"{address} is used twice; give each its own port")
+                    raise ConfigError(f"{address} is used twice; use distinct ports")
                 used.add(key)
 
 

@@ -135,7 +135,7 @@ def negative_count(request: Request, _: Modes) -> bool:
         elif request.op == Op.MULTI:
             decode_multi(request.body)
     except PeerProtocolError as error:
-        return str(error).startswith("vector of -")
+        return str(error).startswith("invalid vector length: -")
     return False
 
 

@@ -206,4 +206,4 @@ def refuse_own(client: Client, folder: str, names: Sequence[str], places: int = 
     paths = {place.path for holder, place in _HELD.get() if holder == task} if thread is None else thread
     if len(ours & paths) >= places:
         who = "task" if thread is None else "thread"
-        raise RuntimeError(f"this {who} holds {folder} already, and would wait for itself")
+        raise RuntimeError(f"this {who} holds {folder} already; acquiring it again would deadlock")

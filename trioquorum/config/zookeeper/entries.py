@@ -291,7 +291,7 @@ def _warn_differences(found: dict[str, Entry], path: Path, warnings: list[str]) 
             continue
         if UNKNOWN in entry.value:
             raise ConfigError(
-                f"{entry.where}: only a shell could tell what -D{entry.key} is; write its value out there, or "
+                f"{entry.where}: -D{entry.key} requires shell evaluation; use a literal value there, or put "
                 f"{key}=VALUE into {path}"
             )
         if is_jvm_option_only(key) and entry.where.startswith(f"{path}:"):
@@ -351,8 +351,8 @@ def _by_key(entries: Iterable[tuple[str | None, Entry]], warnings: list[str]) ->
             continue
         if is_server_key(key) and before.value != entry.value:
             raise ConfigError(
-                f"{entry.where}: {entry.key} is {entry.value}, but {before.where} says {before.value}; give each a "
-                "number of its own, or remove one line"
+                f"{entry.where}: {entry.key} is {entry.value}, but {before.where} says {before.value}; use distinct "
+                "numbers, or remove one line"
             )
         if before.value != entry.value:
             shown, other = (_format_value(key, each) for each in (entry, before))
@@ -383,5 +383,5 @@ def _without_zeros(key: str) -> str:
 def _override(text: str) -> Entry:
     name, equals, value = text.partition("=")
     if not equals or not name.strip():
-        raise ConfigError(f"--set {text}: write name=value")
+        raise ConfigError(f"--set {text}: expected name=value")
     return Entry(name.strip(), value.strip(), OVERRIDE)

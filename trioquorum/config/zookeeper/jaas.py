@@ -77,7 +77,7 @@ class JaasFile:
         if len(logins) > 1:
             raise ConfigError(f"{self.path}: section {section} has several logins for this peer; keep one")
         if not logins:
-            raise ConfigError(f"{self.path}: section {section} does not say who this peer is; add {hint}")
+            raise ConfigError(f"{self.path}: section {section} does not define this peer's identity; add {hint}")
         return logins.pop()
 
     def kerberos_login(self, section: str) -> tuple[str, str] | None:
@@ -100,7 +100,9 @@ class JaasFile:
     def _modules(self, section: str) -> list[LoginModule]:
         if section not in self.sections:
             key = _SECTION_KEYS.get(section, "sasl.serverconfig")
-            raise ConfigError(f"{self.path}: there is no section {section}; add it, or name another one in {key}")
+            raise ConfigError(
+                f"{self.path}: there is no section {section}; add it, or specify a different one in {key}"
+            )
         return self.sections[section]
 
     def _unsupported(self, section: str, module: LoginModule, hint: str) -> ConfigError:
@@ -204,7 +206,7 @@ def _expand(value: str, where: str, properties: Mapping[str, str]) -> str:
                 "JVMFLAGS, or write out the value"
             )
         if UNKNOWN in properties[name]:
-            raise ConfigError(f"{where}: only a shell could tell what -D{name} is; write out its value")
+            raise ConfigError(f"{where}: -D{name} requires shell evaluation; use a literal value")
         return properties[name]
 
     expanded = _REFERENCE.sub(replace, value)

@@ -86,7 +86,7 @@ def _options(words: list[str], variable: str, sources: Mapping[str, str], warnin
         if word.startswith("-D") and UNKNOWN not in name:
             yield Entry(name.removeprefix("-D"), value, where)
         elif _OPTIONS_FILE.match(word) or (UNKNOWN in word and not re.match(r"-[A-CE-Za-z]", word)):
-            problem = "that only a shell could tell" if UNKNOWN in word else "in a separate file"
+            problem = "that require shell evaluation" if UNKNOWN in word else "in a separate file"
             raise ConfigError(
                 f"{where}: {variable} holds options {problem}; write them out as -Dname=value, or without the prefix "
                 "zookeeper. into zoo.cfg"

@@ -178,7 +178,7 @@ def extension_name(entry: Entry) -> str | None:
     if name not in _EXTENSION_TYPES:
         raise ConfigError(f"{entry.where}: there is no setting {name!r}; remove {entry.key} or correct its spelling")
     if theirs := NAMES.get(name) or NAMES.get(f"limits.{name}"):
-        raise ConfigError(f"{entry.where}: {entry.key} has a name in ZooKeeper; write {theirs}")
+        raise ConfigError(f"{entry.where}: {entry.key} has a ZooKeeper equivalent; use {theirs}")
     return name
 
 
@@ -188,7 +188,7 @@ def extension_value(entry: Entry, name: str) -> object:
         return msgspec.convert(entry.value, _EXTENSION_TYPES[name], strict=False)
     except msgspec.ValidationError:
         kind = getattr(_EXTENSION_TYPES[name], "__name__", str(_EXTENSION_TYPES[name]))
-        raise ConfigError(f"{entry.where}: {entry.key} is {entry.value!r}; write a value of type {kind}") from None
+        raise ConfigError(f"{entry.where}: {entry.key} is {entry.value!r}; expected a value of type {kind}") from None
 
 
 _EXTENSION_PREFIX: Final = "trioquorum."

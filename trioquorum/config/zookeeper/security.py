@@ -168,7 +168,7 @@ def tls_settings(found: Mapping[str, Entry]) -> TlsSettings | None:
     if _KEY_FILE not in found:
         if booleans.get("port_unification"):
             entry = found["client.portUnification"]
-            raise ConfigError(f"{entry.where}: {entry.key} needs a key for TLS; name its file in {_KEY_FILE}")
+            raise ConfigError(f"{entry.where}: {entry.key} needs a key for TLS; specify its file in {_KEY_FILE}")
         return None
     values: dict[str, Any] = {"reload": False, **booleans}
     if f"{_SERVER_TRUST_STORE}location" in found:
@@ -196,7 +196,7 @@ def without_prefix(found: Mapping[str, Entry], prefix: str) -> dict[str, Entry]:
 
 def _one_of(entry: Entry, value: str, known: tuple[str, ...]) -> str:
     if value not in known:
-        raise ConfigError(f"{entry.where}: {entry.key} is {entry.value!r}; write {' or '.join(known)}")
+        raise ConfigError(f"{entry.where}: {entry.key} is {entry.value!r}; expected {' or '.join(known)}")
     return value
 
 
@@ -272,7 +272,7 @@ def peer_tls_settings(found: Mapping[str, Entry]) -> PeerTlsSettings | None:
     missing = "keyStore" if settings is None else "" if settings.trust_file else "trustStore"
     if settings is None or missing:
         entry = asking[0]
-        raise ConfigError(f"{entry.where}: {entry.key} needs a file; name it in {_FILES}{missing}.location")
+        raise ConfigError(f"{entry.where}: {entry.key} needs a file; specify it in {_FILES}{missing}.location")
     values: dict[str, Any] = msgspec.structs.asdict(settings)
     values |= {
         name: found[f"{_FILES}{key}"].value for key, name in _DIRECTIONAL_STORES.items() if f"{_FILES}{key}" in found
@@ -297,7 +297,7 @@ def peer_sasl_settings(found: Mapping[str, Entry], jaas: JaasFile | None) -> Pee
     needs = {_SASL: "", _LEARNER_REQUIRES: _SASL, _REQUIRED: _LEARNER_REQUIRES}
     for key, other in needs.items():
         if other and _is_true(found, key) and not _is_true(found, other):
-            raise ConfigError(f"{found[key].where}: {key} needs {other}=true; add that")
+            raise ConfigError(f"{found[key].where}: {key} needs {other}=true; add that setting")
     if not _is_true(found, _SASL):
         return None
     if jaas is None:

@@ -38,10 +38,10 @@ def peers_of(found: Mapping[str, Entry], path: Path) -> tuple[PeerSpec, ...]:
     """
     if (algorithm := found.get("electionAlg")) and integer(algorithm) != 3:
         raise ConfigError(
-            f"{algorithm.where}: electionAlg is {algorithm.value}; only 3 exists any more, remove the line"
+            f"{algorithm.where}: electionAlg is {algorithm.value}; only 3 is supported, so remove the line"
         )
     if (role := found.get("peerType")) and role.value.lower() not in ("participant", "observer"):
-        raise ConfigError(f"{role.where}: peerType is {role.value!r}; write participant or observer")
+        raise ConfigError(f"{role.where}: peerType is {role.value!r}; expected participant or observer")
     groups: dict[int, int] = {}
     weights: dict[int, int] = {}
     specs: dict[int, PeerSpec] = {}
@@ -50,20 +50,20 @@ def peers_of(found: Mapping[str, Entry], path: Path) -> tuple[PeerSpec, ...]:
         if not is_server_key(key):
             continue
         if not number.isdecimal():
-            raise ConfigError(f"{entry.where}: {entry.key} names no server or group; write a number after the dot")
+            raise ConfigError(f"{entry.where}: {entry.key} has no server or group id; expected a number after the dot")
         if kind == "weight":
             weights[int(number)] = integer(entry)
         elif kind == "group":
             for member in entry.value.split(":"):
                 sid = integer(entry._replace(value=member))
                 if sid in groups:
-                    raise ConfigError(f"{entry.where}: server {sid} is in two groups; leave it in one")
+                    raise ConfigError(f"{entry.where}: server {sid} is in two groups; only one is allowed")
                 groups[sid] = int(number)
         else:
             specs[int(number)] = _server(int(number), entry)
     for sid in (groups.keys() | weights.keys()) - specs.keys():
         raise ConfigError(
-            f"{path}: a group or weight names server {sid}, but there is no server.{sid}; add or remove it"
+            f"{path}: a group or weight refers to server {sid}, but there is no server.{sid}; add or remove it"
         )
     return tuple(
         msgspec.structs.replace(
@@ -101,7 +101,7 @@ def _server(sid: int, entry: Entry) -> PeerSpec:
     places = [place for place in found if place is not None]
     roles = {place["role"].lower(): place["role"] for place in places if place["role"]}
     if len(roles) > 1:
-        raise ConfigError(f"{entry.where}: {entry.key} is {' and '.join(roles)}; write one role")
+        raise ConfigError(f"{entry.where}: {entry.key} is {' and '.join(roles)}; specify only one role")
     parts = [_CLIENT.fullmatch(text) for text in clients]
     odd = [text for text, part in zip(clients, parts, strict=True) if text and part is None]
     if len(places) < len(found) or odd or len(clients) > len(_CLIENT_SCHEMES) or (clients and not clients[-1]):
@@ -109,7 +109,7 @@ def _server(sid: int, entry: Entry) -> PeerSpec:
         raise invalid_value(entry, hint)
     role = next(iter(roles), "participant")
     if role not in ("participant", "observer"):
-        raise ConfigError(f"{entry.where}: {roles[role]!r} is not a role; write participant or observer")
+        raise ConfigError(f"{entry.where}: {roles[role]!r} is not a role; expected participant or observer")
     listed = [
         None if part is None else address(part["host"] or "0.0.0.0", part["port"], entry, scheme)
         for part, scheme in zip_longest(parts, _CLIENT_SCHEMES)

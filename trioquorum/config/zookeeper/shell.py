@@ -108,7 +108,7 @@ class Shell:
     def _include(self, path: str, where: str, *, conditional: bool) -> None:
         if not path.startswith("/") or re.search(f"[{UNKNOWN}{UNSET}*?[]", path):
             raise ConfigError(
-                f"{where}: only a shell could tell which file is included, and it may set security options; write "
+                f"{where}: the included path requires shell evaluation, and it may set security options; write "
                 'an absolute path, or "$ZOOCFGDIR/NAME"'
             )
         if Path(path) in self._reading:

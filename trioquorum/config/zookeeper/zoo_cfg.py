@@ -408,10 +408,10 @@ def _me(peers: tuple[PeerSpec, ...], data_dir: Path, path: Path, my_id: int | No
         )
     my_id = read_my_id(data_dir) if my_id is None else my_id
     if my_id is None:
-        raise ConfigError(f"{file}: is missing; write this server's number (N of its server.N line) into it")
+        raise ConfigError(f"{file}: is missing; create it with this server's id (N of its server.N line)")
     me = next((spec for spec in peers if spec.id == my_id), None)
     if me is None:
-        raise ConfigError(f"{path}: there is no server.{my_id}, which {file} says this is; correct one")
+        raise ConfigError(f"{path}: there is no server.{my_id}, but {file} contains that id; correct one of them")
     return me
 
 
