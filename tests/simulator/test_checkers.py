@@ -340,6 +340,33 @@ def test_a_sync_that_does_not_see_what_was_done() -> None:
     refused(story, "a sync covers all earlier acknowledged writes", "'client-b', 2, 2", "'client-a', 1, 3")
 
 
+def test_a_sync_of_an_older_epoch_is_not_excused() -> None:
+    story = two_sessions()
+    story.ends(story.begins(A, Op.SET_DATA, SetDataRequest("/", b"", -1)), 2 << 32 | 1)
+    story.ends(story.begins(B, Op.SYNC, PathRequest("/")), 1 << 32 | 9)
+    with pytest.raises(InvariantViolation, match="a sync covers all earlier"):
+        order.check(story.history)
+
+
+def test_a_sync_must_cover_what_a_read_has_shown() -> None:
+    story = two_sessions()
+    story.ends(story.begins(A, Op.EXISTS, PathRequest("/")), 5)
+    story.ends(story.begins(B, Op.SYNC, PathRequest("/")), 4)
+    with pytest.raises(InvariantViolation, match="a sync covers all earlier"):
+        order.check(story.history)
+
+
+def test_a_refusal_needs_a_transaction_and_a_cause() -> None:
+    story = two_sessions()
+    call = story.ends(story.begins(A, Op.SET_DATA, SetDataRequest("/", b"", -1)), 2, error=Code.BADVERSION)
+    refused(story, "a write that was answered is committed")
+    call.error = Code.SYSTEMERROR
+    story.check()
+    replies.check_refusals_have_causes(story.history, {Code.SYSTEMERROR: True})
+    with pytest.raises(InvariantViolation, match="only for a cause that exists"):
+        replies.check_refusals_have_causes(story.history, {Code.SYSTEMERROR: False})
+
+
 # Sessions
 
 

@@ -116,6 +116,7 @@ class ProgressMonitor:
     def __init__(self, nemesis: Nemesis) -> None:
         plan = nemesis.plan
         self._nemesis = nemesis
+        # The bound is promised for trioquorum voters with a fixed membership (guarantees.md, Availability).
         simple = not (plan.java or plan.reconfigures or plan.relists or "oracle_path" in plan.settings)
         self._applies = simple and plan.peers > 1
         self._next_check = 0.0

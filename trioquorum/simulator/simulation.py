@@ -29,7 +29,7 @@ import trio
 
 from trioquorum.client import Client
 from trioquorum.config import Settings
-from trioquorum.errors import DiskFailed
+from trioquorum.errors import Code, DiskFailed
 from trioquorum.events import (
     DatabaseLoaded,
     Established,
@@ -40,7 +40,7 @@ from trioquorum.events import (
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.limits import Limits, Throttles
 from trioquorum.simulator import gray_failures, lasting_faults, protocol_probes, quiescent_checks
-from trioquorum.simulator.checkers import check_history, liveness, sessions, trees
+from trioquorum.simulator.checkers import check_history, liveness, replies, sessions, trees
 from trioquorum.simulator.checkers.recovery import EpochRecoveryChecker, check_truncation
 from trioquorum.simulator.committed_history import CommittedHistory, committed
 from trioquorum.simulator.convergence import converged_tree
@@ -255,7 +255,10 @@ class Run:
             self.lost_roles.append((now - waited_s, now, peer, event.reason))
 
     def leader_sees_client_activity(self) -> bool:
-        """Whether no fault between peers is recent; else a deposed leader may log an expiry that it cannot commit."""
+        """Whether no fault between peers is recent; else heartbeats may not have reached the leader.
+
+        A session is kept only while they do (guarantees.md, Sessions).
+        """
         return trio.current_time() > self.nemesis.peer_faults_felt_until and not self.plan.reconfigures
 
     async def _live(self, ensemble: MemoryEnsemble) -> None:
@@ -301,7 +304,7 @@ class Run:
             self.phase = "probes"
             throttled = bool(self.plan.throttles)
             await protocol_probes.check(ensemble, alone=self.plan.alone, throttled=throttled)
-            if not self.plan.java and self.plan.peers > 1:
+            if not self.plan.java and self.plan.peers > 1:  # These need the extensions of quorum-protocol §28.
                 await quiescent_checks.check_idle_traffic(ensemble)
                 self.phase = "lasting faults"
                 await gray_failures.check_slow_leader_hands_over(self.nemesis)
@@ -390,12 +393,24 @@ class Run:
         )
         unused_ms = float(settings.get("container_unused_ms_max", math.inf))
         check_history(self.history, truth, clocks_differ_ms=self.nemesis.clocks_differ_ms, unused_ms=unused_ms)
-        if not self.plan.reconfigures:
+        replies.check_refusals_have_causes(self.history, self._causes_of_refusals())
+        if not self.plan.reconfigures:  # A reconfiguration may end roles at any time (quorum-protocol §19.6).
             config = ensemble.peers[1].config
             self._check_calm(config.sync_limit_ticks * config.tick_time_ms / 1000)
         for workload in workloads:
             workload.check(truth)
         trees.check(truth.txns, random.Random(f"snapshots/{self.plan.seed}"))
+
+    def _causes_of_refusals(self) -> dict[Code, bool]:
+        """Return whether this run has a cause for each error code that the model of the tree cannot predict."""
+        plan = self.plan
+        return {
+            Code.SYSTEMERROR: any(fault.kind == "full_disk" for fault in plan.faults),
+            Code.THROTTLEDOP: bool(plan.throttles),
+            Code.QUOTAEXCEEDED: bool(plan.settings.get("quotas_enforced")),
+            Code.EPHEMERALONLOCALSESSION: bool(plan.settings.get("local_sessions")),
+            Code.UNIMPLEMENTED: not plan.settings.get("extended_types_enabled"),
+        }
 
     async def _purge(self, peer: MemoryPeer) -> None:
         """Purge a peer's files, and check that only those needed for recovery remain, unless some were damaged."""
@@ -418,13 +433,14 @@ class Run:
             for since, until in calm:
                 check(self.history, calm_since=since, calm_until=until, short_epochs=short_epochs)
         quiet = ((0.0, min(nemesis.first_disconnecting_fault_at, healed_at)), (healed_at, math.inf))
-        if not self.plan.settings.get("local_sessions"):  # Local sessions end with their peer.
+        if not self.plan.settings.get("local_sessions"):  # They end with their peer (client-protocol §17.9).
             sessions.check_sessions_survive(self.history, quiet=quiet, still=nemesis.still)
-        if "epoch_txns_max" in self.plan.limits or self.plan.settings.keys() & {"snapshot_syncs_max", "diff_syncs_max"}:
-            return  # Leaders step down when their epoch is full, and learners are rejected when syncs are throttled.
+        syncs_throttled = self.plan.settings.keys() & {"snapshot_syncs_max", "diff_syncs_max"}
+        if short_epochs or (syncs_throttled and self.plan.observers):
+            return  # A full epoch ends (quorum-protocol §16.1), and throttled observers are rejected (§8.6).
         # A peer that fell silent earlier times out this much later.
         calm = (calm[0], (healed_at + silence_s, math.inf))
-        # Otherwise other clients' requests cause disconnects.
+        # Otherwise other clients' requests cause disconnects (client-protocol §18).
         if "large_requests_bytes_max" not in self.plan.throttles:
             liveness.check_steady(self.history, calm=calm)
         lost = [it for it in self.lost_roles if any(since <= it[0] and it[1] < until for since, until in calm)]

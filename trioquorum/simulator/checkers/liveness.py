@@ -1,7 +1,7 @@
 """Liveness without faults: calls are answered promptly, clients reconnect quickly, and connections stay up.
 
-These rules cannot hold during faults, when an unanswered call is indistinguishable from a lost connection. The rules
-for read-only mode are here too.
+These rules are not promised during faults (guarantees.md, Availability), when an unanswered call is indistinguishable
+from a lost connection. The rules for read-only mode are here too.
 """
 
 import math
@@ -100,7 +100,8 @@ REFUSED: Final = WRITE_CODES - {Op.CLOSE_SESSION} | {Op.SYNC}
 def shows_history(call: Call, truth: CommittedHistory) -> bool:
     """Return whether a read-only ``call`` is a read that must match the committed history at its zxid.
 
-    A restarted peer serves its whole log, whose end may never be committed; such reads cannot be checked.
+    A restarted peer serves its whole log, whose end may never be committed (client-protocol §19); such reads are not
+    checked.
 
     Raises:
         InvariantViolation: a write was not refused.
@@ -124,7 +125,7 @@ def shows_history(call: Call, truth: CommittedHistory) -> bool:
 #
 # A fault may have left a stale connection attempt for the same session. When its peer serves again it takes the session
 # over, and the client's next write ends the client's connection. So only connections that were opened or have written
-# since the faults are checked.
+# since the faults are checked (client-protocol §17.6).
 
 
 def check_steady(history: History, *, calm: tuple[Span, ...]) -> None:

@@ -1,7 +1,7 @@
 """Checks every reply against the model: a read shows the tree at its zxid, and a write did what its reply says."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -38,7 +38,10 @@ UNPREDICTABLE: Final = frozenset(
     (Code.SESSIONEXPIRED, Code.SESSIONMOVED, Code.EPHEMERALONLOCALSESSION, Code.SYSTEMERROR, Code.QUOTAEXCEEDED)
     + (Code.UNIMPLEMENTED, Code.THROTTLEDOP)
 )
-"""Codes that the tree alone cannot predict: session errors, disk and quota limits, throttling, disabled features."""
+"""Codes that the tree alone cannot predict: session errors, disk and quota limits, throttling, disabled features.
+
+``check_refusals_have_causes`` checks that the run has such a cause (client-protocol §20.6).
+"""
 
 GRANTED: Final = frozenset({"world", "auth", "digest"})
 _TO_ALL: Final = frozenset({"world"})
@@ -257,6 +260,9 @@ def _plain(op: int, result: Any) -> object:
 
 READS: Final = frozenset({*_SHOWS, Op.GET_ALL_CHILDREN_NUMBER, Op.GET_EPHEMERALS, Op.MULTI_READ})
 
+_REFUSED_LOCALLY: Final = (Code.SYSTEMERROR, Code.SESSIONEXPIRED)
+"""Refusals that need no transaction: for a full disk, and after closeSession (client-protocol §20.6)."""
+
 _LATE: Final = (Code.SESSIONMOVED, Code.SESSIONEXPIRED, Code.UNIMPLEMENTED, Code.SYSTEMERROR)
 
 
@@ -279,10 +285,10 @@ def check(history: History, truth: CommittedHistory) -> None:
             waiting.append(call)
         elif call.op in WRITE_CODES:
             txn = committed.of(call)
-            _check_committed(call, txn)
+            _check_committed(call, txn, ambiguous=committed.is_ambiguous(call))
             if txn is not None:
                 writes[txn.header.zxid] = call
-                if not truth.local:  # With local sessions the owner of a session is not tracked.
+                if not truth.local:  # Local sessions have no owner (client-protocol §17.9).
                     _check_session_order(call, txn, newest)
     waiting.sort(key=lambda call: call.zxid or 0)
     at = 0
@@ -307,6 +313,18 @@ def check(history: History, truth: CommittedHistory) -> None:
     _check_reads(waiting, at, 1 << 63, truth.model)
 
 
+def check_refusals_have_causes(history: History, causes: Mapping[Code, bool]) -> None:
+    """Check that no write was refused with a code whose cause, by ``causes``, does not exist in this run.
+
+    Raises:
+        InvariantViolation: one was.
+    """
+    for call in history.all_calls():
+        if call.op in WRITE_CODES and call.failed and call.error is not None:
+            rule = "a write is refused only for a cause that exists"
+            invariant(causes.get(call.error, True), rule, client=call.client, xid=call.xid, told=call.error.name)
+
+
 def _check_once(history: History, truth: CommittedHistory) -> None:
     """Check that no request was executed more often than it was sent."""
     asked = Counter((call.session, call.xid) for call in history.all_calls())
@@ -326,7 +344,7 @@ def _check_session_order(call: Call, txn: Txn, newest: dict[int, int]) -> None:
     """Check that a session's writes commit in request order, so that a delayed write never overtakes a later one.
 
     A delayed write may still arrive and be refused: because the session has moved or ended, or, before that is checked,
-    because the node type is disabled or the disk is full.
+    because the node type is disabled or the disk is full (client-protocol §17.6).
     """
     refusal = _refused(txn)
     if refusal is not None and refusal.code in _LATE:
@@ -344,13 +362,12 @@ def _check_session_order(call: Call, txn: Txn, newest: dict[int, int]) -> None:
     newest[call.session] = zxid
 
 
-def _check_committed(call: Call, txn: Txn | None) -> None:
+def _check_committed(call: Call, txn: Txn | None, *, ambiguous: bool) -> None:
     """Check that an answered write has a transaction with its zxid and its error code."""
     if call.zxid is None or call.apart:
         return
     facts: dict[str, Any] = {"client": call.client, "session": call.session, "xid": call.xid, "op": call.op.name}
-    if call.failed and txn is None:
-        # Refused locally, without a zxid of its own; it must only not change anything.
+    if call.failed and txn is None and (ambiguous or call.error in _REFUSED_LOCALLY):
         return
     committed = txn and txn.header.zxid
     invariant(

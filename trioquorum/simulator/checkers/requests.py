@@ -77,7 +77,10 @@ def _part(op: Op, record: Record) -> Part:
 
 
 def mark_locally_answered(history: History, truth: CommittedHistory) -> None:
-    """Mark the calls that a peer answered without the leader: local refusals, throttling, closing a local session."""
+    """Mark the calls that a peer answered without the leader: early ACL checks, throttling, closing a local session.
+
+    They have no position in the order of writes (client-protocol §20.6).
+    """
     for call in history.all_calls():
         own = call.op == Op.CLOSE_SESSION and truth.local and call.session not in truth.lifetimes
         call.apart = own or call.error is Code.THROTTLEDOP or (call.zxid == 0 and call.failed)
@@ -91,6 +94,10 @@ class Committed:
         self._calls: dict[tuple[int, int], list[Call]] = {}
         for call in history.all_calls():
             self._calls.setdefault((call.session, call.xid), []).append(call)
+
+    def is_ambiguous(self, call: Call) -> bool:
+        """Return whether another call has the same session and xid, so that ``of`` may not find its transaction."""
+        return len(self._calls[call.session, call.xid]) > 1
 
     def of(self, call: Call) -> Txn | None:
         """Return the transaction of ``call``; None if there is none or it is ambiguous."""

@@ -48,7 +48,7 @@ def check_no_leaks(peer: int, db: Database) -> None:
 def check_client_gave_up(client: Client, peer: int) -> None:
     """Check that a client has given up its locks by the time that the leader ``peer`` expires its session.
 
-    A client in read-only mode already knows that its session may be lost.
+    A client in read-only mode already knows that its session may be lost (client-protocol §19).
 
     Raises:
         InvariantViolation: the client still considers the session valid.
@@ -124,7 +124,8 @@ def _of_role(service: Any, role: Any) -> Iterator[tuple[str, object]]:
 # A client that reconnects in time still has its session, whatever the servers did meanwhile.
 #
 # A connected client sends heartbeats often enough. So unless it was partitioned from the ensemble, or peers from each
-# other, its session survives for a while after its connection breaks, not counting pauses of the leader.
+# other, its session survives for a while after its connection breaks, not counting pauses of the leader
+# (guarantees.md, Sessions).
 
 SURVIVAL_SHARE: Final = 1 / 3
 """Minimum survival as a fraction of the timeout. Clients ping at this interval, and detect silence after twice as long.
@@ -223,7 +224,7 @@ def check(history: History, truth: CommittedHistory, *, clock_slack_ms: int = CL
     for lifetime in truth.lifetimes.values():
         _check_expiry(lifetime, clock_slack_ms)
     for record in history.sessions:
-        if record.session and not truth.local:  # A local session has no transactions to compare with.
+        if record.session and not truth.local:  # A local session has no transactions (client-protocol §17.9).
             told = truth.lifetimes.get(record.session)
             invariant(told is not None, "a session that was granted exists", session=record.session)
             assert told is not None

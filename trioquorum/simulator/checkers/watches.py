@@ -269,7 +269,10 @@ class _Session:
                 )
 
     def _skip_transient_node(self, key: Key, watch: _Watch, zxid: int) -> bool:
-        """Skip a node that was created and deleted while the client was disconnected; the next creation is due."""
+        """Skip a node that was created and deleted while the client was disconnected; the next creation is due.
+
+        The catch-up sees only the current state (client-protocol §11).
+        """
         if not (watch.resumed and watch.absent):
             return False
         at = watch.due
@@ -287,7 +290,7 @@ class _Session:
         facts = {"client": self._record.client, "path": told.path, "event": told.type.name, "zxid": told.zxid}
         if told.zxid < 0 and told.type == EventType.NODE_DELETED:
             # The catch-up processes data watches, then child watches, so a client with both gets the same deletion
-            # twice.
+            # twice (client-protocol §11).
             if not keys and told.path in self._duplicate_deletes:
                 self._duplicate_deletes.remove(told.path)
                 return

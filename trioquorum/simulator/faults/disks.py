@@ -81,7 +81,8 @@ async def lost_file(nemesis: Nemesis, fault: Fault) -> None:
 async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], object]) -> None:
     """Power a peer off, damage its disk and restart it, whichever other peers are down or behind.
 
-    No other peer is damaged until it serves again, so every acknowledged write is still on some disk.
+    No other peer is damaged until it serves again, so every acknowledged write is still on some disk
+    (guarantees.md, Lost disks).
     """
     peer = nemesis.peer(fault.a)
     if nemesis.damaged or not _is_replicated(nemesis, peer):
@@ -129,11 +130,10 @@ def _is_replicated(nemesis: Nemesis, peer: int) -> bool:
 
 
 async def void_promise(nemesis: Nemesis, fault: Fault) -> None:
-    """Invalidate acknowledgements: the only follower that has logged a proposal reconnects and has its log truncated.
+    """Make the only follower that has logged a proposal reconnect before that proposal is committed.
 
-    Its earlier ACKs must no longer count, although no other disk has finished. In every second case the leader's disk
-    works as well. The follower may then have replied to its clients while its last ACK is lost with the link, so
-    nothing may be truncated.
+    In every second case the leader's disk works as well. The follower may then have replied to its clients while its
+    last ACK is lost with the link. Either way its log must not be truncated (quorum-protocol §27.4).
     """
     ensemble, leader = nemesis.ensemble, nemesis.ensemble.leader()
     followers = [peer for peer, it in ensemble.peers.items() if it.established and it.established.role == "follower"]

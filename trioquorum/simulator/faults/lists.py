@@ -41,7 +41,7 @@ async def new_list(nemesis: Nemesis, fault: Fault) -> None:
 
     fresh = [peer for peer in chosen if not ensemble.peers[peer].begun]
     if 2 * sum((nemesis.disk(peer).epoch(CURRENT) or 0) == 0 for peer in chosen) >= len(chosen):
-        nemesis.changing = False  # Empty servers could form a quorum and start a separate ensemble.
+        nemesis.changing = False  # Empty servers could found another ensemble (guarantees.md, Lost disks).
         return
     nemesis.begin(fault, f"the servers are to be {chosen}")
     known = [peer for peer in chosen if peer not in fresh]
@@ -87,7 +87,8 @@ def _voters(nemesis: Nemesis) -> list[int]:
 async def empty_disk(nemesis: Nemesis, fault: Fault) -> None:
     """Restart a peer with an empty disk (a replaced machine, a missing volume), even while other peers are down.
 
-    Skipped if another peer has no data, because a whole quorum could then have lost the same transactions.
+    Skipped if another peer has no data, because a whole quorum could then have lost the same transactions
+    (guarantees.md, Lost disks).
     """
     ensemble, peer = nemesis.ensemble, nemesis.peer(fault.a)
     others = [it for it in _voters(nemesis) if it != peer and ensemble.peers[it].begun]

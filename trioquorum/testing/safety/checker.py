@@ -351,7 +351,7 @@ class ProtocolRules:
         """Check the recorded events once the ensemble is quiescent.
 
         With an ``oracle``, one of two voters may lead alone and reject the other, which still leads the previous epoch.
-        With ``forced``, every learner gets a snapshot.
+        That follows from quorum-protocol §20.3. With ``forced``, every learner gets a snapshot.
 
         Raises:
             InvariantViolation: a peer caused a protocol error, an up-to-date learner got a snapshot, or two peers have

@@ -59,7 +59,7 @@ class History:
         """Return whether a later term began while ``peer`` was synchronizing its learners for ``epoch``.
 
         It may still receive acknowledgements that were in flight. It then acts like any deposed leader that has not
-        noticed yet: it commits nothing.
+        noticed yet: it commits nothing and answers no sync (client-protocol §20.4).
         """
         return self._in_time.get(peer) == epoch and epoch not in self.leaders and epoch < self._newest
 

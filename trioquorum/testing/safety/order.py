@@ -23,7 +23,8 @@ class Order:
     def wiped(self, peer: int) -> None:
         """Record that ``peer`` lost its disk. The leader cannot know, so its acknowledgements count until it rejoins.
 
-        The commit could as well have preceded the loss, and voters without data never vouch for a history.
+        The commit could as well have preceded the loss, and voters without data never vouch for a history
+        (guarantees.md, Lost disks).
         """
         self._forgotten[peer] = self._acked.pop(peer, -1)
 

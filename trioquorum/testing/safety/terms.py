@@ -176,7 +176,7 @@ class Terms:
     def _check_up_to_date(self, leader: int, number: int, voters: Sequence[int]) -> None:
         """Check that no voter has a newer history than the elected leader; voters of weight zero are exempt."""
         if leader in self._wiped:
-            return  # Rule A rejects it.
+            return  # Rule A rejects it (quorum-protocol §7.1).
         knows = self._history_keys[leader]
         weighty = [voter for voter in voters if all(config.weight(voter) for config in self._view.configs(leader))]
         more = {voter: least for voter in weighty if (least := self._least.get((number, voter), knows)) > knows}
