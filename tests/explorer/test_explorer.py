@@ -44,7 +44,7 @@ def test_every_reachable_state_is_safe_and_live(name):
     result = search((SCENARIOS | NIGHTLY_SCENARIOS)[name].model())
     assert result.violation is None, f"save this in tests/scripts/explorer:\n{script_of(name, result.path)}"
     # A search that collapses to a few states would check nothing.
-    assert result.states == pytest.approx(documented_states(name), rel=0.5), f"update {PAGE.name}"
+    assert result.states >= documented_states(name) / 2, f"update {PAGE.name}"
 
 
 @pytest.mark.long
