@@ -5,6 +5,7 @@ import pytest
 from tests.kit.samples import a_few
 from tests.simulator.workload_context import leader_crash, perform
 from trioquorum.client import State
+from trioquorum.client.session import HEARTBEAT
 from trioquorum.simulator.history import StateChange
 from trioquorum.simulator.workloads import ALL_WORKLOADS, Reconfig, Resuming
 from trioquorum.simulator.workloads.register import LargeMulti
@@ -20,7 +21,10 @@ def test_a_workload_is_clean_on_a_healthy_ensemble(name: str) -> None:
     history, _ = seeded.run(1, perform, ALL_WORKLOADS[name], 1)
     calls = list(history.all_calls())
     assert len(calls) > 100
-    lost = any(call.unknown for call in calls if call.op != Op.CLOSE_SESSION)  # A goodbye may be said to nobody.
+    unknown = [call for call in calls if call.unknown and call.op != Op.CLOSE_SESSION]  # That may get no reply.
+    # The sharing workload cuts holders off. They drop the connection on which their heartbeat stalls.
+    left = {(call.client, call.ended_at) for call in unknown if call.body == HEARTBEAT and name == "sharing"}
+    lost = any((call.client, call.ended_at) not in left for call in unknown)
     assert lost == (name == Resuming.name)
 
 
