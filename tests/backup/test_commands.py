@@ -250,7 +250,7 @@ def test_an_import_is_a_copy(source: Path, tmp_path: Path) -> None:
     (source / "myid").write_text("1\n")
     code, out, err = run("import", source, "--to", tmp_path / "new")
     assert (code, err) == (0, "")
-    assert "holds a copy" in out
+    assert "contains a verified copy" in out
     assert copied_files(tmp_path / "new") == listing(source)
 
 

@@ -195,7 +195,7 @@ def test_options_behind_the_command_are_its_own() -> None:
 @pytest.mark.parametrize(
     ("words", "code", "message"),
     [
-        (["no-such-command"], 127, "there is no command no-such-command"),
+        (["no-such-command"], 127, "command not found: no-such-command"),
         ([str(Path(__file__))], 126, "cannot be executed"),
         (["--set", "tick_tim_ms=5", "true"], 2, "did you mean tick_time_ms?"),
         (["--set", "tick_time_ms", "true"], 2, "expected NAME=VALUE"),

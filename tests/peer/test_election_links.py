@@ -287,7 +287,7 @@ async def test_a_caller_has_no_link_so_an_old_one_is_dead(autojump_clock: MockCl
         await assert_closed(await dial(net, "p1", 2, hello(1)))
         # 2 called back.
         assert await net.meshes[1].receive() == (2, note(2, 2))
-        assert [event.reason for event in net.seen(2, LinkDown)] == ["the other end has no link any more"]
+        assert [event.reason for event in net.seen(2, LinkDown)] == ["the other end has lost the link"]
         assert len(net.seen(2, LinkUp)) == 2
 
 

@@ -64,7 +64,7 @@ def test_who_protects_nothing_is_refused(security: LinkSecurity, schemes: list[s
         (LinkSecurity(certificate=PEM, authority=PEM), ["wss", "wss"], []),
         (LinkSecurity(certificate=PEM, token="t"), ["wss", "wss"], []),
         (LinkSecurity(token="t", authority=PEM), ["ws", "ws"], ["no effect of --link-authority"]),
-        (LinkSecurity(certificate=PEM), ["wss", "wss"], ["a certificate alone rejects nobody"]),
+        (LinkSecurity(certificate=PEM), ["wss", "wss"], ["a certificate alone authenticates no peer"]),
         (LinkSecurity(token="t"), ["tcp+ws", "tcp+ws"], ["WebSocket side of tcp+ws:// alone"]),
         (LinkSecurity(token="t"), ["ws", "tcp"], ["some peers are at tcp://"]),
     ],

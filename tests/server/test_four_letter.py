@@ -234,7 +234,7 @@ async def test_a_word_that_fails_costs_its_answer_alone(monkeypatch: pytest.Monk
 
     async with running() as server:
         monkeypatch.setitem(words._SERVING, "dirs", broken)
-        assert await server.word("dirs") == "the beginning\n\ndirs could not be answered; the server's log says why.\n"
+        assert await server.word("dirs") == "the beginning\n\ndirs could not be answered; see the server's log.\n"
         assert await server.word("ruok") == "imok"
         failed = [event for event in server.seen if isinstance(event, WordFailed)]
         assert [(event.word, event.reason) for event in failed] == [("dirs", "ValueError: no such thing")]

@@ -171,12 +171,12 @@ def test_another_partition_lets_nothing_through_of_what_the_first_held_back() ->
 @pytest.mark.parametrize(
     ("order", "why"),
     [
-        (Kill(peer=9), "there is no peer 9"),
-        (Restart(peer=9), "there is no peer 9"),
+        (Kill(peer=9), "unknown peer 9"),
+        (Restart(peer=9), "unknown peer 9"),
         (Resume(peer=2), "peer 2 is not running"),
         (Pause(peer=2), "peer 2 is not running"),
         (Kill(peer=2), "peer 2 is not running"),
-        (Partition(groups=[[1], [7]]), "there is no peer 7"),
+        (Partition(groups=[[1], [7]]), "unknown peer 7"),
         (Partition(groups=[[1], [1, 2]]), "a peer can be on only one side of a partition"),
     ],
 )

@@ -114,13 +114,13 @@ def test_the_same_peer_counts_once() -> None:
 
 def test_only_an_elector_that_looks_late_and_before_the_decision_is_a_deserter() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3), 0, electors=frozenset({1, 2}))
-    assert agreement.elector_left(2, waited_ms=501, patience_ms=500)
-    assert not agreement.elector_left(2, waited_ms=500, patience_ms=500)
-    assert not agreement.elector_left(2, waited_ms=10**9, patience_ms=-1)
-    assert not agreement.elector_left(3, waited_ms=501, patience_ms=500)
+    assert agreement.elector_left(2, waited_ms=501, max_wait_ms=500)
+    assert not agreement.elector_left(2, waited_ms=500, max_wait_ms=500)
+    assert not agreement.elector_left(2, waited_ms=10**9, max_wait_ms=-1)
+    assert not agreement.elector_left(3, waited_ms=501, max_wait_ms=500)
     agreement.propose_epoch(1, 0)
     agreement.propose_epoch(3, 0)
-    assert not agreement.elector_left(2, waited_ms=501, patience_ms=500)
+    assert not agreement.elector_left(2, waited_ms=501, max_wait_ms=500)
 
 
 @pytest.mark.parametrize("claimed", [-2, EPOCH_MAX, 1 << 31])

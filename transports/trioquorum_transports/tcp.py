@@ -160,7 +160,7 @@ async def dial(address: Address) -> tuple[Address, socket.socket]:
         except OSError as error:
             failures.append(f"{name[0]} {error.strerror}")
         else:
-            failures.append(f"{name[0]} silent for {ATTEMPT_S} s")
+            failures.append(f"{name[0]} timed out after {ATTEMPT_S} s")
     raise ConnectFailed(f"{address}: {', '.join(failures)}")
 
 

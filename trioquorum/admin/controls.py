@@ -199,7 +199,7 @@ def check_groups(groups: list[list[int]], known: Collection[int]) -> None:
     members = [peer for group in groups for peer in group]
     for peer in members:
         if peer not in known:
-            raise ConfigError(f"there is no peer {peer}")
+            raise ConfigError(f"unknown peer {peer}")
     if len(set(members)) < len(members):
         raise ConfigError("a peer can be on only one side of a partition")
 

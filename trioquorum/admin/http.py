@@ -78,7 +78,7 @@ class HttpConnection:
         Raises:
             Refused: the body is longer than ``bytes_max``, malformed, or incomplete at the timeout.
         """
-        too_large = Refused(413, f"at most {bytes_max} bytes are accepted here", fatal=True)
+        too_large = Refused(413, f"at most {bytes_max} bytes are allowed", fatal=True)
         if int(head.headers.get("content-length", 0)) > bytes_max:
             raise too_large
         body = b""

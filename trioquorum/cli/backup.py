@@ -175,7 +175,7 @@ def import_(source: Path, *, log_dir: Path | None, to: Path | None, dry_run: boo
         if to is not None:
             with preserve_ownership(to), progress("copying", total_bytes=size_of(data_dir, log_dir)) as done:
                 trio.run(take_over, report, data_dir, to, done)
-            typer.echo(f"{to} holds a copy that loads; serve it with --data-dir, or as dataDir", err=as_json)
+            typer.echo(f"{to} contains a verified copy; serve it with --data-dir, or as dataDir", err=as_json)
 
 
 def _print_report(report: dict[str, object]) -> None:

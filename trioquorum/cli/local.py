@@ -49,7 +49,7 @@ def ensemble(
         with tempfile.TemporaryDirectory(prefix="trioquorum-") as scratch:
             code = trio.run(_watch_ensemble, specs, data_dir or Path(scratch), str(log_level), page_port(base_port))
         if code == Exit.PORT:
-            notice("--base-port chooses other ports; --base-port 0 takes free ones")
+            notice("use --base-port to choose other ports, or --base-port 0 for free ones")
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
         fail(error)
     raise typer.Exit(code)
@@ -160,7 +160,7 @@ def _run_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
     try:
         process = subprocess.Popen([resolve_command(command[0]), *command[1:]], env=environment)
     except FileNotFoundError:
-        print(f"trioquorum: there is no command {command[0]}", file=sys.stderr)
+        print(f"trioquorum: command not found: {command[0]}", file=sys.stderr)
         return NOT_FOUND
     except PermissionError:
         print(f"trioquorum: {command[0]} cannot be executed", file=sys.stderr)

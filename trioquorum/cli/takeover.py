@@ -59,7 +59,7 @@ def takeover(
         except Stuck as error:
             typer.echo(f"trioquorum: {error}", err=True)
             typer.echo(
-                "Nothing else is replaced. Run the same command to go on, or "
+                "Nothing else is replaced. Run the same command to continue, or "
                 f"{'without' if back else 'with'} --back to return what was replaced.",
                 err=True,
             )

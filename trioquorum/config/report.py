@@ -149,7 +149,7 @@ def _warn_access_control(config: ServerConfig) -> Iterator[str]:
     algorithm = config.auth.digest_algorithm
     if config.super_digest and not _is_digest(config.super_digest.partition(":")[2], algorithm):
         yield (
-            "super_digest (DigestAuthenticationProvider.superDigest) holds no digest, so nobody can log in with it; if "
+            "super_digest (DigestAuthenticationProvider.superDigest) holds no digest, so it cannot authenticate; if "
             f"that is a password, write user:BASE64({algorithm}(user:password)) in its place"
         )
 

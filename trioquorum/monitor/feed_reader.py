@@ -192,7 +192,7 @@ async def _ask(history: PeerHistory, token: str) -> None:
                 history.peer, history.refusals = snapshot.peer, snapshot.refusals
                 events, _ = await feed.history()
     except (LinkClosed, PeerProtocolError, trio.TooSlowError) as error:
-        history.problem = str(error) or "no answer in time"
+        history.problem = str(error) or "timed out waiting for a response"
     else:
         history.events = [
             PeerEvent(wall_ms=frame.wall_ms, peer=history.peer, event=event)
@@ -230,5 +230,5 @@ async def tasks_of(url: str, token: str) -> TaskInfo | str:
                 tree = (await _snapshot(feed)).tasks
     except (LinkClosed, PeerProtocolError, trio.TooSlowError) as error:
         await trio.lowlevel.checkpoint()
-        return str(error) or "no answer in time"
+        return str(error) or "timed out waiting for a response"
     return "not known" if tree is None else tree

@@ -36,7 +36,7 @@ class BurstFinder:
         self._prune_at = SESSIONS_MAX
 
     def add(self, change: Change) -> None:
-        """Account for one change. Ephemerals and changes without a session are ignored: nobody undoes them."""
+        """Account for one change. Ephemerals and changes without a session are ignored: they cannot be undone."""
         version = change.after or change.before
         owner = 0 if version is None else version.owner
         ephemeral = owner not in (0, CONTAINER_OWNER) and not is_ttl(owner)

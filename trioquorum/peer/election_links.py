@@ -323,7 +323,7 @@ class ElectionMesh:
             elif verdict is Verdict.KEEP:
                 await self._serve(peer, link)
             elif verdict is Verdict.CALL_BACK:
-                peer.end_link("the other end has no link any more")
+                peer.end_link("the other end has lost the link")
                 peer.call(self._named_address(hello))
 
     def _admit(self, hello: Hello) -> MeshPeer | None:

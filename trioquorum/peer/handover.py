@@ -60,7 +60,7 @@ class HandoverDriver:
         if self._tree is not None:
             await self._replace(self._tree)
         if self._successor is None:
-            raise RoleEnded("the leadership could not be handed over in time")
+            raise RoleEnded("the leadership handover timed out")
         self._context.members.designate(self._successor)
         raise RoleEnded(f"peer {self._successor} has taken over leadership")
 
@@ -98,7 +98,7 @@ class HandoverDriver:
     async def restore(self, tree: DataTree) -> int:
         """See ``Leadership.restore``."""
         if self._in_progress:
-            raise NotRestored("the leadership is being handed over")
+            raise NotRestored("a leadership handover is in progress")
         self._in_progress = True
         handover = Handover(self._service.machine)
         try:

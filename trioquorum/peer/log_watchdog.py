@@ -57,12 +57,12 @@ class LogWatchdog:
                 continue
             self._context.events.emit(OwnLogHangs(duration_ms=pending_ms, waiting_bytes=log.waiting_bytes))
             if not self._quorum_without_self(self._synced()):
-                raise RoleEnded("this peer's log hangs, and its followers are not a quorum without it")
+                raise RoleEnded("this peer's log is stalled, and its followers do not form a quorum without it")
             try:
                 await self._handover_driver.hand_over(None, leaves=True)
             except NotHandedOver as error:
                 if not log.has_room:
-                    raise RoleEnded(f"this peer's log hangs, and its queue is full: {error}") from None
+                    raise RoleEnded(f"this peer's log is stalled, and its queue is full: {error}") from None
                 pause_s = min(2 * pause_s, self._limit_ms / 1000)
 
     def _quorum_without_self(self, voters: Collection[int]) -> bool:

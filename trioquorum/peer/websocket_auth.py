@@ -86,8 +86,8 @@ def check_use(security: LinkSecurity, peers: Iterable[PeerSpec]) -> Iterator[str
         yield line
     if "wss" in used and not (security.authority or security.token):
         yield (
-            "any caller at the peers' ports is accepted as a peer, with full access to the data: a certificate "
-            "alone rejects nobody; add --link-authority or --link-token-file"
+            "any connection to the peer ports is accepted as a peer, with full access to the data: a certificate "
+            "alone authenticates no peer; add --link-authority or --link-token-file"
         )
     if EITHER_SCHEME in used and security.token:
         yield (

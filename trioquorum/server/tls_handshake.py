@@ -106,18 +106,18 @@ _HINTS: Final = {
 """Remediation hints by OpenSSL verification error code."""
 
 _ALERTS: Final = {
-    "BAD_CERTIFICATE": "; its log says why",
+    "BAD_CERTIFICATE": "; see its log",
     "CERTIFICATE_EXPIRED": ", which has expired; renew it here",
     "CERTIFICATE_REQUIRED": ", because a certificate is required and none was sent",
     "CERTIFICATE_REVOKED": ", which was revoked",
-    "CERTIFICATE_UNKNOWN": "; its log says why",
+    "CERTIFICATE_UNKNOWN": "; see its log",
     "UNKNOWN_CA": ", whose CA it does not trust",
     "UNSUPPORTED_CERTIFICATE": ", whose extendedKeyUsage is for the other end of a connection",
 }
 
 _OTHERS: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it presented no certificate, but one is required",
-    "UNEXPECTED_EOF_WHILE_READING": "it closed the connection without a TLS alert; its log may say why",
+    "UNEXPECTED_EOF_WHILE_READING": "it closed the connection without a TLS alert; see its log",
     "WRONG_VERSION_NUMBER": "it does not speak TLS",
     "HTTP_REQUEST": "it speaks HTTP, not TLS",
 }

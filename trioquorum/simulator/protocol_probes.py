@@ -404,7 +404,7 @@ async def _check_client_ahead_is_refused(ensemble: MemoryEnsemble, peer: int) ->
 
 
 async def _check_sasl_login(ensemble: MemoryEnsemble) -> None:
-    """Check that a SASL user can log in and access its node, and that nobody else can."""
+    """Check that a SASL user can log in and access its node, and that no other user can."""
     name, password = next(iter(USERS.items()))
     transport = ensemble.network.transport(PROBE_NODE)
     dials = [dial_over(transport, Address("memory", node_name(peer), CLIENT_PORT)) for peer in ensemble.running()]
@@ -445,7 +445,7 @@ async def _check_reconfig_needs_auth(ensemble: MemoryEnsemble) -> None:
         try:
             await client.reconfig(leaving=[1])
         except RequestFailed as failure:
-            # The only voter cannot be removed, whoever requests it.
+            # The only voter cannot be removed, regardless of the client.
             if failure.code in (Code.NOAUTH, Code.RECONFIGDISABLED, Code.BADARGUMENTS):
                 return
             raise

@@ -42,10 +42,10 @@ END_OF_RECORD: Final = 0x42
 SECTOR_BYTES: Final = 512
 _END: Final = bytes((END_OF_RECORD,))
 
-_FRONT: Final = Struct(">qi")  # Adler-32 of the entry, its length
-RECORD_OVERHEAD_BYTES: Final = _FRONT.size + 1
+_RECORD_HEADER: Final = Struct(">qi")  # Adler-32 of the entry, its length
+RECORD_OVERHEAD_BYTES: Final = _RECORD_HEADER.size + 1
 _ENTRY_MIN: Final = 32  # TxnHeader
-_FRONT_TO_ZXID: Final = Struct(">qiqiq")
+_RECORD_START: Final = Struct(">qiqiq")
 
 TORN_LOOKAHEAD_BYTES: Final = 128 << 20
 """How far to read ahead before treating an unterminated record as a torn write."""
@@ -99,7 +99,7 @@ def encode_records(payloads: Sequence[bytes]) -> bytes:
 
 
 def _record_parts(payload: bytes) -> tuple[bytes, bytes, bytes]:
-    return _FRONT.pack(adler32(payload), len(payload)), payload, _END
+    return _RECORD_HEADER.pack(adler32(payload), len(payload)), payload, _END
 
 
 def parse_records(
@@ -119,12 +119,12 @@ def parse_records(
     records = [] if into is None else into
     size = len(data)
     while True:
-        behind = at + _FRONT.size
+        behind = at + _RECORD_HEADER.size
         if behind > size:
             if not whole:
-                return Parsed(records, at, Stop.MORE, _FRONT.size + 1)
+                return Parsed(records, at, Stop.MORE, _RECORD_HEADER.size + 1)
             return Parsed(records, at, Stop.TORN if any(data[at:]) else Stop.END)
-        checksum, length = _FRONT.unpack_from(data, at)
+        checksum, length = _RECORD_HEADER.unpack_from(data, at)
         if checksum == length == 0:
             return Parsed(records, at, Stop.END)
         if not 0 <= length <= RECORD_BYTES_MAX:
@@ -152,13 +152,13 @@ def skip_records(data: bytes, zxid: int, last: int) -> tuple[int, int, int]:
     """
     at = last_at = 0
     size = len(data)
-    front = _FRONT.size
+    header_size = _RECORD_HEADER.size
     while zxid < last and at + RECORD_OVERHEAD_BYTES + _ENTRY_MIN <= size:
-        checksum, length, _, _, found = _FRONT_TO_ZXID.unpack_from(data, at)
-        end = at + front + length
+        checksum, length, _, _, found = _RECORD_START.unpack_from(data, at)
+        end = at + header_size + length
         if found != zxid + 1 or length < _ENTRY_MIN or end >= size or data[end] != END_OF_RECORD:
             break
-        if adler32(data[at + front : end]) != checksum:
+        if adler32(data[at + header_size : end]) != checksum:
             break
         zxid += 1
         last_at = at
@@ -174,11 +174,11 @@ def last_record(data: bytes | bytearray, zxid: int = 0, at: int = 0) -> tuple[in
     at = at or len(HEADER)
     size = len(data)
     while at + RECORD_OVERHEAD_BYTES + _ENTRY_MIN <= size:
-        _, length = _FRONT.unpack_from(data, at)
-        end = at + _FRONT.size + length
+        _, length = _RECORD_HEADER.unpack_from(data, at)
+        end = at + _RECORD_HEADER.size + length
         if length < _ENTRY_MIN or end >= size or data[end] != END_OF_RECORD:
             break
-        zxid = payload_zxid(bytes(data[at + _FRONT.size : at + _FRONT.size + _ENTRY_MIN]))
+        zxid = payload_zxid(bytes(data[at + _RECORD_HEADER.size : at + _RECORD_HEADER.size + _ENTRY_MIN]))
         at = end + 1
     return zxid, at
 
@@ -195,26 +195,28 @@ def _check_torn(data: bytes, at: int, length: int, base: int) -> None:
     Raises:
         CorruptLog: non-zero bytes follow, the record contains complete records, or one flipped length bit explains it.
     """
-    end = at + _FRONT.size + length
+    end = at + _RECORD_HEADER.size + length
     if end < len(data):
         sector_end = (end // SECTOR_BYTES + 1) * SECTOR_BYTES
         if any(data[end:sector_end]):
             raise CorruptLog(f"the record at {base + at} is unterminated, and more data follows")
-    checksum = _FRONT.unpack_from(data, at)[0]
+    checksum = _RECORD_HEADER.unpack_from(data, at)[0]
     if any(_is_entry(data, at, checksum, length ^ 1 << bit) for bit in range(RECORD_BYTES_MAX.bit_length())):
         raise CorruptLog(f"the record at {base + at} has a wrong length, {length}")
     inside = data[at:end].rstrip(b"\0")
     start = -1
     # Search for an end-of-record byte followed by the four leading zeros of a checksum; few offsets match.
     while (start := inside.find(b"B\0\0\0\0", start + 1)) >= 0:
-        front_at = at + start + 1
-        if front_at + _FRONT.size <= end and _is_entry(data, front_at, *_FRONT.unpack_from(data, front_at)):
+        header_at = at + start + 1
+        if header_at + _RECORD_HEADER.size <= end and _is_entry(
+            data, header_at, *_RECORD_HEADER.unpack_from(data, header_at)
+        ):
             raise CorruptLog(f"the record at {base + at} is unterminated, and records follow")
 
 
 def _is_entry(data: bytes, at: int, checksum: int, length: int) -> bool:
     """Return True if the record at ``at`` is valid, assuming the given ``checksum`` and ``length``."""
-    start = at + _FRONT.size
+    start = at + _RECORD_HEADER.size
     end = start + length
     if not _ENTRY_MIN <= length <= RECORD_BYTES_MAX or end >= len(data) or data[end] != END_OF_RECORD:
         return False

@@ -188,11 +188,11 @@ class NowaitWriter:
     """Drains the queue into one file from poll callbacks, without a task, while ``polled`` runs.
 
     A batch starts at the end of the poll iteration in which it was queued, or when the previous batch is durable.
-    ``under_way`` is true until ``finish`` has completed the batch.
+    ``in_flight`` is true until ``finish`` has completed the batch.
     """
 
     def __init__(self, queue: LogQueue, log: TxnLog, file: NowaitFile, polled: PolledSockets) -> None:
-        self.under_way = False
+        self.in_flight = False
         self._stopping = False
         self._deadline_callback: Callable[[], None] | None = None
         self._queue = queue
@@ -215,7 +215,7 @@ class NowaitWriter:
     def request_stop(self) -> None:
         """Stop the poll loop once no batch is in flight, so that another task can roll or truncate the log."""
         self._stopping = True
-        if not self.under_way:
+        if not self.in_flight:
             self._polled.stop()
 
     def set_flush_deadline(self, seconds: float, call: Callable[[], None]) -> None:
@@ -228,17 +228,17 @@ class NowaitWriter:
 
     def queued(self) -> None:
         """Schedule a write for newly queued transactions."""
-        if not self.under_way:
+        if not self.in_flight:
             self._polled.at_end(self._write_next)
 
     def _write_next(self) -> None:
-        if len(self._queue) and not (self.under_way or self._stopping):
+        if len(self._queue) and not (self.in_flight or self._stopping):
             batch = self._queue.next_batch()
             if self._queue.batch_bytes < LONG_BYTES:
                 self._file.start_write(encode_records(batch))
             else:
                 self._file.start_write(b"", partial(encode_records, batch))
-            self.under_way = True
+            self.in_flight = True
 
     def finish(self, mask: int = 0) -> None:
         """Complete the batch in flight and start the next. Called when the file's ``done`` descriptor is readable.
@@ -247,7 +247,7 @@ class NowaitWriter:
             DiskFailed: the state on disk is unknown; the peer stops.
         """
         del mask
-        self.under_way = False
+        self.in_flight = False
         if self._deadline_callback is not None:
             self._polled.forget(self._deadline_callback)
             self._deadline_callback = None

@@ -311,7 +311,7 @@ def body_chunks(tree: DataTree, chunk_bytes: int) -> Iterator[bytes]:
     # Sessions and ACLs come first; replay restores any that are added later.
     sessions = list(tree.sessions.items())
     acls = list(tree.acls.by_id.items())
-    yield from _join_chunks(_front(sessions, acls), chunk_bytes)
+    yield from _join_chunks(_encode_tables(sessions, acls), chunk_bytes)
     yield from _nodes(tree, chunk_bytes)
     yield _END_OF_NODES
 
@@ -340,7 +340,7 @@ def snapshot_chunks(tree: DataTree, zxid: int, chunk_bytes: int, *, exact: bool 
     yield tail
 
 
-def _front(sessions: list[tuple[int, int]], acls: list[tuple[int, tuple[Acl, ...]]]) -> Iterator[bytes]:
+def _encode_tables(sessions: list[tuple[int, int]], acls: list[tuple[int, tuple[Acl, ...]]]) -> Iterator[bytes]:
     yield _INT.pack(len(sessions))
     for session in sessions:
         yield _SESSION.pack(*session)

@@ -183,7 +183,7 @@ async def _probe_session(server: Server) -> None:
                     server.config, _ = await client.get_config()
     except* (TrioquorumError, trio.TooSlowError) as group:
         error = first_cause(group)
-        server.refused = "no answer in time" if isinstance(error, trio.TooSlowError) else str(error)
+        server.refused = "timed out waiting for a response" if isinstance(error, trio.TooSlowError) else str(error)
         if isinstance(error, RequestFailed) and error.code in (Code.SESSIONCLOSEDREQUIRESASLAUTH, Code.AUTHFAILED):
             server.refused = LOGIN_REQUIRED if server.login == NO_LOGIN else "it rejects the login in --auth-file"
     again = Server(member=server.member)

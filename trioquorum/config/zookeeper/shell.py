@@ -194,7 +194,7 @@ def _may_be_builtin(name: str) -> bool:
 
 def _cannot_evaluate(where: str, what: str) -> ConfigError:
     return ConfigError(
-        f"{where}: only a shell could tell what {what} does, and it may set security options; write them out as "
+        f"{where}: {what} requires shell evaluation, and it may set security options; write them out as "
         'JVMFLAGS="-Dname=value"'
     )
 
