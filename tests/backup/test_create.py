@@ -108,7 +108,7 @@ async def test_a_guest_counts_for_nothing(autojump_clock: MockClock) -> None:
         await ensemble.crash(*(peer for peer in ensemble.peers if peer != leader))
         await ensemble.wait_until(lambda: ensemble.peers[leader].state == "looking")
         await link.aclose()
-        with pytest.raises(ConnectFailed, match="no leader provided its tree"):
+        with pytest.raises(ConnectFailed, match="cannot fetch a snapshot from a leader"):
             await copy(ensemble, network, patience_s=30.0)
 
 
@@ -192,7 +192,7 @@ INFO = packet(PacketType.LEADERINFO, 3 << 32, b"\0\1\0\0")
 
 
 async def test_what_makes_no_sense_is_refused(autojump_clock: MockClock) -> None:
-    with pytest.raises(PeerProtocolError, match="truncate"):
+    with pytest.raises(PeerProtocolError, match="unexpected TRUNC"):
         await visit(INFO, packet(PacketType.TRUNC, -1))
     with pytest.raises(PeerProtocolError, match="damaged"):
         await visit(INFO, packet(PacketType.SNAP, 1), b"\0\0\0\1", b"")

@@ -139,7 +139,9 @@ def test_an_option_that_only_a_shell_could_tell_is_refused(
 
 @pytest.mark.parametrize("text", ['JVMFLAGS="$(cat /flags)"', "read JVMFLAGS </flags", ": ${JVMFLAGS:=-Dx=1}"])
 def test_options_that_only_a_shell_could_tell_are_refused(load: Load, tmp_path: Path, text: str) -> None:
-    with pytest.raises(ConfigError, match=r"java.env:1: JVMFLAGS holds options that require shell evaluation; write"):
+    with pytest.raises(
+        ConfigError, match=r"java.env:1: JVMFLAGS contains options that require shell evaluation; write"
+    ):
         load({"java.env": text})
 
 

@@ -131,7 +131,7 @@ def test_standalone_is_loopback_with_zookeepers_timeouts() -> None:
         ("[limits]\nsnap_count = 7", "[throttles]\nconnect_fill_time_ms = 0", TOO_SMALL),
         ("= 7", "= 0", "peers.toml: limits.snap_count is 0; it must be at least 1"),
         ("= 500", "= ", "peers.toml: invalid TOML: Invalid value (at line 3, column 16)"),
-        ("id = 3", "id = 2", "peers.toml: peer id 2 is used twice; give each peer its own id"),
+        ("id = 3", "id = 2", "peers.toml: peer id 2 is used twice; peer ids must be unique"),
         ("id = 3", "id = 2147483648", "peers.toml: peer id 2147483648 is out of range; use 0 to 2147483647"),
         ("id = 3", "id = 257", "peers.toml: peers 1 and 257 would generate the same session ids"),
         (":2883", ":3881", "peers.toml: tcp://127.0.0.1:3881 is both election of peer 1 and quorum of peer 3"),
@@ -197,7 +197,7 @@ def test_the_data_of_another_peer(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "myid").write_text("2\n")
     assert refusal(tmp_path, THREE, my_id=1) == (
-        "data/myid: says '2', but this is peer 1; use --id 2 or another --data-dir"
+        "data/myid: contains '2', but this is peer 1; use --id 2 or another --data-dir"
     )
     assert load(tmp_path, THREE, my_id=2).my_id == 2
 

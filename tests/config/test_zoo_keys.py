@@ -397,7 +397,7 @@ def test_every_setting_and_limit_can_be_set_in_both_files(
     [
         ("trioquorum.tick_time_ms=1", "trioquorum.tick_time_ms has a ZooKeeper equivalent; use tickTime"),
         ("trioquorum.snap_count=1", "trioquorum.snap_count has a ZooKeeper equivalent; use snapCount"),
-        ("trioquorum.speed=1", "there is no setting 'speed'; remove trioquorum.speed or correct its spelling"),
+        ("trioquorum.speed=1", "unknown setting 'speed'; remove trioquorum.speed or correct its spelling"),
         ("trioquorum.redial_ms_min=x", "trioquorum.redial_ms_min is 'x'; expected a value of type int"),
     ],
 )

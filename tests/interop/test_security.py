@@ -391,7 +391,7 @@ def test_what_is_no_ticket_proves_nothing(realm: Mapping[str, str], tmp_path: Pa
 
 @needs_kdc
 def test_a_keytab_without_the_key_is_refused_at_the_start(realm: Mapping[str, str], tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="has no key of"):
+    with pytest.raises(ConfigError, match="has no usable key for"):
         acceptor(configured(tmp_path, f"{realm['KRB5_TEST_ENV']}/client.keytab").auth)
 
 

@@ -136,9 +136,9 @@ async def test_a_record_that_kill_9_tore_is_cut_off() -> None:
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("flip-last-txn", "log.26 is damaged: the checksum of the record at 385 is wrong, zxid 0x2b"),
-        ("flip-middle-txn", "log.26 is damaged: the checksum of the record at "),
-        ("flip-old-log", "log.1 is damaged: the checksum of the record at 238 is wrong, zxid 0x4"),
+        ("flip-last-txn", "log.26 is damaged: checksum mismatch in the record at offset 385, zxid 0x2b"),
+        ("flip-middle-txn", "log.26 is damaged: checksum mismatch in the record at offset "),
+        ("flip-old-log", "log.1 is damaged: checksum mismatch in the record at offset 238, zxid 0x4"),
         ("log-bad-magic", "log.26 is damaged: invalid log header"),
     ],
 )

@@ -62,4 +62,4 @@ def test_a_server_that_is_not_there_is_not_replaced_in_silence(tmp_path: Path) -
     servers = "".join(f"server.{n}=127.0.0.1:{n}:{n + 1};1\n" for n in (2, 4, 6))
     (tmp_path / "zoo.cfg").write_text(f"dataDir={tmp_path}/data\ninitLimit=5\nsyncLimit=5\n{servers}")
     wrong = CliRunner().invoke(cli.app, ["takeover", str(tmp_path / "zoo.cfg"), "--go", "--only", "3"])
-    assert (wrong.exit_code, "--only 3: there is no such server; choose from 2, 4, 6" in wrong.output) == (2, True)
+    assert (wrong.exit_code, "--only 3: unknown server; choose from 2, 4, 6" in wrong.output) == (2, True)

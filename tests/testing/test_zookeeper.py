@@ -143,7 +143,7 @@ def test_a_session_expires_when_the_test_says_so(connect: Callable[..., KazooCli
         zookeeper.expire(client)
         assert other.exists("/mine") is None
         assert lost.wait(WAIT_S)
-        with pytest.raises(ValueError, match="there is no session 0x5"):
+        with pytest.raises(ValueError, match="unknown session 0x5"):
             zookeeper.expire(5)
 
 
@@ -160,8 +160,8 @@ def test_settings_are_those_of_the_server(connect: Callable[..., KazooClient]) -
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"tick_tim_ms": 5}, "no setting 'tick_tim_ms'; did you mean tick_time_ms"),
-        ({"snap_count": 5}, "no setting 'snap_count'; it is one of the limits, as in limits={'snap_count': ...}"),
+        ({"tick_tim_ms": 5}, "unknown setting 'tick_tim_ms'; did you mean tick_time_ms"),
+        ({"snap_count": 5}, "unknown setting 'snap_count'; it is one of the limits, as in limits={'snap_count': ...}"),
         ({"tick_time_ms": "fast"}, "tick_time_ms: Expected `int`, got `str`"),
         ({"tick_time_ms": 0}, "tick_time_ms is 0; it must be at least 1"),
         ({"limits": {"snap_cont": 5}}, "snap_cont"),

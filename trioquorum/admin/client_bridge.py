@@ -98,7 +98,7 @@ class AdminTransport:
         """
         if self._listener is None:
             await trio.lowlevel.checkpoint()
-            raise LinkClosed("the peer does not serve the admin port's clients")
+            raise LinkClosed("the peer is not serving clients of the admin port")
         with trio.move_on_after(within_s):
             await self._listener.offer(link)
             return
@@ -141,7 +141,7 @@ class WebSocketClientLink:
         await trio.lowlevel.checkpoint_if_cancelled()
         for reply in self._replies.feed(frame):
             if not await websockets.send(self._connection, bytes(reply), self._limits):
-                raise LinkClosed(f"{self._remote}: disconnected, or not reading")
+                raise LinkClosed(f"{self._remote}: disconnected, or not reading its responses")
         await trio.lowlevel.cancel_shielded_checkpoint()
 
     async def receive(self) -> bytes:

@@ -98,7 +98,7 @@ async def copy_tree(
                 reasons[address] = str(error)
         if trio.current_time() >= give_up_at:
             failures = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
-            raise ConnectFailed(f"no leader provided its tree ({failures or 'no addresses to try'})")
+            raise ConnectFailed(f"cannot fetch a snapshot from a leader ({failures or 'no addresses to try'})")
         await trio.sleep(RETRY_S)
 
 
@@ -181,7 +181,7 @@ class BackupObserver:
             case effects.Activate(_, _, payload) if payload is not None:
                 await self._apply([payload])
             case effects.Truncate():
-                raise PeerProtocolError("a learner without any history was asked to truncate it")
+                raise PeerProtocolError("unexpected TRUNC for a learner with no history")
             case _:
                 await trio.lowlevel.checkpoint()
 

@@ -202,7 +202,7 @@ async def take_over(report: Report, data_dir: Path, target: Path, done: Done = l
         if (hexadecimal(loaded.zxid), hexadecimal(loaded.tree.digest)) != (report.zxid, report.digest):
             raise CorruptSnapshot(
                 f"the copy ends at {loaded.zxid:#x} with digest {loaded.tree.digest:#x}, but {report.data_dir} had "
-                f"{report.zxid} with {report.digest}; stop the server that writes there"
+                f"{report.zxid} with {report.digest}; stop the server that uses the source directory"
             )
         _write_provenance(partial, loaded, report)
     if report.my_id is not None and not (target / MY_ID).exists():

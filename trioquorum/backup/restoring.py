@@ -137,7 +137,7 @@ def compare(file: Path, tree: DataTree, done: Callable[[int], object]) -> None:
     """
     written = load(file, done)
     if (written.digest, written.sessions) != (tree.digest, tree.sessions):
-        raise CorruptSnapshot(f"{file}: its digest is {written.digest:#x}, but {tree.digest:#x} was written")
+        raise CorruptSnapshot(f"{file}: digest mismatch: read {written.digest:#x}, wrote {tree.digest:#x}")
 
 
 # Recovery after the permanent loss of a majority: the survivors restart from the newest history among them.

@@ -89,7 +89,7 @@ async def _move(
     view = await move.view()
     known = [each.member.id for each in view.servers]
     if unknown := set(only) - set(known):
-        raise ConfigError(f"--only {min(unknown)}: there is no such server; choose from {', '.join(map(str, known))}")
+        raise ConfigError(f"--only {min(unknown)}: unknown server; choose from {', '.join(map(str, known))}")
     _print(view, to)
     if go:
         await move.replace_all(steps, only)

@@ -100,7 +100,7 @@ def check_peers(peers: Iterable[PeerSpec], source: str) -> None:
         if not 0 <= spec.id <= PEER_ID_MAX:
             raise ConfigError(f"{source}: peer id {spec.id} is out of range; use 0 to {PEER_ID_MAX}")
         if spec.id in ids:
-            raise ConfigError(f"{source}: peer id {spec.id} is used twice; give each peer its own id")
+            raise ConfigError(f"{source}: peer id {spec.id} is used twice; peer ids must be unique")
         ids.add(spec.id)
         if spec.weight < 0:
             raise ConfigError(f"{source}: peer {spec.id} has weight {spec.weight}; it must not be negative")

@@ -59,7 +59,7 @@ def tables_of(
             hint = f"did you mean {near[0]}?" if near else "the settings are those of [ensemble] in peers.toml"
             if name in Limits.__struct_fields__:
                 hint = f"it is one of the limits, as in limits={{{name!r}: ...}}"
-            raise ConfigError(f"there is no setting {name!r}; {hint}")
+            raise ConfigError(f"unknown setting {name!r}; {hint}")
     tables = {name: given[name] for name in TABLES if name in given}
     tables["limits"] = {**(limits or {}), **tables.get("limits", {})}
     tables["ensemble"] = {**(settings or {}), **{name: value for name, value in given.items() if name not in TABLES}}
@@ -177,7 +177,7 @@ def _check_myid(data_dir: Path, my_id: int) -> None:
     found = read_my_id(data_dir)
     if found not in (None, my_id):
         raise ConfigError(
-            f"{data_dir / 'myid'}: says '{found}', but this is peer {my_id}; use --id {found} or another --data-dir"
+            f"{data_dir / 'myid'}: contains '{found}', but this is peer {my_id}; use --id {found} or another --data-dir"
         )
 
 

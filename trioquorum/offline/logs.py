@@ -222,7 +222,7 @@ async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = 
         if not any(end <= zxid for end in reached.values()):
             oldest = min(reached.values(), default=None)
             raise StorageError(
-                f"{folder}: no snapshot is as old as {zxid:#x}, so nothing would be left to start from; the oldest is "
+                f"{folder}: no snapshot is as old as {zxid:#x}, so the data could not be recovered; the oldest is "
                 f"{'missing' if oldest is None else hex(oldest)}"
             )
         if not sorted_by_zxid(names, LOG):

@@ -291,7 +291,7 @@ def _read_port(folder: Path) -> int:
     try:
         return int((folder / PORT_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
-        raise ConnectFailed(f"no process runs the peer of {folder} at the moment") from None
+        raise ConnectFailed(f"no process is currently running the peer of {folder}") from None
 
 
 def _check_size(folder: Path, size: int) -> None:

@@ -56,7 +56,9 @@ class SharedPort:
             await cast("ByteLink", link).write(_KINDS[address.scheme] + self._fingerprint)
             reply = await cast("ByteLink", link).read(1)
             if reply == _OTHER_MEMBERS:
-                raise CallRefused(f"{address} has a different list of members; give every instance the same list")
+                raise CallRefused(
+                    f"{address} has a different list of members; configure the same list on every instance"
+                )
             if reply != _ACCEPTED:
                 raise ConnectFailed(f"{address} is not accepting links of this type")
             accepted = True

@@ -44,7 +44,7 @@ def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[
         _, _, realm = str(credentials.name).rpartition("@")
     except gssapi.exceptions.GSSError as error:
         raise ConfigError(
-            f"{settings.kerberos_keytab}: has no key of {settings.kerberos_principal} that can be used: {error}"
+            f"{settings.kerberos_keytab}: has no usable key for {settings.kerberos_principal}: {error}"
         ) from None
 
     def begin() -> GssServer:

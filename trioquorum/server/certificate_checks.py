@@ -111,7 +111,7 @@ def _ambiguous_authorities(config: ServerConfig) -> Iterator[str]:
             if not all(each.has_key_id for each in group) or (own.issuer == subject and not own.has_issuer_key_id):
                 yield (
                     f"{settings.trust_file}: has several CAs named {subject}, and without key identifiers only one of "
-                    "them is tried; use a different name for the new CA, or issue the CAs with subjectKeyIdentifier and "
+                    "them is tried; rename the new CA, or issue the CAs with subjectKeyIdentifier and "
                     "their certificates with authorityKeyIdentifier"
                 )
 

@@ -70,7 +70,7 @@ def _load_key(context: ssl.SSLContext, settings: TlsSettings) -> None:
             context.load_cert_chain(settings.key_file, password=password)
     except ssl.SSLError as error:
         raise ConfigError(
-            f"{settings.key_file}: cannot be used: {error.reason or error}; it must hold a private key, then its "
+            f"{settings.key_file}: cannot be used: {error.reason or error}; it must contain a private key, then its "
             f"certificate chain, and the password must be correct"
         ) from None
 

@@ -139,7 +139,7 @@ def parse_records(
             return Parsed(records, at, Stop.TORN)
         payload = data[behind:end]
         if adler32(payload) != checksum or length < _ENTRY_MIN:
-            raise CorruptLog(f"the checksum of the record at {base + at} is wrong, {_describe_zxid(payload)}")
+            raise CorruptLog(f"checksum mismatch in the record at offset {base + at}, {_describe_zxid(payload)}")
         records.append((payload_zxid(payload), payload))
         at = end + 1
 

@@ -466,7 +466,7 @@ async def end_session(service: LeaderService, session: int) -> None:
     session = (session + (1 << 63)) % (1 << 64) - (1 << 63)  # tools show it unsigned
     sessions = service.tree.sessions
     if session not in sessions:
-        raise ValueError(f"there is no session {session:#x}")
+        raise ValueError(f"unknown session {session:#x}")
     closed = trio.Event()
 
     def read(event: Event) -> None:

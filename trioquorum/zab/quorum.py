@@ -38,7 +38,7 @@ class QuorumConfig:
         self.members: dict[int, Member] = {}
         for member in sorted(members, key=lambda member: member.id):
             if member.id in self.members:
-                raise ConfigError(f"peer {member.id} is listed twice; give each peer its own id")
+                raise ConfigError(f"peer {member.id} is listed twice; peer ids must be unique")
             self.members[member.id] = member
         self.voters = frozenset(sid for sid, member in self.members.items() if member.role == "participant")
         self.observers = frozenset(self.members) - self.voters

@@ -75,7 +75,7 @@ class JaasFile:
             elif not module.is_a(_DIGEST_MODULE):
                 raise self._unsupported(section, module, hint)
         if len(logins) > 1:
-            raise ConfigError(f"{self.path}: section {section} has several logins for this peer; keep one")
+            raise ConfigError(f"{self.path}: section {section} has several logins for this peer; only one is allowed")
         if not logins:
             raise ConfigError(f"{self.path}: section {section} does not define this peer's identity; add {hint}")
         return logins.pop()
@@ -90,7 +90,9 @@ class JaasFile:
         if not found:
             return None
         if len(found) > 1:
-            raise ConfigError(f"{self.path}: section {section} has several {_KERBEROS_MODULE} entries; keep one")
+            raise ConfigError(
+                f"{self.path}: section {section} has several {_KERBEROS_MODULE} entries; only one is allowed"
+            )
         if not found[0].get("keyTab") or not found[0].get("principal"):
             raise ConfigError(
                 f'{self.path}: section {section} needs keyTab="FILE" and principal="zookeeper/HOST@REALM"'
@@ -171,7 +173,7 @@ def parse_jaas(text: str, source: str, properties: Mapping[str, str]) -> dict[st
     while not tokens.at_end:
         where, name = tokens.where, tokens.take_text("a section name")
         if name in sections:
-            raise ConfigError(f"{where}: section {name} is defined twice; keep one")
+            raise ConfigError(f"{where}: section {name} is defined twice; remove one definition")
         tokens.expect("{")
         sections[name] = []
         while not tokens.accept("}"):

@@ -88,6 +88,7 @@ def _options(words: list[str], variable: str, sources: Mapping[str, str], warnin
         elif _OPTIONS_FILE.match(word) or (UNKNOWN in word and not re.match(r"-[A-CE-Za-z]", word)):
             problem = "that require shell evaluation" if UNKNOWN in word else "in a separate file"
             raise ConfigError(
-                f"{where}: {variable} holds options {problem}; write them out as -Dname=value, or without the prefix "
+                f"{where}: {variable} contains options {problem}; write them out as -Dname=value, or without the "
+                "prefix "
                 "zookeeper. into zoo.cfg"
             )

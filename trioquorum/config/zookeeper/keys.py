@@ -176,7 +176,7 @@ def extension_name(entry: Entry) -> str | None:
         return None
     name = entry.key.removeprefix(_EXTENSION_PREFIX)
     if name not in _EXTENSION_TYPES:
-        raise ConfigError(f"{entry.where}: there is no setting {name!r}; remove {entry.key} or correct its spelling")
+        raise ConfigError(f"{entry.where}: unknown setting {name!r}; remove {entry.key} or correct its spelling")
     if theirs := NAMES.get(name) or NAMES.get(f"limits.{name}"):
         raise ConfigError(f"{entry.where}: {entry.key} has a ZooKeeper equivalent; use {theirs}")
     return name
