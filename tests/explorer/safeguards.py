@@ -226,7 +226,7 @@ def only_a_better_history_is_fetched(patch):
     patch.setattr(HistoryTransfer, "_check", lambda *_: None)
 
 
-@safeguard("reconfig", "changes the members")
+@safeguard("reconfig-transfer", "changes the members")
 def a_transfer_copies_reconfigurations(patch):
     @wrap(patch, HistoryTransfer, "_check")
     def refuse(real, self, effect):

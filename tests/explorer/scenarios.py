@@ -67,6 +67,13 @@ SCENARIOS = {
     "reconfig-early-commit": Replication(
         writes=1, reconfig=(1, 2, 4), early_commit=True, instant=("up",), setup="crash 3", only=only(join=())
     ),
+    "reconfig-transfer": Replication(
+        terms=1,
+        transfers=1,
+        reconfig=(1, 2, 4),
+        instant=ATOMIC_JOIN_AND_FLUSH,
+        only=only(reconfig=(1,), lead=(3,), transfer=(3,)),
+    ),
     "transfer": Replication(terms=2, writes=1, transfers=1, instant=ATOMIC_JOIN_AND_FLUSH),
     "lost-disk": Replication(terms=1, writes=1, lost_disks=1, transfers=1, instant=ATOMIC_JOIN),
     "lost-log": Replication(terms=1, writes=1, lost_disks=1, transfers=1, keeps_epochs=True, instant=ATOMIC_JOIN),
