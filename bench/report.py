@@ -17,12 +17,12 @@ JAVA: Final = "java"
 FLOOR: Final = "floor"
 PAGE: Final = "README.md"
 GOALS: Final = (
-    "A goal is a bound on our figure divided by that of Apache ZooKeeper (java) or of the floor, or on our figure "
-    "itself; in brackets is what the project aims for. The last column says which of the two is met."
+    "A goal is a bound on a trioquorum result, either absolute or as a ratio to Apache ZooKeeper (java) or the floor. "
+    "The long-term aim is in brackets. The last column shows whether the goal or the aim is met."
 )
 HOW_TO_READ: Final = (
-    "Medians of rounds in which contestants took turns; a ratio whose range by round is wide decides nothing. It is "
-    "of the sessions in which both were measured. A star: the generator may have been the limit."
+    "Results are medians of alternating rounds. A ratio covers only the runs that measured both servers, and is "
+    "inconclusive if its range by round is wide. A star marks a rate that the load generator may have limited."
 )
 PACED: Final = ("half", "shared")
 """Measures with requests at fixed times."""
@@ -73,7 +73,7 @@ def goals(results: Results) -> str:
     for name, workload in results.workloads().items():
         for other, found in ((JAVA, workload.goals), (FLOOR, workload.floor_goals), ("", workload.own_goals)):
             rows += [_goal(results, name, other, figure, goal) for figure, goal in found.items()]
-    head = ["workload", "figure", "ours", "next to", "theirs", "ours ÷ theirs", "by round", "goal (aim)", "met"]
+    head = ["workload", "figure", "ours", "against", "theirs", "ours ÷ theirs", "by round", "goal (aim)", "met"]
     told = [row for row in rows if row]
     return table(head, told) if told else ""
 
@@ -226,7 +226,7 @@ def _plots(results: Results) -> dict[str, str]:
 
 
 def _other_pages(folder: Path) -> str:
-    """Links to whatever else is told of in ``folder``, by their titles."""
+    """Return links to the other pages in ``folder``, labelled with their titles."""
     pages = [file for file in sorted(folder.glob("*.md")) if file.name != PAGE]
     return "\n".join(f"- [{file.read_text().partition(chr(10))[0].lstrip('# ')}]({file.name})" for file in pages)
 
@@ -239,18 +239,18 @@ def write(results: Results, folder: Path) -> list[Path]:
     met = goals(results)
     notes = {run.contestant: run.note for run in results.runs if run.note}
     parts = [
-        "# Figures",
+        "# Benchmark results",
         "\n".join(map(_machine, results.machines)),
-        f"Load average of the machine while runs ended: {spread(loads)}. {HOW_TO_READ}",
+        f"Load average at the end of each run: {spread(loads)}. {HOW_TO_READ}",
         *(
-            ["What others do otherwise:", "\n".join(f"- {who}: {note}." for who, note in notes.items())]
+            ["How the other servers differ:", "\n".join(f"- {who}: {note}." for who, note in notes.items())]
             if notes
             else []
         ),
-        *(["Other figures:", others] if (others := _other_pages(folder)) else []),
+        *(["Other results:", others] if (others := _other_pages(folder)) else []),
         *(["## Goals", GOALS, met] if met else []),
         *(f"![{name.removesuffix('.svg')}]({name})" for name in drawn),
-        "## Everything",
+        "## All results",
         overview(results),
     ]
     for name, svg in drawn.items():
