@@ -114,6 +114,8 @@ SCENARIOS = {
 
 NIGHTLY_SCENARIOS = {
     "early-commit-large": Replication(writes=2, rejoins=1, early_commit=True, only=only(join=(2,))),
+    "reconfig-large": Replication(terms=1, writes=1, reconfig=(1, 2, 4), instant=ATOMIC_JOIN_AND_FLUSH),
+    "election-cuts-large": Elections("1.1 1.3 1.2", ANY_CUTS_OF_THREE, timeouts=3, delays=2),
 }
 
 COPY_IN_DISCOVERY = {
