@@ -466,7 +466,7 @@ class _Started(Generic[L]):
         return _wait_for(self._thread, real._next_change, timeout)
 
     def close(self) -> None:
-        """Stop it, and remove its watch or znode. Idempotent."""
+        """Stop the recipe and remove its watch or znode. Idempotent."""
         self._closed = True
         self._thread.on_close.discard(self._real._stop)
         if self._thread.call_soon(self._real._stop):

@@ -53,7 +53,7 @@ class LongLived(ABC):
                 raise
 
     async def close(self) -> None:
-        """Stop it, and remove its watch or znode. Idempotent; any task of the client's event loop may call it."""
+        """Stop the recipe and remove its watch or znode. Idempotent; callable from any task of the client's loop."""
         self._client.shared_session.require_own_loop()
         self._stop()
         if self._task is not None:

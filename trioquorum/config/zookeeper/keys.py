@@ -22,9 +22,9 @@ from trioquorum.limits import Limits
 
 # Ignored keys with the reason for each, and spelling suggestions for unknown keys
 
-_NO_THREADS: Final = "one event loop serves all clients; trioquorum.client_processes gives their sockets more cores"
+_NO_THREADS: Final = "one event loop serves all clients; trioquorum.client_processes spreads socket I/O over cores"
 _NO_SWITCH: Final = "it is always on"
-_NO_BATCHING: Final = "the requests that arrive during a flush are the next batch"
+_NO_BATCHING: Final = "the requests that arrive during a flush form the next batch"
 _NO_CACHE: Final = "there is no response cache"
 _NO_WATCH_MANAGER: Final = "there is one kind of watch table, and it never has dead watchers to clean up"
 _NO_BLOCKING: Final = "socket I/O never blocks"
@@ -46,7 +46,7 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "flushDelay": _NO_BATCHING,
     "maxWriteQueuePollTime": _NO_BATCHING,
     "maxBatchSize": _NO_BATCHING,
-    "txnLogSizeLimitInKb": "a log ends where a snapshot is taken, see snapCount and snapSizeLimitInKb",
+    "txnLogSizeLimitInKb": "the log is rolled at each snapshot; see snapCount and snapSizeLimitInKb",
     "serializeLastProcessedZxid.enabled": _NO_SWITCH,
     "closeSessionTxn.enabled": _NO_SWITCH,
     "leader.nodelay": _NO_SWITCH,
@@ -76,7 +76,7 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "multiAddress.*": "a server may have several addresses, and they are tried one after the other",
     "metricsProvider.exportJvmInfo": "there is no JVM to report on",
     "metricsProvider.*": "metrics are served by HTTP, at the httpPort of PrometheusMetricsProvider",
-    "ssl.quorum.*": "between peers TLS has no such setting",
+    "ssl.quorum.*": "TLS between peers has no such setting",
     "ssl.protocol": "ssl.enabledProtocols selects the TLS versions",
     "ssl.allowReverseDnsLookup": "forward-confirmed reverse DNS is always used",
     "fips-mode": "FIPS mode is a property of the system's OpenSSL",
@@ -85,20 +85,20 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "kerberos.*": "the system's krb5.conf configures Kerberos",
     "authProvider.*": "the built-in schemes need no provider, and custom providers are not supported",
     "IPAuthenticationProvider.usexforwardedfor": "X-Forwarded-For is not trusted",
-    "requireClientAuthScheme": "ZooKeeper has no such key; sessionRequireClientSASLAuth=true demands logins",
+    "requireClientAuthScheme": "ZooKeeper has no such key; sessionRequireClientSASLAuth=true requires SASL",
     "jaasLoginRenew": "ZooKeeper has no such key; the server's keytab needs no renewal",
     "java.security.krb5.conf": "the system's krb5.conf configures Kerberos, or the variable KRB5_CONFIG",
-    "requireKerberosConfig": "an unusable keytab always stops the start",
+    "requireKerberosConfig": "an unusable keytab is always a startup error",
     "SASLAuthenticationProvider.superPassword": "superUser names the SASL users that are super users",
     "ssl.sslProvider": "TLS is provided by the system's OpenSSL",
     "ssl.trustStore.same": "ssl.trustStore.location sets the CA file",
     "pathStats.*": "requests are not counted by path",
     "jmx.*": "there is no JVM to manage",
-    "controllerPort": "ZooKeeper has it for its own tests",
+    "controllerPort": "ZooKeeper uses it only in its own tests",
     "intBufferStartingSizeBytes": _NO_BUFFER_SIZE,
     "admin.portUnification": _NO_ADMIN_TLS,
     "admin.*": _NO_ADMIN,
-    "audit.impl.class": "the audit log is part of the log",
+    "audit.impl.class": "audit records are written to the server log",
 }
 """Ignored key → reason. A trailing ``*`` matches any suffix."""
 
