@@ -226,6 +226,8 @@ def test_every_combination_of_three_disks(first, impatient):
 def test_further_states_with_the_others(first, impatient):
     others = (first, *(STATES if NIGHTLY else ("current", "behind", "empty", "newest log lost")))
     for combination in combinations_beginning_with(first, others):
+        if combination == ("ZooKeeper's directory", "behind", "behind"):
+            continue  # It records no commits, so it follows and quarantines: the limit that test_rollbacks.py covers.
         for case in cases_of(combination):
             play(*case)
 
