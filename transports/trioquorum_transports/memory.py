@@ -245,7 +245,7 @@ class MemoryLink:
     def send_nowait(self, frame: bytes) -> int | None:
         """Send a frame without blocking. Return 0, or ``None`` if it was not accepted."""
         self._inbox.deliver_due()  # to notice a close by the remote end
-        if self._closed or self._inbox.ended or not self._outbox.has_room(len(frame)):
+        if self._closed or self._inbox.ended or not self._outbox.has_capacity(len(frame)):
             return None
         if len(frame) > self._frame_bytes_max:
             return None

@@ -103,7 +103,7 @@ class Pipe:
         self._flight: deque[tuple[float, bytes | None]] = deque()  # arrival time and frame; None is a close
         self._bytes = 0  # in flight and arrived
 
-    def has_room(self, size: int) -> bool:
+    def has_capacity(self, size: int) -> bool:
         """Return whether the buffer has capacity for a frame of ``size`` bytes."""
         frames = len(self._flight) + len(self.arrived)
         return frames == 0 or (frames < BUFFER_FRAMES_MAX and self._bytes + size <= BUFFER_BYTES_MAX)

@@ -61,7 +61,7 @@ class LogWatchdog:
             try:
                 await self._handover_driver.hand_over(None, leaves=True)
             except NotHandedOver as error:
-                if not log.has_room:
+                if not log.has_capacity:
                     raise RoleEnded(f"this peer's log is stalled, and its queue is full: {error}") from None
                 pause_s = min(2 * pause_s, self._limit_ms / 1000)
 

@@ -18,7 +18,7 @@ What must never happen: a zxid is queued that is not higher than the one before;
 that a crash could lose; ``truncate`` runs while a batch is in flight.
 
 ``append`` does not wait when the queue is full, because a caller has no good place to wait in the middle of a batch.
-Whatever reads from the network asks ``has_room`` afterwards, and stops reading.
+Whatever reads from the network asks ``has_capacity`` afterwards, and stops reading.
 
 This module is compiled, so everything that waits is in ``log_writer``.
 """
@@ -40,7 +40,7 @@ from trioquorum.wire.txn import payload_zxid
 
 
 class LogQueue:
-    """Queue of transaction payloads in zxid order; producers bound it by checking ``has_room``. Outlives roles.
+    """Queue of transaction payloads in zxid order; producers bound it by checking ``has_capacity``. Outlives roles.
 
     ``last_appended`` is the zxid of the last queued transaction; ``appended`` and ``appended_bytes`` are running
     totals. ``last_flushed`` is the zxid of the last durable transaction, and is passed to the current role's
@@ -114,7 +114,7 @@ class LogQueue:
             self._events.emit(SlowFlush(duration_ms=pending_ms, size_bytes=self.batch_bytes, done=False))
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """True if the bytes queued or in flight are within the limit."""
         return self._bytes <= self._bytes_max
 
