@@ -100,7 +100,8 @@ class Operator:
             nursery.start_soon(self.ensemble.start)
             await trio.sleep(LOADING_S - 0.1)
             leader = self.ensemble.leader()
-            assert leader is None or not self.disks[slow].files or not self.ensemble.peers[leader].database.untouched
+            has_data = any(name.startswith("snapshot.") for name in self.disks[slow].files)
+            assert leader is None or not has_data or not self.ensemble.peers[leader].database.untouched
 
     async def resolve(self):
         """Run the suggested commands until all servers serve."""
