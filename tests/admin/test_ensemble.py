@@ -68,7 +68,7 @@ def events_in(frames: list[EventFrame]) -> list[Event]:
     return [event for frame in frames if (event := event_of(frame.fact)) is not None]
 
 
-async def test_the_feed_shows_the_election_after_the_leader_was_killed(tmp_path: Path) -> None:
+async def test_feed_reports_election_after_leader_is_killed(tmp_path: Path) -> None:
     async with running(tmp_path) as (specs, page), controls(page) as hand:
         leader = await role_of(specs, "leading")
         witness = next(spec for spec in specs if spec.id != leader)
@@ -109,7 +109,7 @@ async def test_the_feed_shows_the_election_after_the_leader_was_killed(tmp_path:
 
 
 @pytest.mark.long
-async def test_a_page_pauses_and_parts_peers(tmp_path: Path) -> None:
+async def test_controls_pause_and_partition_peers(tmp_path: Path) -> None:
     async with running(tmp_path) as (specs, page), controls(page) as hand:
         leader = await role_of(specs, "leading")
         others = tuple(spec for spec in specs if spec.id != leader)
@@ -133,7 +133,7 @@ async def test_a_page_pauses_and_parts_peers(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_a_client_session_over_websocket_is_one_like_any_other(tmp_path: Path) -> None:
+async def test_client_session_over_websocket(tmp_path: Path) -> None:
     async with running(tmp_path) as (specs, _):
         leader = await role_of(specs, "leading")
         follower = next(spec for spec in specs if spec.id != leader)
@@ -183,7 +183,7 @@ async def play(owner: Client, guest: Client) -> None:
 
 
 @pytest.mark.long
-async def test_commands_tell_of_the_ensemble_in_the_terminal(tmp_path: Path) -> None:
+async def test_monitor_commands_report_ensemble_state(tmp_path: Path) -> None:
     async with running(tmp_path) as (specs, _):
         leader = await role_of(specs, "leading")
         file = str(tmp_path / "data" / "peers.toml")

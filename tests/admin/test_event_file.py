@@ -13,7 +13,7 @@ STARTED = PeerStarted(peer=1, last_zxid=0, accepted_epoch=0, current_epoch=0)
 LONG_AGO_S = 1_600_000_000
 
 
-async def test_a_file_tells_until_when_a_life_lasted(tmp_path, monkeypatch):
+async def test_event_file_records_last_alive_time(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "ALIVE_S", 0.01)
     file = tmp_path / "elections"
 

@@ -52,7 +52,7 @@ def facts(found: Any) -> list[object]:
     return [event_of(frame.fact) for frame in found if isinstance(frame, EventFrame)]
 
 
-async def test_a_page_is_told_the_state_and_then_what_happens(tmp_path: Path) -> None:
+async def test_feed_sends_snapshot_then_events(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
         scene.events.emit(LOOKING)
@@ -75,7 +75,7 @@ async def test_a_page_is_told_the_state_and_then_what_happens(tmp_path: Path) ->
         nursery.cancel_scope.cancel()
 
 
-async def test_elections_are_kept_for_later_and_sessions_only_while_somebody_looks(tmp_path: Path) -> None:
+async def test_history_keeps_session_events_only_while_subscribed(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
         for event in (VOTE, CREATED, COMMITTED):
@@ -97,7 +97,7 @@ async def test_elections_are_kept_for_later_and_sessions_only_while_somebody_loo
         nursery.cancel_scope.cancel()
 
 
-async def test_batches_of_transactions_come_to_those_who_ask(tmp_path: Path) -> None:
+async def test_transaction_events_go_only_to_tracing_pages(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
         async with (
@@ -123,7 +123,7 @@ async def test_batches_of_transactions_come_to_those_who_ask(tmp_path: Path) -> 
         nursery.cancel_scope.cancel()
 
 
-async def test_only_so_many_pages_are_told_of_batches(tmp_path: Path) -> None:
+async def test_tracing_pages_are_limited(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery, tracing_pages_max=1)
         async with (
@@ -156,7 +156,7 @@ async def test_only_so_many_pages_are_told_of_batches(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_who_changed_what_is_not_in_the_feed(tmp_path: Path) -> None:
+async def test_audit_events_are_excluded_from_feed(tmp_path: Path) -> None:
     assert Audited not in EVENT_KINDS
     assert kinds.VoteHeard in EVENT_KINDS
     async with trio.open_nursery() as nursery:
@@ -169,7 +169,7 @@ async def test_who_changed_what_is_not_in_the_feed(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_slow_page_misses_frames_and_is_told_how_many(tmp_path: Path) -> None:
+async def test_slow_page_is_notified_of_dropped_frames(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery, page_frames_max=10)
         async with scene.websocket("/feed", "trioquorum.feed") as page:
@@ -184,7 +184,7 @@ async def test_a_slow_page_misses_frames_and_is_told_how_many(tmp_path: Path) ->
         nursery.cancel_scope.cancel()
 
 
-async def test_a_page_that_reads_nothing_is_cut(tmp_path: Path, autojump_clock: object) -> None:
+async def test_stalled_page_is_disconnected(tmp_path: Path, autojump_clock: object) -> None:
     del autojump_clock
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery, send_s=3.0)
@@ -222,7 +222,7 @@ async def test_a_page_that_reads_nothing_is_cut(tmp_path: Path, autojump_clock: 
     ],
     ids=str,
 )
-async def test_what_is_no_question_ends_the_feed(tmp_path: Path, message: str | bytes, code: int) -> None:
+async def test_invalid_request_closes_feed(tmp_path: Path, message: str | bytes, code: int) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
         async with scene.websocket("/feed", "trioquorum.feed") as page:
@@ -234,7 +234,7 @@ async def test_what_is_no_question_ends_the_feed(tmp_path: Path, message: str | 
 
 
 @pytest.mark.realtime
-async def test_who_sends_too_much_hears_why(tmp_path: Path) -> None:
+async def test_oversized_message_closes_feed_with_1009(tmp_path: Path) -> None:
     """Closed while more arrives, a connection breaks, and the page is not told that its message was too big."""
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
@@ -249,7 +249,7 @@ async def test_who_sends_too_much_hears_why(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_newer_page_may_ask_what_this_peer_does_not_know(tmp_path: Path) -> None:
+async def test_unknown_request_keeps_feed_open(tmp_path: Path) -> None:
     """In a rolling upgrade pages and peers are of several versions: the feed goes on."""
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
@@ -264,7 +264,7 @@ async def test_a_newer_page_may_ask_what_this_peer_does_not_know(tmp_path: Path)
         nursery.cancel_scope.cancel()
 
 
-async def test_elections_are_remembered_by_the_next_life_of_a_peer(tmp_path: Path) -> None:
+async def test_election_history_survives_restart(tmp_path: Path) -> None:
     elected = kinds.Elected(leader=3, round=4, voters=(2, 3), duration_ms=5)
     async with trio.open_nursery() as nursery:
         first = Scene(tmp_path, nursery)
@@ -289,7 +289,7 @@ async def test_elections_are_remembered_by_the_next_life_of_a_peer(tmp_path: Pat
         nursery.cancel_scope.cancel()
 
 
-async def test_samples_are_taken_before_anybody_looks(tmp_path: Path, autojump_clock: object) -> None:
+async def test_samples_are_collected_without_subscribers(tmp_path: Path, autojump_clock: object) -> None:
     del autojump_clock
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
@@ -301,7 +301,7 @@ async def test_samples_are_taken_before_anybody_looks(tmp_path: Path, autojump_c
         nursery.cancel_scope.cancel()
 
 
-async def test_too_many_questions_end_the_feed(tmp_path: Path) -> None:
+async def test_exceeding_request_rate_closes_feed(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery, asks_per_s_max=3)
         async with scene.websocket("/feed", "trioquorum.feed") as page:
@@ -321,7 +321,7 @@ def parts(data: bytes, frames: int) -> tuple[RecordingHead, list[RecordedFrame]]
     return head, [msgspec.msgpack.decode(each, type=RecordedFrame) for each in objects[1:]]
 
 
-def test_a_recording_has_all_that_the_trace_has() -> None:
+def test_recording_contains_all_trace_events() -> None:
     plan = Choice(peers=3, safety_s=5).plan(7)
     lines: list[str] = []
     file = io.BytesIO()
@@ -344,7 +344,7 @@ def test_a_recording_has_all_that_the_trace_has() -> None:
     assert set(strikes) <= {"struck"}
 
 
-def test_a_recording_is_bounded() -> None:
+def test_recording_size_is_bounded() -> None:
     file = io.BytesIO()
     recorder = Recorder(file, "much", [])
     for _ in range(3):
@@ -357,7 +357,7 @@ def test_a_recording_is_bounded() -> None:
     assert [frame.frame["mono_us"] for frame in frames] == [1_500_000] * 3
 
 
-def test_the_command_writes_one(tmp_path: Path) -> None:
+def test_simulate_record_writes_recording(tmp_path: Path) -> None:
     file = tmp_path / "run.tq"
     words = ["simulate", "--seed", "3", "--peers", "3", "--minutes", "0.05", "--record", str(file)]
     result = CliRunner().invoke(cli.app, words)

@@ -25,7 +25,7 @@ def shared(monkeypatch):
     return found
 
 
-async def test_clients_and_what_goes_with_them(tmp_path, shared):
+async def test_client_list_includes_addresses_and_ephemerals(tmp_path, shared):
     assert clients_of(None, "").clients == []
     async with server(tmp_path) as (hosts, _), connect_tcp(hosts) as one, connect_tcp(hosts) as other:
         await one.create("/one", ephemeral=True)

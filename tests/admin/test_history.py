@@ -59,7 +59,7 @@ def told(ensemble: Administered, i: int, query: str, headers: dict[str, str] | N
     return found
 
 
-def test_every_peer_knows_every_change(ensemble: Administered) -> None:
+def test_every_peer_reports_all_changes(ensemble: Administered) -> None:
     for i in ensemble.ids:
         wait_until("it has all", lambda i=i: len(told(ensemble, i, "history?path=/app")) == 2)
         changes = told(ensemble, i, "history?path=/app")
@@ -69,7 +69,7 @@ def test_every_peer_knows_every_change(ensemble: Administered) -> None:
         ]
 
 
-def test_the_peer_of_a_client_knows_who_it_was(ensemble: Administered) -> None:
+def test_history_includes_client_address_and_identity(ensemble: Administered) -> None:
     (changed, _) = told(ensemble, 1, "history?path=/app", ROOT)
     assert changed["client"].startswith("127.0.0.1:")
     (who,) = changed["identities"]
@@ -78,7 +78,7 @@ def test_the_peer_of_a_client_knows_who_it_was(ensemble: Administered) -> None:
 
 @pytest.mark.parametrize("query", ["history?path={}", "tree?path={}&at=0s"])
 @pytest.mark.parametrize(("then", "now"), [("r", "r"), ("ra", "r"), ("r", "ra"), ("ra", "ra")])
-def test_password_hashes_need_admin_permission_then_and_now(ensemble, query, then, now) -> None:
+def test_password_hashes_require_past_and_current_admin_permission(ensemble, query, then, now) -> None:
     path, hashed = f"/hash-{query[0]}-{then}-{now}", digest_id(b"ann:x")
     acls = [
         [make_digest_acl("ann", "x", all=True), make_acl("world", "anyone", read=True, admin="a" in perms)]
@@ -109,7 +109,7 @@ def all_named(changes: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return changes if all(each.get("client", "").startswith("127.0.0.1:") for each in changes) else []
 
 
-def test_all_peers_together_know_every_client(ensemble: Administered, tmp_path: Path) -> None:
+def test_history_merges_client_info_from_all_peers(ensemble: Administered, tmp_path: Path) -> None:
     for i in ensemble.ids:
         client = ensemble.client(i)
         client.add_auth("digest", f"user{i}:x")
@@ -131,7 +131,7 @@ def test_all_peers_together_know_every_client(ensemble: Administered, tmp_path: 
         assert len([each for each in alone if "client" in each]) < 4
 
 
-def test_a_peer_that_hangs_holds_up_nothing(ensemble: Administered, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_peer_does_not_block_history(ensemble: Administered, monkeypatch: pytest.MonkeyPatch) -> None:
     clients = [ensemble.client(2), ensemble.client(3)]
     clients[0].create("/unheld")
     clients[1].retry(clients[1].set, "/unheld", b"1")
@@ -146,7 +146,7 @@ def test_a_peer_that_hangs_holds_up_nothing(ensemble: Administered, monkeypatch:
         client.close()
 
 
-def test_clients_are_named_only_where_cons_names_them(tmp_path: Path) -> None:
+def test_clients_command_has_same_access_rules_as_cons(tmp_path: Path) -> None:
     port, admin = free_ports(2)
     lines = f"clientPort={port}\ndataDir={tmp_path}\nadmin.serverPort={admin}\nadmin.serverAddress=127.0.0.1\n"
     (tmp_path / "zoo.cfg").write_text(
@@ -166,7 +166,7 @@ def test_clients_are_named_only_where_cons_names_them(tmp_path: Path) -> None:
             server.terminate()
 
 
-def test_acls_of_then_and_of_today_hide_changes(ensemble: Administered) -> None:
+def test_history_is_filtered_by_past_and_current_acls(ensemble: Administered) -> None:
     query = "history?path=/app&below=1"
     assert {each["path"] for each in told(ensemble, 1, query)} == {"/app", "/app/opened"}
     opened = [each for each in told(ensemble, 1, query) if each["path"] == "/app/opened"]
@@ -177,7 +177,7 @@ def test_acls_of_then_and_of_today_hide_changes(ensemble: Administered) -> None:
     assert (status, json.loads(body)["error"]) == (403, "not allowed to read /app/secret")
 
 
-def test_the_tree_as_it_was_is_hidden_in_the_same_way(ensemble: Administered) -> None:
+def test_past_tree_is_filtered_by_acls(ensemble: Administered) -> None:
     zxid = told(ensemble, 1, "history?path=/app/closed", ROOT)[-1]["zxid"]
     query = f"tree?path=/app&at={zxid}"
     assert [each["path"] for each in told(ensemble, 1, query)] == ["/app", "/app/opened"]
@@ -194,15 +194,15 @@ def test_the_tree_as_it_was_is_hidden_in_the_same_way(ensemble: Administered) ->
     ("query", "status"),
     [("history?path=app", 400), ("history?path=/&last=x", 400), ("tree?path=/&at=then", 400), ("tree?at=0x0", 200)],
 )
-def test_questions_without_sense_are_refused_at_once(ensemble: Administered, query: str, status: int) -> None:
+def test_invalid_queries_are_rejected(ensemble: Administered, query: str, status: int) -> None:
     assert ensemble.ask(1, "GET", f"/commands/{query}")[0] == status
 
 
-def test_pages_of_others_cannot_have_logs_read(ensemble: Administered) -> None:
+def test_cross_site_history_request_is_forbidden(ensemble: Administered) -> None:
     assert ensemble.ask(1, "GET", "/commands/history", headers={"Sec-Fetch-Site": "cross-site"})[0] == 403
 
 
-def test_changes_are_followed_through_a_change_of_leaders(ensemble: Administered, tmp_path: Path) -> None:
+def test_history_follow_survives_leader_change(ensemble: Administered, tmp_path: Path) -> None:
     follower = ensemble.followers()[0]
     url = f"http://127.0.0.1:{ensemble.admin[follower]}"
     command = [sys.executable, "-m", "trioquorum", "history", "/live", "--below", "--follow", "--json", "--admin", url]

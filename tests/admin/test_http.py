@@ -99,7 +99,7 @@ async def test_ambiguous_framing_is_rejected(connect):
     assert (await exchange(connect(), data))[0] == 400
 
 
-async def test_error_for_a_malformed_header_does_not_quote_it(connect):
+async def test_malformed_header_is_not_echoed_in_error(connect):
     status, _, body = await exchange(connect(), request("GET", "/", "Authorization digest ann:secret"))
     assert (status, b"secret" in body) == (400, False)
 

@@ -35,7 +35,7 @@ def metrics_in(expression):
     return set(WORDS.findall(bare)) - {"group_left", "or", "and", "on", "by"}
 
 
-async def test_every_metric_that_is_asked_for_is_there(tmp_path):
+async def test_metrics_used_by_alerts_and_dashboard_are_exported(tmp_path):
     rules = re.findall(r"expr: (.*)", (MONITORING / "alerts.yaml").read_text())
     panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
     wanted = set.union(*map(metrics_in, [*rules, *(it["expr"] for panel in panels for it in panel["targets"])]))
@@ -45,7 +45,7 @@ async def test_every_metric_that_is_asked_for_is_there(tmp_path):
     assert wanted - there - OF_LEADERS - OF_TLS - OF_PROMETHEUS == set()
 
 
-async def test_when_a_certificate_expires_can_be_watched(tmp_path):
+async def test_certificate_expiry_is_exported(tmp_path):
     ca = Authority(tmp_path)
     tls = TlsSettings(key_file=str(ca.issue("server.pem")), trust_file=str(ca.file))
     async with server(tmp_path, tls=tls) as (_, ask):
@@ -55,7 +55,7 @@ async def test_when_a_certificate_expires_can_be_watched(tmp_path):
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
-def test_prometheus_takes_the_rules():
+def test_promtool_accepts_alert_rules():
     subprocess.run(["promtool", "check", "rules", MONITORING / "alerts.yaml"], check=True)
 
 
@@ -106,7 +106,7 @@ DASHBOARDS = (
 TELEGRAF = re.compile(r"^zk_(\w+)\s+([\w\.\-]+)")
 
 
-async def test_zabbix_finds_its_items_and_discovers_clients(tmp_path):
+async def test_zabbix_items_and_client_discovery_fields_exist(tmp_path):
     async with server(tmp_path) as (hosts, ask), connect_tcp(hosts):
         told = json.loads(await ask("/commands/monitor"))
         found = json.loads(await ask("/commands/connections"))
@@ -117,7 +117,7 @@ async def test_zabbix_finds_its_items_and_discovers_clients(tmp_path):
     assert set(ZABBIX_CLIENTS.split()) <= set(clients[0])
 
 
-async def test_telegraf_takes_every_line(tmp_path):
+async def test_telegraf_parses_every_mntr_line(tmp_path):
     async with server(tmp_path) as (hosts, ask):
         await ask("/live")
         said = await trio.to_thread.run_sync(four_letter, int(hosts.rpartition(":")[2]), "mntr\n")
@@ -132,7 +132,7 @@ def excused(name):
     return any(fnmatchcase(short, each) for each in patterns for short in (name, re.sub(r"_sum$", "", name)))
 
 
-async def test_rules_and_dashboards_find_what_the_page_does_not_excuse(tmp_path):
+async def test_third_party_metrics_are_exported_or_documented_as_missing(tmp_path):
     async with server(tmp_path) as (hosts, ask), connect_tcp(hosts):
         there = set(re.findall(r"^(\w+)", (await ask("/metrics")).decode(), re.MULTILINE))
     asked = {*GUIDE.split(), *DASHBOARDS.split()}

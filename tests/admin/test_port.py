@@ -24,7 +24,7 @@ KEY = "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA=="
 TOKEN = "let-me-in.0123456789"
 
 
-async def test_the_page_comes_with_a_strict_policy(tmp_path: Path) -> None:
+async def test_index_page_has_strict_content_security_policy(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
         status, head, body = await scene.get("/")
@@ -45,7 +45,7 @@ async def test_the_page_comes_with_a_strict_policy(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_one_connection_may_ask_several_times(tmp_path: Path) -> None:
+async def test_keep_alive_serves_multiple_requests(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
         one = f"GET /peers.json HTTP/1.1\r\nHost: {HOST}\r\n\r\n".encode()
@@ -87,7 +87,7 @@ async def test_one_connection_may_ask_several_times(tmp_path: Path) -> None:
         "/a\\..\\b.txt",
     ],
 )
-async def test_no_path_leads_out_of_the_folder(tmp_path: Path, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_path_traversal_is_rejected(tmp_path: Path, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "static"
     (folder / "a").mkdir(parents=True)
     (tmp_path / "settings.txt").write_text("secret")
@@ -110,14 +110,14 @@ async def test_no_path_leads_out_of_the_folder(tmp_path: Path, path: str, monkey
 
 
 @pytest.mark.parametrize("host", ["evil.example:8081", "", "127.0.0.1:8081;x", "127.0.0.1@evil.example", "[::1"])
-async def test_other_names_are_not_ours(tmp_path: Path, host: str) -> None:
+async def test_unknown_host_header_is_rejected(tmp_path: Path, host: str) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
         assert (await scene.get("/", host=host))[0] in (400, 421)
         nursery.cancel_scope.cancel()
 
 
-async def test_numbers_are_told_to_whoever_calls_by_any_name(tmp_path: Path) -> None:
+async def test_metrics_and_probes_accept_any_host_header(tmp_path: Path) -> None:
     """Prometheus sends the name that it was given as a target."""
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
@@ -130,7 +130,7 @@ async def test_numbers_are_told_to_whoever_calls_by_any_name(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1:8081", "localhost:9000", "[::1]:8081", "10.1.2.3:80"])
-async def test_numbers_and_localhost_are_ours(tmp_path: Path, host: str) -> None:
+async def test_ip_and_localhost_host_headers_are_accepted(tmp_path: Path, host: str) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
         assert (await scene.get("/", host=host))[0] == 200
@@ -139,7 +139,7 @@ async def test_numbers_and_localhost_are_ours(tmp_path: Path, host: str) -> None
 
 
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "http://127.0.0.1:3000", "file://", OTHER + "/"])
-async def test_foreign_pages_are_turned_away(tmp_path: Path, origin: str) -> None:
+async def test_foreign_origin_is_rejected(tmp_path: Path, origin: str) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
         assert (await scene.get("/commands", f"Origin: {origin}"))[0] == 403
@@ -151,7 +151,7 @@ async def test_foreign_pages_are_turned_away(tmp_path: Path, origin: str) -> Non
         nursery.cancel_scope.cancel()
 
 
-async def test_without_the_token_nothing_but_files_is_served(tmp_path: Path) -> None:
+async def test_only_static_files_are_served_without_token(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery, token=TOKEN)
         for path in ("/metrics", "/commands", "/commands/mntr", "/commands/tasks"):
@@ -170,7 +170,7 @@ async def test_without_the_token_nothing_but_files_is_served(tmp_path: Path) -> 
         nursery.cancel_scope.cancel()
 
 
-async def test_behind_the_token_stands_who_asks(tmp_path: Path) -> None:
+async def test_authorization_header_carries_token_and_digest(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery, token=TOKEN)
         for said, reason in (
@@ -212,7 +212,7 @@ def _upgrade(path: str, protocol: str, *headers: str) -> bytes:
     ],
     ids=itertools.count(),
 )
-async def test_what_makes_no_sense_is_refused(tmp_path: Path, data: bytes, status: int) -> None:
+async def test_malformed_requests_are_rejected(tmp_path: Path, data: bytes, status: int) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery, head_s=1.0)
         assert (await scene.raw(data))[0] == status
@@ -220,7 +220,7 @@ async def test_what_makes_no_sense_is_refused(tmp_path: Path, data: bytes, statu
         nursery.cancel_scope.cancel()
 
 
-async def test_who_says_nothing_is_cut(tmp_path: Path, autojump_clock: object) -> None:
+async def test_idle_and_slow_connections_time_out(tmp_path: Path, autojump_clock: object) -> None:
     del autojump_clock
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
@@ -249,7 +249,7 @@ async def test_connections_and_pages_are_bounded(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_peer_that_does_not_serve_says_so(tmp_path: Path) -> None:
+async def test_non_serving_peer_reports_unavailable(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         scene = Scene(tmp_path, nursery)
         status, _, body = await scene.get("/commands/ruok")
@@ -265,7 +265,7 @@ async def test_a_peer_that_does_not_serve_says_so(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-def test_metrics_are_as_prometheus_reads_them() -> None:
+def test_metrics_use_prometheus_text_format() -> None:
     numbers = {"version": "3", "x": Summary(count=2, sum=3, min=1, max=2), "avg_latency": 0.5, "n": 4}
     lines = prometheus(numbers, {"trioquorum_epoch": 7}).body.decode().splitlines()
     assert "x_count 2" in lines
@@ -278,7 +278,7 @@ def test_metrics_are_as_prometheus_reads_them() -> None:
     assert not any("version" in line for line in lines)
 
 
-def test_a_summary_of_each_peer_has_a_label() -> None:
+def test_per_peer_summaries_are_labelled() -> None:
     numbers = {"ack_latency": {peer: Summary(count=peer, sum=peer) for peer in (2, 3)}}
     lines = [line for line in prometheus(numbers, {}).body.decode().splitlines() if not line.startswith("# HELP")]
     told = [f'ack_latency_{part}{{key="{peer}"}} {peer}' for peer in (2, 3) for part in ("count", "sum")]
@@ -286,7 +286,7 @@ def test_a_summary_of_each_peer_has_a_label() -> None:
     assert flat(numbers)["cnt_3_ack_latency"] == 3
 
 
-def test_where_the_port_is(tmp_path: Path) -> None:
+def test_admin_settings_defaults_and_validation(tmp_path: Path) -> None:
     peer = config(tmp_path)
     told = settings_of(peer)
     assert told is not None
@@ -320,7 +320,7 @@ def test_where_the_port_is(tmp_path: Path) -> None:
         settings_of(peer, token="short")
 
 
-def test_a_port_that_zookeepers_file_opens_shows_others_numbers(tmp_path: Path) -> None:
+def test_zoo_cfg_admin_port_exposes_only_metrics_remotely(tmp_path: Path) -> None:
     (tmp_path / "zoo.cfg").write_text(
         f"dataDir={tmp_path}\nclientPort=1\nadmin.serverPort=8080\nadmin.serverAddress=0.0.0.0\n"
     )
@@ -345,7 +345,7 @@ def test_a_port_that_zookeepers_file_opens_shows_others_numbers(tmp_path: Path) 
     access.check_remote_access(dump, with_token, "10.0.0.7")
 
 
-async def test_the_nursery_tree_is_bounded() -> None:
+async def test_task_tree_size_is_bounded() -> None:
     async with trio.open_nursery() as nursery:
         for number in range(10):
             nursery.start_soon(trio.sleep_forever, name=f"sleeper {number}")

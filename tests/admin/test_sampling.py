@@ -44,19 +44,19 @@ async def looked(tmp_path: Path, said: Answers, host: str = "127.0.0.1", *, own_
     return seen
 
 
-async def test_they_are_asked_at_their_client_ports_while_a_page_is_open(tmp_path: Path) -> None:
+async def test_members_without_admin_port_are_polled_via_client_port(tmp_path: Path) -> None:
     seen = await looked(tmp_path, serving("leader", 0x200000005))
     assert seen == [MemberSeen(member=2, runs="ZooKeeper 3.8.0", role="leader", leader=2, zxid=0x200000005)]
 
 
 @pytest.mark.parametrize(("host", "asked"), [("0.0.0.0", True), ("127.0.0.1", False)])
-async def test_an_address_that_all_members_have(tmp_path: Path, host: str, asked: bool) -> None:
+async def test_shared_client_address_is_not_polled_on_loopback(tmp_path: Path, host: str, asked: bool) -> None:
     """``;2181`` in each line is a port of each host; on loopback it is this peer's own."""
     seen = await looked(tmp_path, serving("leader", 0x200000005), host, own_too=True)
     assert bool(seen) == asked
 
 
 @pytest.mark.parametrize("zxid", ["", "0x", "none", "0x" + "f" * 17])
-async def test_an_answer_that_makes_no_sense_ends_nothing(tmp_path: Path, zxid: str) -> None:
+async def test_malformed_srvr_response_is_tolerated(tmp_path: Path, zxid: str) -> None:
     seen = await looked(tmp_path, {"srvr": f"Zxid: {zxid}\nMode: follower\n"})
     assert seen == [MemberSeen(member=2, runs="", role="follower", leader=-1, zxid=-1)]

@@ -29,7 +29,7 @@ def ensemble(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Administered]
 
 
 @pytest.mark.realtime
-def test_the_busiest_are_shown_wherever_they_are(ensemble: Administered) -> None:
+def test_top_reports_busiest_clients_and_paths_across_peers(ensemble: Administered) -> None:
     writer, reader = ensemble.client(1), ensemble.client(2)
     writer.create("/written", b"")
     writer.create("/read", bytes(5000))
@@ -77,7 +77,7 @@ def looking(tmp_path: Path) -> tuple[RequestSampler, list[float]]:
     return RequestSampler(state, lambda: now[0]), now
 
 
-def test_what_is_counted_is_bounded_and_the_busiest_stay(tmp_path: Path) -> None:
+def test_counters_are_bounded_and_keep_busiest_paths(tmp_path: Path) -> None:
     found, _ = looking(tmp_path)
     caller: Any = Caller()
     for number in range(3 * TRIMMED):
@@ -88,7 +88,7 @@ def test_what_is_counted_is_bounded_and_the_busiest_stay(tmp_path: Path) -> None
     assert found.present.writes.most_common(1) == [("/busy", 3 * TRIMMED // 10)]
 
 
-def test_of_very_many_requests_a_part_stands_for_all(tmp_path: Path) -> None:
+def test_high_request_rate_is_sampled(tmp_path: Path) -> None:
     found, now = looking(tmp_path)
     caller: Any = Caller()
     for _ in range(4):
@@ -101,7 +101,7 @@ def test_of_very_many_requests_a_part_stands_for_all(tmp_path: Path) -> None:
     assert abs(found.before.reads["/a"] - 60_000) <= 4
 
 
-def test_the_slowest_of_the_last_minute_say_where_their_time_went(tmp_path: Path) -> None:
+def test_slowest_requests_are_kept_for_a_minute_with_timings(tmp_path: Path) -> None:
     found, now = looking(tmp_path)
     caller: Any = Caller()
     found.read(Proposed(first_zxid=5, last_zxid=9))
@@ -120,7 +120,7 @@ def test_the_slowest_of_the_last_minute_say_where_their_time_went(tmp_path: Path
     assert found.slow == []
 
 
-def test_requests_without_sense_are_counted_all_the_same(tmp_path: Path) -> None:
+def test_malformed_requests_are_counted(tmp_path: Path) -> None:
     found, _ = looking(tmp_path)
     caller: Any = Caller()
     for op in (Op.GET_DATA, Op.MULTI, Op.MULTI_READ, 99):
@@ -129,6 +129,6 @@ def test_requests_without_sense_are_counted_all_the_same(tmp_path: Path) -> None
     assert KEPT < TRIMMED
 
 
-def test_peers_that_tell_nothing_are_named() -> None:
+def test_unreachable_peers_are_reported() -> None:
     found = merged([{"url": "http://a", "error": "gone"}])
     assert (found.clients, found.problems) == ([], ["http://a: gone"])

@@ -71,7 +71,7 @@ def backed_up(source: Path, folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", CURRENT)
-def test_a_restored_directory_holds_what_was_backed_up(name: str, tmp_path: Path) -> None:
+def test_restored_directory_matches_backup(name: str, tmp_path: Path) -> None:
     source = lay_out(name, tmp_path / "source")
     before = listing(source)
     manifest = backed_up(source, tmp_path / "backup")
@@ -100,7 +100,7 @@ def test_a_restored_directory_holds_what_was_backed_up(name: str, tmp_path: Path
         assert int(files["acceptedEpoch"]) >= CURRENT[name] + 100
 
 
-async def test_a_server_loads_what_was_restored(source: Path, tmp_path: Path) -> None:
+async def test_server_loads_restored_directory(source: Path, tmp_path: Path) -> None:
     tree = (await load_directory(source)).tree
     archive.write(tmp_path / "backup", tree, source="here", epoch=1, now_ms=0)
     restore(tmp_path / "backup", [tmp_path / "new"], epoch=7)
@@ -112,7 +112,7 @@ async def test_a_server_loads_what_was_restored(source: Path, tmp_path: Path) ->
     assert told(db.tree) == told(tree)
 
 
-def test_nothing_is_written_over(source: Path, tmp_path: Path) -> None:
+def test_non_empty_target_is_not_overwritten(source: Path, tmp_path: Path) -> None:
     backed_up(source, tmp_path / "backup")
     before = listing(tmp_path)
     full = tmp_path / "full"
@@ -131,7 +131,7 @@ def test_nothing_is_written_over(source: Path, tmp_path: Path) -> None:
     assert not full.exists()
 
 
-def test_an_epoch_that_went_back_is_refused(source: Path, tmp_path: Path) -> None:
+def test_restore_rejects_lower_epoch(source: Path, tmp_path: Path) -> None:
     backed_up(lay_out("ens-leader-loss-s3", tmp_path / "other"), tmp_path / "backup")
     code, _, err = run("restore", tmp_path / "backup", tmp_path / "new", "--epoch", 2)
     assert code == 2
@@ -139,7 +139,7 @@ def test_an_epoch_that_went_back_is_refused(source: Path, tmp_path: Path) -> Non
     assert not (tmp_path / "new").exists()
 
 
-def test_a_damaged_backup_is_refused(source: Path, tmp_path: Path) -> None:
+def test_corrupt_backup_is_rejected(source: Path, tmp_path: Path) -> None:
     manifest = backed_up(source, tmp_path / "backup")
     snapshot = tmp_path / "backup" / manifest["snapshot"]
     content = snapshot.read_bytes()
@@ -159,7 +159,7 @@ def test_a_damaged_backup_is_refused(source: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "new").exists()
 
 
-def test_a_backup_is_there_whole_or_not_at_all(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_backup_leaves_no_partial_output(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device", str(tmp_path / "backup"))
 
@@ -170,7 +170,7 @@ def test_a_backup_is_there_whole_or_not_at_all(source: Path, tmp_path: Path, mon
     assert sorted(file.name for file in tmp_path.iterdir()) == ["source"]
 
 
-def test_what_to_back_up_must_be_said_once(source: Path, tmp_path: Path) -> None:
+def test_backup_requires_exactly_one_source(source: Path, tmp_path: Path) -> None:
     for arguments in ((), ("--data-dir", source, "--hosts", "127.0.0.1")):
         code, _, err = run("backup", tmp_path / "backup", *arguments)
         assert code == 2
@@ -178,7 +178,7 @@ def test_what_to_back_up_must_be_said_once(source: Path, tmp_path: Path) -> None
 
 
 @pytest.mark.realtime
-def test_nobody_to_ask_is_said(tmp_path: Path) -> None:
+def test_backup_fails_when_no_member_is_reachable(tmp_path: Path) -> None:
     code, _, err = run("backup", tmp_path / "backup", "--hosts", "127.0.0.1:1", "--patience", 0)
     assert code == 2
     assert "no ensemble member responds" in err
@@ -192,7 +192,7 @@ def test_nobody_to_ask_is_said(tmp_path: Path) -> None:
 
 
 @pytest.mark.realtime
-def test_peers_that_ask_for_certificates_and_passwords_are_backed_up(tmp_path: Path) -> None:
+def test_backup_from_peers_with_tls_and_sasl(tmp_path: Path) -> None:
     peer_tls(tmp_path, "127.0.0.1")
     quorum, election, client = free_ports(3)
     file = tmp_path / "peers.toml"
@@ -216,7 +216,7 @@ def report_of(*arguments: object) -> tuple[int, dict[str, Any]]:
     return code, found
 
 
-def test_a_dry_run_tells_what_is_there(source: Path, tmp_path: Path) -> None:
+def test_import_dry_run_reports_contents(source: Path, tmp_path: Path) -> None:
     (source / "myid").write_text("1\n")
     (source / "zoo.cfg.dynamic.100000000").write_text("server.1=127.0.0.1:1:2;3\n")
     before = listing(source)
@@ -246,7 +246,7 @@ def copied_files(target):
     return files
 
 
-def test_an_import_is_a_copy(source: Path, tmp_path: Path) -> None:
+def test_import_copies_files(source: Path, tmp_path: Path) -> None:
     (source / "myid").write_text("1\n")
     code, out, err = run("import", source, "--to", tmp_path / "new")
     assert (code, err) == (0, "")
@@ -254,7 +254,7 @@ def test_an_import_is_a_copy(source: Path, tmp_path: Path) -> None:
     assert copied_files(tmp_path / "new") == listing(source)
 
 
-def test_logs_of_their_own_directory_come_along(source: Path, tmp_path: Path) -> None:
+def test_import_includes_separate_log_dir(source: Path, tmp_path: Path) -> None:
     logs = tmp_path / "logs" / "version-2"
     logs.mkdir(parents=True)
     whole = listing(source)
@@ -270,7 +270,7 @@ def test_logs_of_their_own_directory_come_along(source: Path, tmp_path: Path) ->
         assert copied_files(tmp_path / f"new{number}") == whole
 
 
-def test_what_a_server_would_say_is_noted(tmp_path: Path) -> None:
+def test_import_reports_recoverable_damage(tmp_path: Path) -> None:
     for name, said in {
         "torn-cut-mid-record": "log.26 ends in half a record",
         "snap-flip": "snapshot.25 cannot be used",
@@ -286,7 +286,7 @@ def test_what_a_server_would_say_is_noted(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["flip-middle-txn", "log-bad-magic"])
-def test_damage_is_refused_and_said(name: str, tmp_path: Path) -> None:
+def test_import_rejects_corrupt_log(name: str, tmp_path: Path) -> None:
     folder = lay_out(name, tmp_path / "source")
     code, report = report_of(folder, "--to", tmp_path / "new")
     assert code == 10
@@ -296,7 +296,7 @@ def test_damage_is_refused_and_said(name: str, tmp_path: Path) -> None:
     assert not (tmp_path / "new").exists()
 
 
-def test_epochs_that_contradict_are_refused(source: Path) -> None:
+def test_import_rejects_inconsistent_epochs(source: Path) -> None:
     (source / "version-2" / "acceptedEpoch").write_text("0")
     code, report = report_of(source, "--dry-run")
     assert code == 10
@@ -311,7 +311,7 @@ def test_epochs_that_contradict_are_refused(source: Path) -> None:
     ]
 
 
-def test_where_to_must_be_said(source: Path, tmp_path: Path) -> None:
+def test_import_validates_source_and_target(source: Path, tmp_path: Path) -> None:
     for arguments in ((), ("--to", tmp_path / "new", "--dry-run")):
         code, _, err = run("import", source, *arguments)
         assert code == 2
@@ -322,13 +322,13 @@ def test_where_to_must_be_said(source: Path, tmp_path: Path) -> None:
         assert ("no snapshot or log found" if empty.exists() else "no such directory") in err
 
 
-def test_the_images_are_what_they_are() -> None:
+def test_fixture_image_has_sessions_and_all_node_types() -> None:
     """Guards the tests above: there are ephemerals, sessions and containers in what they compare."""
     tree = trio.run(partial(load, MemoryDisk(image("standalone-plain")))).tree
     assert all((tree.sessions, tree.ephemerals, tree.containers, tree.ttls))
 
 
-def test_a_backup_is_private_and_what_the_process_writes_afterwards_is_not(source: Path, tmp_path: Path) -> None:
+def test_backup_files_are_private_and_umask_is_restored(source: Path, tmp_path: Path) -> None:
     before = os.umask(0o022)
     try:
         assert run("backup", tmp_path / "backups", "--data-dir", source)[0] == 0

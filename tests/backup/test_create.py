@@ -59,7 +59,7 @@ async def disturb(client: Client, ensemble: MemoryEnsemble, stop: trio.Event) ->
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_copy_is_exact_at_its_zxid_while_everything_changes(seed: int, autojump_clock: MockClock) -> None:
+async def test_backup_is_consistent_under_concurrent_writes(seed: int, autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, limits=SMALL_CHUNKS, seed=seed, flush_latency_s=0.005) as ensemble:
         leader = await ensemble.wait_serving()
@@ -86,7 +86,7 @@ async def test_a_copy_is_exact_at_its_zxid_while_everything_changes(seed: int, a
             assert told(copied.tree) == told(await replayed(peer.disk.files, copied.tree.last_zxid))
 
 
-async def test_a_guest_counts_for_nothing(autojump_clock: MockClock) -> None:
+async def test_backup_observer_does_not_count_toward_quorum(autojump_clock: MockClock) -> None:
     assert BACKUP_OBSERVER_IDS.start > PEER_ID_MAX
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3) as ensemble:
@@ -112,7 +112,7 @@ async def test_a_guest_counts_for_nothing(autojump_clock: MockClock) -> None:
             await copy(ensemble, network, patience_s=30.0)
 
 
-async def test_a_guest_waits_for_a_leader_and_asks_the_next_one(autojump_clock: MockClock) -> None:
+async def test_backup_retries_with_new_leader(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, limits=SMALL_CHUNKS) as ensemble:
         first = await ensemble.wait_serving()
@@ -137,7 +137,7 @@ async def test_a_guest_waits_for_a_leader_and_asks_the_next_one(autojump_clock: 
         assert sum(path.count("/") == 1 for path in copied.tree.nodes) >= 100
 
 
-async def test_a_guest_waits_for_room(autojump_clock: MockClock) -> None:
+async def test_backup_waits_for_snapshot_sync_slot(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     settings = Settings(snapshot_syncs_max=1)
     async with open_ensemble(network, peers=3, settings=settings, limits=SMALL_CHUNKS) as ensemble:
@@ -191,7 +191,7 @@ async def visit(*frames: bytes) -> tuple[Script, DataTree]:
 INFO = packet(PacketType.LEADERINFO, 3 << 32, b"\0\1\0\0")
 
 
-async def test_what_makes_no_sense_is_refused(autojump_clock: MockClock) -> None:
+async def test_invalid_leader_packets_are_rejected(autojump_clock: MockClock) -> None:
     with pytest.raises(PeerProtocolError, match="unexpected TRUNC"):
         await visit(INFO, packet(PacketType.TRUNC, -1))
     with pytest.raises(PeerProtocolError, match="damaged"):

@@ -14,7 +14,7 @@ from trioquorum.backup.archive import MANIFEST
 NEWEST, OLDER = "ens-leader-loss-s3", "ens-restart-snap-s1"
 
 
-def test_a_dry_run_says_what_would_be_and_changes_nothing(tmp_path: Path) -> None:
+def test_recover_dry_run_changes_nothing(tmp_path: Path) -> None:
     newest, older = lay_out(NEWEST, tmp_path / "a"), lay_out(OLDER, tmp_path / "b")
     before = {**listing(newest), **listing(older)}
     code, out, _ = run("recover", older, newest, tmp_path / "new", "--dry-run")
@@ -25,14 +25,14 @@ def test_a_dry_run_says_what_would_be_and_changes_nothing(tmp_path: Path) -> Non
     assert {Path(name).name for name in changed} <= {"trioquorum.lock"}
 
 
-def test_who_says_no_changes_nothing(tmp_path: Path) -> None:
+def test_declined_recover_changes_nothing(tmp_path: Path) -> None:
     newest = lay_out(NEWEST, tmp_path / "a")
     code, _, _ = run("recover", newest)
     assert code == 1
     assert [folder.name for folder in newest.iterdir()] == ["version-2"]
 
 
-def test_all_begin_with_the_newest_history_and_the_old_one_is_kept(tmp_path: Path) -> None:
+def test_recover_installs_newest_history_and_keeps_old_files(tmp_path: Path) -> None:
     newest, older = lay_out(NEWEST, tmp_path / "a"), lay_out(OLDER, tmp_path / "b")
     wanted, before = told(loaded(newest)), listing(newest / "version-2")
     code, out, err = run("recover", older, newest, tmp_path / "new", "--yes")
@@ -45,13 +45,13 @@ def test_all_begin_with_the_newest_history_and_the_old_one_is_kept(tmp_path: Pat
     assert before.items() <= listing(kept).items()
 
 
-def test_damage_is_told_with_the_directory_that_has_it(tmp_path: Path) -> None:
+def test_recover_reports_corrupt_directory(tmp_path: Path) -> None:
     newest, damaged = lay_out(NEWEST, tmp_path / "a"), lay_out("damaged/flip-middle-txn", tmp_path / "b")
     code, _, err = run("recover", newest, damaged, "--dry-run")
     assert (code, f"{damaged} cannot be used, omit it: log." in err) == (10, True)
 
 
-def test_a_directory_that_is_named_twice_stays_as_it_is(tmp_path: Path) -> None:
+def test_recover_rejects_duplicate_directory(tmp_path: Path) -> None:
     newest = lay_out(NEWEST, tmp_path / "a")
     (tmp_path / "same").symlink_to(newest)
     code, _, err = run("recover", newest, tmp_path / "same", "--yes")
@@ -60,7 +60,7 @@ def test_a_directory_that_is_named_twice_stays_as_it_is(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_what_is_left_of_an_ensemble_serves_again(tmp_path: Path) -> None:
+def test_recovered_ensemble_serves_again(tmp_path: Path) -> None:
     with Ensemble(tmp_path) as ensemble:
         ensemble.start().wait_serving()
         client = ensemble.client()
@@ -84,7 +84,7 @@ def test_what_is_left_of_an_ensemble_serves_again(tmp_path: Path) -> None:
         client.close()
 
 
-def test_old_files_are_removed_on_demand(tmp_path: Path) -> None:
+def test_purge_removes_old_snapshots(tmp_path: Path) -> None:
     source = lay_out(OLDER, tmp_path / "a")
     folder = source / "version-2"
     newest = max(folder.glob("snapshot.*"))
@@ -97,7 +97,7 @@ def test_old_files_are_removed_on_demand(tmp_path: Path) -> None:
     assert run("purge", source)[1] == "nothing to remove\n"
 
 
-def test_a_shelf_keeps_the_newest_backups_and_what_is_not_its_own(tmp_path: Path) -> None:
+def test_rotation_keeps_newest_backups_and_unrelated_files(tmp_path: Path) -> None:
     source, shelf = lay_out(OLDER, tmp_path / "a"), tmp_path / "backups"
     (shelf / "mine").mkdir(parents=True)
     made = []

@@ -43,7 +43,7 @@ async def load(wanted: Job) -> Outcome:
 @needs_compiler
 @pytest.mark.slow
 @pytest.mark.parametrize("mix", [{"get": 1}, {"set": 1}, {"get": 4, "set": 1}, {"create": 1}], ids=str)
-async def test_every_call_is_answered_and_counted(mix: dict[str, int]) -> None:
+async def test_etcd_generator_counts_every_call(mix: dict[str, int]) -> None:
     asked: Counter[str] = Counter()
     deleted = 0
 
@@ -69,7 +69,7 @@ async def test_every_call_is_answered_and_counted(mix: dict[str, int]) -> None:
 
 @needs_compiler
 @pytest.mark.slow
-async def test_no_more_is_sent_than_there_is_room_for() -> None:
+async def test_etcd_generator_respects_flow_control() -> None:
     async with fake_etcd() as port:
         outcome = await load(job(port, {"set": 1}, value_bytes=8000, depth=32))
     assert outcome.sets > 32
@@ -107,7 +107,7 @@ def of_revision(number: int, revision: int) -> Callable[[Fields], Fields]:
     ],
     ids=["failed put", "revision", "empty", "failed range", "value", "key", "stale", "nothing", "deleted"],
 )
-async def test_a_wrong_answer_ends_the_run(
+async def test_invalid_etcd_response_fails_run(
     method: str, spoiled: Callable[[Fields], Fields | None], message: str
 ) -> None:
     asked: Counter[str] = Counter()
@@ -125,7 +125,7 @@ async def test_a_wrong_answer_ends_the_run(
 @needs_compiler
 @pytest.mark.slow
 @needs_etcd
-async def test_etcd_is_counted_right(tmp_path: Path) -> None:
+async def test_etcd_counts_match_server_state(tmp_path: Path) -> None:
     """What the generator says it did is what etcd holds."""
     with etcd.Etcd(tmp_path / "servers", 1) as servers:
         servers.start()
@@ -150,7 +150,7 @@ def _version(port: int, key: str) -> int:
 @needs_compiler
 @pytest.mark.slow
 @needs_etcd
-def test_an_ensemble_of_etcd_is_measured(tmp_path: Path) -> None:
+def test_etcd_cluster_benchmark_runs(tmp_path: Path) -> None:
     workloads = {
         name: Workload(mix=mix, clients=3, depth=4, seconds=0.3) for name, mix in (("s", {"set": 1}), ("g", {"get": 1}))
     }
@@ -173,7 +173,7 @@ needs_floor = pytest.mark.skipif(floor.why_missing() is not None, reason=str(flo
 @needs_floor
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize("mix", ["set", "create"])
-def test_every_reply_is_checked(tmp_path: Path, peers: int, mix: str) -> None:
+def test_floor_benchmark_runs(tmp_path: Path, peers: int, mix: str) -> None:
     with floor.Floor(tmp_path / "floor", peers) as servers:
         servers.start()
         servers.wait_serving()
@@ -184,7 +184,7 @@ def test_every_reply_is_checked(tmp_path: Path, peers: int, mix: str) -> None:
 
 @needs_floor
 @pytest.mark.parametrize("workload", [Workload(mix={"get": 1}), Workload(znodes=16), Workload(measure="start")])
-def test_only_writes_are_asked_of_it(workload: Workload) -> None:
+def test_floor_supports_only_write_workloads(workload: Workload) -> None:
     assert floor.Floor.why_not(workload)
 
 
@@ -197,7 +197,7 @@ needs_syncobj = pytest.mark.skipif(syncobj.why_missing() is not None, reason=syn
 @needs_syncobj
 @pytest.mark.slow
 @pytest.mark.parametrize("mix", [{"set": 1}, {"create": 1}], ids=str)
-def test_three_peers_are_measured(mix: dict[str, int], tmp_path: Path) -> None:
+def test_pysyncobj_benchmark_runs(mix: dict[str, int], tmp_path: Path) -> None:
     workload = Workload(mix=mix, clients=4, depth=8, seconds=1.0)
     kind = syncobj.PySyncObj
     contest = Contest({kind.name: kind}, 1, 0.0, tmp_path / "servers", Lines(tmp_path / "lines"))
@@ -212,7 +212,7 @@ def test_three_peers_are_measured(mix: dict[str, int], tmp_path: Path) -> None:
 
 @needs_syncobj
 @pytest.mark.slow
-def test_an_answer_that_is_not_the_one_due_ends_the_run(tmp_path: Path) -> None:
+def test_unexpected_pysyncobj_result_fails_run(tmp_path: Path) -> None:
     with syncobj.PySyncObj(tmp_path / "servers", 1) as servers:
         servers.start()
         assert servers.wait_serving() == {1: "standalone"}

@@ -25,12 +25,12 @@ pytestmark = pytest.mark.realtime
 EVERYTHING = {name: workload for suite in suites().values() for name, workload in suite.items()}
 
 
-def test_every_name_is_there_once() -> None:
+def test_workload_names_are_unique() -> None:
     assert len(EVERYTHING) == sum(map(len, suites().values())) > 50
 
 
 @pytest.mark.parametrize("name", EVERYTHING)
-def test_goals_are_about_figures_and_aims_are_harder(name: str) -> None:
+def test_goal_targets_are_stricter_than_bounds(name: str) -> None:
     workload = EVERYTHING[name]
     for figure, goal in [*workload.goals.items(), *workload.floor_goals.items(), *workload.own_goals.items()]:
         better = FIGURES[figure].better
@@ -38,7 +38,7 @@ def test_goals_are_about_figures_and_aims_are_harder(name: str) -> None:
         assert goal.aim * better > goal.bound * better
 
 
-def test_suites_and_names_and_files_are_chosen_together(tmp_path: Path) -> None:
+def test_selection_combines_suites_names_and_files(tmp_path: Path) -> None:
     own = tmp_path / "own.toml"
     own.write_text("[small]\nmix = { get = 1 }\nclients = 2\n")
     found = chosen(["latency", "set-16x64", str(own)])
@@ -46,7 +46,7 @@ def test_suites_and_names_and_files_are_chosen_together(tmp_path: Path) -> None:
     assert found["small"].clients == 2
 
 
-def test_everything_with_a_goal_can_be_asked_for_at_once() -> None:
+def test_goals_selects_workloads_with_goals() -> None:
     found = chosen(["goals"])
     assert {"set-16x64", "shared-set", "waits"} <= found.keys()
     assert all(workload.has_goals for workload in found.values())
@@ -54,7 +54,7 @@ def test_everything_with_a_goal_can_be_asked_for_at_once() -> None:
     assert len(set(settings)) == 1
 
 
-def test_what_is_not_there_is_named() -> None:
+def test_unknown_workload_raises_key_error() -> None:
     with pytest.raises(KeyError, match="set-17x64"):
         chosen(["set-17x64"])
 
@@ -72,12 +72,12 @@ def test_what_is_not_there_is_named() -> None:
         "goals = { rate_per_s = [1] }",
     ],
 )
-def test_what_no_server_can_be_asked_for_is_refused(text: str) -> None:
+def test_invalid_workload_is_rejected(text: str) -> None:
     with pytest.raises(msgspec.ValidationError):
         msgspec.toml.decode(f"[it]\n{text}\n", type=dict[str, Workload])
 
 
-def test_loads_that_want_the_same_servers_share_them() -> None:
+def test_compatible_workloads_share_servers() -> None:
     assert setting_of(Workload(clients=8)) == setting_of(Workload(mix={"get": 1}, measure="half"))
     assert setting_of(Workload(peers=5)) != setting_of(Workload())
     assert setting_of(Workload(znodes=160)) != setting_of(Workload())
@@ -96,13 +96,13 @@ async def race(*ports: int) -> float:
     return await trio.to_thread.run_sync(first_write, [Runner(port, "t") for port in ports], nothing, 5.0)
 
 
-async def test_a_server_that_is_not_there_is_no_hindrance() -> None:
+async def test_first_write_skips_unreachable_server() -> None:
     absent = ports_of(1)[0].client
     async with fake_server() as port:
         assert await race(absent, port) > 0
 
 
-async def test_a_refused_write_is_tried_again_with_another_path() -> None:
+async def test_rejected_first_write_is_retried_with_new_path() -> None:
     bodies: list[bytes] = []
 
     def refuse_twice(xid: int, op: int, good: bytes) -> bytes | None:
@@ -114,13 +114,13 @@ async def test_a_refused_write_is_tried_again_with_another_path() -> None:
     assert len(set(bodies)) == len(bodies) == 3
 
 
-async def test_nobody_answering_is_an_error() -> None:
+async def test_first_write_times_out_without_servers() -> None:
     absent = ports_of(1)[0].client
     with pytest.raises(TimeoutError, match="no write was acknowledged"):
         await trio.to_thread.run_sync(first_write, [Runner(absent, "t")], nothing, 0.05)
 
 
-async def test_a_connection_that_is_never_answered_is_given_up() -> None:
+async def test_first_write_abandons_unresponsive_connection() -> None:
     accepted = 0
 
     async def silent(stream: trio.SocketStream) -> None:
@@ -141,7 +141,7 @@ async def test_a_connection_that_is_never_answered_is_given_up() -> None:
         nursery.cancel_scope.cancel()
 
 
-def test_without_java_the_comparison_is_skipped_with_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_java_gives_one_line_skip_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     why = java.why_missing()
     assert why is not None
@@ -173,7 +173,7 @@ seconds = 1.0
 
 
 @pytest.mark.slow
-def test_contestants_take_turns(tmp_path: Path) -> None:
+def test_contestant_order_alternates_between_rounds(tmp_path: Path) -> None:
     kinds = {name: trioquorum_of(name, Trioquorum.checkout) for name in ("a", "b")}
     contest = Contest(kinds, 3, 0.0, tmp_path / "servers", Lines(tmp_path / "lines"))
     done = []
@@ -212,7 +212,7 @@ def test_run_and_report(tmp_path: Path) -> None:
     assert {path.name for path in folder.iterdir()} == {"README.md", "throughput.svg", "latency-small-half.svg"}
 
 
-def test_what_is_not_the_same_work_is_left_out() -> None:
+def test_unsupported_workloads_are_skipped() -> None:
     workloads = {
         "sets": Workload(),
         "gets": Workload(mix={"get": 1}),
@@ -233,7 +233,7 @@ def test_what_is_not_the_same_work_is_left_out() -> None:
 
 @pytest.mark.slow
 @needs_compiler
-def test_a_comparator_that_is_not_installed_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_comparator_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Missing(etcd.Etcd):
         pass
 
@@ -248,7 +248,7 @@ def test_a_comparator_that_is_not_installed_is_told(tmp_path: Path, monkeypatch:
     assert read([tmp_path / "r.jsonl"]).contestants() == ["trioquorum"]
 
 
-def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_comparator_has_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     assert "apt-get install etcd-server" in (etcd.why_missing() or "")
     assert "apt-get install zookeeper" in (java.why_missing() or "")
@@ -264,7 +264,7 @@ def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         (["profile", "failover"], "failover is no load"),
     ],
 )
-def test_mistakes_are_told(arguments: list[str], message: str) -> None:
+def test_invalid_arguments_are_reported(arguments: list[str], message: str) -> None:
     ran = CliRunner().invoke(app, arguments)
     assert ran.exit_code == 2
     assert message in ran.output
@@ -276,7 +276,7 @@ def test_every_workload_is_listed() -> None:
     assert "| set-16x64 " in ran.output
 
 
-def test_commits_get_checkouts_of_their_own(tmp_path: Path) -> None:
+def test_each_commit_gets_separate_checkout(tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     git = ["git", "-C", str(repository), "-c", "user.name=n", "-c", "user.email=e"]
     subprocess.run(["git", "init", "--quiet", str(repository)], check=True)

@@ -40,7 +40,7 @@ def job(port: int, mix: dict[str, int], measure_s: float = 0.05) -> Job:
 
 
 @pytest.mark.parametrize("mix", [{"get": 1}, {"set": 1}, {"get": 4, "set": 1}, {"create": 1}], ids=str)
-async def test_every_request_is_answered_and_counted(mix: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_generator_counts_every_request(mix: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(generator, "CREATES_PER_S_MAX", 1_000_000)
     asked: Counter[int] = Counter()
 
@@ -64,14 +64,14 @@ async def test_every_request_is_answered_and_counted(mix: dict[str, int], monkey
         assert loaded[wire.GET_DATA] == pytest.approx(4 * loaded[wire.SET_DATA], abs=20)
 
 
-async def test_a_server_that_creates_faster_than_prepared_for_ends_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_exhausting_prepared_creates_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(generator, "CREATES_PER_S_MAX", 400)
     async with fake_server() as port:
         with pytest.raises(OutOfRequests):
             await trio.to_thread.run_sync(measure, job(port, {"create": 1}))
 
 
-async def test_what_only_the_c_program_does_is_refused() -> None:
+async def test_python_generator_rejects_c_only_workload() -> None:
     async with fake_server() as port:
         with pytest.raises(GeneratorFailed, match="install cc"):
             await trio.to_thread.run_sync(measure, job(port, {"create": 1, "get": 1}))
@@ -93,7 +93,7 @@ Answer = Callable[[int, bytes], bytes | None]
     ],
     ids=["xid", "error", "length", "zxid", "twice", "lost", "closed"],
 )
-async def test_a_wrong_reply_ends_the_run(answer: Answer, message: str) -> None:
+async def test_invalid_reply_fails_run(answer: Answer, message: str) -> None:
     def spoil(xid: int, op: int, good: bytes) -> bytes | None:
         return answer(xid, good) if op == wire.SET_DATA and xid == LATER else good
 
@@ -102,7 +102,7 @@ async def test_a_wrong_reply_ends_the_run(answer: Answer, message: str) -> None:
             await trio.to_thread.run_sync(measure, job(port, {"set": 1}, 5.0))
 
 
-async def test_another_value_than_was_set_ends_the_run() -> None:
+async def test_unexpected_value_fails_run() -> None:
     def spoil(xid: int, op: int, good: bytes) -> bytes | None:
         return good.replace(b"abc", b"abd") if op == wire.GET_DATA and xid == LATER else good
 
@@ -111,7 +111,7 @@ async def test_another_value_than_was_set_ends_the_run() -> None:
             await trio.to_thread.run_sync(measure, job(port, {"get": 1}, 5.0))
 
 
-async def test_replies_may_come_in_pieces_and_requests_wrap_around() -> None:
+async def test_split_replies_and_request_wraparound() -> None:
     async with fake_server() as port:
         connection = await trio.to_thread.run_sync(Connection, port)
         requests = [wire.request(k + 1, wire.SET_DATA, wire.set_body("/n", b"v")) for k in range(3)]
@@ -125,7 +125,7 @@ async def test_replies_may_come_in_pieces_and_requests_wrap_around() -> None:
         connection.sock.close()
 
 
-async def test_a_reply_that_nobody_asked_for_is_wrong() -> None:
+async def test_unsolicited_reply_is_rejected() -> None:
     async with fake_server(lambda xid, op, good: good + reply(xid + 1, 0, good[20:])) as port:
         connection = await trio.to_thread.run_sync(Connection, port)
         requests = [wire.request(k + 1, wire.SET_DATA, wire.set_body("/n", b"v")) for k in range(3)]
@@ -144,7 +144,7 @@ def nothing() -> None:
     """The servers are alive."""
 
 
-async def test_all_get_a_session_and_a_watch_and_ping() -> None:
+async def test_crowd_opens_sessions_sets_watches_and_pings() -> None:
     asked: Counter[int] = Counter()
 
     def count(xid: int, op: int, good: bytes) -> bytes:
@@ -161,7 +161,7 @@ async def test_all_get_a_session_and_a_watch_and_ping() -> None:
     assert asked[wire.PING] >= 60
 
 
-async def test_who_is_cut_comes_back_with_its_session_and_its_watch() -> None:
+async def test_crowd_restores_session_and_watch_after_disconnect() -> None:
     asked: Counter[int] = Counter()
 
     def cut(xid: int, op: int, good: bytes) -> bytes | None:
@@ -178,7 +178,7 @@ async def test_who_is_cut_comes_back_with_its_session_and_its_watch() -> None:
     assert crowd.expired == 0
 
 
-async def test_an_event_is_counted() -> None:
+async def test_crowd_counts_watch_events() -> None:
     event = wire.REPLY.pack(wire.REPLY_HEADER_BYTES, wire.EVENT_XID, 5, 0)
     async with fake_server(lambda xid, op, good: good + event if op == wire.GET_DATA else good) as port:
         crowd = Crowd(3, [port], "/w", 30_000)
@@ -187,7 +187,7 @@ async def test_an_event_is_counted() -> None:
     assert {member.last_zxid for member in crowd.members} == {5}
 
 
-async def test_a_wrong_answer_ends_the_run() -> None:
+async def test_error_reply_fails_crowd() -> None:
     async with fake_server(lambda xid, op, good: reply(xid, -101)) as port:
         crowd = Crowd(1, [port], "/w", 30_000)
         with pytest.raises(wire.ServerRefused, match="error -101"):
@@ -245,7 +245,7 @@ def own_zxid(xid: int, good: bytes) -> bytes:
     ],
     ids=["xid", "error", "twice", "lost", "closed", "zxid", "version", "length", "value", "get version", "path"],
 )
-async def test_a_wrong_reply_ends_the_run_in_c(
+async def test_invalid_reply_fails_c_generator(
     op: int, answer: Callable[[int, bytes], bytes | None], message: str
 ) -> None:
     def spoil(xid: int, asked: int, good: bytes) -> bytes | None:
@@ -259,7 +259,7 @@ async def test_a_wrong_reply_ends_the_run_in_c(
 
 @needs_compiler
 @pytest.mark.slow
-async def test_requests_of_an_open_loop_come_at_their_rate() -> None:
+async def test_open_loop_respects_target_rate() -> None:
     async with fake_server() as port:
         outcome = await load(job_in_c(port, {"set": 1}, rate=200.0, measure_s=1.0))
     around = 2 * 2 * 2  # a folder and a znode of each connection, created and deleted
@@ -269,7 +269,7 @@ async def test_requests_of_an_open_loop_come_at_their_rate() -> None:
 
 @needs_compiler
 @pytest.mark.slow
-async def test_what_a_server_cannot_keep_up_with_waits_and_its_latency_counts() -> None:
+async def test_open_loop_latency_includes_queueing_delay() -> None:
     async with fake_server() as port:
         outcome = await load(job_in_c(port, {"get": 1}, rate=2_000_000.0, measure_s=0.5))
     assert 0 < outcome.operations < 500_000
@@ -278,7 +278,7 @@ async def test_what_a_server_cannot_keep_up_with_waits_and_its_latency_counts() 
 
 @needs_compiler
 @pytest.mark.slow
-async def test_this_server_is_counted_right(tmp_path: Path) -> None:
+async def test_generator_counts_match_server_state(tmp_path: Path) -> None:
     """What the generator says it did is what the server holds."""
     with Trioquorum(tmp_path / "servers", 1, many_clients=True) as servers:
         servers.start()
@@ -318,7 +318,7 @@ async def test_this_server_is_counted_right(tmp_path: Path) -> None:
 
 @needs_compiler
 @pytest.mark.slow
-async def test_every_watcher_of_this_server_is_told(tmp_path: Path) -> None:
+async def test_watch_benchmark_notifies_every_watcher(tmp_path: Path) -> None:
     with Trioquorum(tmp_path / "servers", 1, many_clients=True) as servers:
         servers.start()
         await trio.to_thread.run_sync(servers.wait_serving)

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.realtime
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [cores.WithWorker, cores.Observed])
-def test_both_processes_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[cores.Alone]) -> None:
+def test_cores_benchmark_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[cores.Alone]) -> None:
     monkeypatch.setattr(cores, "LOADS", {"some gets": ({"get": 1}, 4, 1)})
     found: cores.Measured = {}
     cores.measure(kind, tmp_path / "servers", 1.0, found)  # The system counts CPU time in hundredths of a second.
@@ -38,7 +38,7 @@ def test_both_processes_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.slow
 @pytest.mark.skipif(generate.compiler() is None, reason="no C compiler")
-def test_a_small_directory_is_measured(tmp_path: Path) -> None:
+def test_data_benchmark_runs(tmp_path: Path) -> None:
     workload = Workload(measure="data", znodes=2000, clients=2, depth=4, peers=1, seconds=6.0, rounds=1)
     contest = Contest({Trioquorum.name: Trioquorum}, 1, 0.0, tmp_path, Lines(tmp_path / "lines"))
     (run,) = contest.run({"it": workload}).runs
@@ -49,7 +49,7 @@ def test_a_small_directory_is_measured(tmp_path: Path) -> None:
     assert run.latency_us
 
 
-def test_both_servers_log_is_understood(tmp_path: Path) -> None:
+def test_snapshot_duration_is_parsed_from_java_log(tmp_path: Path) -> None:
     java = "2026-11-27 07:00:00,001 INFO  [SyncThread:0] ZooKeeperServer: Snapshot taken in 2345 ms\n"
     assert [int(a or b) for a, b in data.TAKEN.findall(java)] == [2345]
 
@@ -58,7 +58,7 @@ def test_both_servers_log_is_understood(tmp_path: Path) -> None:
 # How far a write goes: exact, since it is counted in virtual time.
 
 
-async def test_in_three_voters_a_followers_client_waits_as_long_as_the_leaders(autojump_clock: MockClock) -> None:
+async def test_follower_write_takes_one_round_trip_with_three_voters(autojump_clock: MockClock) -> None:
     assert await distance.measure(3) == [
         Distance(3, "leader", round_trips=1.0, flushes=1),
         Distance(3, "follower", round_trips=1.0, flushes=1),
@@ -66,7 +66,7 @@ async def test_in_three_voters_a_followers_client_waits_as_long_as_the_leaders(a
     ]
 
 
-async def test_in_five_voters_a_follower_waits_for_the_commit(autojump_clock: MockClock) -> None:
+async def test_follower_write_takes_two_round_trips_with_five_voters(autojump_clock: MockClock) -> None:
     assert await distance.measure(5) == [
         Distance(5, "leader", round_trips=1.0, flushes=1),
         Distance(5, "follower", round_trips=2.0, flushes=1),
@@ -74,7 +74,7 @@ async def test_in_five_voters_a_follower_waits_for_the_commit(autojump_clock: Mo
     ]
 
 
-def test_the_table_says_what_it_means_between_regions() -> None:
+def test_distance_summary_shows_cross_region_latency() -> None:
     text = distance.summary([Distance(3, "follower", round_trips=1.0, flushes=1)])
     assert "40 ms, 80 ms" in text
 
@@ -84,7 +84,7 @@ def test_the_table_says_what_it_means_between_regions() -> None:
 
 
 @pytest.mark.slow
-def test_a_few_megabytes_are_searched(tmp_path: Path) -> None:
+def test_history_benchmark_runs(tmp_path: Path) -> None:
     found = history.run(Lines(tmp_path / "lines"), tmp_path, [9])
     assert [json.loads(line) for line in (tmp_path / "lines").read_text().splitlines()] == found
     (only,) = found
@@ -99,7 +99,7 @@ def test_a_few_megabytes_are_searched(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_few_of_each_are_measured(tmp_path: Path) -> None:
+def test_memory_benchmark_runs(tmp_path: Path) -> None:
     lines = Lines(tmp_path / "lines")
     figures = memory.run(Trioquorum, tmp_path / "server", lines, parents=5, sessions=200)
     assert list(figures) == list(memory.LABELS)
@@ -127,7 +127,7 @@ def record(mode: str, round_: int, rate: float) -> dict[str, object]:
     }
 
 
-def test_ratios_are_those_of_the_same_round() -> None:
+def test_pages_summary_computes_ratios_per_round() -> None:
     memory = {"measure": "memory", "pages": 10, "before_kib": 1000, "open_kib": 1500, "closed_kib": 1100}
     idle = {"measure": "idle", "pages": 10, "alone_cores": 0.01, "pages_cores": 0.025}
     rates = {"no page": (1000.0, 500.0), "pages": (900.0, 450.0), "pages that show transactions": (500.0, 300.0)}
@@ -147,7 +147,7 @@ def test_ratios_are_those_of_the_same_round() -> None:
 
 
 @pytest.mark.slow
-def test_pages_are_open_and_read_while_the_load_runs(tmp_path: Path) -> None:
+def test_pages_benchmark_reads_feed_under_load(tmp_path: Path) -> None:
     said: list[str] = []
     found = pages.run(tmp_path / "servers", 3, 2, 1.0, Lines(tmp_path / "lines"), said.append, idle_s=0.5)
     loads = [it for it in found if it["measure"] == "load"]
@@ -167,7 +167,7 @@ def test_pages_are_open_and_read_while_the_load_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_small_tree_is_measured(tmp_path: Path) -> None:
+def test_snapshot_benchmark_runs(tmp_path: Path) -> None:
     found = snapshots.run(Lines(tmp_path / "lines"), tmp_path, [(10, 50, ""), (1, 6000, "snappy")])
     assert [json.loads(line) for line in (tmp_path / "lines").read_text().splitlines()] == found
     for number, it in enumerate(found):
@@ -189,7 +189,7 @@ def test_a_small_tree_is_measured(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.skipif(generate.compiler() is None, reason="no C compiler")
-def test_the_longest_wait_of_all_is_told(tmp_path: Path) -> None:
+def test_waits_benchmark_reports_longest_wait(tmp_path: Path) -> None:
     workload = Workload(measure="waits", znodes=2000, clients=2, depth=4, rate=100, seconds=2.0, rounds=1)
     contest = Contest({Trioquorum.name: Trioquorum}, 1, 0.0, tmp_path, Lines(tmp_path / "lines"))
     (run,) = contest.run({"it": workload}).runs

@@ -20,14 +20,14 @@ pytestmark = pytest.mark.realtime
 
 
 @pytest.mark.parametrize("part", micro.PARTS)
-def test_what_is_timed_works(part: str, tmp_path: Path) -> None:
+def test_microbenchmarks_run(part: str, tmp_path: Path) -> None:
     found = list(micro.PARTS[part](tmp_path))
     assert len({each.what for each in found}) == len(found) > 1
     for each in found:
         each.work()
 
 
-def test_an_operation_costs_its_share_of_the_work() -> None:
+def test_timing_is_divided_by_operation_count() -> None:
     def work() -> None:
         sum(range(10_000))
 
@@ -39,13 +39,13 @@ def test_an_operation_costs_its_share_of_the_work() -> None:
 
 
 @pytest.mark.slow
-def test_checkouts_are_set_beside_each_other(tmp_path: Path) -> None:
+def test_checkout_comparison_runs(tmp_path: Path) -> None:
     found = beside.run([REPOSITORY], ["log"], 1, tmp_path)
     assert {part for part, _ in found} == {"log"}
     assert all(lowest[REPOSITORY] > 0 for lowest in found.values())
 
 
-def test_a_ratio_is_to_the_first_checkout() -> None:
+def test_ratios_are_relative_to_first_checkout() -> None:
     old, new = Path("old"), Path("new")
     found = {("tree", "a"): {old: 2.0, new: 3.0}, ("tree", "b"): {new: 1.0}}
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in beside.summary(found, [old, new]).splitlines()]
@@ -58,13 +58,13 @@ def test_a_ratio_is_to_the_first_checkout() -> None:
 TEXT = "a;b;c;line 1 6\na;b;line 7 2\na;d;d;line 9 4\n"
 
 
-def test_times_of_functions_alone_and_with_what_they_call() -> None:
+def test_self_and_cumulative_times() -> None:
     stacks = flame.parse(TEXT)
     assert flame.self_times(stacks) == {"c": 6, "b": 2, "d": 4}
     assert flame.whole_times(stacks) == {"a": 12, "b": 8, "c": 6, "d": 4}
 
 
-def test_widths_are_shares() -> None:
+def test_flame_graph_widths_are_proportional() -> None:
     picture = ET.fromstring(flame.svg("it", flame.parse(TEXT)))
     found = {}
     for group in picture.iter("{http://www.w3.org/2000/svg}g"):
@@ -76,18 +76,18 @@ def test_widths_are_shares() -> None:
     assert found["d 33.3%"] == (800, 399.5)
 
 
-def test_a_stack_begins_where_it_is_wanted() -> None:
+def test_stacks_are_trimmed_to_selected_root() -> None:
     stacks = flame.below(flame.parse(TEXT), lambda name: name in ("b", "d"))
     assert stacks == {("b", "c", "line 1"): 6, ("b", "line 7"): 2, ("d", "d", "line 9"): 4}
 
 
-def test_nothing_sampled_is_an_error() -> None:
+def test_flame_graph_without_samples_raises() -> None:
     with pytest.raises(ValueError, match="no samples"):
         flame.svg("it", {})
 
 
 @pytest.mark.slow
-def test_a_server_tells_where_its_time_goes(tmp_path: Path) -> None:
+def test_profile_writes_table_stacks_and_flame_graph(tmp_path: Path) -> None:
     out = tmp_path / "out" / "get.svg"
     workload = Workload(mix={"get": 4, "set": 1}, clients=4, peers=1, seconds=0.5)
     table = profile.run("it", workload, Role.STANDALONE, out, tmp_path)

@@ -22,7 +22,7 @@ def run(contestant: str, round_: int, workload: str = "w", **figures: float) -> 
     )
 
 
-def test_lines_are_read_as_they_were_written(tmp_path: Path) -> None:
+def test_results_file_round_trip(tmp_path: Path) -> None:
     file = tmp_path / "new" / "r.jsonl"
     lines = Lines(file)
     setup = Workload(mix={"get": 4, "set": 1}, goals={"rate_per_s": Goal(2, 3)})
@@ -33,7 +33,7 @@ def test_lines_are_read_as_they_were_written(tmp_path: Path) -> None:
     assert read([file]) == Results([{"cores": 2}], [one])
 
 
-def test_ratios_are_of_runs_of_the_same_round() -> None:
+def test_ratios_pair_runs_by_round() -> None:
     a = [run("a", n, rate_per_s=rate) for n, rate in ((0, 10.0), (1, 30.0), (2, 20.0))]
     b = [run("b", n, rate_per_s=rate) for n, rate in ((1, 10.0), (0, 10.0), (2, 5.0))]
     found = Results([], a + b)
@@ -43,7 +43,7 @@ def test_ratios_are_of_runs_of_the_same_round() -> None:
     assert ratio_of_medians(found, "w", "p99_ms", "a", "b") is None
 
 
-def test_sessions_are_kept_apart(tmp_path: Path) -> None:
+def test_ratios_do_not_mix_result_files(tmp_path: Path) -> None:
     """Ours got faster from the first file to the second, and others were only in one of them."""
     files = [tmp_path / "1", tmp_path / "2"]
     for file, rate, other in zip(files, (10.0, 100.0), ("b", "c"), strict=True):
@@ -72,11 +72,11 @@ def test_sessions_are_kept_apart(tmp_path: Path) -> None:
         ([2.0, 2.0], False),  # too few
     ],
 )
-def test_what_moved(by_round: list[float], expected: bool) -> None:
+def test_significant_change_detection(by_round: list[float], expected: bool) -> None:
     assert moved(by_round) is expected
 
 
-def test_percentiles_weigh_counts() -> None:
+def test_percentiles_are_weighted_by_count() -> None:
     histogram = [(1000.0, 98), (5000.0, 1), (9000.0, 1)]
     assert percentile_ms(histogram, 0.5) == 1.0
     assert percentile_ms(histogram, 0.99) == 5.0
@@ -109,13 +109,13 @@ def results(ours: dict[str, float], theirs: dict[str, float], setup: Workload, n
 @pytest.mark.parametrize(
     ("rate", "p99", "verdicts"), [(2.0, 0.9, ["no", "no"]), (3.0, 0.8, ["yes", "yes"]), (6.0, 0.1, ["aim", "aim"])]
 )
-def test_goals_are_met_or_not(rate: float, p99: float, verdicts: list[str]) -> None:
+def test_goal_verdicts(rate: float, p99: float, verdicts: list[str]) -> None:
     runs = results({"rate_per_s": rate, "p99_ms": p99}, {"rate_per_s": 1, "p99_ms": 1}, Workload(goals=GOALS))
     table = report.goals(Results([], runs)).splitlines()
     assert [line.split("|")[-2].strip() for line in table[2:]] == verdicts
 
 
-def test_a_goal_may_be_about_the_floor_or_our_figure_itself() -> None:
+def test_floor_relative_and_absolute_goals() -> None:
     setup = Workload(floor_goals={"rate_per_s": Goal(0.33, 0.5)}, own_goals={"p99_ms": Goal(50, 20)})
     runs = results({"rate_per_s": 40.0, "p99_ms": 51.0}, {"rate_per_s": 100.0}, setup)
     for run in runs:
@@ -124,7 +124,7 @@ def test_a_goal_may_be_about_the_floor_or_our_figure_itself() -> None:
     assert [(row[3], row[5], row[-1]) for row in rows[2:]] == [("floor", "0.40", "yes"), ("–", "–", "no")]
 
 
-def test_a_page_and_its_plots_are_written(tmp_path: Path) -> None:
+def test_report_writes_page_and_plots(tmp_path: Path) -> None:
     runs = results(
         {"rate_per_s": 50_000, "p99_ms": 1, "generator_share": 0.95}, {"rate_per_s": 9_000}, Workload(goals=GOALS)
     )
@@ -159,7 +159,7 @@ def test_a_page_and_its_plots_are_written(tmp_path: Path) -> None:
                 assert 0 <= float(shape.get(place, "0")) <= 1000
 
 
-def test_the_same_results_of_one_contestant_alone(tmp_path: Path) -> None:
+def test_report_with_single_contestant(tmp_path: Path) -> None:
     runs = [run for run in results({"rate_per_s": 5.0}, {}, Workload()) if run.contestant == report.OURS]
     found = Results([], runs)
     assert report.goals(found) == ""
@@ -167,7 +167,7 @@ def test_the_same_results_of_one_contestant_alone(tmp_path: Path) -> None:
     assert len(report.write(found, tmp_path)) == 2
 
 
-def test_ours_is_set_against_each_of_several_and_what_they_do_otherwise_is_told(tmp_path: Path) -> None:
+def test_report_has_ratio_and_note_per_comparator(tmp_path: Path) -> None:
     rates = {report.OURS: 60.0, report.JAVA: 30.0, "etcd": 20.0}
     runs = [
         Run(
@@ -194,7 +194,7 @@ def overview_lines(results: Results) -> list[str]:
     return report.overview(results).splitlines()
 
 
-def test_what_moved_between_two_commits_is_told() -> None:
+def test_commit_comparison_reports_significant_changes() -> None:
     runs = [
         Run(workload="w", contestant=who, round=n, load_average=1, setup=Workload(), figures=figures)
         for n in range(5)

@@ -66,7 +66,7 @@ SMALL = """() => [...document.querySelectorAll("button, select, summary, input, 
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
-def test_everything_can_be_read(opened: Watched, theme: str) -> None:
+def test_text_contrast_meets_wcag_aa(opened: Watched, theme: str) -> None:
     page = opened.page
     page.emulate_media(color_scheme=theme)  # type: ignore[arg-type]
     for tab in TABS:
@@ -76,7 +76,7 @@ def test_everything_can_be_read(opened: Watched, theme: str) -> None:
         assert page.evaluate(FAINT) == [], tab
 
 
-def test_a_phone_has_tabs_on_top_and_room_for_a_thumb(browser: Browser, running: RunningEnsemble) -> None:
+def test_phone_layout_has_top_tabs_and_large_touch_targets(browser: Browser, running: RunningEnsemble) -> None:
     context = browser.new_context(viewport=PHONE, has_touch=True, is_mobile=True)  # type: ignore[arg-type]
     page = context.new_page()
     page.goto(running.url)

@@ -102,7 +102,7 @@ def test_proxied_requests_are_not_local_if_the_token_was_forgotten(proxy: tuple[
         refused.value.close()
 
 
-def test_a_large_snapshot_gets_through_to_be_restored(proxy: tuple[str, ssl.SSLContext]) -> None:
+def test_proxy_accepts_large_restore_upload(proxy: tuple[str, ssl.SSLContext]) -> None:
     url, trust = proxy
     headers = {"Authorization": f"Bearer {TOKEN}"}
     with pytest.raises(HTTPError) as refused:
@@ -112,9 +112,7 @@ def test_a_large_snapshot_gets_through_to_be_restored(proxy: tuple[str, ssl.SSLC
         assert b'"command": "restore"' in answer.read()
 
 
-def test_the_page_and_commands_work_through_a_proxy_with_tls(
-    proxy: tuple[str, ssl.SSLContext], browser: Browser
-) -> None:
+def test_page_and_commands_work_through_tls_proxy(proxy: tuple[str, ssl.SSLContext], browser: Browser) -> None:
     url, trust = proxy
     with urlopen(f"{url}/live", context=trust, timeout=10) as answer:
         assert answer.status == 200

@@ -50,7 +50,7 @@ def go(tree: Watched, path: str) -> None:
     expect(tree.page.locator(f'.label[aria-current][data-path="{path}"]')).to_be_visible()
 
 
-def test_all_of_five_thousand_children_can_be_reached(tree: Watched) -> None:
+def test_long_child_list_is_virtualized_and_scrollable(tree: Watched) -> None:
     page = tree.page
     expect(page.locator('.label[data-path="/many"] .count')).to_have_text("5,000")
     page.click('.label[data-path="/many"]')
@@ -65,7 +65,7 @@ def test_all_of_five_thousand_children_can_be_reached(tree: Watched) -> None:
     assert page.locator(".znodes .label").count() < 100, "only what can be seen is in the page"
 
 
-def test_a_path_is_completed_and_found(tree: Watched) -> None:
+def test_path_autocomplete_and_search(tree: Watched) -> None:
     page = tree.page
     page.fill("#path", "/many/child-0012")
     offered = page.locator("#paths option")
@@ -85,7 +85,7 @@ def test_a_path_is_completed_and_found(tree: Watched) -> None:
 
 
 @pytest.mark.parametrize(("name", "seen"), [(LONG, LONG), (MARKUP, MARKUP), (RTL, RTL.replace("\u202e", "⟨202e⟩"))])
-def test_names_of_all_kinds_stay_in_their_line(tree: Watched, name: str, seen: str) -> None:
+def test_unusual_names_fit_on_one_line(tree: Watched, name: str, seen: str) -> None:
     label = tree.page.locator(".znodes .label", has=tree.page.locator(".name", has_text=seen))
     label.click()
     expect(tree.page.locator(".znode h2")).to_have_text(f"/{seen}")
@@ -96,7 +96,7 @@ def test_names_of_all_kinds_stay_in_their_line(tree: Watched, name: str, seen: s
     assert box["width"] <= around["width"]
 
 
-def test_json_text_and_bytes_are_side_by_side_and_binary_is_edited(tree: Watched, client: Any) -> None:
+def test_editor_supports_json_text_and_binary(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/data", json.dumps(CONFIG).encode())
     go(tree, "/data")
@@ -120,7 +120,7 @@ def test_json_text_and_bytes_are_side_by_side_and_binary_is_edited(tree: Watched
     client.delete("/data")
 
 
-def test_what_one_edits_is_not_lost_when_somebody_else_writes(tree: Watched, client: Any) -> None:
+def test_unsaved_edit_survives_concurrent_write(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/shared", b"one")
     go(tree, "/shared")
@@ -139,7 +139,7 @@ def test_what_one_edits_is_not_lost_when_somebody_else_writes(tree: Watched, cli
     client.delete("/shared")
 
 
-def test_an_acl_is_changed(tree: Watched, client: Any) -> None:
+def test_acl_editor_saves_new_entry(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/guarded", b"")
     go(tree, "/guarded")
@@ -155,7 +155,7 @@ def test_an_acl_is_changed(tree: Watched, client: Any) -> None:
     client.delete("/guarded")
 
 
-def test_a_branch_is_deleted_only_after_a_question_that_says_how_much(tree: Watched, client: Any) -> None:
+def test_recursive_delete_asks_for_confirmation_with_count(tree: Watched, client: Any) -> None:
     page = tree.page
     for path in ("/old/a/b", "/old/a/c", "/old/d"):
         client.ensure_path(path)
@@ -176,7 +176,7 @@ LONGEST_MS = 100
 """Twice what a quiet machine may take: 50 ms."""
 
 
-def test_nothing_blocks_the_page(tree: Watched, client: Any, browser: Browser) -> None:
+def test_large_data_does_not_block_main_thread(tree: Watched, client: Any, browser: Browser) -> None:
     """By the time that the page's own thread computed, the best of three: other programs may hold it up."""
     page = tree.page
     client.create("/large", b"[" + b",".join([b'{"words": "and numbers", "of": [1, 2, 3]}'] * 20_000) + b"]")

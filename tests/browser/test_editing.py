@@ -55,7 +55,7 @@ def played(page: Page, script: str) -> Any:
     return page.evaluate("async () => {" + PLAYED + script + "}")
 
 
-def test_what_is_typed_while_a_slow_server_saves_is_kept(modules: Page) -> None:
+def test_text_typed_during_save_is_kept(modules: Page) -> None:
     found = played(
         modules,
         """
@@ -73,7 +73,7 @@ def test_what_is_typed_while_a_slow_server_saves_is_kept(modules: Page) -> None:
     assert found == ["one, two, three", False, "one, two", "one, two, three", False, "one, two, three"]
 
 
-def test_a_save_ends_at_its_own_node(modules: Page) -> None:
+def test_save_completion_does_not_affect_other_node(modules: Page) -> None:
     found = played(
         modules,
         """
@@ -94,7 +94,7 @@ def test_a_save_ends_at_its_own_node(modules: Page) -> None:
 
 
 @pytest.mark.parametrize("name", ["\ufeffname", "na\ufeffme"])
-def test_names_are_read_with_all_their_letters(modules: Page, name: str) -> None:
+def test_jute_string_round_trip_preserves_characters(modules: Page, name: str) -> None:
     read = modules.evaluate(
         """async (name) => {
             const { Reader, Writer } = await import("/net/jute.js");
@@ -108,7 +108,7 @@ def test_names_are_read_with_all_their_letters(modules: Page, name: str) -> None
 ALIKE = ["a", "a ", " a", "a  ", "a\u00a0", "a\u2003", "a\u3000", "a\u3164", "a\u115f", "a\u2800", "a\ufe0f", "a\u200b"]
 
 
-def test_names_that_look_alike_are_told_apart(modules: Page) -> None:
+def test_confusable_names_are_displayed_distinctly(modules: Page) -> None:
     shown = modules.evaluate(
         """async (names) => {
             const { visible } = await import("/model/paths.js");
@@ -130,9 +130,7 @@ ACL = [
 
 
 @pytest.mark.parametrize(("digest", "name", "size"), [("SHA1", "SHA-1", 20), ("SHA-256", "SHA-256", 32)])
-def test_an_acl_keeps_its_entries_and_new_ones_are_hashed_as_servers_do(
-    modules: Page, digest: str, name: str, size: int
-) -> None:
+def test_acl_editor_keeps_entries_and_hashes_new_passwords(modules: Page, digest: str, name: str, size: int) -> None:
     saved = modules.evaluate(
         """async ([acl, digest, wanted, size]) => {
             const { aclEditor } = await import("/views/acl.js");
@@ -171,7 +169,7 @@ def client(running: RunningEnsemble) -> Iterator[Any]:
 
 @pytest.mark.interop
 @pytest.mark.parametrize("size", [91, 10_000, 1_000_000])
-def test_what_is_saved_is_read_back_by_another_client(opened: Watched, client: Any, size: int) -> None:
+def test_saved_value_is_visible_to_other_client(opened: Watched, client: Any, size: int) -> None:
     page = opened.page
     path = f"/{NAME}{size}"
     client.create(path, b"before")
@@ -192,7 +190,7 @@ def test_what_is_saved_is_read_back_by_another_client(opened: Watched, client: A
 
 
 @pytest.mark.interop
-def test_what_is_larger_than_the_server_takes_is_said_and_kept(opened: Watched, client: Any) -> None:
+def test_oversized_value_shows_error_and_stays_in_editor(opened: Watched, client: Any) -> None:
     page = opened.page
     client.create("/small", b"before")
     opened.tab("tree")

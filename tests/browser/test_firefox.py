@@ -20,7 +20,7 @@ DATA = "0123456789" * 1000
 TABS = ("election", "charts", "tree", "tasks", "events")
 
 
-async def test_an_election_and_a_write(tmp_path: Path, running: RunningEnsemble) -> None:
+async def test_election_and_write_in_firefox(tmp_path: Path, running: RunningEnsemble) -> None:
     async with started(tmp_path) as firefox:
         await firefox.open(running.url)
         old = await firefox.until(LEADER)

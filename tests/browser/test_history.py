@@ -89,7 +89,7 @@ def shown(opened: Watched) -> list[str]:
     return [opened.role(peer) for peer in (1, 2, 3)]
 
 
-def test_the_last_election_is_played_again_slowly(opened: Watched) -> None:
+def test_last_election_replays_in_slow_motion(opened: Watched) -> None:
     page = opened.page
     old = opened.leader()
     opened.order(old, "kill")
@@ -110,7 +110,7 @@ def test_the_last_election_is_played_again_slowly(opened: Watched) -> None:
     expect(page.locator(".eras title")).to_contain_text(led)
 
 
-def test_a_page_that_is_opened_later_knows_what_was_done(opened: Watched, running: RunningEnsemble) -> None:
+def test_newly_opened_page_shows_past_faults(opened: Watched, running: RunningEnsemble) -> None:
     """A partition and a pause that are over, as the page knows them that was open all along."""
     page = opened.page
     old = opened.leader()
@@ -138,7 +138,7 @@ def test_a_page_that_is_opened_later_knows_what_was_done(opened: Watched, runnin
     page.click("#live")
 
 
-def test_crashes_and_partitions_of_a_simulation_are_seen(opened: Watched, tmp_path: Path) -> None:
+def test_simulation_recording_shows_crashes_and_partitions(opened: Watched, tmp_path: Path) -> None:
     page = opened.page
     told: list[tuple[float, int, Event]] = [
         (2.0, 0, FaultInjected(fault="partition", what="2 | 1 3")),
@@ -164,7 +164,7 @@ def test_crashes_and_partitions_of_a_simulation_are_seen(opened: Watched, tmp_pa
     assert shown(opened) == ["leading", "following", "starting"]
 
 
-def test_what_is_saved_is_what_peers_told(opened: Watched, tmp_path: Path) -> None:
+def test_saved_recording_contains_feed_frames_in_order(opened: Watched, tmp_path: Path) -> None:
     opened.tab("charts")
     expect(opened.page.locator(".chart", has_text="Sessions").locator(".readout")).to_contain_text("3:")
     with opened.page.expect_download() as download:
@@ -215,7 +215,7 @@ HEAD = encode(RecordingHead(recording=1, kind="live", title="<b>bold</b>", membe
         HEAD[:-3],
     ],
 )
-def test_a_file_that_is_none_changes_nothing(opened: Watched, tmp_path: Path, data: bytes) -> None:
+def test_invalid_recording_keeps_live_view(opened: Watched, tmp_path: Path, data: bytes) -> None:
     (tmp_path / "wrong.rec").write_bytes(data)
     opened.page.set_input_files("#recording", tmp_path / "wrong.rec")
     expect(opened.page.locator(".toast")).to_contain_text("That file cannot be opened")
@@ -223,7 +223,7 @@ def test_a_file_that_is_none_changes_nothing(opened: Watched, tmp_path: Path, da
     expect(opened.page.locator("#summary")).not_to_contain_text("Recording")
 
 
-def test_a_recording_with_strange_frames_is_shown_as_far_as_it_is_known(opened: Watched, tmp_path: Path) -> None:
+def test_recording_with_unknown_frames_is_displayed(opened: Watched, tmp_path: Path) -> None:
     strange: list[dict[str, Any]] = [
         {"frame": "event", "seq": 0, "fact": {"event": "constructor"}},
         {"frame": "event", "seq": 1, "fact": {"event": "of a later version", "what": "<img src=x>"}},
@@ -241,7 +241,7 @@ def test_a_recording_with_strange_frames_is_shown_as_far_as_it_is_known(opened: 
     assert page.locator(".log img").count() == 0
 
 
-def test_a_busy_past_stays_in_bounds_and_keeps_elections(opened: Watched) -> None:
+def test_event_log_is_bounded_and_keeps_elections(opened: Watched) -> None:
     found = opened.page.evaluate(
         """async () => {
             const { PeerLog } = await import("/model/log.js");
@@ -277,7 +277,7 @@ def test_a_busy_past_stays_in_bounds_and_keeps_elections(opened: Watched) -> Non
     assert found["sorted"] is True
 
 
-def test_links_of_long_ago_are_known_from_what_is_left_of_the_past(opened: Watched) -> None:
+def test_past_link_state_is_derived_from_retained_events(opened: Watched) -> None:
     links = opened.page.evaluate(
         """async () => {
             const { PeerLog } = await import("/model/log.js");
@@ -326,7 +326,7 @@ def guarded(blank: Watched, tmp_path: Path) -> Iterator[str]:
         process.wait(WITHIN_S)
 
 
-def test_a_token_is_asked_for_and_remembered_in_the_tab_alone(blank: Watched, guarded: str) -> None:
+def test_token_is_prompted_for_and_stored_per_tab(blank: Watched, guarded: str) -> None:
     page = blank.page
     page.goto(guarded)
     page.fill("#token", "wrong")
@@ -358,7 +358,7 @@ trio.run(main)
 """
 
 
-def test_a_page_with_controls_knows_a_wrong_token_too(blank: Watched) -> None:
+def test_controls_page_rejects_wrong_token(blank: Watched) -> None:
     with subprocess.Popen([sys.executable, "-c", CONTROLS, TOKEN], stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
@@ -375,7 +375,7 @@ def test_a_page_with_controls_knows_a_wrong_token_too(blank: Watched) -> None:
             process.kill()
 
 
-def test_a_token_of_the_address_is_taken_out_of_it(blank: Watched, guarded: str) -> None:
+def test_token_is_removed_from_url(blank: Watched, guarded: str) -> None:
     page = blank.page
     page.goto(f"{guarded}/#token={TOKEN}")
     page.wait_for_selector('.peer[data-role="standalone"]')
@@ -384,7 +384,7 @@ def test_a_token_of_the_address_is_taken_out_of_it(blank: Watched, guarded: str)
     assert blank.problems == []
 
 
-def test_an_event_that_a_history_brought_first_still_counts(opened: Watched) -> None:
+def test_event_duplicated_in_history_is_still_applied(opened: Watched) -> None:
     """A history is made while events wait to be sent: those are in it, and come once more."""
     found = opened.page.evaluate(
         """async () => {

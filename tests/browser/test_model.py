@@ -40,7 +40,7 @@ MATTERS = """
 """
 
 
-def test_nothing_is_the_matter_with_a_whole_ensemble(modules: Page) -> None:
+def test_healthy_ensemble_has_no_diagnosis(modules: Page) -> None:
     states = [state(1, "following"), state(2, "following"), state(3, "leading")]
     assert run(modules, MATTERS, MEMBERS, states, []) == [3, None, None, None]
 
@@ -58,7 +58,7 @@ AILMENTS = """
 """
 
 
-def test_sick_parts_are_named(modules: Page) -> None:
+def test_gray_failures_are_diagnosed(modules: Page) -> None:
     samples = [{"pending_flush_ms": 14_200}, {"unreached": [3]}, {"slow": [2], "slow_link_ms": 1003}]
     assert run(modules, AILMENTS, [*samples, {"standstill_ms": 800}, {"pending_flush_ms": 12}], []) == [
         ["has a disk that has not responded for 14 s"],
@@ -69,20 +69,20 @@ def test_sick_parts_are_named(modules: Page) -> None:
     ]
 
 
-def test_no_link_is_blamed_for_a_peer_that_is_down_or_stands_still_or_for_a_partition(modules: Page) -> None:
+def test_link_is_not_blamed_for_crash_stall_or_partition(modules: Page) -> None:
     samples = [{"unreached": [2, 4], "slow": [3]}, None, {"standstill_ms": 800, "slow": [1]}, {"unreached": [1]}]
     found = run(modules, AILMENTS, samples, [[1, 2, 3], [4]])
     assert found == [[], [], ["stalls repeatedly, for 800 ms or longer"], []]
 
 
-def test_a_peer_that_looks_for_long_while_another_leads_lacks_a_link(modules: Page) -> None:
+def test_long_looking_peer_is_diagnosed_with_missing_link(modules: Page) -> None:
     script = f"given[1][0].election = new Set([2]); {MATTERS}"
     for sampled_ms, awaited in ((2000, "It is waiting until"), (9000, "It has no link to peer 3, which leads.")):
         states = [state(1, "looking", zxid_ms=sampled_ms), state(2, "following"), state(3, "leading")]
         assert run(modules, script, MEMBERS, states, [])[1]["awaited"].startswith(awaited)
 
 
-def test_a_leader_that_is_cut_off_does_not_lead(modules: Page) -> None:
+def test_partitioned_leader_is_not_shown_as_leader(modules: Page) -> None:
     """It says that it leads for as long as it does not notice; the others say what they know as well."""
     states = [state(1, "following"), state(2, "following"), state(3, "leading")]
     leader, _, _, matter = run(modules, MATTERS, MEMBERS, states, [[1, 2], [3]])
@@ -92,7 +92,7 @@ def test_a_leader_that_is_cut_off_does_not_lead(modules: Page) -> None:
     assert "needs 2 of 3 votes and waits for peers 1, 2" in matter["awaited"]
 
 
-def test_a_leader_whose_followers_have_left_is_known_without_any_partition(modules: Page) -> None:
+def test_leader_without_followers_is_diagnosed_as_isolated(modules: Page) -> None:
     states = [
         state(1, "following", leader=2, epoch=2, since_ms=2000),
         state(2, "leading", epoch=2, since_ms=2100),
@@ -103,7 +103,7 @@ def test_a_leader_whose_followers_have_left_is_known_without_any_partition(modul
     assert (matter["kind"], matter["since_ms"]) == ("alone", 2100)
 
 
-def test_who_cannot_reach_a_quorum_is_told(modules: Page) -> None:
+def test_missing_quorum_diagnosis_lists_unreachable_peers(modules: Page) -> None:
     states = [state(1, "unreachable", alive=False), state(2, "unreachable", alive=False), state(3, "looking")]
     leader, first, _, last = run(modules, MATTERS, MEMBERS, states, [])
     assert leader is None
@@ -111,7 +111,7 @@ def test_who_cannot_reach_a_quorum_is_told(modules: Page) -> None:
     assert "peers 1, 2 cannot be reached" in last["awaited"]
 
 
-def test_a_quorum_is_that_of_the_server(modules: Page) -> None:
+def test_is_quorum_handles_majorities_and_groups(modules: Page) -> None:
     script = """
         const { isQuorum } = await import("/model/quorum.js");
         return given[1].map((ids) => isQuorum(given[0], ids));
@@ -129,7 +129,7 @@ REPLAY = """
 """
 
 
-def test_a_tenth_of_a_second_is_seen_in_eight_and_only_the_quorum_counts(modules: Page) -> None:
+def test_replay_stretches_election_and_ignores_isolated_peer(modules: Page) -> None:
     """Peer 3 was cut off, and looks for a leader for a minute more."""
     told: list[tuple[int, int, dict[str, object]]] = [
         (0, 1, {"event": "state_changed", "old": "following", "new": "looking", "reason": ""}),
@@ -155,7 +155,7 @@ LOG = """
 """
 
 
-def test_a_killed_peer_leads_in_no_replay(modules: Page) -> None:
+def test_killed_peer_is_not_shown_leading_in_replay(modules: Page) -> None:
     """The page notices later than its neighbours that it is gone."""
     found = run(
         modules,
@@ -176,7 +176,7 @@ def test_a_killed_peer_leads_in_no_replay(modules: Page) -> None:
     assert found == ["leading", "leading", "unreachable", "unreachable"]
 
 
-def test_what_earlier_lives_told_is_part_of_the_past(modules: Page) -> None:
+def test_timeline_includes_previous_incarnations(modules: Page) -> None:
     found = run(
         modules,
         LOG
@@ -199,7 +199,7 @@ def test_what_earlier_lives_told_is_part_of_the_past(modules: Page) -> None:
     assert found == [False, True, "leading", "unreachable", "unreachable", "starting"]
 
 
-def test_a_life_begins_before_the_peer_says_so(modules: Page) -> None:
+def test_startup_events_belong_to_new_incarnation(modules: Page) -> None:
     """It reads its data and listens for clients first. Those words are none of the life that ended without one."""
     found = run(
         modules,
@@ -223,7 +223,7 @@ def test_a_life_begins_before_the_peer_says_so(modules: Page) -> None:
     assert found == ["leading", "unreachable", "unreachable", "starting"]
 
 
-def test_a_power_cut_that_nobody_noticed_ends_a_life_soon_after_its_last_sign(modules: Page) -> None:
+def test_unobserved_crash_is_dated_by_last_sign_of_life(modules: Page) -> None:
     found = run(
         modules,
         LOG
@@ -285,11 +285,11 @@ ERAS = """
         ),
     ],
 )
-def test_who_led_when(modules: Page, told: list[tuple[Any, ...]], eras: list[list[int]]) -> None:
+def test_leader_timeline(modules: Page, told: list[tuple[Any, ...]], eras: list[list[int]]) -> None:
     assert run(modules, ERAS, told) == eras
 
 
-def test_a_page_that_came_by_tls_speaks_tls(modules: Page) -> None:
+def test_https_page_uses_wss(modules: Page) -> None:
     script = """
         const { socketUrl } = await import("/net/feed.js");
         return ["https:", "http:"].map((page) => socketUrl("http://zk1:8081/", "/feed", page));
@@ -297,7 +297,7 @@ def test_a_page_that_came_by_tls_speaks_tls(modules: Page) -> None:
     assert run(modules, script) == ["wss://zk1:8081/feed", "ws://zk1:8081/feed"]
 
 
-def test_bytes_text_and_json_keep_everything(modules: Page) -> None:
+def test_bytes_text_and_json_conversions_are_lossless(modules: Page) -> None:
     script = """
         const bytes = await import("/model/bytes.js");
         const all = Uint8Array.from({ length: 256 }, (_, at) => at);
@@ -316,7 +316,7 @@ def test_bytes_text_and_json_keep_everything(modules: Page) -> None:
     assert none == [None, None]
 
 
-def test_line_ends_stay_as_they_are(modules: Page) -> None:
+def test_line_endings_are_preserved(modules: Page) -> None:
     """Files from Windows have CR LF, which a text field does not know."""
     script = """
         const { ValueEditor } = await import("/views/value.js");
@@ -346,7 +346,7 @@ def test_line_ends_stay_as_they_are(modules: Page) -> None:
     assert end == 3
 
 
-def test_a_member_without_a_feed_is_known_by_what_another_saw(modules: Page) -> None:
+def test_member_without_feed_uses_state_polled_by_peer(modules: Page) -> None:
     script = """
         const { Model } = await import("/model/model.js");
         const { describe } = await import("/views/peer.js");
@@ -383,7 +383,7 @@ class Sent(Record):
     last: Text
 
 
-def test_records_of_every_size_arrive_whole(modules: Page) -> None:
+def test_jute_writer_encodes_records_of_any_size(modules: Page) -> None:
     written = modules.evaluate(
         """async ([sizes, name]) => {
             const { Writer } = await import("/net/jute.js");
@@ -411,5 +411,5 @@ LAST_LOSS = """
 """
 
 
-def test_a_peer_that_died_twice_is_gone_since_the_second_time_though_its_past_comes_late(modules: Page) -> None:
+def test_late_history_keeps_latest_crash_time(modules: Page) -> None:
     assert run(modules, LAST_LOSS) == [["peer_started", 20_000], ["state_changed", 21_000], ["page_lost", 40_000]]

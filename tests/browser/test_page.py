@@ -24,7 +24,7 @@ ELECTION_WITHIN_MS = 20_000
 """From the kill of the leader until the page shows the next one. It takes well under a second on a quiet machine."""
 
 
-def test_it_loads_without_an_error_and_asks_no_other_host(opened: Watched) -> None:
+def test_page_loads_without_errors_or_external_requests(opened: Watched) -> None:
     page = opened.page
     expect(page.locator("#summary")).to_contain_text("3 of 3 peers serve")
     for tab in ("election", "charts", "tree", "tasks", "events"):
@@ -37,7 +37,7 @@ def test_it_loads_without_an_error_and_asks_no_other_host(opened: Watched) -> No
     expect(page.locator(".sequence .seq-vote_heard").first).to_be_attached()
 
 
-def test_it_is_read_by_keyboard(opened: Watched) -> None:
+def test_keyboard_navigation_and_control_labels(opened: Watched) -> None:
     page = opened.page
     page.focus("#tab-election")
     page.keyboard.press("ArrowRight")
@@ -54,7 +54,7 @@ def test_it_is_read_by_keyboard(opened: Watched) -> None:
 
 
 @pytest.mark.parametrize("width", [360, 1280])
-def test_nothing_is_wider_than_the_screen(opened: Watched, width: int) -> None:
+def test_no_horizontal_overflow(opened: Watched, width: int) -> None:
     opened.page.set_viewport_size({"width": width, "height": 780})
     for tab in ("election", "charts", "tree", "tasks", "events"):
         opened.tab(tab)
@@ -62,9 +62,7 @@ def test_nothing_is_wider_than_the_screen(opened: Watched, width: int) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_it_takes_the_colours_that_are_preferred_and_lets_one_choose(
-    blank: Watched, running: RunningEnsemble, scheme: str
-) -> None:
+def test_theme_follows_preference_and_can_be_toggled(blank: Watched, running: RunningEnsemble, scheme: str) -> None:
     blank.page.emulate_media(color_scheme="dark" if scheme == "dark" else "light")
     blank.page.goto(running.url)
     expect(blank.page.locator("html")).to_have_attribute("data-theme", scheme)
@@ -72,7 +70,7 @@ def test_it_takes_the_colours_that_are_preferred_and_lets_one_choose(
     expect(blank.page.locator("html")).to_have_attribute("data-theme", "light" if scheme == "dark" else "dark")
 
 
-def test_a_killed_leader_and_the_election_after_it(opened: Watched) -> None:
+def test_election_is_shown_after_leader_is_killed(opened: Watched) -> None:
     page = opened.page
     opened.tab("election")
     old = opened.leader()
@@ -89,7 +87,7 @@ def test_a_killed_leader_and_the_election_after_it(opened: Watched) -> None:
     page.wait_for_selector(f'.peer[data-peer="{old}"].serving')
 
 
-def test_a_leader_whose_process_dies(tmp_path: Path, blank: Watched) -> None:
+def test_election_is_shown_after_leader_process_crash(tmp_path: Path, blank: Watched) -> None:
     """Nobody asked the ensemble for it: the process is gone from one moment to the next."""
     page = blank.page
     with RunningEnsemble(tmp_path) as running:
@@ -105,7 +103,7 @@ def test_a_leader_whose_process_dies(tmp_path: Path, blank: Watched) -> None:
     assert blank.problems == []
 
 
-def test_a_paused_peer_is_shown(opened: Watched) -> None:
+def test_paused_peer_is_shown(opened: Watched) -> None:
     follower = next(peer for peer in (1, 2, 3) if opened.role(peer) == "following")
     opened.order(follower, "pause")
     opened.wait_role(follower, "paused")
@@ -113,7 +111,7 @@ def test_a_paused_peer_is_shown(opened: Watched) -> None:
     opened.page.wait_for_selector(f'.peer[data-peer="{follower}"].serving:not(.gone)')
 
 
-def test_a_partition_is_drawn_and_healed(opened: Watched) -> None:
+def test_partition_is_shown_and_healed(opened: Watched) -> None:
     page = opened.page
     leader = opened.leader()
     others = [peer for peer in (1, 2, 3) if peer != leader]
@@ -129,7 +127,7 @@ def test_a_partition_is_drawn_and_healed(opened: Watched) -> None:
     page.wait_for_selector(f'.peer[data-peer="{leader}"].serving')
 
 
-def test_looking_back_and_a_recording(opened: Watched, running: RunningEnsemble, tmp_path: Path) -> None:
+def test_timeline_scrubbing_and_recording_playback(opened: Watched, running: RunningEnsemble, tmp_path: Path) -> None:
     page = opened.page
     old = opened.leader()
     opened.order(old, "kill")
@@ -171,7 +169,7 @@ def test_looking_back_and_a_recording(opened: Watched, running: RunningEnsemble,
     page.wait_for_selector(f'.peer[data-peer="{new}"].role-leading')
 
 
-def test_a_recording_of_a_simulation_opens(opened: Watched, tmp_path: Path) -> None:
+def test_simulation_recording_opens(opened: Watched, tmp_path: Path) -> None:
     page = opened.page
     command = [sys.executable, "-m", "trioquorum", "simulate", "--seed", "7", "--record", str(tmp_path / "seven.rec")]
     subprocess.run(command, check=True, capture_output=True, timeout=120)
@@ -183,14 +181,14 @@ def test_a_recording_of_a_simulation_opens(opened: Watched, tmp_path: Path) -> N
     expect(page.locator(".log tbody tr").first).to_be_visible()
 
 
-def test_what_is_no_recording_is_said(opened: Watched, tmp_path: Path) -> None:
+def test_invalid_recording_shows_error(opened: Watched, tmp_path: Path) -> None:
     (tmp_path / "wrong.rec").write_bytes(b"\x93\x01\x02")
     opened.page.set_input_files("#recording", tmp_path / "wrong.rec")
     expect(opened.page.locator(".toast")).to_contain_text("That file cannot be opened")
     assert opened.leader()
 
 
-def test_charts_read_out_what_is_under_the_pointer(opened: Watched) -> None:
+def test_chart_readout_follows_cursor(opened: Watched) -> None:
     page = opened.page
     opened.tab("charts")
     chart = page.locator(".chart", has_text="Sessions")
@@ -200,7 +198,7 @@ def test_charts_read_out_what_is_under_the_pointer(opened: Watched) -> None:
     expect(chart.locator(".readout")).to_contain_text(":", timeout=WITHIN_MS)
 
 
-def test_the_tasks_of_every_peer(opened: Watched) -> None:
+def test_tasks_tab_shows_every_peer(opened: Watched) -> None:
     opened.tab("tasks")
     for peer in (1, 2, 3):
         expect(opened.page.locator(f'.task-tree[data-peer="{peer}"]')).to_contain_text("log writer")
@@ -238,7 +236,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Started]:
         yield running
 
 
-def test_what_was_lost_on_the_way_is_asked_for_again(blank: Watched, started: Started) -> None:
+def test_dropped_events_are_refetched(blank: Watched, started: Started) -> None:
     leaky = Leaky(blank)
     page = blank.page
     page.goto(started.url)
@@ -267,7 +265,7 @@ def test_what_was_lost_on_the_way_is_asked_for_again(blank: Watched, started: St
 
 
 @pytest.mark.parametrize("motion", ["reduce", "no-preference"])
-def test_nothing_moves_for_who_wants_less_motion(blank: Watched, started: Started, motion: str) -> None:
+def test_reduced_motion_disables_animations(blank: Watched, started: Started, motion: str) -> None:
     page = blank.page
     page.emulate_media(reduced_motion="reduce" if motion == "reduce" else "no-preference")
     page.goto(started.url)
@@ -306,7 +304,7 @@ def simulated(tmp_path: Path, blank: Watched) -> Iterator[Watched]:
     assert blank.problems == []
 
 
-def test_a_killed_leader_and_the_next_one(simulated: Watched) -> None:
+def test_live_simulation_shows_leader_failover(simulated: Watched) -> None:
     page = simulated.page
     simulated.tab("election")
     old = simulated.leader()
@@ -323,7 +321,7 @@ def test_a_killed_leader_and_the_next_one(simulated: Watched) -> None:
     expect(page.locator("#summary")).to_contain_text("3 of 3 peers serve")
 
 
-def test_a_paused_peer_and_a_partition(simulated: Watched) -> None:
+def test_live_simulation_shows_pause_and_partition(simulated: Watched) -> None:
     page = simulated.page
     leader = simulated.leader()
     simulated.order(leader, "pause")
@@ -340,7 +338,7 @@ def test_a_paused_peer_and_a_partition(simulated: Watched) -> None:
     page.wait_for_selector(f'.peer[data-peer="{leader}"].serving')
 
 
-def test_writes_are_seen_without_anybody_writing(simulated: Watched) -> None:
+def test_live_simulation_generates_writes(simulated: Watched) -> None:
     shown = simulated.page.locator(f'.peer[data-peer="{simulated.leader()}"] .zxid')
     expect(shown).to_have_text(re.compile(r"zxid 0x1[0-9a-f]{8}"))
     before = shown.text_content()

@@ -31,7 +31,7 @@ def tree(opened: Watched) -> Watched:
     return opened
 
 
-def test_an_old_version_is_found_and_put_back(tree: Watched, client: Any) -> None:
+def test_old_version_can_be_restored(tree: Watched, client: Any) -> None:
     client.create("/limits", b"max = 5")
     client.set("/limits", b"max = 500")
     choose(tree, "/limits")
@@ -48,7 +48,7 @@ def test_an_old_version_is_found_and_put_back(tree: Watched, client: Any) -> Non
     assert client.get("/limits")[0] == b"max = 5"
 
 
-def test_clients_are_named_whichever_peer_they_were_connected_to(tree: Watched, running: RunningEnsemble) -> None:
+def test_history_shows_clients_of_all_peers(tree: Watched, running: RunningEnsemble) -> None:
     for number, host in enumerate(running.hosts.split(",")):
         client = KazooClient(hosts=host, auth_data=[("digest", f"user{number}:x")])
         client.start(30)
@@ -64,7 +64,7 @@ def test_clients_are_named_whichever_peer_they_were_connected_to(tree: Watched, 
         expect(entry).to_contain_text(re.compile(rf"by 127\.0\.0\.1:\d+ as digest:user{number}:"))
 
 
-def test_what_was_deleted_is_made_again(tree: Watched, client: Any) -> None:
+def test_deleted_znode_can_be_restored(tree: Watched, client: Any) -> None:
     client.create("/gone", b"\xff\x00")
     choose(tree, "/gone")
     page = tree.page
@@ -103,7 +103,7 @@ def test_a_recursive_delete_is_summarized_and_a_queue_keeps_its_counter(tree: Wa
     assert client.create("/it's/job-", sequence=True) == "/it's/job-0000000012"
 
 
-def test_a_slider_goes_through_the_past_of_a_part_of_the_tree(tree: Watched, client: Any) -> None:
+def test_slider_shows_past_subtree_states(tree: Watched, client: Any) -> None:
     client.create("/park", b"")
     client.create("/park/tree", b"oak")
     client.set("/park/tree", b"elm")
@@ -121,7 +121,7 @@ def test_a_slider_goes_through_the_past_of_a_part_of_the_tree(tree: Watched, cli
     expect(page.locator(".past-tree .moment")).to_contain_text("/park/tree: ")
 
 
-def test_an_answer_that_comes_late_replaces_no_later_one(modules: Page) -> None:
+def test_stale_response_does_not_replace_newer_one(modules: Page) -> None:
     """Each question is a process, and two that are asked at once may end in any order."""
     shown = modules.evaluate(
         """async () => {

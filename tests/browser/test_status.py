@@ -10,7 +10,7 @@ from tests.browser.conftest import RunningEnsemble, Watched
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
 
-def test_a_leader_that_is_cut_off_does_not_look_healthy(opened: Watched) -> None:
+def test_isolated_leader_is_not_shown_as_healthy(opened: Watched) -> None:
     """One button cuts it off; after the others have elected another one, that can be seen again."""
     page = opened.page
     old = opened.leader()
@@ -37,7 +37,7 @@ def test_a_leader_that_is_cut_off_does_not_look_healthy(opened: Watched) -> None
     expect(news).to_contain_text("all 3 peers are healthy")
 
 
-def test_three_things_to_try_first(opened: Watched) -> None:
+def test_onboarding_hints_work_and_can_be_dismissed(opened: Watched) -> None:
     page = opened.page
     old = opened.leader()
     page.get_by_role("button", name="Kill the leader").click()
@@ -54,9 +54,7 @@ def test_three_things_to_try_first(opened: Watched) -> None:
     expect(page.locator(".hints")).to_have_count(0)
 
 
-def test_a_page_knows_what_was_before_it_was_opened(
-    opened: Watched, running: RunningEnsemble, browser: Browser
-) -> None:
+def test_page_shows_events_from_before_load(opened: Watched, running: RunningEnsemble, browser: Browser) -> None:
     """Also what a peer told that is dead by now."""
     old = opened.leader()
     opened.order(old, "kill")

@@ -72,7 +72,7 @@ def press(tree: Watched, name: str) -> None:
     tree.page.get_by_role("button", name=name, exact=True).click()
 
 
-def test_a_subtree_is_copied_and_moved(tree: Watched, client: Any) -> None:
+def test_copy_and_move_subtree(tree: Watched, client: Any) -> None:
     dialog = tree.page.locator("dialog")
     client.create("/shop/empty/lock", ephemeral=True)
     press(tree, "Copy or move…")
@@ -117,7 +117,7 @@ SLOWED = """async ([change]) => {
 """Holds up the creation of one znode until the test says ``goOn()``."""
 
 
-def test_a_move_is_taken_back_if_something_changes_meanwhile(tree: Watched, client: Any) -> None:
+def test_move_is_rolled_back_on_concurrent_change(tree: Watched, client: Any) -> None:
     page = tree.page
     page.evaluate(SLOWED, ["/moved/empty/deep"])
     for change in (lambda: client.set("/shop/bytes", b"changed"), lambda: client.create("/shop/empty/late")):
@@ -134,7 +134,7 @@ def test_a_move_is_taken_back_if_something_changes_meanwhile(tree: Watched, clie
     assert held(client, "/shop") == SHOP | {"/bytes": b"changed", "/empty/late": b""}
 
 
-def test_a_copy_that_fails_or_is_stopped_leaves_nothing(tree: Watched, client: Any) -> None:
+def test_failed_or_cancelled_copy_is_cleaned_up(tree: Watched, client: Any) -> None:
     page = tree.page
     page.evaluate(SLOWED, ["/copy/empty/deep"])
     press(tree, "Copy or move…")
@@ -164,7 +164,7 @@ def exported(tree: Watched) -> bytes:
     return bytes(download.value.path().read_bytes())
 
 
-def test_a_subtree_is_exported_and_imported(tree: Watched, client: Any) -> None:
+def test_export_and_import_subtree(tree: Watched, client: Any) -> None:
     page = tree.page
     dialog = page.locator("dialog")
     content = exported(tree)
@@ -223,7 +223,7 @@ BAD_FILES = {
 }
 
 
-def test_a_bad_file_is_explained_and_nothing_is_written(tree: Watched, client: Any) -> None:
+def test_invalid_import_file_is_rejected_without_writes(tree: Watched, client: Any) -> None:
     dialog = tree.page.locator("dialog")
     for reason, content in BAD_FILES.items():
         choose(tree, content)
@@ -256,7 +256,7 @@ def test_a_copy_behaves_like_the_original(tree: Watched, client: Any) -> None:
             client.set_acls(path, OPEN_ACL_UNSAFE)
 
 
-def test_one_acl_for_all_below(tree: Watched, client: Any) -> None:
+def test_acl_is_applied_recursively(tree: Watched, client: Any) -> None:
     page = tree.page
     dialog = page.locator("dialog")
     entry = page.locator(".acl tbody tr").first
@@ -284,7 +284,7 @@ def test_one_acl_for_all_below(tree: Watched, client: Any) -> None:
         assert client.get_acls(f"/shop{part}")[0] == [make_digest_acl("ann", "secret", all=True)]
 
 
-def test_values_are_searched(tree: Watched, client: Any) -> None:
+def test_search_by_value(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/shop/long", b"x" * 5000 + b" The Needle " + b"y" * 5000)
     client.create("/shop/needle", b"a name is no value")
@@ -300,7 +300,7 @@ def test_values_are_searched(tree: Watched, client: Any) -> None:
     expect(page.locator(".znode h2")).to_have_text("/shop/long")
 
 
-def test_a_search_can_be_stopped(tree: Watched) -> None:
+def test_search_can_be_stopped(tree: Watched) -> None:
     page = tree.page
     page.evaluate(
         """async () => {
@@ -333,7 +333,7 @@ def test_ephemeral_znodes_are_marked(tree: Watched, client: Any) -> None:
     expect(tree.page.locator(".znodes abbr")).to_have_count(1)
 
 
-def test_the_picture_is_hidden_until_it_is_wanted_again(tree: Watched) -> None:
+def test_ensemble_diagram_can_be_hidden_and_shown(tree: Watched) -> None:
     page = tree.page
     stage = page.locator("#stage")
     expect(stage).to_be_hidden()  # The znode gets the space by default.

@@ -39,7 +39,7 @@ def choose(tree: Watched, path: str) -> None:
     expect(tree.page.locator(".znode h2")).to_have_text(path)
 
 
-def test_a_znode_is_created_changed_followed_and_deleted(tree: Watched, client: Any) -> None:
+def test_create_edit_watch_and_delete_znode(tree: Watched, client: Any) -> None:
     page = tree.page
     page.click('.label[data-path="/"]')
     page.fill(".child-name", "a/b")
@@ -70,7 +70,7 @@ def test_a_znode_is_created_changed_followed_and_deleted(tree: Watched, client: 
     assert client.exists("/made") is None
 
 
-def test_a_znode_has_an_address(tree: Watched, client: Any) -> None:
+def test_znode_deep_links_and_navigation(tree: Watched, client: Any) -> None:
     """It can be sent, loaded again, and gone back to; nothing that was typed is lost by that without a question."""
     page = tree.page
     path = "/config/50 % of a#b.json"
@@ -111,7 +111,7 @@ def test_a_znode_has_an_address(tree: Watched, client: Any) -> None:
     client.delete("/config", recursive=True)
 
 
-def test_who_is_connected_and_what_goes_with_whom(tree: Watched, client: Any) -> None:
+def test_client_list_links_sessions_and_ephemerals(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/mine", ephemeral=True)
     session = f"{client.client_id[0]:#x}"
@@ -130,7 +130,7 @@ def test_who_is_connected_and_what_goes_with_whom(tree: Watched, client: Any) ->
     client.delete("/mine")
 
 
-def test_a_watched_znode_is_seen_to_change(tree: Watched, client: Any) -> None:
+def test_watched_znode_shows_updates(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/watched", b"one")
     choose(tree, "/watched")
@@ -146,7 +146,7 @@ def test_a_watched_znode_is_seen_to_change(tree: Watched, client: Any) -> None:
     expect(page.locator(".znode")).to_contain_text("is deleted, or never existed")
 
 
-def test_an_acl_refuses_until_the_right_login(tree: Watched, client: Any) -> None:
+def test_protected_znode_requires_login(tree: Watched, client: Any) -> None:
     page = tree.page
     client.add_auth("digest", "ann:secret")
     client.create("/private", b"for ann only", acl=[make_digest_acl("ann", "secret", all=True)])
@@ -159,7 +159,7 @@ def test_an_acl_refuses_until_the_right_login(tree: Watched, client: Any) -> Non
     client.delete("/private")
 
 
-def test_the_session_goes_on_at_another_peer(tree: Watched) -> None:
+def test_session_fails_over_to_another_peer(tree: Watched) -> None:
     page = tree.page
     status = page.locator(".at-session")
     said = status.inner_text()
@@ -171,7 +171,7 @@ def test_the_session_goes_on_at_another_peer(tree: Watched) -> None:
     page.wait_for_selector(f'.peer[data-peer="{peer}"].serving')
 
 
-def test_a_peer_that_stands_still_is_left_before_the_session_expires(tree: Watched, client: Any) -> None:
+def test_session_leaves_stalled_peer_before_expiry(tree: Watched, client: Any) -> None:
     page = tree.page
     client.add_auth("digest", "ben:secret")
     client.create("/kept", b"for ben only", acl=[make_digest_acl("ben", "secret", all=True)])
@@ -197,7 +197,7 @@ def test_a_peer_that_stands_still_is_left_before_the_session_expires(tree: Watch
 MARKUP = "<img src=x onerror=document.title='owned'>"
 
 
-def test_markup_in_names_and_data_is_text(tree: Watched, client: Any) -> None:
+def test_markup_in_names_and_data_is_escaped(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create(f"/{MARKUP}", f"<script>document.title='owned'</script>{MARKUP}".encode())
     page.click('.label[data-path="/"]')

@@ -46,7 +46,7 @@ def in_the_page(page: Page, story: Sequence[PeerEvent]) -> list[dict[str, Any]]:
     return found
 
 
-def test_it_tells_a_story_as_the_terminal_does(opened: Watched) -> None:
+def test_election_explanation_matches_cli(opened: Watched) -> None:
     (theirs,) = elections_of(STORY)
     (ours,) = in_the_page(opened.page, STORY)
     lead, *lines = explain(theirs)
@@ -57,7 +57,7 @@ def test_it_tells_a_story_as_the_terminal_does(opened: Watched) -> None:
     ]
 
 
-def test_a_story_round_by_round(opened: Watched) -> None:
+def test_election_is_grouped_by_round(opened: Watched) -> None:
     (election,) = in_the_page(opened.page, STORY)
     (round_,) = election["rounds"]
     assert round_["round"] == 2
@@ -71,7 +71,7 @@ def test_a_story_round_by_round(opened: Watched) -> None:
     assert sections == ["before", 2, "before", *[2] * 7, "after", "after", "after"]
 
 
-def test_what_is_heard_again_is_one_step_until_the_vote_changes(opened: Watched) -> None:
+def test_repeated_notifications_collapse_until_vote_changes(opened: Watched) -> None:
     old = hears(2, 2, outcome="ignored: older round")
     told = at(
         (0, 1, looks()),
@@ -88,7 +88,7 @@ def test_what_is_heard_again_is_one_step_until_the_vote_changes(opened: Watched)
     assert election["rounds"][0]["ignored"] == [["older round", 3]]
 
 
-def test_elections_are_told_apart_and_their_causes_are_told(opened: Watched) -> None:
+def test_elections_are_separated_and_show_their_cause(opened: Watched) -> None:
     leads: list[tuple[int, int, Event]] = [
         (0, 1, looks()),
         (0, 2, looks()),
@@ -123,7 +123,7 @@ def said(page: Page) -> set[str]:
     return {f"{who}: {text.strip()}" for who, text in told}
 
 
-def test_a_real_election_is_explained_as_in_the_terminal(opened: Watched, running: RunningEnsemble) -> None:
+def test_real_election_explanation_matches_cli(opened: Watched, running: RunningEnsemble) -> None:
     page = opened.page
     old = opened.leader()
     opened.order(old, "kill")
@@ -151,7 +151,7 @@ def test_a_real_election_is_explained_as_in_the_terminal(opened: Watched, runnin
     page.wait_for_selector(f'.peer[data-peer="{old}"].serving')
 
 
-def test_one_steps_through_the_sequence_and_sees_the_moment(opened: Watched) -> None:
+def test_sequence_diagram_step_selects_point_in_time(opened: Watched) -> None:
     page = opened.page
     opened.tab("election")
     expect(page.locator(".sequence .seq-elected").first).to_be_attached()
@@ -179,7 +179,7 @@ def test_one_steps_through_the_sequence_and_sees_the_moment(opened: Watched) -> 
     expect(page.locator(".step.is-picked")).to_have_count(1)
 
 
-def test_elections_are_looked_through(opened: Watched) -> None:
+def test_previous_and_next_election_navigation(opened: Watched) -> None:
     page = opened.page
     opened.tab("election")
     old = opened.leader()
@@ -196,7 +196,7 @@ def test_elections_are_looked_through(opened: Watched) -> None:
     expect(page.locator("#which")).to_have_value(newest)
 
 
-def test_a_pointer_in_one_chart_points_in_all(opened: Watched) -> None:
+def test_chart_cursor_is_synchronized(opened: Watched) -> None:
     page = opened.page
     opened.tab("charts")
     expect(page.locator(".chart", has_text="Watches").locator(".readout")).to_contain_text("2:")
@@ -215,7 +215,7 @@ def test_a_pointer_in_one_chart_points_in_all(opened: Watched) -> None:
     assert len(set(dashes)) == len(dashes) == 3
 
 
-def test_what_was_folded_stays_folded(opened: Watched) -> None:
+def test_collapsed_task_tree_stays_collapsed(opened: Watched) -> None:
     page = opened.page
     opened.tab("tasks")
     tree = page.locator('.task-tree[data-peer="1"]')
@@ -227,7 +227,7 @@ def test_what_was_folded_stays_folded(opened: Watched) -> None:
     expect(tree.locator("code", has_text="log writer")).to_be_hidden()
 
 
-def test_the_log_is_filtered(opened: Watched) -> None:
+def test_event_log_filters(opened: Watched) -> None:
     page = opened.page
     opened.tab("tree")  # makes a session, which is a transaction
     expect(page.locator(".at-session")).to_contain_text("session 0x")
@@ -255,7 +255,7 @@ def test_the_log_is_filtered(opened: Watched) -> None:
     expect(rows).to_have_count(0)
 
 
-def test_text_of_peers_is_text(opened: Watched) -> None:
+def test_peer_supplied_text_is_escaped(opened: Watched) -> None:
     """Reasons come from other machines: whatever is in them, they are shown and are no HTML."""
     told = opened.page.evaluate(
         """async () => {

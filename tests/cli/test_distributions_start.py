@@ -90,7 +90,7 @@ def get(port: int, path: str) -> str:
 
 
 @pytest.mark.parametrize("distribution", [1], indirect=True)
-def test_the_official_image_alone_serves_and_has_its_admin_port(distribution: Distribution) -> None:
+def test_official_image_standalone_config(distribution: Distribution) -> None:
     distribution.start(lambda i: IMAGE + distribution.line(i, "localhost"))
     distribution.written_and_read()
     assert json.loads(get(distribution.admin[1], "/commands/ruok"))["error"] is None
@@ -98,7 +98,7 @@ def test_the_official_image_alone_serves_and_has_its_admin_port(distribution: Di
 
 @pytest.mark.long
 @pytest.mark.parametrize("distribution", [3], indirect=True)
-def test_the_official_image_thrice_with_its_own_line_everywhere(distribution: Distribution) -> None:
+def test_official_image_ensemble_config_with_wildcard_address(distribution: Distribution) -> None:
     ids = distribution.ids
     distribution.start(
         lambda me: IMAGE + "".join(distribution.line(i, "0.0.0.0" if i == me else "127.0.0.1") for i in ids)
@@ -107,7 +107,7 @@ def test_the_official_image_thrice_with_its_own_line_everywhere(distribution: Di
 
 
 @pytest.mark.parametrize("distribution", [1], indirect=True)
-def test_a_chart_with_prometheus(distribution: Distribution) -> None:
+def test_helm_chart_config_with_prometheus(distribution: Distribution) -> None:
     port = distribution.metrics[1]
     distribution.start(lambda i: f"clientPort={distribution.ports[i]}\n{PROMETHEUS}metricsProvider.httpPort={port}\n")
     assert re.search(r"^znode_count \d+$", get(port, "/metrics"), re.MULTILINE)
@@ -116,7 +116,7 @@ def test_a_chart_with_prometheus(distribution: Distribution) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("distribution", [3], indirect=True)
-def test_an_operator_with_members_in_a_file_groups_weights_and_prometheus(distribution: Distribution) -> None:
+def test_operator_config_with_dynamic_file_groups_and_prometheus(distribution: Distribution) -> None:
     ids, ports = distribution.ids, distribution.metrics
 
     def text(me: int) -> str:
@@ -133,7 +133,7 @@ def test_an_operator_with_members_in_a_file_groups_weights_and_prometheus(distri
 
 @pytest.mark.long
 @pytest.mark.parametrize("distribution", [3], indirect=True)
-def test_a_charm_whose_peers_prove_who_they_are(distribution: Distribution) -> None:
+def test_charm_config_with_quorum_sasl(distribution: Distribution) -> None:
     jaas = "".join(f"{name}={value}\n" for name, value in peer_sasl(distribution.folder).items())
     quorum = "".join(f"quorum.auth.{key}=true\n" for key in ("enableSasl", "learnerRequireSasl", "serverRequireSasl"))
     distribution.start(lambda me: jaas + quorum + "".join(map(distribution.line, distribution.ids)))
@@ -142,7 +142,7 @@ def test_a_charm_whose_peers_prove_who_they_are(distribution: Distribution) -> N
 
 @pytest.mark.long
 @pytest.mark.parametrize("distribution", [3], indirect=True)
-def test_operators_whose_peers_speak_tls(distribution: Distribution) -> None:
+def test_operator_config_with_quorum_tls(distribution: Distribution) -> None:
     tls = "\n".join(["sslQuorum=true", *peer_tls(distribution.folder, "127.0.0.1"), ""])
     distribution.start(lambda me: tls + "".join(map(distribution.line, distribution.ids)))
     distribution.written_and_read()
@@ -189,7 +189,7 @@ def pem_of_java_stores(folder: Path, kind: str) -> dict[str, str]:
     [(1, "jks"), (1, "p12"), pytest.param(3, "jks", marks=pytest.mark.long)],
     indirect=["distribution"],
 )
-def test_hadoop_with_keys_in_java_stores(distribution: Distribution, kind: str) -> None:
+def test_hadoop_config_with_java_key_stores(distribution: Distribution, kind: str) -> None:
     """Clients speak TLS, and with more servers than one these do so too."""
     secure = dict(zip(distribution.ids, free_ports(len(distribution.ids)), strict=True))
     text = f"{HADOOP}{java_stores('ssl', kind)}"

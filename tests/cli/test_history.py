@@ -63,7 +63,7 @@ async def scribble(client: Client, rng: Random, top: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_subtree_is_given_back_as_it_was_and_the_undoing_undone(server: tuple[str, Path], seed: int) -> None:
+def test_undo_restores_subtree_and_is_reversible(server: tuple[str, Path], seed: int) -> None:
     rng, top = Random(seed), f"/seed{seed}"
 
     async def live() -> tuple[int, dict[str, Any], dict[str, Any]]:
@@ -96,7 +96,7 @@ def test_a_subtree_is_given_back_as_it_was_and_the_undoing_undone(server: tuple[
         assert trio.run(now) == later
 
 
-def test_it_says_first_what_it_would_do(server: tuple[str, Path]) -> None:
+def test_undo_defaults_to_dry_run(server: tuple[str, Path]) -> None:
     async def live() -> int:
         async with connect_tcp(server[0]) as client:
             await client.create("/said", b"blue")
@@ -122,7 +122,7 @@ def test_it_says_first_what_it_would_do(server: tuple[str, Path]) -> None:
     assert (code, [each["do"] for each in steps]) == (0, ["set", "create", "delete"])
 
 
-def test_who_may_not_do_all_of_it_is_told_what_is_done(server: tuple[str, Path]) -> None:
+def test_undo_without_permission_reports_partial_result(server: tuple[str, Path]) -> None:
     async def live() -> int:
         async with connect_tcp(server[0]) as client:
             await client.create("/locked", b"blue", acl=NO_DELETES)
@@ -141,7 +141,7 @@ def test_who_may_not_do_all_of_it_is_told_what_is_done(server: tuple[str, Path])
     assert re.search(f"`trioquorum undo /locked --at {zxid} --go .*` does the rest", said)
 
 
-def test_a_part_of_what_is_gone_as_a_whole_is_not_given_back_alone(server: tuple[str, Path]) -> None:
+def test_undo_below_deleted_parent_is_rejected(server: tuple[str, Path]) -> None:
     async def live() -> int:
         async with connect_tcp(server[0]) as client:
             await client.create("/whole")
@@ -157,7 +157,7 @@ def test_a_part_of_what_is_gone_as_a_whole_is_not_given_back_alone(server: tuple
     assert run(server, "/whole", "--at", zxid, "--go")[0] == 0
 
 
-def test_ephemerals_stay_and_are_named(server: tuple[str, Path]) -> None:
+def test_undo_skips_and_reports_ephemerals(server: tuple[str, Path]) -> None:
     async def live() -> None:
         async with connect_tcp(server[0]) as client:
             await client.create("/eph")
@@ -179,7 +179,7 @@ def wanted(path: str, data: bytes) -> Wanted:
 
 
 @pytest.mark.parametrize("anew", [False, True])
-def test_a_change_in_the_meantime_is_never_overwritten(server: tuple[str, Path], *, anew: bool) -> None:
+def test_undo_does_not_overwrite_concurrent_change(server: tuple[str, Path], *, anew: bool) -> None:
     async def live() -> None:
         async with connect_tcp(server[0]) as client:
             await client.create("/race", b"now")
@@ -200,7 +200,7 @@ def test_a_change_in_the_meantime_is_never_overwritten(server: tuple[str, Path],
     trio.run(live)
 
 
-def test_what_was_made_anew_at_the_last_moment_is_named(server: tuple[str, Path], monkeypatch: Any) -> None:
+def test_undo_reports_concurrently_recreated_node(server: tuple[str, Path], monkeypatch: Any) -> None:
     async def live() -> str:
         async with connect_tcp(server[0]) as client:
             await client.create("/anew", b"then")
@@ -224,7 +224,7 @@ def test_what_was_made_anew_at_the_last_moment_is_named(server: tuple[str, Path]
     assert CliRunner().invoke(app, [*found[1].split(), "--data-dir", str(server[1])]).output == "theirs"
 
 
-def test_what_is_larger_than_a_transaction_goes_on_where_it_ended(server: tuple[str, Path]) -> None:
+def test_multi_transaction_undo_resumes_after_interruption(server: tuple[str, Path]) -> None:
     async def live() -> None:
         async with connect_tcp(server[0]) as client:
             then = {"/much": wanted("/much", b"")}

@@ -58,7 +58,7 @@ def peer_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", str(python))
 
 
-def test_a_layout_has_the_ports_of_the_example() -> None:
+def test_default_layout_ports() -> None:
     specs = ensemble.lay_out(2, 2181)
     assert [(s.id, str(s.client), str(s.quorum), str(s.election)) for s in specs] == [
         (1, "tcp://127.0.0.1:2181", "tcp://127.0.0.1:2881", "tcp://127.0.0.1:3881"),
@@ -66,7 +66,7 @@ def test_a_layout_has_the_ports_of_the_example() -> None:
     ]
 
 
-def test_free_ports_are_all_different(tmp_path: Path) -> None:
+def test_allocated_ports_are_distinct(tmp_path: Path) -> None:
     specs = ensemble.lay_out(5, 0)
     file = tmp_path / "peers.toml"
     file.write_text(ensemble.peers_toml(specs))
@@ -74,13 +74,13 @@ def test_free_ports_are_all_different(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("count", "base_port"), [(0, 0), (-1, 0), (255, 0), (3, -1), (3, 65000), (3, 70000)])
-def test_what_cannot_be_laid_out(count: int, base_port: int) -> None:
+def test_invalid_layout_is_rejected(count: int, base_port: int) -> None:
     with pytest.raises(ConfigError, match="choose 1 to"):
         ensemble.lay_out(count, base_port)
 
 
 @pytest.mark.usefixtures("peer_script")
-async def test_it_runs_until_cancelled_and_stops_in_order(tmp_path: Path) -> None:
+async def test_ensemble_stops_peers_in_order_when_cancelled(tmp_path: Path) -> None:
     served, said = trio.Event(), list[str]()
     specs = ensemble.lay_out(3, 0)
     async with trio.open_nursery() as nursery:
@@ -94,7 +94,7 @@ async def test_it_runs_until_cancelled_and_stops_in_order(tmp_path: Path) -> Non
 
 
 @pytest.mark.usefixtures("peer_script")
-async def test_a_peer_that_cannot_start_ends_them_all(tmp_path: Path) -> None:
+async def test_peer_startup_failure_stops_ensemble(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
     (data / "die2").write_text("14")
@@ -107,7 +107,7 @@ async def test_a_peer_that_cannot_start_ends_them_all(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("peer_script")
-async def test_a_peer_that_dies_later_leaves_the_others_alone(tmp_path: Path) -> None:
+async def test_peer_exit_after_startup_keeps_others_running(tmp_path: Path) -> None:
     specs = ensemble.lay_out(2, 0)
     said: list[str] = []
     served = trio.Event()
@@ -136,7 +136,7 @@ async def test_a_peer_that_dies_later_leaves_the_others_alone(tmp_path: Path) ->
 
 
 @pytest.mark.usefixtures("peer_script")
-def test_the_command_tells_how_to_connect_and_stops_on_ctrl_c(tmp_path: Path) -> None:
+def test_ensemble_command_prints_addresses_and_stops_on_ctrl_c(tmp_path: Path) -> None:
     code = f"import sys; sys.executable = {sys.executable!r}; from trioquorum.cli import main; main()"
     command = [PYTHON, "-c", code, "ensemble", "--peers", "2", "--base-port", "0", "--data-dir", str(tmp_path / "data")]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -169,7 +169,7 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*COMMAND, *words], capture_output=True, text=True, check=False)
 
 
-def test_the_command_finds_its_servers() -> None:
+def test_run_passes_hosts_in_environment() -> None:
     program = """
 import os, sys
 from kazoo.client import KazooClient
@@ -188,7 +188,7 @@ sys.exit(7)
     assert ended.stdout == "True <127.0.0.1> ['-x', '--peers']\n"
 
 
-def test_options_behind_the_command_are_its_own() -> None:
+def test_run_passes_trailing_options_to_command() -> None:
     assert run("echo", "--peers", "3").stdout == "--peers 3\n"
 
 
@@ -202,13 +202,13 @@ def test_options_behind_the_command_are_its_own() -> None:
         (["--env", "A", "true"], 2, "expected NAME=TEXT"),
     ],
 )
-def test_what_cannot_be_run_is_told(words: list[str], code: int, message: str) -> None:
+def test_run_reports_invalid_command(words: list[str], code: int, message: str) -> None:
     ended = run(*words)
     assert ended.returncode == code
     assert message in ended.stderr
 
 
-def test_a_signal_is_for_the_command() -> None:
+def test_run_forwards_signal_to_command() -> None:
     program = "import signal; print('ready', flush=True); signal.pause()"
     with subprocess.Popen([*COMMAND, "--", *PYTHON_C, program], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None

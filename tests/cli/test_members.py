@@ -25,7 +25,7 @@ def members(zookeeper, *words):
     return CliRunner().invoke(cli.app, ["members", "--hosts", zookeeper.hosts, *words])
 
 
-def test_members_are_shown_removed_and_added(zookeeper, tmp_path):
+def test_list_remove_and_add_members(zookeeper, tmp_path):
     super_user = tmp_path / "auth"
     super_user.write_text("digest:super:secret")
     table = members(zookeeper).stdout.splitlines()
@@ -46,6 +46,6 @@ def test_members_are_shown_removed_and_added(zookeeper, tmp_path):
     assert back.stdout.splitlines()[3].split()[0] == "3"
 
 
-def test_a_standalone_server_has_none():
+def test_standalone_server_has_no_members():
     with ZooKeeper() as zookeeper:
         assert members(zookeeper).stdout == "a standalone server; it has no members\n"

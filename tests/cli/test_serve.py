@@ -81,7 +81,7 @@ def start(started: list[Process], body: str, *options: str) -> Process:
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_ends_it_in_order(started: list[Process], number: signal.Signals) -> None:
+def test_signal_triggers_graceful_shutdown(started: list[Process], number: signal.Signals) -> None:
     process = start(started, WAIT)
     assert process.stdout is not None
     assert process.stdout.readline() == "0\n"
@@ -91,7 +91,7 @@ def test_a_signal_ends_it_in_order(started: list[Process], number: signal.Signal
 
 
 @pytest.mark.realtime
-def test_a_second_signal_does_not_wait(started: list[Process]) -> None:
+def test_second_signal_forces_exit(started: list[Process]) -> None:
     process = start(started, STUCK)
     assert process.stdout is not None
     process.stdout.readline()
@@ -105,7 +105,7 @@ def test_a_second_signal_does_not_wait(started: list[Process]) -> None:
     assert (process.returncode, out, err) == (1, "", "trioquorum: did not stop in time; exiting anyway\n")
 
 
-async def test_a_peer_that_does_not_stop_is_left(
+async def test_shutdown_timeout_forces_exit(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: object, capsys: pytest.CaptureFixture[str]
 ) -> None:
 
@@ -148,7 +148,7 @@ async def test_a_peer_that_does_not_stop_is_left(
         ("    raise ValueError('bug')", 1, "trioquorum: stopped by an unexpected ValueError: bug"),
     ],
 )
-def test_what_ends_the_peer_is_told(started: list[Process], body: str, code: int, last: str) -> None:
+def test_fatal_error_sets_exit_code_and_message(started: list[Process], body: str, code: int, last: str) -> None:
     process = start(started, body)
     out, err = process.communicate(timeout=10)
     assert (process.returncode, out) == (code, "")
@@ -163,7 +163,7 @@ def file(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_options_choose_the_configuration(file: str, tmp_path: Path) -> None:
+def test_options_select_configuration(file: str, tmp_path: Path) -> None:
     alone, warnings = serve._server_config(None, None, None, None, None)
     assert (alone.my_id, alone.peers, str(alone.client_addresses[0])) == (0, (), "tcp://127.0.0.1:2181")
     assert warnings == []
@@ -180,7 +180,7 @@ def test_options_choose_the_configuration(file: str, tmp_path: Path) -> None:
     assert (str(java.client_addresses[0]), java.tick_time_ms) == ("tcp://0.0.0.0:6", 70)
 
 
-def test_options_that_do_not_go_together(file: str) -> None:
+def test_conflicting_options_are_rejected(file: str) -> None:
     path = Path(file)
     refused: list[tuple[tuple[Any, ...], str]] = [
         ((7, None, None, None, None), "--peers is missing"),
@@ -201,18 +201,18 @@ def test_options_that_do_not_go_together(file: str) -> None:
     ("text", "address"),
     [("127.0.0.2:9", "tcp://127.0.0.2:9"), ("[::1]", "tcp://[::1]:2181"), ("tcp://h:0", "tcp://h")],
 )
-def test_a_client_address_needs_no_scheme(text: str, address: str) -> None:
+def test_client_address_scheme_is_optional(text: str, address: str) -> None:
     assert str(serve._server_config(None, None, None, None, text)[0].client_addresses[0]) == address
 
 
-def test_a_port_alone_is_one_of_loopback() -> None:
+def test_port_option_defaults_to_loopback() -> None:
     assert serve._client(None, 9) == "tcp://127.0.0.1:9"
     assert serve._client("h:1", None) == "h:1"
     with pytest.raises(ConfigError, match="--client already includes a port; remove --port"):
         serve._client("h:1", 9)
 
 
-def test_a_bad_file_is_one_line(tmp_path: Path) -> None:
+def test_invalid_config_prints_one_line_error(tmp_path: Path) -> None:
     file = tmp_path / "peers.toml"
     file.write_text(PEERS + "colour = 3\n")
     result = CliRunner().invoke(cli.app, ["serve", "--id", "7", "--peers", str(file)])
@@ -220,7 +220,7 @@ def test_a_bad_file_is_one_line(tmp_path: Path) -> None:
     assert (result.exit_code, result.stdout, result.stderr) == (2, "", message)
 
 
-def test_set_is_spelt_as_java_spells_it(tmp_path: Path) -> None:
+def test_set_option_accepts_java_property_syntax(tmp_path: Path) -> None:
     zoo_cfg = tmp_path / "zoo.cfg"
     zoo_cfg.write_text(f"dataDir={tmp_path}\nclientPort=5\n")
     for options, message in [
@@ -231,7 +231,7 @@ def test_set_is_spelt_as_java_spells_it(tmp_path: Path) -> None:
         assert (result.exit_code, result.stdout, result.stderr) == (2, "", f"trioquorum: {message}\n")
 
 
-def test_help_has_serve_first_and_whole_sentences() -> None:
+def test_help_lists_serve_first_without_truncation() -> None:
     for words in (["--help"], ["log", "--help"], ["snapshot", "--help"]):
         result = CliRunner().invoke(cli.app, words, env={"COLUMNS": "80"})
         assert result.exit_code == 0
@@ -242,7 +242,7 @@ def test_help_has_serve_first_and_whole_sentences() -> None:
 
 
 @pytest.mark.realtime
-def test_with_log_json_every_line_is_json(tmp_path: Path) -> None:
+def test_log_json_emits_only_json_lines(tmp_path: Path) -> None:
     zoo_cfg = tmp_path / "zoo.cfg"
     zoo_cfg.write_text(f"dataDir={tmp_path}\nclientPort=5\nnonsense=1\nskipACL=yes\n")
     command = [sys.executable, "-m", "trioquorum", "serve", "--log-json", "--config", str(zoo_cfg), "--resync"]
@@ -268,7 +268,7 @@ def test_version() -> None:
         ("trioquorum.cli, trioquorum.process.log, trioquorum.peer.run", {"greenlet", "kazoo", "pydantic", "rich"}),
     ],
 )
-def test_what_a_command_or_a_server_does_without_is_not_loaded(modules: str, needless: set[str]) -> None:
+def test_unneeded_modules_are_not_imported(modules: str, needless: set[str]) -> None:
     code = f"import sys, {modules}; print(*{needless} & sys.modules.keys())"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert result.stdout.split() == []
@@ -299,7 +299,7 @@ def check(*words: object) -> Result:
     return CliRunner().invoke(cli.app, ["check", *map(str, words)])
 
 
-def test_a_zoo_cfg_is_explained(zoo_cfg: Path) -> None:
+def test_check_reports_zoo_cfg_settings(zoo_cfg: Path) -> None:
     result = check(zoo_cfg, "--id", 2, "--set", "snapCount=9")
     assert result.exit_code == 0, result.stderr
     empty, unguarded = result.stderr.splitlines()
@@ -316,7 +316,7 @@ def test_a_zoo_cfg_is_explained(zoo_cfg: Path) -> None:
     assert "force_sync" in check(zoo_cfg, "--id", 2, "--all").stdout
 
 
-def test_a_peers_toml_is_explained(tmp_path: Path) -> None:
+def test_check_reports_peers_toml_settings(tmp_path: Path) -> None:
     file = tmp_path / "peers.toml"
     file.write_text(CHECKED_PEERS)
     file.chmod(0o600)
@@ -331,7 +331,7 @@ def test_a_peers_toml_is_explained(tmp_path: Path) -> None:
     assert settings["force_sync"] == ("true", "default")
 
 
-def test_a_file_is_known_by_what_is_in_it(zoo_cfg: Path, tmp_path: Path) -> None:
+def test_config_format_is_detected_from_content(zoo_cfg: Path, tmp_path: Path) -> None:
     file = tmp_path / "ensemble.conf"
     file.write_text(CHECKED_PEERS)
     assert check(file).stdout.startswith(f"{file} can be used: server 1 of")
@@ -342,7 +342,7 @@ def test_a_file_is_known_by_what_is_in_it(zoo_cfg: Path, tmp_path: Path) -> None
         assert (refused.exit_code, f"is named with {said}" in refused.stderr) == (2, True), refused.stderr
 
 
-def test_no_password_is_shown(tmp_path: Path) -> None:
+def test_check_redacts_passwords(tmp_path: Path) -> None:
     file = tmp_path / "peers.toml"
     tables = [
         f'[{name}]\nkey_file = "/k.p12"\ntrust_file = "/t.p12"\nkey_password = "hush"\ntrust_password = "hush"'
@@ -356,7 +356,7 @@ def test_no_password_is_shown(tmp_path: Path) -> None:
     assert "hush" not in told.stdout + told.stderr
 
 
-def test_what_would_be_refused_ends_with_2(zoo_cfg: Path, tmp_path: Path) -> None:
+def test_check_exits_2_on_invalid_config(zoo_cfg: Path, tmp_path: Path) -> None:
     result = check(zoo_cfg)
     assert (result.exit_code, result.stdout) == (2, "")
     assert result.stderr.startswith(f"trioquorum: {tmp_path}/data/myid: is missing; create it with this server's id")
@@ -397,7 +397,7 @@ def ending(process: Process) -> tuple[int, str]:
 @pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
-def test_a_standalone_server_answers_and_stops(started: list[Process], tmp_path: Path) -> None:
+def test_standalone_server_serves_and_stops(started: list[Process], tmp_path: Path) -> None:
     process = start_server(started, "--client", "tcp://127.0.0.1:0", "--data-dir", str(tmp_path))
     port = int(await_line(process, "clients_listening").rpartition(":")[2])
     ready = await_line(process, "ready")
@@ -419,7 +419,7 @@ def test_a_standalone_server_answers_and_stops(started: list[Process], tmp_path:
 @pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
-def test_it_is_ready_with_an_admin_port_too(started: list[Process], tmp_path: Path) -> None:
+def test_server_reports_ready_with_admin_port(started: list[Process], tmp_path: Path) -> None:
     process = start_server(started, "--port", "0", "--data-dir", str(tmp_path), "--admin", "http://127.0.0.1:0")
     assert "ready, clients connect to 127.0.0.1:" in await_line(process, "ready")
 
@@ -427,7 +427,7 @@ def test_it_is_ready_with_an_admin_port_too(started: list[Process], tmp_path: Pa
 @pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
-def test_prometheus_is_served_where_zookeeper_serves_it(started: list[Process], tmp_path: Path) -> None:
+def test_metrics_provider_port_serves_only_metrics(started: list[Process], tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free, socket.create_server(("127.0.0.1", 0)) as other:
         client, metrics = free.getsockname()[1], other.getsockname()[1]
     (tmp_path / "zoo.cfg").write_text(
@@ -447,7 +447,7 @@ def test_prometheus_is_served_where_zookeeper_serves_it(started: list[Process], 
 @pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
-def test_a_directory_belongs_to_one_server(started: list[Process], tmp_path: Path) -> None:
+def test_second_server_cannot_use_locked_data_dir(started: list[Process], tmp_path: Path) -> None:
     first = start_server(started, "--client", "tcp://127.0.0.1:0", "--data-dir", str(tmp_path))
     await_line(first, "established")
     code, last = ending(start_server(started, "--client", "tcp://127.0.0.1:0", "--data-dir", str(tmp_path)))
@@ -459,7 +459,7 @@ def test_a_directory_belongs_to_one_server(started: list[Process], tmp_path: Pat
 @pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
-def test_a_port_in_use_is_named(started: list[Process], tmp_path: Path) -> None:
+def test_port_in_use_is_reported(started: list[Process], tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         process = start_server(started, "--client", f"tcp://127.0.0.1:{port}", "--data-dir", str(tmp_path))
@@ -472,7 +472,7 @@ def test_a_port_in_use_is_named(started: list[Process], tmp_path: Path) -> None:
 @pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
-def test_a_data_dir_that_is_a_file(started: list[Process], tmp_path: Path) -> None:
+def test_data_dir_that_is_a_file_is_rejected(started: list[Process], tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     code, last = ending(start_server(started, "--client", "tcp://127.0.0.1:0", "--data-dir", str(tmp_path / "file")))
     assert code == 3
@@ -482,9 +482,7 @@ def test_a_data_dir_that_is_a_file(started: list[Process], tmp_path: Path) -> No
 @pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
-def test_a_server_does_without_its_ports_for_operators_while_they_are_taken(
-    started: list[Process], tmp_path: Path
-) -> None:
+def test_server_starts_while_admin_and_metrics_ports_are_in_use(started: list[Process], tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         file = tmp_path / "zoo.cfg"
@@ -516,7 +514,7 @@ cli.app(["serve", "--data-dir", sys.argv[1]])
 
 
 @pytest.mark.realtime
-def test_a_server_loads_nothing_heavy_that_it_does_not_use(tmp_path: Path) -> None:
+def test_server_does_not_import_unused_heavy_modules(tmp_path: Path) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(tmp_path)], capture_output=True, text=True, check=True, timeout=60
     )

@@ -38,12 +38,12 @@ def ending(module: str, number: signal.Signals, *words: str) -> tuple[int, str]:
 @pytest.mark.realtime
 @pytest.mark.parametrize("module", ["trioquorum.cli.commands", "trio", "trioquorum.peer.run"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_server_that_still_loads_ends_in_order(module: str, number: signal.Signals) -> None:
+def test_signal_during_server_startup_exits_cleanly(module: str, number: signal.Signals) -> None:
     assert ending(module, number, "serve") == (0, "")
 
 
 @pytest.mark.realtime
-def test_any_other_command_ends_without_a_traceback() -> None:
+def test_interrupted_command_exits_without_traceback() -> None:
     assert ending("trioquorum.cli.commands", signal.SIGINT, "status", "--hosts", "127.0.0.1:1") == (130, "")
     assert ending("trioquorum.cli.commands", signal.SIGTERM, "status", "--hosts", "127.0.0.1:1") == (143, "")
     code, said = ending("trioquorum.simulator.campaign", signal.SIGINT, "simulate", "--seed", "7")
@@ -51,7 +51,7 @@ def test_any_other_command_ends_without_a_traceback() -> None:
 
 
 @pytest.mark.parametrize("jobs", [1, 2])
-def test_a_campaign_that_is_interrupted_sums_up_what_it_did(jobs: int) -> None:
+def test_interrupted_campaign_returns_partial_summary(jobs: int) -> None:
     def interrupt(report: Report) -> None:
         del report
         raise KeyboardInterrupt

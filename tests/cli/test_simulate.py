@@ -39,7 +39,7 @@ def run(*words: str) -> tuple[int, str]:
     return result.exit_code, result.output
 
 
-def test_a_seed_is_summed_up() -> None:
+def test_single_seed_prints_summary() -> None:
     code, output = run("--seed", "3", *FAST)
     assert code == 0
     assert "1 seeds from 3, commit " in output
@@ -47,7 +47,7 @@ def test_a_seed_is_summed_up() -> None:
     assert "elections" in output
 
 
-def test_a_trace_is_a_timeline() -> None:
+def test_trace_is_chronological() -> None:
     _, output = run("--seed", "3", *FAST, "--trace")
     lines = output.splitlines()
     assert lines[0].startswith("seed 3: ")
@@ -57,7 +57,7 @@ def test_a_trace_is_a_timeline() -> None:
 
 
 @pytest.mark.long
-def test_many_seeds_run_on_several_processes() -> None:
+def test_seeds_run_in_parallel_processes() -> None:
     found = subprocess.run(
         [sys.executable, "-m", "trioquorum", "simulate", "--seed", "1", "--seeds", "3", "--jobs", "2", *FAST],
         capture_output=True,
@@ -76,7 +76,7 @@ def broken(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("broken")
-def test_a_failure_says_seed_commit_rule_facts_and_how_to_see_it_again(tmp_path: Path) -> None:
+def test_failure_report_includes_reproduction_commands(tmp_path: Path) -> None:
     file = tmp_path / "plan.json"
     words = ("--workloads", "register,bank", *FAST)
     code, output = run("--seed", "7", *words, "--shrink", "--save", str(file))
@@ -106,14 +106,14 @@ def test_a_failure_says_seed_commit_rule_facts_and_how_to_see_it_again(tmp_path:
         (["--plan", "nowhere.json"], "nowhere.json: cannot be read: No such file or directory"),
     ],
 )
-def test_a_wrong_option_says_what_to_do(words: list[str], says: str) -> None:
+def test_invalid_option_is_explained(words: list[str], says: str) -> None:
     code, output = run(*words)
     assert code == 2
     assert says in output
 
 
 @pytest.mark.usefixtures("broken")
-def test_a_plan_that_no_seed_draws_is_written_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_modified_plan_is_not_reported_as_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     file = tmp_path / "other.json"
     run("--seed", "7", "--workloads", "register", *FAST, "--save", str(file))
@@ -205,7 +205,7 @@ def names(task: TaskInfo) -> list[str]:
 
 @pytest.mark.realtime
 @pytest.mark.slow
-async def test_it_is_watched_struck_and_stopped(tmp_path: Path) -> None:
+async def test_live_simulation_serves_clients_and_accepts_faults(tmp_path: Path) -> None:
     async with live(tmp_path, "--seed", "5") as run, controls(run.page) as hand:
         state = await hand.state()
         assert [(peer.id, peer.state) for peer in state.peers] == [(peer, "running") for peer in PEERS]
@@ -236,7 +236,7 @@ async def test_it_is_watched_struck_and_stopped(tmp_path: Path) -> None:
 
 @pytest.mark.realtime
 @pytest.mark.slow
-async def test_a_peer_shows_its_own_tasks_only(tmp_path: Path) -> None:
+async def test_live_peer_shows_only_its_own_tasks(tmp_path: Path) -> None:
     async with live(tmp_path, "--peers", "2", "--load", "0") as run:
         tree = await tasks_of(await admin_of(run.page, 2), "")
         assert isinstance(tree, TaskInfo)
@@ -246,7 +246,7 @@ async def test_a_peer_shows_its_own_tasks_only(tmp_path: Path) -> None:
 
 @pytest.mark.realtime
 @pytest.mark.slow
-async def test_a_peer_that_cannot_start_again_leaves_the_others_alone(tmp_path: Path) -> None:
+async def test_live_peer_restart_failure_keeps_others_running(tmp_path: Path) -> None:
     async with live(tmp_path) as run, controls(run.page) as hand:
         await hand.order(Kill(peer=3))
         await hand.until(state_of(3, "ended"))
@@ -264,7 +264,7 @@ async def test_a_peer_that_cannot_start_again_leaves_the_others_alone(tmp_path: 
 
 @pytest.mark.long
 @pytest.mark.slow
-async def test_a_port_that_is_taken_at_the_start_ends_it(tmp_path: Path) -> None:
+async def test_live_simulation_exits_if_port_is_in_use(tmp_path: Path) -> None:
     async with live(tmp_path, "--peers", "1") as run:
         port = int(run.hosts.rpartition(":")[2])
         command = [sys.executable, "-m", "trioquorum", "simulate", "--live", "--peers", "1", "--base-port", str(port)]
@@ -285,7 +285,7 @@ async def test_a_port_that_is_taken_at_the_start_ends_it(tmp_path: Path) -> None
         (["--base-port", "0"], "--base-port requires --live"),
     ],
 )
-def test_options_that_do_not_go_together(words: list[str], says: str) -> None:
+def test_conflicting_options_are_rejected(words: list[str], says: str) -> None:
     result = CliRunner().invoke(app, ["simulate", *words])
     assert result.exit_code == 2
     assert says in result.output

@@ -61,7 +61,7 @@ def terminal(place, tmp_path):
         terminal.tmux("kill-server")
 
 
-def test_commands_in_a_terminal(terminal):
+def test_znode_commands_in_real_terminal(terminal):
     terminal.type("trioquorum create / && trioquorum create /a \"$(printf 'x\\033[31my')\"")
     terminal.until("/a")
     terminal.type("clear; trioquorum get /a; trioquorum stat /a; trioquorum tree --data; trioquorum acl /a; echo end.")
@@ -82,7 +82,7 @@ def test_commands_in_a_terminal(terminal):
     terminal.until("code 0")
 
 
-def test_help_fits_eighty_columns_and_cuts_no_sentence(terminal):
+def test_help_fits_80_columns_without_truncation(terminal):
     terminal.type("clear; trioquorum --help | head -40")
     screen = terminal.until("  tasks")
     commands = screen[screen.index("\nCommands:") :].splitlines()
@@ -90,7 +90,7 @@ def test_help_fits_eighty_columns_and_cuts_no_sentence(terminal):
     assert "..." not in "".join(commands)
 
 
-def test_the_prompt(terminal):
+def test_interactive_shell(terminal):
     terminal.type("clear; trioquorum")
     terminal.until(">")
     terminal.type("create /")

@@ -27,7 +27,7 @@ def ask(place, request):
     return ask
 
 
-def test_a_value_goes_in_and_out_as_it_is(ask):
+def test_value_round_trip_is_binary_safe(ask):
     large = bytes(range(256)) * 3906
     assert ask("create", "/a", "-", sent=large).stdout == "/a\n"
     assert ask("get", "/a").stdout_bytes == large
@@ -40,7 +40,7 @@ def test_a_value_goes_in_and_out_as_it_is(ask):
     assert "too large" in refused.stderr
 
 
-def test_a_tree_is_made_shown_and_deleted(ask):
+def test_create_list_and_delete_tree(ask):
     assert ask("create", "-p", "/a/b/c", "1").exit_code == 0
     assert ask("create", "-s", "/a/n-").stdout == "/a/n-0000000001\n"
     assert ask("create", "-c", "/a/box").exit_code == 0
@@ -86,7 +86,7 @@ def test_a_tree_is_made_shown_and_deleted(ask):
     ],
     ids=str,
 )
-def test_refusals_say_why_and_have_codes(ask, words, code, said):
+def test_errors_have_message_and_exit_code(ask, words, code, said):
     assert ask("create", "/a").exit_code == ask("create", "/fixed").exit_code == 0
     assert ask("acl", "/fixed", "world:anyone:r").exit_code == 0
     found = ask(*words)
@@ -95,7 +95,7 @@ def test_refusals_say_why_and_have_codes(ask, words, code, said):
     assert found.stderr.count("\n") == 1
 
 
-def test_a_shell_completes_commands_options_and_paths(ask, place, request):
+def test_shell_completion_of_commands_options_and_paths(ask, place, request):
     assert ask("create", "/colour").exit_code == 0
     hosts = f"{place.hosts}/{abs(hash(request.node.name))}"
     for words, found in {
@@ -108,7 +108,7 @@ def test_a_shell_completes_commands_options_and_paths(ask, place, request):
         assert done.stdout.split() == [found]
 
 
-def test_identities_come_from_a_file(ask, tmp_path):
+def test_auth_file_provides_digest_credentials(ask, tmp_path):
     file = tmp_path / "auth"
     file.write_text("digest:ann:secret\n")
     assert ask("create", "/mine").exit_code == 0
@@ -122,7 +122,7 @@ def test_identities_come_from_a_file(ask, tmp_path):
         assert ask("get", "/mine", "--auth-file", str(file)).exit_code == 2
 
 
-def test_a_password_for_sasl_comes_from_the_same_file(tmp_path):
+def test_auth_file_provides_sasl_password(tmp_path):
     file = tmp_path / "auth"
     settings = {"auth": {"required_schemes": ["sasl"], "sasl_users": {"ann": "a secret"}}}
     with ZooKeeper(settings=settings) as zookeeper:
@@ -134,12 +134,12 @@ def test_a_password_for_sasl_comes_from_the_same_file(tmp_path):
             assert CliRunner().invoke(cli.app, [*get, "--auth-file", str(file)]).exit_code == code
 
 
-def test_a_chroot_that_is_missing_is_named(place):
+def test_missing_chroot_is_reported(place):
     found = CliRunner().invoke(cli.app, ["get", "/", "--hosts", f"{place.hosts}/missing"])
     assert (found.exit_code, found.stderr) == (5, "trioquorum: there is no znode / below /missing\n")
 
 
-def test_nothing_steers_a_terminal():
+def test_control_characters_are_escaped():
     assert znodes.readable("a\n\tb\x1b[31m\u202e".encode()) == "a\n\tb\\x1b[31m\\u202e"
     assert znodes.readable(b"\xff\x00abc" + bytes(12)).splitlines() == [
         "00000000  ff 00 61 62 63 00 00 00 00 00 00 00 00 00 00 00  ..abc...........",

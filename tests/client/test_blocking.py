@@ -38,14 +38,14 @@ def public(kind):
     return {name for name in dir(kind) if not name.startswith("_")}
 
 
-def test_every_call_is_there():
+def test_blocking_client_mirrors_async_api():
     assert public(async_client.Client) - public(blocking.Client) == TASKS_ONLY
 
 
 @pytest.mark.parametrize(
     "name", [name for name, kind in vars(recipes).items() if inspect.isclass(kind) and hasattr(blocking, name)]
 )
-def test_recipes_take_the_same_arguments(name):
+def test_recipe_signatures_match_async_api(name):
     theirs, ours = getattr(recipes, name), getattr(blocking, name)
     for call in public(theirs) & public(ours):
         if inspect.isfunction(getattr(theirs, call)) and call != "changed" and call != "wait":
@@ -53,12 +53,12 @@ def test_recipes_take_the_same_arguments(name):
             assert list(inspect.signature(getattr(ours, call)).parameters) == expected, call
 
 
-def test_every_recipe_is_there():
+def test_every_recipe_has_blocking_version():
     values = {"Node", "Place", "Contender"}
     assert {name for name, kind in vars(recipes).items() if inspect.isclass(kind)} - values <= public(blocking)
 
 
-def test_calls(client):
+def test_basic_operations(client):
     assert client.create("/a/b", b"1", parents=True) == "/a/b"
     assert client.get("/a/b")[0] == b"1"
     assert client.exists("/none") is None
@@ -91,7 +91,7 @@ def test_many_threads_share_one_session(client):
     assert counter.value() == 80
 
 
-def test_a_watcher_may_wait_and_make_calls(client):
+def test_watcher_can_make_blocking_calls(client):
     seen, told = [], threading.Event()
 
     def watcher(event):
@@ -107,7 +107,7 @@ def test_a_watcher_may_wait_and_make_calls(client):
     assert seen == [("/a", b"2")]
 
 
-def test_a_watcher_that_was_forgotten(client):
+def test_forgotten_watcher_is_not_called(client):
     seen = []
     client.create("/a")
     client.get("/a", watch=seen.append)
@@ -116,7 +116,7 @@ def test_a_watcher_that_was_forgotten(client):
     assert seen == []
 
 
-def test_a_lock_has_one_holder_and_a_limit(client):
+def test_lock_is_exclusive_and_acquire_times_out(client):
     lock = blocking.Lock(client, "/lock")
     with lock.held(timeout=SOON_S) as mine:
         assert mine.token > 0
@@ -127,7 +127,7 @@ def test_a_lock_has_one_holder_and_a_limit(client):
         pass
 
 
-def test_a_lock_that_is_lost_says_so(zookeeper, client):
+def test_lock_reports_loss_on_session_expiry(zookeeper, client):
     with pytest.raises(RequestFailed) as ended, blocking.Lock(client, "/lock").held() as mine:  # noqa: PT012
         zookeeper.expire(client.session)
         end = time.monotonic() + SOON_S
@@ -151,7 +151,7 @@ def wait_for_another_lock(client, place):
 @pytest.mark.parametrize(
     "wait", [wait_for_an_opening, wait_for_another_lock, lambda client, place: place.sleep(SOON_S)]
 )
-def test_who_lost_a_lock_asks_for_nothing_more(zookeeper, client, wait):
+def test_requests_fail_after_lock_is_lost(zookeeper, client, wait):
     blocking.Barrier(client, "/closed").close()
     with blocking.Client(f"{zookeeper.hosts}{client.chroot}") as other, blocking.Lock(other, "/other").held():
         session = client.session
@@ -168,7 +168,7 @@ def test_who_lost_a_lock_asks_for_nothing_more(zookeeper, client, wait):
         assert len(blocking.Lock(client, "/other").contenders()) == 1
 
 
-def test_work_that_fails_says_why(client):
+def test_election_propagates_leader_exception(client):
     def lead(place):
         raise ZeroDivisionError
 
@@ -177,7 +177,7 @@ def test_work_that_fails_says_why(client):
     assert blocking.Election(client, "/election").leader() is None
 
 
-def test_an_entry_whose_taker_fails_comes_back(client):
+def test_queue_entry_is_requeued_when_consumer_fails(client):
     queue = blocking.Queue(client, "/queue")
     queue.put(b"job")
     with pytest.raises(ZeroDivisionError), queue.taken():
@@ -187,7 +187,7 @@ def test_an_entry_whose_taker_fails_comes_back(client):
     assert queue.size() == 0
 
 
-def test_work_of_a_leader_runs_in_a_thread(client):
+def test_leader_function_runs_in_separate_thread(client):
     def lead(place):
         client.create("/led", b"%d" % place.token)
         return threading.current_thread().name
@@ -196,7 +196,7 @@ def test_work_of_a_leader_runs_in_a_thread(client):
     assert int(client.get("/led")[0]) > 0
 
 
-def test_a_copy_follows(client):
+def test_tree_cache_tracks_changes(client):
     with blocking.TreeCache(client, "/").kept() as tree:
         client.create("/a", b"1")
         while tree.get("/a") is None:
@@ -206,7 +206,7 @@ def test_a_copy_follows(client):
         assert not tree.changed(0.01)
 
 
-def test_who_leads(client):
+def test_election_reports_leader(client):
     election = blocking.Election(client, "/election")
     with election.standing(b"me") as candidacy:
         while not candidacy.leads:
@@ -214,7 +214,7 @@ def test_who_leads(client):
         assert election.leader().name == "me"
 
 
-def test_closing_ends_those_who_wait(zookeeper):
+def test_close_unblocks_waiting_threads(zookeeper):
     client = blocking.Client(zookeeper.hosts).start()
     ended = []
 
@@ -237,7 +237,7 @@ def test_closing_ends_those_who_wait(zookeeper):
         client.get("/")
 
 
-def test_ctrl_c_takes_back_what_was_waited_for(zookeeper, client):
+def test_ctrl_c_cancels_lock_acquisition(zookeeper, client):
     with blocking.Client(zookeeper.hosts + client.chroot) as other, blocking.Lock(other, "/lock").held():
         timer = threading.Timer(0.2, signal.pthread_kill, (threading.get_ident(), signal.SIGINT))
         timer.start()
@@ -247,7 +247,7 @@ def test_ctrl_c_takes_back_what_was_waited_for(zookeeper, client):
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
-def test_a_forked_child_has_a_session_of_its_own(client):
+def test_forked_child_gets_new_session(client):
     client.create("/mine", ephemeral=True)
     reading, writing = os.pipe()
     child = os.fork()

@@ -121,7 +121,7 @@ def turns():
 # Locks
 
 
-def test_those_who_wait_get_a_lock_in_their_order(client):
+def test_lock_is_granted_in_fifo_order(client):
     lock = Lock(client, "/lock")
     waiting = [f"contender{number}" for number in range(5)]
     with turns() as each:
@@ -140,7 +140,7 @@ def test_those_who_wait_get_a_lock_in_their_order(client):
         assert each.order == order
 
 
-def test_the_next_one_gets_a_lock_whose_session_has_expired(zookeeper, client, other):
+def test_lock_passes_to_next_waiter_on_session_expiry(zookeeper, client, other):
     with turns() as each:
         with pytest.raises(RequestFailed) as ended, Lock(client, "/lock").held(b"first") as first:  # noqa: PT012
             each.add("next", Lock(other, "/lock").held)
@@ -150,7 +150,7 @@ def test_the_next_one_gets_a_lock_whose_session_has_expired(zookeeper, client, o
         assert ended.value.code is Code.SESSIONEXPIRED
 
 
-def test_who_only_tries_leaves_nothing(client):
+def test_failed_try_lock_leaves_no_node(client):
     lock = Lock(client, "/lock")
     with lock.held(b"one"):
         assert not is_free(Lock(client, "/lock").held)
@@ -158,7 +158,7 @@ def test_who_only_tries_leaves_nothing(client):
     assert is_free(lock.held)
 
 
-def test_who_gives_up_is_no_contender(client, other):
+def test_closed_client_is_removed_from_contenders(client, other):
     with Lock(client, "/lock").held(b"one"), ThreadPoolExecutor() as threads:
         waits = threads.submit(Lock(other, "/lock").held(b"two").__enter__)
         until(lambda: len(Lock(client, "/lock").contenders()) == 2)
@@ -167,7 +167,7 @@ def test_who_gives_up_is_no_contender(client, other):
         assert names(Lock(client, "/lock").contenders()) == ["one"]
 
 
-def test_a_thread_does_not_wait_for_itself(client):
+def test_reentrant_acquire_raises_instead_of_deadlocking(client):
     with Lock(client, "/lock").held(), Semaphore(client, "/s", 1).held():
         with pytest.raises(TimedOut), Lock(client, "/lock").held(timeout=0.05):
             raise AssertionError
@@ -178,7 +178,7 @@ def test_a_thread_does_not_wait_for_itself(client):
     assert is_free(Lock(client, "/lock").held)
 
 
-def test_one_of_many_that_try_gets_it(client):
+def test_exactly_one_concurrent_try_lock_succeeds(client):
     lock = Lock(client, "/lock")
     tried = threading.Barrier(MANY)
 
@@ -196,7 +196,7 @@ def test_one_of_many_that_try_gets_it(client):
 
 
 @pytest.mark.parametrize("path", ["/lock", "/semaphore"])
-def test_many_threads_hold_it_one_after_the_other(client, path):
+def test_mutual_exclusion_across_threads(client, path):
     held = Lock(client, path).held if path == "/lock" else Semaphore(client, path, 1).held
     start, inside, most = threading.Barrier(MANY), [], []
 
@@ -213,7 +213,7 @@ def test_many_threads_hold_it_one_after_the_other(client, path):
     assert most == [1] * MANY
 
 
-def test_nodes_that_are_no_contenders_are_passed_over(client):
+def test_lock_ignores_non_contender_nodes(client):
     client.create("/lock/hello", parents=True)
     client.create("/lock/world-0000000000")
     assert is_free(Lock(client, "/lock").held)
@@ -223,7 +223,7 @@ def test_nodes_that_are_no_contenders_are_passed_over(client):
     assert is_free(Lock(client, "/lock").held)
 
 
-def test_readers_share_and_writers_do_not(client, other):
+def test_read_lock_is_shared_and_write_lock_is_exclusive(client, other):
     ours, theirs = ReadWriteLock(client, "/rw"), ReadWriteLock(other, "/rw")
     with ours.reading():
         assert is_free(theirs.reading)
@@ -234,7 +234,7 @@ def test_readers_share_and_writers_do_not(client, other):
     assert is_free(theirs.writing)
 
 
-def test_a_reader_and_a_writer_take_turns(client):
+def test_read_write_lock_is_granted_in_order(client):
     lock = ReadWriteLock(client, "/rw")
     with turns() as each:
         with lock.writing(b"first"):
@@ -251,7 +251,7 @@ def test_a_reader_and_a_writer_take_turns(client):
 # Semaphores
 
 
-def test_there_are_as_many_holders_as_leases(client):
+def test_semaphore_limits_holders(client):
     semaphore = Semaphore(client, "/s", 2)
     with semaphore.held(b"one"):
         with semaphore.held(b"two"):
@@ -262,7 +262,7 @@ def test_there_are_as_many_holders_as_leases(client):
     assert semaphore.holders() == []
 
 
-def test_a_lease_of_an_expired_session_is_free(zookeeper, client, other):
+def test_semaphore_lease_is_released_on_session_expiry(zookeeper, client, other):
     with turns() as each, pytest.raises(RequestFailed), Semaphore(client, "/s", 1).held(b"first") as first:  # noqa: PT012
         each.add("next", Semaphore(other, "/s", 1).held)
         time.sleep(0.05)
@@ -271,14 +271,14 @@ def test_a_lease_of_an_expired_session_is_free(zookeeper, client, other):
         until(lambda: each.order == ["next"] and first.lost)
 
 
-def test_a_number_of_leases_that_kazoo_wrote_is_the_limit(client):
+def test_semaphore_honors_kazoo_max_leases(client):
     client.create("/s", b"1")
     with pytest.raises(ValueError, match="1 leases, not of 2"), Semaphore(client, "/s", 2).held():
         raise AssertionError
     assert is_free(Semaphore(client, "/s", 1).held)
 
 
-def test_other_data_is_no_number_of_leases(client, other):
+def test_semaphore_ignores_non_numeric_data(client, other):
     client.create("/s", b"a$")
     with Semaphore(client, "/s", 1).held():
         assert is_free(Semaphore(other, "/s", 2).held)
@@ -287,7 +287,7 @@ def test_other_data_is_no_number_of_leases(client, other):
 # Elections
 
 
-def test_one_candidate_leads_after_the_other(zookeeper, client):
+def test_election_candidates_lead_in_order(zookeeper, client):
     led, end = [], {name: threading.Event() for name in "abc"}
     election = Election(client, "/e")
 
@@ -325,7 +325,7 @@ def test_one_candidate_leads_after_the_other(zookeeper, client):
         assert isinstance(again.exception(SOON_S), ZeroDivisionError)
 
 
-def test_work_that_is_no_function_is_refused_at_once(client):
+def test_election_rejects_non_callable(client):
     with Election(client, "/e").leading(), pytest.raises(TypeError, match="not 'lead'"):
         Election(client, "/e").run("lead")
 
@@ -333,7 +333,7 @@ def test_work_that_is_no_function_is_refused_at_once(client):
 # Barriers
 
 
-def test_a_barrier(client):
+def test_barrier_blocks_until_opened(client):
     barrier = Barrier(client, "/some/path")
     assert barrier.wait()
     barrier.open()  # It was.
@@ -344,7 +344,7 @@ def test_a_barrier(client):
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_all_enter_and_leave_together(client, count):
+def test_double_barrier_synchronizes_entry_and_exit(client, count):
     order = []
 
     def meet(number):
@@ -361,7 +361,7 @@ def test_all_enter_and_leave_together(client, count):
     assert order[-count:] == ["out"] * count
 
 
-def test_a_barrier_that_cannot_be_made_says_so(client):
+def test_double_barrier_propagates_create_error(client):
     client.create("/some", ephemeral=True)
     with pytest.raises(RequestFailed) as refused, DoubleBarrier(client, "/some/path", 1).together():
         raise AssertionError
@@ -371,7 +371,7 @@ def test_a_barrier_that_cannot_be_made_says_so(client):
 # Members
 
 
-def test_members_come_and_go(client):
+def test_members_join_and_leave(client):
     members = Members(client, "/party")
     assert members.present() == []
     present = []
@@ -383,7 +383,7 @@ def test_members_come_and_go(client):
     assert members.present() == []
 
 
-def test_a_member_whose_node_is_gone_leaves_all_the_same(client):
+def test_leave_tolerates_deleted_member_node(client):
     with Members(client, "/party").joined(b"p"):
         (node,) = client.get_children("/party")
         client.delete(f"/party/{node}")
@@ -394,7 +394,7 @@ def test_a_member_whose_node_is_gone_leaves_all_the_same(client):
 
 
 @pytest.mark.parametrize("entry", [{}, "text", 5, [1]])
-def test_entries_are_bytes(client, entry):
+def test_queue_rejects_non_bytes_entries(client, entry):
     queue = Queue(client, "/q")
     with pytest.raises(TypeError):
         queue.put(entry)
@@ -406,7 +406,7 @@ def test_entries_are_bytes(client, entry):
 @pytest.mark.parametrize(
     ("priority", "error"), [(b"100", TypeError), (10.0, TypeError), (-1, ValueError), (1000, ValueError)]
 )
-def test_a_priority_is_a_small_number(client, priority, error):
+def test_queue_rejects_invalid_priority(client, priority, error):
     with pytest.raises(error):
         Queue(client, "/q").put(b"one", priority=priority)
     with pytest.raises(error):
@@ -418,14 +418,14 @@ def take(queue, timeout=SOON_S):
         return entry
 
 
-def test_an_empty_queue(client):
+def test_take_from_empty_queue_times_out(client):
     queue = Queue(client, "/q")
     assert queue.size() == 0
     with pytest.raises(TimedOut):
         take(queue, 0)
 
 
-def test_entries_come_in_their_order(client):
+def test_queue_orders_by_priority_then_fifo(client):
     queue = Queue(client, "/q")
     queue.put(b"four", priority=101)
     queue.put(b"one", priority=0)
@@ -438,7 +438,7 @@ def test_entries_come_in_their_order(client):
     assert queue.size() == 0
 
 
-def test_an_entry_has_one_taker(client):
+def test_queue_entry_goes_to_one_consumer(client):
     queue, looked = Queue(client, "/q"), threading.Barrier(3)
     queue.put(b"one")
 
@@ -458,7 +458,7 @@ def test_an_entry_has_one_taker(client):
 # Counters
 
 
-def test_whole_numbers(client):
+def test_integer_counter(client):
     counter = Counter(client, "/n")
     assert counter.value() == 0
     assert [counter.add(change) for change in (2, 1, -3, -1)] == [2, 3, 0, -1]
@@ -468,7 +468,7 @@ def test_whole_numbers(client):
     assert counter.value() == -1
 
 
-def test_numbers_with_a_fraction(client):
+def test_float_counter(client):
     counter = Counter(client, "/n", default=0.0)
     assert counter.value() == 0.0
     assert counter.add(2.1) == 2.1
@@ -484,7 +484,7 @@ def write_lease(client, **changes):
     client.create("/lease/lease_holder", json.dumps(lease | changes).encode(), parents=True)
 
 
-def test_a_lease_is_its_holders_until_it_ends(client, other):
+def test_timed_lease_is_exclusive_and_renewable(client, other):
     write_lease(client)
     assert TimedLease(client, "/lease").take("one", 60)
     assert TimedLease(client, "/lease").take("one", 60)
@@ -493,12 +493,12 @@ def test_a_lease_is_its_holders_until_it_ends(client, other):
     assert TimedLease(other, "/lease").holder() == "one"
 
 
-def test_a_lease_that_a_later_version_wrote_stays(client):
+def test_timed_lease_with_newer_format_is_not_taken(client):
     write_lease(client, version=2)
     assert not TimedLease(client, "/lease").take("one", 60)
 
 
-def test_several_leases_for_one_task(client):
+def test_multiple_timed_leases_limit_holders(client):
     def take_any(holder):
         return any(TimedLease(client, f"/lease/{number}").take(holder, 60) for number in range(2))
 
@@ -534,7 +534,7 @@ def partitions(zookeeper, client, items):
         yield working, join, twice
 
 
-def test_a_set_is_divided_anew_when_members_come_and_go(zookeeper, client):
+def test_partitioner_rebalances_on_membership_change(zookeeper, client):
     with partitions(zookeeper, client, "abc") as (working, join, twice):
         join("0")
         until(lambda: working == {"0": {"a", "b", "c"}})
@@ -547,14 +547,14 @@ def test_a_set_is_divided_anew_when_members_come_and_go(zookeeper, client):
         assert twice == []
 
 
-def test_more_members_than_items(zookeeper, client):
+def test_partitioner_with_more_members_than_items(zookeeper, client):
     with partitions(zookeeper, client, "a") as (working, join, _):
         join("0")
         join("1")
         until(lambda: working == {"0": {"a"}, "1": set()})
 
 
-def test_an_expired_member_takes_part_again(zookeeper, client):
+def test_partitioner_member_rejoins_after_session_expiry(zookeeper, client):
     with partitions(zookeeper, client, "abc") as (working, join, _):
         join("0")
         second = join("1")
@@ -567,7 +567,7 @@ def test_an_expired_member_takes_part_again(zookeeper, client):
 # Watches that last
 
 
-def test_data_is_followed(zookeeper, client):
+def test_node_cache_tracks_data(zookeeper, client):
     told = []
     with NodeCache(client, "/node", on_change=lambda path, node: told.append(node and node.data)).kept() as copy:
         assert copy.get("/node") is None
@@ -584,7 +584,7 @@ def test_data_is_followed(zookeeper, client):
     assert told == [b"blah", None, b"again", None, b"fred"]
 
 
-def test_children_are_followed(zookeeper, client):
+def test_children_cache_tracks_children(zookeeper, client):
     client.create("/node")
     with ChildrenCache(client, "/node").kept() as copy:
         assert copy.children("/node") == []
@@ -606,7 +606,7 @@ class Listener(list):
         self.append(args)
 
 
-def test_any_function_can_be_told(client):
+def test_callable_objects_work_as_callbacks(client):
     client.create("/node")
     cached, watching = Listener(), Listener()
     with NodeCache(client, "/node", on_change=cached).kept():
@@ -615,7 +615,7 @@ def test_any_function_can_be_told(client):
         until(lambda: len(cached) == 2 and len(watching) == 1)
 
 
-def test_a_function_that_fails_stops_nothing(client, caplog):
+def test_callback_exception_does_not_stop_cache(client, caplog):
     told = []
 
     def fail(path, node):
@@ -629,7 +629,7 @@ def test_a_function_that_fails_stops_nothing(client, caplog):
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_a_tree_is_followed(client):
+def test_tree_cache_tracks_subtree(client):
     with TreeCache(client, "/tree").kept() as tree:
         assert tree.nodes == {}
         client.create("/tree/foo/bar/baz", b"@", parents=True)
@@ -649,7 +649,7 @@ def test_a_tree_is_followed(client):
 # Trying again
 
 
-def test_a_call_is_repeated_until_its_outcome_is_known(client):
+def test_retry_repeats_only_on_transient_errors(client):
     outcomes = [Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT]
     asked = []
 

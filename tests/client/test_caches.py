@@ -47,7 +47,7 @@ async def become_equal(client, tree, path="/t"):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_tree_is_followed_while_leaders_die(seed):
+def test_tree_cache_converges_across_leader_crashes(seed):
     async def scene(ensemble, clients):
         until_s = trio.current_time() + 15
         told = {}
@@ -67,7 +67,7 @@ def test_a_tree_is_followed_while_leaders_die(seed):
 
 
 @pytest.mark.realtime
-def test_a_copy_goes_on_in_the_next_session(backend, place):
+def test_cache_survives_session_expiry(backend, place):
     async def scene(client: Client) -> None:
         async with TreeCache(client, "/").kept() as tree:
             await anyio.to_thread.run_sync(place.expire, client)
@@ -82,7 +82,7 @@ def test_a_copy_goes_on_in_the_next_session(backend, place):
 
 
 @pytest.mark.realtime
-def test_the_copy_of_one_session_ends_with_it(backend, place):
+def test_session_bound_cache_fails_on_expiry(backend, place):
     async def scene(client: Client) -> None:
         async with TreeCache(client.this_session(), "/").kept() as tree:
             assert "/" in tree.nodes
@@ -95,7 +95,7 @@ def test_the_copy_of_one_session_ends_with_it(backend, place):
 
 
 @pytest.mark.realtime
-def test_a_copy_of_what_is_not_there_yet(backend, place):
+def test_cache_of_missing_path_tracks_creation(backend, place):
     async def scene(client: Client) -> None:
         async with TreeCache(client, "/a").kept() as tree, ChildrenCache(client, "/").kept() as children:
             assert not tree.nodes
@@ -117,7 +117,7 @@ def test_a_copy_of_what_is_not_there_yet(backend, place):
 
 
 @pytest.mark.realtime
-def test_two_copies_of_one_path_do_not_end_each_other(backend, place):
+def test_caches_of_same_path_are_independent(backend, place):
     async def scene(client: Client) -> None:
         async with TreeCache(client, "/").kept() as first:
             async with TreeCache(client, "/").kept():

@@ -51,17 +51,17 @@ def lock(client: Client, path: str):
 
 @pytest.mark.parametrize("way", WAYS, ids=str)
 @pytest.mark.parametrize("name", SCENES)
-def test_nothing_is_left_wherever_it_is_cancelled(way, name, zookeeper):
+def test_cancellation_at_any_point_releases_resources(way, name, zookeeper):
     cancel_everywhere(way, zookeeper, SCENES[name])
 
 
 @pytest.mark.parametrize("away", [False, True], ids=["there", "away"])
 @pytest.mark.parametrize("way", WAYS, ids=str)
-def test_nothing_is_left_when_it_is_cancelled_once_more(way, away, zookeeper):
+def test_repeated_cancellation_releases_resources(way, away, zookeeper):
     cancel_twice(way, zookeeper, lock, away=away)
 
 
-def test_a_program_ends_though_a_task_of_its_own_holds_something(zookeeper):
+def test_asyncio_shutdown_releases_lock_held_by_background_task(zookeeper):
     """asyncio cancels all tasks then, also those of the client."""
 
     async def main() -> None:
@@ -84,7 +84,7 @@ def test_a_program_ends_though_a_task_of_its_own_holds_something(zookeeper):
     assert not held(zookeeper)
 
 
-def test_ctrl_c_gives_back_what_is_held(zookeeper):
+def test_ctrl_c_releases_lock(zookeeper):
     async def main() -> None:
         connecting = connect_tcp(zookeeper.hosts, session_timeout_ms=SESSION_MS)
         async with connecting as client, Lock(client, "/lock").held():
@@ -185,7 +185,7 @@ class Turns:
 
 @pytest.mark.parametrize("way", WAYS, ids=str)
 @pytest.mark.parametrize("name", RECIPE_SCENES)
-def test_nothing_is_held_wherever_a_recipe_is_cancelled(way, name, zookeeper):
+def test_recipe_cancellation_at_any_point_releases_resources(way, name, zookeeper):
     async def main() -> None:
         async with connect_tcp(zookeeper.hosts, session_timeout_ms=SESSION_MS) as client:
             await Turns(way, client, name).all()
@@ -195,7 +195,7 @@ def test_nothing_is_held_wherever_a_recipe_is_cancelled(way, name, zookeeper):
 
 
 @pytest.mark.parametrize("way", WAYS, ids=str)
-def test_without_a_server_control_comes_back(way, zookeeper):
+def test_cancellation_is_prompt_when_server_is_down(way, zookeeper):
     """However many blocks are nested; the session lasts far longer than this may take."""
     ready, ended = [], []
 

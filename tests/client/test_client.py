@@ -22,7 +22,7 @@ async def code_of(call):
     return failed.value.code
 
 
-def test_nodes_of_every_kind(backend, place):
+def test_create_all_node_types(backend, place):
     async def scene(client: Client) -> None:
         assert await client.create("/plain", b"1") == "/plain"
         assert (await client.create("/n-", sequence=True)).startswith("/n-00000")
@@ -40,7 +40,7 @@ def test_nodes_of_every_kind(backend, place):
     use(backend, place, scene)
 
 
-def test_data_versions_and_children(backend, place):
+def test_set_checks_version_and_get_children_lists_names(backend, place):
     async def scene(client: Client) -> None:
         await client.ensure("/a/b/c")
         await client.ensure("/a/b/c")
@@ -58,7 +58,7 @@ def test_data_versions_and_children(backend, place):
     use(backend, place, scene)
 
 
-def test_whole_branches(backend, place):
+def test_create_with_parents_and_recursive_delete(backend, place):
     """Created with their parents, and deleted with all below."""
 
     async def scene(client: Client) -> None:
@@ -77,7 +77,7 @@ def test_whole_branches(backend, place):
     use(backend, place, scene)
 
 
-def test_many_at_once(backend, place):
+def test_multi_and_multi_read(backend, place):
     async def scene(client: Client) -> None:
         made = await client.transaction().create("/a", b"1").create("/a/b-", sequence=True).check("/a", 0).commit()
         assert made == ["/a", "/a/b-0000000000", None]
@@ -101,7 +101,7 @@ def test_many_at_once(backend, place):
     use(backend, place, scene)
 
 
-def test_who_may_do_what(backend, place):
+def test_acls_and_authentication(backend, place):
     async def scene(client: Client) -> None:
         await client.create("/a")
         assert (await client.get_acl("/a"))[0] == list(OPEN_ACL)
@@ -113,7 +113,7 @@ def test_who_may_do_what(backend, place):
     use(backend, place, scene)
 
 
-def test_watches_are_told_paths_of_the_chroot(backend, place):
+def test_watch_event_paths_are_relative_to_chroot(backend, place):
     async def scene(client: Client) -> None:
         once, always, below, others = [], [], [], []
         await client.exists("/a", once.append)
@@ -138,7 +138,7 @@ def test_watches_are_told_paths_of_the_chroot(backend, place):
     use(backend, place, scene)
 
 
-def test_watches_of_reads_can_be_given_up(backend, place):
+def test_remove_data_and_child_watches(backend, place):
     async def scene(client: Client) -> None:
         told = []
         await client.create("/a")
@@ -154,7 +154,7 @@ def test_watches_of_reads_can_be_given_up(backend, place):
     use(backend, place, scene)
 
 
-def test_a_chroot_is_left_by_no_path(backend, place):
+def test_paths_cannot_escape_chroot(backend, place):
     async def scene(client: Client) -> None:
         assert await client.create("/", sequence=True) == "/0000000000"
         for path in ("", "a", "../a"):
@@ -171,7 +171,7 @@ def test_a_chroot_is_left_by_no_path(backend, place):
     use(backend, place, scene)
 
 
-def test_states_are_told_to_who_listens(backend, place):
+def test_listener_receives_state_changes(backend, place):
     heard = []
 
     async def main() -> None:
@@ -185,7 +185,7 @@ def test_states_are_told_to_who_listens(backend, place):
 
 
 @pytest.mark.parametrize("hosts", ["a:1//b", "a:1/b//c", "/b", "a,,b/c"])
-def test_a_connect_string_has_one_chroot_at_its_end(hosts):
+def test_connect_string_allows_only_trailing_chroot(hosts):
     with pytest.raises(ConfigError):
         connect_tcp(hosts)
     assert parse_hosts("a:1,b") == [("a", 1), ("b", 2181)]

@@ -75,7 +75,7 @@ def submitted(core: Core, *requests: Request[Any]) -> None:
     core.pop_output()
 
 
-def test_replies_match_in_order_and_a_stranger_breaks_the_connection() -> None:
+def test_replies_match_in_order_and_unexpected_xid_is_protocol_error() -> None:
     core = connected()
     first, second = read("/a"), read("/b")
     submitted(core, first, second)
@@ -86,7 +86,7 @@ def test_replies_match_in_order_and_a_stranger_breaks_the_connection() -> None:
     assert (first.error, second.error) == (None, Code.CONNECTIONLOSS)
 
 
-def test_effects_in_front_of_a_broken_frame_stand() -> None:
+def test_effects_before_malformed_frame_are_delivered() -> None:
     core = connected()
     first, second = read("/a"), Request(Op.EXISTS, b"", StatResponse.decode_from)
     submitted(core, first, second)
@@ -97,7 +97,7 @@ def test_effects_in_front_of_a_broken_frame_stand() -> None:
     assert core.connection_lost()[0] is second
 
 
-def test_a_reply_must_not_read_into_the_next_frame() -> None:
+def test_truncated_reply_does_not_read_into_next_frame() -> None:
     core = connected()
     submitted(core, Request(Op.EXISTS, b"", StatResponse.decode_from), read("/b"))
     body = StatResponse(stat()).encode()
@@ -119,13 +119,13 @@ def test_a_reply_must_not_read_into_the_next_frame() -> None:
         pytest.param(event_frame(9, "/a", -1), id="unknown event"),
     ],
 )
-def test_what_no_server_may_send(frame: bytes) -> None:
+def test_invalid_server_frames_are_rejected(frame: bytes) -> None:
     with pytest.raises(PeerProtocolError):
         list(connected().feed(frame))
 
 
 @given(st.binary(max_size=200))
-def test_hostile_bytes_never_do_anything_else(data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_protocol_error(data: bytes) -> None:
     core = connected()
     submitted(core, read("/a", print), Request(Op.EXISTS, b"", StatResponse.decode_from))
     try:
@@ -136,7 +136,7 @@ def test_hostile_bytes_never_do_anything_else(data: bytes) -> None:
     assert len(core.connection_lost()) <= 3
 
 
-def test_handshake_answer_of_a_read_only_server_is_no_session() -> None:
+def test_not_read_only_reply_does_not_establish_session() -> None:
     core = Core(10_000)
     core.hello()
     with pytest.raises(PeerProtocolError):
@@ -144,7 +144,7 @@ def test_handshake_answer_of_a_read_only_server_is_no_session() -> None:
     assert core.state is State.CONNECTING
 
 
-def test_nothing_of_a_connection_survives_it() -> None:
+def test_connection_loss_resets_buffers() -> None:
     core = connected()
     core.submit(read("/a"))
     list(core.feed(reply_frame(1)[:7]))
@@ -154,7 +154,7 @@ def test_nothing_of_a_connection_survives_it() -> None:
     assert list(core.feed(welcome())) == [StateChanged(State.CONNECTED)]
 
 
-def test_each_watch_is_told_once_by_the_event_of_its_table() -> None:
+def test_watch_fires_once_on_matching_event_type() -> None:
     core = connected()
     submitted(
         core,
@@ -180,7 +180,7 @@ def test_each_watch_is_told_once_by_the_event_of_its_table() -> None:
     assert told(created, "/gone") == [fired(created, "/gone")]
 
 
-def test_a_deletion_tells_a_watcher_of_several_tables_once() -> None:
+def test_delete_notifies_watcher_of_multiple_tables_once() -> None:
     core = connected()
     submitted(core, read("/d", "w"), read("/d", "w", Op.GET_CHILDREN), read("/d", "w", Op.EXISTS))
     list(core.feed(b"".join(reply_frame(xid) for xid in (1, 2, 3))))
@@ -188,7 +188,7 @@ def test_a_deletion_tells_a_watcher_of_several_tables_once() -> None:
     assert list(core.feed(event_frame(deleted, "/d", -1))) == [fired(deleted, "/d", "w")]
 
 
-def test_an_abandoned_request_sets_no_watch() -> None:
+def test_abandoned_request_sets_no_watch() -> None:
     core = connected()
     request = read("/d", "w")
     submitted(core, request)
@@ -197,7 +197,7 @@ def test_an_abandoned_request_sets_no_watch() -> None:
     assert list(core.feed(event_frame(EventType.NODE_DELETED, "/d", -1))) == [fired(EventType.NODE_DELETED, "/d")]
 
 
-def test_reconnect_shows_the_session_identities_and_watches_in_this_order() -> None:
+def test_reconnect_sends_session_then_auth_then_watches() -> None:
     core = connected()
     auth = Request(Op.AUTH, b"who", nothing)
     submitted(core, auth, auth, read("/d", "w"), read("/e", "w", Op.EXISTS), read("/c", "w", Op.GET_CHILDREN))
@@ -220,7 +220,7 @@ def test_reconnect_shows_the_session_identities_and_watches_in_this_order() -> N
     assert core.last_zxid == 12
 
 
-def test_events_do_not_move_the_zxid_that_watches_are_set_again_from() -> None:
+def test_watch_events_do_not_advance_last_zxid() -> None:
     """A second event of the same transaction may still be on its way when the connection breaks."""
     core = connected()
     submitted(core, read("/d", "w"))
@@ -230,7 +230,7 @@ def test_events_do_not_move_the_zxid_that_watches_are_set_again_from() -> None:
     assert core.last_zxid == 7
 
 
-def test_watches_set_again_in_pieces_move_the_zxid_at_the_last_of_them() -> None:
+def test_last_zxid_advances_only_after_final_set_watches_batch() -> None:
     """The connection may break in front of what the others have to tell."""
     core = connected()
     paths = [f"/{letter}".ljust(SET_WATCHES_BYTES_MAX // 2 + 1, "x") for letter in "ab"]
@@ -245,7 +245,7 @@ def test_watches_set_again_in_pieces_move_the_zxid_at_the_last_of_them() -> None
 
 
 @given(st.lists(st.integers(1, 40_000) | st.just(SET_WATCHES_BYTES_MAX + 1), max_size=12))
-def test_many_watches_are_set_again_in_pieces(lengths: list[int]) -> None:
+def test_set_watches_is_split_into_batches(lengths: list[int]) -> None:
     watches = Watches()
     paths = {f"/{i}".ljust(length, "x") for i, length in enumerate(lengths)}
     for path in paths:
@@ -266,7 +266,7 @@ def lasting(path: str, watcher: Any, *, recursive: bool = False) -> Request[None
     return Request(Op.ADD_WATCH, b"", nothing, (Table.RECURSIVE if recursive else Table.PERSISTENT, path, watcher))
 
 
-def test_lasting_watches_are_told_again_and_again() -> None:
+def test_persistent_watches_fire_repeatedly() -> None:
     core = connected()
     submitted(core, lasting("/a", "p"), lasting("/", "r", recursive=True), read("/a", "once"))
     list(core.feed(b"".join(reply_frame(xid) for xid in (1, 2, 3))))
@@ -283,7 +283,7 @@ def test_lasting_watches_are_told_again_and_again() -> None:
 
 
 @pytest.mark.parametrize("waited_for", [True, False])
-def test_a_removed_watch_is_forgotten_when_its_server_says_so(waited_for: bool) -> None:
+def test_watch_is_removed_after_server_confirms(waited_for: bool) -> None:
     core = connected()
     removing = Request(Op.REMOVE_WATCHES, b"", nothing, (Table.PERSISTENT, "/a", lambda _: None))
     removing.abandoned = not waited_for
@@ -299,7 +299,7 @@ def test_a_removed_watch_is_forgotten_when_its_server_says_so(waited_for: bool) 
     assert sent(core) == []
 
 
-def test_lasting_watches_are_set_again_by_a_request_of_their_own() -> None:
+def test_persistent_watches_are_restored_with_set_watches2() -> None:
     core = connected()
     submitted(core, lasting("/p", "p"), lasting("/r", "r", recursive=True), read("/d", "w"))
     list(core.feed(b"".join(reply_frame(xid, zxid=5) for xid in (1, 2, 3))))
@@ -310,7 +310,7 @@ def test_lasting_watches_are_set_again_by_a_request_of_their_own() -> None:
     assert sent(core) == [(Xid.SET_WATCHES, Op.SET_WATCHES2, again)]
 
 
-def test_a_lost_session_ends_requests_and_tells_every_watcher() -> None:
+def test_session_expiry_fails_requests_and_notifies_watchers() -> None:
     core = connected()
     submitted(core, read("/d", "w"), read("/d", "v", Op.GET_CHILDREN), read("/x"))
     list(core.feed(reply_frame(1) + reply_frame(2)))
@@ -327,7 +327,7 @@ def test_a_lost_session_ends_requests_and_tells_every_watcher() -> None:
     assert core.state is State.EXPIRED
 
 
-def test_refused_authentication_ends_everything() -> None:
+def test_auth_failure_ends_session_and_fails_requests() -> None:
     core = connected()
     auth, get = Request(Op.AUTH, b"who", nothing), read("/a")
     submitted(core, auth, get)
@@ -339,7 +339,7 @@ def test_refused_authentication_ends_everything() -> None:
     assert failed.value.code is Code.AUTHFAILED
 
 
-def test_expired_requests_still_take_their_reply() -> None:
+def test_timed_out_request_still_consumes_its_reply() -> None:
     core = connected()
     early, late = read("/a", "w"), read("/b")
     early.deadline, late.deadline = 1.0, 2.0
@@ -366,7 +366,7 @@ def test_xids_wrap_and_unknown_codes_are_system_errors() -> None:
     assert requests[0].error is Code.SYSTEMERROR
 
 
-def test_what_cannot_be_sent_is_not_queued() -> None:
+def test_unsendable_request_is_not_queued() -> None:
     core = connected()
     core.submit(Request(Op.SET_DATA, bytes(REQUEST_BYTES_MAX - 8), nothing))
     assert len(core.pop_output()) == REQUEST_BYTES_MAX + 4
@@ -497,7 +497,7 @@ async def replay(server: Server, frames: list[Frame]) -> None:
 
 
 @pytest.mark.parametrize("name", ["create", "watch_oneshot", "multi", "acl_auth"])
-def test_calls_make_and_read_the_recorded_bytes(name: str) -> None:
+def test_calls_match_recorded_traffic(name: str) -> None:
     frames = load(name)
     log: list[Any] = []
     expected: list[Any] = []
@@ -539,7 +539,7 @@ def test_calls_make_and_read_the_recorded_bytes(name: str) -> None:
     assert len(expected) >= 3
 
 
-def test_a_recorded_session_begins_pings_and_ends() -> None:
+def test_session_lifecycle_matches_recorded_traffic() -> None:
     frames = [bytes.fromhex(recorded["hex"]) for recorded in load("session_new")]
     core = Core(6_000)
     assert core.hello() == frames[0]
@@ -557,7 +557,7 @@ def test_a_recorded_session_begins_pings_and_ends() -> None:
 
 
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=200))
-def test_how_the_bytes_are_cut_changes_nothing(sizes: list[int]) -> None:
+def test_parsing_is_independent_of_chunk_boundaries(sizes: list[int]) -> None:
     """All of a session at once, against the same in pieces."""
     frames = load("watch_oneshot")
     stream = b"".join(bytes.fromhex(recorded["hex"]) for recorded in frames if recorded["dir"] == "s2c")

@@ -21,12 +21,12 @@ from trioquorum.client.four_letter import ServerStatus, read_mntr, read_srvr
         ("HTTP/1.1 400\r\nZxid: -\r\n", ServerStatus(), ""),
     ],
 )
-def test_the_server_and_its_state(answer: str, said: ServerStatus, program: str) -> None:
+def test_parse_srvr(answer: str, said: ServerStatus, program: str) -> None:
     assert read_srvr(answer) == said
     assert said.program == program
 
 
-def test_numbers_are_whole() -> None:
+def test_parse_mntr_keeps_numeric_values_as_integers() -> None:
     answer = "zk_version\t3.8.0-6401e4ad\nzk_synced_followers\t2.0\nzk_followers\t2\nzk_server_state\tleader\n"
     assert read_mntr(answer) == {"synced_followers": 2, "followers": 2}
     assert read_mntr("mntr is not executed because it is not in the whitelist.\n") == {}

@@ -71,7 +71,7 @@ async def ours_gets(block) -> bool:
         return False
 
 
-def test_leases_are_counted_together(use):
+def test_semaphore_interoperates_with_kazoo(use):
     async def scene(ours: Client, theirs: KazooClient) -> None:
         async def taken_by_us(held: int) -> None:
             async with Semaphore(ours, "/s", 2).held(b"ours"):
@@ -94,7 +94,7 @@ def test_leases_are_counted_together(use):
     use(scene)
 
 
-def test_readers_and_writers_keep_each_other_out(use):
+def test_read_write_lock_interoperates_with_kazoo(use):
     async def scene(ours: Client, theirs: KazooClient) -> None:
         lock = ReadWriteLock(ours, "/rw")
         async with lock.reading():
@@ -111,7 +111,7 @@ def test_readers_and_writers_keep_each_other_out(use):
     use(scene)
 
 
-def test_candidates_and_members_know_each_other(use):
+def test_election_and_members_interoperate_with_kazoo(use):
     async def scene(ours: Client, theirs: KazooClient) -> None:
         async with Election(ours, "/e").leading(b"ours"), Members(ours, "/m").joined(b"ours"):
             party = theirs.Party("/m", "theirs")
@@ -124,7 +124,7 @@ def test_candidates_and_members_know_each_other(use):
     use(scene)
 
 
-def test_numbers_with_and_without_a_fraction(use):
+def test_counter_interoperates_with_kazoo(use):
     async def scene(ours: Client, theirs: KazooClient) -> None:
         for path, default, change in (("/whole", 0, 2), ("/real", 0.0, 0.5)):
             counter = theirs.Counter(path, default=default)
@@ -135,7 +135,7 @@ def test_numbers_with_and_without_a_fraction(use):
     use(scene)
 
 
-def test_a_queue_for_both(use):
+def test_queue_interoperates_with_kazoo(use):
     async def scene(ours: Client, theirs: KazooClient) -> None:
         queue, same = theirs.LockingQueue("/q"), Queue(ours, "/q")
         await same.put(b"2")
@@ -154,7 +154,7 @@ def test_a_queue_for_both(use):
     use(scene)
 
 
-def test_a_meeting_of_both(use):
+def test_double_barrier_interoperates_with_kazoo(use):
     async def scene(ours: Client, theirs: KazooClient) -> None:
         order = []
 
@@ -176,7 +176,7 @@ def test_a_meeting_of_both(use):
     use(scene)
 
 
-def test_a_lease_by_time(use):
+def test_timed_lease_interoperates_with_kazoo(use):
     async def scene(ours: Client, theirs: KazooClient) -> None:
         take = partial(theirs.NonBlockingLease, "/job", dt.timedelta(minutes=5))
         assert await TimedLease(ours, "/job").take("ours", 300)
@@ -190,7 +190,7 @@ def test_a_lease_by_time(use):
     use(scene)
 
 
-def test_a_set_divided_among_both(use):
+def test_partitioner_interoperates_with_kazoo(use):
     async def scene(ours: Client, theirs: KazooClient) -> None:
         working: set[str] = set()
 

@@ -50,7 +50,7 @@ async def gets(block, timeout) -> bool:
 
 
 @pytest.mark.parametrize("kind", BLOCKS)
-def test_a_limit_is_for_getting_it(use, kind):
+def test_timeout_applies_to_acquisition(use, kind):
     async def scene(client: Client, other: Client) -> None:
         ours, theirs = BLOCKS[kind](client), BLOCKS[kind](other)
         async with ours():
@@ -67,7 +67,7 @@ def test_a_limit_is_for_getting_it(use, kind):
     use(scene)
 
 
-def test_free_leases_are_got_by_all_who_try_at_once(use):
+def test_concurrent_try_acquire_gets_all_free_leases(use):
     async def scene(client: Client, other: Client) -> None:
         got = []
 
@@ -87,7 +87,7 @@ def test_free_leases_are_got_by_all_who_try_at_once(use):
     use(scene)
 
 
-def test_locks_with_paths_in_common_do_not_wait_for_each_other(use):
+def test_overlapping_multi_locks_do_not_deadlock(use):
     async def scene(client: Client, other: Client) -> None:
         inside = []
 
@@ -107,7 +107,7 @@ def test_locks_with_paths_in_common_do_not_wait_for_each_other(use):
     use(scene)
 
 
-def test_candidates_have_names(use):
+def test_candidates_expose_name_and_data(use):
     async def scene(client: Client, other: Client) -> None:
         ours, theirs = Election(client, "/e"), Election(other, "/e")
         assert await ours.leader() is None
@@ -128,7 +128,7 @@ def test_candidates_have_names(use):
     use(scene)
 
 
-def test_a_candidate_knows_whether_it_leads(use):
+def test_candidacy_reports_leadership(use):
     async def scene(client: Client, other: Client) -> None:
         ours, theirs = Election(client, "/e"), Election(other, "/e")
 
@@ -173,7 +173,7 @@ SAME = {
 
 
 @pytest.mark.parametrize("kind", SAME)
-def test_a_task_does_not_wait_for_itself(use, kind):
+def test_reentrant_acquire_raises_instead_of_deadlocking(use, kind):
     async def scene(client: Client, other: Client) -> None:
         async with SAME[kind](client)():
             with pytest.raises(RuntimeError, match="/x already"):
@@ -195,7 +195,7 @@ async def enter(block) -> None:
         raise AssertionError("held twice")
 
 
-def test_tasks_of_one_client_share_a_lock(use):
+def test_lock_is_exclusive_between_tasks_of_one_client(use):
     async def scene(client: Client, other: Client) -> None:
         lock, inside, turns = Lock(client, "/x"), [], []
 
@@ -215,7 +215,7 @@ def test_tasks_of_one_client_share_a_lock(use):
     use(scene)
 
 
-def test_numbers_of_leases_make_sense(use):
+def test_semaphore_validates_lease_count(use):
     async def scene(client: Client, other: Client) -> None:
         with pytest.raises(ValueError, match="0 leases"):
             Semaphore(client, "/s", 0)
@@ -231,7 +231,7 @@ def test_numbers_of_leases_make_sense(use):
 
 @pytest.mark.parametrize("names", ["kazoo", "curator"])
 @pytest.mark.parametrize("number", ["2147483647", "-2147483648", "-000000005"])
-def test_who_came_first_has_the_lock_when_numbers_have_come_to_their_end(use, names, number):
+def test_lock_stays_fifo_after_sequence_overflow(use, names, number):
     """After 2³¹ nodes in a folder."""
 
     async def scene(client: Client, other: Client) -> None:

@@ -50,7 +50,7 @@ def sessions(zookeeper: ZooKeeper) -> int:
 
 
 @pytest.mark.realtime
-def test_without_a_block(run, zookeeper):
+def test_start_and_close_without_context_manager(run, zookeeper):
     async def main() -> None:
         client = await connect_tcp(zookeeper.hosts).start()
         await client.create("/a")
@@ -62,7 +62,7 @@ def test_without_a_block(run, zookeeper):
 
 
 @pytest.mark.realtime
-def test_fixtures_of_unittest(zookeeper):
+def test_client_works_in_unittest_async_fixtures(zookeeper):
     """Set-up, test and clean-up are tasks of their own there."""
 
     class Case(unittest.IsolatedAsyncioTestCase):
@@ -82,7 +82,7 @@ def test_fixtures_of_unittest(zookeeper):
 
 
 @pytest.mark.realtime
-def test_a_program_that_forgets_to_close_ends(zookeeper):
+def test_unclosed_client_is_closed_at_loop_exit(zookeeper):
     async def main() -> None:
         client = await connect_tcp(zookeeper.hosts).start()
         await client.create("/mine", ephemeral=True)
@@ -92,7 +92,7 @@ def test_a_program_that_forgets_to_close_ends(zookeeper):
 
 
 @pytest.mark.realtime
-def test_an_exception_in_a_watcher_is_logged(zookeeper, caplog):
+def test_watcher_exception_is_logged(zookeeper, caplog):
     def fail(event: WatchEvent) -> None:
         raise ZeroDivisionError(event.path)
 
@@ -110,24 +110,24 @@ def test_an_exception_in_a_watcher_is_logged(zookeeper, caplog):
 # Whom it asks
 
 
-def test_clients_do_not_all_begin_with_the_same_server():
+def test_server_order_is_shuffled():
     hosts = "a:1,b:2,c:3"
     assert len({connect_tcp(hosts)._session.args[0][0] for _ in range(50)}) == 3
 
 
 @pytest.mark.parametrize("hosts", ["a:1,b/app", "a:1/app,b/app", "a:1/app/,b:2181/app"])
-def test_a_chroot_may_be_behind_every_server(hosts):
+def test_chroot_may_be_repeated_per_server(hosts):
     servers, chroot = split_hosts(hosts)
     assert (servers, chroot.path) == ([("a", 1), ("b", 2181)], "/app")
 
 
 @pytest.mark.parametrize("hosts", ["a/app,b", "a/app,b/other", "a/x,y"])
-def test_several_chroots_are_refused(hosts):
+def test_conflicting_chroots_are_rejected(hosts):
     with pytest.raises(ConfigError, match="several chroots"):
         connect_tcp(hosts)
 
 
-def test_the_ensemble_lists_its_members():
+def test_client_addresses_are_parsed_from_config():
     lines = [
         "server.1=10.0.0.1:2888:3888:participant;0.0.0.0:2181",
         "server.2=zk2:2888:3888;2182",
@@ -153,7 +153,7 @@ class Known:
         self.dials = dials
 
 
-def test_new_members_are_asked_where_their_addresses_are_right():
+def test_discovered_members_are_used_only_if_addresses_match():
     given = (Server("a", 1), Server("b", 1))
     members = [("b", 1), ("c", 1)]
     known = Known(given, Server("b", 1))
@@ -169,7 +169,7 @@ def test_new_members_are_asked_where_their_addresses_are_right():
 
 
 @pytest.mark.realtime
-def test_a_client_outlives_the_only_server_that_it_was_given(run, zookeeper_ensemble, monkeypatch):
+def test_client_fails_over_to_discovered_server(run, zookeeper_ensemble, monkeypatch):
     monkeypatch.setattr("trioquorum.client.connector.FIRST_CHECK_S", 0)
 
     async def main() -> None:
@@ -183,7 +183,7 @@ def test_a_client_outlives_the_only_server_that_it_was_given(run, zookeeper_ense
 
 
 @pytest.mark.realtime
-def test_other_servers_while_it_runs(run, zookeeper_ensemble):
+def test_set_hosts_keeps_session(run, zookeeper_ensemble):
     async def main() -> None:
         first, *others = zookeeper_ensemble.hosts.split(",")
         async with connect_tcp(first) as client:
@@ -201,7 +201,7 @@ def test_other_servers_while_it_runs(run, zookeeper_ensemble):
 
 
 @pytest.mark.realtime
-def test_errors_name_the_node_and_the_reason(run, zookeeper):
+def test_errors_include_path_and_reason(run, zookeeper):
     async def main() -> None:
         async with connect_tcp(f"{zookeeper.hosts}/app", request_timeout_ms=300) as client:
             with pytest.raises(NoNodeError, match="NONODE: /app/a") as failed:
@@ -222,7 +222,7 @@ def test_errors_name_the_node_and_the_reason(run, zookeeper):
 
 
 @pytest.mark.realtime
-def test_what_is_no_path_and_no_watch_is_refused_at_once(run, zookeeper):
+def test_invalid_path_and_watch_are_rejected_locally(run, zookeeper):
     async def main() -> None:
         async with connect_tcp(zookeeper.hosts) as client:
             with pytest.raises(RequestFailed, match="BADARGUMENTS: app: a path must begin with /"):
@@ -236,7 +236,7 @@ def test_what_is_no_path_and_no_watch_is_refused_at_once(run, zookeeper):
 
 
 @pytest.mark.realtime
-def test_who_does_not_answer_is_named(run, zookeeper):
+def test_connect_failure_names_server(run, zookeeper):
     zookeeper.stop()
 
     async def main() -> None:
@@ -248,7 +248,7 @@ def test_who_does_not_answer_is_named(run, zookeeper):
 
 
 @pytest.mark.realtime
-def test_the_log_says_why_there_is_no_connection(run, zookeeper, caplog):
+def test_connection_failures_are_logged(run, zookeeper, caplog):
     caplog.set_level(logging.DEBUG, "trioquorum.client")
 
     async def main() -> None:
@@ -272,7 +272,7 @@ def test_the_log_says_why_there_is_no_connection(run, zookeeper, caplog):
 
 
 @pytest.mark.realtime
-def test_a_client_closes_once(run, zookeeper):
+def test_close_inside_context_manager_is_safe(run, zookeeper):
     async def main() -> None:
         async with connect_tcp(zookeeper.hosts) as client:
             await client.close()

@@ -63,7 +63,7 @@ async def strike(ensemble, random, until_s):
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_lock_is_never_held_twice_and_tokens_rise(seed):
+def test_lock_is_exclusive_and_fencing_tokens_increase(seed):
     holders, tokens, most, ends = set(), [], [], set()
 
     async def scene(ensemble, clients):
@@ -96,7 +96,7 @@ def test_a_lock_is_never_held_twice_and_tokens_rise(seed):
     assert tokens == sorted(set(tokens))
 
 
-def test_who_is_cancelled_while_waiting_leaves_the_line():
+def test_cancelled_waiter_is_removed_from_contenders():
     async def scene(ensemble, clients):
         first, second, third = (Lock(client, "/l") for client in clients)
         async with first.held():
@@ -112,7 +112,7 @@ def test_who_is_cancelled_while_waiting_leaves_the_line():
     simulated(1, scene)
 
 
-def test_the_block_ends_when_the_session_may_be_over():
+def test_lock_block_is_interrupted_when_session_may_have_expired():
     async def scene(ensemble, clients):
         async def hold():
             async with Lock(clients[0], "/l").held():
@@ -129,7 +129,7 @@ def test_the_block_ends_when_the_session_may_be_over():
     simulated(1, scene, clients=1)
 
 
-def test_readers_share_and_writers_do_not():
+def test_read_lock_is_shared_and_blocks_writer():
     async def scene(ensemble, clients):
         locks = [ReadWriteLock(client, "/rw") for client in clients]
         order = []
@@ -147,7 +147,7 @@ def test_readers_share_and_writers_do_not():
     simulated(2, scene)
 
 
-def test_a_semaphore_has_so_many_holders():
+def test_semaphore_limits_holders():
     async def scene(ensemble, clients):
         holding = most = 0
 
@@ -168,7 +168,7 @@ def test_a_semaphore_has_so_many_holders():
     simulated(3, scene, clients=5)
 
 
-def test_an_election_has_one_leader_and_the_next_follows():
+def test_election_recipe_survives_server_crash():
     async def scene(ensemble, clients):
         led = []
 
@@ -188,7 +188,7 @@ def test_an_election_has_one_leader_and_the_next_follows():
     simulated(4, scene)
 
 
-def test_everything_put_is_taken_once():
+def test_queue_delivers_each_entry_once():
     async def scene(ensemble, clients):
         taken = []
 
@@ -216,7 +216,7 @@ def test_everything_put_is_taken_once():
     simulated(5, scene)
 
 
-def test_a_queue_is_first_in_first_out():
+def test_queue_is_fifo():
     async def scene(ensemble, clients):
         queue = Queue(clients[0], "/q")
         for number in range(12):
@@ -231,7 +231,7 @@ def test_a_queue_is_first_in_first_out():
 
 
 @pytest.mark.parametrize("names", ["kazoo", "curator"])
-def test_names_of_both_kinds_stand_in_one_line(names):
+def test_kazoo_and_curator_lock_names_exclude_each_other(names):
     async def scene(ensemble, clients):
         async with Lock(clients[0], "/l", names=names).held():
             for other in ("kazoo", "curator"):
@@ -247,7 +247,7 @@ async def fail_with(queue):
         raise ZeroDivisionError
 
 
-def test_an_entry_comes_back_when_its_taker_fails():
+def test_queue_entry_is_requeued_when_consumer_fails():
     async def scene(ensemble, clients):
         queue = Queue(clients[0], "/q")
         await queue.put(b"work")
@@ -284,7 +284,7 @@ class Interrupted:
         return interrupted
 
 
-def test_an_entry_is_not_lost_to_who_gives_up_while_taking_it():
+def test_queue_entry_survives_cancelled_take():
     async def scene(ensemble, clients):
         await Queue(clients[0], "/q").put(b"work")
         with trio.CancelScope() as scope:
@@ -301,7 +301,7 @@ def test_an_entry_is_not_lost_to_who_gives_up_while_taking_it():
     simulated(6, scene)
 
 
-def test_who_gives_an_entry_back_leaves_it_to_the_next_one():
+def test_retried_requeue_does_not_release_next_consumers_claim():
     """Though it is not known at first whether it was given back."""
 
     async def scene(ensemble, clients):
@@ -330,7 +330,7 @@ def test_who_gives_an_entry_back_leaves_it_to_the_next_one():
     simulated(6, scene)
 
 
-def test_a_counter_counts_everybody():
+def test_counter_counts_concurrent_increments():
     async def scene(ensemble, clients):
         async def count(client):
             for _ in range(10):
@@ -377,7 +377,7 @@ def test_barriers_and_members():
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_locks_of_kazoo_and_ours_exclude_each_other(backend):
+def test_lock_is_mutually_exclusive_with_kazoo_lock(backend):
     with ZooKeeper() as zookeeper:
         theirs = KazooClient(zookeeper.hosts)
         theirs.start()
@@ -419,7 +419,7 @@ HOLDERS = {
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("kind", HOLDERS)
-def test_what_is_held_stays_so_when_the_leader_dies(backend, place, kind):
+def test_held_recipes_survive_leader_crash(backend, place, kind):
     async def scene(client: Client) -> None:
         tokens = []
 
@@ -438,7 +438,7 @@ def test_what_is_held_stays_so_when_the_leader_dies(backend, place, kind):
 
 
 @pytest.mark.realtime
-def test_what_is_shared(backend, place):
+def test_queue_counter_and_members_survive_leader_crash(backend, place):
     async def scene(client: Client) -> None:
         queue, counter, members = Queue(client, "/queue"), Counter(client, "/counter"), Members(client, "/members")
         for number in range(3):
@@ -455,7 +455,7 @@ def test_what_is_shared(backend, place):
 
 
 @pytest.mark.realtime
-def test_barriers(backend, place):
+def test_barriers_survive_leader_crash(backend, place):
     async def scene(client: Client) -> None:
         barrier, order = Barrier(client, "/barrier"), []
         await barrier.close()

@@ -18,14 +18,14 @@ SEEDS = 4
 
 
 @pytest.mark.parametrize("name", a_few(SCENES, ("lock",)))
-def test_promises_hold_in_trouble(name):
+def test_recipe_invariants_hold_under_faults(name):
     play(0, SCENES[name])
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, SEEDS))
 @pytest.mark.parametrize("name", SCENES)
-def test_promises_hold_with_other_seeds(name, seed):
+def test_recipe_invariants_hold_across_seeds(name, seed):
     play(seed, SCENES[name])
 
 
@@ -147,7 +147,7 @@ PLANTED = [
 
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "bug"), PLANTED, ids=lambda it: getattr(it, "__name__", it))
-def test_a_planted_bug_is_found(name, bug, monkeypatch):
+def test_injected_bug_is_detected(name, bug, monkeypatch):
     bug(monkeypatch)
     found = []
     for seed in range(PLANTED_SEEDS):

@@ -60,7 +60,7 @@ async def failing(call) -> Code:
     return failed.value.code
 
 
-def test_calls_go_on(play):
+def test_calls_continue_in_new_session(play):
     async def scene(client: Client, states, end) -> None:
         await client.create("/app", b"1")
         session = client.session
@@ -72,7 +72,7 @@ def test_calls_go_on(play):
     play(scene)
 
 
-def test_watches_that_last_go_on(play):
+def test_persistent_watches_are_restored_in_new_session(play):
     async def scene(client: Client, states, end) -> None:
         told: list[WatchEvent] = []
         once: list[WatchEvent] = []
@@ -88,7 +88,7 @@ def test_watches_that_last_go_on(play):
     play(scene)
 
 
-def test_who_made_ephemeral_nodes_has_to_know(play):
+def test_session_with_ephemerals_is_not_renewed_by_default(play):
     async def scene(client: Client, states, end) -> None:
         await client.transaction().create("/mine", ephemeral=True).commit()
         await end()
@@ -98,7 +98,7 @@ def test_who_made_ephemeral_nodes_has_to_know(play):
     play(scene)
 
 
-def test_who_makes_them_again_may_go_on(play):
+def test_renew_option_renews_session_with_ephemerals(play):
     async def scene(client: Client, states, end) -> None:
         await client.create("/mine", ephemeral=True)
         await end()
@@ -110,7 +110,7 @@ def test_who_makes_them_again_may_go_on(play):
     play(scene, renew=True)
 
 
-def test_a_client_of_one_session_ends_with_it(play):
+def test_session_bound_client_expires_with_session(play):
     async def scene(client: Client, states, end) -> None:
         old = client.this_session()
         await old.create("/mine", ephemeral=True)
@@ -124,7 +124,7 @@ def test_a_client_of_one_session_ends_with_it(play):
     play(scene)
 
 
-def test_identities_go_on(play):
+def test_auth_is_restored_in_new_session(play):
     async def scene(client: Client, states, end) -> None:
         await client.add_auth("digest", b"me:secret")
         await end()
@@ -133,7 +133,7 @@ def test_identities_go_on(play):
     play(scene)
 
 
-def test_a_call_is_repeated_until_it_is_known_that_it_happened(play, zookeeper):
+def test_retry_repeats_call_across_server_restart(play, zookeeper):
     async def scene(client: Client, states, end) -> None:
         await client.create("/number", b"0")
 
@@ -172,7 +172,7 @@ def use(request, zookeeper):
     return run
 
 
-def test_a_copy_goes_on(use):
+def test_cache_resumes_in_new_session(use):
     async def scene(client: Client, other: Client, expire) -> None:
         await other.create("/a", b"1")
         async with TreeCache(client, "/a").kept() as copy:
@@ -188,7 +188,7 @@ def test_a_copy_goes_on(use):
     use(scene)
 
 
-def test_a_member_comes_back(use):
+def test_member_rejoins_in_new_session(use):
     async def scene(client: Client, other: Client, expire) -> None:
         async with Members(client, "/m").joined(b"me"):
             (first,) = await other.get_children("/m")
@@ -200,7 +200,7 @@ def test_a_member_comes_back(use):
     use(scene)
 
 
-def test_a_candidate_stands_again(use):
+def test_candidate_rejoins_election_in_new_session(use):
     async def scene(client: Client, other: Client, expire) -> None:
         tokens = []
 
@@ -236,7 +236,7 @@ WAITS = {
 
 
 @pytest.mark.parametrize("kind", WAITS)
-def test_who_waits_goes_on_waiting_and_who_holds_is_told(use, kind):
+def test_session_expiry_requeues_waiter_and_interrupts_holder(use, kind):
     async def scene(client: Client, other: Client, expire) -> None:
         inside = anyio.Event()
 
@@ -269,7 +269,7 @@ async def expect_expiry(hold) -> None:
     assert failed.value.code is Code.SESSIONEXPIRED
 
 
-def test_who_waits_at_a_barrier_goes_on(use):
+def test_barrier_wait_resumes_in_new_session(use):
     async def scene(client: Client, other: Client, expire) -> None:
         await Barrier(other, "/b").close()
         async with anyio.create_task_group() as tasks:
@@ -282,7 +282,7 @@ def test_who_waits_at_a_barrier_goes_on(use):
     use(scene)
 
 
-def test_entries_are_worked_on_in_later_sessions(use):
+def test_queue_consumer_resumes_in_new_session(use):
     async def scene(client: Client, other: Client, expire) -> None:
         done = []
 
@@ -323,7 +323,7 @@ async def hold(client: Client) -> None:
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("depth", [1, len(BLOCKS)])
-def test_blocks_in_blocks_end_with_one_error(zookeeper, backend, depth):
+def test_nested_recipes_raise_single_error_on_expiry(zookeeper, backend, depth):
     async def main() -> None:
         with anyio.fail_after(20):
             async with connect_tcp(zookeeper.hosts) as client, AsyncExitStack() as stack:

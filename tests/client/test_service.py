@@ -80,7 +80,7 @@ class Threads(ServiceInThreads):
 
 
 @pytest.mark.slow
-def test_in_virtual_time():
+def test_service_survives_faults_in_simulation():
     async def main() -> None:
         async with open_ensemble(MemoryNetwork(), peers=3, settings=Settings(tick_time_ms=100)) as ensemble:
             await ensemble.wait_serving()
@@ -180,7 +180,7 @@ async def carry(source: ByteStream, target: ByteStream, both: TaskGroup) -> None
 @pytest.mark.long
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("way", [*BACKENDS, "threads"])
-def test_with_servers(way):
+def test_service_survives_faults_with_real_servers(way):
     async def main(zookeeper: ZooKeeper) -> None:
         cables = {name: [Cable(*server) for server in parse_hosts(zookeeper.hosts)] for name in NAMES}
 

@@ -53,7 +53,7 @@ async def answer_get(conversation: Conversation, data: bytes, zxid: int = 1) -> 
     await conversation.reply(xid, DataResponse(data, stat()), zxid=zxid)
 
 
-def test_the_session_is_kept_over_a_reconnect(backend: str) -> None:
+def test_session_survives_reconnect(backend: str) -> None:
     states: list[State] = []
     events: list[WatchEvent] = []
 
@@ -87,7 +87,7 @@ def test_the_session_is_kept_over_a_reconnect(backend: str) -> None:
     assert states == [State.CONNECTED, State.CONNECTING, State.CONNECTED, State.CLOSED]
 
 
-def test_a_lost_connection_fails_what_was_on_its_way(backend: str) -> None:
+def test_connection_loss_fails_in_flight_requests(backend: str) -> None:
     codes: list[Code] = []
 
     async def serve(server: Server) -> None:
@@ -116,7 +116,7 @@ def test_a_lost_connection_fails_what_was_on_its_way(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_an_expired_session_ends_every_call(backend: str) -> None:
+def test_expired_session_fails_all_calls(backend: str) -> None:
     events: list[WatchEvent] = []
 
     async def serve(server: Server) -> None:
@@ -141,7 +141,7 @@ def test_an_expired_session_ends_every_call(backend: str) -> None:
     assert events == [WatchEvent(None, "/a")]
 
 
-def test_events_and_replies_are_seen_in_the_order_sent(backend: str) -> None:
+def test_events_and_replies_are_delivered_in_order(backend: str) -> None:
     """All of it arrives at once: the read's reply, its event, the next reads' replies."""
     seen: list[str] = []
 
@@ -172,7 +172,7 @@ def test_events_and_replies_are_seen_in_the_order_sent(backend: str) -> None:
     assert sorted(seen[6:]) == [f"reply {i}" for i in range(4, 8)]
 
 
-def test_an_idle_client_pings_every_third_of_its_timeout(backend: str) -> None:
+def test_idle_client_pings_every_third_of_timeout(backend: str) -> None:
     times: list[float] = []
 
     async def serve(server: Server) -> None:
@@ -192,7 +192,7 @@ def test_an_idle_client_pings_every_third_of_its_timeout(backend: str) -> None:
     assert times == [3, 6, 9, 12]
 
 
-def test_a_late_answer_does_not_prolong_the_session(backend: str) -> None:
+def test_late_response_does_not_extend_session_deadline(backend: str) -> None:
     """The leader counts from when it received the request, and may expire the session while the client is cut off."""
 
     async def serve(server: Server) -> None:
@@ -209,7 +209,7 @@ def test_a_late_answer_does_not_prolong_the_session(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_a_busy_client_does_not_ping(backend: str) -> None:
+def test_busy_client_does_not_ping(backend: str) -> None:
     async def serve(server: Server) -> None:
         conversation = await server.accept()
         await conversation.welcome(timeout_ms=9_000)
@@ -229,7 +229,7 @@ def test_a_busy_client_does_not_ping(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_a_silent_server_is_left_for_the_next(backend: str) -> None:
+def test_unresponsive_server_triggers_failover(backend: str) -> None:
     async def serve(silent: Server) -> None:
         conversation = await silent.accept()
         await conversation.welcome(timeout_ms=9_000)
@@ -255,7 +255,7 @@ def test_a_silent_server_is_left_for_the_next(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_a_request_ends_in_time_and_its_late_reply_is_taken(backend: str) -> None:
+def test_request_times_out_and_late_reply_is_discarded(backend: str) -> None:
     async def serve(server: Server) -> None:
         conversation = await server.accept()
         await conversation.welcome(timeout_ms=9_000)
@@ -275,7 +275,7 @@ def test_a_request_ends_in_time_and_its_late_reply_is_taken(backend: str) -> Non
     play(backend, serve, use)
 
 
-def test_without_any_server_a_call_ends_in_time(backend: str) -> None:
+def test_call_times_out_while_reconnecting_with_backoff(backend: str) -> None:
     async def serve(server: Server) -> None:
         conversation = await server.accept()
         await conversation.welcome()
@@ -296,7 +296,7 @@ def test_without_any_server_a_call_ends_in_time(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_connecting_to_nobody_fails_in_time_and_says_why(backend: str) -> None:
+def test_connect_timeout_reports_last_error(backend: str) -> None:
     async def use(server: Server) -> None:
         server.down = True
         with pytest.raises(ConnectFailed, match=r"no session within 3 s; last attempt: ConnectFailed: down"):
@@ -310,7 +310,7 @@ def test_connecting_to_nobody_fails_in_time_and_says_why(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_a_server_that_does_not_answer_the_handshake_is_left(backend: str) -> None:
+def test_handshake_timeout_triggers_failover(backend: str) -> None:
     async def serve(server: Server) -> None:
         mute = await server.accept()
         await mute.frame()
@@ -325,7 +325,7 @@ def test_a_server_that_does_not_answer_the_handshake_is_left(backend: str) -> No
     play(backend, serve, use)
 
 
-def test_a_server_that_does_not_answer_leaves_time_for_the_next(backend: str) -> None:
+def test_connect_timeout_is_split_between_servers(backend: str) -> None:
     """Also when sessions last longer than one waits for the first."""
 
     async def serve(server: Server) -> None:
@@ -342,7 +342,7 @@ def test_a_server_that_does_not_answer_leaves_time_for_the_next(backend: str) ->
 
 
 @pytest.mark.realtime
-def test_who_refuses_the_connection_is_named(backend: str, zookeeper: ZooKeeper) -> None:
+def test_connect_failure_reports_connection_refused(backend: str, zookeeper: ZooKeeper) -> None:
     zookeeper.stop()
 
     async def main() -> None:
@@ -353,7 +353,7 @@ def test_who_refuses_the_connection_is_named(backend: str, zookeeper: ZooKeeper)
         anyio.run(main, backend=backend)
 
 
-def test_cancelling_a_call_harms_no_other(backend: str) -> None:
+def test_cancelled_call_does_not_affect_other_calls(backend: str) -> None:
     events: list[WatchEvent] = []
 
     async def serve(server: Server) -> None:
@@ -377,7 +377,7 @@ def test_cancelling_a_call_harms_no_other(backend: str) -> None:
     assert events == []
 
 
-def test_cancelling_the_block_still_closes_the_session(backend: str) -> None:
+def test_cancellation_still_closes_session(backend: str) -> None:
     closed: list[int] = []
 
     async def serve(server: Server) -> None:
@@ -396,7 +396,7 @@ def test_cancelling_the_block_still_closes_the_session(backend: str) -> None:
     assert closed == [1]
 
 
-def test_closing_ends_even_if_the_server_says_nothing(backend: str) -> None:
+def test_close_times_out_on_unresponsive_server(backend: str) -> None:
     async def serve(server: Server) -> None:
         conversation = await server.accept()
         await conversation.welcome()
@@ -414,7 +414,7 @@ def test_closing_ends_even_if_the_server_says_nothing(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_errors_leave_the_block_bare(backend: str) -> None:
+def test_exceptions_are_not_wrapped_in_exception_group(backend: str) -> None:
     async def serve(server: Server) -> None:
         for _ in range(2):
             conversation = await server.accept()
@@ -444,7 +444,7 @@ def test_errors_leave_the_block_bare(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_calls_beyond_the_limit_wait_for_room(backend: str) -> None:
+def test_calls_above_in_flight_limit_wait(backend: str) -> None:
     extra = 5
     total = REQUESTS_INFLIGHT_MAX + extra
 
@@ -472,7 +472,7 @@ def test_calls_beyond_the_limit_wait_for_room(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_calls_that_wait_for_room_wait_for_the_next_connection_too(backend: str) -> None:
+def test_calls_waiting_for_slot_survive_reconnect(backend: str) -> None:
     async def serve(server: Server) -> None:
         first = await server.accept()
         await first.welcome()
@@ -502,7 +502,7 @@ def test_calls_that_wait_for_room_wait_for_the_next_connection_too(backend: str)
     play(backend, serve, use)
 
 
-def test_a_connection_that_lived_is_replaced_at_once(backend: str) -> None:
+def test_long_lived_connection_reconnects_without_backoff(backend: str) -> None:
     lives_s = 5
     dropped: list[float] = []
 
@@ -525,7 +525,7 @@ def test_a_connection_that_lived_is_replaced_at_once(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_places_are_given_back_however_a_request_ends(backend: str) -> None:
+def test_in_flight_slots_are_always_released(backend: str) -> None:
     async def serve(server: Server) -> None:
         conversation = await server.accept()
         await conversation.welcome()
@@ -550,7 +550,7 @@ def test_places_are_given_back_however_a_request_ends(backend: str) -> None:
     play(backend, serve, use)
 
 
-def test_calls_send_what_they_say(backend: str) -> None:
+def test_calls_encode_requests_and_decode_replies(backend: str) -> None:
     async def serve(server: Server) -> None:
         conversation = await server.accept()
         await conversation.welcome()
@@ -583,7 +583,7 @@ def test_calls_send_what_they_say(backend: str) -> None:
 
 
 @pytest.mark.realtime
-def test_it_talks_tcp(backend: str) -> None:
+def test_connect_over_tcp(backend: str) -> None:
     async def handle(stream: anyio.abc.SocketStream) -> None:
         conversation = Conversation(stream)
         await conversation.welcome()
@@ -603,7 +603,7 @@ def test_it_talks_tcp(backend: str) -> None:
     anyio.run(main, backend=backend)
 
 
-def test_connect_strings() -> None:
+def test_parse_connect_string() -> None:
     assert parse_hosts("a:1, b ,[::1]:7,[::2],10.0.0.1") == [
         ("a", 1),
         ("b", 2181),
@@ -614,12 +614,12 @@ def test_connect_strings() -> None:
 
 
 @pytest.mark.parametrize("hosts", ["", "a,,b", "::1", "a:b", "a:1/chroot", ":1", "a:0", "a:65536"])
-def test_bad_connect_strings_are_named(hosts: str) -> None:
+def test_invalid_connect_string_is_rejected(hosts: str) -> None:
     with pytest.raises(ConfigError, match="expected a value like"):
         parse_hosts(hosts)
 
 
-def test_no_server_is_refused() -> None:
+def test_empty_server_list_is_rejected() -> None:
     async def main() -> None:
         with pytest.raises(ConfigError, match="no server"):
             async with connect():

@@ -30,7 +30,7 @@ def use(request, zookeeper):
     return run
 
 
-def test_a_counter_is_set_compared_and_followed(use):
+def test_counter_set_compare_and_swap_and_watch(use):
     async def scene(client: Client, other: Client) -> None:
         ours, theirs = Counter(client, "/deep/n"), Counter(other, "/deep/n")
         assert await ours.value() == 0
@@ -50,7 +50,7 @@ def test_a_counter_is_set_compared_and_followed(use):
     use(scene)
 
 
-def test_a_counter_counts_what_it_holds(use):
+def test_counter_validates_value_type(use):
     async def scene(client: Client, other: Client) -> None:
         whole, real = Counter(client, "/n"), Counter(client, "/n", default=0.0)
         with pytest.raises(TypeError, match=r"1.5 is not an integer; /n"):
@@ -68,7 +68,7 @@ def test_a_counter_counts_what_it_holds(use):
     use(scene)
 
 
-def test_entries_come_by_priority_and_then_in_order(use):
+def test_queue_orders_by_priority_then_fifo(use):
     async def scene(client: Client, other: Client) -> None:
         queue, taken = Queue(client, "/q"), []
         for number in range(3):
@@ -91,7 +91,7 @@ def test_entries_come_by_priority_and_then_in_order(use):
     use(scene)
 
 
-def test_work_on_every_entry(use):
+def test_queue_run_processes_every_entry(use):
     async def scene(client: Client, other: Client) -> None:
         done = []
 
@@ -116,7 +116,7 @@ def test_work_on_every_entry(use):
     use(scene)
 
 
-def test_a_lease_lasts_as_long_as_it_says(use):
+def test_timed_lease_expires_after_duration(use):
     async def scene(client: Client, other: Client) -> None:
         ours, theirs = TimedLease(client, "/jobs/hourly"), TimedLease(other, "/jobs/hourly")
         assert await ours.holder() is None
@@ -138,7 +138,7 @@ def test_a_lease_lasts_as_long_as_it_says(use):
     use(scene)
 
 
-def test_members_divide_the_items_and_take_over(use):
+def test_partitioner_rebalances_on_join_and_leave(use):
     async def scene(client: Client, other: Client) -> None:
         owners: dict[str, str] = {}
         items = ["a", "b", "c", "d", "e"]
@@ -174,7 +174,7 @@ def test_members_divide_the_items_and_take_over(use):
     use(scene)
 
 
-def test_who_is_present(use):
+def test_members_lists_joined_clients(use):
     async def scene(client: Client, other: Client) -> None:
         assert await Members(client, "/m").present() == []
         async with Members(client, "/m").joined(b"a"), Members(other, "/m").joined(b"b"):

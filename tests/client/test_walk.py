@@ -9,7 +9,7 @@ from trioquorum.client.walk import remove_tree, walk
 pytestmark = pytest.mark.realtime
 
 
-def test_what_is_left_out_stays_with_all_above_it(zookeeper):
+def test_remove_tree_keeps_excluded_nodes_and_ancestors(zookeeper):
     async def main() -> None:
         with trio.fail_after(20):
             async with connect_tcp(zookeeper.hosts) as client:

@@ -46,7 +46,7 @@ def refusal(load: Load, tmp_path: Path, more: str) -> str:
 # -- Encodings ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_byte_order_mark_is_not_part_of_any_file(tmp_path: Path) -> None:
+def test_byte_order_mark_is_ignored(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
     (data / "myid").write_bytes(MARK + b"1\r\n")
@@ -69,13 +69,13 @@ def test_a_byte_order_mark_is_not_part_of_any_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "gbk"])
-def test_comments_may_be_in_an_old_encoding(load: Load, encoding: str) -> None:
+def test_comments_in_legacy_encoding_are_accepted(load: Load, encoding: str) -> None:
     comment = {"latin-1": "# für alle", "gbk": "# 服务器"}[encoding]
     server, warnings = load(f"{comment}\ntickTime=1234\n".encode(encoding))
     assert (server.tick_time_ms, warnings) == (1234, [])
 
 
-def test_a_value_in_an_old_encoding_is_told(load: Load) -> None:
+def test_latin_1_value_is_read_with_warning(load: Load) -> None:
     server, warnings = load("oraclePath=/für\n".encode("latin-1"))
     assert server.oracle_path == "/für"
     assert warnings == [
@@ -86,7 +86,7 @@ def test_a_value_in_an_old_encoding_is_told(load: Load) -> None:
     ]
 
 
-def test_utf_16_is_named(tmp_path: Path) -> None:
+def test_utf_16_file_is_rejected(tmp_path: Path) -> None:
     for name, read in {
         "zoo.cfg": load_zoo_cfg,
         "token": read_token,
@@ -102,13 +102,13 @@ def test_utf_16_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["1\n1\n", "1\n# zoo1\n", "+1", "01", "1", "\n 1 \r\n", "1\r\n2\r\n"])
-def test_the_first_line_of_myid_counts(load: Load, tmp_path: Path, text: str) -> None:
+def test_only_first_line_of_myid_is_read(load: Load, tmp_path: Path, text: str) -> None:
     (tmp_path / "data" / "myid").write_text(text)
     assert load(ENSEMBLE)[0].my_id == 1
 
 
 @pytest.mark.parametrize("text", ["", "one", '"1"', "1 2", "-1", "1.0"])
-def test_a_myid_without_a_number_is_refused(load: Load, tmp_path: Path, text: str) -> None:
+def test_non_numeric_myid_is_rejected(load: Load, tmp_path: Path, text: str) -> None:
     (tmp_path / "data" / "myid").write_text(text)
     assert refusal(load, tmp_path, ENSEMBLE) == f"data/myid: contains {text!r}; expected this server's id"
 
@@ -132,7 +132,7 @@ def test_a_myid_without_a_number_is_refused(load: Load, tmp_path: Path, text: st
         ("", {"srvr"}, None),
     ],
 )
-def test_a_whitelist_allows_the_words_that_exist(load: Load, text: str, words: set[str], named: str | None) -> None:
+def test_whitelist_warns_about_unknown_words(load: Load, text: str, words: set[str], named: str | None) -> None:
     server, warnings = load(f"4lw.commands.whitelist={text}\n")
     assert server.four_letter_words == words
     told = f"zoo.cfg:3: 4lw.commands.whitelist has {named}, which is not a four-letter word and allows nothing"
@@ -155,7 +155,7 @@ def test_a_whitelist_allows_the_words_that_exist(load: Load, text: str, words: s
     ]
     + ["autopurge.purgeInterval", "secureClientPort", "metricsProvider.httpPort", "skipACL"],
 )
-def test_an_empty_value_counts_as_not_set(load: Load, key: str) -> None:
+def test_empty_value_is_treated_as_unset(load: Load, key: str) -> None:
     without, _ = load("")
     server, warnings = load(f"{key}=\n")
     assert server == without
@@ -174,12 +174,12 @@ def test_an_empty_value_counts_as_not_set(load: Load, key: str) -> None:
         ("server.1=h:1:2;", "server.1=h:1:2"),
     ],
 )
-def test_what_zookeeper_takes_means_the_same_here(load: Load, line: str, same: str) -> None:
+def test_alternative_spellings_are_equivalent(load: Load, line: str, same: str) -> None:
     assert load(f"{line}\n") == load(f"{same}\n")
 
 
 @pytest.mark.parametrize(("line", "least"), [("autopurge.snapRetainCount=0", 3), ("globalOutstandingLimit=0", 1)])
-def test_a_number_that_is_raised_is_told(load: Load, line: str, least: int) -> None:
+def test_value_below_minimum_is_clamped_with_warning(load: Load, line: str, least: int) -> None:
     key = line.partition("=")[0]
     server, warnings = load(f"{line}\n")
     assert server == load(f"{key}={least}\n")[0]
@@ -200,7 +200,7 @@ def test_a_number_that_is_raised_is_told(load: Load, line: str, least: int) -> N
         ("dataLogDir='/nowhere'", "dataLogDir is \"'/nowhere'\"; write only the directory, without quotes"),
     ],
 )
-def test_what_stands_beside_a_value_is_named(load: Load, tmp_path: Path, line: str, message: str) -> None:
+def test_extra_text_around_value_is_reported(load: Load, tmp_path: Path, line: str, message: str) -> None:
     assert refusal(load, tmp_path, f"{line}\n").startswith(f"zoo.cfg:3: {message}")
 
 
@@ -217,7 +217,7 @@ def test_what_stands_beside_a_value_is_named(load: Load, tmp_path: Path, line: s
         ("snapshotSizeFactor=half", "'half'; write a number; ZooKeeper uses its default"),
     ],
 )
-def test_what_zookeeper_passes_over_is_named(load: Load, line: str, message: str) -> None:
+def test_value_ignored_by_zookeeper_is_ignored_with_warning(load: Load, line: str, message: str) -> None:
     server, warnings = load(f"{line}\n")
     key = line.partition("=")[0]
     assert warnings == [f"zoo.cfg:3: {key} is {message}, and so does this server"]
@@ -227,7 +227,7 @@ def test_what_zookeeper_passes_over_is_named(load: Load, line: str, message: str
 # -- Lines that contradict each other ----------------------------------------------------------------------------------
 
 
-def test_a_server_that_two_lines_describe_is_refused(load: Load, tmp_path: Path) -> None:
+def test_conflicting_server_lines_are_rejected(load: Load, tmp_path: Path) -> None:
     text = "server.1=zoo1:2888:3888\nserver.1=zoo2:2888:3888\n"
     message = (
         "zoo.cfg:4: server.1 is zoo2:2888:3888, but zoo.cfg:3 says zoo1:2888:3888; use distinct numbers, or "
@@ -239,7 +239,7 @@ def test_a_server_that_two_lines_describe_is_refused(load: Load, tmp_path: Path)
     )
 
 
-def test_a_line_that_stands_there_twice_is_told(load: Load) -> None:
+def test_duplicate_key_warns(load: Load) -> None:
     assert load("server.1=h:1:2\nserver.1=h:1:2\n")[1] == [
         "zoo.cfg:4: server.1 is already set in zoo.cfg:3; remove one line"
     ]
@@ -249,13 +249,13 @@ def test_a_line_that_stands_there_twice_is_told(load: Load) -> None:
     assert load("tickTime=1000\n", "tickTime=3000") == (server, [])
 
 
-def test_logs_may_go_to_the_data_directory_by_another_name(load: Load, tmp_path: Path) -> None:
+def test_data_log_dir_may_be_symlink_to_data_dir(load: Load, tmp_path: Path) -> None:
     (tmp_path / "logs").symlink_to(tmp_path / "data")
     server, _ = load(f"dataLogDir={tmp_path}/logs\n")
     assert server.data_log_dir == server.data_dir
 
 
-def test_an_unmounted_disk_is_not_taken_for_a_new_server(load: Load, tmp_path: Path) -> None:
+def test_missing_data_dir_is_rejected_without_autocreate(load: Load, tmp_path: Path) -> None:
     assert refusal(load, tmp_path, "datadir.autocreate=false\n") == (
         "zoo.cfg:3: there is no data/version-2, and datadir.autocreate=false forbids creating it; mount its disk, or "
         "create it"
@@ -269,7 +269,7 @@ def test_an_unmounted_disk_is_not_taken_for_a_new_server(load: Load, tmp_path: P
     assert load(with_logs)[1] == []
 
 
-def test_a_member_at_every_address_is_told(load: Load) -> None:
+def test_wildcard_address_of_other_server_warns(load: Load) -> None:
     own = ENSEMBLE.replace("zoo1", "0.0.0.0")
     assert load(own)[1] == load(own + "reconfigEnabled=true\n")[1] == []
     (warning,) = load(ENSEMBLE.replace("zoo2", "0.0.0.0"))[1]
@@ -282,7 +282,7 @@ def test_a_member_at_every_address_is_told(load: Load) -> None:
 # -- peers.toml --------------------------------------------------------------------------------------------------------
 
 
-def test_a_role_may_be_in_capitals(tmp_path: Path) -> None:
+def test_role_is_case_insensitive(tmp_path: Path) -> None:
     file = tmp_path / "peers.toml"
     voter = PEER.replace("id = 1", "id = 2").replace("h:", "h2:")
     file.write_text(voter + PEER + 'role = "OBSERVER"\n')
@@ -306,7 +306,7 @@ def test_a_role_may_be_in_capitals(tmp_path: Path) -> None:
         ('[tls]\nkey_file = "k"\nclient_auth = "must"\n', "tls.client_auth: 'must'; write need, none or want"),
     ],
 )
-def test_the_choices_are_named(tmp_path: Path, table: str, message: str) -> None:
+def test_invalid_choice_error_lists_valid_values(tmp_path: Path, table: str, message: str) -> None:
     file = tmp_path / "peers.toml"
     file.write_text(table + PEER)
     with pytest.raises(ConfigError) as caught:
@@ -389,7 +389,7 @@ def load_distributed(tmp_path: Path, text: str) -> tuple[ServerConfig, list[str]
 
 
 @pytest.mark.parametrize("servers", ["server.1=localhost:2888:3888;2181", "clientPort=2181"])
-def test_an_image_of_one_server(tmp_path: Path, servers: str) -> None:
+def test_official_image_standalone_config(tmp_path: Path, servers: str) -> None:
     config, warnings = load_distributed(tmp_path, IMAGE + servers)
     assert warnings == []
     assert (config.my_id, config.peers, config.admin) == (0, (), "http://127.0.0.1:8080")
@@ -397,7 +397,7 @@ def test_an_image_of_one_server(tmp_path: Path, servers: str) -> None:
     assert config.data_log_dir == tmp_path / "datalog"
 
 
-def test_an_image_of_three_servers(tmp_path: Path) -> None:
+def test_official_image_ensemble_config(tmp_path: Path) -> None:
     others = "server.2=zoo2:2888:3888;2181\nserver.3=zoo3:2888:3888;2181\n"
     config, warnings = load_distributed(tmp_path, f"{IMAGE}server.1=0.0.0.0:2888:3888;2181\n{others}")
     assert warnings == []
@@ -405,7 +405,7 @@ def test_an_image_of_three_servers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("text", "metrics"), [(CHART, 9141), (OPERATOR, 7000)])
-def test_a_chart_and_an_operator_with_prometheus(tmp_path: Path, text: str, metrics: int) -> None:
+def test_helm_chart_and_operator_configs_with_prometheus(tmp_path: Path, text: str, metrics: int) -> None:
     config, warnings = load_distributed(tmp_path, text)
     assert ["exportJvmInfo" in line for line in warnings] == [True]
     assert str(config.metrics) == f"http://0.0.0.0:{metrics}"

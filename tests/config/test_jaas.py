@@ -83,7 +83,7 @@ def dump(text):
 
 
 @pytest.mark.realtime
-def test_generated_files_are_parsed_as_the_jdk_parses_them(tmp_path):
+def test_parser_matches_jdk_on_generated_files(tmp_path):
     texts = [generate(random.Random(seed)) for seed in range(30_000 if NIGHTLY else 2000)]
     for number, text in enumerate(texts):
         (tmp_path / str(number)).write_bytes(text.encode())
@@ -145,12 +145,12 @@ def test_properties_come_from_options_and_from_zoo_cfg(load, given):
     assert "s3cret" not in str(warnings)
 
 
-def test_unset_property_is_refused_with_its_line(load):
+def test_unset_property_error_includes_line_number(load):
     with pytest.raises(ConfigError, match=r"jaas.conf:2: a \$\{...\} refers to a property that is not set"):
         load(f'Server {{ {MODULE}\nuser_a="${{pw}}"; }};')
 
 
-def test_users_of_all_modules_count_and_the_later_one_wins(load):
+def test_users_of_all_modules_are_merged_and_last_wins(load):
     modules = f'{MODULE} user_a="old" user_b="2"; {MODULE} user_a="${{pw}}" user_c="3";'
     learner = f'QuorumLearner {{ {MODULE}; {MODULE} username="a" password="${{pw}}"; }};'
     config, _ = load(f"Server {{ {modules} }}; QuorumServer {{ {modules} }}; {learner}", "-Dpw=1", PEERS)
@@ -158,7 +158,7 @@ def test_users_of_all_modules_count_and_the_later_one_wins(load):
     assert (config.peer_sasl.user, config.peer_sasl.password) == ("a", "1")
 
 
-def test_no_module_is_skipped_silently(load):
+def test_unsupported_login_module_is_reported(load):
     with pytest.raises(ConfigError, match=r"logs in by a\.LdapModule, which is not supported"):
         load(f'Server {{ {MODULE} user_a="b"; a.LdapModule required; }};')
     with pytest.raises(ConfigError, match="several Krb5LoginModule"):

@@ -51,9 +51,7 @@ DEMANDS = "-Djava.security.auth.login.config={}/jaas.conf -Dzookeeper.sessionReq
         ("environment", 'JAVA_OPTS="{}"\nJAVA=/usr/bin/java\n'),
     ],
 )
-def test_a_login_that_is_demanded_in_a_script_is_demanded_here(
-    load: Load, tmp_path: Path, name: str, text: str
-) -> None:
+def test_sasl_requirement_is_read_from_env_scripts(load: Load, tmp_path: Path, name: str, text: str) -> None:
     config, warnings = load({name: text.format(DEMANDS.format(tmp_path))})
     assert warnings == []
     assert config.auth.required_schemes == {"sasl"}
@@ -66,20 +64,20 @@ def test_a_login_that_is_demanded_in_a_script_is_demanded_here(
 @pytest.mark.parametrize(
     "name", ["SERVER_JVMFLAGS", "JVMFLAGS", "KAFKA_OPTS", "JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS"]
 )
-def test_variables_of_the_server_count(load: Load, tmp_path: Path, name: str) -> None:
+def test_jvm_flags_are_read_from_environment(load: Load, tmp_path: Path, name: str) -> None:
     config, warnings = load({}, **{name: f"-Xmx512m {DEMANDS.format(tmp_path)}"})
     assert warnings == []
     assert config.auth.required_schemes == {"sasl"}
 
 
-def test_the_scripts_may_be_in_another_folder(load: Load, tmp_path: Path) -> None:
+def test_env_scripts_are_found_via_zoocfgdir(load: Load, tmp_path: Path) -> None:
     """As in a container, where the configuration is made of variables beside the data."""
     (tmp_path / "conf").mkdir()
     (tmp_path / "conf/java.env").write_text('JVMFLAGS="-Dzookeeper.snapCount=7 -DoraclePath=$ZOOCFGDIR"')
     assert load({}, ZOOCFGDIR=str(tmp_path / "conf"))[0].limits.snap_count == 7
 
 
-def test_the_file_counts_more_and_the_last_option_most(load: Load) -> None:
+def test_precedence_of_zoo_cfg_and_jvm_flags(load: Load) -> None:
     first = load({"java.env": 'SERVER_JVMFLAGS="-Dzookeeper.snapCount=11"'}, JVMFLAGS="-Dzookeeper.snapCount=12")
     assert first[0].limits.snap_count == 12
     config, warnings = load({}, "snapCount=13\n", JVMFLAGS="-Dzookeeper.snapCount=12")
@@ -87,7 +85,7 @@ def test_the_file_counts_more_and_the_last_option_most(load: Load) -> None:
     assert warnings[1:] == ["zoo.cfg:3: snapCount is 13, which counts, but JVMFLAGS says 12; remove one line"]
 
 
-def test_what_zookeeper_reads_from_the_command_line_alone_counts_there(load: Load) -> None:
+def test_jvm_only_option_overrides_zoo_cfg(load: Load) -> None:
     config, (warning,) = load({}, "jute.maxbuffer=2000000\n", JVMFLAGS="-Djute.maxbuffer=3000000")
     assert config.limits.client_frame_bytes_max == 3_000_000
     assert warning.startswith("JVMFLAGS: jute.maxbuffer is 3000000, which counts, but zoo.cfg:3 says 2000000")
@@ -101,14 +99,14 @@ def test_what_zookeeper_reads_from_the_command_line_alone_counts_there(load: Loa
         ("zookeeper.jute.maxbuffer=9", "write -Djute.maxbuffer"),
     ],
 )
-def test_an_option_that_does_nothing_in_zookeeper_does_nothing_here(load: Load, option: str, hint: str) -> None:
+def test_option_ignored_by_zookeeper_is_ignored_with_warning(load: Load, option: str, hint: str) -> None:
     without, _ = load({})
     config, (warning,) = load({}, JVMFLAGS=f"-D{option}")
     assert config == without
     assert warning == f"JVMFLAGS: -D{option.partition('=')[0]} has no effect, as in ZooKeeper; {hint} to apply it"
 
 
-def test_options_for_others_are_passed_over(load: Load) -> None:
+def test_unrelated_jvm_options_are_ignored(load: Load) -> None:
     text = """
         export JAVA_HOME=$(readlink -f /usr/lib/jvm/default)
         if [ -d /run/jmx ]; then
@@ -129,33 +127,31 @@ def test_options_for_others_are_passed_over(load: Load) -> None:
         ("JVMFLAGS=-Dzookeeper.forceSync=`cat /sync`", 1, "-Dzookeeper.forceSync"),
     ],
 )
-def test_an_option_that_only_a_shell_could_tell_is_refused(
-    load: Load, tmp_path: Path, text: str, line: int, what: str
-) -> None:
+def test_option_value_requiring_shell_is_rejected(load: Load, tmp_path: Path, text: str, line: int, what: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load({"java.env": text})
     assert str(caught.value).startswith(f"{tmp_path}/java.env:{line}: {what} requires shell evaluation; use")
 
 
 @pytest.mark.parametrize("text", ['JVMFLAGS="$(cat /flags)"', "read JVMFLAGS </flags", ": ${JVMFLAGS:=-Dx=1}"])
-def test_options_that_only_a_shell_could_tell_are_refused(load: Load, tmp_path: Path, text: str) -> None:
+def test_jvm_flags_requiring_shell_are_rejected(load: Load, tmp_path: Path, text: str) -> None:
     with pytest.raises(
         ConfigError, match=r"java.env:1: JVMFLAGS contains options that require shell evaluation; write"
     ):
         load({"java.env": text})
 
 
-def test_scripts_are_never_run(load: Load, tmp_path: Path) -> None:
+def test_env_scripts_are_never_executed(load: Load, tmp_path: Path) -> None:
     load({"java.env": f"touch {tmp_path}/ran\nJAVA_HOME=$(touch {tmp_path}/ran)\n"})
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_data_directory_that_must_be_there(load: Load) -> None:
+def test_datadir_autocreate_disable_is_honored(load: Load) -> None:
     with pytest.raises(ConfigError, match=r"datadir.autocreate=false forbids creating it"):
         load({"java.env": "export ZOO_DATADIR_AUTOCREATE_DISABLE=1\n"})
 
 
-def test_check_names_the_place(load: Load, tmp_path: Path) -> None:
+def test_setting_source_includes_file_and_line(load: Load, tmp_path: Path) -> None:
     load({"java.env": 'X=1\nJVMFLAGS="-Dzookeeper.forceSync=no"'})
     assert setting_sources_in_zoo_cfg(tmp_path / "zoo.cfg")["force_sync"] == f"{tmp_path}/java.env:2 forceSync"
 
@@ -185,7 +181,7 @@ TRUTHS: dict[str, tuple[Callable[[str], bool], str]] = {
 
 @pytest.mark.parametrize("text", ["true", "TRUE", "True", "yes", "YES", "no", "No", "false", "FALSE", "on", "0", "1"])
 @pytest.mark.parametrize("rule", TRUTHS)
-def test_a_switch_stands_as_in_zookeeper(rule: str, text: str) -> None:
+def test_booleans_are_parsed_like_zookeeper(rule: str, text: str) -> None:
     expected, keys = TRUTHS[rule]
     for key in keys.split():
         warnings: list[str] = []
@@ -203,7 +199,7 @@ def test_a_switch_stands_as_in_zookeeper(rule: str, text: str) -> None:
 
 @pytest.mark.parametrize("text", ["yes", "no", "1", "on"])
 @pytest.mark.parametrize("key", ["standaloneEnabled", "reconfigEnabled", "sslQuorum", "quorum.auth.enableSasl"])
-def test_some_switches_take_true_and_false_alone(key: str, text: str) -> None:
+def test_strict_booleans_accept_only_true_and_false(key: str, text: str) -> None:
     with pytest.raises(ConfigError, match=rf"{key} is '{text}'; write true or false"):
         parse_like_zookeeper(Entry(key, text, "zoo.cfg:1"), key, [])
 
@@ -224,7 +220,7 @@ def test_some_switches_take_true_and_false_alone(key: str, text: str) -> None:
         ("10k", None, None),
     ],
 )
-def test_numbers_are_read_as_java_reads_them(text: str, parsed: int | None, gotten: int | None) -> None:
+def test_numbers_are_parsed_like_java(text: str, parsed: int | None, gotten: int | None) -> None:
     """Without a number ``Integer.parseInt`` ends ZooKeeper, and with ``Integer.getInteger`` it takes its default."""
     entry = Entry("tickTime", text, "zoo.cfg:1")
     if parsed is None:
@@ -256,7 +252,7 @@ def test_numbers_are_read_as_java_reads_them(text: str, parsed: int | None, gott
         ("snapshot.compression.method=GZ", "snapshot.compression.method=gz", 0),
     ],
 )
-def test_numbers_out_of_bounds_and_other_spellings(tmp_path: Path, line: str, same: str, warned: int) -> None:
+def test_out_of_range_and_alternative_values_are_normalized(tmp_path: Path, line: str, same: str, warned: int) -> None:
     path, found = tmp_path / "zoo.cfg", []
     for text in (line, same):
         path.write_text(f"dataDir={tmp_path}\nclientPort=2181\n{text}\n")
@@ -266,7 +262,7 @@ def test_numbers_out_of_bounds_and_other_spellings(tmp_path: Path, line: str, sa
     assert len(warnings) == warned
 
 
-def test_every_switch_and_number_has_its_reading() -> None:
+def test_every_boolean_and_integer_key_has_parse_rule() -> None:
     assert [key for key, each in KEYS.items() if each.parse in (parse_bool, integer) and not each.reading] == []
     assert KEYS.keys() - KNOWN == set()
 

@@ -21,7 +21,7 @@ def identity(principal, rules="DEFAULT", strip=""):
     ("strip", "expected"),
     [("", "zk/h@ONE.TEST"), ("host", "zk@ONE.TEST"), ("realm", "zk/h"), ("host realm", "zk")],
 )
-def test_only_principals_of_the_own_realm_are_shortened(strip, expected):
+def test_only_local_realm_principals_are_shortened(strip, expected):
     assert identity("zk/h@ONE.TEST", strip=strip) == expected
     for foreign in ("zk/h@TWO.TEST", "zk@TWO.TEST", "zk@one.test", r"zk\@ONE.TEST@TWO.TEST"):
         assert identity(foreign, strip=strip) == foreign

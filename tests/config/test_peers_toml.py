@@ -64,7 +64,7 @@ def refusal(tmp_path: Path, text: str, my_id: int = 1) -> str:
     return message.removeprefix(f"{tmp_path}/")
 
 
-def test_everything_is_read(tmp_path: Path) -> None:
+def test_all_fields_are_parsed(tmp_path: Path) -> None:
     server = load(tmp_path, THREE, my_id=2)
     assert server.my_id == 2
     assert [spec.id for spec in server.peers] == [1, 2, 3]
@@ -85,16 +85,16 @@ def test_everything_is_read(tmp_path: Path) -> None:
     assert server.data_dir == server.data_log_dir == tmp_path / "data"
 
 
-def test_a_peer_without_a_client_port_serves_no_clients(tmp_path: Path) -> None:
+def test_peer_without_client_port_has_no_client_address(tmp_path: Path) -> None:
     assert load(tmp_path, THREE, my_id=3).client_addresses == ()
 
 
-def test_each_peer_has_its_own_data_dir_unless_told(tmp_path: Path) -> None:
+def test_default_data_dir_is_per_peer(tmp_path: Path) -> None:
     path = write(tmp_path, THREE)
     assert config.load_peers_toml(path, 1).data_dir != config.load_peers_toml(path, 2).data_dir
 
 
-def test_quorum_config_holds_the_same_ensemble(tmp_path: Path) -> None:
+def test_quorum_config_matches_peers(tmp_path: Path) -> None:
     quorum = load(tmp_path, THREE).quorum_config()
     assert quorum.version == 0
     assert quorum.voters == {1, 2}
@@ -105,11 +105,11 @@ def test_quorum_config_holds_the_same_ensemble(tmp_path: Path) -> None:
     assert quorum.members[2].weight == 2
 
 
-def test_read_peers_keeps_the_order_of_the_file(tmp_path: Path) -> None:
+def test_read_peers_preserves_file_order(tmp_path: Path) -> None:
     assert [spec.id for spec in config.read_peers(write(tmp_path, THREE))] == [3, 1, 2]
 
 
-def test_standalone_is_loopback_with_zookeepers_timeouts() -> None:
+def test_standalone_defaults() -> None:
     server = config.standalone()
     assert server.peers == ()
     assert server.me is None
@@ -158,7 +158,7 @@ def test_standalone_is_loopback_with_zookeepers_timeouts() -> None:
         ('["ruok"]', '["ruck"]', "peers.toml: ruck is not a four-letter word of ZooKeeper; remove it"),
     ],
 )
-def test_a_mistake_is_named(tmp_path: Path, old: str, new: str, message: str) -> None:
+def test_invalid_value_is_reported(tmp_path: Path, old: str, new: str, message: str) -> None:
     assert old in THREE
     assert refusal(tmp_path, THREE.replace(old, new, 1)).startswith(message)
 
@@ -175,25 +175,25 @@ def test_a_mistake_is_named(tmp_path: Path, old: str, new: str, message: str) ->
         ("container_deletions_per_minute_max = 0", "container_deletions_per_minute_max is 0; it must be at least 1"),
     ],
 )
-def test_settings_must_fit_together(tmp_path: Path, line: str, message: str) -> None:
+def test_inconsistent_settings_are_rejected(tmp_path: Path, line: str, message: str) -> None:
     assert message in refusal(tmp_path, THREE.replace("[ensemble]", f"[ensemble]\n{line}"))
 
 
-def test_an_epoch_has_no_more_transactions_than_ids(tmp_path: Path) -> None:
+def test_epoch_txns_max_is_bounded_by_zxid_counter(tmp_path: Path) -> None:
     text = THREE.replace("snap_count = 7", "epoch_txns_max = 4294967295")
     assert refusal(tmp_path, text) == "peers.toml: limits.epoch_txns_max is above 4294967294; lower it"
 
 
-def test_an_ensemble_needs_a_participant(tmp_path: Path) -> None:
+def test_ensemble_requires_participant(tmp_path: Path) -> None:
     only_observer = THREE[: THREE.index("[[peer]]\nid = 1")]
     assert "no peer is a participant" in refusal(tmp_path, only_observer, my_id=3)
 
 
-def test_an_id_the_file_does_not_have(tmp_path: Path) -> None:
+def test_unknown_peer_id_is_rejected(tmp_path: Path) -> None:
     assert refusal(tmp_path, THREE, my_id=4) == "peers.toml: there is no peer 4; choose --id from: 3, 1, 2"
 
 
-def test_the_data_of_another_peer(tmp_path: Path) -> None:
+def test_mismatched_myid_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "myid").write_text("2\n")
     assert refusal(tmp_path, THREE, my_id=1) == (
@@ -202,7 +202,7 @@ def test_the_data_of_another_peer(tmp_path: Path) -> None:
     assert load(tmp_path, THREE, my_id=2).my_id == 2
 
 
-def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
+def test_unreadable_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no such file"):
         config.load_peers_toml(tmp_path / "nowhere.toml", 1)
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
@@ -217,7 +217,7 @@ def voters(*ids: int, host: str = "h") -> QuorumConfig:
     return QuorumConfig([Member(sid, f"tcp://{host}:1{sid}", f"tcp://{host}:2{sid}") for sid in ids], 7)
 
 
-def test_observers_ask_the_masters_in_turn(tmp_path: Path) -> None:
+def test_observer_masters_are_tried_in_shuffled_round_robin(tmp_path: Path) -> None:
     """In an order of their own, each once in a pass, beginning behind the one that was taken last."""
     text = "".join(
         f'[[peer]]\nid = {i}\nquorum = "tcp://h:1{i}"\nelection = "tcp://h:2{i}"\nobserver_master = "tcp://h:3{i}"\n'
@@ -241,7 +241,7 @@ def test_observers_ask_the_masters_in_turn(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("ports", "joined"), [((9, 9), ("new", 9)), ((9, 8), None), ((9, None), None)])
-def test_masters_are_looked_for_where_the_membership_has_them(
+def test_observer_master_addresses_follow_membership(
     ports: tuple[int, int | None], joined: tuple[str, int] | None, tmp_path: Path
 ) -> None:
     """Who moved took its port along; who joined has the port that all have, if they have one."""
@@ -259,7 +259,7 @@ def test_masters_are_looked_for_where_the_membership_has_them(
     assert masters.any_of(members, leader=1) == (joined is not None)
 
 
-def test_owners_of_353_leave_no_room_for_high_ids(tmp_path: Path) -> None:
+def test_emulate_353_ttl_nodes_rejects_ids_above_127(tmp_path: Path) -> None:
     text = THREE.replace("[ensemble]", "[ensemble]\nemulate_353_ttl_nodes = true")
     assert load(tmp_path, text).emulate_353_ttl_nodes
     high = text.replace("id = 2\n", "id = 128\n")
@@ -267,7 +267,7 @@ def test_owners_of_353_leave_no_room_for_high_ids(tmp_path: Path) -> None:
     assert "mistakes session ids of peers above 127 for TTLs" in refusal(tmp_path, high)
 
 
-def test_paths_may_be_text(tmp_path: Path) -> None:
+def test_paths_may_be_strings(tmp_path: Path) -> None:
     (tmp_path / "peers.toml").write_text(THREE)
     found = config.load_peers_toml(f"{tmp_path}/peers.toml", 3, f"{tmp_path}/data")
     assert found.data_dir == tmp_path / "data"

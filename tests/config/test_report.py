@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.config.test_peers_toml import THREE
+from tests.config.test_peers_toml_auth_settings import THREE
 from trioquorum import config
 from trioquorum.config import AuthSettings, Limits, PeerSpec, ServerConfig, Settings, Throttles, TlsSettings, standalone
 from trioquorum.config.report import config_warnings
@@ -20,7 +20,7 @@ def written_config(tmp_path: Path, **changes: object) -> ServerConfig:
     return msgspec.structs.replace(standalone(tmp_path / "data"), **changes)
 
 
-def test_a_configuration_is_written_with_one_import(tmp_path: Path) -> None:
+def test_config_types_are_importable_from_one_module(tmp_path: Path) -> None:
     tls = TlsSettings(key_file=Path("key.pem"))
     whole = written_config(
         tmp_path, limits=Limits(connections_max=5), throttles=Throttles(), auth=AuthSettings(), tls=tls
@@ -52,15 +52,13 @@ def test_a_configuration_is_written_with_one_import(tmp_path: Path) -> None:
         ({"auth": AuthSettings(x509_super_user="CN=a", sasl_super_users=frozenset("a"))}, ["x509_super", "sasl_super"]),
     ],
 )
-def test_settings_that_protect_nothing(tmp_path: Path, changes: dict[str, object], told: list[str]) -> None:
+def test_ineffective_security_settings_warn(tmp_path: Path, changes: dict[str, object], told: list[str]) -> None:
     found = list(config_warnings(written_config(tmp_path, **changes)))
     assert len(found) == len(told)
     assert all(line.startswith(start) for line, start in zip(found, told, strict=True))
 
 
-def test_a_peer_that_would_begin_without_the_data_of_a_standalone_server(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_peer_ignoring_standalone_data_dir_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     file = tmp_path / "peers.toml"
     file.write_text(THREE)
@@ -81,7 +79,7 @@ def test_a_peer_that_would_begin_without_the_data_of_a_standalone_server(
     assert told() == []
 
 
-def test_an_ensemble_that_no_client_can_reach(tmp_path: Path) -> None:
+def test_ensemble_without_client_port_warns(tmp_path: Path) -> None:
     """As files for ZooKeeper 3.4 list the servers."""
     (tmp_path / "myid").write_text("1")
     lines = "".join(f"server.{n}=zoo{n}:2888:3888\n" for n in (1, 2, 3))
@@ -95,11 +93,11 @@ def test_an_ensemble_that_no_client_can_reach(tmp_path: Path) -> None:
     assert "add ;2181 to each server line, or clientPort=2181" in told[""][0]
 
 
-def test_settings_have_their_names_here() -> None:
+def test_local_session_and_super_digest_settings_exist() -> None:
     assert {"local_sessions", "local_sessions_upgrading", "super_digest"} <= set(Settings.__struct_fields__)
 
 
-def test_what_everybody_may_read(tmp_path: Path) -> None:
+def test_world_readable_files_warn(tmp_path: Path) -> None:
     server = written_config(
         tmp_path, tls=TlsSettings(key_file=str(tmp_path / "key"), client_auth="none", port_unification=True)
     )
@@ -124,7 +122,7 @@ def test_what_everybody_may_read(tmp_path: Path) -> None:
     assert list(config_warnings(server)) == []
 
 
-def test_passwords_for_sasl_count_where_they_stand(tmp_path: Path) -> None:
+def test_world_readable_config_warns_only_with_sasl_passwords(tmp_path: Path) -> None:
     server = written_config(tmp_path, auth=AuthSettings(sasl_users={"ann": "a secret"}))
     for text, told in (('[auth.sasl_users]\nann = "a secret"\n', 1), ("clientPort=2181\n", 0)):
         (tmp_path / "file").write_text(text)
@@ -140,7 +138,7 @@ def test_passwords_for_sasl_count_where_they_stand(tmp_path: Path) -> None:
         ("10.0.0.1", {"peer_sasl": PeerSaslSettings(users={"peer": "p"}, user="peer", password="p")}, False),
     ],
 )
-def test_ports_that_take_anybody_for_a_peer(tmp_path: Path, host: str, changes: dict[str, object], told: bool) -> None:
+def test_unauthenticated_peer_ports_warn(tmp_path: Path, host: str, changes: dict[str, object], told: bool) -> None:
     peers = tuple(
         PeerSpec(id=i, quorum=Address("tcp", host, 2888 + i), election=Address("tcp", host, 3888 + i)) for i in (1, 2)
     )

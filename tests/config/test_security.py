@@ -59,7 +59,7 @@ def refusal(load: Callable[[], object], tmp_path: Path) -> str:
     return str(refused.value).replace(f"{tmp_path}/", "")
 
 
-def test_peers_toml(tmp_path: Path) -> None:
+def test_peers_toml_auth_settings(tmp_path: Path) -> None:
     config = toml(
         tmp_path,
         """
@@ -96,11 +96,11 @@ def test_peers_toml(tmp_path: Path) -> None:
         ("skip_acls = true", "unknown key auth.skip_acls; remove it or correct its spelling"),
     ],
 )
-def test_peers_toml_refused(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_peers_toml_auth_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     assert refusal(lambda: toml(tmp_path, f"[auth]\n{text}"), tmp_path).startswith(f"peers.toml: {message}")
 
 
-def test_zoo_cfg(zoo: Zoo, tmp_path: Path) -> None:
+def test_zoo_cfg_auth_settings(zoo: Zoo, tmp_path: Path) -> None:
     (tmp_path / "jaas.conf").write_text(JAAS)
     (tmp_path / "jaas.conf").chmod(0o600)
     config, warnings = zoo(
@@ -138,7 +138,7 @@ def test_zoo_cfg(zoo: Zoo, tmp_path: Path) -> None:
     )
 
 
-def test_sasl_is_demanded(zoo: Zoo, tmp_path: Path) -> None:
+def test_require_client_sasl_overrides_enforced_schemes(zoo: Zoo, tmp_path: Path) -> None:
     """It wins over what else is demanded."""
     (tmp_path / "jaas.conf").write_text(JAAS.replace("Server", "Zk"))
     config, _ = zoo(
@@ -172,7 +172,7 @@ def test_sasl_is_demanded(zoo: Zoo, tmp_path: Path) -> None:
         ("java.security.auth.login.config={dir}/none;", "none;: no such file"),
     ],
 )
-def test_zoo_cfg_refused(zoo: Zoo, tmp_path: Path, lines: str, message: str) -> None:
+def test_invalid_zoo_cfg_auth_is_rejected(zoo: Zoo, tmp_path: Path, lines: str, message: str) -> None:
     (tmp_path / "jaas").write_text("Client { m required; };")
     (tmp_path / "krb").write_text("Server { com.sun.Krb5LoginModule required useKeyTab=true; };")
     (tmp_path / "cut").write_text("Server { a.DigestLoginModule required user_bob")
@@ -181,7 +181,7 @@ def test_zoo_cfg_refused(zoo: Zoo, tmp_path: Path, lines: str, message: str) -> 
     assert refusal(lambda: zoo(lines), tmp_path).startswith(message)
 
 
-def test_users_of_another_login_module(zoo: Zoo, tmp_path: Path) -> None:
+def test_users_are_read_from_third_party_login_module(zoo: Zoo, tmp_path: Path) -> None:
     """ZooKeeper reads them whatever the module is called, and Kafka's distribution names its own."""
     file = tmp_path / "jaas"
     file.write_text('Server { org.apache.kafka.PlainLoginModule required username="a" password="b" user_a="b"; };')
@@ -200,7 +200,7 @@ def test_users_of_another_login_module(zoo: Zoo, tmp_path: Path) -> None:
         (f"authProvider.1={SASL_PROVIDER}\njava.security.auth.login.config={{dir}}/peers", "peers has no users in a"),
     ],
 )
-def test_where_nobody_can_log_in_the_start_says_so(zoo: Zoo, tmp_path: Path, lines: str, warning: str) -> None:
+def test_jaas_without_server_users_warns(zoo: Zoo, tmp_path: Path, lines: str, warning: str) -> None:
     """As with ZooKeeper the server runs: one file may serve clients, peers and servers alike."""
     for name, section in (("clients", "Client"), ("peers", "QuorumServer")):
         (tmp_path / name).write_text(f'{section} {{ m.DigestLoginModule required username="a" password="b"; }};')
@@ -218,7 +218,7 @@ def test_where_nobody_can_log_in_the_start_says_so(zoo: Zoo, tmp_path: Path, lin
 TLS = '[tls]\nkey_file = "/key.pem"\ntrust_file = "/ca.pem"\n'
 
 
-def test_a_port_for_tls(tmp_path: Path) -> None:
+def test_peers_toml_secure_client_port(tmp_path: Path) -> None:
     config = toml(tmp_path, f'secure_client = "tls://a:4"\n{TLS}cipher_suites = ["X", "Y"]\nprotocols = ["TLSv1.3"]\n')
     assert list(map(str, config.client_addresses)) == ["tcp://a:3", "tls://a:4"]
     assert config.tls == TlsSettings(
@@ -251,11 +251,11 @@ def test_a_port_for_tls(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_tls_refused(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_peers_toml_tls_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     assert refusal(lambda: toml(tmp_path, text), tmp_path).startswith(f"peers.toml: {message}")
 
 
-def test_plain_clients_at_an_address_for_tls(tmp_path: Path) -> None:
+def test_tls_scheme_on_plain_client_address_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "peers.toml").write_text(PEER.replace("tcp://a:3", "tls://a:3") + TLS)
     message = refusal(lambda: load_peers_toml(tmp_path / "peers.toml", 1, tmp_path), tmp_path)
     assert (
@@ -307,7 +307,7 @@ def test_zoo_cfg_with_tls(zoo: Zoo) -> None:
     )
 
 
-def test_zookeepers_defaults_of_tls(zoo: Zoo) -> None:
+def test_zoo_cfg_tls_defaults_match_zookeeper(zoo: Zoo) -> None:
     config, _ = zoo(ZOO_TLS)
     assert config.tls == TlsSettings(key_file="/key.pem", trust_file="/ca.pem", reload=False)
     config, _ = zoo(f"{ZOO_TLS}ssl.clientHostnameVerification=true\nssl.hostnameVerification=false\n")
@@ -331,7 +331,7 @@ def test_zookeepers_defaults_of_tls(zoo: Zoo) -> None:
         (f"{ZOO_TLS}secureClientPort=x", "zoo.cfg:5: secureClientPort is 'x'; write a whole number"),
     ],
 )
-def test_zoo_cfg_with_tls_refused(zoo: Zoo, tmp_path: Path, lines: str, message: str) -> None:
+def test_invalid_zoo_cfg_tls_is_rejected(zoo: Zoo, tmp_path: Path, lines: str, message: str) -> None:
     assert refusal(lambda: zoo(lines), tmp_path).startswith(message)
 
 
@@ -353,14 +353,14 @@ def test_server_lines_with_tls(tmp_path: Path, line: str, own: str, found: list[
     assert list(map(str, config.client_addresses)) == found
 
 
-def test_server_lines_that_contradict(tmp_path: Path) -> None:
+def test_conflicting_secure_client_ports_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / "zoo.cfg"
     path.write_text(f"dataDir={tmp_path}\nserver.1=a:1:2;;4\n{ZOO_TLS}secureClientPort=5\n")
     message = refusal(lambda: load_zoo_cfg(path), tmp_path)
     assert message.startswith("zoo.cfg: secureClientPort says tls://0.0.0.0:5, the server line says tls://0.0.0.0:4;")
 
 
-def test_a_server_on_its_own_has_no_key() -> None:
+def test_standalone_tls_port_requires_key() -> None:
     with pytest.raises(ConfigError, match="a client port for TLS needs a key"):
         standalone(client=Address("tls", "127.0.0.1", 1))
 
@@ -384,13 +384,13 @@ def load(folder: Path, text: str) -> ServerConfig:
     [("portUnification=true", False, True), ("sslQuorum=true\nportUnification=true", True, True)]
     + [("sslQuorum=true", True, False)],
 )
-def test_the_steps_from_plain_text_to_tls(tmp_path: Path, switches: str, *, dials: bool, plain_too: bool) -> None:
+def test_quorum_tls_migration_steps(tmp_path: Path, switches: str, *, dials: bool, plain_too: bool) -> None:
     found = load(tmp_path, "\n".join([switches, *peer_tls(tmp_path, "10.0.0.1")])).peer_tls
     assert found is not None
     assert (found.dials, found.port_unification, found.hostname_verification) == (dials, plain_too, True)
 
 
-def test_files_alone_switch_nothing_on(tmp_path: Path) -> None:
+def test_key_and_jaas_files_alone_do_not_enable_quorum_security(tmp_path: Path) -> None:
     ((key, file),) = peer_sasl(tmp_path).items()
     found = load(tmp_path, "\n".join([f"{key}={file}", *peer_tls(tmp_path, "10.0.0.1")]))
     assert found.peer_tls is None
@@ -398,7 +398,7 @@ def test_files_alone_switch_nothing_on(tmp_path: Path) -> None:
     assert found.auth.sasl_users == {}
 
 
-def test_the_steps_to_sasl(tmp_path: Path) -> None:
+def test_quorum_sasl_migration_steps(tmp_path: Path) -> None:
     ((key, file),) = peer_sasl(tmp_path).items()
     text = f"{key}={file}\n{SASL}"
     found = load(tmp_path, text).peer_sasl
@@ -424,7 +424,7 @@ def test_the_steps_to_sasl(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_is_missing_is_named(tmp_path: Path, text: str, message: str) -> None:
+def test_missing_quorum_security_setting_is_reported(tmp_path: Path, text: str, message: str) -> None:
     jaas = tmp_path / "jaas"
     jaas.write_text("Other {\n  org.example.DigestLoginModule required;\n};\n")
     with pytest.raises(ConfigError) as caught:

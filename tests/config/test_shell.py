@@ -108,13 +108,13 @@ def by_us(directory):
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("template", EVALUATED)
-def test_common_lines_are_evaluated_as_bash_does(tmp_path, template):
+def test_common_lines_evaluate_like_bash(tmp_path, template):
     write(tmp_path, [("{}", template)])
     assert by_us(tmp_path) == by_bash(tmp_path)
 
 
 @pytest.mark.parametrize("template", [*NOT_EVALUATED, 'JVMFLAGS="{o}', '. "$ZOOCFGDIR/java.env"'])
-def test_other_lines_stop_the_start(tmp_path, template):
+def test_unsupported_lines_are_rejected(tmp_path, template):
     write(tmp_path, [("{}", "# a comment"), ("{}", template)])
     with pytest.raises(ConfigError, match=r"java\.env:[234]: "):
         by_us(tmp_path)

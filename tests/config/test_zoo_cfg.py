@@ -85,7 +85,7 @@ def refusal(load: Loader, text: str, tmp_path: Path, myid: str | None = "1") -> 
     return message.replace(f"{tmp_path}/", "")
 
 
-def test_an_ensemble(load: Loader, tmp_path: Path) -> None:
+def test_ensemble_config_is_parsed(load: Loader, tmp_path: Path) -> None:
     server, warnings = load(ENSEMBLE)
     assert warnings == []
     assert server.my_id == 1
@@ -112,7 +112,7 @@ def test_an_ensemble(load: Loader, tmp_path: Path) -> None:
     assert server.quorum_config().voters == {1, 2}
 
 
-def test_every_setting_reaches_its_field(load: Loader, tmp_path: Path) -> None:
+def test_every_key_maps_to_its_field(load: Loader, tmp_path: Path) -> None:
     server, warnings = load(
         ENSEMBLE.replace("clientPort=2181", "clientPort=2181\nclientPortAddress=10.0.0.1")
         + """
@@ -202,7 +202,7 @@ snapshot.trust.empty=true
     assert (server.observer_reconnect_delay_ms, limits.observer_master_bytes_max) == (300, 1_000_000)
 
 
-def test_clean_up_of_containers_and_ttl_nodes(load: Loader) -> None:
+def test_container_and_ttl_cleanup_settings(load: Loader) -> None:
     plain, _ = load(ENSEMBLE)
     assert (plain.extended_types_enabled, plain.emulate_353_ttl_nodes) == (False, False)
     server, warnings = load(
@@ -222,12 +222,12 @@ znode.container.maxNeverUsedIntervalMs=0
 
 
 @pytest.mark.parametrize("port", ["0", "-1"])
-def test_no_observer_master_port(load: Loader, port: str) -> None:
+def test_observer_master_port_can_be_disabled(load: Loader, port: str) -> None:
     server, _ = load(f"{ENSEMBLE}\nobserverMasterPort={port}")
     assert {spec.observer_master for spec in server.peers} == {None}
 
 
-def test_zookeepers_defaults_where_ours_differ(load: Loader) -> None:
+def test_zoo_cfg_uses_zookeeper_defaults(load: Loader) -> None:
     server, _ = load("dataDir={data}\nclientPort=2181", myid=None)
     assert server.tick_time_ms == 3000
     assert not server.purge_enabled
@@ -235,19 +235,19 @@ def test_zookeepers_defaults_where_ours_differ(load: Loader) -> None:
 
 
 @pytest.mark.parametrize(("text", "value"), [("0xfffff", 0xFFFFF), ("0X10", 16), ("0100", 0o100)])
-def test_numbers_as_zookeepers_manual_writes_them(load: Loader, text: str, value: int) -> None:
+def test_jute_maxbuffer_number_formats(load: Loader, text: str, value: int) -> None:
     server, _ = load(f"{ENSEMBLE}jute.maxbuffer={text}")
     assert server.limits.client_frame_bytes_max == value
 
 
 @pytest.mark.parametrize("text", ["clientPort=2181", "server.5=h:1:2;2181", "clientPort=2181\nserver.5=h:1:2;2181"])
-def test_one_participant_is_standalone(load: Loader, text: str) -> None:
+def test_single_participant_is_standalone(load: Loader, text: str) -> None:
     server, _ = load("dataDir={data}\n" + text, myid=None)
     assert (server.my_id, server.peers) == (0, ())
     assert server.client_addresses == (Address("tcp", "0.0.0.0", 2181),)
 
 
-def test_one_participant_may_be_an_ensemble(load: Loader) -> None:
+def test_single_participant_is_ensemble_if_standalone_disabled(load: Loader) -> None:
     limits = "\ninitLimit=3\nsyncLimit=3\nstandaloneEnabled=false"
     server, _ = load("dataDir={data}\nserver.5=h:1:2;2181" + limits, myid="5")
     assert [spec.id for spec in server.peers] == [5]
@@ -259,7 +259,7 @@ def test_groups_and_weights(load: Loader) -> None:
     assert [(spec.group, spec.weight) for spec in server.peers] == [(1, 3), (2, 1), (1, 1)]
 
 
-def test_a_dynamic_file(load: Loader, tmp_path: Path) -> None:
+def test_dynamic_config_file(load: Loader, tmp_path: Path) -> None:
     static, servers = ENSEMBLE[: ENSEMBLE.index("server.1")], ENSEMBLE[ENSEMBLE.index("server.1") :]
     dynamic = tmp_path / "zoo.cfg.dynamic.10000000a"
     dynamic.write_text(servers)
@@ -274,7 +274,7 @@ def test_a_dynamic_file(load: Loader, tmp_path: Path) -> None:
     assert message.startswith("zoo.cfg.dynamic.10000000a:4: version does not belong in a dynamic file")
 
 
-def test_keys_without_effect_are_named(load: Loader) -> None:
+def test_ineffective_keys_warn(load: Loader) -> None:
     _, warnings = load(ENSEMBLE + "tcpKeepAlive=true\nzookeeper.tikTime=1\nsslQuorum=false\npeerType=observer\n")
     assert warnings == [
         "zoo.cfg:11: tcpKeepAlive has no effect here: it is always on",
@@ -283,7 +283,7 @@ def test_keys_without_effect_are_named(load: Loader) -> None:
     ]
 
 
-def test_a_server_may_have_several_addresses(load: Loader) -> None:
+def test_server_with_multiple_addresses(load: Loader) -> None:
     config, warnings = load(ENSEMBLE + "server.4=a:1:2|[::5]:3:4|b:5:6:observer;2181\n")
     assert warnings == []
     spec = config.peers[-1]
@@ -296,7 +296,7 @@ def test_a_server_may_have_several_addresses(load: Loader) -> None:
     "places",
     ["a:1:2:observer|b:3:4:observer", "a:1:2:Observer|b:3:4", "a:1:2|b:3:4:observer", "a:1:2:observer|b:3:4:OBSERVER"],
 )
-def test_the_role_may_stand_at_each_address(load: Loader, places: str) -> None:
+def test_role_may_be_repeated_per_address(load: Loader, places: str) -> None:
     config, warnings = load(f"{ENSEMBLE}server.4={places};2181\n")
     assert warnings == []
     line = config.quorum_config().text().splitlines()[-2]
@@ -304,7 +304,7 @@ def test_the_role_may_stand_at_each_address(load: Loader, places: str) -> None:
     assert parse_member(4, f"{places};2181") == parse_member(4, line.partition("=")[2])
 
 
-def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_path: Path) -> None:
+def test_loopback_client_address_conflicts_only_on_same_host(load: Loader, tmp_path: Path) -> None:
     """As where a proxy in front of each server speaks to clients."""
     lines = "".join(f"server.{n}=zoo{n}:2888:3888:participant;127.0.0.1:12181\n" for n in (1, 2, 3))
     limits = "dataDir={data}\ninitLimit=5\nsyncLimit=2\n"
@@ -373,7 +373,7 @@ def test_a_loopback_address_is_that_of_the_peers_own_machine(load: Loader, tmp_p
         ("a=\\u12", "zoo.cfg:11: \\u is not followed by four hexadecimal digits"),
     ],
 )
-def test_a_wrong_value_is_named(load: Loader, tmp_path: Path, line: str, message: str) -> None:
+def test_invalid_value_is_reported(load: Loader, tmp_path: Path, line: str, message: str) -> None:
     assert refusal(load, f"{ENSEMBLE}{line}\n", tmp_path).startswith(message)
 
 
@@ -385,12 +385,12 @@ def test_a_wrong_value_is_named(load: Loader, tmp_path: Path, line: str, message
         ("syncLimit", "zoo.cfg: syncLimit is missing; add syncLimit=10"),
     ],
 )
-def test_a_missing_key_is_named(load: Loader, tmp_path: Path, key: str, message: str) -> None:
+def test_missing_key_is_reported(load: Loader, tmp_path: Path, key: str, message: str) -> None:
     without = "".join(line for line in ENSEMBLE.splitlines(True) if not line.startswith(key))
     assert refusal(load, without, tmp_path) == message
 
 
-def test_a_missing_key_is_found_where_it_is_empty_or_spelt_otherwise(load: Loader, tmp_path: Path) -> None:
+def test_missing_key_error_points_at_empty_or_misspelled_key(load: Loader, tmp_path: Path) -> None:
     spelt = ENSEMBLE.replace("dataDir", "datadir")
     assert refusal(load, spelt, tmp_path) == (
         "zoo.cfg:6: datadir is not a ZooKeeper key, and dataDir is missing; write dataDir"
@@ -399,7 +399,7 @@ def test_a_missing_key_is_found_where_it_is_empty_or_spelt_otherwise(load: Loade
     assert refusal(load, empty, tmp_path) == "zoo.cfg:4: initLimit is missing; write initLimit=10"
 
 
-def test_client_ports_must_agree(load: Loader, tmp_path: Path) -> None:
+def test_client_ports_must_match(load: Loader, tmp_path: Path) -> None:
     server, _ = load(ENSEMBLE, myid="2")
     assert server.client_addresses == (Address("tcp", "0.0.0.0", 2181),)
     assert "clientPort says tcp://0.0.0.0:2181, the server line says tcp://[::1]:2183; keep one of them" in refusal(
@@ -413,7 +413,7 @@ def test_client_ports_must_agree(load: Loader, tmp_path: Path) -> None:
     assert "clientPort is missing" in refusal(load, "dataDir={data}\n", tmp_path)
 
 
-def test_observers_need_an_ensemble(load: Loader, tmp_path: Path) -> None:
+def test_observers_require_ensemble(load: Loader, tmp_path: Path) -> None:
     text = "dataDir={data}\nserver.1=a:1:2;3\nserver.2=b:1:2:observer;3\n"
     assert "observers need an ensemble" in refusal(load, text, tmp_path)
 
@@ -426,7 +426,7 @@ def test_observers_need_an_ensemble(load: Loader, tmp_path: Path) -> None:
         ("9", "zoo.cfg: there is no server.9, but data/myid contains that id; correct one of them"),
     ],
 )
-def test_myid(load: Loader, tmp_path: Path, myid: str | None, message: str) -> None:
+def test_invalid_myid_is_rejected(load: Loader, tmp_path: Path, myid: str | None, message: str) -> None:
     assert refusal(load, ENSEMBLE, tmp_path, myid).startswith(message)
 
 
@@ -447,12 +447,12 @@ def test_myid(load: Loader, tmp_path: Path, myid: str | None, message: str) -> N
         ("a=1\r\nb=2\r\n", [("a", "1", 1), ("b", "2", 2)]),
     ],
 )
-def test_the_properties_format(text: str, pairs: list[tuple[str, str, int]]) -> None:
+def test_properties_format_is_parsed(text: str, pairs: list[tuple[str, str, int]]) -> None:
     assert [tuple(entry) for entry in read_properties(text, "f")] == [(k, v, f"f:{n}") for k, v, n in pairs]
 
 
 @given(st.dictionaries(st.text("abc.=: #!\\ é", min_size=1), st.text("xyz=:# \\\té"), max_size=5))
-def test_what_java_would_write_is_read_back(properties: dict[str, str]) -> None:
+def test_escaped_properties_round_trip(properties: dict[str, str]) -> None:
     def escape(text: str) -> str:
         return "".join(
             f"\\{c}" if c in "\\=:#! " else "\\t" if c == "\t" else c if c.isascii() else f"\\u{ord(c):04x}"
@@ -465,7 +465,7 @@ def test_what_java_would_write_is_read_back(properties: dict[str, str]) -> None:
 
 
 @given(st.text())
-def test_any_text_is_read_or_refused(text: str) -> None:
+def test_arbitrary_text_parses_or_raises_config_error(text: str) -> None:
     seen: list[str] = []
     try:
         seen = [entry.key for entry in read_properties(text, "f")]
@@ -474,7 +474,7 @@ def test_any_text_is_read_or_refused(text: str) -> None:
     assert all(line.strip() == line for line in seen)
 
 
-def test_a_standalone_server_has_an_admin_port_too(tmp_path: Path) -> None:
+def test_standalone_server_has_admin_port(tmp_path: Path) -> None:
     file = tmp_path / "zoo.cfg"
     file.write_text(f"dataDir={tmp_path}\nclientPort=2181\nadmin.serverPort=9\n")
     server, warnings = load_zoo_cfg(file)
@@ -497,14 +497,14 @@ def test_a_standalone_server_has_an_admin_port_too(tmp_path: Path) -> None:
         ("className=org.example.Own\nmetricsProvider.httpPort=7000", None, 2),
     ],
 )
-def test_the_provider_for_prometheus_opens_its_port(load: Loader, lines: str, address: str | None, warned: int) -> None:
+def test_prometheus_provider_sets_metrics_address(load: Loader, lines: str, address: str | None, warned: int) -> None:
     provider = "org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider"
     server, warnings = load(f"{ENSEMBLE}metricsProvider.{lines.format(provider)}\n")
     assert (None if server.metrics is None else str(server.metrics)) == address
     assert len(warnings) == warned
 
 
-def test_ids_of_real_ensembles(load: Loader) -> None:
+def test_large_server_ids(load: Loader) -> None:
     """Made from addresses or names of machines. ZooKeeper has no ids like 255 with extended types either."""
     text = "dataDir={data}\ninitLimit=10\nsyncLimit=5\n" + "".join(f"server.{i}=a{i}:1:2\n" for i in (1, 255, 1003))
     assert [spec.id for spec in load(text)[0].peers] == [1, 255, 1003]
@@ -528,7 +528,7 @@ def laid_out(folder: Path, name: str) -> Path:
     return file
 
 
-def test_each_version_has_its_file_and_zoo_cfg_names_the_newest(tmp_path: Path) -> None:
+def test_dynamic_file_is_versioned_and_referenced_from_zoo_cfg(tmp_path: Path) -> None:
     for name in ("zoo.cfg.dynamic", "zoo.cfg.dynamic.100000000"):
         file = laid_out(tmp_path, name)
         file.chmod(0o640)
@@ -548,7 +548,7 @@ def test_each_version_has_its_file_and_zoo_cfg_names_the_newest(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("key", ["dynamicConfigFile=", "dynamicConfigFile ", "\ufeffdynamicConfigFile: "])
-def test_the_newest_is_named_however_the_line_is_written(key: str, tmp_path: Path) -> None:
+def test_dynamic_config_line_is_updated_in_any_syntax(key: str, tmp_path: Path) -> None:
     (tmp_path / "members").write_text(MEMBERS)
     file = tmp_path / "zoo.cfg"
     file.write_text(f"{key}{tmp_path / 'members'}\ndataDir={tmp_path}\n", encoding="utf-8")
@@ -586,7 +586,7 @@ class FromZooCfg(Ensemble):
 
 
 @pytest.mark.long
-def test_a_member_that_leaves_is_gone_from_the_files(tmp_path: Path) -> None:
+def test_removed_member_is_dropped_from_config_files(tmp_path: Path) -> None:
     with FromZooCfg(tmp_path) as ensemble:
         ensemble.lay_out()
         ensemble.start().wait_serving()
@@ -606,7 +606,7 @@ def test_a_member_that_leaves_is_gone_from_the_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("longest", [50 << 20, 100 << 20, REQUEST_BYTES_MAX])
-def test_whatever_a_client_may_send_fits_everywhere(longest: int) -> None:
+def test_internal_limits_fit_largest_client_request(longest: int) -> None:
     limits = Limits(client_frame_bytes_max=longest)
     assert limits.txn_bytes_max > longest
     assert limits.link_frame_bytes_max > limits.txn_bytes_max
@@ -614,6 +614,6 @@ def test_whatever_a_client_may_send_fits_everywhere(longest: int) -> None:
         assert limits.queue_limit_for_max_frames(queue) >= 2 * limits.link_frame_bytes_max
 
 
-def test_with_usual_requests_a_bound_is_what_it_says() -> None:
+def test_queue_limit_is_unchanged_for_default_frame_size() -> None:
     assert Limits().queue_limit_for_max_frames(1000) == 1000
     assert Limits(client_frame_bytes_max=1000).queue_limit_for_max_frames(1000) == 1000

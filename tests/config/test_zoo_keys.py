@@ -264,7 +264,7 @@ def load(tmp_path: Path) -> Load:
 
 
 @pytest.mark.parametrize("line", lines(IN_EFFECT))
-def test_a_key_in_effect_changes_the_configuration(load: Load, line: str) -> None:
+def test_supported_key_changes_config(load: Load, line: str) -> None:
     without, _ = load("")
     config, warnings = load(line)
     key = line.partition("=")[0]
@@ -274,7 +274,7 @@ def test_a_key_in_effect_changes_the_configuration(load: Load, line: str) -> Non
 
 
 @pytest.mark.parametrize("line", lines(IN_EFFECT))
-def test_the_prefix_of_javas_options_is_no_part_of_a_line(load: Load, line: str) -> None:
+def test_zookeeper_prefix_is_not_honored_in_zoo_cfg(load: Load, line: str) -> None:
     without, _ = load("")
     key = line.partition("=")[0]
     if key in STRUCTURE or line in GUARDING:
@@ -289,7 +289,7 @@ def test_the_prefix_of_javas_options_is_no_part_of_a_line(load: Load, line: str)
 
 
 @pytest.mark.parametrize("line", lines(NO_EFFECT))
-def test_a_key_without_effect_is_warned_of_with_the_reason(load: Load, line: str) -> None:
+def test_ineffective_key_warns_with_reason(load: Load, line: str) -> None:
     without, _ = load("")
     name = line.partition("=")[0]
     reason = reason_without_effect(name)
@@ -301,7 +301,7 @@ def test_a_key_without_effect_is_warned_of_with_the_reason(load: Load, line: str
 
 
 @pytest.mark.parametrize("line", lines(REFUSED))
-def test_a_protection_that_is_not_offered_is_refused(load: Load, line: str) -> None:
+def test_unsupported_security_key_is_rejected(load: Load, line: str) -> None:
     name = line.partition("=")[0]
     with pytest.raises(ConfigError, match=r"zoo.cfg:7: .* enables a protection that is not supported; remove it"):
         load(line)
@@ -311,7 +311,7 @@ def test_a_protection_that_is_not_offered_is_refused(load: Load, line: str) -> N
     assert load(f"{name}=false")[1] == []
 
 
-def test_each_key_is_of_one_kind() -> None:
+def test_each_key_has_exactly_one_category() -> None:
     names = [
         *(key for key, each in KEYS.items() if each.setting),
         *PROTECTIONS,
@@ -339,7 +339,7 @@ ADMIN = {
 
 
 @pytest.mark.parametrize("text", ADMIN)
-def test_the_admin_port_is_there_when_asked_for_and_on_loopback(load: Load, text: str) -> None:
+def test_admin_port_is_opt_in_and_on_loopback(load: Load, text: str) -> None:
     config, warnings = load(text)
     assert config.me is not None
     url, warned = ADMIN[text]
@@ -378,7 +378,7 @@ FIELDS = [
 
 
 @pytest.mark.parametrize(("table", "name", "value"), FIELDS)
-def test_every_setting_and_limit_can_be_set_in_both_files(
+def test_every_setting_is_configurable_in_both_formats(
     load: Load, tmp_path: Path, table: str, name: str, value: object
 ) -> None:
     path = tmp_path / "peers.toml"
@@ -401,12 +401,12 @@ def test_every_setting_and_limit_can_be_set_in_both_files(
         ("trioquorum.redial_ms_min=x", "trioquorum.redial_ms_min is 'x'; expected a value of type int"),
     ],
 )
-def test_a_wrong_house_name_is_refused(load: Load, line: str, message: str) -> None:
+def test_invalid_trioquorum_key_is_rejected(load: Load, line: str, message: str) -> None:
     with pytest.raises(ConfigError, match=f"zoo.cfg:7: {message}"):
         load(line)
 
 
-def test_snapshots_are_compressed_by_what_is_known_and_installed(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_compression_must_be_known_and_installed(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
     line = "snapshot.compression.method"
     assert load(f"{line}=snappy")[0].snapshot_compression == "snappy"
     assert load(f"{line}=")[0].snapshot_compression == ""
@@ -419,7 +419,7 @@ def test_snapshots_are_compressed_by_what_is_known_and_installed(load: Load, mon
         load(f"{line}=snappy")
 
 
-def test_what_a_key_sets_exists() -> None:
+def test_every_key_maps_to_existing_setting() -> None:
     limits = {f"limits.{name}" for name in Limits.__struct_fields__}
     throttles = {f"throttles.{name}" for name in Throttles.__struct_fields__}
     assert throttles <= NAMES.keys() <= {*Settings.__struct_fields__, *limits, *throttles}
@@ -438,13 +438,13 @@ def test_what_a_key_sets_exists() -> None:
         ("color=blue", "color is not a ZooKeeper key; it has no effect"),
     ],
 )
-def test_an_unknown_key_is_named_with_what_it_looks_like(load: Load, line: str, warning: str) -> None:
+def test_unknown_key_warns_with_suggestion(load: Load, line: str, warning: str) -> None:
     _, warnings = load(line)
     assert [found.partition(": ")[2] for found in warnings] == [warning]
 
 
 @pytest.mark.parametrize("line", ["ssl.authProvider=x509", "admin.forceHttps=true\nadmin.enableServer=false"])
-def test_protection_that_changes_nothing_is_accepted(load: Load, line: str) -> None:
+def test_no_op_security_key_is_accepted(load: Load, line: str) -> None:
     assert load(line)[1] == []
 
 

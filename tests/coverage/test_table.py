@@ -23,7 +23,7 @@ def measured(folder: Path, *, branches: int, missing: list[tuple[int, int]]) -> 
     return str(file)
 
 
-def test_a_branch_is_shown_by_its_line_and_its_reason(
+def test_missed_branch_is_listed_with_line_and_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     text = (table.ROOT / MODULE).read_text().splitlines()
@@ -41,11 +41,11 @@ def test_a_branch_is_shown_by_its_line_and_its_reason(
 
 
 @pytest.mark.parametrize(("missing", "code"), [(3, 0), (4, 1)])
-def test_it_fails_below_what_is_wanted(missing: int, code: int, tmp_path: Path) -> None:
+def test_exit_code_reflects_coverage_threshold(missing: int, code: int, tmp_path: Path) -> None:
     assert table.main(measured(tmp_path, branches=100, missing=[(1, 2)] * missing)) == code
 
 
-def test_reasons_are_about_lines_that_exist() -> None:
+def test_exemptions_refer_to_existing_lines() -> None:
     gone = [
         reason.line
         for reason in table.listed()

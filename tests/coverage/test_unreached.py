@@ -27,7 +27,7 @@ class Box:
 '''
 
 
-def test_marks_say_which_statements_began() -> None:
+def test_executed_statements_are_marked() -> None:
     names: dict[str, Any] = {}
     marks = unreached.run_marked(SOURCE, "box.py", names)
     assert not any(marks)
@@ -37,7 +37,7 @@ def test_marks_say_which_statements_began() -> None:
     assert unreached.statements(SOURCE) == dict.fromkeys((7, 8, 9, 10, 11, 12, 14), "Box.fill")
 
 
-def test_the_lists_name_what_was_not_reached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_list_unreached_statements(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "trioquorum/zab").mkdir(parents=True)
     (tmp_path / "trioquorum/zab/box.py").write_text(SOURCE)
     monkeypatch.setattr(unreached, "ROOT", tmp_path)
@@ -47,7 +47,7 @@ def test_the_lists_name_what_was_not_reached(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.long
-def test_a_run_continues_unless_a_source_has_changed(tmp_path: Path) -> None:
+def test_measurement_resumes_unless_sources_changed(tmp_path: Path) -> None:
     saved = tmp_path / "reached.json"
     saved.write_bytes(msgspec.json.encode(unreached.Measured("other sources", seeds=5, failed=[2])))
     first = unreached.measure(1, 1, saved)
@@ -59,7 +59,7 @@ def test_a_run_continues_unless_a_source_has_changed(tmp_path: Path) -> None:
     assert (second.seeds, second.lines["kept.py"]) == (2, {1})
 
 
-def test_the_script_names_folders_that_exist() -> None:
+def test_coverage_script_references_existing_directories() -> None:
     named = re.findall(r"\btests/\w+", (unreached.ROOT / "ops/coverage").read_text())
     assert named
     assert [folder for folder in named if not (unreached.ROOT / folder).is_dir()] == []

@@ -35,7 +35,7 @@ def load_hook(file: Path, monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:
     return hook
 
 
-def test_the_hook_cleans_up_without_a_name_that_python_3_15_lacks(tmp_path, monkeypatch):
+def test_hook_cleanup_works_without_dunder_cached(tmp_path, monkeypatch):
     copy = tmp_path / "build_hook.py"
     shutil.copy(ROOT / "ops/build_hook.py", copy)
     hook = load_hook(copy, monkeypatch)
@@ -92,7 +92,7 @@ def test_description_rewrites_images_and_anchors_but_not_code(monkeypatch):
 
 
 @pytest.mark.long
-def test_default_wheel_is_pure_and_its_server_says_how_to_compile(tmp_path):
+def test_default_wheel_is_pure_and_has_compile_hint(tmp_path):
     made = make_wheel(tmp_path, TRIOQUORUM_COMPILE="")
     assert made.returncode == 0, made.stderr
     (wheel,) = tmp_path.glob("*-py3-none-any.whl")

@@ -68,7 +68,7 @@ def test_cited_sections_exist(file: Path) -> None:
     assert lost == []
 
 
-def test_cited_traps_exist() -> None:
+def test_cited_pitfalls_exist() -> None:
     sources = [it.read_text() for folder in FOLDERS for it in (ROOT / folder).rglob("*.py")]
     cited = {trap for source in sources for trap in TRAP.findall(source)}
     assert len(cited) > 10

@@ -9,5 +9,5 @@ client_calls = module_from_spec(spec)
 spec.loader.exec_module(client_calls)
 
 
-def test_the_page_is_current():
+def test_generated_page_is_up_to_date():
     assert client_calls.PAGE.read_text() == client_calls.page(), "run .venv/bin/python ops/client_calls.py"

@@ -29,7 +29,7 @@ def compiling() -> ModuleType:
 
 
 @pytest.mark.realtime
-def test_what_is_compiled_still_runs_and_keeps_its_lines(compiling: ModuleType, tmp_path: Path) -> None:
+def test_rewritten_sources_run_and_keep_line_numbers(compiling: ModuleType, tmp_path: Path) -> None:
     for name in ("trioquorum", "transports"):
         shutil.copytree(ROOT / name, tmp_path / name)
     compiling.prepare(tmp_path)
@@ -69,12 +69,12 @@ def test_what_is_compiled_still_runs_and_keeps_its_lines(compiling: ModuleType, 
         ("class Log(msgspec.Struct, gc=False):\n    async def wait(self) -> None: ...", "tasks wait"),
     ],
 )
-def test_what_cannot_be_compiled_is_refused(compiling: ModuleType, source: str, reason: str) -> None:
+def test_uncompilable_source_is_rejected(compiling: ModuleType, source: str, reason: str) -> None:
     with pytest.raises(compiling.NotCompilable, match=reason):
         compiling.rewritten("some.py", "import msgspec\n" + source, frozenset({"Known"}))
 
 
-def test_a_struct_of_fields_alone_becomes_a_class(compiling: ModuleType) -> None:
+def test_plain_struct_is_rewritten_to_class(compiling: ModuleType) -> None:
     source = (
         "import msgspec\n\n\n"
         'class Log(msgspec.Struct, gc=False):\n    """A log.\n\n    Of wood.\n    """\n\n'
@@ -95,9 +95,7 @@ def test_a_struct_of_fields_alone_becomes_a_class(compiling: ModuleType) -> None
     assert log(1) != 1
 
 
-def test_the_compiler_reads_what_modules_import_and_no_more(
-    compiling: ModuleType, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_compiler_reads_only_imported_modules(compiling: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     read = compiling.imported_by(["trioquorum/metrics.py"])
     assert read == ["trioquorum/events.py", "trioquorum/refusals.py"]
@@ -110,12 +108,12 @@ BARE = re.compile(r"^\s*(?:\w+, )*\w+ = (?:\w+, )*read_[iu]\d+_be\(", re.MULTILI
 
 
 @pytest.mark.parametrize("line", ["size = read_i32_be(data, 0)", "    a, b = read_i64_be(data, 0), 3"])
-def test_the_pattern_finds_it(line: str) -> None:
+def test_pattern_matches_unannotated_reads(line: str) -> None:
     assert BARE.search(line)
     assert not BARE.search(line.replace(" =", ": int ="))
 
 
-def test_what_is_read_becomes_an_int() -> None:
+def test_decoded_values_are_annotated_as_int() -> None:
     found = {
         str(file.relative_to(ROOT)): BARE.findall(file.read_text())
         for package in ("trioquorum", "transports")
@@ -137,7 +135,7 @@ def files(folder: Path) -> set[Path]:
 
 @pytest.mark.long
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
-def test_the_installed_server_is_compiled_and_works(tmp_path: Path) -> None:
+def test_installed_server_is_compiled_and_works(tmp_path: Path) -> None:
     checkout, python = tmp_path / "checkout", tmp_path / "new/bin/python"
     without = shutil.ignore_patterns(".git", ".venv", "build", "dist", "__pycache__", ".*_cache")
     shutil.copytree(ROOT, checkout, ignore=without)

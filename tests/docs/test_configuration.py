@@ -14,12 +14,12 @@ configuration = module_from_spec(spec)
 spec.loader.exec_module(configuration)
 
 
-def test_the_page_is_current() -> None:
+def test_generated_page_is_up_to_date() -> None:
     said = "run .venv/bin/python ops/configuration.py"
     assert configuration.PAGE.read_text() == configuration.page(), said
 
 
 @pytest.mark.parametrize("table", configuration.TABLES)
-def test_every_key_says_what_it_does(table: str) -> None:
+def test_every_key_is_documented(table: str) -> None:
     kind, _ = configuration.TABLES[table]
     assert set(configuration.documented(kind)) == {field.name for field in msgspec.structs.fields(kind)}

@@ -60,7 +60,7 @@ def shell_lines() -> Iterator[tuple[str, list[str]]]:
 
 
 @pytest.mark.parametrize(("page", "words"), list(shell_lines()), ids=str)
-def test_a_shown_command_exists(page: str, words: list[str]) -> None:
+def test_documented_command_exists(page: str, words: list[str]) -> None:
     if words[0] == "trioquorum":
         assert words[1] in COMMANDS, f"{page} shows trioquorum {words[1]}"
         COMMANDS[words[1]].make_context(words[1], words[2:])  # raises when an option is unknown
@@ -72,7 +72,7 @@ def test_a_shown_command_exists(page: str, words: list[str]) -> None:
         assert words[0] in OF_OTHERS, f"{page} shows {words[0]}, which nothing here checks"
 
 
-def test_the_runbook_shows_every_command() -> None:
+def test_runbook_lists_every_command() -> None:
     shown = re.findall(r"^\| `trioquorum (\w+)`", (ROOT / "ops/runbook.md").read_text(), re.MULTILINE)
     assert sorted(shown) == sorted(COMMANDS)
 
@@ -87,7 +87,7 @@ def test_every_command_and_option_has_help() -> None:
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "toml")])
-def test_shown_configurations_load_for_every_peer(page: str, tmp_path: Path) -> None:
+def test_documented_configs_load_for_every_peer(page: str, tmp_path: Path) -> None:
     """What a page shows belongs together; without peers it is added to the file that has them."""
     shown = "".join(blocks(page, "toml"))
     if "[[peer]]" not in shown:
@@ -100,7 +100,7 @@ def test_shown_configurations_load_for_every_peer(page: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_shown_programs_use_what_exists(page: str) -> None:
+def test_documented_programs_use_existing_api(page: str) -> None:
     for block in blocks(page, "python"):
         tree = ast.parse(block)
         for node in ast.walk(tree):
@@ -110,18 +110,18 @@ def test_shown_programs_use_what_exists(page: str) -> None:
                 assert "KazooClient" not in block or hasattr(KazooClient, node.attr), node.attr
 
 
-def test_the_runbook_lists_every_exit_code() -> None:
+def test_runbook_lists_every_exit_code() -> None:
     listed = re.findall(r"^\| (\d+) \|", (ROOT / "ops/runbook.md").read_text(), re.MULTILINE)
     assert [int(code) for code in listed] == sorted(Exit)
 
 
 @pytest.mark.realtime
-def test_the_simulated_example_holds() -> None:
+def test_simulator_example_runs() -> None:
     (program,) = blocks("ops/docs/simulator.md", "python")
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_the_changelog_tells_of_no_state_that_nobody_had() -> None:
+def test_unreleased_changelog_has_only_additions() -> None:
     """Until something is released, nothing has changed for anybody."""
     headings = re.findall(r"^##.*$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert headings == ["## Unreleased", "### Added"]
@@ -134,7 +134,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", [*PAGES, "CHANGELOG.md", "SECURITY.md"])
-def test_links_lead_somewhere(page: str) -> None:
+def test_links_resolve(page: str) -> None:
     for target in re.findall(r"\]\(([^)]+)\)", (ROOT / page).read_text()):
         if "://" not in target:
             name, _, anchor = target.partition("#")
@@ -143,14 +143,14 @@ def test_links_lead_somewhere(page: str) -> None:
             assert not anchor or anchor in anchors(file), target
 
 
-def test_the_readme_leads_to_every_page() -> None:
+def test_readme_links_to_every_page() -> None:
     linked = re.findall(r"\]\((ops/docs/[^)#]+)\)", (ROOT / "README.md").read_text())
     pages = [page for page in PAGES if re.fullmatch(r"ops/docs/([\w-]+|protocol/README)\.md", page)]
     assert sorted(set(linked)) == sorted(pages)
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_named_files_and_methods_exist(page: str) -> None:
+def test_referenced_files_and_methods_exist(page: str) -> None:
     text = (ROOT / page).read_text()
     folders = [ROOT, ROOT / "trioquorum", (ROOT / page).parent]
     for name in re.findall(r"`([\w/]+/\w+\.py)`", text):

@@ -115,7 +115,7 @@ def programs() -> dict[str, str]:
 
 
 @pytest.mark.parametrize("name", programs())
-def test_a_shown_program_runs(name: str, tmp_path: Path) -> None:
+def test_documented_program_runs(name: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text(programs()[name])
     command = [sys.executable, "-W", "error", *(["-m", "pytest", "-q"] if name.startswith("test_") else []), name]
     path = os.pathsep.join((str(ROOT), str(ROOT / "transports")))
@@ -150,7 +150,7 @@ def typed(line, hosts):
     return errors + sent.decode()
 
 
-def test_the_session_is_as_shown():
+def test_terminal_transcript_matches_output():
     (shown,) = re.findall(r"^```console\n(.*?)^```", TERMINAL_PAGE, re.DOTALL | re.MULTILINE)
     steps = re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", shown, re.MULTILINE)
     assert len(steps) > 8
@@ -160,7 +160,7 @@ def test_the_session_is_as_shown():
             assert found.rstrip("\n") == output.rstrip("\n"), line
 
 
-def test_every_exit_code_is_listed():
+def test_every_exit_code_is_documented():
     listed = [int(code) for code in re.findall(r"(\d) [a-z]", TERMINAL_PAGE[TERMINAL_PAGE.index("## Exit codes") :])]
     assert listed == [0, 1, 2, *sorted(ClientExit)[1:]]
 
@@ -182,7 +182,7 @@ def steady(text: str) -> str:
     return text.strip()
 
 
-def test_the_past_is_as_shown(tmp_path: Path) -> None:
+def test_history_transcript_matches_output(tmp_path: Path) -> None:
     (shown,) = re.findall(r"^```console\n(.*?)^```", HISTORY_PAGE, re.DOTALL | re.MULTILINE)
     steps = re.findall(r"^\$ trioquorum (.*)\n((?:[^$].*\n)*)", shown, re.MULTILINE)
     assert len(steps) == 9

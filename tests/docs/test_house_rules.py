@@ -23,7 +23,7 @@ def name(file: Path) -> str:
     return str(file.relative_to(ROOT))
 
 
-def test_a_function_fits_on_a_screen() -> None:
+def test_function_length_is_limited() -> None:
     long: list[str] = []
     for file in modules(*PACKAGES):
         for node in ast.walk(ast.parse(file.read_text())):
@@ -35,7 +35,7 @@ def test_a_function_fits_on_a_screen() -> None:
 
 
 @pytest.mark.parametrize("package", ["trioquorum.peer"])
-def test_no_files_name_each_other(package: str) -> None:
+def test_no_import_cycles(package: str) -> None:
     """Each can be read after those that it imports, also where it imports them for their types alone."""
     graph = grimp.build_graph("trioquorum", exclude_type_checking_imports=False, cache_dir=None)
     imports = {
@@ -47,25 +47,25 @@ def test_no_files_name_each_other(package: str) -> None:
     assert sorted(imports) == []
 
 
-def test_nothing_is_left_for_later() -> None:
+def test_no_todo_markers() -> None:
     mark = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|NotImplementedError\b")
     assert [name(file) for file in modules(*PACKAGES, "bench") if mark.search(file.read_text())] == []
 
 
 @pytest.mark.parametrize("folder", [*PACKAGES, "tests", "ops", "bench"])
-def test_no_machine_is_named(folder: str) -> None:
+def test_no_machine_specific_paths(folder: str) -> None:
     """A path of somebody's home or checkout works there only."""
     files = [file for file in sorted((ROOT / folder).rglob("*")) if file.is_file() and file.suffix in _TEXT]
     path = re.compile(r"/(home|root|work|Users)/\w")
     assert [name(file) for file in files if path.search(file.read_text())] == []
 
 
-def test_python_files_in_packages_are_found_by_import() -> None:
+def test_every_package_has_init_file() -> None:
     folders = {file.parent for file in modules("trioquorum")} - {ROOT / "trioquorum"}
     assert [name(folder) for folder in sorted(folders) if not (folder / "__init__.py").is_file()] == []
 
 
-def test_no_files_need_each_other() -> None:
+def test_import_graph_is_topologically_sortable() -> None:
     """Also not for their types alone: each file can be read, and tested, without those that use it.
 
     The package itself is no file of these: it is a door to what is in it, and holds the version.

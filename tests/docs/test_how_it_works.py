@@ -29,14 +29,14 @@ def class_rows():
     return [(re.findall(r"`(\w+)`", names), re.findall(r"`(.*?)`", files)) for names, files in rows]
 
 
-def test_the_main_classes_of_zookeeper_are_listed():
+def test_main_zookeeper_classes_are_listed():
     main = {"QuorumPeer", "FastLeaderElection", "QuorumCnxManager", "Leader", "LearnerHandler", "Follower", "Observer"}
     main |= {"ZKDatabase", "DatadirCleanupManager", "PrepRequestProcessor", "CommitProcessor"}
     assert main <= {name for names, _ in class_rows() for name in names}
 
 
 @pytest.mark.parametrize(("names", "files"), class_rows(), ids=lambda words: words[0])
-def test_grep_finds_zookeepers_classes_in_the_listed_files(names, files):
+def test_listed_files_mention_zookeeper_classes(names, files):
     found = {file: set(names) & set(re.findall(r"\w+", (PACKAGE / file).read_text())) for file in files}
     assert set(names) == set().union(*found.values()), f"name ZooKeeper's class in a docstring of {files}"
     assert all(found.values()), f"each of these files must name one of {names}: {found}"
@@ -72,7 +72,7 @@ def running_tasks(admin):
 
 @pytest.mark.realtime
 @pytest.mark.slow
-def test_the_drawing_shows_the_tasks_of_a_running_leader_and_follower(tmp_path):
+def test_task_diagram_matches_running_peers(tmp_path):
     with Ensemble(tmp_path, tick_time_ms=2000) as ensemble:
         admins = [f"http://127.0.0.1:{port}" for port in free_ports(3)]
         for peer in ensemble.ids:

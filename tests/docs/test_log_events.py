@@ -17,11 +17,11 @@ log_events = module_from_spec(spec)
 spec.loader.exec_module(log_events)
 
 
-def test_the_page_is_current():
+def test_generated_page_is_up_to_date():
     assert log_events.PAGE.read_text() == log_events.page(), "run .venv/bin/python ops/log_events.py"
 
 
-def test_every_event_of_a_server_is_listed_with_a_meaning():
+def test_every_server_event_is_documented():
     sources = [file for file in (ROOT / "trioquorum").rglob("*.py") if "simulator" not in file.parent.parts[-2:]]
     declaration = re.compile(r'^class \w+\(\s*(?:\w+\.)?(?:Event|Refusal)\b[^)]*tag="(\w+)"', re.MULTILINE)
     declared = [tag for file in sources for tag in declaration.findall(file.read_text())]
@@ -30,7 +30,7 @@ def test_every_event_of_a_server_is_listed_with_a_meaning():
     assert sorted(listed) == sorted(declared), "declare every event in trioquorum/events.py, with a docstring"
 
 
-def test_a_logged_line_has_the_documented_fields():
+def test_log_line_has_documented_fields():
     stream, before = io.StringIO(), structlog.get_config()
     try:
         log.configure("info", json=True, stream=stream)

@@ -11,7 +11,7 @@ from tests.fuzz.live import run as run_live
 # The decoders of a client's frames under hostile bytes; ``python -m tests.fuzz.decoder`` is the long run.
 
 
-def test_decoders_return_or_raise_what_they_document() -> None:
+def test_decoders_raise_only_documented_errors() -> None:
     run_decoders(50_000, 3)
 
 
@@ -23,5 +23,5 @@ def test_decoders_return_or_raise_what_they_document() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.long
-def test_hostile_connections_end_and_the_server_goes_on(tmp_path: Path) -> None:
+def test_server_survives_fuzzed_connections(tmp_path: Path) -> None:
     run_live(tmp_path, 500, 7)

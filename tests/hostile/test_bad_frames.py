@@ -62,7 +62,7 @@ async def replies_until_close_or_ping(client: AsyncRaw) -> tuple[list[list[int]]
 
 
 @pytest.mark.parametrize("case", CASES, ids=[case["title"] for case in CASES])
-async def test_java_reacts_the_same(case: dict[str, Any]) -> None:
+async def test_malformed_frame_handling_matches_java(case: dict[str, Any]) -> None:
     async with running() as server:
         client = await (server.client() if case["session"] else server.stranger())
         await client.send(bytes.fromhex(case["sent"]))
@@ -82,7 +82,7 @@ async def test_java_reacts_the_same(case: dict[str, Any]) -> None:
         await healthy.assert_alive()
 
 
-async def test_a_frame_in_single_bytes_is_whole() -> None:
+async def test_frame_sent_byte_by_byte_is_reassembled() -> None:
     """The last recorded conversation, in the segments it was recorded in."""
     case = CASES[-1]
     async with running() as server:
@@ -231,13 +231,13 @@ def conversation(chance: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_mutated_conversations(seed: int) -> None:
+async def test_standalone_survives_mutated_traffic(seed: int) -> None:
     async with running(connections_per_ip_max=0) as server:
         await talk(server, seed, 150)
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_mutated_conversations_with_an_ensemble(seed: int) -> None:
+async def test_ensemble_survives_mutated_traffic(seed: int) -> None:
     """What a follower takes, the leader must be able to take from it."""
     async with quorum(connections_per_ip_max=0) as around:
         roles = {sid: around.times(sid, StateChanged) for sid in around.peers}
@@ -274,7 +274,7 @@ async def talk(server: Server, seed: int, conversations: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_random_bytes_behind_a_handshake(seed: int) -> None:
+async def test_random_frames_after_handshake(seed: int) -> None:
     """Frames of random payloads with a plausible opcode in front."""
     chance = random.Random(seed)
     async with running(connections_per_ip_max=0) as server:

@@ -64,7 +64,7 @@ BAD_CONNECTS = {
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("name", GARBAGE)
-async def test_garbage_instead_of_a_handshake(name: str) -> None:
+async def test_garbage_handshake_closes_connection(name: str) -> None:
     async with running() as server:
         client = await server.stranger()
         await client.send(GARBAGE[name])
@@ -75,7 +75,7 @@ async def test_garbage_instead_of_a_handshake(name: str) -> None:
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("name", BAD_CONNECTS)
-async def test_bad_connect_requests(name: str) -> None:
+async def test_invalid_connect_request_closes_connection(name: str) -> None:
     async with running() as server:
         client = await server.stranger()
         await client.send(frame(BAD_CONNECTS[name]))
@@ -85,7 +85,7 @@ async def test_bad_connect_requests(name: str) -> None:
 
 
 @pytest.mark.realtime
-async def test_a_client_of_old_that_sends_no_read_only_flag_gets_none() -> None:
+async def test_read_only_flag_is_omitted_for_legacy_clients() -> None:
     """Neither with a session nor when it is refused (ZOOKEEPER-4814)."""
     async with running() as server:
         client = await server.stranger()
@@ -102,7 +102,7 @@ async def test_a_client_of_old_that_sends_no_read_only_flag_gets_none() -> None:
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("asked", [True, False])
-async def test_the_kernel_keeps_connections_alive_where_asked_to(asked: bool) -> None:
+async def test_tcp_keepalive_follows_setting(asked: bool) -> None:
     async with running_as(standalone(client_keep_alive=asked, client_listen_backlog=5)) as server:
         client = await server.client()
         [connection] = await server.connections()
@@ -112,7 +112,7 @@ async def test_the_kernel_keeps_connections_alive_where_asked_to(asked: bool) ->
 
 
 @pytest.mark.realtime
-async def test_timeouts_and_unknown_sessions_are_negotiated() -> None:
+async def test_timeouts_are_clamped_and_unknown_sessions_rejected() -> None:
     async with running() as server:
         for asked in (-(2**31), 0, 2**31 - 1):
             client = await server.stranger()
@@ -130,7 +130,7 @@ async def test_timeouts_and_unknown_sessions_are_negotiated() -> None:
 
 
 @pytest.mark.realtime
-async def test_a_client_from_the_future_is_sent_away() -> None:
+async def test_client_with_newer_zxid_is_rejected() -> None:
     async with running() as server:
         client = await server.stranger()
         await client.send(connect_frame(seen=2**62))
@@ -138,7 +138,7 @@ async def test_a_client_from_the_future_is_sent_away() -> None:
 
 
 @pytest.mark.realtime
-async def test_a_conversation_cut_at_every_byte() -> None:
+async def test_stream_truncated_at_every_byte() -> None:
     conversation = connect_frame() + create(1, "/cut", b"x") + exists(2, "/cut") + PING + CLOSE
     async with running(connections_per_ip_max=0) as server:
         for at in range(len(conversation)):
@@ -152,7 +152,7 @@ async def test_a_conversation_cut_at_every_byte() -> None:
 
 
 @pytest.mark.realtime
-async def test_a_conversation_in_every_two_pieces() -> None:
+async def test_stream_split_at_every_byte() -> None:
     """However the stream is cut, the replies are the same."""
     conversation = connect_frame() + exists(1) + b"".join((PING, exists(2, "/none"), CLOSE))
     async with running(connections_per_ip_max=0) as server:
@@ -167,7 +167,7 @@ async def test_a_conversation_in_every_two_pieces() -> None:
 
 
 @pytest.mark.realtime
-async def test_what_came_before_a_forbidden_length_is_served() -> None:
+async def test_requests_before_invalid_length_are_served() -> None:
     async with running() as server:
         client = await server.client()
         await client.send(exists(1) + exists(2, "/none") + b"\xff\xff\xff\xff" + exists(3))
@@ -178,7 +178,7 @@ async def test_what_came_before_a_forbidden_length_is_served() -> None:
 
 
 @pytest.mark.realtime
-async def test_a_forbidden_length_behind_writes() -> None:
+async def test_writes_before_invalid_length_are_applied() -> None:
     """The writes are done; who breaks the protocol behind them may not hear of it."""
     async with running() as server:
         client = await server.client()
@@ -190,7 +190,7 @@ async def test_a_forbidden_length_behind_writes() -> None:
 
 
 @pytest.mark.realtime
-async def test_nothing_behind_close_session_is_done() -> None:
+async def test_requests_after_close_session_are_not_executed() -> None:
     async with running() as server:
         client = await server.client()
         await client.send(create(1, "/a") + request(2, -11) + exists(3) + create(4, "/b") + PING + request(5, 999))
@@ -202,7 +202,7 @@ async def test_nothing_behind_close_session_is_done() -> None:
 
 
 @pytest.mark.realtime
-async def test_unknown_opcodes_end_the_connection_in_their_turn() -> None:
+async def test_unknown_opcode_closes_connection_after_earlier_replies() -> None:
     async with running() as server:
         client = await server.client()
         await client.send(create(1, "/first") + request(2, 77) + create(3, "/last"))
@@ -212,7 +212,7 @@ async def test_unknown_opcodes_end_the_connection_in_their_turn() -> None:
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("op", [3, 4, 6, 8, 12, 22, 101, 103, 104, 105, 106, 17, 18, 1, 2, 5, 7, 14, 15, 19, 21])
-async def test_a_body_that_does_not_decode_costs_no_connection(op: int) -> None:
+async def test_undecodable_body_keeps_connection_open(op: int) -> None:
     async with running() as server:
         client = await server.client()
         await client.send(request(1, op, b"\x00\x00\x00\xff/cut"))
@@ -220,7 +220,7 @@ async def test_a_body_that_does_not_decode_costs_no_connection(op: int) -> None:
         await client.assert_alive()
 
 
-async def test_who_never_asks_for_a_session_is_sent_away(mock_clock: MockClock) -> None:
+async def test_connection_without_session_times_out(mock_clock: MockClock) -> None:
     """Sending a byte now and then does not buy time; a client with a session stays."""
     mock_clock.rate = 40
     async with running() as server:
@@ -235,7 +235,7 @@ async def test_who_never_asks_for_a_session_is_sent_away(mock_clock: MockClock) 
         await client.assert_alive()
 
 
-async def test_a_connection_that_its_session_left_is_closed_when_it_was_silent_long_enough(
+async def test_stale_connection_of_moved_session_times_out(
     mock_clock: MockClock,
 ) -> None:
     """It may be half-open for ever; its session lives on another peer, so nothing else ends it (client-protocol §1)."""
@@ -262,7 +262,7 @@ async def test_a_connection_that_its_session_left_is_closed_when_it_was_silent_l
         assert await left.rest() == b""
 
 
-async def test_a_server_that_stood_still_cuts_nobody(mock_clock: MockClock) -> None:
+async def test_server_stall_does_not_disconnect_clients(mock_clock: MockClock) -> None:
     """It heard of nobody, but who knows what waits in its sockets."""
     async with running() as server:
         client = await server.client()
@@ -274,7 +274,7 @@ async def test_a_server_that_stood_still_cuts_nobody(mock_clock: MockClock) -> N
 
 
 @pytest.mark.realtime
-async def test_one_address_gets_so_many_connections() -> None:
+async def test_per_ip_connection_limit() -> None:
     async with running(connections_per_ip_max=4) as server:
         clients = [await server.client() for _ in range(4)]
         late = await server.stranger()
@@ -289,7 +289,7 @@ async def test_one_address_gets_so_many_connections() -> None:
 
 
 @pytest.mark.realtime
-async def test_a_port_takes_so_many_connections() -> None:
+async def test_total_connection_limit() -> None:
     async with running(connections_max=3, connections_per_ip_max=0) as server:
         clients = [await server.client() for _ in range(3)]
         late = await server.stranger()
@@ -300,7 +300,7 @@ async def test_a_port_takes_so_many_connections() -> None:
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("limit", ["connections_per_ip_max", "connections_max"])
-async def test_limits_count_the_connections_of_all_ports(limit: str) -> None:
+async def test_connection_limits_span_all_ports(limit: str) -> None:
     addresses = [Address("tcp", "127.0.0.1", port) for port in free_ports(2)]
     async with running(None, *addresses, **{limit: 3}) as server:
         first, second = server.ports
@@ -315,7 +315,7 @@ async def test_limits_count_the_connections_of_all_ports(limit: str) -> None:
 
 
 @pytest.mark.realtime
-async def test_resets_at_any_time_leave_nothing() -> None:
+async def test_connection_resets_leak_nothing() -> None:
     chance = random.Random(5)
     conversation = connect_frame() + b"".join(create(i, f"/r{i}") for i in range(20)) + exists(30) * 10
     async with running(connections_per_ip_max=0) as server:
@@ -339,7 +339,7 @@ async def megabyte(server: Server) -> AsyncRaw:
 
 
 @pytest.mark.realtime
-async def test_a_slow_reader_stops_being_read() -> None:
+async def test_slow_reader_gets_backpressure() -> None:
     """Its replies wait up to the limit and a reply more; it loses nothing, and others are served meanwhile."""
     limit = 4 << 20
     async with running(client_outbox_bytes_max=limit) as server:
@@ -358,7 +358,7 @@ async def test_a_slow_reader_stops_being_read() -> None:
 
 
 @pytest.mark.realtime
-async def test_who_cannot_even_take_its_events_is_cut() -> None:
+async def test_client_not_reading_watch_events_is_disconnected() -> None:
     async with running(client_outbox_bytes_max=1 << 16, client_outbox_bytes_cut=1 << 20) as server:
         client = await server.client()
         await client.send(create(1, "/noisy"))
@@ -383,7 +383,7 @@ async def test_who_cannot_even_take_its_events_is_cut() -> None:
 
 
 @pytest.mark.realtime
-async def test_ten_thousand_requests_of_a_client_that_reads_later() -> None:
+async def test_deeply_pipelined_reads_are_all_answered() -> None:
     async with running(client_outbox_bytes_max=1 << 16) as server:
         eager = await server.client()
         other = await server.client()
@@ -396,7 +396,7 @@ async def test_ten_thousand_requests_of_a_client_that_reads_later() -> None:
 
 
 @pytest.mark.realtime
-async def test_ten_thousand_writes_of_a_client_that_reads_later() -> None:
+async def test_deeply_pipelined_writes_are_answered_in_order() -> None:
     """More than may be under way at once: what is above waits in the socket, and all are answered in order."""
     async with running() as server:
         eager = await server.client()
@@ -416,7 +416,7 @@ async def test_ten_thousand_writes_of_a_client_that_reads_later() -> None:
 
 
 @pytest.mark.realtime
-async def test_a_first_frame_in_small_pieces() -> None:
+async def test_fragmented_connect_request_has_bounded_cpu_cost() -> None:
     """A connect request of the largest size, eight bytes at a time."""
     async with running() as server:
         client = await server.stranger()
@@ -432,7 +432,7 @@ async def test_a_first_frame_in_small_pieces() -> None:
 
 @pytest.mark.realtime
 @pytest.mark.slow
-async def test_events_for_a_client_with_a_long_backlog() -> None:
+async def test_events_after_long_backlog_have_bounded_cpu_cost() -> None:
     """Each event waits behind what waits already, without moving it."""
     async with running(client_outbox_bytes_max=40 << 20) as server:
         writer = await server.client()
@@ -457,7 +457,7 @@ async def test_events_for_a_client_with_a_long_backlog() -> None:
 
 
 @pytest.mark.realtime
-async def test_one_small_request_for_a_huge_reply() -> None:
+async def test_oversized_multi_read_reply_is_rejected() -> None:
     """A multiRead of a megabyte znode, thousands of times in one frame."""
     async with running() as server:
         client = await server.client()
@@ -478,7 +478,7 @@ async def test_one_small_request_for_a_huge_reply() -> None:
 
 
 @pytest.mark.realtime
-async def test_a_client_with_endless_identities() -> None:
+async def test_identities_per_connection_are_limited() -> None:
     """Every write carries the client's identities to the leader, so there is an end to them."""
     async with running() as server:
         client = await server.client()
@@ -493,7 +493,7 @@ async def test_a_client_with_endless_identities() -> None:
 
 
 @pytest.mark.realtime
-async def test_half_a_session_handshake_per_connection() -> None:
+async def test_abandoned_handshakes_leak_no_requests() -> None:
     """Sessions nobody waits for expire like others, whatever timeout was asked for."""
     async with running(connections_per_ip_max=0) as server:
         for _ in range(100):
@@ -505,7 +505,7 @@ async def test_half_a_session_handshake_per_connection() -> None:
 
 
 @pytest.mark.realtime
-async def test_requests_that_walk_the_whole_tree() -> None:
+async def test_expensive_reads_do_not_starve_other_clients() -> None:
     """A thousand of them arrive at once; the others have their turn in between."""
     async with running() as server:
         hostile, other = await server.client(), await server.client()
@@ -522,7 +522,7 @@ async def test_requests_that_walk_the_whole_tree() -> None:
 
 @pytest.mark.realtime
 @pytest.mark.slow
-async def test_large_writes_without_end_in_an_ensemble() -> None:
+async def test_flood_of_large_writes_keeps_ensemble_stable() -> None:
     """A client that sends fifty megabytes and never waits: nobody loses its role or its link."""
     async with quorum() as around:
         before = {sid: around.times(sid, StateChanged) for sid in around.peers}

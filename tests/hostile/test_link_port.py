@@ -88,7 +88,7 @@ async def net(**limits: int) -> AsyncIterator[Net]:
         yield Net(network, server)
 
 
-async def test_replies_larger_than_a_chunk_arrive_in_several() -> None:
+async def test_large_replies_are_split_into_chunks() -> None:
     async with net() as around:
         client = await around.client()
         await client.link.send(create(1, "/big"))
@@ -97,7 +97,7 @@ async def test_replies_larger_than_a_chunk_arrive_in_several() -> None:
         assert [await client.reply() for _ in range(7)] == [(xid, 0) for xid in range(1, 8)]
 
 
-async def test_a_slow_reader_is_answered_as_it_reads() -> None:
+async def test_slow_reader_receives_all_replies() -> None:
     async with net(client_outbox_bytes_max=1 << 20) as around:
         client, other = await around.client(), await around.client()
         await client.link.send(create(1, "/big"))
@@ -127,7 +127,7 @@ async def make_noise(around: Net, writer: LinkPeer, rounds: int) -> None:
         assert [await writer.reply(), await writer.reply()] == [(2, 0), (3, 0)]
 
 
-async def test_who_cannot_even_take_its_events_is_cut() -> None:
+async def test_client_not_reading_watch_events_is_disconnected() -> None:
     async with net(client_outbox_bytes_max=1 << 20, client_outbox_bytes_cut=4 << 20) as around:
         writer = await around.client()
         deaf = await deaf_watcher(around, writer)
@@ -137,7 +137,7 @@ async def test_who_cannot_even_take_its_events_is_cut() -> None:
         assert around.server.reasons() == ["does not read its replies"]
 
 
-async def test_a_session_that_ends_takes_a_deaf_connection_with_it(autojump_clock: MockClock) -> None:
+async def test_session_expiry_closes_blocked_connection(autojump_clock: MockClock) -> None:
     """Its last replies cannot leave; that must not keep the link for ever."""
     async with net() as around:
         writer = await around.client()
@@ -148,7 +148,7 @@ async def test_a_session_that_ends_takes_a_deaf_connection_with_it(autojump_cloc
             await deaf.link.send(exists(2))
 
 
-async def test_who_never_asks_for_a_session_is_sent_away(autojump_clock: MockClock) -> None:
+async def test_connection_without_session_times_out(autojump_clock: MockClock) -> None:
     async with net() as around:
         silent, dripping = await around.stranger(), await around.stranger()
         began = trio.current_time()
@@ -165,7 +165,7 @@ async def test_who_never_asks_for_a_session_is_sent_away(autojump_clock: MockClo
         assert 10 <= trio.current_time() - began < 12
 
 
-async def test_a_port_takes_so_many_connections() -> None:
+async def test_total_connection_limit() -> None:
     async with net(connections_max=2) as around:
         clients = [await around.client() for _ in range(2)]
         late = await around.stranger()
@@ -177,7 +177,7 @@ async def test_a_port_takes_so_many_connections() -> None:
 
 
 @pytest.mark.realtime
-async def test_clients_over_websocket_count_and_are_known_by_their_address() -> None:
+async def test_websocket_clients_have_ip_identity_and_count_toward_limit() -> None:
     """Together with those of the plain port."""
     websocket = WebSocketTransport()
     ports = (Address("tcp", "127.0.0.1"), Address("ws", "127.0.0.1"))
@@ -204,5 +204,5 @@ async def test_clients_over_websocket_count_and_are_known_by_their_address() -> 
     ("remote", "ip"),
     [("ws://10.1.2.3:4", "10.1.2.3"), ("wss://[::1]:5", "::1"), ("memory://client", ""), ("ws://host:6", ""), ("", "")],
 )
-def test_the_address_in_the_name_of_a_link(remote: str, ip: str) -> None:
+def test_ip_is_parsed_from_link_name(remote: str, ip: str) -> None:
     assert ip_of(remote) == ip

@@ -118,7 +118,7 @@ FIRST_FRAMES = {
 
 
 @pytest.mark.parametrize("name", FIRST_FRAMES)
-async def test_a_wrong_first_frame(name: str) -> None:
+async def test_invalid_first_frame_closes_link(name: str) -> None:
     async with quorum() as around:
         before = changes(around)
         link = await around.dial("quorum", around.leader)
@@ -129,7 +129,7 @@ async def test_a_wrong_first_frame(name: str) -> None:
         assert changes(around) == before
 
 
-async def test_a_frame_over_the_limit() -> None:
+async def test_oversized_frame_closes_link() -> None:
     async with quorum(peer_frame_bytes_max=1 << 20) as around:
         link = await around.dial("quorum", around.leader)
         await link.send(bytes((1 << 20) + 1))
@@ -137,7 +137,7 @@ async def test_a_frame_over_the_limit() -> None:
         await write(around)
 
 
-async def test_a_learner_that_says_it_is_the_leader() -> None:
+async def test_learner_with_leader_id_is_rejected() -> None:
     async with quorum() as around:
         link = await around.dial("quorum", around.leader)
         await link.send(introduction(around.leader))
@@ -147,7 +147,7 @@ async def test_a_learner_that_says_it_is_the_leader() -> None:
 
 @pytest.mark.parametrize("sid", [STRANGER, -1, 2**63 - 1, -(2**63)])
 @pytest.mark.parametrize("kind", [PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO])
-async def test_a_stranger_is_served_and_counts_for_nothing(sid: int, kind: int) -> None:
+async def test_unlisted_learner_is_synced_without_affecting_quorum(sid: int, kind: int) -> None:
     """ZooKeeper lets peers in that are to be added to the configuration later."""
     async with quorum() as around:
         before = changes(around)
@@ -159,7 +159,7 @@ async def test_a_stranger_is_served_and_counts_for_nothing(sid: int, kind: int) 
 
 
 @pytest.mark.parametrize("epoch", [0, 1, 2**31 - 2, 2**31 - 1, -1, -(2**31)])
-async def test_a_learner_from_a_later_epoch(epoch: int) -> None:
+async def test_learner_with_higher_epoch_does_not_unseat_leader(epoch: int) -> None:
     """The epoch is decided already: nobody makes this leader step down by claiming more."""
     async with quorum() as around:
         before = changes(around)
@@ -172,7 +172,7 @@ async def test_a_learner_from_a_later_epoch(epoch: int) -> None:
 
 
 @pytest.mark.parametrize("zxid", [0, 1, -1, 2**32, 2**62, 2**63 - 1, -(2**63)])
-async def test_a_learner_with_any_history(zxid: int) -> None:
+async def test_learner_with_arbitrary_zxid_does_not_disrupt_ensemble(zxid: int) -> None:
     async with quorum() as around:
         before = changes(around)
         await write(around)
@@ -210,7 +210,7 @@ LATER_FRAMES = {
 
 
 @pytest.mark.parametrize("name", LATER_FRAMES)
-async def test_a_synchronised_learner_that_breaks_the_protocol(name: str) -> None:
+async def test_learner_protocol_violation_does_not_disrupt_ensemble(name: str) -> None:
     async with quorum() as around:
         before = changes(around)
         link = await join(around)
@@ -228,7 +228,7 @@ async def test_a_synchronised_learner_that_breaks_the_protocol(name: str) -> Non
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_random_packets_of_synchronised_learners(seed: int) -> None:
+async def test_random_learner_packets_do_not_disrupt_ensemble(seed: int) -> None:
     """Known types with any body; requests of every opcode, for sessions that are others' too."""
     chance = random.Random(seed)
     async with quorum() as around:
@@ -257,7 +257,7 @@ async def test_random_packets_of_synchronised_learners(seed: int) -> None:
         assert lost(around) == []
 
 
-async def test_a_follower_played_by_somebody_else_gets_its_place_back() -> None:
+async def test_impersonated_follower_reconnects() -> None:
     """Links are not authenticated: the last one to come is the follower, and the true one comes again."""
     async with quorum() as around:
         victim = around.followers[0]
@@ -269,7 +269,7 @@ async def test_a_follower_played_by_somebody_else_gets_its_place_back() -> None:
         await write(around)
 
 
-async def test_a_replayed_conversation() -> None:
+async def test_replayed_handshake_does_not_disrupt_ensemble() -> None:
     """What a follower said once, said again by somebody else."""
     async with quorum() as around:
         before = changes(around)
@@ -284,7 +284,7 @@ async def test_a_replayed_conversation() -> None:
         assert changes(around) == before
 
 
-async def test_a_learner_that_stops_reading_is_dropped_alone() -> None:
+async def test_only_stalled_learner_is_dropped() -> None:
     limit = 4 << 20
     async with quorum(learner_queue_bytes_max=limit) as around:
         before = changes(around)
@@ -328,7 +328,7 @@ async def test_a_learner_that_never_reads_its_snapshot_has_its_full_queue_discar
         assert left.learner == STRANGER
 
 
-async def test_silent_callers_do_not_keep_a_learner_out() -> None:
+async def test_idle_connections_do_not_block_learner() -> None:
     async with quorum(handshake_links_max=8) as around:
         callers = [await around.dial("quorum", around.leader) for _ in range(30)]
         await trio.testing.wait_all_tasks_blocked()
@@ -339,7 +339,7 @@ async def test_silent_callers_do_not_keep_a_learner_out() -> None:
             await caller.aclose()
 
 
-async def test_silent_callers_are_sent_away() -> None:
+async def test_idle_connection_hits_handshake_timeout() -> None:
     async with quorum(handshake_timeout_ms=300) as around:
         link = await around.dial("quorum", around.leader)
         began = trio.current_time()
@@ -368,7 +368,7 @@ async def send(link: Link, *frames: bytes) -> None:
         await trio.lowlevel.checkpoint()
 
 
-async def test_wrong_first_frames() -> None:
+async def test_invalid_election_hello_closes_link() -> None:
     chance = random.Random(4)
     frames = [b"", b"\xc1", b"GET / HTTP/1.1\r\n\r\n", b"\x91" * 2000, bytes(3000), chance.randbytes(100)]
     frames += [encode_hello(Hello(sid=sid, address="x")) for sid in (0, 77, -1, 2**63 - 1)]
@@ -386,7 +386,7 @@ async def test_wrong_first_frames() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_votes_nobody_cast_unseat_nobody(seed: int) -> None:
+async def test_forged_votes_do_not_unseat_leader(seed: int) -> None:
     """In the name of every peer, with every state, for everybody, of any round, epoch and zxid; and mere noise."""
     chance = random.Random(seed)
     edges = (0, 1, 2, 2**31, 2**62, 2**63 - 1, -1, -(2**63))
@@ -412,7 +412,7 @@ async def test_votes_nobody_cast_unseat_nobody(seed: int) -> None:
         assert sum(around.times(sid, FrameDropped) for sid in around.peers) > 50
 
 
-async def test_a_leader_is_elected_while_strangers_hold_the_doors() -> None:
+async def test_election_succeeds_under_idle_connection_flood() -> None:
     """More silent callers at every port than are let in, and votes for a peer that does not exist."""
     async with quorum(handshake_links_max=8) as around:
         strangers = [await call(around, to, None) for to in around.peers for _ in range(30)]

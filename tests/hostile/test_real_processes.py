@@ -139,7 +139,7 @@ def memory(ensemble: Ensemble) -> dict[int, int]:
     return {i: rss_bytes(process.pid) for i, process in ensemble.processes.items()}
 
 
-def test_a_thousand_half_open_connections_at_every_port_of_the_leader(ensemble: Ensemble, attack: Attack) -> None:
+def test_leader_survives_half_open_connection_flood(ensemble: Ensemble, attack: Attack) -> None:
     before = memory(ensemble)
     leader = ensemble.leader()
     for ports in (ensemble.ports, ensemble.quorum_ports, ensemble.election_ports):
@@ -149,7 +149,7 @@ def test_a_thousand_half_open_connections_at_every_port_of_the_leader(ensemble: 
     assert max(grown(ensemble, before).values()) < 64 << 20
 
 
-def test_half_a_frame_on_hundreds_of_connections(ensemble: Ensemble, attack: Attack) -> None:
+def test_partial_frames_use_bounded_memory(ensemble: Ensemble, attack: Attack) -> None:
     """Only what was sent is kept, not what was announced."""
     before = memory(ensemble)
     for port in all_ports(ensemble):
@@ -159,7 +159,7 @@ def test_half_a_frame_on_hundreds_of_connections(ensemble: Ensemble, attack: Att
     assert max(grown(ensemble, before).values()) < 64 << 20
 
 
-def test_garbage_at_every_port(ensemble: Ensemble, attack: Attack) -> None:
+def test_peers_survive_garbage_on_every_port(ensemble: Ensemble, attack: Attack) -> None:
     chance = random.Random(6)
     greetings = [b"GET / HTTP/1.0\r\n\r\n", bytes.fromhex("16030100c8010000c40303"), b"\xff" * 300, bytes(300)]
     for port in all_ports(ensemble):
@@ -170,7 +170,7 @@ def test_garbage_at_every_port(ensemble: Ensemble, attack: Attack) -> None:
     attack.assert_prompt()
 
 
-def test_resets_at_every_port(ensemble: Ensemble, attack: Attack) -> None:
+def test_peers_survive_resets_on_every_port(ensemble: Ensemble, attack: Attack) -> None:
     conversation = connect_frame() + create(1, "/never") + exists(2) * 100
     chance = random.Random(7)
     for port in all_ports(ensemble):
@@ -180,7 +180,7 @@ def test_resets_at_every_port(ensemble: Ensemble, attack: Attack) -> None:
     attack.assert_prompt()
 
 
-def test_clients_that_never_read(ensemble: Ensemble, attack: Attack) -> None:
+def test_unread_replies_use_bounded_memory(ensemble: Ensemble, attack: Attack) -> None:
     """Each asks for a gigabyte, and for ten thousand small things; a peer keeps a few megabytes for each."""
     home = ensemble.followers()[0]
     writer = attack.clients[home]
@@ -196,7 +196,7 @@ def test_clients_that_never_read(ensemble: Ensemble, attack: Attack) -> None:
     assert max(grown(ensemble, before).values()) < 128 << 20
 
 
-def test_events_for_clients_that_never_read(ensemble: Ensemble, attack: Attack) -> None:
+def test_unread_watch_events_use_bounded_memory(ensemble: Ensemble, attack: Attack) -> None:
     home = ensemble.followers()[0]
     writer = attack.clients[home]
     before = memory(ensemble)
@@ -220,7 +220,7 @@ def connections(ensemble: Ensemble, i: int) -> int:
     raise AssertionError("no answer to mntr")
 
 
-def test_a_peer_comes_back_while_silent_callers_hold_the_doors(ensemble: Ensemble, attack: Attack) -> None:
+def test_peer_rejoins_under_idle_connection_flood(ensemble: Ensemble, attack: Attack) -> None:
     leader = ensemble.leader()
     victim = ensemble.followers()[0]
     attack.clients.pop(victim).sock.close()
@@ -254,7 +254,7 @@ def small(tmp_path: Path) -> Iterator[tuple[int, int, Path]]:
         process.wait()
 
 
-def test_too_few_descriptors(small: tuple[int, int, Path]) -> None:
+def test_server_survives_file_descriptor_exhaustion(small: tuple[int, int, Path]) -> None:
     """Callers beyond what is there wait or are turned away; files can still be opened, and it all passes."""
     pid, port, snapshots = small
     client = Raw(port).handshake(connect_frame(4000))

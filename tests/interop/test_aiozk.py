@@ -40,7 +40,7 @@ def run(servers: ThreeZookeepers) -> Run:
     return lambda what: asyncio.run(with_client(what))
 
 
-def test_nodes(run: Run) -> None:
+def test_node_operations(run: Run) -> None:
     async def nodes(client: Any) -> None:
         assert await client.create("/a", b"1") == "/a"
         assert await client.create("/a/s-", sequential=True) == "/a/s-0000000000"
@@ -61,7 +61,7 @@ def test_nodes(run: Run) -> None:
     run(nodes)
 
 
-def test_parents_are_made(run: Run) -> None:
+def test_ensure_path_and_containers(run: Run) -> None:
     async def parents(client: Any) -> None:
         await client.ensure_path("/x/y/z")
         assert await client.get_children("/x/y") == ["z"]

@@ -44,7 +44,7 @@ def files(folder: Path) -> dict[str, bytes]:
     }
 
 
-def test_backups_under_load_are_exact(fresh: Ensemble, tmp_path: Path) -> None:
+def test_backups_under_load_match_log(fresh: Ensemble, tmp_path: Path) -> None:
     fresh.start().wait_serving()
     manifests = {}
     with Load(fresh) as load:
@@ -75,7 +75,7 @@ def test_backups_under_load_are_exact(fresh: Ensemble, tmp_path: Path) -> None:
             assert told(tree) == told(again), f"backup {number} is not what the log of peer {i} says"
 
 
-def test_who_is_asked_may_still_look_for_a_leader(fresh: Ensemble, tmp_path: Path) -> None:
+def test_backup_waits_for_leader_election(fresh: Ensemble, tmp_path: Path) -> None:
     alone, *others = fresh.ids
     fresh.start(alone)
     wait_until("it looks", lambda: "not currently serving" in four_letter(fresh.ports[alone], "srvr"))
@@ -107,7 +107,7 @@ def old(fresh: Ensemble) -> Ensemble:
 
 
 @pytest.mark.parametrize("peers", [1, 5])
-def test_a_new_ensemble_goes_on_where_the_backup_ends(old: Ensemble, peers: int, tmp_path: Path) -> None:
+def test_restored_ensemble_resumes_from_backup(old: Ensemble, peers: int, tmp_path: Path) -> None:
     faithful = old.client(timeout_s=6.0)
     faithful.create("/mine", b"", ephemeral=True)
     with DoomedClient(old.hosts, timeout_s=6.0) as doomed:
@@ -148,7 +148,7 @@ def test_a_new_ensemble_goes_on_where_the_backup_ends(old: Ensemble, peers: int,
         assert all(tree == trees[0] for tree in trees)
 
 
-def test_a_standalone_server_is_backed_up_while_it_writes(tmp_path: Path) -> None:
+def test_standalone_backup_under_load(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     (tmp_path / "server").mkdir()
     server = Zookeeper("ours", tmp_path / "server", port)

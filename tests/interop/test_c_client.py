@@ -12,7 +12,7 @@ pytestmark = pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
 @pytest.mark.skipif(missing() is not None, reason=str(missing()))
-def test_the_transcript_is_the_recorded_one(tmp_path: Path) -> None:
+def test_transcript_matches_zookeeper_recording(tmp_path: Path) -> None:
     program = compile_client(tmp_path)
     with ensemble("ours", tmp_path) as servers:
         assert play(program, servers).splitlines() == RECORDED.read_text(encoding="utf-8").splitlines()

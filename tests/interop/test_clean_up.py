@@ -42,7 +42,7 @@ def server(tmp_path: Path) -> Iterator[str]:
         process.wait(10)
 
 
-async def test_a_server_cleans_up(server: str) -> None:
+async def test_containers_and_ttl_nodes_are_deleted(server: str) -> None:
     open_acl = list(OPEN_ACL)
     bodies: dict[str, tuple[Op, bytes]] = {
         "/ttl": (Op.CREATE_TTL, CreateTtlRequest("/ttl", b"", open_acl, CreateFlag.PERSISTENT_WITH_TTL, 300).encode()),

@@ -49,7 +49,7 @@ def progress(load: Load, writes: int = 20) -> None:
     wait_until(f"{writes} more acknowledged writes", lambda: load.acknowledged >= goal, 30)
 
 
-def test_the_leader_is_killed_twenty_times(fresh: Ensemble) -> None:
+def test_no_write_lost_across_repeated_leader_kills(fresh: Ensemble) -> None:
     rng = random.Random(20)
     fresh.start().wait_serving()
     with Load(fresh) as load:
@@ -71,7 +71,7 @@ def test_the_leader_is_killed_twenty_times(fresh: Ensemble) -> None:
     assert all(writer.session_losses == 0 for writer in load.writers)
 
 
-def test_all_peers_are_killed_at_once(fresh: Ensemble) -> None:
+def test_no_write_lost_when_all_peers_are_killed(fresh: Ensemble) -> None:
     fresh.start().wait_serving()
     with Load(fresh) as load:
         for _ in range(3):
@@ -83,7 +83,7 @@ def test_all_peers_are_killed_at_once(fresh: Ensemble) -> None:
     check_all(fresh, load)
 
 
-def test_peers_are_stopped_in_order_under_load(fresh: Ensemble) -> None:
+def test_graceful_restart_under_load(fresh: Ensemble) -> None:
     """SIGTERM ends a peer within five seconds, exit code 0, and loses nothing either."""
     fresh.start().wait_serving()
     with Load(fresh) as load:
@@ -95,7 +95,7 @@ def test_peers_are_stopped_in_order_under_load(fresh: Ensemble) -> None:
     check_all(fresh, load)
 
 
-def test_peers_that_speak_over_websocket(tmp_path: Path) -> None:
+def test_leader_failover_over_websocket(tmp_path: Path) -> None:
     with Ensemble(tmp_path, observers=1, scheme="ws").start() as ensemble:
         ensemble.wait_serving()
         with Load(ensemble) as load:
@@ -117,7 +117,7 @@ def test_peers_that_speak_over_websocket(tmp_path: Path) -> None:
 SEED = 20
 
 
-def test_nothing_acknowledged_is_lost_wherever_a_peer_dies(tmp_path: Path) -> None:
+def test_no_acknowledged_write_lost_at_any_crash_point(tmp_path: Path) -> None:
     points = list(some(random.Random(SEED)))
     report = crash(tmp_path, iter(points), random.Random(SEED))
     assert report.problems == []
@@ -146,7 +146,7 @@ def assert_all_equal(ensemble: Ensemble) -> dict[str, object]:
     return first
 
 
-def test_an_empty_peer_joins_by_snapshot(fresh: Ensemble) -> None:
+def test_empty_peer_syncs_by_snapshot(fresh: Ensemble) -> None:
     fresh.start(1, 2).wait_serving()
     client = fresh.client()
     client.create("/a", b"x" * 100_000)
@@ -163,7 +163,7 @@ def test_an_empty_peer_joins_by_snapshot(fresh: Ensemble) -> None:
     assert list((fresh.data_dir(3) / "version-2").glob("snapshot.*"))
 
 
-def test_a_peer_a_hundred_writes_behind_joins_by_diff(fresh: Ensemble) -> None:
+def test_slightly_lagging_peer_syncs_by_diff(fresh: Ensemble) -> None:
     fresh.start().wait_serving()
     client = fresh.client(fresh.leader())
     client.create("/a")
@@ -180,7 +180,7 @@ def test_a_peer_a_hundred_writes_behind_joins_by_diff(fresh: Ensemble) -> None:
     client.close()
 
 
-def test_a_peer_far_behind_joins_by_snapshot(fresh: Ensemble) -> None:
+def test_far_lagging_peer_syncs_by_snapshot(fresh: Ensemble) -> None:
     """Behind the committed log in memory, and the log on disk is large against the snapshot (snapshotSizeFactor)."""
     fresh.start().wait_serving()
     client = fresh.client(fresh.leader())
@@ -223,7 +223,7 @@ def patient(tmp_path_factory: pytest.TempPathFactory):  # type: ignore[no-untype
         yield made
 
 
-def test_an_uncommitted_tail_is_truncated(patient: Ensemble) -> None:
+def test_uncommitted_tail_is_truncated(patient: Ensemble) -> None:
     old = leave_an_uncommitted_tail(patient)
     patient.start(old).wait_serving()
     assert last_sync(patient, old)["mode"] == "TRUNC"
@@ -237,7 +237,7 @@ def test_an_uncommitted_tail_is_truncated(patient: Ensemble) -> None:
     assert "/lost" not in assert_all_equal(patient)
 
 
-def test_a_tail_of_an_older_epoch_is_replaced_by_a_snapshot(patient: Ensemble) -> None:
+def test_tail_of_older_epoch_is_replaced_by_snapshot(patient: Ensemble) -> None:
     old = leave_an_uncommitted_tail(patient)
     client = patient.client(patient.leader())
     client.set("/kept", b"2")
@@ -253,7 +253,7 @@ def test_a_tail_of_an_older_epoch_is_replaced_by_a_snapshot(patient: Ensemble) -
     assert "/lost" not in assert_all_equal(patient)
 
 
-def test_an_observer_follows_and_forwards(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_observer_replicates_and_forwards_writes(tmp_path_factory: pytest.TempPathFactory) -> None:
     with Ensemble(tmp_path_factory.mktemp("observed"), observers=1) as ensemble:
         modes = ensemble.start().wait_serving()
         assert modes[4] == "observer"
@@ -297,7 +297,7 @@ def damage(folder: Path) -> None:
     log.write_bytes(content)
 
 
-def test_a_damaged_peer_is_told_what_to_do_and_does_it(fresh: Ensemble) -> None:
+def test_corrupt_peer_recovers_with_resync(fresh: Ensemble) -> None:
     fresh.start().wait_serving()
     with Load(fresh) as load:
         progress(load, 300)
@@ -332,7 +332,7 @@ def test_a_damaged_peer_is_told_what_to_do_and_does_it(fresh: Ensemble) -> None:
     check_all(fresh, load)
 
 
-def test_it_does_not_vote_before_it_has_the_data(fresh: Ensemble) -> None:
+def test_resyncing_peer_does_not_vote_before_sync(fresh: Ensemble) -> None:
     fresh.start().wait_serving()
     client = fresh.client()
     client.create("/kept", b"value")
@@ -355,7 +355,7 @@ def test_it_does_not_vote_before_it_has_the_data(fresh: Ensemble) -> None:
     client.close()
 
 
-def test_a_standalone_server_has_nobody_to_ask(tmp_path: Path) -> None:
+def test_standalone_server_rejects_resync(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path), "--resync"]
     refused = subprocess.run(command, check=False, capture_output=True, text=True, timeout=30)
     assert refused.returncode == 2

@@ -60,7 +60,7 @@ OURS = {
 
 
 @pytest.mark.parametrize("kind", OURS)
-def test_one_holds_while_the_other_waits(tmp_path: Path, kind: str) -> None:
+def test_recipes_are_mutually_exclusive_with_curator(tmp_path: Path, kind: str) -> None:
     async def main(hosts: str, curator: Curator) -> None:
         async with connect_tcp(hosts) as client:
             ours = OURS[kind](client)

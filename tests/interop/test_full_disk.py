@@ -87,7 +87,7 @@ def write_until_full(ensemble: Ensemble, client: KazooClient, i: int, times: int
     wait_until("the peer says that its disk is full", lambda: len(ensemble.events(i, "disk_full")) >= times)
 
 
-def test_a_leader_refuses_writes_before_its_disk_is_full(peers: Ensemble) -> None:
+def test_leader_rejects_writes_when_disk_is_nearly_full(peers: Ensemble) -> None:
     leader = peers.leader()
     clients = {i: peers.client(i) for i in peers.ids}
     clients[leader].create("/kept", b"1")
@@ -130,7 +130,7 @@ def test_a_leader_refuses_writes_before_its_disk_is_full(peers: Ensemble) -> Non
     assert peers.leader() == leader
 
 
-def test_a_follower_whose_disk_is_full_waits_and_comes_back(peers: Ensemble) -> None:
+def test_follower_rejoins_after_disk_space_is_freed(peers: Ensemble) -> None:
     leader = peers.leader()
     victim = peers.followers()[0]
     process = peers.processes[victim]

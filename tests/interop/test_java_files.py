@@ -212,7 +212,7 @@ WORKLOADS: list[Callable[[Scene], None]] = [
 
 
 @pytest.mark.parametrize("workload", WORKLOADS, ids=lambda workload: workload.__name__)
-def test_a_killed_server_leaves_what_java_takes(
+def test_java_loads_files_of_killed_server(
     workload: Callable[[Scene], None], standalone: Zookeeper, tmp_path: Path
 ) -> None:
     client = KazooClient(hosts=f"127.0.0.1:{standalone.port}", timeout=60)
@@ -259,7 +259,7 @@ def snapshots_of(data_dir: Path) -> int:
     return len(list((data_dir / "version-2").glob("snapshot.*")))
 
 
-def test_peers_killed_under_load(tmp_path: Path) -> None:
+def test_java_loads_files_of_peers_killed_under_load(tmp_path: Path) -> None:
     with Ensemble(tmp_path, extra="[limits]\nsnap_count = 150").start() as ensemble:
         ensemble.wait_serving()
         with Load(ensemble) as load:
@@ -282,7 +282,7 @@ def newest_log(ensemble: Ensemble, i: int) -> Path:
     return max((ensemble.data_dir(i) / "version-2").glob("log.*"), key=lambda file: int(file.name.split(".")[1], 16))
 
 
-def test_a_peer_that_took_over_a_snapshot(tmp_path: Path) -> None:
+def test_java_loads_files_after_snap_sync(tmp_path: Path) -> None:
     with Ensemble(tmp_path).start() as ensemble:
         ensemble.wait_serving()
         client = ensemble.client(ensemble.leader())
@@ -308,7 +308,7 @@ def test_a_peer_that_took_over_a_snapshot(tmp_path: Path) -> None:
     assert judged[0].tree["/mine"]["stat"]["ephemeralOwner"]
 
 
-def test_a_peer_that_was_cut_back(tmp_path: Path) -> None:
+def test_java_loads_files_after_trunc_sync(tmp_path: Path) -> None:
     with Ensemble(tmp_path, tick_time_ms=1000) as ensemble:
         old = leave_an_uncommitted_tail(ensemble)
         before, _ = assert_java_agrees(ensemble.data_dir(old) / "version-2", tmp_path / "before")
@@ -323,7 +323,7 @@ def test_a_peer_that_was_cut_back(tmp_path: Path) -> None:
     assert all("/lost" not in it.tree for it in judged)
 
 
-def test_a_reconfigured_ensemble(tmp_path: Path) -> None:
+def test_java_loads_files_after_reconfig(tmp_path: Path) -> None:
     with Ensemble(tmp_path, extra=EXTRA).start() as ensemble:
         ensemble.wait_serving()
         leader = ensemble.leader()
@@ -356,7 +356,7 @@ OFTEN_SNAPSHOTS = [*CONFIG, "snapCount=40"]
 
 @pytest.mark.parametrize("kind", ["ours", "java"])
 @pytest.mark.parametrize("method", ["gz", "snappy"])
-def test_what_one_writes_the_other_reads(kind: Kind, method: str, tmp_path: Path) -> None:
+def test_compressed_snapshots_are_interchangeable(kind: Kind, method: str, tmp_path: Path) -> None:
     properties = PROPERTIES | {f"zookeeper.{METHOD}": method}
     (port,) = free_ports(1)
     server = Zookeeper(kind, tmp_path / kind, port, OFTEN_SNAPSHOTS, properties=properties)
@@ -493,7 +493,7 @@ def check(tree: Nodes, stages: int, session: int) -> None:
     assert zxids == sorted(zxids)
 
 
-def test_a_standalone_server_changes_hands(tmp_path: Path) -> None:
+def test_standalone_data_dir_alternates_between_implementations(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     host = f"127.0.0.1:{port}"
     session, before = None, None
@@ -563,7 +563,7 @@ class Voters:
             self.servers.pop().stop()
 
 
-def test_an_ensemble_changes_hands(tmp_path: Path) -> None:
+def test_ensemble_data_dirs_alternate_between_implementations(tmp_path: Path) -> None:
     voters = Voters(tmp_path)
     session, before, epochs = None, None, []
     for stage, kind in enumerate(STAGES[:3]):
@@ -671,7 +671,7 @@ def life(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[int, dict
     return folder / "data", seen
 
 
-def test_the_tree_is_as_clients_saw_it(life: tuple[Path, dict[int, dict[str, Any]]]) -> None:
+def test_replay_of_java_files_matches_client_view(life: tuple[Path, dict[int, dict[str, Any]]]) -> None:
     data_dir, seen = life
     assert len(Files(data_dir).snapshots()) > 3
     for zxid, expected in seen.items():
@@ -686,7 +686,7 @@ def test_the_tree_is_as_clients_saw_it(life: tuple[Path, dict[int, dict[str, Any
         assert found == expected, hex(zxid)
 
 
-def test_changes_lead_from_one_moment_to_the_next(life: tuple[Path, dict[int, dict[str, Any]]]) -> None:
+def test_changes_from_java_files_match_client_view(life: tuple[Path, dict[int, dict[str, Any]]]) -> None:
     data_dir, seen = life
     changes: list[Change] = []
     replay = Replay(Files(data_dir), Subtree("/top"), changes.append)

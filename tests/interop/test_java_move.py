@@ -59,7 +59,7 @@ def ensemble(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MixedEn
         yield made
 
 
-def test_there_and_back_under_load(ensemble: MixedEnsemble) -> None:
+def test_migration_from_zookeeper_and_back_under_load(ensemble: MixedEnsemble) -> None:
     ensemble.start().wait_serving()
     held = Held(ensemble)
     load = Load(ensemble, writers=3)

@@ -60,7 +60,7 @@ def test_a_java_follower_confirms_our_leaders_syncs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("voters", "observer"), [("java", "ours"), ("ours", "java")])
-def test_an_observer_of_the_other_kind(tmp_path: Path, voters: Kind, observer: Kind) -> None:
+def test_observer_of_other_implementation(tmp_path: Path, voters: Kind, observer: Kind) -> None:
     with MixedEnsemble(tmp_path, {1: voters, 2: voters, 3: observer}, observers=[3]) as ensemble:
         ensemble.start(1, 2).wait_serving()
         write_through(ensemble, 1)
@@ -77,7 +77,7 @@ def test_an_observer_of_the_other_kind(tmp_path: Path, voters: Kind, observer: K
 
 @pytest.mark.skipif((package_version() or "").startswith("3.5."), reason="ZooKeeper has observer masters since 3.6")
 @pytest.mark.parametrize(("voters", "observer"), [("java", "ours"), ("ours", "java")])
-def test_a_follower_feeds_an_observer_of_the_other_kind(tmp_path: Path, voters: Kind, observer: Kind) -> None:
+def test_observer_master_serves_other_implementation(tmp_path: Path, voters: Kind, observer: Kind) -> None:
     (port,) = free_ports(1)
     own = [f"observerMasterPort={port}"]
     kinds: dict[int, Kind] = {1: voters, 2: voters, 3: observer}
@@ -126,7 +126,7 @@ def reconfigure(client: KazooClient, joining: str | None, leaving: str | None, e
 
 
 @pytest.mark.parametrize(("kind", "other"), [("java", "ours"), ("ours", "java")])
-def test_join_vote_lead_and_leave(tmp_path: Path, kind: Kind, other: Kind) -> None:
+def test_reconfig_join_lead_and_leave_in_mixed_ensemble(tmp_path: Path, kind: Kind, other: Kind) -> None:
     kinds: dict[int, Kind] = {1: kind, 2: kind, 3: kind, 4: other}
     with MixedEnsemble(tmp_path, kinds, LINES, joining=[4]) as ensemble:
         ensemble.start(1, 2, 3).wait_serving()
@@ -162,7 +162,7 @@ def write_without(ensemble: MixedEnsemble, client: KazooClient) -> bool:
     return mode(ensemble.ports[4]) in ("follower", "leader")
 
 
-def test_the_designated_leader_dies_at_once(tmp_path: Path) -> None:
+def test_mixed_ensemble_recovers_when_designated_leader_dies(tmp_path: Path) -> None:
     kinds: dict[int, Kind] = {1: "ours", 2: "ours", 3: "ours", 4: "java", 5: "java"}
     with MixedEnsemble(tmp_path, kinds, LINES) as ensemble:
         ensemble.start(3, 4, 5).wait_serving()

@@ -20,7 +20,7 @@ SASL = ["quorum.auth.enableSasl=true", "quorum.auth.learnerRequireSasl=true", "q
 
 @pytest.mark.parametrize("other", [pytest.param("ours", id="alone"), pytest.param("java", id="with java")])
 @pytest.mark.parametrize("protections", [("tls",), ("sasl",), ("tls", "sasl")], ids="+".join)
-def test_follow_and_lead(tmp_path: Path, protections: tuple[str, ...], other: Kind) -> None:
+def test_secured_mixed_ensemble_follows_and_leads(tmp_path: Path, protections: tuple[str, ...], other: Kind) -> None:
     if other == "java" and java_missing():
         pytest.skip(str(java_missing()))
     lines = ["fips-mode=false"]  # Later versions of Java refuse DIGEST-MD5 otherwise.
@@ -61,7 +61,7 @@ GAP_S = 5.0
 
 
 @needs_java
-def test_to_tls_and_sasl_under_load(tmp_path: Path) -> None:
+def test_rolling_upgrade_to_tls_and_sasl_under_load(tmp_path: Path) -> None:
     common = ["fips-mode=false", *peer_tls(tmp_path, *ADDRESSES)]
     kinds: dict[int, Kind] = {1: "ours", 2: "java", 3: "ours"}
     with MixedEnsemble(tmp_path, kinds, common, properties=peer_sasl(tmp_path)) as ensemble:
@@ -82,7 +82,7 @@ def test_to_tls_and_sasl_under_load(tmp_path: Path) -> None:
 
 
 @needs_java
-def test_an_observer_with_the_smallest_id_where_sasl_is_required(tmp_path: Path) -> None:
+def test_observer_with_lowest_id_joins_when_sasl_is_required(tmp_path: Path) -> None:
     """Java up to 3.8.4 and 3.9.3 proves nothing when it dials an observer (ZOOKEEPER-4886)."""
     lines = ["fips-mode=false", *SASL]
     kinds: dict[int, Kind] = {1: "ours", 2: "java", 3: "java"}

@@ -43,7 +43,7 @@ def seconds_between(log: str, first: str, then: str) -> float:
     return (moments[1] - moments[0]).total_seconds()
 
 
-def test_silent_callers_delay_no_follower(tmp_path: Path) -> None:
+def test_idle_connections_do_not_delay_java_follower(tmp_path: Path) -> None:
     """Java's own ports are blocked by one of them, for seconds."""
     lines = ["fips-mode=false", "sslQuorum=true", *peer_tls(tmp_path, *ADDRESSES), *SASL]
     kinds: dict[int, Kind] = {1: "java", 2: "ours", 3: "ours"}
@@ -59,7 +59,7 @@ def test_silent_callers_delay_no_follower(tmp_path: Path) -> None:
         assert took_s < 8  # It would take 10.
 
 
-def test_who_has_the_smaller_id_is_called_back_at_once(tmp_path: Path) -> None:
+def test_lower_id_gets_prompt_callback_over_tls_1_3(tmp_path: Path) -> None:
     """Java notices late, with TLS 1.3, that a caller has gone; it calls back only then."""
     protocol = [f"ssl.quorum.{key}" for key in ("protocol=TLSv1.3", f"ciphersuites={TLS_13}")]
     lines = ["sslQuorum=true", *peer_tls(tmp_path, *ADDRESSES), *protocol]
@@ -71,7 +71,7 @@ def test_who_has_the_smaller_id_is_called_back_at_once(tmp_path: Path) -> None:
         assert took_s < 3  # It would take 5.
 
 
-def test_followers_join_our_leader_under_load(tmp_path: Path) -> None:
+def test_java_followers_join_under_load(tmp_path: Path) -> None:
     """A commit too early or out of order ends a follower of Java's."""
     with MixedEnsemble(tmp_path, {1: "java", 2: "java", 3: "ours"}) as ensemble:
         ensemble.start(2, 3).wait_serving()
@@ -100,7 +100,7 @@ def zxid_of(file: Path) -> int:
     return int(file.suffix[1:], 16)
 
 
-def test_a_log_with_a_hole_is_not_sent_as_a_difference(tmp_path: Path) -> None:
+def test_log_with_gap_is_not_sent_as_diff(tmp_path: Path) -> None:
     """Later versions of Java refuse it, and earlier ones would miss something for ever."""
     lines = ["snapCount=100", "commitLogCount=50", "snapshotSizeFactor=0"]
     with MixedEnsemble(tmp_path, {1: "java", 2: "ours", 3: "ours"}, lines) as ensemble:
@@ -137,7 +137,7 @@ def test_a_log_with_a_hole_is_not_sent_as_a_difference(tmp_path: Path) -> None:
         assert trees[0] == trees[2]
 
 
-def test_a_crash_behind_a_truncation(tmp_path: Path) -> None:
+def test_crash_after_truncation_recovers(tmp_path: Path) -> None:
     with MixedEnsemble(tmp_path, {1: "java", 2: "java", 3: "ours"}, ["tickTime=2000"]) as ensemble:
         ensemble.start(2, 3).wait_serving()
         assert ensemble.leader() == 3
@@ -174,7 +174,7 @@ def test_a_crash_behind_a_truncation(tmp_path: Path) -> None:
         assert "/tail" not in trees[2]
 
 
-def test_a_local_session_of_a_java_follower_becomes_global_at_our_leader(tmp_path: Path) -> None:
+def test_local_session_of_java_follower_is_upgraded(tmp_path: Path) -> None:
     lines = ["localSessionsEnabled=true", "localSessionsUpgradingEnabled=true"]
     with MixedEnsemble(tmp_path, {1: "java", 2: "ours", 3: "ours"}, lines) as ensemble:
         ensemble.start(1, 3).wait_serving()
@@ -211,7 +211,7 @@ def assert_equal(ensemble: MixedEnsemble) -> None:
 
 
 @KINDS
-def test_a_snapshot(tmp_path: Path, others: Kind, kind: Kind) -> None:
+def test_large_snapshot_sync_between_implementations(tmp_path: Path, others: Kind, kind: Kind) -> None:
     """Larger than what one read or one frame takes, and with a session that lives on."""
     lines = ["snapshotSizeFactor=-1", "snapCount=1000"]
     with MixedEnsemble(tmp_path, {1: kind, 2: others, 3: others}, lines) as ensemble:
@@ -233,9 +233,7 @@ def test_a_snapshot(tmp_path: Path, others: Kind, kind: Kind) -> None:
 
 
 @KINDS
-def test_writes_that_wait_for_a_quorum_are_answered_when_a_server_joins(
-    tmp_path: Path, others: Kind, kind: Kind
-) -> None:
+def test_pending_writes_commit_when_joining_server_restores_quorum(tmp_path: Path, others: Kind, kind: Kind) -> None:
     """The only follower answers votes, while its disk stands still."""
     orders = tmp_path / "orders"
     with MixedEnsemble(tmp_path, {1: kind, 2: "ours", 3: others}, ["tickTime=2000"]) as ensemble:
@@ -259,7 +257,7 @@ def test_writes_that_wait_for_a_quorum_are_answered_when_a_server_joins(
 @pytest.mark.parametrize(
     ("others", "kind", "mode"), [("java", "ours", "TRUNC"), ("java", "ours", "SNAP"), ("ours", "java", "")]
 )
-def test_a_tail_that_nobody_else_has_is_cut_off(tmp_path: Path, others: Kind, kind: Kind, mode: str) -> None:
+def test_uncommitted_tail_is_discarded(tmp_path: Path, others: Kind, kind: Kind, mode: str) -> None:
     """A leader logs what it cannot commit any more, and dies; the others go on without that.
 
     Java cuts its log while the new epoch has no transaction, and sends everything later; 3.4 cuts it always.
@@ -322,7 +320,7 @@ class Twofold(MixedEnsemble):
 
 
 @pytest.mark.timeout(300)
-def test_who_has_one_dead_address_follows_and_leads(tmp_path: Path) -> None:
+def test_peer_with_one_dead_address_follows_and_leads(tmp_path: Path) -> None:
     properties = {"zookeeper.multiAddress.enabled": "true"}
     with Twofold(tmp_path, {1: "java", 2: "ours", 3: "ours"}, properties=properties) as ensemble:
         ensemble.start().wait_serving()
@@ -347,5 +345,5 @@ def test_who_has_one_dead_address_follows_and_leads(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(500)
-def test_nothing_is_lost_while_servers_die_and_change_their_kind(tmp_path: Path) -> None:
+def test_no_write_lost_across_kills_and_implementation_swaps(tmp_path: Path) -> None:
     assert play(tmp_path, 3, random.Random(1)) >= 3

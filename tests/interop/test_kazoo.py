@@ -69,7 +69,7 @@ def test_create_get_set_delete(zk: KazooClient, base: str) -> None:
 
 
 @pytest.mark.interop
-def test_parent_stat_follows_children(zk: KazooClient, base: str) -> None:
+def test_parent_stat_tracks_children(zk: KazooClient, base: str) -> None:
     zk.create(f"{base}/a")
     created = zk.create(f"{base}/b", include_data=True)[1]
     stat = zk.exists(base)
@@ -83,13 +83,13 @@ def test_parent_stat_follows_children(zk: KazooClient, base: str) -> None:
 
 
 @pytest.mark.interop
-def test_null_and_empty_data_differ(zk: KazooClient, base: str) -> None:
+def test_empty_data_is_not_read_as_null(zk: KazooClient, base: str) -> None:
     zk.create(f"{base}/empty", b"")
     assert zk.get(f"{base}/empty")[0] == b""
 
 
 @pytest.mark.interop
-def test_errors_of_create_and_delete(zk: KazooClient, base: str) -> None:
+def test_create_and_delete_errors(zk: KazooClient, base: str) -> None:
     zk.create(f"{base}/a")
     with pytest.raises(NodeExistsError):
         zk.create(f"{base}/a")
@@ -114,7 +114,7 @@ def test_sequence_numbers_count_creates_only(zk: KazooClient, base: str) -> None
 
 
 @pytest.mark.interop
-def test_ephemerals_belong_to_their_session(ensemble: Served, zk: KazooClient, base: str) -> None:
+def test_ephemerals_are_deleted_with_session(ensemble: Served, zk: KazooClient, base: str) -> None:
     other = ensemble.client()
     path = other.create(f"{base}/e", b"x", ephemeral=True)
     zk.sync(path)
@@ -129,7 +129,7 @@ def test_ephemerals_belong_to_their_session(ensemble: Served, zk: KazooClient, b
 
 
 @pytest.mark.interop
-def test_multi_is_all_or_nothing(zk: KazooClient, base: str) -> None:
+def test_multi_is_atomic(zk: KazooClient, base: str) -> None:
     good = zk.transaction()
     good.create(f"{base}/a", b"1")
     good.set_data(f"{base}/a", b"2")
@@ -219,7 +219,7 @@ def test_watches_fire_once_and_across_peers(
 
 
 @pytest.mark.interop
-def test_a_thousand_sequential_nodes_from_ten_clients(ensemble: Served) -> None:
+def test_concurrent_sequential_nodes_are_unique_and_ordered(ensemble: Served) -> None:
     base = f"/seq{uuid.uuid4().hex}"
     clients = [ensemble.client(1 + n % 3) for n in range(10)]
     clients[0].create(base)
@@ -246,7 +246,7 @@ def test_a_thousand_sequential_nodes_from_ten_clients(ensemble: Served) -> None:
 
 
 @pytest.mark.interop
-def test_own_writes_are_visible_in_order(zk: KazooClient, base: str) -> None:
+def test_pipelined_reads_see_own_writes(zk: KazooClient, base: str) -> None:
     """Pipelined: each read behind a write of its session sees it (client-protocol §20.1)."""
     path = zk.create(f"{base}/a", b"")
     calls = []
@@ -261,7 +261,7 @@ def test_own_writes_are_visible_in_order(zk: KazooClient, base: str) -> None:
 
 
 @pytest.mark.interop
-def test_sync_shows_what_another_peer_wrote(ensemble: Served, base: str, zk: KazooClient) -> None:
+def test_sync_makes_remote_writes_visible(ensemble: Served, base: str, zk: KazooClient) -> None:
     writer = ensemble.client()
     writer.sync(base)
     for i in range(50):
@@ -273,7 +273,7 @@ def test_sync_shows_what_another_peer_wrote(ensemble: Served, base: str, zk: Kaz
 
 
 @pytest.mark.interop
-def test_large_value_goes_through(zk: KazooClient, base: str) -> None:
+def test_large_value_round_trip(zk: KazooClient, base: str) -> None:
     data = bytes(range(256)) * 4000
     zk.create(f"{base}/big", data)
     assert zk.get(f"{base}/big")[0] == data
@@ -311,7 +311,7 @@ def run_all(*targets: object) -> None:
 
 
 @pytest.mark.interop
-def test_lock_is_held_by_one(clients: list[KazooClient], common: str) -> None:
+def test_lock_is_exclusive(clients: list[KazooClient], common: str) -> None:
     inside: list[int] = []
     overlaps: list[int] = []
     done: list[int] = []
@@ -331,14 +331,14 @@ def test_lock_is_held_by_one(clients: list[KazooClient], common: str) -> None:
 
 
 @pytest.mark.interop
-def test_election_lets_each_lead_in_turn(clients: list[KazooClient], common: str) -> None:
+def test_election_candidates_lead_in_turn(clients: list[KazooClient], common: str) -> None:
     led: list[int] = []
     run_all(*[lambda n=n: clients[n].Election(f"{common}/election", str(n)).run(led.append, n) for n in range(3)])
     assert sorted(led) == [0, 1, 2]
 
 
 @pytest.mark.interop
-def test_queue_gives_each_item_to_one(clients: list[KazooClient], common: str) -> None:
+def test_queue_delivers_each_item_once(clients: list[KazooClient], common: str) -> None:
     queues = [client.LockingQueue(f"{common}/queue") for client in clients]
     for i in range(30):
         queues[i % 3].put(str(i).encode())
@@ -372,7 +372,7 @@ def test_double_barrier_waits_for_all(clients: list[KazooClient], common: str) -
 
 
 @pytest.mark.interop
-def test_barrier_holds_until_removed(clients: list[KazooClient], common: str) -> None:
+def test_barrier_blocks_until_removed(clients: list[KazooClient], common: str) -> None:
     barrier = clients[0].Barrier(f"{common}/gate")
     barrier.create()
     clients[1].sync(f"{common}/gate")
@@ -407,7 +407,7 @@ def test_counter_and_party(clients: list[KazooClient], common: str) -> None:
 
 @pytest.mark.interop
 @pytest.mark.slow
-def test_what_passes_against_the_referee_passes_against_us() -> None:
+def test_kazoo_suite_results_match_zookeeper() -> None:
     found = run("inside", FOR_EVERY_RUN, NOT_FOR_EVERY_RUN)
     assert judge(found) == []
     expected = {
@@ -418,7 +418,7 @@ def test_what_passes_against_the_referee_passes_against_us() -> None:
     assert len(found) > 0.9 * len(expected)
 
 
-def test_differences_are_of_tests_that_the_referee_passes() -> None:
+def test_known_differences_list_only_tests_passing_on_zookeeper() -> None:
     passed = {test for test, outcome in referee().items() if outcome == "passed"}
     assert differences().keys() <= passed
 

@@ -12,6 +12,6 @@ pytestmark = pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
 @pytest.mark.skipif(missing() is not None, reason=str(missing()))
-def test_the_transcript_is_the_recorded_one(tmp_path: Path) -> None:
+def test_transcript_matches_zookeeper_recording(tmp_path: Path) -> None:
     with ensemble("ours", tmp_path) as servers:
         assert play(servers).splitlines() == RECORDED.read_text(encoding="utf-8").splitlines()

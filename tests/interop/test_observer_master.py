@@ -17,7 +17,7 @@ def master_of(ensemble: Ensemble, observer: int) -> int:
     return -1
 
 
-def test_a_session_on_an_observer_outlives_its_master(tmp_path: Path) -> None:
+def test_observer_session_survives_master_failure(tmp_path: Path) -> None:
     with Ensemble(tmp_path, observers=1, observer_masters=True) as ensemble:
         ensemble.start().wait_serving()
         leader = ensemble.leader()

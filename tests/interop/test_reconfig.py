@@ -50,7 +50,7 @@ def taken_back(client: KazooClient, line: str) -> bytes | None:
         return None
 
 
-def test_the_leader_leaves_and_comes_back(tmp_path: Path) -> None:
+def test_remove_and_readd_leader(tmp_path: Path) -> None:
     with Ensemble(tmp_path, extra=EXTRA).start() as ensemble:
         leader = wait_until("there is a leader", lambda: leader_of(ensemble, 1, 2, 3))
         rest = [i for i in (1, 2, 3) if i != leader]
@@ -116,7 +116,7 @@ def names(client: KazooClient) -> set[str]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_from_three_to_five_and_back(tmp_path: Path) -> None:
+def test_rolling_resize_from_three_to_five_and_back(tmp_path: Path) -> None:
     three, five = (1, 2, 3), (1, 2, 3, 4, 5)
     with Listed(tmp_path, 5) as ensemble:
         ensemble.start(*three, listed=three).wait_serving()
@@ -140,7 +140,7 @@ def test_from_three_to_five_and_back(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_two_lists_have_no_leader_each(tmp_path: Path) -> None:
+def test_differing_server_lists_do_not_split_brain(tmp_path: Path) -> None:
     """The old leader and a follower go on, while as many servers as are a quorum of the longer list have that one."""
     three, five = (1, 2, 3), (1, 2, 3, 4, 5)
     with Listed(tmp_path, 5) as ensemble:
@@ -154,7 +154,7 @@ def test_two_lists_have_no_leader_each(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_from_one_to_three(tmp_path: Path) -> None:
+def test_grow_from_one_to_three_servers(tmp_path: Path) -> None:
     three = (1, 2, 3)
     with Listed(tmp_path, 3) as ensemble:
         ensemble.start(1, listed=(1,)).wait_serving()
@@ -173,7 +173,7 @@ def test_from_one_to_three(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_a_dead_machine_is_replaced(tmp_path: Path) -> None:
+def test_replace_dead_server(tmp_path: Path) -> None:
     three = (1, 2, 3)
     with Listed(tmp_path, 3) as ensemble:
         ensemble.start(*three, listed=three).wait_serving()
@@ -190,7 +190,7 @@ def test_a_dead_machine_is_replaced(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_empty_disks_never_win(tmp_path: Path) -> None:
+def test_wiped_majority_does_not_overwrite_surviving_data(tmp_path: Path) -> None:
     """Two that lost their disks begin anew: the third keeps what it has, says so, and brings it back as it says."""
     three = (1, 2, 3)
     with Listed(tmp_path, 3, "init_limit_ticks = 240") as ensemble:
@@ -221,7 +221,7 @@ def test_empty_disks_never_win(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_an_empty_disk_does_not_outvote_who_knows_more(tmp_path: Path) -> None:
+def test_wiped_and_lagging_peers_wait_for_up_to_date_peer(tmp_path: Path) -> None:
     """One server lags, another has lost its disk: together they wait for the one that has everything."""
     three = (1, 2, 3)
     with Listed(tmp_path, 3) as ensemble:

@@ -50,7 +50,7 @@ def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_nothing_acknowledged_is_lost_and_writes_pause_for_moments(
+def test_rolling_upgrade_loses_no_writes_and_pauses_briefly(
     tmp_path: Path, earlier: Path, record_property: Callable[[str, object], None]
 ) -> None:
     with Upgrading(tmp_path, earlier) as ensemble:
@@ -86,7 +86,7 @@ def test_nothing_acknowledged_is_lost_and_writes_pause_for_moments(
     assert max(gaps.values()) < 2000
 
 
-def test_the_way_back_loses_nothing_either(tmp_path: Path, earlier: Path) -> None:
+def test_rolling_downgrade_loses_no_writes(tmp_path: Path, earlier: Path) -> None:
     with Upgrading(tmp_path, earlier) as ensemble:
         ensemble.old.clear()
         ensemble.start().wait_serving()

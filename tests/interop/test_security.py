@@ -171,7 +171,7 @@ def test_kazoo_over_tls(secure: Secure) -> None:
 
 @pytest.mark.interop
 @pytest.mark.slow
-def test_a_session_over_tls_moves(secure: Secure) -> None:
+def test_tls_session_fails_over(secure: Secure) -> None:
     """To another peer, when its own is killed."""
     first, second = secure.ensemble.followers()
     hosts = f"{secure.host(first)},{secure.host(second)}"
@@ -205,7 +205,7 @@ def cons(ensemble: Ensemble, i: int) -> str:
 
 @pytest.mark.interop
 @pytest.mark.slow
-def test_certificates_are_replaced_while_a_peer_serves(secure: Secure, tmp_path: Path) -> None:
+def test_certificates_are_reloaded_while_serving(secure: Secure, tmp_path: Path) -> None:
     peer = secure.ensemble.followers()[0]
     old = secure.key.read_bytes()
     renewed = Authority(tmp_path, "renewed").issue("server.pem", "127.0.0.1")
@@ -330,7 +330,7 @@ def login(settings: AuthSettings, data_dir: Path | None = None) -> str:
 
 
 @needs_kdc
-def test_names_are_those_that_acls_of_zookeeper_have(realm: Mapping[str, str], tmp_path: Path) -> None:
+def test_kerberos_identities_match_zookeeper(realm: Mapping[str, str], tmp_path: Path) -> None:
     subprocess.run(["kinit", "-kt", f"{realm['KRB5_TEST_ENV']}/client.keytab", "client"], check=True)
     keytab = f"{realm['KRB5_TEST_ENV']}/server.keytab"
     assert login(configured(tmp_path, keytab).auth) == CLIENT
@@ -339,7 +339,7 @@ def test_names_are_those_that_acls_of_zookeeper_have(realm: Mapping[str, str], t
 
 
 @needs_kdc
-def test_used_tickets_are_noted_in_the_data_directory_where_there_is_no_other_place(
+def test_replay_cache_falls_back_to_data_dir(
     realm: Mapping[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KRB5RCACHEDIR", "/nowhere")
@@ -354,7 +354,7 @@ def test_used_tickets_are_noted_in_the_data_directory_where_there_is_no_other_pl
 @needs_kdc
 @pytest.mark.interop
 @pytest.mark.skipif(java_missing() is not None, reason=str(java_missing()))
-def test_zookeepers_own_client_logs_in_and_is_served(realm: Mapping[str, str], tmp_path: Path) -> None:
+def test_java_client_authenticates_with_kerberos(realm: Mapping[str, str], tmp_path: Path) -> None:
     """It sends no request before it takes its login for complete."""
     folder = realm["KRB5_TEST_ENV"]
     configured(tmp_path, f"{folder}/localhost.keytab", principal=LOCALHOST)  # writes the file for the server
@@ -382,7 +382,7 @@ def test_zookeepers_own_client_logs_in_and_is_served(realm: Mapping[str, str], t
 
 
 @needs_kdc
-def test_what_is_no_ticket_proves_nothing(realm: Mapping[str, str], tmp_path: Path) -> None:
+def test_invalid_kerberos_ticket_is_rejected(realm: Mapping[str, str], tmp_path: Path) -> None:
     server = acceptor(configured(tmp_path, f"{realm['KRB5_TEST_ENV']}/server.keytab").auth)()
     with pytest.raises(SaslFailed, match="not accepted"):
         server.step(b"nonsense")
@@ -390,14 +390,14 @@ def test_what_is_no_ticket_proves_nothing(realm: Mapping[str, str], tmp_path: Pa
 
 
 @needs_kdc
-def test_a_keytab_without_the_key_is_refused_at_the_start(realm: Mapping[str, str], tmp_path: Path) -> None:
+def test_keytab_without_server_key_is_rejected_at_startup(realm: Mapping[str, str], tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has no usable key for"):
         acceptor(configured(tmp_path, f"{realm['KRB5_TEST_ENV']}/client.keytab").auth)
 
 
 @needs_kdc
 @pytest.mark.skipif(find_spec("kerberos") is None, reason="kazoo needs the package kerberos for this")
-def test_kazoos_own_tests_pass(realm: Mapping[str, str]) -> None:
+def test_kazoo_gssapi_tests_pass(realm: Mapping[str, str]) -> None:
     found = run("ours", ["sasl"], "GSSAPI")
     assert {test.rpartition("::")[2]: it.outcome for test, it in found.items()} == {
         "test_connect_gssapi_auth": "passed",
@@ -405,7 +405,7 @@ def test_kazoos_own_tests_pass(realm: Mapping[str, str]) -> None:
     }, found
 
 
-def test_without_the_extra_the_server_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_kerberos_extra_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(__import__("sys").modules, "gssapi", None)
     with pytest.raises(ConfigError, match=r"trioquorum\[kerberos\]"):
         acceptor(AuthSettings(kerberos_keytab="k", kerberos_principal=SERVER))

@@ -68,7 +68,7 @@ def test_session_survives_a_leader_change(mortal: EnsembleInside) -> None:
 
 
 @pytest.mark.slow
-def test_expired_session_loses_its_ephemerals_and_watches_fire_elsewhere(fresh: Ensemble) -> None:
+def test_session_expiry_deletes_ephemerals_and_fires_remote_watches(fresh: Ensemble) -> None:
     fresh.start().wait_serving()
     leader = fresh.leader()
     home, elsewhere = [i for i in fresh.ids if i != leader]
@@ -91,7 +91,7 @@ def test_expired_session_loses_its_ephemerals_and_watches_fire_elsewhere(fresh: 
 
 
 @pytest.mark.slow
-def test_two_connections_of_one_session(ensemble: Served) -> None:
+def test_session_takeover_requires_password(ensemble: Served) -> None:
     """The later one takes the session over; a wrong password gets none."""
     first = ensemble.client(1, timeout_s=4)
     first.create("/taken", ephemeral=True)
@@ -125,7 +125,7 @@ def serves(client: KazooClient) -> bool:
         return False
 
 
-def test_ephemerals_are_refused_and_the_session_is_unknown_elsewhere() -> None:
+def test_local_session_rejects_ephemerals_and_cannot_move() -> None:
     with EnsembleInside(extra="local_sessions = true") as ensemble:
         first, other = ensemble.followers()
         client = ensemble.client(first)
@@ -153,7 +153,7 @@ def test_ephemerals_are_refused_and_the_session_is_unknown_elsewhere() -> None:
             again.close()
 
 
-def test_a_lock_upgrades_its_session() -> None:
+def test_lock_upgrades_local_session() -> None:
     settings = "local_sessions = true\nlocal_sessions_upgrading = true"
     with EnsembleInside(extra=settings) as ensemble:
         first, other = ensemble.followers()

@@ -29,7 +29,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreeZookeeper
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
-def test_the_transcript_is_the_recorded_one(script: Path, servers: ThreeZookeepers, tmp_path: Path) -> None:
+def test_transcript_matches_zookeeper_recording(script: Path, servers: ThreeZookeepers, tmp_path: Path) -> None:
     ours = tmp_path / "ours.txt"
     ours.write_text(play(script, servers, tmp_path), encoding="utf-8")
     on_purpose = differences()
@@ -39,6 +39,6 @@ def test_the_transcript_is_the_recorded_one(script: Path, servers: ThreeZookeepe
     assert read_blocks(ours, PROMPT) == expected
 
 
-def test_differences_name_commands_that_exist() -> None:
+def test_known_differences_refer_to_existing_commands() -> None:
     commands = {(script.stem, command) for script in SCRIPTS for command, _ in read_blocks(script, PROMPT)}
     assert differences().keys() <= commands

@@ -14,7 +14,7 @@ from trioquorum.local import ensemble
 pytestmark = pytest.mark.realtime
 
 
-def test_free_ports_are_many_different_ones_that_nobody_gets_by_chance() -> None:
+def test_free_ports_are_distinct_and_below_ephemeral_range() -> None:
     found = ensemble.free_ports(40)
     assert len(set(found)) == 40
     lowest_dynamic = int(ensemble._EPHEMERAL_RANGE.read_text().split()[0])
@@ -24,7 +24,7 @@ def test_free_ports_are_many_different_ones_that_nobody_gets_by_chance() -> None
         pass
 
 
-def test_a_port_in_use_is_not_among_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_ports_skips_port_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server((ensemble.LOOPBACK, 0)) as taken:
         port = taken.getsockname()[1]
         monkeypatch.setattr(ensemble, "LOWEST", port)
@@ -37,7 +37,7 @@ def test_a_port_in_use_is_not_among_them(monkeypatch: pytest.MonkeyPatch) -> Non
         assert len(found) == 1
 
 
-def test_nothing_free_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_ports_raises_when_exhausted(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server((ensemble.LOOPBACK, 0)) as taken:
         monkeypatch.setattr(ensemble, "LOWEST", taken.getsockname()[1])
         monkeypatch.setattr(ensemble, "_EPHEMERAL_RANGE", Path("/nowhere"))
@@ -50,7 +50,7 @@ def test_nothing_free_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_a_package_in_the_working_directory_is_not_taken(tmp_path: Path) -> None:
+def test_package_in_working_directory_is_not_imported(tmp_path: Path) -> None:
     (tmp_path / "trioquorum").mkdir()
     (tmp_path / "trioquorum/__init__.py").write_text("raise SystemExit('this is another trioquorum')")
     command = [Path(sys.executable).with_name("trioquorum"), "ensemble", "--peers", "1", "--base-port", "0"]

@@ -65,7 +65,7 @@ STORY = at(
 )
 
 
-def test_a_story_from_beginning_to_end() -> None:
+def test_explanation_matches_golden_file() -> None:
     (election,) = elections_of(STORY)
     assert election.over
     assert election.peers == [1, 2]
@@ -73,7 +73,7 @@ def test_a_story_from_beginning_to_end() -> None:
     assert told == Path(__file__).with_name("story.txt").read_text()
 
 
-def test_why_a_vote_is_better() -> None:
+def test_vote_comparison_is_explained() -> None:
     def why(leader: int, zxid: int, epoch: int) -> str:
         told = at((0, 1, looks()), (1, 1, begins(5, 7)), (2, 1, hears(2, leader, zxid, epoch=epoch)))
         (election,) = elections_of(told)
@@ -87,7 +87,7 @@ def test_why_a_vote_is_better() -> None:
     assert why(5, 7, 1) == "it is for the same peer"
 
 
-def test_elections_are_told_apart() -> None:
+def test_separate_elections_are_distinguished() -> None:
     later = [PeerEvent(wall_ms=it.wall_ms + 60_000, peer=it.peer, event=it.event) for it in STORY]
     alone = at((200_000, 1, looks("no quorum")), (200_001, 1, begins(1)), (200_300, 1, hears(3, 3)))
     found = elections_of([*STORY, *later, *alone])
@@ -99,13 +99,13 @@ def test_elections_are_told_apart() -> None:
     assert summary(found[2]) == "peer 1 looked for a leader; no quorum has agreed yet"
 
 
-def test_a_leadership_that_was_given_away_is_no_election_without_a_quorum() -> None:
+def test_handover_is_not_reported_as_failed_election() -> None:
     told = at((0, 1, looks("leader 2 has transferred leadership to peer 3")), (60, 1, serves("follower")))
     (election,) = elections_of(told)
     assert summary(election) == "peer 2 took the leadership over; epoch 2 began after 60 ms"
 
 
-def test_what_is_said_again_and_again_is_said_twice() -> None:
+def test_repeated_lines_are_collapsed() -> None:
     told = at(
         (0, 1, looks()),
         (1, 1, begins(1)),
@@ -116,14 +116,14 @@ def test_what_is_said_again_and_again_is_said_twice() -> None:
     assert list(explain(election))[-1].strip() == "(and again)"
 
 
-def test_a_peer_that_was_started_again_looks_anew() -> None:
+def test_peer_restart_starts_new_election() -> None:
     started = PeerStarted(peer=2, last_zxid=5, accepted_epoch=1, current_epoch=1)
     told = at((0, 2, looks()), (1, 2, begins(2)), (5000, 2, started), (5001, 2, looks()), (5002, 2, begins(2)))
     found = elections_of(told)
     assert [it.began_ms for it in found] == [0, 5001]
 
 
-def test_a_leader_that_dies_at_once_is_followed_by_an_election_of_its_own() -> None:
+def test_immediate_leader_failure_starts_new_election() -> None:
     again = at(
         (1500, 1, looks("the leader is silent")),
         (1501, 1, begins(1)),
@@ -139,11 +139,11 @@ def test_a_leader_that_dies_at_once_is_followed_by_an_election_of_its_own() -> N
     assert "peer 3 was elected" in summary(found[1])
 
 
-def test_who_looks_a_little_later_holds_the_same_election() -> None:
+def test_late_peer_joins_same_election() -> None:
     late = at((2000, 3, looks()), (2001, 3, begins(3)), (2050, 3, serves("follower")))
     (election,) = elections_of([*STORY, *late])
     assert election.peers == [1, 2, 3]
 
 
-def test_nothing_is_no_election() -> None:
+def test_unrelated_events_yield_no_election() -> None:
     assert elections_of(at((0, 1, serves("follower")), (9, 1, Committed(zxid=1)))) == []

@@ -97,7 +97,7 @@ async def look_at(*answers: Answers | None) -> EnsembleStatus:
         return await ensemble_status([Target(client=address) for address in addresses])
 
 
-async def test_a_healthy_ensemble() -> None:
+async def test_healthy_ensemble() -> None:
     found = await look_at(
         serving("follower", 0x100000003), serving("leader", 0x100000007, 5), serving("observer", 0x100000007)
     )
@@ -109,7 +109,7 @@ async def test_a_healthy_ensemble() -> None:
     ]
 
 
-async def test_servers_of_both_kinds_say_what_they_are() -> None:
+async def test_implementation_and_version_are_reported() -> None:
     ours = {
         "srvr": (SRVR % ("0x5", "follower")).replace("3.8.0-${mvngit.commit.id}", "3.9.0-trioquorum-0.1.0-compiled")
     }
@@ -121,7 +121,7 @@ async def test_servers_of_both_kinds_say_what_they_are() -> None:
     ]
 
 
-async def test_a_peer_in_an_older_epoch_lags_by_the_new_one_at_least() -> None:
+async def test_lag_across_epochs_counts_new_epoch_only() -> None:
     found = await look_at(serving("leader", 0x200000004), serving("follower", 0x1000000FF))
     assert [peer.lag for peer in found.peers] == [0, 4]
 
@@ -133,7 +133,7 @@ async def test_followers_of_an_idle_leader_show_its_epoch() -> None:
     assert [peer.epoch for peer in found.peers] == [3, 1, 1], "one of them follows an older leader"
 
 
-async def test_a_minority_is_no_quorum() -> None:
+async def test_minority_has_no_quorum() -> None:
     found = await look_at(serving("leader", 0x100000001), LOOKING, None)
     assert not found.quorum
     assert [(p.role, p.problem) for p in found.peers] == [
@@ -144,14 +144,14 @@ async def test_a_minority_is_no_quorum() -> None:
 
 
 @pytest.mark.parametrize("role", ["follower", "observer"])
-async def test_one_server_with_a_leader_has_a_quorum(role: str) -> None:
+async def test_single_serving_peer_implies_quorum(role: str) -> None:
     """As a probe asks a server about itself, where the operator allows `srvr, mntr, ruok` alone."""
     found = await look_at(serving(role, 0x100000001))
     assert found.quorum
     assert [(peer.lag, peer.problem) for peer in found.peers] == [(None, None)]
 
 
-async def test_a_leader_that_takes_no_clients() -> None:
+async def test_leader_with_leader_serves_disabled() -> None:
     """With leaderServes=no the leader looks like a server without one; the followers show that it leads."""
     found = await look_at(serving("follower", 0x100000001), LOOKING, serving("follower", 0x100000001))
     assert found.quorum
@@ -187,13 +187,13 @@ def leading(zxid: int, synced: int) -> Answers:
         pytest.param([leading(NEWER, 2), *2 * [serving("follower", NEWER)], None, None], True, id="three of five"),
     ],
 )
-async def test_a_quorum_of_all_members(answers: list[Answers | None], quorum: bool) -> None:
+async def test_quorum_is_computed_over_all_members(answers: list[Answers | None], quorum: bool) -> None:
     async with peers(*answers) as clients:
         specs = [spec(i, client) for i, client in enumerate(clients, 1)]
         assert (await ensemble_status(targets_of(specs), quorum_config(specs))).quorum == quorum
 
 
-async def test_a_server_that_does_not_serve_is_shown_once() -> None:
+async def test_non_serving_peer_is_listed_once() -> None:
     """It does not tell its id; the configuration of the others has it at the same address."""
     follower: dict[str, str] = {}
     async with peers(follower, LOOKING) as addresses:
@@ -207,14 +207,14 @@ async def test_a_server_that_does_not_serve_is_shown_once() -> None:
     assert found.quorum
 
 
-async def test_observers_are_no_voters() -> None:
+async def test_observers_do_not_count_as_voters() -> None:
     found = await look_at(
         serving("leader", 0x100000001), serving("observer", 0x100000001), serving("observer", 0x100000001)
     )
     assert found.quorum
 
 
-async def test_two_leaders_are_noticed() -> None:
+async def test_two_leaders_are_detected() -> None:
     found = await look_at(
         serving("leader", 0x100000009), serving("leader", 0x200000001), serving("follower", 0x200000001)
     )
@@ -225,7 +225,7 @@ def conf(sid: int, config: str) -> dict[str, str]:
     return {"conf": f"clientPort=1\nserverId={sid}\nmembership: \n{config}"}
 
 
-async def test_the_ensemble_says_who_its_members_are() -> None:
+async def test_members_are_discovered_from_ensemble() -> None:
     """One peer is asked; it names another, of which the file of members says nothing, and leaves out a third."""
     leader: dict[str, str] = {}
     joined, gone = dict(serving("follower", 0x100000007)), dict(serving("follower", 0x100000002))
@@ -246,7 +246,7 @@ async def test_the_ensemble_says_who_its_members_are() -> None:
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-async def test_members_with_one_address_on_loopback_are_asked_on_their_own_machines(role: str) -> None:
+async def test_shared_loopback_address_is_attributed_to_one_member(role: str) -> None:
     """Each has a proxy in front that speaks to its clients: whoever answers there is not all of them."""
     own: dict[str, str] = {}
     async with peers(own) as addresses:
@@ -259,7 +259,7 @@ async def test_members_with_one_address_on_loopback_are_asked_on_their_own_machi
             assert found.quorum
 
 
-async def test_a_learner_that_nobody_lists_is_shown() -> None:
+async def test_unlisted_learner_is_reported() -> None:
     """Such a peer reads everything; the file of members did not show it, and nobody asked further."""
     text = "server.1=127.0.0.1:1:2:participant\nversion=0"
     told = conf(1, text)["conf"].replace("membership", "unlistedLearners=4,9\nmembership")
@@ -273,17 +273,17 @@ async def test_a_learner_that_nobody_lists_is_shown() -> None:
     assert found.quorum
 
 
-async def test_one_server_alone() -> None:
+async def test_standalone_quorum_requires_single_server() -> None:
     assert (await look_at(serving("standalone", 7))).quorum
     assert not (await look_at(serving("standalone", 7), serving("standalone", 7))).quorum
 
 
-async def test_a_server_that_allows_only_srvr() -> None:
+async def test_server_allowing_only_srvr() -> None:
     found = await look_at({"srvr": SRVR % ("0x5", "standalone"), "mntr": NOT_ALLOWED % "mntr"})
     assert (found.peers[0].role, found.peers[0].zxid, found.peers[0].sessions) == ("standalone", "0x5", None)
 
 
-async def test_a_hanging_disk_is_a_problem() -> None:
+async def test_hung_disk_is_reported() -> None:
     hangs, busy = serving("leader", 1), serving("follower", 1)
     hangs = {**hangs, "mntr": hangs["mntr"] + "zk_pending_flush_ms\t31000\n"}
     busy = {**busy, "mntr": busy["mntr"] + "zk_pending_flush_ms\t12\n"}
@@ -292,7 +292,7 @@ async def test_a_hanging_disk_is_a_problem() -> None:
     assert found.quorum
 
 
-async def test_peers_that_do_not_reach_each_other_are_named() -> None:
+async def test_unreachable_links_are_reported() -> None:
     leader, one, other = serving("leader", 1), serving("follower", 1), serving("follower", 1)
     one, other = {**one, "conf": "unreachedVoters=3,4\n"}, {**other, "conf": "unreachedVoters=2\n"}
     async with peers(leader, one, other) as addresses:
@@ -311,7 +311,7 @@ def sick(role: str, mntr: str = "", conf: str = "") -> Answers:
     return {**well, "mntr": well["mntr"] + mntr, "conf": conf}
 
 
-async def test_a_hanging_disk_is_named_after_it_has_ended_the_role_of_its_peer() -> None:
+async def test_hung_disk_is_reported_for_non_serving_peer() -> None:
     hangs = {**LOOKING, "mntr": NOT_SERVING + "zk_pending_flush_ms\t14200\n"}
     assert await problems(sick("leader"), hangs, sick("follower")) == [
         None,
@@ -320,12 +320,12 @@ async def test_a_hanging_disk_is_named_after_it_has_ended_the_role_of_its_peer()
     ]
 
 
-async def test_a_peer_without_a_leader_that_others_do_not_reach() -> None:
+async def test_unreachable_looking_peer_is_reported() -> None:
     leader, follower = sick("leader", conf="unreachedVoters=3\n"), sick("follower", conf="unreachedVoters=3\n")
     assert await problems(leader, follower, LOOKING) == [None, None, "looks for a leader; peer 1, 2 cannot reach it"]
 
 
-async def test_slow_links_are_named_next_to_other_problems() -> None:
+async def test_slow_links_are_reported_with_other_problems() -> None:
     one = sick("follower", "zk_slow_link_ms\t1003\nzk_disk_nearly_full\t1\n", "slowVoters=3\n")
     other = sick("follower", "zk_slow_link_ms\t1001\n", "slowVoters=2\n")
     assert await problems(sick("leader"), one, other) == [
@@ -335,7 +335,7 @@ async def test_slow_links_are_named_next_to_other_problems() -> None:
     ]
 
 
-async def test_a_peer_that_stands_still_is_named_and_its_links_are_not() -> None:
+async def test_stalled_peer_is_reported_instead_of_its_links() -> None:
     leader = sick("leader", "zk_slow_link_ms\t700\n", "slowVoters=2\n")
     still = sick("follower", "zk_standstill_ms\t800\n", "unreachedVoters=1,3\n")
     assert await problems(leader, still, sick("follower")) == [
@@ -345,7 +345,7 @@ async def test_a_peer_that_stands_still_is_named_and_its_links_are_not() -> None
     ]
 
 
-async def test_a_nearly_full_disk_is_a_problem() -> None:
+async def test_nearly_full_disk_is_reported() -> None:
     full = serving("leader", 1)
     full = {**full, "mntr": full["mntr"] + "zk_disk_nearly_full\t1\n"}
     fine = serving("follower", 1)
@@ -363,7 +363,7 @@ async def test_a_nearly_full_disk_is_a_problem() -> None:
         ("HTTP/1.1 400\r\n\r\n", "srvr answers: HTTP/1.1 400"),
     ],
 )
-async def test_a_server_that_says_something_else(srvr: str, problem: str) -> None:
+async def test_unexpected_srvr_response_is_reported(srvr: str, problem: str) -> None:
     found = await look_at({"srvr": srvr, "mntr": ""})
     assert (found.peers[0].role, found.peers[0].problem) == ("unknown", problem)
     assert not found.quorum
@@ -374,7 +374,7 @@ def spec(peer: int, client: Address | None, *, group: int | None = None, weight:
     return PeerSpec(id=peer, quorum=quorum, election=election, client=client, group=group, weight=weight)
 
 
-async def test_weights_decide_where_there_are_any() -> None:
+async def test_quorum_uses_weights() -> None:
     async with peers(serving("leader", 1), LOOKING, LOOKING) as clients:
         specs = [spec(i, client, group=1, weight=3 if i == 1 else 1) for i, client in enumerate(clients, 1)]
         assert (await ensemble_status(targets_of(specs), quorum_config(specs))).quorum
@@ -382,7 +382,7 @@ async def test_weights_decide_where_there_are_any() -> None:
         assert not (await ensemble_status(targets_of(specs), quorum_config(specs))).quorum
 
 
-async def test_a_peer_that_cannot_be_asked() -> None:
+async def test_peer_without_tcp_client_port_is_unknown() -> None:
     specs = [spec(1, None), spec(2, Address("ws", "127.0.0.1", 1))]
     found = await ensemble_status(targets_of(specs), quorum_config(specs))
     assert [(p.id, p.role, p.problem) for p in found.peers] == [
@@ -391,7 +391,7 @@ async def test_a_peer_that_cannot_be_asked() -> None:
     ]
 
 
-async def test_a_peer_without_a_plain_port_is_asked_by_tls(tmp_path: Path) -> None:
+async def test_tls_only_peer_is_queried_over_tls(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(ca.issue("server.pem", "127.0.0.1"))
@@ -411,7 +411,7 @@ async def test_a_peer_without_a_plain_port_is_asked_by_tls(tmp_path: Path) -> No
         nursery.cancel_scope.cancel()
 
 
-def test_a_wildcard_is_reached_at_the_quorum_host() -> None:
+def test_wildcard_client_address_uses_quorum_host() -> None:
     assert targets_of([spec(1, Address("tcp", "0.0.0.0", 2181))])[0].client == Address("tcp", "h", 2181)
 
 
@@ -425,14 +425,14 @@ async def ask_one(handler: Callable[[trio.SocketStream], Awaitable[object]], tim
     return answer
 
 
-async def test_a_server_that_never_answers_costs_the_timeout_only() -> None:
+async def test_unresponsive_server_times_out() -> None:
     async def silent(stream: trio.SocketStream) -> None:
         await trio.sleep_forever()
 
     assert await ask_one(silent, 0.05) is None
 
 
-async def test_a_server_that_never_stops_talking_is_cut() -> None:
+async def test_endless_response_is_truncated() -> None:
     async def talk(stream: trio.SocketStream) -> None:
         try:
             while True:
@@ -465,7 +465,7 @@ def found(monkeypatch: pytest.MonkeyPatch) -> list[Target]:
     return asked
 
 
-def test_the_command_prints_a_table(found: list[Target]) -> None:
+def test_status_prints_table(found: list[Target]) -> None:
     result = CliRunner().invoke(cli.app, ["status", "--hosts", "a:1, [::1]:2,b,[::2]"])
     assert result.exit_code == 0
     assert [str(target.client) for target in found] == [
@@ -487,14 +487,14 @@ def test_strict_exits_with_3_while_a_peer_is_out(found: list[Target]) -> None:
     assert len(found) == 2
 
 
-def test_without_a_quorum_the_exit_code_says_so(found: list[Target]) -> None:
+def test_status_exits_1_without_quorum(found: list[Target]) -> None:
     result = CliRunner().invoke(cli.app, ["status"])
     assert result.exit_code == 1
     assert [str(target.client) for target in found] == ["tcp://127.0.0.1:2181"]
     assert "quorum: no" in result.output
 
 
-def test_json(found: list[Target]) -> None:
+def test_json_output(found: list[Target]) -> None:
     result = CliRunner().invoke(cli.app, ["status", "--hosts", "a,b", "--json"])
     assert [str(target.client) for target in found] == ["tcp://a:2181", "tcp://b:2181"]
     data = json.loads(result.output)
@@ -502,7 +502,7 @@ def test_json(found: list[Target]) -> None:
     assert data["peers"][1]["problem"] == "no response"
 
 
-def test_peers_file(found: list[Target], tmp_path: Path) -> None:
+def test_targets_from_peers_file(found: list[Target], tmp_path: Path) -> None:
     file = tmp_path / "peers.toml"
     file.write_text('[[peer]]\nid = 4\nquorum = "tcp://h:1"\nelection = "tcp://h:2"\nclient = "tcp://h:3"\n')
     assert CliRunner().invoke(cli.app, ["status", "--peers", str(file)]).exit_code == 1
@@ -517,12 +517,12 @@ def test_peers_file(found: list[Target], tmp_path: Path) -> None:
         (["--hosts", "a:99999"], "'tcp://a:99999' is not an address: Port out of range 0-65535"),
     ],
 )
-def test_a_mistake_is_one_line(options: list[str], line: str) -> None:
+def test_invalid_option_prints_one_line_error(options: list[str], line: str) -> None:
     result = CliRunner().invoke(cli.app, ["status", *options])
     assert (result.exit_code, result.stdout, result.stderr) == (2, "", f"trioquorum: {line}\n")
 
 
-def test_colours() -> None:
+def test_row_colours() -> None:
     def row(**facts: object) -> PeerStatus:
         return PeerStatus(**({"id": 1, "address": "a", "role": "follower"} | facts))  # type: ignore[arg-type]
 

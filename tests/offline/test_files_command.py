@@ -51,7 +51,7 @@ def dump(*arguments: object) -> list[dict[str, Any]]:
     return lines(out)
 
 
-def test_every_transaction_is_dumped_with_its_place() -> None:
+def test_log_dump_includes_file_and_offset() -> None:
     told = dump(LOST_LEADER)
     assert [each["zxid"] for each in told] == sorted((each["zxid"] for each in told), key=lambda zxid: int(zxid, 16))
     assert told[0]["file"] == "log.100000001"
@@ -66,7 +66,7 @@ def test_every_transaction_is_dumped_with_its_place() -> None:
 
 
 @pytest.mark.realtime
-def test_a_reader_that_has_seen_enough_is_no_error() -> None:
+def test_log_dump_ignores_broken_pipe() -> None:
     command = [sys.executable, "-m", "trioquorum", "log", "dump", LOST_LEADER]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as dumping:
         assert dumping.stdout is not None
@@ -75,7 +75,7 @@ def test_a_reader_that_has_seen_enough_is_no_error() -> None:
         assert dumping.stderr.read() == b""
 
 
-def test_filters_choose_by_zxid_session_and_path() -> None:
+def test_log_dump_filters_by_zxid_session_and_path() -> None:
     everything = dump(LOST_LEADER)
     later = dump(LOST_LEADER, "--from", "0x200000001")
     assert later == [each for each in everything if int(each["zxid"], 16) >= 0x200000001]
@@ -89,20 +89,20 @@ def test_filters_choose_by_zxid_session_and_path() -> None:
     assert len(of_path) < len(everything)
 
 
-def test_a_good_log_is_good() -> None:
+def test_verify_accepts_valid_log() -> None:
     code, out, err = run("log", "verify", LOST_LEADER, "--json")
     assert (code, err) == (0, "")
     assert [report["problem"] for report in lines(out)] == ["", ""]
     assert sum(report["records"] for report in lines(out)) == len(dump(LOST_LEADER))
 
 
-def test_a_snapshot_from_a_leader_explains_a_gap() -> None:
+def test_verify_accepts_gap_covered_by_snapshot() -> None:
     code, out, _ = run("log", "verify", IMAGES / "ens-restart-snap-s1")
     assert code == 0, out
 
 
 @pytest.mark.parametrize("image", ["flip-middle-txn", "flip-old-log", "log-bad-magic", "flip-last-txn"])
-def test_damage_is_named_with_file_and_repair(image: str) -> None:
+def test_verify_reports_corruption_with_remedy(image: str) -> None:
     code, out, err = run("log", "verify", IMAGES / "damaged" / image)
     assert code == 10
     assert "damaged" in out
@@ -111,12 +111,12 @@ def test_damage_is_named_with_file_and_repair(image: str) -> None:
 
 
 @pytest.mark.parametrize("image", ["torn-after-crc", "torn-cut-mid-record", "torn-zero-tail"])
-def test_a_torn_end_is_no_damage(image: str) -> None:
+def test_verify_accepts_torn_tail(image: str) -> None:
     code, out, _ = run("log", "verify", IMAGES / "damaged" / image)
     assert code == 0, out
 
 
-def test_a_missing_log_file_leaves_a_hole(tmp_path: Path) -> None:
+def test_verify_detects_gap_between_logs(tmp_path: Path) -> None:
     folder = shutil.copytree(LOST_LEADER, tmp_path / "version-2")
     content = (folder / "log.100000001").read_bytes()
     told = dump(folder / "log.100000001")
@@ -132,7 +132,7 @@ def test_a_missing_log_file_leaves_a_hole(tmp_path: Path) -> None:
     assert f"{behind['zxid']} comes after {told[len(told) // 2 - 1]['zxid']}" in out
 
 
-def test_truncate_keeps_what_was(tmp_path: Path) -> None:
+def test_truncate_backs_up_original_files(tmp_path: Path) -> None:
     folder = shutil.copytree(LOST_LEADER, tmp_path / "version-2")
     whole = dump(tmp_path)
     goal = whole[3]["zxid"]
@@ -149,7 +149,7 @@ def test_truncate_keeps_what_was(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", [8, 20], ids=["length", "content"])
-def test_a_log_is_cut_in_front_of_its_damage(place: int, tmp_path: Path) -> None:
+def test_truncate_before_corruption_repairs_log(place: int, tmp_path: Path) -> None:
     folder = shutil.copytree(LOST_LEADER, tmp_path / "version-2")
     log = folder / "log.100000001"
     whole = dump(log)
@@ -165,7 +165,7 @@ def test_a_log_is_cut_in_front_of_its_damage(place: int, tmp_path: Path) -> None
     assert dump(tmp_path) == whole[: len(whole) // 2]
 
 
-def test_truncate_refuses_what_would_leave_nothing(tmp_path: Path) -> None:
+def test_truncate_requires_old_enough_snapshot(tmp_path: Path) -> None:
     folder = shutil.copytree(LOST_LEADER, tmp_path / "version-2")
     (folder / "snapshot.0").unlink()
     code, _, err = run("log", "truncate", tmp_path, "--to", "0x100000003")
@@ -175,7 +175,7 @@ def test_truncate_refuses_what_would_leave_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("with_digest", [True, False])
-def test_truncate_drops_what_a_snapshot_took_meanwhile(tmp_path: Path, with_digest: bool) -> None:
+def test_truncate_removes_fuzzy_snapshots_past_target(tmp_path: Path, with_digest: bool) -> None:
     """A snapshot of an earlier zxid may hold what came behind it while it was written, in part."""
     payloads = creates(range(1, 11))
     tree = DataTree(keeps_digest=with_digest)
@@ -198,7 +198,7 @@ def test_truncate_drops_what_a_snapshot_took_meanwhile(tmp_path: Path, with_dige
     assert sorted(path for path in left.nodes if path.startswith("/n")) == [f"/n{zxid}" for zxid in range(1, 6)]
 
 
-def test_a_snapshot_dump_equals_the_recorded_tree() -> None:
+def test_snapshot_dump_matches_recorded_tree() -> None:
     recorded = json.loads(gzip.decompress((LOST_LEADER / "tree.json.gz").read_bytes()))
     code, out, err = run("snapshot", "dump", LOST_LEADER)
     assert (code, err) == (0, "")
@@ -237,18 +237,18 @@ def test_snapshots_are_filtered_by_zxid_session_and_path() -> None:
 
 
 @pytest.mark.parametrize(("image", "code"), [("snap-cut", 10), ("snap-flip", 10), ("snap-digest-mismatch", 10)])
-def test_damaged_snapshots_are_found(image: str, code: int) -> None:
+def test_verify_detects_corrupt_snapshots(image: str, code: int) -> None:
     found, out, _ = run("snapshot", "verify", IMAGES / "damaged" / image)
     assert found == code, out
 
 
-def test_good_snapshots_are_good() -> None:
+def test_verify_accepts_valid_snapshots() -> None:
     for image in ("ens-leader-loss-s3", "standalone-gz", "standalone-snappy"):
         code, out, _ = run("snapshot", "verify", IMAGES / image)
         assert code == 0, out
 
 
-def test_a_snapshot_differs_from_another_by_what_changed() -> None:
+def test_snapshot_diff_lists_changes() -> None:
     first, second = sorted(LOST_LEADER.glob("snapshot.*"))
     code, out, _ = run("snapshot", "diff", first, second)
     assert code == 1
@@ -257,7 +257,7 @@ def test_a_snapshot_differs_from_another_by_what_changed() -> None:
     assert run("snapshot", "diff", first, first)[:2] == (0, "")
 
 
-def test_stats_add_up() -> None:
+def test_snapshot_stats_match_dump() -> None:
     code, out, _ = run("snapshot", "stats", LOST_LEADER, "--json")
     assert code == 0
     (stats,) = lines(out)
@@ -268,7 +268,7 @@ def test_stats_add_up() -> None:
     assert sum(count for count, _ in stats["top"].values()) == stats["znodes"]
 
 
-def test_what_is_not_there_is_said(tmp_path: Path) -> None:
+def test_missing_files_are_reported(tmp_path: Path) -> None:
     code, _, err = run("log", "verify", tmp_path / "nothing")
     assert code == 3
     assert "no such file" in err
@@ -323,7 +323,7 @@ def problem_of(file: Path) -> str:
 
 @pytest.mark.slow
 @directories
-async def test_logs(name: str, tmp_path: Path) -> None:
+async def test_log_verify_agrees_with_recovery(name: str, tmp_path: Path) -> None:
     directory = await DIRECTORIES[name]()
     laid_out(directory, tmp_path)
     for file in directory.fragile:
@@ -338,7 +338,7 @@ async def test_logs(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @directories
-async def test_snapshots(name: str, tmp_path: Path) -> None:
+async def test_snapshot_verify_agrees_with_recovery(name: str, tmp_path: Path) -> None:
     directory = await DIRECTORIES[name]()
     newest = max((found, each) for each in directory.files if (found := zxid_of(each, SNAPSHOT)) is not None)[1]
     data = directory.files[newest]
@@ -351,7 +351,7 @@ async def test_snapshots(name: str, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [LOG, SNAPSHOT])
-def test_the_commands(kind: str, tmp_path: Path) -> None:
+def test_verify_exits_10_and_names_corrupt_file(kind: str, tmp_path: Path) -> None:
     """The exit code is 10 exactly when something is wrong, and what they print then names the file."""
     directory = trio.run(DIRECTORIES["two_snapshots"])
     laid_out(directory, tmp_path)

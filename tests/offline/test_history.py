@@ -34,7 +34,7 @@ def essence(node: dict[str, Any] | None) -> tuple[Any, ...] | None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_changes_lead_from_each_tree_to_the_next(seed: int, tmp_path: Path) -> None:
+def test_changes_match_consecutive_trees(seed: int, tmp_path: Path) -> None:
     life = RandomHistory(seed, tmp_path)
     zxids = sorted(life.trees)
     for _ in range(6):
@@ -70,7 +70,7 @@ def run(*arguments: object) -> tuple[int, str, str]:
     return result.exit_code, result.stdout, result.stderr
 
 
-def test_the_command_shows_what_clients_of_zookeeper_did() -> None:
+def test_history_of_zookeeper_data_dir() -> None:
     code, out, err = run("/p", "--data-dir", IMAGES / "ens-leader-loss-s3", "--last", 2)
     assert code == 0
     assert out == (
@@ -101,7 +101,7 @@ def test_the_command_shows_what_clients_of_zookeeper_did() -> None:
         (("--since", "1s"), []),
     ],
 )
-def test_a_range_is_given_by_zxids_and_times(arguments: tuple[str, ...], zxids: list[str]) -> None:
+def test_range_by_zxid_or_time(arguments: tuple[str, ...], zxids: list[str]) -> None:
     code, out, _ = run("/p", "--data-dir", IMAGES / "ens-leader-loss-s3", "--json", *arguments)
     assert code == 0
     told = [json.loads(line) for line in out.splitlines()]
@@ -116,13 +116,13 @@ def test_a_range_is_given_by_zxids_and_times(arguments: tuple[str, ...], zxids: 
         (("/p", "--from", "1h", "--since", "1h"), "--since and --from both set the start"),
     ],
 )
-def test_what_makes_no_sense_is_refused(arguments: tuple[str, ...], reason: str) -> None:
+def test_invalid_arguments_are_rejected(arguments: tuple[str, ...], reason: str) -> None:
     code, out, err = run(*arguments, "--data-dir", IMAGES / "ens-leader-loss-s3")
     assert (code, out) == (2, "")
     assert err.startswith(f"trioquorum: {reason}")
 
 
-def test_damage_hides_nothing_else(tmp_path: Path) -> None:
+def test_corrupt_log_does_not_hide_other_changes(tmp_path: Path) -> None:
     RandomHistory(7, tmp_path, 80)
     files = Files(tmp_path)
     _, whole, _ = run("/", "--below", "--json", "--last", 0, "--data-dir", tmp_path)
@@ -148,7 +148,7 @@ def look(command: str, *arguments: object) -> tuple[int, bytes, str]:
     return result.exit_code, result.stdout_bytes, result.stderr
 
 
-def test_values_and_trees_are_shown_as_they_were() -> None:
+def test_get_ls_and_stat_at_past_zxid() -> None:
     of = ("--data-dir", IMAGES / "ens-leader-loss-s3", "--at")
     assert look("get", "/p", *of, "0x200000001") == (0, b"epoch2", "")
     assert look("get", "/p", *of, "2026-11-21 08:02:46") == (0, b"epoch2", "")
@@ -160,13 +160,13 @@ def test_values_and_trees_are_shown_as_they_were() -> None:
     assert (code, out, err) == (5, b"", "trioquorum: there was no znode /e then\n")
 
 
-def test_a_chroot_stands_before_paths_of_the_past_too() -> None:
+def test_chroot_applies_to_past_reads() -> None:
     of = ("--data-dir", IMAGES / "standalone-plain", "--at", "0x1c", "--hosts", "127.0.0.1:1/m")
     warning = "trioquorum: 127.0.0.1:1/m does not respond, so it is not verified that this is its past\n"
     assert look("get", "/", *of, "--wait", 0.1) == (0, b"mm", warning)
 
 
-def test_options_of_the_past_want_a_moment() -> None:
+def test_data_dir_option_requires_at() -> None:
     code, _, err = look("get", "/p", "--data-dir", IMAGES / "ens-leader-loss-s3")
     assert code == 2
     assert "specify the time with --at" in err

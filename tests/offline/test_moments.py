@@ -64,14 +64,14 @@ def local_zone(monkeypatch):
         ("1767532801123", "2026-01-04 13:20:01.123"),
     ],
 )
-def test_times(text, utc, local_zone):
+def test_parse_times(text, utc, local_zone):
     local_zone("Asia/Kolkata")
     assert parse_moment(text, NOW).time_ms == ms(utc)
     assert parse_moment(format_time(ms(utc), local=True), NOW).time_ms == ms(utc)
 
 
 @pytest.mark.parametrize(("text", "zxid"), [("0x100000001", 1 << 32 | 1), ("4294967297", 1 << 32 | 1), ("17", 17)])
-def test_zxids(text, zxid):
+def test_parse_zxids(text, zxid):
     assert parse_moment(text, NOW).zxid == zxid
 
 
@@ -91,12 +91,12 @@ def test_invalid_or_ambiguous_text_is_refused(text, local_zone):
         parse_moment(text, NOW)
 
 
-def test_a_number_that_may_be_a_zxid_of_this_ensemble_or_a_time_is_refused():
+def test_number_ambiguous_between_zxid_and_time_is_rejected():
     with pytest.raises(ConfigError, match="may be a zxid or a time"):
         parse_moment("1767532801123", NOW, epoch=500)
 
 
-def test_the_local_zone_counts_only_when_it_is_named(local_zone, capsys):
+def test_local_time_zone_is_used_only_when_explicit(local_zone, capsys):
     local_zone("America/Chicago")
     for zone in ("local", "CST"):
         assert resolve_moment(f"2026-01-04 07:00 {zone}", strict=True) == "2026-01-04T13:00:00.000+00:00"

@@ -32,7 +32,7 @@ def tree_at(folder: Path, part: Subtree, zxid: int) -> tuple[dict[str, Any], lis
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_the_tree_is_as_it_was_after_any_transaction(seed: int, tmp_path: Path) -> None:
+def test_replay_reproduces_tree_at_any_zxid(seed: int, tmp_path: Path) -> None:
     life = RandomHistory(seed, tmp_path)
     for zxid in life.rng.sample(sorted(life.trees), 12):
         top = life.rng.choice(TOPS)
@@ -43,7 +43,7 @@ def test_the_tree_is_as_it_was_after_any_transaction(seed: int, tmp_path: Path) 
         assert found.get(top) == life.trees[zxid].get(top)
 
 
-def test_what_was_never_committed_is_not_taken_for_what_took_its_place(tmp_path: Path) -> None:
+def test_truncated_transactions_are_not_reported(tmp_path: Path) -> None:
     """A peer that follows another leader cuts its log, and goes on in the same file."""
     file = tmp_path / "log.1"
     common, lost = [create(1, "/a"), create(2, "/a/b")], [create(3, "/a/lost"), create(4, "/a/lost/too")]
@@ -63,7 +63,7 @@ def test_what_was_never_committed_is_not_taken_for_what_took_its_place(tmp_path:
     assert replay.notes == []
 
 
-def test_the_log_is_followed_from_file_to_file(tmp_path: Path) -> None:
+def test_replay_follows_log_rollover(tmp_path: Path) -> None:
     (tmp_path / "log.1").write_bytes(HEADER + encode_records([create(1, "/a")]) + bytes(100))
     found: list[Change] = []
     replay = Replay(Files(tmp_path), Subtree("/a"), found.append)
@@ -80,7 +80,7 @@ def test_the_log_is_followed_from_file_to_file(tmp_path: Path) -> None:
     assert [change.path for change in found] == ["/a", "/a/b", "/a/c"]
 
 
-def test_what_a_peer_got_from_its_leader_shows_as_seen_in_the_snapshot(tmp_path: Path) -> None:
+def test_changes_across_snap_sync_are_derived_from_snapshot(tmp_path: Path) -> None:
     """Between its log and the snapshot nobody knows who did what."""
     tree = DataTree()
     for payload in (create(1, "/a", b"1"), create(2, "/a/gone")):

@@ -172,7 +172,7 @@ async def ask(peer, **query):
 
 
 @pytest.mark.parametrize("seed", range(300 if NIGHTLY else 8))
-async def test_a_peer_returns_the_exact_tree_or_refuses(seed, tmp_path, autojump_clock):
+async def test_past_tree_is_exact_or_unavailable(seed, tmp_path, autojump_clock):
     ensemble = await simulate(seed, tmp_path)
     rng, outcomes = ensemble.rng, Counter()
     for peer in ensemble.peers:
@@ -197,7 +197,7 @@ async def test_a_peer_returns_the_exact_tree_or_refuses(seed, tmp_path, autojump
 
 
 @pytest.mark.parametrize("seed", range(300 if NIGHTLY else 8))
-async def test_history_has_only_committed_changes_and_names_what_it_omits(seed, tmp_path, autojump_clock):
+async def test_history_has_only_committed_changes_and_reports_gaps(seed, tmp_path, autojump_clock):
     ensemble = await simulate(seed, tmp_path)
     zxids = sorted(ensemble.trees)
     created = {

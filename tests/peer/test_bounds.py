@@ -56,7 +56,7 @@ def overhead(part: list[QuorumPacket]) -> int:
 
 
 @given(st.lists(PACKETS, max_size=20), st.integers(1, 2000))
-def test_frames_are_bounded_and_lose_nothing(packets: list[QuorumPacket], frame_bytes: int) -> None:
+def test_frames_are_bounded_and_preserve_packets(packets: list[QuorumPacket], frame_bytes: int) -> None:
     """Everything in order; only the last packet exceeds the bound, and frames end when due or before one like that."""
     frames = list(encode_frames(packets, frame_bytes))
     parts = [decode_packets(frame) for frame in frames]
@@ -68,7 +68,7 @@ def test_frames_are_bounded_and_lose_nothing(packets: list[QuorumPacket], frame_
         assert sum(map(size_of, part)) >= frame_bytes or len(behind[0].data or b"") >= frame_bytes
 
 
-def test_identities_count() -> None:
+def test_auth_info_counts_toward_frame_size() -> None:
     """A client with a hundred long identities sends tiny requests."""
     auth = [("digest", f"{number:04}{'u' * 4000}:hash") for number in range(100)]
     packets = [QuorumPacket(PacketType.REQUEST, -1, bytes(40), auth) for _ in range(60)]
@@ -94,7 +94,7 @@ async def _write(ensemble: MemoryEnsemble, peer: int, number: int, ready: trio.E
         assert (await client.reply()).err == 0
 
 
-async def test_what_a_follower_forwards_in_one_wake_up(autojump_clock: MockClock) -> None:
+async def test_forwarded_requests_respect_frame_limit(autojump_clock: MockClock) -> None:
     """The requests of many sockets leave together; a link in memory has a wake-up of its own, so there is no peer."""
     peer = SimpleNamespace(
         config=ServerConfig(
@@ -122,7 +122,7 @@ async def test_what_a_follower_forwards_in_one_wake_up(autojump_clock: MockClock
     assert max(map(len, sent)) <= LIMITS.peer_frame_bytes_max
 
 
-async def test_what_observers_are_told_of_one_commit(autojump_clock: MockClock) -> None:
+async def test_large_commit_batch_reaches_observer(autojump_clock: MockClock) -> None:
     """A slow flush gathers all writes in one batch, and a quorum's acknowledgement commits them together."""
     async with open_ensemble(MemoryNetwork(), observers=1, limits=LIMITS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -132,7 +132,7 @@ async def test_what_observers_are_told_of_one_commit(autojump_clock: MockClock) 
         await ensemble.wait_until(lambda: ensemble.peers[4].database.last_zxid >= goal)
 
 
-async def test_what_is_outstanding_when_a_learner_comes_back(autojump_clock: MockClock) -> None:
+async def test_learner_rejoins_with_large_outstanding_backlog(autojump_clock: MockClock) -> None:
     """Every disk stalls for some seconds, and meanwhile one link breaks."""
     network = MemoryNetwork()
     async with open_ensemble(network, limits=LIMITS) as ensemble:
@@ -177,7 +177,7 @@ async def write(ensemble: MemoryEnsemble, peer: int, path: str, data: bytes = b"
 
 
 @pytest.mark.long
-async def test_the_limit_of_peers_follows_that_of_clients(autojump_clock: MockClock) -> None:
+async def test_peer_frame_limit_scales_with_client_limit(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), limits=RAISED, observers=1, observer_masters=(1, 2, 3)) as ensemble:
         leader = await ensemble.wait_serving()
         for peer in ensemble.peers:
@@ -187,7 +187,7 @@ async def test_the_limit_of_peers_follows_that_of_clients(autojump_clock: MockCl
         await ensemble.wait_until(lambda: all(peer.database.last_zxid >= goal for peer in ensemble.peers.values()))
 
 
-async def test_a_peer_with_a_lower_limit_costs_the_write_alone(autojump_clock: MockClock) -> None:
+async def test_peer_with_lower_frame_limit_blocks_only_large_writes(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), limits=RAISED, start=False) as ensemble:
         behind = ensemble.peers[1]
         behind.config = msgspec.structs.replace(behind.config, limits=Limits())
@@ -217,7 +217,7 @@ async def test_a_peer_with_a_lower_limit_costs_the_write_alone(autojump_clock: M
 MISSED = 6
 
 
-async def test_a_diff_larger_than_the_queue_brings_the_learner_up(autojump_clock: MockClock) -> None:
+async def test_diff_larger_than_learner_queue_succeeds(autojump_clock: MockClock) -> None:
     limits = Limits(learner_queue_bytes_max=4 << 20)
     async with open_ensemble(MemoryNetwork(), limits=limits) as ensemble:
         leader = await ensemble.wait_serving()
@@ -250,7 +250,7 @@ FLUSH_S = 0.4
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-async def test_writes_wait_for_the_log_of_the_leader(at: str, autojump_clock: MockClock) -> None:
+async def test_leader_log_queue_applies_backpressure(at: str, autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), limits=SHORT_LOG_QUEUE) as ensemble:
         leader = await ensemble.wait_serving()
         peer = leader if at == "leader" else others(ensemble, leader)[0]

@@ -10,7 +10,7 @@ from trioquorum.peer.client_gate import run_slices, wait_idle
 from trioquorum.pipeline.slices import Slices
 
 
-async def test_there_is_an_end_though_there_is_always_more_to_do() -> None:
+async def test_wait_idle_returns_under_continuous_work() -> None:
     slices = Slices()
     flushed: list[bool] = []
     service: Any = SimpleNamespace(flush=lambda: flushed.append(slices.busy))

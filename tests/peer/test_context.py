@@ -19,7 +19,7 @@ def config(data, logs):
 
 
 @pytest.mark.parametrize("log_folder", ["data", "logs"])
-def test_snapshots_and_logs_are_where_the_configuration_says_and_locked(tmp_path, log_folder):
+def test_configured_data_and_log_dirs_are_opened_and_locked(tmp_path, log_folder):
     data, logs = tmp_path / "data", tmp_path / log_folder
     opening = partial(open_disks, config(data, logs))
     for _ in range(2):
@@ -30,7 +30,7 @@ def test_snapshots_and_logs_are_where_the_configuration_says_and_locked(tmp_path
                 opening(second)
 
 
-def test_a_resync_that_was_interrupted_goes_on(tmp_path):
+def test_interrupted_resync_is_resumed(tmp_path):
     """With an empty folder this peer would have forgotten what it promised."""
     fresh = tmp_path / f"{DATA_FOLDER}{FRESH}"
     fresh.mkdir()
@@ -42,7 +42,7 @@ def test_a_resync_that_was_interrupted_goes_on(tmp_path):
     assert (tmp_path / DATA_FOLDER / RESYNC).exists()
 
 
-def test_the_operators_marker_vouches_for_the_folder_of_logs(tmp_path):
+def test_initialize_marker_applies_to_log_dir(tmp_path):
     logs = tmp_path / "logs"
     logs.mkdir()
     (logs / INITIALIZE).touch()

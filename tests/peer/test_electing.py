@@ -56,7 +56,7 @@ async def until(condition: Callable[[], bool], within_s: float = 10.0) -> float:
 
 
 @pytest.mark.parametrize("size", [1, 3, 5, 7])
-async def test_all_present_elect_without_waiting(size: int, autojump_clock: MockClock) -> None:
+async def test_full_ensemble_elects_without_settle_wait(size: int, autojump_clock: MockClock) -> None:
     async with ensemble(*range(1, size + 1)) as net:
         took = await until(lambda: len(net.results) == size)
         assert net.leaders() == dict.fromkeys(net.sids, size)
@@ -65,7 +65,7 @@ async def test_all_present_elect_without_waiting(size: int, autojump_clock: Mock
         assert elected == [Elected(leader=size, round=1, voters=tuple(net.sids), duration_ms=0)]
 
 
-async def test_one_missing_costs_the_settle_wait_and_no_more(autojump_clock: MockClock) -> None:
+async def test_missing_peer_costs_only_settle_wait(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, start=(1, 2)) as net:
         took = await until(lambda: len(net.results) == 2)
         assert net.leaders() == {1: 2, 2: 2}
@@ -74,7 +74,7 @@ async def test_one_missing_costs_the_settle_wait_and_no_more(autojump_clock: Moc
         assert (elected.voters, elected.duration_ms) == ((1, 2), 200)
 
 
-async def test_one_silent_address_of_five_delays_nobody(autojump_clock: MockClock) -> None:
+async def test_unreachable_peer_adds_no_delay_beyond_settle_wait(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, 4, 5, start=()) as net:
         for sid in (1, 2, 4, 5):
             net.network.cut(f"p{sid}", "p3")
@@ -84,7 +84,7 @@ async def test_one_silent_address_of_five_delays_nobody(autojump_clock: MockCloc
         assert took == pytest.approx(SETTLE_S, abs=SOON_S)
 
 
-async def test_no_quorum_no_leader(autojump_clock: MockClock) -> None:
+async def test_no_leader_without_quorum(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, start=(2,)) as net:
         await trio.sleep(1000)
         assert net.results == {}
@@ -95,7 +95,7 @@ async def test_no_quorum_no_leader(autojump_clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("late", [1, 2, 3])
-async def test_a_late_joiner_adopts_the_standing_leader_at_once(late: int, autojump_clock: MockClock) -> None:
+async def test_late_joiner_follows_existing_leader_immediately(late: int, autojump_clock: MockClock) -> None:
     early = sorted({1, 2, 3} - {late})
     async with ensemble(1, 2, 3, start=tuple(early)) as net:
         await until(lambda: len(net.results) == 2)
@@ -109,7 +109,7 @@ async def test_a_late_joiner_adopts_the_standing_leader_at_once(late: int, autoj
         assert took < SOON_S
 
 
-async def test_the_best_history_leads(autojump_clock: MockClock) -> None:
+async def test_peer_with_highest_zxid_wins(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, start=()) as net:
         net.zxids.update({1: 0x5, 2: 0x7, 3: 0x6})
         await net.start(net.nursery, 1, 2, 3)
@@ -117,7 +117,7 @@ async def test_the_best_history_leads(autojump_clock: MockClock) -> None:
         assert net.leaders() == {1: 2, 2: 2, 3: 2}
 
 
-async def test_when_the_leader_dies_nobody_waits_for_its_vote(autojump_clock: MockClock) -> None:
+async def test_election_does_not_wait_for_dead_leader(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, 4, 5) as net:
         await until(lambda: len(net.results) == 5)
         await trio.sleep(60)
@@ -136,7 +136,7 @@ async def test_when_the_leader_dies_nobody_waits_for_its_vote(autojump_clock: Mo
         assert net.leaders() == dict.fromkeys(net.sids, 4)
 
 
-async def test_who_falls_silent_is_waited_for_while_its_links_stand(autojump_clock: MockClock) -> None:
+async def test_silent_peer_with_open_links_costs_settle_wait(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3) as net:
         await until(lambda: len(net.results) == 3)
         await trio.sleep(60)
@@ -148,7 +148,7 @@ async def test_who_falls_silent_is_waited_for_while_its_links_stand(autojump_clo
         assert SETTLE_S <= took < SETTLE_S + SOON_S
 
 
-async def test_a_minority_cannot_elect_and_follows_after_the_partition(autojump_clock: MockClock) -> None:
+async def test_minority_cannot_elect_and_rejoins_after_heal(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, 4, 5) as net:
         await until(lambda: len(net.results) == 5)
         for a in (4, 5):
@@ -165,7 +165,7 @@ async def test_a_minority_cannot_elect_and_follows_after_the_partition(autojump_
         assert took < SOON_S
 
 
-async def test_links_that_break_during_the_election_do_not_stop_it(autojump_clock: MockClock) -> None:
+async def test_election_survives_broken_links(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, start=()) as net:
         for a, b in ((1, 2), (1, 3), (2, 3)):
             net.network.delay(f"p{a}", f"p{b}", 0.005)
@@ -189,7 +189,7 @@ async def test_links_that_break_during_the_election_do_not_stop_it(autojump_cloc
         assert net.leaders() in (dict.fromkeys(net.sids, 2), dict.fromkeys(net.sids, 3))
 
 
-async def test_observers_learn_who_leads(autojump_clock: MockClock) -> None:
+async def test_observers_discover_leader(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, observers=(4, 5), start=(4,)) as net:
         await trio.sleep(100)
         await net.start(net.nursery, 1, 2, 3)
@@ -202,7 +202,7 @@ async def test_observers_learn_who_leads(autojump_clock: MockClock) -> None:
         assert set(net.leaders().values()) == {3}
 
 
-async def test_a_peer_that_is_cut_off_at_first_joins_when_it_is_not(autojump_clock: MockClock) -> None:
+async def test_initially_partitioned_peer_joins_after_heal(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, start=(1, 2)) as net:
         for sid in (1, 2):
             net.network.cut("p3", f"p{sid}")
@@ -215,7 +215,7 @@ async def test_a_peer_that_is_cut_off_at_first_joins_when_it_is_not(autojump_clo
 
 
 @pytest.mark.parametrize("stalled", [1, 3])
-async def test_links_that_carry_nothing_are_replaced(stalled: int, autojump_clock: MockClock) -> None:
+async def test_stalled_links_are_replaced(stalled: int, autojump_clock: MockClock) -> None:
     others = sorted({1, 2, 3} - {stalled})
     async with ensemble(1, 2, 3) as net:
         await until(lambda: len(net.results) == 3)
@@ -241,7 +241,7 @@ async def test_links_that_carry_nothing_are_replaced(stalled: int, autojump_cloc
         assert [len(net.seen(sid, LinkDown)) for sid in net.sids] == [1 if sid in others else 2 for sid in net.sids]
 
 
-async def test_when_every_link_is_dead_two_that_redial_each_other_settle(autojump_clock: MockClock) -> None:
+async def test_simultaneous_redials_converge_on_one_link(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, 4, 5) as net:
         await until(lambda: len(net.results) == 5)
         await trio.sleep(60)
@@ -259,7 +259,7 @@ async def test_when_every_link_is_dead_two_that_redial_each_other_settle(autojum
             )
 
 
-async def test_a_peer_whose_pauses_are_long_does_not_seem_dead(autojump_clock: MockClock) -> None:
+async def test_long_resend_backoff_does_not_drop_link(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, 4, 5, start=(1, 2, 3)) as net:
         await until(lambda: len(net.results) == 3)
         await net.stop(3)
@@ -271,7 +271,7 @@ async def test_a_peer_whose_pauses_are_long_does_not_seem_dead(autojump_clock: M
         assert [event.reason for event in net.seen(2, LinkDown) if event.peer == 1] == []
 
 
-async def test_a_frozen_peer_is_dialled_at_growing_pauses(autojump_clock: MockClock) -> None:
+async def test_frozen_peer_is_dialled_with_backoff(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, start=()) as net:
         dialled: list[float] = []
         listener = await net.network.transport("p1").listen(address(1), frame_bytes_max=4096)
@@ -285,7 +285,7 @@ async def test_a_frozen_peer_is_dialled_at_growing_pauses(autojump_clock: MockCl
         await listener.aclose()
 
 
-async def test_resends_come_at_doubling_pauses(autojump_clock: MockClock) -> None:
+async def test_resends_use_exponential_backoff(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, start=(2,)) as net:
         heard: list[float] = []
         listener = await net.network.transport("p3").listen(address(3), frame_bytes_max=4096)
@@ -304,9 +304,7 @@ async def test_resends_come_at_doubling_pauses(autojump_clock: MockClock) -> Non
         await listener.aclose()
 
 
-async def test_while_nothing_gets_through_silence_dials_everybody(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
+async def test_receive_timeout_redials_all_peers(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     dials: list[float] = []
     net = Ensemble((1, 2))
     transports = Transports(memory=net.network.transport("p1"), nowhere=Unreachable(dials))
@@ -321,9 +319,7 @@ async def test_while_nothing_gets_through_silence_dials_everybody(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_cancelled_look_is_abandoned_and_another_one_works(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
+async def test_election_can_restart_after_cancellation(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     net = Ensemble((1, 2))
     elections = Elections(Election(1, net.config), partial(net.mesh, 1), Events(net.events[1].append))
     await nursery.start(elections.mesh.run)
@@ -343,7 +339,7 @@ async def test_a_cancelled_look_is_abandoned_and_another_one_works(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_leader_hears_of_voters_that_look(autojump_clock: MockClock) -> None:
+async def test_leader_is_notified_of_looking_voters(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3) as net:
         await until(lambda: len(net.results) == 3)
         assert net.elections[3].leading_votes == {1, 2, 3}
@@ -356,7 +352,7 @@ async def test_a_leader_hears_of_voters_that_look(autojump_clock: MockClock) -> 
         assert net.leaders() == {1: 3, 2: 3, 3: 3}
 
 
-async def test_a_newer_configuration_is_reported(autojump_clock: MockClock) -> None:
+async def test_newer_config_is_reported(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, start=(1,)) as net:
         texts = net.configs_heard
         link = await net.network.transport("p2").connect(address(1), frame_bytes_max=4096)
@@ -369,7 +365,7 @@ async def test_a_newer_configuration_is_reported(autojump_clock: MockClock) -> N
         await link.aclose()
 
 
-async def test_a_role_taken_without_election_is_what_others_hear(autojump_clock: MockClock) -> None:
+async def test_designated_leader_is_announced_to_looking_peers(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3) as net:
         await until(lambda: len(net.results) == 3)
         leads, _ = net.elections[1].designated(1, zxid=0, peer_epoch=4)
@@ -390,7 +386,7 @@ def free_ports(count: int) -> list[int]:
 
 
 @pytest.mark.realtime
-async def test_over_tcp() -> None:
+async def test_election_over_tcp() -> None:
     net = Ensemble((1, 2, 3))
     addresses = {sid: Address("tcp", "127.0.0.1", port) for sid, port in zip(net.sids, free_ports(3), strict=True)}
     results: dict[int, tuple[PeerState, int]] = {}

@@ -68,7 +68,7 @@ async def assert_closed(link: Link) -> None:
     await link.aclose()
 
 
-async def test_everybody_reaches_everybody_over_one_link_per_pair(autojump_clock: MockClock) -> None:
+async def test_full_mesh_has_one_link_per_pair(autojump_clock: MockClock) -> None:
     async with running(1, 2, 3) as net:
         for sid, mesh in net.meshes.items():
             for other in {1, 2, 3} - {sid}:
@@ -84,7 +84,7 @@ async def test_everybody_reaches_everybody_over_one_link_per_pair(autojump_clock
             assert net.seen(sid, LinkDown) == []
 
 
-async def test_the_higher_id_keeps_its_link(autojump_clock: MockClock) -> None:
+async def test_link_from_higher_id_is_kept(autojump_clock: MockClock) -> None:
     async with running(1, 2) as net:
         net.meshes[1].send(2, note(1))
         assert await net.meshes[2].receive() == (1, note(1))
@@ -94,7 +94,7 @@ async def test_the_higher_id_keeps_its_link(autojump_clock: MockClock) -> None:
         assert trio.current_time() < 0.01
 
 
-async def test_only_the_newest_message_waits(autojump_clock: MockClock) -> None:
+async def test_only_newest_message_is_queued(autojump_clock: MockClock) -> None:
     async with running(1, 2, start=(2,)) as net:
         for round_ in (1, 2, 3):
             net.meshes[2].send(1, note(2, round_))
@@ -108,7 +108,7 @@ async def test_only_the_newest_message_waits(autojump_clock: MockClock) -> None:
         assert nothing_more.cancelled_caught
 
 
-async def test_a_new_link_begins_with_what_is_true_then(autojump_clock: MockClock) -> None:
+async def test_new_link_starts_with_current_vote(autojump_clock: MockClock) -> None:
     async with running(1, 2) as net:
         net.meshes[2].send(1, note(2, 7))
         assert await net.meshes[1].receive() == (2, note(2, 7))
@@ -124,7 +124,7 @@ async def test_a_new_link_begins_with_what_is_true_then(autojump_clock: MockCloc
 
 
 @pytest.mark.parametrize("caller", [1, 2])
-async def test_a_message_brings_a_broken_link_back_at_once(caller: int, autojump_clock: MockClock) -> None:
+async def test_send_reconnects_broken_link_immediately(caller: int, autojump_clock: MockClock) -> None:
     other = 3 - caller
     async with running(1, 2) as net:
         net.meshes[caller].send(other, note(caller, 1))
@@ -138,7 +138,7 @@ async def test_a_message_brings_a_broken_link_back_at_once(caller: int, autojump
         assert trio.current_time() - began < 0.01
 
 
-async def test_a_dead_address_delays_nobody_and_is_not_hammered(autojump_clock: MockClock) -> None:
+async def test_dead_address_does_not_delay_other_peers(autojump_clock: MockClock) -> None:
     async with running(1, 2, 3, 4, start=(2, 4)) as net:
         net.network.cut("p4", "p1")  # dials hang until the timeout
         for other in (1, 2, 3):  # 3 refuses
@@ -157,7 +157,7 @@ async def test_a_dead_address_delays_nobody_and_is_not_hammered(autojump_clock: 
         assert trio.current_time() - began <= net.limits.redial_ms_max / 1000
 
 
-async def test_dials_back_off_with_jitter_and_a_call_ends_the_pause(
+async def test_dial_backoff_has_jitter_and_is_reset_by_connect_all(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     dials: list[float] = []
@@ -184,7 +184,7 @@ async def test_dials_back_off_with_jitter_and_a_call_ends_the_pause(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_dial_that_hangs_is_given_up(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
+async def test_hung_dial_times_out(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     dials: list[float] = []
     net = Net([1])
     transports = Transports(memory=net.network.transport("p1"), nowhere=Unreachable(dials, hangs=True))
@@ -200,7 +200,7 @@ async def test_a_dial_that_hangs_is_given_up(nursery: trio.Nursery, autojump_clo
 
 
 @pytest.mark.parametrize("caller", [1, 2])
-async def test_a_call_answered_by_a_link_is_forgotten(caller: int, autojump_clock: MockClock) -> None:
+async def test_connect_request_is_cleared_once_link_is_up(caller: int, autojump_clock: MockClock) -> None:
     async with running(1, 2) as net:
         net.network.delay("p1", "p2", 0.1)
         net.meshes[caller].connect_all()
@@ -217,11 +217,11 @@ async def test_a_call_answered_by_a_link_is_forgotten(caller: int, autojump_cloc
     ("silent_resends", "link_is_young", "dead"),
     [(0, False, False), (SILENT_RESENDS_MAX - 1, False, False), (SILENT_RESENDS_MAX, False, True), (99, True, False)],
 )
-def test_a_link_is_dead_when_it_is_silent_and_not_young(silent_resends: int, link_is_young: bool, dead: bool) -> None:
+def test_silent_link_is_dead_after_grace_period(silent_resends: int, link_is_young: bool, dead: bool) -> None:
     assert is_dead(silent_resends, link_is_young=link_is_young) is dead
 
 
-async def test_whatever_comes_is_a_sign_of_life(autojump_clock: MockClock) -> None:
+async def test_any_received_frame_resets_liveness_check(autojump_clock: MockClock) -> None:
     async with running(1, 2, start=(1,)) as net:
         link = await dial(net, "p2", 1, hello(2))
         for _ in range(5):
@@ -238,7 +238,7 @@ async def test_whatever_comes_is_a_sign_of_life(autojump_clock: MockClock) -> No
         await link.aclose()
 
 
-async def test_a_young_link_may_be_silent(autojump_clock: MockClock) -> None:
+async def test_silent_link_is_kept_during_grace_period(autojump_clock: MockClock) -> None:
     async with running(1, 2, start=(1,)) as net:
         link = await dial(net, "p2", 1, hello(2))
         await trio.sleep(YOUNG_LINK_S - 0.01)
@@ -249,9 +249,7 @@ async def test_a_young_link_may_be_silent(autojump_clock: MockClock) -> None:
         await link.aclose()
 
 
-async def test_sending_again_to_an_absent_peer_leaves_the_backoff(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
+async def test_resend_to_absent_peer_keeps_backoff(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     dials: list[float] = []
     net = Net([1])
     transports = Transports(memory=net.network.transport("p1"), nowhere=Unreachable(dials))
@@ -265,7 +263,7 @@ async def test_sending_again_to_an_absent_peer_leaves_the_backoff(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_dead_peer_is_noticed_at_once(autojump_clock: MockClock) -> None:
+async def test_peer_shutdown_is_detected_immediately(autojump_clock: MockClock) -> None:
     async with running(1, 2) as net:
         net.meshes[1].send(2, note(1))
         await net.meshes[2].receive()
@@ -277,7 +275,7 @@ async def test_a_dead_peer_is_noticed_at_once(autojump_clock: MockClock) -> None
         assert trio.current_time() == began
 
 
-async def test_a_caller_has_no_link_so_an_old_one_is_dead(autojump_clock: MockClock) -> None:
+async def test_callback_request_replaces_old_link(autojump_clock: MockClock) -> None:
     async with running(1, 2) as net:
         net.meshes[2].send(1, note(2, 1))
         await net.meshes[1].receive()
@@ -291,7 +289,7 @@ async def test_a_caller_has_no_link_so_an_old_one_is_dead(autojump_clock: MockCl
         assert len(net.seen(2, LinkUp)) == 2
 
 
-async def test_a_call_that_crossed_a_young_link_leaves_it(autojump_clock: MockClock) -> None:
+async def test_callback_request_keeps_recent_link(autojump_clock: MockClock) -> None:
     async with running(1, 2) as net:
         net.meshes[2].send(1, note(2, 1))
         await net.meshes[1].receive()
@@ -301,7 +299,7 @@ async def test_a_call_that_crossed_a_young_link_leaves_it(autojump_clock: MockCl
         assert net.seen(2, LinkRefused) == []
 
 
-async def test_a_newer_link_replaces_an_older_one(autojump_clock: MockClock) -> None:
+async def test_newer_link_replaces_older_link(autojump_clock: MockClock) -> None:
     async with running(1, 2) as net:
         net.meshes[2].send(1, note(2, 1))
         await net.meshes[1].receive()
@@ -329,7 +327,7 @@ async def test_a_newer_link_replaces_an_older_one(autojump_clock: MockClock) -> 
         (None, "timed out waiting for the initial message"),
     ],
 )
-async def test_hostile_callers_are_turned_away(first: bytes | None, reason: str, autojump_clock: MockClock) -> None:
+async def test_invalid_hello_is_rejected(first: bytes | None, reason: str, autojump_clock: MockClock) -> None:
     async with running(1, 2) as net:
         began = trio.current_time()
         await assert_closed(await dial(net, "mallory", 1, first))
@@ -344,7 +342,7 @@ async def test_hostile_callers_are_turned_away(first: bytes | None, reason: str,
         assert await net.meshes[1].receive() == (2, note(2))
 
 
-async def test_a_caller_that_hangs_up_is_forgotten(autojump_clock: MockClock) -> None:
+async def test_disconnect_before_hello_is_harmless(autojump_clock: MockClock) -> None:
     async with running(1, 2) as net:
         for _ in range(3):
             await (await dial(net, "mallory", 1, None)).aclose()
@@ -354,7 +352,7 @@ async def test_a_caller_that_hangs_up_is_forgotten(autojump_clock: MockClock) ->
         assert await net.meshes[1].receive() == (2, note(2))
 
 
-async def test_callers_that_say_nothing_are_bounded(autojump_clock: MockClock) -> None:
+async def test_pending_handshakes_are_bounded(autojump_clock: MockClock) -> None:
     async with running(1, 2, limits=Limits(handshake_links_max=2)) as net:
         silent = [await dial(net, "mallory", 1, None) for _ in range(3)]
         # Who has been silent longest gives way.
@@ -367,7 +365,7 @@ async def test_callers_that_say_nothing_are_bounded(autojump_clock: MockClock) -
         assert await net.meshes[1].receive() == (2, note(2))
 
 
-async def test_links_that_are_up_take_no_room_from_callers(autojump_clock: MockClock) -> None:
+async def test_established_links_do_not_count_as_pending_handshakes(autojump_clock: MockClock) -> None:
     async with running(1, 2, 3, limits=Limits(handshake_links_max=1)) as net:
         for sid in (2, 3):
             net.meshes[sid].send(1, note(sid))
@@ -375,7 +373,7 @@ async def test_links_that_are_up_take_no_room_from_callers(autojump_clock: MockC
         assert net.linked(1) == {2, 3}
 
 
-async def test_a_message_without_sense_is_dropped_and_the_link_lives(autojump_clock: MockClock) -> None:
+async def test_malformed_message_is_dropped_and_link_stays_up(autojump_clock: MockClock) -> None:
     async with running(1, 2, start=(1,)) as net:
         link = await dial(net, "p2", 1, hello(2))
         for frame in (b"", b"\xff", b"\x95\x07\x01\x01\x01\x01", b"[1, 2]", bytes(1000)):
@@ -387,7 +385,7 @@ async def test_a_message_without_sense_is_dropped_and_the_link_lives(autojump_cl
         await link.aclose()
 
 
-async def test_a_frame_over_the_limit_ends_the_link_only(autojump_clock: MockClock) -> None:
+async def test_oversized_frame_closes_only_that_link(autojump_clock: MockClock) -> None:
     async with running(1, 2, limits=Limits(election_frame_bytes_max=4096)) as net:
         link = await dial(net, "p2", 1, hello(2))
         await link.send(bytes(4097))
@@ -399,7 +397,7 @@ async def test_a_frame_over_the_limit_ends_the_link_only(autojump_clock: MockClo
         assert await net.meshes[1].receive() == (2, note(2))
 
 
-async def test_the_inbox_is_bounded_and_keeps_the_newest(autojump_clock: MockClock) -> None:
+async def test_inbox_is_bounded_and_keeps_newest(autojump_clock: MockClock) -> None:
     async with running(1, 2, limits=Limits(election_inbox_max=10), start=(1,)) as net:
         link = await dial(net, "p2", 1, hello(2))
         for round_ in range(50):
@@ -409,7 +407,7 @@ async def test_the_inbox_is_bounded_and_keeps_the_newest(autojump_clock: MockClo
         await link.aclose()
 
 
-async def test_a_peer_that_does_not_read_delays_nobody(autojump_clock: MockClock) -> None:
+async def test_stalled_peer_does_not_delay_others(autojump_clock: MockClock) -> None:
     async with running(1, 2, 3, start=(1, 3)) as net:
         link = await dial(net, "p2", 1, hello(2))
         big = msgspec.structs.replace(note(1), config="x" * 200_000)
@@ -422,7 +420,7 @@ async def test_a_peer_that_does_not_read_delays_nobody(autojump_clock: MockClock
         await link.aclose()
 
 
-async def test_a_message_caught_in_a_breaking_link_goes_over_the_next_one(autojump_clock: MockClock) -> None:
+async def test_unsent_message_is_resent_on_next_link(autojump_clock: MockClock) -> None:
     async with running(1, 2, start=(1,)) as net:
         link = await dial(net, "p2", 1, hello(2))
         for round_ in (1, 2, 3):  # the link buffers two of these
@@ -436,14 +434,14 @@ async def test_a_message_caught_in_a_breaking_link_goes_over_the_next_one(autoju
         await link.aclose()
 
 
-async def test_an_address_in_use_is_an_error_at_start(autojump_clock: MockClock) -> None:
+async def test_address_in_use_fails_startup(autojump_clock: MockClock) -> None:
     async with running(1, 2) as net:
         with pytest.raises(OSError, match="in use") as raised:
             await net.mesh(1).run()
         assert raised.value.filename == "memory://p1"
 
 
-async def test_nothing_is_left_when_it_stops(autojump_clock: MockClock) -> None:
+async def test_stop_closes_links_and_releases_port(autojump_clock: MockClock) -> None:
     async with running(1, 2, 3) as net:
         for sid, mesh in net.meshes.items():
             for other in {1, 2, 3} - {sid}:
@@ -458,7 +456,7 @@ async def test_nothing_is_left_when_it_stops(autojump_clock: MockClock) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_members_may_change_while_it_stops(autojump_clock: MockClock) -> None:
+async def test_set_members_during_shutdown_is_safe(autojump_clock: MockClock) -> None:
     net = Net([1, 2])
     async with trio.open_nursery() as nursery:
         await net.start(nursery, 1)
@@ -469,7 +467,7 @@ async def test_members_may_change_while_it_stops(autojump_clock: MockClock) -> N
     assert net.linked(1) == set()
 
 
-async def test_alone(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
+async def test_single_member_mesh(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     net = Net([1])
     await net.start(nursery, 1)
     net.meshes[1].connect_all()
@@ -477,7 +475,7 @@ async def test_alone(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     nursery.cancel_scope.cancel()
 
 
-async def test_a_guest_is_heard_while_its_link_lasts(autojump_clock: MockClock) -> None:
+async def test_unlisted_peer_holds_slot_until_link_closes(autojump_clock: MockClock) -> None:
     """One place for guests: it is taken until the link ends, whatever the members do meanwhile."""
     async with running(1, 2, limits=Limits(election_guests_max=1)) as net:
         mesh = net.meshes[1]
@@ -500,7 +498,7 @@ async def test_a_guest_is_heard_while_its_link_lasts(autojump_clock: MockClock) 
         await second.aclose()
 
 
-async def test_who_has_not_heard_that_it_moved_is_called_where_it_is(autojump_clock: MockClock) -> None:
+async def test_peer_unaware_of_its_new_address_is_called_back_at_old_one(autojump_clock: MockClock) -> None:
     """It asks to be called back; at the address it is to have nobody answers."""
     async with running(1, 2) as net:
         net.meshes[2].set_members({1: Address("memory", "p1", 7001), 2: address(2)})
@@ -515,7 +513,7 @@ async def test_who_has_not_heard_that_it_moved_is_called_where_it_is(autojump_cl
     ("sid", "of"),
     [(1, "memory://p9:1"), (1 << 31, "memory://p9:1"), (9, "memory://0.0.0.0:1"), (9, "nowhere"), (9, "pigeon://p9:1")],
 )
-async def test_who_cannot_be_a_guest(sid: int, of: str, autojump_clock: MockClock) -> None:
+async def test_invalid_unlisted_peer_is_rejected(sid: int, of: str, autojump_clock: MockClock) -> None:
     async with running(1) as net:
         await assert_closed(await dial(net, "p9", 1, encode_hello(Hello(sid=sid, address=of))))
         assert [event.reason.partition(":")[0] for event in net.seen(1, LinkRefused)] == [f"peer {sid}"]
@@ -550,7 +548,7 @@ def late(error: OSError, for_s: float) -> Late:
 
 
 @pytest.mark.parametrize(("error", "for_s"), [(UNRESOLVED, 1000.0), (TAKEN, 9.0)])
-async def test_what_passes_is_waited_for(error: OSError, for_s: float, autojump_clock: MockClock) -> None:
+async def test_transient_bind_error_is_retried(error: OSError, for_s: float, autojump_clock: MockClock) -> None:
     seen: list[Event] = []
     began = trio.current_time()
     transports = Transports(memory=late(error, for_s))
@@ -563,7 +561,7 @@ async def test_what_passes_is_waited_for(error: OSError, for_s: float, autojump_
 
 
 @pytest.mark.parametrize(("error", "after_s"), [(TAKEN, 10.0), (UNUSABLE, 0.0)])
-async def test_what_does_not_pass_ends_the_start(error: OSError, after_s: float, autojump_clock: MockClock) -> None:
+async def test_persistent_bind_error_fails_startup(error: OSError, after_s: float, autojump_clock: MockClock) -> None:
     began = trio.current_time()
     with pytest.raises(OSError, match=error.strerror or "") as ended:
         await listen(Transports(memory=late(error, 1e6)), HERE, 1024, Events(), kind="election", timeout_s=10.0)
@@ -572,7 +570,7 @@ async def test_what_does_not_pass_ends_the_start(error: OSError, after_s: float,
 
 
 @pytest.mark.parametrize(("timeout_s", "bound"), [(0, True), (200, True), (50, False)])
-async def test_how_long_the_election_port_is_waited_for(timeout_s: int, bound: bool, autojump_clock: MockClock) -> None:
+async def test_election_port_bind_timeout(timeout_s: int, bound: bool, autojump_clock: MockClock) -> None:
     transports, limits = Transports(memory=late(TAKEN, 100)), Limits(election_port_patience_s=timeout_s)
     mesh = ElectionMesh(1, {1: HERE}, HERE, transports, limits, Events(), 5000, random.Random(1))
     began = trio.current_time()
@@ -587,7 +585,7 @@ async def test_how_long_the_election_port_is_waited_for(timeout_s: int, bound: b
 
 
 @pytest.mark.realtime
-async def test_whom_a_port_turns_away_is_told() -> None:
+async def test_rejected_connection_emits_event() -> None:
     tell, told = trio.open_memory_channel[Event](1)
     peer, stranger = WebSocketTransport(token="ours"), WebSocketTransport(token="another")
     at = Address("ws", "127.0.0.1")
@@ -615,7 +613,7 @@ class LateNames(MemoryNetwork):
         return transport
 
 
-async def test_probes_are_answered_while_a_name_is_missing(autojump_clock: MockClock) -> None:
+async def test_ruok_is_answered_while_own_name_is_unresolvable(autojump_clock: MockClock) -> None:
     """Some clusters publish the name of a machine only when its probes succeed."""
     network = LateNames()
     async with open_ensemble(network, peers=3) as ensemble:
@@ -629,7 +627,7 @@ async def test_probes_are_answered_while_a_name_is_missing(autojump_clock: MockC
         await ensemble.wait_serving(1, 2, 3, within_s=100)
 
 
-async def test_others_lead_while_the_name_of_the_elected_leader_is_missing(autojump_clock: MockClock) -> None:
+async def test_leader_with_unresolvable_name_is_replaced(autojump_clock: MockClock) -> None:
     network = LateNames()
     network.late, network.port = "peer3", QUORUM_PORT
     async with open_ensemble(network) as ensemble:
@@ -642,7 +640,7 @@ async def test_others_lead_while_the_name_of_the_elected_leader_is_missing(autoj
 VOTE = Notification(state=PeerState.LOOKING, leader=1, zxid=0, round=1, peer_epoch=0)
 
 
-async def test_what_goes_on_is_said_now_and_then(autojump_clock: MockClock) -> None:
+async def test_refusal_events_are_rate_limited(autojump_clock: MockClock) -> None:
     seen: list[Event] = []
     refusals = Refusals(Events(seen.append), "quorum")
     for second in range(3600):
@@ -664,7 +662,7 @@ async def running_meshes(*meshes: ElectionMesh) -> AsyncIterator[None]:
         nursery.cancel_scope.cancel()
 
 
-async def test_two_servers_with_one_id_are_told(autojump_clock: MockClock) -> None:
+async def test_duplicate_server_id_is_reported(autojump_clock: MockClock) -> None:
     """The ordinary mistake of a copied id: links just went up and down."""
     net = Net((1, 2))
     second = ElectionMesh(
@@ -687,7 +685,7 @@ async def test_two_servers_with_one_id_are_told(autojump_clock: MockClock) -> No
     assert told == [IdClaimedTwice(peer=2, addresses=("memory://p2", "memory://p9"))]
 
 
-async def test_a_peer_that_nobody_lists_and_that_finds_no_room_is_told_as_well(autojump_clock: MockClock) -> None:
+async def test_rejected_unlisted_peer_reports_denial(autojump_clock: MockClock) -> None:
     net = Net((1, 2), Limits(election_guests_max=0))
     seen: list[Event] = []
     stranger = ElectionMesh(
@@ -715,7 +713,7 @@ async def test_a_peer_that_nobody_lists_and_that_finds_no_room_is_told_as_well(a
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("dialler", [1, 2])
-async def test_a_wrong_token_is_named_by_both(dialler: int) -> None:
+async def test_wrong_token_is_reported_on_both_ends(dialler: int) -> None:
     events: dict[int, list[Event]] = {1: [], 2: []}
     listener = 3 - dialler
     ports = {sid: Address("ws", "127.0.0.1", 0) for sid in events}

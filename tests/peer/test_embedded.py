@@ -20,7 +20,7 @@ pytestmark = pytest.mark.realtime
 ANYWHERE = "127.0.0.1:0"
 
 
-async def test_a_trio_program_serves_and_finds_its_data_again(tmp_path: Path) -> None:
+async def test_serve_in_trio_persists_data_across_restart(tmp_path: Path) -> None:
     heard: list[Event] = []
     for expected in (None, b"1"):
         async with trio.open_nursery() as nursery:
@@ -34,7 +34,7 @@ async def test_a_trio_program_serves_and_finds_its_data_again(tmp_path: Path) ->
     assert sum(isinstance(event, PeerStarted) for event in heard) == 2
 
 
-def test_a_blocking_and_an_asyncio_program_share_a_folder(tmp_path: Path) -> None:
+def test_sync_and_async_server_use_same_data_dir(tmp_path: Path) -> None:
     async def main() -> bytes | None:
         async with trioquorum.Server(tmp_path, ANYWHERE) as server, connect_tcp(server.hosts) as client:
             return (await client.get("/a"))[0]
@@ -51,7 +51,7 @@ def test_a_blocking_and_an_asyncio_program_share_a_folder(tmp_path: Path) -> Non
         assert asyncio.run(main()) == b"1"
 
 
-def test_a_server_that_ends_by_itself_says_so(tmp_path: Path) -> None:
+def test_server_failure_is_reported_and_reraised_on_stop(tmp_path: Path) -> None:
     told = threading.Event()
     server = trioquorum.Server(tmp_path, ANYWHERE, ended=lambda _: told.set()).start()
     server._thread.call_soon(lambda: server._thread._nursery.start_soon(partial(_fail)))
@@ -66,7 +66,7 @@ async def _fail() -> None:
     raise RuntimeError("the reason")
 
 
-def test_a_configuration_says_it_all(tmp_path: Path) -> None:
+def test_server_accepts_config_and_validates_settings(tmp_path: Path) -> None:
     file = tmp_path / "peers.toml"
     peer = '[[peer]]\nid = 1\nquorum = "tcp://127.0.0.1:1"\nelection = "tcp://127.0.0.1:2"\n'
     file.write_text(peer + 'client = "tcp://127.0.0.1:0"\nadmin = "nonsense"\n')
@@ -84,7 +84,7 @@ def test_a_configuration_says_it_all(tmp_path: Path) -> None:
         pytest.fail("it started")
 
 
-def test_the_package_has_these_names() -> None:
+def test_public_package_exports() -> None:
     assert sorted(trioquorum.__all__) == ["Server", "__version__", "cluster", "serve"]
     assert all(getattr(trioquorum, name) for name in trioquorum.__all__)
     with pytest.raises(AttributeError, match="no attribute 'Serve'"):

@@ -34,7 +34,7 @@ QUEUE_BYTES = 5 * len(DATA)
 MANY = 6000
 
 
-async def test_a_follower_takes_no_more_than_its_log_has_room_for(autojump_clock: MockClock) -> None:
+async def test_follower_log_queue_applies_backpressure(autojump_clock: MockClock) -> None:
     """Writes go on without it, and it catches up."""
     async with open_ensemble(MemoryNetwork(), limits=Limits(log_queue_bytes_max=QUEUE_BYTES)) as ensemble:
         leader = await ensemble.wait_serving()
@@ -62,7 +62,7 @@ class Firewall(MemoryNetwork):
         return await super().dial(node, address, frame_bytes_max)
 
 
-async def test_an_observer_is_fed_by_a_follower_and_by_the_leader_when_it_reaches_none(autojump_clock: MockClock):
+async def test_observer_falls_back_to_leader_without_reachable_master(autojump_clock: MockClock):
     network, observer = Firewall(), 4
     async with open_ensemble(network, peers=3, observers=1, observer_masters=(1, 2, 3)) as ensemble:
         leader = await ensemble.wait_serving()
@@ -74,7 +74,7 @@ async def test_an_observer_is_fed_by_a_follower_and_by_the_leader_when_it_reache
         assert ensemble.peers[observer].established.master == leader
 
 
-async def test_every_peer_tells_that_a_change_of_members_is_committed(autojump_clock: MockClock) -> None:
+async def test_every_peer_emits_committed_for_reconfig(autojump_clock: MockClock) -> None:
     """Followers and observers, though nothing else is committed behind it."""
     async with open_ensemble(MemoryNetwork(), observers=1, joiners=1, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -85,7 +85,7 @@ async def test_every_peer_tells_that_a_change_of_members_is_committed(autojump_c
     assert sorted(told) == [1, 2, 3, 4]
 
 
-async def test_a_change_of_members_is_told_behind_what_is_applied_bit_by_bit(autojump_clock: MockClock) -> None:
+async def test_reconfig_commit_event_waits_for_sliced_apply(autojump_clock: MockClock) -> None:
     """Whoever hears of it may look at the tree, which must not be half changed then."""
     async with open_ensemble(MemoryNetwork(), observers=1, joiners=1, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -102,7 +102,7 @@ async def test_a_change_of_members_is_told_behind_what_is_applied_bit_by_bit(aut
     assert sorted(told) == [1, 2, 3, 4]
 
 
-async def test_the_answer_to_a_reconfiguration_leaves_a_learner_at_once(
+async def test_learner_flushes_reconfig_reply_immediately(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The sockets of clients are written to when a wake-up ends; the next one may be far."""
@@ -157,7 +157,7 @@ async def _set(client: Client) -> None:
         await client.set("/a", b"new")
 
 
-async def test_a_follower_that_comes_back_keeps_what_it_answered(autojump_clock: MockClock) -> None:
+async def test_early_committed_write_survives_follower_reconnect(autojump_clock: MockClock) -> None:
     """Its ACK is lost with the link, and the leader would cut off what no other voter has logged."""
     async with answered_by_a_follower() as (ensemble, network, leader, follower, beside):
         network.break_links(f"peer{follower}", f"peer{leader}")
@@ -171,7 +171,7 @@ async def test_a_follower_that_comes_back_keeps_what_it_answered(autojump_clock:
             assert (await client.get("/a"))[0] == b"new"
 
 
-async def test_a_sync_at_the_leader_sees_what_a_follower_answered(autojump_clock: MockClock) -> None:
+async def test_sync_on_leader_sees_early_committed_write(autojump_clock: MockClock) -> None:
     async with answered_by_a_follower() as (_, network, _, _, beside):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(beside.sync)
@@ -182,7 +182,7 @@ async def test_a_sync_at_the_leader_sees_what_a_follower_answered(autojump_clock
 
 
 @pytest.mark.parametrize("earlier", ["follower", "leader"])
-async def test_with_an_earlier_version_a_follower_waits_for_the_commit(
+async def test_early_commit_is_disabled_with_older_peer(
     earlier: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if earlier == "follower":
@@ -194,7 +194,7 @@ async def test_with_an_earlier_version_a_follower_waits_for_the_commit(
 
 
 @pytest.mark.parametrize(("at", "reports"), [("leader", 0), ("follower", 10)])
-async def test_the_leader_reports_its_log_only_to_followers_whose_clients_wait(
+async def test_leader_reports_log_progress_only_to_followers_with_waiting_clients(
     at: str, reports: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent = reported_frames(monkeypatch)
@@ -208,7 +208,7 @@ async def test_the_leader_reports_its_log_only_to_followers_whose_clients_wait(
             assert sent == [(1, 1)] * reports
 
 
-async def test_under_load_the_report_travels_with_proposals(
+async def test_log_progress_is_piggybacked_on_proposals_under_load(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def pass_on(self: LeaderService) -> None:

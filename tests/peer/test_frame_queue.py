@@ -38,7 +38,7 @@ async def linked(scheme: str, limits: Limits) -> AsyncIterator[tuple[LinkOutbox,
 
 
 @pytest.mark.parametrize("scheme", ADDRESSES)
-async def test_order_is_kept_however_the_frames_leave(scheme: str) -> None:
+async def test_frame_order_is_preserved_on_direct_and_queued_sends(scheme: str) -> None:
     async with linked(scheme, Limits()) as (outbox, nursery, link, other):
         sent: list[bytes] = []
 
@@ -63,7 +63,7 @@ async def test_order_is_kept_however_the_frames_leave(scheme: str) -> None:
         assert await other.receive() == sent[-1]
 
 
-async def test_an_idle_outbox_sends_with_put_itself() -> None:
+async def test_idle_outbox_sends_directly_from_put() -> None:
     async with linked("tcp", Limits()) as (outbox, nursery, link, other):
         assert isinstance(link, TcpLink)
         assert isinstance(other, TcpLink)
@@ -75,7 +75,7 @@ async def test_an_idle_outbox_sends_with_put_itself() -> None:
         assert list(other._framed.frames) == [b"at once"]
 
 
-async def test_what_waits_for_a_server_of_zookeeper_leaves_together(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_frames_to_java_peer_are_coalesced(monkeypatch: pytest.MonkeyPatch) -> None:
     async with linked("tcp", Limits()) as (outbox, nursery, link, _):
         assert isinstance(link, TcpLink)
         written: list[bytes] = []
@@ -93,7 +93,7 @@ async def test_what_waits_for_a_server_of_zookeeper_leaves_together(monkeypatch:
         assert written == [b"".join(map(encode_jute, packets))]
 
 
-async def test_who_takes_nothing_loses_its_link() -> None:
+async def test_outbox_overflow_closes_link() -> None:
     async with linked("tcp", Limits(learner_queue_packets_max=3)) as (outbox, nursery, link, other):
         del other
         failed: list[str] = []

@@ -87,7 +87,7 @@ def nobody_hears_the_leader(network: MemoryNetwork, peers: int, leader: int) -> 
 
 @pytest.mark.parametrize("peers", [3, 5])
 @pytest.mark.parametrize("fault", [only_one_reaches_all, the_leader_hears_nobody, nobody_hears_the_leader])
-async def test_writes_go_on(
+async def test_writes_continue_under_partial_partition(
     autojump_clock: MockClock, peers: int, fault: Callable[[MemoryNetwork, int, int], None]
 ) -> None:
     network = MemoryNetwork()
@@ -101,7 +101,7 @@ async def test_writes_go_on(
         await ensemble.wait_serving()
 
 
-async def test_a_leader_whose_links_alone_are_slow_gives_way(autojump_clock: MockClock) -> None:
+async def test_leader_with_slow_links_hands_over(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=5, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -120,7 +120,7 @@ async def test_a_leader_whose_links_alone_are_slow_gives_way(autojump_clock: Moc
         assert ensemble.leader() == successor
 
 
-async def test_leadership_stays_where_all_links_are_slow(autojump_clock: MockClock) -> None:
+async def test_leader_stays_when_all_links_are_slow(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -133,7 +133,7 @@ async def test_leadership_stays_where_all_links_are_slow(autojump_clock: MockClo
         assert ensemble.leader() == leader
 
 
-async def test_a_link_that_carries_nothing_is_named_while_it_does(autojump_clock: MockClock) -> None:
+async def test_cut_link_is_reported_until_healed(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -152,7 +152,7 @@ async def test_a_link_that_carries_nothing_is_named_while_it_does(autojump_clock
         assert sorted(named[2:]) == sorted([(one, ()), (other, ())])
 
 
-async def test_a_slow_link_is_named_as_slow_and_not_as_cut(autojump_clock: MockClock) -> None:
+async def test_slow_link_is_not_reported_as_cut(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -191,7 +191,7 @@ async def set_apart(ensemble: MemoryEnsemble, network: MemoryNetwork, one: int, 
 
 @pytest.mark.parametrize("led", [False, True], ids=["followed", "led"])
 @pytest.mark.parametrize("writes", [5, 700])
-async def test_one_that_reaches_a_quorum_and_is_behind_takes_over_what_it_lacks(
+async def test_lagging_quorum_connected_peer_copies_history_and_leads(
     autojump_clock: MockClock, led: bool, writes: int
 ) -> None:
     network = MemoryNetwork()
@@ -212,7 +212,7 @@ async def test_one_that_reaches_a_quorum_and_is_behind_takes_over_what_it_lacks(
 
 
 @pytest.mark.parametrize("moment", [LearnerSyncing, SyncReceived, StateChanged])
-async def test_a_crash_while_a_history_is_copied_loses_nothing(autojump_clock: MockClock, moment: type[Event]) -> None:
+async def test_crash_during_history_transfer_loses_nothing(autojump_clock: MockClock, moment: type[Event]) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=5, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -296,7 +296,7 @@ async def storm(seed: int, steps: int) -> int:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_links_of_any_shape_lose_nothing(autojump_clock: MockClock, seed: int) -> None:
+async def test_random_partial_partitions_lose_no_writes(autojump_clock: MockClock, seed: int) -> None:
     assert await storm(seed, 12) >= 0
 
 
@@ -318,7 +318,7 @@ def events_of(ensemble: MemoryEnsemble, kind: type[Event]) -> list[tuple[int, Ev
 
 
 @pytest.mark.parametrize(("peers", "tick_ms"), [(3, 500), (5, 500), (3, 2000)])
-def test_a_leader_that_stands_still_again_and_again_gives_way(peers: int, tick_ms: int) -> None:
+def test_repeatedly_stalling_leader_hands_over(peers: int, tick_ms: int) -> None:
     async def main() -> None:
         settings = Settings(tick_time_ms=tick_ms)
         async with open_ensemble(MemoryNetwork(), peers=peers, settings=settings) as ensemble:
@@ -340,7 +340,7 @@ def test_a_leader_that_stands_still_again_and_again_gives_way(peers: int, tick_m
 
 
 @pytest.mark.parametrize("still", [(1, 2, 3), (1, 3), (1,)], ids=["all", "leader and one", "a follower"])
-def test_leadership_goes_to_nobody_that_stands_still_too(still: tuple[int, ...]) -> None:
+def test_leadership_is_not_handed_to_stalling_peer(still: tuple[int, ...]) -> None:
     async def main() -> None:
         async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
             assert await ensemble.wait_serving() == 3
@@ -353,7 +353,7 @@ def test_leadership_goes_to_nobody_that_stands_still_too(still: tuple[int, ...])
     seeded.run(1, main)
 
 
-def test_rare_standstills_change_nothing() -> None:
+def test_rare_stalls_do_not_trigger_handover() -> None:
     async def main() -> None:
         async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
             leader = await ensemble.wait_serving()
@@ -368,7 +368,7 @@ def test_rare_standstills_change_nothing() -> None:
 
 
 @pytest.mark.parametrize("slow", [(3,), (2, 3), (1, 2, 3), (1,)], ids=["leader", "two", "all", "follower"])
-async def test_a_leader_whose_disk_alone_is_slow_gives_way(autojump_clock: MockClock, slow: tuple[int, ...]) -> None:
+async def test_leader_hands_over_if_only_its_disk_is_slow(autojump_clock: MockClock, slow: tuple[int, ...]) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS, flush_latency_s=0.002) as ensemble:
         assert await ensemble.wait_serving() == 3
         for peer in slow:
@@ -379,7 +379,7 @@ async def test_a_leader_whose_disk_alone_is_slow_gives_way(autojump_clock: MockC
         assert reported == ([(0, 400)] if slow == (3,) else [])
 
 
-async def test_links_that_are_cut_right_after_the_vote_cost_no_more(autojump_clock: MockClock) -> None:
+async def test_writes_recover_from_partition_right_after_election(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=5, settings=SETTINGS) as ensemble:
         for a, b in combinations(ensemble.peers, 2):
@@ -416,12 +416,12 @@ async def ordinary_load(hours: float) -> int:
 
 
 @pytest.mark.long
-def test_ordinary_load_keeps_its_leader() -> None:
+def test_leader_is_stable_under_normal_load() -> None:
     assert seeded.run(1, ordinary_load, 1.0) == 1
 
 
 @pytest.mark.parametrize("peers", [4, 5])
-async def test_an_epoch_without_writes_leaves_nobody_behind(autojump_clock: MockClock, peers: int) -> None:
+async def test_empty_epoch_does_not_make_peers_look_stale(autojump_clock: MockClock, peers: int) -> None:
     """Its leader votes with the start of the epoch, the others with the last write before it: that is the same."""
     network = MemoryNetwork()
     async with open_ensemble(network, peers=peers, settings=SETTINGS) as ensemble:
@@ -487,7 +487,7 @@ async def case(peers: int = 3, limits: Limits | None = None) -> AsyncIterator[Ca
                 each.hangs = False
 
 
-async def test_writes_go_on_while_the_leaders_disk_hangs(autojump_clock: MockClock) -> None:
+async def test_writes_continue_while_leader_disk_hangs(autojump_clock: MockClock) -> None:
     async with case() as it:
         leader = await it.ensemble.wait_serving()
         follower = next(peer for peer in (1, 2, 3) if peer != leader)
@@ -498,7 +498,7 @@ async def test_writes_go_on_while_the_leaders_disk_hangs(autojump_clock: MockClo
         assert it.ensemble.leader() == leader
 
 
-async def test_a_leader_whose_disk_goes_on_hanging_lets_another_one_lead(autojump_clock: MockClock) -> None:
+async def test_leader_steps_down_after_prolonged_disk_hang(autojump_clock: MockClock) -> None:
     async with case() as it:
         leader = await it.ensemble.wait_serving()
         others = [peer for peer in (1, 2, 3) if peer != leader]
@@ -520,7 +520,7 @@ async def test_a_leader_whose_disk_goes_on_hanging_lets_another_one_lead(autojum
         assert await it.ensemble.wait_serving(within_s=2) == new
 
 
-async def test_it_stays_where_every_quorum_needs_its_disk(autojump_clock: MockClock) -> None:
+async def test_leader_with_hung_disk_stays_if_required_for_quorum(autojump_clock: MockClock) -> None:
     async with case(2) as it:
         leader = await it.ensemble.wait_serving()
         it.faults[leader].hangs = True
@@ -532,7 +532,7 @@ async def test_it_stays_where_every_quorum_needs_its_disk(autojump_clock: MockCl
             it.faults[leader].hangs = False
 
 
-async def test_it_lets_a_follower_go_that_reaches_another_good_disk(autojump_clock: MockClock) -> None:
+async def test_leader_with_hung_disk_releases_follower_to_healthy_quorum(autojump_clock: MockClock) -> None:
     async with case() as it:
         leader = await it.ensemble.wait_serving()
         one, other = (peer for peer in (1, 2, 3) if peer != leader)
@@ -547,9 +547,7 @@ async def test_it_lets_a_follower_go_that_reaches_another_good_disk(autojump_clo
 
 
 @pytest.mark.parametrize("killed", [True, False], ids=["killed", "cut off"])
-async def test_a_voter_whose_disk_hangs_unnoticed_does_not_hold_a_new_leader(
-    killed: bool, autojump_clock: MockClock
-) -> None:
+async def test_voter_with_hung_disk_does_not_block_new_leader(killed: bool, autojump_clock: MockClock) -> None:
     """Peer 4 is elected by 1 and 2, and the disk of 2 hangs. Only 1 has a quorum of good disks."""
     async with case(5) as it:
         assert await it.ensemble.wait_serving() == 5
@@ -565,7 +563,7 @@ async def test_a_voter_whose_disk_hangs_unnoticed_does_not_hold_a_new_leader(
 
 
 @pytest.mark.parametrize("writes", [True, False])
-async def test_a_peer_whose_disk_hangs_is_not_handed_the_leadership(writes: bool, autojump_clock: MockClock) -> None:
+async def test_handover_skips_peer_with_hung_disk(writes: bool, autojump_clock: MockClock) -> None:
     """Without a write nobody has noticed that it hangs."""
     async with case(5) as it:
         for _ in range(3):
@@ -580,7 +578,7 @@ async def test_a_peer_whose_disk_hangs_is_not_handed_the_leadership(writes: bool
             it.faults[hung].hangs = False
 
 
-async def test_good_peers_find_a_leader_though_one_that_hangs_was_elected(autojump_clock: MockClock) -> None:
+async def test_healthy_peers_replace_elected_leader_with_hung_disk(autojump_clock: MockClock) -> None:
     async with case() as it:
         for hung in (3, 2):
             leader = await it.ensemble.wait_serving()
@@ -598,7 +596,7 @@ async def test_good_peers_find_a_leader_though_one_that_hangs_was_elected(autoju
             it.faults[hung].hangs = False
 
 
-async def test_where_all_disks_are_slow_somebody_gets_through(autojump_clock: MockClock) -> None:
+async def test_leader_is_established_when_all_disks_are_slow(autojump_clock: MockClock) -> None:
     """No leader of these notes its epoch within the patience that each begins with."""
     async with case() as it:
         leader = await it.ensemble.wait_serving()
@@ -610,7 +608,7 @@ async def test_where_all_disks_are_slow_somebody_gets_through(autojump_clock: Mo
         await it.ensemble.wait_serving(within_s=60)
 
 
-async def test_a_leader_that_has_given_up_lets_its_followers_go(autojump_clock: MockClock) -> None:
+async def test_deposed_leader_releases_followers_during_snapshot(autojump_clock: MockClock) -> None:
     """Its role lasts until a snapshot is written, which cannot be cancelled."""
     async with case(5, limits=Limits(snap_count=4)) as it:
         leader = await it.ensemble.wait_serving()
@@ -630,7 +628,7 @@ async def test_a_leader_that_has_given_up_lets_its_followers_go(autojump_clock: 
         assert it.of(SnapshotTaken, leader) == []
 
 
-async def test_a_follower_that_lost_its_leader_answers_while_its_disk_ends_a_write(autojump_clock: MockClock) -> None:
+async def test_leaderless_follower_answers_ruok_during_disk_write(autojump_clock: MockClock) -> None:
     async with case() as it:
         leader = await it.ensemble.wait_serving()
         follower = next(peer for peer in (1, 2, 3) if peer != leader)
@@ -655,7 +653,7 @@ async def test_a_follower_that_lost_its_leader_answers_while_its_disk_ends_a_wri
         await link.aclose()
 
 
-async def test_a_leader_begins_where_init_limit_is_as_short_as_its_patience(autojump_clock: MockClock) -> None:
+async def test_leader_is_established_with_short_init_limit(autojump_clock: MockClock) -> None:
     settings = Settings(tick_time_ms=200, init_limit_ticks=2, sync_limit_ticks=2)
     async with open_ensemble(MemoryNetwork(), peers=3, settings=settings) as ensemble:
         leader = await ensemble.wait_serving(within_s=1)
@@ -663,9 +661,7 @@ async def test_a_leader_begins_where_init_limit_is_as_short_as_its_patience(auto
 
 
 @pytest.mark.parametrize("ahead", [1, 3])
-async def test_a_peer_that_promised_an_epoch_which_came_to_nothing_gets_in_again(
-    ahead: int, autojump_clock: MockClock
-) -> None:
+async def test_peer_with_abandoned_higher_accepted_epoch_rejoins(ahead: int, autojump_clock: MockClock) -> None:
     """As a leader whose disk wrote the epoch after it had given up, while the others began a lower one."""
     async with case() as it:
         await it.ensemble.wait_serving()

@@ -12,7 +12,7 @@ from trioquorum.storage.log_queue import LogQueue
 
 
 @pytest.mark.parametrize("computes", [False, True])
-async def test_a_late_timer_is_a_standstill_unless_the_loop_was_busy(autojump_clock: MockClock, computes: bool) -> None:
+async def test_late_timer_counts_as_stall_unless_loop_was_busy(autojump_clock: MockClock, computes: bool) -> None:
     said: list[Event] = []
     events, stats, cpu_s = Events(said.append), ServerStats(), [0.0]
     log = LogQueue(0, Limits(), events, 0, trio.current_time, list, list)

@@ -111,7 +111,7 @@ async def java_hello(stream: trio.SocketStream) -> tuple[int, list[str]]:
 
 @pytest.mark.realtime
 @pytest.mark.timeout(20)
-async def test_a_java_server_with_a_smaller_id_is_dialled_in_its_way() -> None:
+async def test_java_peer_with_lower_id_is_dialled_with_java_hello() -> None:
     async with one_peer() as peer:
         listener = await peer.listen(1)
         peer.mesh.send(1, note(2))
@@ -127,7 +127,7 @@ async def test_a_java_server_with_a_smaller_id_is_dialled_in_its_way() -> None:
 
 @pytest.mark.realtime
 @pytest.mark.timeout(20)
-async def test_a_java_server_with_a_greater_id_is_asked_to_call_and_calls() -> None:
+async def test_java_peer_with_higher_id_is_asked_to_call_back() -> None:
     async with one_peer() as peer:
         listener = await peer.listen(3)
         peer.mesh.send(3, note(2))
@@ -141,7 +141,7 @@ async def test_a_java_server_with_a_greater_id_is_asked_to_call_and_calls() -> N
 
 @pytest.mark.realtime
 @pytest.mark.timeout(20)
-async def test_a_bare_id_is_an_introduction_too() -> None:
+async def test_bare_server_id_is_accepted_as_hello() -> None:
     async with one_peer() as peer:
         java = await peer.dial()
         await java.send_all((3).to_bytes(8))
@@ -152,7 +152,7 @@ async def test_a_bare_id_is_an_introduction_too() -> None:
 
 @pytest.mark.realtime
 @pytest.mark.timeout(20)
-async def test_an_introduction_that_comes_in_pieces() -> None:
+async def test_fragmented_java_hello_is_reassembled() -> None:
     async with one_peer() as peer:
         java = await peer.dial()
         for byte in encode_java_hello(3, [f"{HOST}:{peer.ports[3]}"]):
@@ -165,7 +165,7 @@ async def test_an_introduction_that_comes_in_pieces() -> None:
 @pytest.mark.realtime
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize("sid", [1, 3])
-async def test_a_peer_of_the_first_versions_is_greeted_in_ours_at_once(sid: int) -> None:
+async def test_legacy_peer_is_redialled_with_native_hello(sid: int) -> None:
     """It ends a link that begins with a negative number, and says nothing."""
     async with one_peer() as peer:
         listener = await peer.listen(sid)
@@ -187,7 +187,7 @@ async def test_a_peer_of_the_first_versions_is_greeted_in_ours_at_once(sid: int)
 
 @pytest.mark.realtime
 @pytest.mark.timeout(20)
-async def test_who_greets_in_ours_is_answered_in_ours() -> None:
+async def test_native_hello_selects_native_protocol() -> None:
     async with one_peer() as peer:
         old = await peer.dial()
         await old.send_all(framed(encode_hello(Hello(3, f"tcp://{HOST}:{peer.ports[3]}"))))
@@ -200,7 +200,7 @@ async def test_who_greets_in_ours_is_answered_in_ours() -> None:
 
 @pytest.mark.realtime
 @pytest.mark.timeout(20)
-async def test_two_peers_of_ours_find_out_and_go_on_in_ours() -> None:
+async def test_two_native_peers_negotiate_native_protocol() -> None:
     async with one_peer() as peer, trio.open_nursery() as nursery:
         dialects = PeerDialects()
         other = peer.mesh_of(3, dialects)
@@ -217,7 +217,7 @@ async def test_two_peers_of_ours_find_out_and_go_on_in_ours() -> None:
 
 @pytest.mark.realtime
 @pytest.mark.timeout(20)
-async def test_a_vote_that_makes_no_sense_does_not_end_the_link() -> None:
+async def test_malformed_java_vote_does_not_close_link() -> None:
     async with one_peer() as peer:
         java = await peer.dial()
         await java.send_all(encode_java_hello(3, [f"{HOST}:{peer.ports[3]}"]))
@@ -227,7 +227,7 @@ async def test_a_vote_that_makes_no_sense_does_not_end_the_link() -> None:
 
 
 @pytest.mark.timeout(20)
-def test_notifications_of_both_kinds_begin_differently() -> None:
+def test_notification_formats_differ_in_first_byte() -> None:
     vote = Notification(state=0, leader=1, zxid=2, round=3, peer_epoch=4)
     assert encode_notification(vote)[0] >= 0x80
     assert encode_java_notification(vote)[0] == 0
@@ -237,7 +237,7 @@ def test_notifications_of_both_kinds_begin_differently() -> None:
 # What is remembered of peers that are both kinds of servers.
 
 
-def test_ids_that_somebody_makes_up_are_not_kept_for_ever():
+def test_dialect_table_is_bounded():
     dialects = PeerDialects()
     for sid in range(10 * CLAIMED_MAX):
         dialects.record(sid, java=sid % 2 == 0)
@@ -277,7 +277,7 @@ def answer(port: int) -> bytes:
 
 
 @pytest.mark.realtime
-async def test_it_is_refused_while_there_are_containers(leader: tuple[Zookeeper, int]) -> None:
+async def test_zookeeper_3_4_learner_is_rejected_while_containers_exist(leader: tuple[Zookeeper, int]) -> None:
     server, port = leader
     assert answer(port) == PacketType.LEADERINFO.to_bytes(4)
     async with connect_tcp(f"{HOST}:{server.port}") as client:
@@ -286,7 +286,7 @@ async def test_it_is_refused_while_there_are_containers(leader: tuple[Zookeeper,
     wait_until("it says why", lambda: "ZooKeeper 3.4, which does not start on containers" in server.log.read_text())
 
 
-async def test_zookeepers_learner_gets_no_membership_that_is_only_proposed(autojump_clock):
+async def test_java_learner_is_not_synced_during_pending_reconfig(autojump_clock):
     """It would take it for committed. Peer 3 passes for ZooKeeper's, and calls while slow disks hold up the change."""
     reasons = []
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=1, settings=SETTINGS, start=False) as ensemble:

@@ -41,7 +41,7 @@ async def write(client: Client, count: int) -> None:
             nursery.start_soon(partial(client.set, "/a", b""))
 
 
-async def test_nobody_waits_for_a_long_history_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_diff_is_sent_and_applied_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (following, history_sender, learner_master):
         monkeypatch.setattr(module, "TXNS_PER_CHECKPOINT", AT_ONCE)
     limits = Limits(committed_log_txns_max=2 * MISSED)
@@ -84,7 +84,7 @@ LEARNER, LEADER = 1, 2
 
 
 @pytest.mark.parametrize("lower", ["the learner's", "the leader's"])
-async def test_both_keep_to_the_lower_limit_of_frames(lower: str, autojump_clock: MockClock) -> None:
+async def test_lower_frame_limit_is_negotiated(lower: str, autojump_clock: MockClock) -> None:
     """A learner that says nothing of its own knows no such thing, and is told what ZooKeeper tells."""
     mine = Limits().link_frame_bytes_max
     asked = mine - 1 if lower == "the learner's" else mine + 1
@@ -125,7 +125,7 @@ class Port(LearnerPort):
         return SimpleNamespace(run=run)
 
 
-async def test_who_calls_at_the_last_moment_does_not_end_the_role(nursery: trio.Nursery) -> None:
+async def test_connection_during_port_close_is_harmless(nursery: trio.Nursery) -> None:
     network = MemoryNetwork()
     listener = await network.transport("leader").listen(HERE, frame_bytes_max=100)
     learner = network.transport("learner")
@@ -152,7 +152,7 @@ class PurgedDisk(MemoryDisk):
         return await super().size(name)
 
 
-async def test_a_log_is_removed_while_a_learner_asks_for_it() -> None:
+async def test_log_purged_during_sync_yields_no_records() -> None:
     disk = PurgedDisk(directory({0: DataTree()}, [1, 2, 3], [4, 5], [6]))
     db = await load(disk, limits=Limits(committed_log_txns_max=2))
     disk.full = True

@@ -42,7 +42,7 @@ class Audience:
 
 @pytest.mark.parametrize("cancelled_s", [0.5, 1.5])
 @pytest.mark.parametrize("step", ["propose", "adopt", "activate"])
-async def test_a_role_that_ends_meanwhile_leaves_nobody_untold(
+async def test_membership_change_notifies_listeners_despite_cancellation(
     step: str, cancelled_s: float, autojump_clock: MockClock
 ) -> None:
     """Else elections would go on by a configuration that is not in force any more."""
@@ -77,7 +77,7 @@ async def test_a_role_that_ends_meanwhile_leaves_nobody_untold(
         ("tcp://moved:3", "tls://moved:4", ["tcp://moved:3", "tls://moved:4"]),
     ],
 )
-async def test_where_clients_are_served(client: str | None, secure: str | None, found: list[str]) -> None:
+async def test_client_addresses_follow_membership(client: str | None, secure: str | None, found: list[str]) -> None:
     """Where the ensemble decided, if that is not what was written for this peer; each kind of port by itself."""
     spec = PeerSpec(
         id=1,
@@ -95,7 +95,7 @@ async def test_where_clients_are_served(client: str | None, secure: str | None, 
 
 
 @pytest.mark.parametrize(("listed", "found"), [("0.0.0.0", "written"), ("moved", "moved")])
-async def test_a_member_listed_at_every_address_is_reached_by_its_written_name(listed: str, found: str) -> None:
+async def test_wildcard_member_address_resolves_to_configured_host(listed: str, found: str) -> None:
     """Files of containers list the own server so, and its peers hear that."""
     specs = [PeerSpec(id=i, quorum=Address("tcp", "written", i), election=Address("tcp", "written", i)) for i in (1, 2)]
     folder = Path("unused")
@@ -106,7 +106,7 @@ async def test_a_member_listed_at_every_address_is_reached_by_its_written_name(l
     assert members.quorum_address(2) == Address("tcp", found, 7)
 
 
-async def test_an_unfinished_note_of_a_crash_is_removed_at_the_next_start() -> None:
+async def test_temporary_membership_files_are_removed_on_load() -> None:
     disk = MemoryDisk()
     for name in ("membership.tmp", "membership.next.tmp"):
         await disk.write_atomic(name, b"version=")
@@ -114,7 +114,7 @@ async def test_an_unfinished_note_of_a_crash_is_removed_at_the_next_start() -> N
     assert await disk.list() == []
 
 
-async def test_a_corrected_file_does_not_replace_what_was_proposed() -> None:
+async def test_corrected_config_does_not_replace_proposed_config() -> None:
     written, corrected, proposed = (
         QuorumConfig([Member(1, f"tcp://{host}:1", f"tcp://{host}:2")], version)
         for host, version in (("0.0.0.0", 0), ("name", 0), ("moved", 1))
@@ -128,7 +128,7 @@ async def test_a_corrected_file_does_not_replace_what_was_proposed() -> None:
 
 
 @pytest.mark.realtime
-async def test_nobody_is_served_plainly_where_tls_is_expected() -> None:
+async def test_tls_address_without_key_is_not_opened() -> None:
     """A peer without a key says so, also when the ensemble gives it such an address later."""
     seen: list[Event] = []
     shared: Any = SimpleNamespace(events=Events(seen.append), limits=Limits())
@@ -187,7 +187,7 @@ def config_of(folder: Path, *names: str, everywhere: bool = False) -> ServerConf
         ({"zk2": "10.0.0.2"}, False, False),
     ],
 )
-async def test_who_listens_on_loopback_alone_is_told(
+async def test_own_name_resolving_to_loopback_warns(
     hosts: dict[str, str], everywhere: bool, told: bool, tmp_path: Path
 ) -> None:
     Hosts(**hosts)

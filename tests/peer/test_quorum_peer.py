@@ -20,7 +20,7 @@ from trioquorum_transports.memory import MemoryNetwork, MemoryTransport
 # accepted at their client ports: probes that ask ``ruok`` gave the peer up, and clients waited instead of moving on.
 
 
-async def test_who_joins_answers_probes_and_refuses_clients_at_once(autojump_clock: MockClock) -> None:
+async def test_syncing_peer_answers_probes_and_rejects_clients_promptly(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         first = await ensemble.wait_serving()
         joining = others(ensemble, first)
@@ -94,7 +94,7 @@ class ProxiedNetwork(MemoryNetwork):
         return ProxiedTransport(self, node)
 
 
-async def test_elections_take_no_longer(autojump_clock: MockClock) -> None:
+async def test_proxied_network_does_not_slow_elections(autojump_clock: MockClock) -> None:
     async with open_ensemble(ProxiedNetwork(), peers=3) as ensemble:
         leader = await ensemble.wait_serving(within_s=SOON_S)
         await ensemble.stop(leader)
@@ -120,6 +120,6 @@ async def _cut_off_ten_times() -> None:
             ensemble.heal()
 
 
-def test_the_wait_for_a_silent_leader_ends() -> None:
+def test_wait_for_silent_leader_terminates() -> None:
     """It waited for what was left of its patience, 1e-16 s, again and again, while time stood still."""
     seeded.run(5, _cut_off_ten_times)

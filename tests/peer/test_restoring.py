@@ -21,7 +21,7 @@ def restored() -> DataTree:
     return tree
 
 
-async def test_all_peers_have_the_tree_when_it_is_said_so(autojump_clock: MockClock) -> None:
+async def test_restore_replaces_tree_on_all_peers(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, observers=1, start=False) as ensemble:
         held = leaderships(ensemble)
         await ensemble.start()
@@ -42,7 +42,7 @@ async def test_all_peers_have_the_tree_when_it_is_said_so(autojump_clock: MockCl
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_a_power_cut_leaves_one_tree_or_the_other(autojump_clock: MockClock, seed: int) -> None:
+async def test_restore_is_atomic_across_power_loss(autojump_clock: MockClock, seed: int) -> None:
     rng = random.Random(seed)
     async with open_ensemble(MemoryNetwork(), peers=3, flush_latency_s=0.003, seed=seed, start=False) as ensemble:
         held = leaderships(ensemble)

@@ -24,7 +24,7 @@ TIMEOUT_S = 4.0
 SETTINGS = Settings(tick_time_ms=500, sync_limit_ticks=40)
 
 
-async def test_a_forwarded_write_keeps_its_session_alive(autojump_clock: MockClock) -> None:
+async def test_forwarded_write_keeps_session_alive(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -55,7 +55,7 @@ PINGS = 9
 
 @pytest.mark.parametrize("local", [False, True])
 @pytest.mark.parametrize("at", ["leader", "follower"])
-async def test_who_is_not_read_from_is_not_silent(at: str, local: bool, autojump_clock: MockClock) -> None:
+async def test_backpressured_client_session_does_not_expire(at: str, local: bool, autojump_clock: MockClock) -> None:
     limits, settings = Limits(client_requests_inflight_max=1), Settings(local_sessions=local)
     async with open_ensemble(MemoryNetwork(), limits=limits, settings=settings) as ensemble:
         leader = await ensemble.wait_serving()
@@ -98,7 +98,7 @@ async def _pause_the_only_peer() -> tuple[list[object], State]:
         return events_of(ensemble, SessionExpired), client.state
 
 
-def test_sessions_survive_a_pause_longer_than_their_timeout() -> None:
+def test_sessions_survive_server_pause_longer_than_timeout() -> None:
     for seed in range(8):  # The schedule decides whether the ticker or a connection steps first.
         expired, state = seeded.run(seed, _pause_the_only_peer)
         assert expired == [], seed
@@ -119,7 +119,7 @@ async def _silent_after_a_pause() -> tuple[float, float]:
         return events_of(ensemble, SessionExpired)[0].time_s, cut_at
 
 
-def test_a_session_that_stays_silent_still_expires() -> None:
+def test_silent_session_expires_after_server_pause() -> None:
     expired_at, cut_at = seeded.run(1, _silent_after_a_pause)
     assert TIMEOUT_MS / 1000 - 2 < expired_at - cut_at < TIMEOUT_MS / 1000 + 6
 
@@ -135,7 +135,7 @@ FULL_TIMEOUT_S = 6.0
 FORMING_S = 9.0
 
 
-async def test_sessions_have_their_full_timeout_when_the_leader_serves(autojump_clock: MockClock) -> None:
+async def test_session_timeouts_restart_when_leader_starts_serving(autojump_clock: MockClock) -> None:
     """The epoch is agreed on at once; the history is on a quorum's disks only seconds later."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         first = await ensemble.wait_serving()

@@ -51,7 +51,7 @@ def at(*schemes: str) -> list[PeerSpec]:
         (LinkSecurity(certificate=PEM), ["tcp+ws", "tcp"], "--link-certificate"),
     ],
 )
-def test_who_protects_nothing_is_refused(security: LinkSecurity, schemes: list[str], options: str) -> None:
+def test_ineffective_security_options_are_rejected(security: LinkSecurity, schemes: list[str], options: str) -> None:
     with pytest.raises(ConfigError, match=f"no effect of {options}: .*, or remove the options"):
         list(check_use(security, at(*schemes)))
 
@@ -69,7 +69,7 @@ def test_who_protects_nothing_is_refused(security: LinkSecurity, schemes: list[s
         (LinkSecurity(token="t"), ["ws", "tcp"], ["some peers are at tcp://"]),
     ],
 )
-def test_a_way_that_stays_open_is_told(security: LinkSecurity, schemes: list[str], open_by: list[str]) -> None:
+def test_unprotected_transport_warns(security: LinkSecurity, schemes: list[str], open_by: list[str]) -> None:
     told = list(check_use(security, at(*schemes)))
     assert len(told) == len(open_by)
     assert all(part in line for part, line in zip(open_by, told, strict=True))
@@ -95,7 +95,7 @@ async def reached(accepting: LinkSecurity, dialling: LinkSecurity, at: str, by: 
     return True
 
 
-async def test_peers_with_certificates_let_in_and_take_for_peers_those_of_their_authority(tmp_path: Path) -> None:
+async def test_mutual_tls_accepts_only_certificates_from_trusted_ca(tmp_path: Path) -> None:
     ours, others = Authority(tmp_path, "ours"), Authority(tmp_path, "others")
     known, foreign = ours.issue("known.pem"), others.issue("foreign.pem")
     peer = LinkSecurity(certificate=known, authority=ours.file)
@@ -111,7 +111,7 @@ async def test_peers_with_certificates_let_in_and_take_for_peers_those_of_their_
 
 
 @pytest.mark.parametrize("at", ["ws", "tcp+ws"])
-async def test_peers_with_a_token_let_in_who_has_it(at: str) -> None:
+async def test_token_is_required_to_connect(at: str) -> None:
     peer = LinkSecurity(token="ours")
     assert await reached(peer, peer, at, "ws")
     for dialling in (LinkSecurity(), LinkSecurity(token="others")):
@@ -192,7 +192,7 @@ async def test_frames_and_bytes_pass_through_tls(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(30)
-async def test_both_ends_must_be_of_the_ensemble(tmp_path: Path) -> None:
+async def test_untrusted_peer_certificate_is_rejected(tmp_path: Path) -> None:
     peer, stranger = tls(tmp_path / "a"), tls(tmp_path / "b")
     with pytest.raises(LinkClosed, match=r"(?i)certificate|unknown ca"):
         async with linked(peer, stranger):
@@ -201,7 +201,7 @@ async def test_both_ends_must_be_of_the_ensemble(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("elsewhere", ["10.9.8.7", "10.0.0.0/8"])
-async def test_a_certificate_must_name_its_peer_unless_that_is_switched_off(tmp_path: Path, elsewhere: str) -> None:
+async def test_hostname_verification_can_be_disabled(tmp_path: Path, elsewhere: str) -> None:
     other = tls(tmp_path, elsewhere)
     with pytest.raises(LinkClosed, match="does not match its address"):
         async with linked(other, other):
@@ -212,14 +212,14 @@ async def test_a_certificate_must_name_its_peer_unless_that_is_switched_off(tmp_
 
 
 @pytest.mark.timeout(30)
-async def test_a_certificate_may_name_a_host_that_is_at_the_address(tmp_path: Path) -> None:
+async def test_certificate_hostname_may_resolve_to_peer_address(tmp_path: Path) -> None:
     peer = tls(tmp_path, "localhost")
     async with linked(peer, peer) as (accepted, _):
         assert await accepted.receive() == b"hello"
 
 
 @pytest.mark.timeout(30)
-async def test_who_announces_too_long_a_frame_is_hung_up_on(tmp_path: Path) -> None:
+async def test_oversized_frame_closes_tls_link(tmp_path: Path) -> None:
     peer = tls(tmp_path)
     async with linked(peer, peer) as (accepted, dialled):
         assert await accepted.receive() == b"hello"
@@ -233,7 +233,7 @@ async def test_who_announces_too_long_a_frame_is_hung_up_on(tmp_path: Path) -> N
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize(("said", "reason"), [([b"hello"], "plain text"), ([], "no TLS handshake received")])
-async def test_who_does_not_speak_tls_is_hung_up_on(tmp_path: Path, said: list[bytes], reason: str) -> None:
+async def test_non_tls_connection_is_closed(tmp_path: Path, said: list[bytes], reason: str) -> None:
     peer = tls(tmp_path, detection_timeout_ms=5000 if said else 10)
     listener = await secured(Transports(), peer)["tcp"].listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
     link = await Transports()["tcp"].connect(listener.address, frame_bytes_max=FRAME_BYTES_MAX)
@@ -249,7 +249,7 @@ async def test_who_does_not_speak_tls_is_hung_up_on(tmp_path: Path, said: list[b
 
 
 @pytest.mark.timeout(30)
-async def test_plain_text_is_refused_until_the_port_takes_both(tmp_path: Path) -> None:
+async def test_plaintext_requires_port_unification(tmp_path: Path) -> None:
     with pytest.raises(LinkClosed, match="plain text, but peers require TLS"):
         async with linked(tls(tmp_path), None):
             pass
@@ -294,26 +294,26 @@ async def proven(dialler: PeerAuthenticator, acceptor: PeerAuthenticator) -> lis
 
 
 @pytest.mark.timeout(30)
-async def test_a_learner_may_take_its_time_to_prove_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_learner_can_authenticate(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine its first bytes come late."""
     monkeypatch.setattr(sasl, "SASL_DETECT_TIMEOUT_S", 0.0)
     assert await proven(proofs(), proofs(required=False)) == []
 
 
 @pytest.mark.timeout(30)
-async def test_peers_prove_who_they_are() -> None:
+async def test_peers_authenticate_with_sasl() -> None:
     assert await proven(proofs(), proofs()) == []
 
 
 @pytest.mark.timeout(30)
-async def test_a_wrong_password_is_refused_by_both_ends() -> None:
+async def test_wrong_password_is_reported_on_both_ends() -> None:
     found = await proven(proofs("guess"), proofs())
     assert any("does not accept the password of 'peer'" in each for each in found)
     assert any("authentication failed for 'peer'" in each for each in found)
 
 
 @pytest.mark.timeout(30)
-async def test_who_proves_nothing_is_refused_where_that_is_asked_for() -> None:
+async def test_unauthenticated_peer_is_rejected_when_sasl_is_required() -> None:
     assert await proven(proofs(proves=False, required=False), proofs()) == [
         "the peer did not authenticate, but SASL is required"
     ]
@@ -349,7 +349,7 @@ def issued(
 
 
 @pytest.mark.timeout(30)
-async def test_a_common_name_counts_where_no_other_is_listed(tmp_path: Path) -> None:
+async def test_common_name_is_used_only_without_san(tmp_path: Path) -> None:
     """So ZooKeeper's guide makes certificates."""
     nameless, elsewhere = issued(tmp_path / "a", names=()), issued(tmp_path / "b", names=("10.9.8.7",))
     async with linked(nameless, nameless) as (accepted, _):
@@ -363,7 +363,7 @@ SERVER_AUTH_OID, CLIENT_AUTH_OID = x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.Ex
 
 
 @pytest.mark.timeout(30)
-async def test_certificates_may_be_for_one_end_each(tmp_path: Path) -> None:
+async def test_separate_client_and_server_certificates(tmp_path: Path) -> None:
     """Public authorities sign no others. As with ZooKeeper, one alone does not do."""
     serving, calling = (
         issued(tmp_path / "a", purpose=SERVER_AUTH_OID).settings,
@@ -380,7 +380,7 @@ async def test_certificates_may_be_for_one_end_each(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
-async def test_both_ends_can_say_which_one_refuses_the_other(tmp_path: Path, version: str) -> None:
+async def test_certificate_rejection_is_reported_on_both_ends(tmp_path: Path, version: str) -> None:
     known, stranger = tls(tmp_path / "a"), tls(tmp_path / "b")
     lenient = msgspec.structs.replace(
         stranger.settings, trust_file=known.settings.trust_file, protocols=frozenset((version,))
@@ -412,7 +412,7 @@ async def test_both_ends_can_say_which_one_refuses_the_other(tmp_path: Path, ver
 
 
 @pytest.mark.timeout(30)
-async def test_who_shows_no_certificate_is_refused(tmp_path: Path) -> None:
+async def test_peer_without_certificate_is_rejected(tmp_path: Path) -> None:
     peer = tls(tmp_path)
     listener = await secured(Transports(), peer)["tcp"].listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
     stranger = ssl.create_default_context(cafile=str(tmp_path / "authority.pem"))
@@ -438,7 +438,7 @@ async def test_who_shows_no_certificate_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("dials_tls", [True, False])
-async def test_links_of_a_tls_port_have_the_fast_paths(tmp_path: Path, dials_tls: bool) -> None:
+async def test_tls_links_support_nowait_send_and_delivery(tmp_path: Path, dials_tls: bool) -> None:
     peer = tls(tmp_path, port_unification=True, dials=dials_tls)
     async with linked(peer, peer) as (accepted, dialled):
         assert await accepted.receive() == b"hello"

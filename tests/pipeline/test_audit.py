@@ -68,7 +68,7 @@ async def lines_of(*, audited: bool) -> list[str]:
     return [line.replace(own, "user=SERVER").replace(session, "session=S") for line in found]
 
 
-async def test_every_change_is_told_and_no_read() -> None:
+async def test_audit_log_records_writes_but_not_reads() -> None:
     who = "session=S\tuser=127.0.0.1,me\tip=127.0.0.1\toperation="
     assert await lines_of(audited=True) == [
         "user=SERVER\toperation=serverStart\tresult=success",
@@ -88,5 +88,5 @@ async def test_every_change_is_told_and_no_read() -> None:
     ]
 
 
-async def test_nothing_is_told_unless_asked_for() -> None:
+async def test_audit_log_is_empty_when_disabled() -> None:
     assert await lines_of(audited=False) == []

@@ -27,7 +27,7 @@ from tests.kit.certificates import SERVER_NAME, Authority, subject
 from tests.kit.processes import four_letter, free_ports, wait_until
 from tests.kit.raw_clients import AsyncRaw, Server, exists
 from tests.pipeline.auth_requests import CONFIG, DEMANDING, JAAS, answers
-from tests.server.test_tls import serving as serving_tls, settings
+from tests.server.test_client_authenticates_with_tls_certificate import serving as serving_tls, settings
 from trioquorum.client import State, connect, connect_tcp
 from trioquorum.client.core import Core, StateChanged
 from trioquorum.config.security import AuthSettings
@@ -74,14 +74,14 @@ async def test_addauth() -> None:
 
 
 @pytest.mark.parametrize("scheme", ["world", "sasl", "x509", "super", "auth", "nosuch", ""])
-async def test_a_scheme_that_proves_nothing(scheme: str) -> None:
+async def test_addauth_with_unsupported_scheme_fails(scheme: str) -> None:
     async with serving(SASL) as server:
         client = await server.client()
         assert await addauth(client, scheme, b"bob") == AUTHFAILED
         await fails(server, client, AUTHFAILED)
 
 
-async def test_a_client_of_another_ensemble_is_sent_away_without_a_word() -> None:
+async def test_wrong_ensemble_name_closes_connection_without_reply() -> None:
     """An error would end its session; so it tries the next server."""
     async with serving(AuthSettings(ensemble_names=frozenset(("blue", "green")))) as server:
         client = await server.client()
@@ -91,7 +91,7 @@ async def test_a_client_of_another_ensemble_is_sent_away_without_a_word() -> Non
         await fails(server, client, None)
 
 
-async def test_another_digest_algorithm() -> None:
+async def test_sha256_digest_algorithm() -> None:
     settings = AuthSettings(digest_algorithm="SHA-256")
     async with serving(settings, super_digest=digest_id(b"root:pw", "sha256")) as server:
         client = await server.client()
@@ -103,7 +103,7 @@ async def test_another_digest_algorithm() -> None:
         assert digest_id(b"root:pw", "sha256").encode() in answer[1]
 
 
-async def test_without_digest() -> None:
+async def test_disabled_digest_scheme_is_rejected() -> None:
     async with serving(AuthSettings(digest_enabled=False)) as server:
         client = await server.client()
         answer = await ask(client, Op.CREATE, create_with("/a", (ALL, "digest", "bob:x")))
@@ -112,7 +112,7 @@ async def test_without_digest() -> None:
         assert await addauth(client, "digest", b"bob:secret") == AUTHFAILED
 
 
-async def test_acls_that_are_not_looked_at() -> None:
+async def test_skip_acl_disables_checks() -> None:
     async with serving(AuthSettings(skip_acl=True)) as server:
         first, second = await server.client(), await server.client()
         await addauth(first, "digest", b"bob:secret")
@@ -126,7 +126,7 @@ async def test_acls_that_are_not_looked_at() -> None:
 
 
 @pytest.mark.parametrize("user", USERS)
-async def test_sasl(user: str) -> None:
+async def test_sasl_login(user: str) -> None:
     async with serving(SASL) as server:
         client = await server.client()
         code, _ = await login(client, user, USERS[user])
@@ -135,28 +135,28 @@ async def test_sasl(user: str) -> None:
 
 
 @pytest.mark.parametrize(("user", "password"), [("bob", "wrong"), ("bob", ""), ("nobody", "secret"), ("", "")])
-async def test_who_fails_sasl_is_told_and_cut(user: str, password: str) -> None:
+async def test_failed_sasl_returns_auth_failed_and_disconnects(user: str, password: str) -> None:
     async with serving(SASL) as server:
         client = await server.client()
         assert await login(client, user, password) == (AUTHFAILED, SaslToken(None).encode())
         await fails(server, client, AUTHFAILED)
 
 
-async def test_who_fails_a_demanded_sasl_is_told_so() -> None:
+async def test_failed_required_sasl_closes_session() -> None:
     async with serving(AuthSettings(sasl_users=USERS, required_schemes=frozenset(("sasl",)))) as server:
         client = await server.client()
         assert await login(client, "bob", "wrong") == (PROVE_FIRST, SaslToken(None).encode())
         assert await client.rest() == b""
 
 
-async def test_who_fails_may_go_on_as_nobody() -> None:
+async def test_failed_sasl_continues_unauthenticated_when_allowed() -> None:
     async with serving(AuthSettings(sasl_users=USERS, sasl_failures_allowed=True)) as server:
         client = await server.client()
         assert await login(client, "bob", "wrong") == (OK, SaslToken(None).encode())
         assert await who(client) == [HERE]
 
 
-async def test_who_fails_and_goes_on_cannot_try_for_ever() -> None:
+async def test_sasl_failures_are_limited() -> None:
     """kazoo takes the answer for a question, and asks thousands of times a second."""
     async with serving(AuthSettings(sasl_users=USERS, sasl_failures_allowed=True)) as server:
         client = await server.client()
@@ -166,7 +166,7 @@ async def test_who_fails_and_goes_on_cannot_try_for_ever() -> None:
         assert await client.rest() == b""
 
 
-async def test_a_server_without_users_refuses_logins() -> None:
+async def test_sasl_is_rejected_without_configured_users() -> None:
     """An answer without an error would be taken for a question, or for a login."""
     async with serving() as server:
         client = await server.client()
@@ -176,7 +176,7 @@ async def test_a_server_without_users_refuses_logins() -> None:
         assert "this server has no SASL users" in refused
 
 
-async def test_a_second_exchange_is_refused() -> None:
+async def test_second_sasl_exchange_is_rejected() -> None:
     async with serving(SASL) as server:
         client = await server.client()
         assert (await login(client, "bob", "secret"))[0] == OK
@@ -184,7 +184,7 @@ async def test_a_second_exchange_is_refused() -> None:
         await fails(server, client, AUTHFAILED)
 
 
-async def test_acls_of_sasl_users() -> None:
+async def test_sasl_acls() -> None:
     settings = AuthSettings(sasl_users=USERS, sasl_super_users=frozenset(("al",)))
     async with serving(settings) as server:
         bob, al, chief, other = [await server.client() for _ in range(4)]
@@ -201,7 +201,7 @@ async def test_acls_of_sasl_users() -> None:
         assert bad[0] == INVALIDACL
 
 
-async def test_an_acl_for_all_sasl_users() -> None:
+async def test_sasl_any_user_acl() -> None:
     """What everybody is granted is not what ``auth`` stands for."""
     settings = AuthSettings(sasl_users=USERS | {"all": "pw"}, sasl_any_user="all")
     async with serving(settings) as server:
@@ -217,7 +217,7 @@ async def test_an_acl_for_all_sasl_users() -> None:
         assert [answer[0] for answer in mine if answer] == [OK, NOAUTH, NOAUTH, NOAUTH]
 
 
-async def test_acls_of_sasl_need_a_server_that_offers_it() -> None:
+async def test_sasl_acl_is_invalid_without_sasl() -> None:
     async with serving() as server:
         answer = await ask(await server.client(), Op.CREATE, create_with("/a", (ALL, "sasl", "bob")))
         assert answer is not None
@@ -228,7 +228,7 @@ async def test_acls_of_sasl_need_a_server_that_offers_it() -> None:
 
 
 @pytest.mark.parametrize("op", [Op.PING, Op.EXISTS, Op.CREATE, Op.CLOSE_SESSION, Op.WHO_AM_I, Op.SYNC, 99])
-async def test_nobody_is_answered_nothing(op: int) -> None:
+async def test_unauthenticated_requests_are_rejected_when_auth_is_required(op: int) -> None:
     async with serving(AuthSettings(required_schemes=frozenset(("digest",)))) as server:
         client = await server.client()
         await client.send(exists(1)[:4] + (1).to_bytes(4) + op.to_bytes(4, "big", signed=True) + exists(1)[12:])
@@ -236,7 +236,7 @@ async def test_nobody_is_answered_nothing(op: int) -> None:
         await fails(server, client, PROVE_FIRST)
 
 
-async def test_who_proves_what_is_demanded_is_served() -> None:
+async def test_client_with_required_scheme_is_served() -> None:
     settings = AuthSettings(required_schemes=frozenset(("digest", "sasl")), sasl_users=USERS)
     async with serving(settings) as server:
         first, second, third = [await server.client() for _ in range(3)]
@@ -258,7 +258,7 @@ RECORDED = Path(__file__).parent / "recorded"
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "more"), [("open", ""), ("demanding", DEMANDING)])
-def test_answers(name: str, more: str, tmp_path: Path) -> None:
+def test_auth_responses_match_zookeeper_recording(name: str, more: str, tmp_path: Path) -> None:
     [port] = free_ports(1)
     (tmp_path / "jaas.conf").write_text(JAAS)
     config = f"tickTime=2000\ndataDir={tmp_path}\nclientPort={port}\nclientPortAddress=127.0.0.1\n{CONFIG}{more}"
@@ -279,7 +279,7 @@ def test_answers(name: str, more: str, tmp_path: Path) -> None:
 AUTH = AuthSettings(sasl_users={"bob": "secret"}, required_schemes=frozenset(("sasl",)))
 
 
-async def test_our_client_proves_who_it_is_by_sasl() -> None:
+async def test_client_authenticates_with_sasl() -> None:
     async with serving(AUTH) as server:
         states: list[State] = []
         async with connect_tcp(f"127.0.0.1:{server.port}", sasl=("bob", "secret"), on_state=states.append) as client:
@@ -290,7 +290,7 @@ async def test_our_client_proves_who_it_is_by_sasl() -> None:
         assert states == [State.CONNECTED, State.CLOSED]
 
 
-async def test_sasl_again_after_a_reconnect() -> None:
+async def test_client_reauthenticates_after_reconnect() -> None:
     async with serving(AUTH) as server:
         streams: list[ByteStream] = []
 
@@ -310,7 +310,7 @@ async def test_sasl_again_after_a_reconnect() -> None:
 
 
 @pytest.mark.parametrize(("sasl", "auth"), [(("bob", "wrong"), AUTH), (("bob", "secret"), AuthSettings())])
-async def test_sasl_that_fails(sasl: tuple[str, str], auth: AuthSettings) -> None:
+async def test_client_sasl_failure_raises_auth_failed(sasl: tuple[str, str], auth: AuthSettings) -> None:
     """By a wrong password, or because the server has none to compare with."""
     async with serving(auth) as server:
         states: list[State] = []
@@ -321,7 +321,7 @@ async def test_sasl_that_fails(sasl: tuple[str, str], auth: AuthSettings) -> Non
         assert states == [State.AUTH_FAILED]
 
 
-def test_a_server_that_does_not_know_the_password() -> None:
+def test_client_rejects_invalid_server_rspauth() -> None:
     core = Core(10_000, login=lambda: DigestClient("bob", "secret", "c"))
     impostor = DigestServer({"bob": "guess"}, "n")
     core.hello()
@@ -332,7 +332,7 @@ def test_a_server_that_does_not_know_the_password() -> None:
     assert list(core.feed(reply(2, 0, 0, false))) == [StateChanged(State.AUTH_FAILED)]
 
 
-async def test_tls(tmp_path: Path) -> None:
+async def test_client_authenticates_with_tls_certificate(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     certificate = ca.issue("bob.pem", common_name="bob")
     async with serving_tls(settings(ca)) as server:
@@ -345,7 +345,7 @@ async def test_tls(tmp_path: Path) -> None:
             assert (await client.get("/large"))[0] == data
 
 
-async def test_a_server_with_another_name(tmp_path: Path) -> None:
+async def test_client_rejects_server_hostname_mismatch(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     tls = settings(ca, client_auth="none")
     ca.issue("server.pem", SERVER_NAME)

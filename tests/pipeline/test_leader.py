@@ -27,7 +27,7 @@ async def start(ensemble: MemoryEnsemble, leads: Callable[[LeaderService], objec
     await ensemble.wait_serving()
 
 
-async def test_the_answer_to_a_reconfiguration_leaves_at_once(autojump_clock: MockClock) -> None:
+async def test_reconfig_reply_is_flushed_immediately(autojump_clock: MockClock) -> None:
     """The sockets of clients are written to when a wake-up ends; the next one may be far."""
     sent: list[int] = []
 
@@ -41,7 +41,7 @@ async def test_the_answer_to_a_reconfiguration_leaves_at_once(autojump_clock: Mo
             assert sent[-1] == stat.mzxid
 
 
-async def test_a_request_may_be_as_long_as_learners_can_be_told(autojump_clock: MockClock) -> None:
+async def test_request_above_learner_frame_limit_is_rejected(autojump_clock: MockClock) -> None:
     longest = bytes(1000)
 
     def leads(service: LeaderService) -> None:
@@ -58,7 +58,7 @@ async def test_a_request_may_be_as_long_as_learners_can_be_told(autojump_clock: 
             assert (await client.get("/a"))[0] == longest
 
 
-async def test_a_write_that_is_alone_carries_the_digest_of_the_tree_after_it(autojump_clock):
+async def test_single_write_carries_resulting_digest(autojump_clock):
     async with open_ensemble(MemoryNetwork()) as ensemble:
         db = ensemble.peers[await ensemble.wait_serving()].database
         async with ensemble.client() as client:

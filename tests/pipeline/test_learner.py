@@ -25,7 +25,7 @@ MOVES = pytest.mark.parametrize(
 
 @MOVES
 @pytest.mark.parametrize("old_path", ["/old", "/there"], ids=["done", "failed"])
-async def test_another_operation_gets_its_own_answer(
+async def test_reused_xid_with_different_op_gets_its_own_reply(
     move: tuple[int, int], old_path: str, autojump_clock: MockClock
 ) -> None:
     """The old write is done, or fails; the new one must fail for its own reason, with nothing behind the header."""
@@ -48,7 +48,7 @@ async def test_another_operation_gets_its_own_answer(
 
 
 @MOVES
-async def test_the_same_operation_gets_its_own_answer(move: tuple[int, int], autojump_clock: MockClock) -> None:
+async def test_reused_xid_with_same_op_gets_its_own_reply(move: tuple[int, int], autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         peers = [leader, *others(ensemble, leader)]
@@ -75,7 +75,7 @@ async def test_the_same_operation_gets_its_own_answer(move: tuple[int, int], aut
 ROUNDS = 10
 
 
-async def test_a_sync_and_the_write_behind_it_are_both_answered(autojump_clock: MockClock) -> None:
+async def test_sync_and_following_write_in_one_batch_are_both_answered(autojump_clock: MockClock) -> None:
     """While a flush takes 10 ms, another client's writes, the sync and the write come into one batch."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
@@ -103,7 +103,7 @@ async def test_a_sync_and_the_write_behind_it_are_both_answered(autojump_clock: 
 # answer to the sync came behind that and was still passed on, so the client found a reply out of turn.
 
 
-async def test_nothing_is_answered_behind_a_write_that_ends_the_connection(autojump_clock: MockClock) -> None:
+async def test_no_replies_after_write_on_moved_session(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         here, there = others(ensemble, leader)
@@ -122,7 +122,7 @@ async def test_nothing_is_answered_behind_a_write_that_ends_the_connection(autoj
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.1, 0.7])
-async def test_the_first_is_closed_and_the_second_answered(pause_s: float, autojump_clock: MockClock) -> None:
+async def test_concurrent_revalidation_keeps_newer_connection(pause_s: float, autojump_clock: MockClock) -> None:
     """The leader is half a second away: the second comes before its answer or, in the last case, right before it."""
     network = MemoryNetwork()
     async with open_ensemble(network) as ensemble:
@@ -151,7 +151,7 @@ async def test_the_first_is_closed_and_the_second_answered(pause_s: float, autoj
 # A learner took the time of a commit from the last request it had read: a lone client's writes took 0 ms.
 
 
-async def test_a_learner_tells_how_long_its_clients_writes_take(autojump_clock: MockClock) -> None:
+async def test_learner_reports_update_latency(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         learner = others(ensemble, await ensemble.wait_serving())[0]
         async with session(ensemble, learner) as client:

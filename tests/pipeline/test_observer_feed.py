@@ -58,7 +58,7 @@ def test_script(path: Path, request: pytest.FixtureRequest) -> None:
 
 
 @given(limit=st.integers(1, 60), sizes=st.lists(st.integers(0, 30), max_size=40), seen=st.integers(0, 45))
-def test_an_observer_gets_all_it_lacks_or_nothing(limit: int, sizes: list[int], seen: int) -> None:
+def test_retained_commits_are_complete_or_unavailable(limit: int, sizes: list[int], seen: int) -> None:
     """Never a part; and what is kept stays within the limit, but is not given up while there is plenty of room."""
     retained = RetainedCommits(limit)
     retained.begin(0)
@@ -72,7 +72,7 @@ def test_an_observer_gets_all_it_lacks_or_nothing(limit: int, sizes: list[int], 
         assert sum(sizes[seen:]) > 0.8 * limit or sum(sizes) > 0.8 * limit
 
 
-async def test_an_observer_that_saw_the_epoch_begin_has_all_its_master_has() -> None:
+async def test_observer_at_epoch_start_gets_empty_diff() -> None:
     """The leader's snapshot gave it (epoch, 0); a follower keeps the last transaction before, until the next one."""
     disk = MemoryDisk()
     db = await Database.load(disk, disk, Limits(), Events(), slow_flush_ms=0)

@@ -32,7 +32,7 @@ NOT_VALID = [Acl(Perm.ALL, "nonsense", "x")]
         (Op.SET_DATA, b"\0", Code.OK),
     ],
 )
-def test_what_the_tree_of_this_peer_forbids_is_refused_and_nothing_else(op, body, code):
+def test_local_rejection_covers_only_writes_forbidden_by_local_tree(op, body, code):
     tree = DataTree()
     tree.create("/shut", b"", [Acl(Perm.READ, "world", "anyone")], 0, -1, 1, 1)
     payload = REQUEST_HEADER.pack(1, op) + (body if isinstance(body, bytes) else body.encode())

@@ -194,7 +194,7 @@ def test_open_file_limit_is_raised_when_the_hard_limit_is_refused(soft, hard, gr
 
 
 @pytest.mark.long
-def test_test_ensemble_takes_many_clients_with_the_default_limit_of_256_files():
+def test_ensemble_accepts_many_clients_with_256_file_soft_limit():
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, before[1]))
     try:

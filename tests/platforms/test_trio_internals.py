@@ -20,7 +20,7 @@ def test_installed_trio_supports_the_simulator():
 
 
 @pytest.mark.parametrize(("module", "name"), [(scheduler, "_r"), (timeouts, "sleep_until")])
-def test_simulate_blames_trio_and_not_the_seed(module, name, monkeypatch):
+def test_simulate_reports_unsupported_trio_version(module, name, monkeypatch):
     monkeypatch.delattr(module, name)
     result = CliRunner().invoke(app, ["simulate", "--seed", "1"])
     assert result.exit_code == 2

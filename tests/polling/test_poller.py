@@ -76,7 +76,7 @@ def fail() -> None:
     raise ValueError("broken")
 
 
-async def test_a_round_ends_with_one_flush_of_whoever_shares_it(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
+async def test_shared_flush_runs_once_per_round(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     said: list[str] = []
 
     def flush() -> None:
@@ -95,9 +95,7 @@ async def test_a_round_ends_with_one_flush_of_whoever_shares_it(nursery: trio.Nu
 
 
 @pytest.mark.parametrize("first", [0, 1], ids=["who drives", "who is parked"])
-async def test_an_error_ends_its_owner_only_and_the_others_go_on(
-    nursery: trio.Nursery, pipes: list[Pipe], first: int
-) -> None:
+async def test_callback_error_affects_only_its_owner(nursery: trio.Nursery, pipes: list[Pipe], first: int) -> None:
     said: list[str] = []
     owners = [Owner(pipe, said, name) for pipe, name in zip(pipes, "abc", strict=True)]
     for owner in owners:
@@ -120,9 +118,7 @@ async def test_an_error_ends_its_owner_only_and_the_others_go_on(
 
 
 @pytest.mark.parametrize("first", [0, 1], ids=["who drives", "who is parked"])
-async def test_whoever_is_cancelled_is_not_called_back_any_more(
-    nursery: trio.Nursery, pipes: list[Pipe], first: int
-) -> None:
+async def test_cancelled_owner_gets_no_callbacks(nursery: trio.Nursery, pipes: list[Pipe], first: int) -> None:
     said: list[str] = []
     owners = [Owner(pipe, said, name) for pipe, name in zip(pipes, "abc", strict=True)]
     for owner in owners:
@@ -138,9 +134,7 @@ async def test_whoever_is_cancelled_is_not_called_back_any_more(
     nursery.cancel_scope.cancel()
 
 
-async def test_who_is_cancelled_by_a_callback_is_not_called_in_the_same_round(
-    nursery: trio.Nursery, pipes: list[Pipe]
-) -> None:
+async def test_owner_cancelled_mid_round_is_skipped(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     said: list[str] = []
     a, b, c = (Owner(pipe, said, name, said.clear) for pipe, name in zip(pipes, "abc", strict=True))
     called: list[str] = []
@@ -180,9 +174,7 @@ async def test_polling_can_be_stopped_by_any_task(nursery: trio.Nursery, pipes: 
 
 
 @pytest.mark.parametrize("place", [0, 1], ids=["who drives", "who is parked"])
-async def test_who_was_stopped_learns_of_an_error_in_the_flush(
-    nursery: trio.Nursery, pipes: list[Pipe], place: int
-) -> None:
+async def test_stopped_owner_receives_flush_error(nursery: trio.Nursery, pipes: list[Pipe], place: int) -> None:
     owners = [Owner(pipe, [], "a", fail) for pipe in pipes]
     for owner in owners:
         nursery.start_soon(owner.run)
@@ -194,7 +186,7 @@ async def test_who_was_stopped_learns_of_an_error_in_the_flush(
     nursery.cancel_scope.cancel()
 
 
-async def test_who_is_to_drive_may_be_stopped_before(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
+async def test_polling_continues_if_next_driver_is_stopped(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     said: list[str] = []
     owners = [Owner(pipe, said, name) for pipe, name in zip(pipes, "abc", strict=True)]
     for owner in owners:
@@ -213,9 +205,7 @@ async def test_who_is_to_drive_may_be_stopped_before(nursery: trio.Nursery, pipe
     nursery.cancel_scope.cancel()
 
 
-async def test_an_error_is_told_though_its_owner_was_cancelled_meanwhile(
-    nursery: trio.Nursery, pipes: list[Pipe]
-) -> None:
+async def test_error_is_raised_in_cancelled_owner(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     said: list[str] = []
     driver, owner = Owner(pipes[0], said, "driver"), Owner(pipes[1], said, "owner", fail)
     for each in (driver, owner):
@@ -228,9 +218,7 @@ async def test_an_error_is_told_though_its_owner_was_cancelled_meanwhile(
     nursery.cancel_scope.cancel()
 
 
-async def test_more_to_do_is_done_in_the_next_round_beside_what_the_others_have(
-    nursery: trio.Nursery, pipes: list[Pipe]
-) -> None:
+async def test_rescheduled_callback_does_not_starve_others(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     said: list[str] = []
     greedy, other = Owner(pipes[0], said, "greedy"), Owner(pipes[1], said, "other")
     left = 1000
@@ -257,7 +245,7 @@ async def test_more_to_do_is_done_in_the_next_round_beside_what_the_others_have(
     nursery.cancel_scope.cancel()
 
 
-async def test_again_needs_no_readiness(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
+async def test_again_calls_back_without_readiness(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     calls: list[int] = []
     with polled_sockets() as polled:
 
@@ -277,9 +265,7 @@ async def test_again_needs_no_readiness(nursery: trio.Nursery, pipes: list[Pipe]
     nursery.cancel_scope.cancel()
 
 
-async def test_what_is_put_to_the_end_comes_behind_the_flush_or_at_once(
-    nursery: trio.Nursery, pipes: list[Pipe]
-) -> None:
+async def test_at_end_runs_after_flush_or_immediately_outside_round(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     said: list[str] = []
 
     def end() -> None:
@@ -303,9 +289,7 @@ async def test_what_is_put_to_the_end_comes_behind_the_flush_or_at_once(
     assert owner.ended == "broken"
 
 
-async def test_tasks_get_their_turns_beside_sockets_that_are_always_ready(
-    nursery: trio.Nursery, pipes: list[Pipe]
-) -> None:
+async def test_always_ready_socket_does_not_starve_tasks(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     calls = 0
 
     def ready(mask: int) -> None:
@@ -326,7 +310,7 @@ async def test_tasks_get_their_turns_beside_sockets_that_are_always_ready(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_task_that_can_go_on_is_not_kept_waiting(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
+async def test_linger_does_not_delay_runnable_task(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     event = trio.Event()
     owner = Owner(pipes[0], [], "a")
     owner.action = event.set
@@ -349,9 +333,7 @@ async def test_a_task_that_can_go_on_is_not_kept_waiting(nursery: trio.Nursery, 
 @pytest.mark.realtime
 @needs_epoll
 @pytest.mark.parametrize("busy", ["not", "by the next round", "by calls again"])
-async def test_rounds_leave_when_a_descriptor_of_a_task_is_ready(
-    nursery: trio.Nursery, pipes: list[Pipe], busy: str
-) -> None:
+async def test_poller_yields_when_trio_descriptor_is_ready(nursery: trio.Nursery, pipes: list[Pipe], busy: str) -> None:
     owner = Owner(pipes[0], [], "a")
 
     def go_on() -> None:
@@ -376,7 +358,7 @@ async def test_rounds_leave_when_a_descriptor_of_a_task_is_ready(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_release_of_trio_that_does_not_show_its_epoll(
+async def test_poller_falls_back_without_trio_epoll(
     nursery: trio.Nursery, pipes: list[Pipe], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backends, "_TRIOS_EPOLL", attrgetter("nowhere"))
@@ -401,7 +383,7 @@ class Turns(trio.abc.Instrument):
         self.count += 1
 
 
-async def test_what_comes_soon_needs_no_turn_of_the_loop(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
+async def test_prompt_replies_are_handled_without_yielding(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     """Who answers at once, from another thread, is heard in the same turn."""
     count = 0
 
@@ -432,7 +414,7 @@ async def test_what_comes_soon_needs_no_turn_of_the_loop(nursery: trio.Nursery, 
     assert turns.count < 10
 
 
-async def test_nothing_stays_open(pipes: list[Pipe]) -> None:
+async def test_no_descriptor_leak(pipes: list[Pipe]) -> None:
     before = set(Path("/proc/self/fd").iterdir())
     for _ in range(2):
         with polled_sockets() as polled:
@@ -451,9 +433,7 @@ async def test_nothing_stays_open(pipes: list[Pipe]) -> None:
 
 
 @pytest.mark.parametrize("from_a_round", [True, False])
-async def test_a_call_comes_in_time_though_nothing_is_ready(
-    nursery: trio.Nursery, pipes: list[Pipe], from_a_round: bool
-) -> None:
+async def test_timer_fires_without_ready_sockets(nursery: trio.Nursery, pipes: list[Pipe], from_a_round: bool) -> None:
     said: list[str] = []
     owner = Owner(pipes[0], said, "a")
     nursery.start_soon(owner.run)
@@ -482,9 +462,7 @@ async def test_a_call_comes_in_time_though_nothing_is_ready(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_long_round_postpones_clients_in_turn_but_never_a_link(
-    nursery: trio.Nursery, pipes: list[Pipe]
-) -> None:
+async def test_long_round_defers_clients_fairly_but_not_peer_links(nursery: trio.Nursery, pipes: list[Pipe]) -> None:
     said: list[str] = []
     owners = [Owner(pipe, said, name, lambda: None) for pipe, name in zip(pipes, "ab-", strict=True)]
     for owner in owners:

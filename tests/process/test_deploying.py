@@ -45,7 +45,7 @@ def ask(port, word):
         return client.makefile("rb").read()
 
 
-def test_the_variables_of_the_official_image_make_the_server(tmp_path):
+def test_entrypoint_builds_config_from_official_image_variables(tmp_path):
     client, quorum, election = free_ports(3)
     servers = f"server.7=localhost:{quorum}:{election};{client}"
     variables = {"ZOO_MY_ID": 7, "ZOO_SERVERS": servers, "ZOO_TICK_TIME": 1234, "ZOO_CFG_EXTRA": "snapCount=77"}
@@ -73,7 +73,7 @@ def test_the_variables_of_the_official_image_make_the_server(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="needs root and setpriv")
-def test_root_gives_the_folders_to_the_user_who_serves():
+def test_entrypoint_chowns_directories_when_run_as_root():
     """As an engine makes a folder of the host for ``-v /srv/zookeeper:/data``."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -94,7 +94,7 @@ def test_root_gives_the_folders_to_the_user_who_serves():
         assert {"tree", "log", "myid", "zoo.cfg"} <= {path.name for path in written}
 
 
-def test_options_of_java_in_the_folder_of_the_configuration_count(tmp_path):
+def test_entrypoint_honors_java_env(tmp_path):
     variables = environment(tmp_path)
     (tmp_path / "conf").mkdir()
     (tmp_path / "conf/java.env").write_text("JVMFLAGS=-Dzookeeper.sessionRequireClientSASLAuth=true\n")
@@ -104,7 +104,7 @@ def test_options_of_java_in_the_folder_of_the_configuration_count(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="needs root and setpriv")
-def test_another_user_is_told_whose_folder_it_is():
+def test_entrypoint_reports_unwritable_data_dir():
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         folder.chmod(0o755)
@@ -115,7 +115,7 @@ def test_another_user_is_told_whose_folder_it_is():
     assert done.stderr.startswith(f"entrypoint: user 1000 may not write to {folder}/data; give it to that user")
 
 
-def test_a_command_is_run_instead():
+def test_entrypoint_runs_given_command():
     done = subprocess.run([ENTRYPOINT, "echo", "here"], capture_output=True, check=True)
     assert done.stdout == b"here\n"
 
@@ -124,7 +124,7 @@ def test_a_command_is_run_instead():
     "moment_ms",
     [0, 10, 50, 300, 1200, *(pytest.param(each, marks=pytest.mark.long) for each in range(100, 2001, 50))],
 )
-def test_sigterm_ends_it_whenever_it_comes(tmp_path, moment_ms):
+def test_sigterm_stops_container_at_any_time(tmp_path, moment_ms):
     """As the first process of a namespace it would not hear signals that nobody has asked for."""
     first = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"] if may_unshare() else []
     client, quorum, election = free_ports(3)
@@ -168,7 +168,7 @@ HERE = str(Path(sys.executable).with_name("trioquorum"))
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
-def test_systemd_finds_nothing_wrong(tmp_path):
+def test_systemd_units_pass_verification(tmp_path):
     copies = [tmp_path / unit.name for unit in UNITS.iterdir()]
     assert len(copies) == 3
     for copy in copies:
@@ -178,7 +178,7 @@ def test_systemd_finds_nothing_wrong(tmp_path):
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_the_backup_unit_makes_backups(tmp_path):
+def test_backup_unit_creates_backups(tmp_path):
     data, backups = lay_out("ens-restart-snap-s1", tmp_path / "data"), tmp_path / "zookeeper-backups"
     (tmp_path / "zoo.cfg").write_text(f"dataDir={data}\nclientPort=2181\n")
     unit = (UNITS / "trioquorum-backup.service").read_text()

@@ -27,7 +27,7 @@ def owners(folder: Path) -> dict[str, int]:
     return {str(path.relative_to(folder)): path.lstat().st_uid for path in folder.rglob("*")}
 
 
-def test_what_is_made_belongs_to_the_owner_of_the_folder(folder: Path) -> None:
+def test_new_files_inherit_directory_owner(folder: Path) -> None:
     def fill() -> None:
         (folder / "version-2/log.1").touch()
         (folder / "not/there").mkdir(parents=True)
@@ -42,6 +42,6 @@ def test_what_is_made_belongs_to_the_owner_of_the_folder(folder: Path) -> None:
     assert Path("/etc/passwd").stat().st_uid == 0
 
 
-def test_a_server_of_root_in_anothers_directory_is_warned_of(folder: Path, tmp_path: Path) -> None:
+def test_running_as_root_in_foreign_directory_warns(folder: Path, tmp_path: Path) -> None:
     assert f"{folder} belongs to user {NOBODY}" in root_warnings(folder)[0]
     assert root_warnings(tmp_path) == []

@@ -42,13 +42,13 @@ def _collapses() -> bool:
     not _collapses(), reason="not applicable: Linux 6.1 with transparent huge pages on request is needed"
 )
 @pytest.mark.parametrize(("objects", "huge"), [(5_000_000, True), (1000, False)])
-def test_many_objects_come_to_lie_on_huge_pages(objects: int, huge: bool) -> None:
+def test_large_heap_uses_huge_pages(objects: int, huge: bool) -> None:
     done = subprocess.run([sys.executable, "-c", PROCESS, str(objects)], capture_output=True, text=True, check=True)
     assert (int(done.stdout) > 100 << 10) == huge
 
 
 @pytest.mark.parametrize("switch", [None, "always madvise [never]\n"])
-async def test_a_server_does_without_where_there_are_none(
+async def test_collapse_is_skipped_without_huge_page_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, switch: str | None
 ) -> None:
     monkeypatch.setattr(huge_pages, "THP_SETTING", tmp_path / "enabled")

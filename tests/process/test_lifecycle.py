@@ -66,14 +66,14 @@ from trioquorum.process.lifecycle import Exit, explain
         (KeyError(), 1, "stopped by an unexpected KeyError: KeyError"),
     ],
 )
-def test_an_error_has_its_code_and_line(error: BaseException, code: int, line: str) -> None:
+def test_error_maps_to_exit_code_and_one_line_message(error: BaseException, code: int, line: str) -> None:
     found_code, found_line = explain(error)
     assert found_code == code
     assert found_line.startswith(line)
     assert "\n" not in found_line
 
 
-def test_the_weightiest_error_of_a_group_counts() -> None:
+def test_most_severe_error_in_group_is_reported() -> None:
     disk = DiskFailed("log.1: write failed")
     broken = InvariantViolation("rule: a=1")
     inner = BaseExceptionGroup("inner", [LinkClosed("gone"), KeyboardInterrupt()])
@@ -97,7 +97,7 @@ def wait_ready(log: Path) -> None:
 
 
 @pytest.mark.realtime
-def test_a_service_goes_on(tmp_path: Path) -> None:
+def test_sighup_is_ignored_without_terminal(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with (
         log.open("w") as out,
@@ -113,7 +113,7 @@ def test_a_service_goes_on(tmp_path: Path) -> None:
 
 @pytest.mark.realtime
 @pytest.mark.skipif(shutil.which("setsid") is None, reason="setsid gives a process a terminal")
-def test_a_closed_terminal_ends_it_in_order(tmp_path: Path) -> None:
+def test_terminal_hangup_stops_server_cleanly(tmp_path: Path) -> None:
     log = tmp_path / "log"
     ours, theirs = pty.openpty()
     # These tests may themselves run without regard to hang-ups, as behind nohup.
@@ -140,7 +140,7 @@ print(*resource.getrlimit(resource.RLIMIT_NOFILE))
 
 
 @pytest.mark.realtime
-def test_a_low_limit_of_open_files_is_raised() -> None:
+def test_open_file_limit_is_raised() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     command = ["prlimit", f"--nofile=256:{hard}", sys.executable, "-c", SHOW]
     found = subprocess.run(command, capture_output=True, text=True, check=True)

@@ -47,11 +47,11 @@ def lines(level: str, *, as_json: bool = True) -> list[str]:
         ("trace", ["state_changed", "elected", "slow_flush", "session_expired", "vote_heard", "committed"]),
     ],
 )
-def test_a_level_hides_what_is_quieter(level: str, names: list[str]) -> None:
+def test_log_level_filters_events(level: str, names: list[str]) -> None:
     assert [json.loads(line)["event"] for line in lines(level)] == names
 
 
-def test_a_line_has_every_fact() -> None:
+def test_json_line_includes_all_event_fields() -> None:
     found = [json.loads(line) for line in lines("trace")]
     assert all(line.pop("timestamp").endswith("Z") for line in found)
     assert found == [
@@ -90,13 +90,13 @@ def test_a_line_has_every_fact() -> None:
     ]
 
 
-def test_text_is_for_people() -> None:
+def test_text_format() -> None:
     assert lines("info", as_json=False)[0].endswith(
         "[info     ] state_changed server=3 old=looking new=leading reason='peer 1 was elected'"
     )
 
 
-def test_what_a_client_chose_steers_no_terminal() -> None:
+def test_control_characters_are_escaped() -> None:
     name = "a\x1b[2J\x7f\x9b\u202eb\udcff"
     stream = io.StringIO()
     for as_json in (True, False):
@@ -106,7 +106,7 @@ def test_what_a_client_chose_steers_no_terminal() -> None:
     assert json.loads(stream.getvalue().splitlines()[0])["path"] == name
 
 
-def test_a_log_that_nobody_takes_stops_nobody() -> None:
+def test_broken_log_stream_does_not_raise_from_events() -> None:
     class Broken(io.StringIO):
         def write(self, text: str) -> int:
             raise BrokenPipeError(text)

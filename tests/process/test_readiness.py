@@ -14,7 +14,7 @@ from trioquorum.process import readiness
 
 
 @pytest.mark.realtime
-def test_systemd_hears_that_a_server_is_ready_and_how_it_is(tmp_path):
+def test_server_notifies_systemd_of_readiness_and_status(tmp_path):
     address = str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(address)
@@ -31,7 +31,7 @@ def test_systemd_hears_that_a_server_is_ready_and_how_it_is(tmp_path):
     assert server.returncode == 0
 
 
-async def test_a_long_start_gets_more_time_and_a_hanging_one_does_not(tmp_path, autojump_clock, monkeypatch):
+async def test_startup_timeout_is_extended_only_on_progress(tmp_path, autojump_clock, monkeypatch):
     work = iter([(0.0, 0), (4.0, 0), (4.0, 9), (4.01, 9), (8.0, 9)])
     monkeypatch.setattr(readiness, "_resource_usage", lambda: next(work))
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as listener:
@@ -55,7 +55,7 @@ async def test_a_long_start_gets_more_time_and_a_hanging_one_does_not(tmp_path, 
 
 
 @pytest.mark.realtime
-def test_a_manager_that_is_gone_disturbs_nobody(tmp_path):
+def test_missing_notify_socket_is_ignored(tmp_path):
     words = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path), "--port", "0"]
     environment = os.environ | {"NOTIFY_SOCKET": f"@trioquorum-nobody-{os.getpid()}"}
     with subprocess.Popen(words, env=environment, stderr=subprocess.PIPE, text=True) as server:

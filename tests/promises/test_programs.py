@@ -39,7 +39,7 @@ def find(dotted):
 
 
 @pytest.mark.parametrize("line", lines("names.txt"), ids=lambda line: line.partition("(")[0])
-def test_a_name_is_there_and_takes_the_same_arguments(line):
+def test_public_name_keeps_its_arguments(line):
     name, parenthesis, arguments = line.rstrip(")").partition("(")
     found = find(name)
     if parenthesis and arguments:
@@ -60,11 +60,11 @@ def options(command, path):
         yield from options(each, f"{path} {name}")
 
 
-def test_every_command_and_option_is_there():
+def test_public_commands_and_options_exist():
     assert set(lines("options.txt")) - set(options(get_command(app), "trioquorum")) == set()
 
 
 @pytest.mark.realtime
-def test_a_program_of_the_first_version_runs():
+def test_program_written_for_first_version_runs():
     done = subprocess.run([sys.executable, PROGRAM], capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "served, simulated, repeated\n"), done.stderr

@@ -44,7 +44,7 @@ def crash_at(ensemble: MemoryEnsemble, kind: type[Event], at: int, *victims: int
 
 @pytest.mark.parametrize("kind", [MembershipProposed, MembershipChanged])
 @pytest.mark.parametrize("witness", ["leader", "follower"])
-async def test_the_leader_dies_in_the_middle(kind: type[Event], witness: str, autojump_clock: MockClock) -> None:
+async def test_leader_crash_during_reconfig(kind: type[Event], witness: str, autojump_clock: MockClock) -> None:
     """Between PROPOSAL and COMMIT, and during activation: all agree in the end, on one of the two configurations.
 
     Who saw it committed goes on with it; a proposal that a quorum logged is completed by the next leader.
@@ -77,7 +77,7 @@ async def test_the_leader_dies_in_the_middle(kind: type[Event], witness: str, au
 
 
 @pytest.mark.parametrize("kind", [MembershipProposed, MembershipChanged])
-async def test_all_lose_power_in_the_middle(kind: type[Event], autojump_clock: MockClock) -> None:
+async def test_power_loss_of_all_peers_during_reconfig(kind: type[Event], autojump_clock: MockClock) -> None:
     """Whatever of both files each has: they start, agree, and nobody is left with a pending one."""
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=2, settings=SETTINGS, flush_latency_s=0.01) as ensemble:
         leader = await ensemble.wait_serving()
@@ -98,7 +98,7 @@ async def test_all_lose_power_in_the_middle(kind: type[Event], autojump_clock: M
         await assert_all_equal(ensemble)
 
 
-async def test_a_pending_file_is_completed_at_start(autojump_clock: MockClock) -> None:
+async def test_pending_config_is_committed_after_restart(autojump_clock: MockClock) -> None:
     """All stopped with a proposal that was committed nowhere: the next leader completes it (ZOOKEEPER-1324)."""
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -115,7 +115,7 @@ async def test_a_pending_file_is_completed_at_start(autojump_clock: MockClock) -
         assert len(events_of(ensemble, MembershipChanged)) >= 2
 
 
-async def test_a_proposal_that_no_log_has_is_void(autojump_clock: MockClock) -> None:
+async def test_unlogged_pending_config_is_discarded(autojump_clock: MockClock) -> None:
     """Noted in the moment of a crash, and never logged: nobody acknowledged it, so it asks for nobody's vote."""
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
@@ -128,7 +128,7 @@ async def test_a_proposal_that_no_log_has_is_void(autojump_clock: MockClock) -> 
         assert voters(ensemble, 1) == {1, 2, 3}
 
 
-async def test_a_stale_pending_file_is_removed(autojump_clock: MockClock) -> None:
+async def test_stale_pending_config_is_removed(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
         await ensemble.stop()
@@ -141,7 +141,7 @@ async def test_a_stale_pending_file_is_removed(autojump_clock: MockClock) -> Non
         assert voters(ensemble, 1) == {1, 2, 3}
 
 
-async def test_no_progress_without_a_quorum_of_the_new_one(autojump_clock: MockClock) -> None:
+async def test_no_progress_without_quorum_of_new_config(autojump_clock: MockClock) -> None:
     """The new members are gone when their configuration is proposed: the old ones alone cannot commit anything."""
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, joiners=2, settings=SETTINGS, flush_latency_s=0.05) as ensemble:
@@ -163,7 +163,7 @@ async def test_no_progress_without_a_quorum_of_the_new_one(autojump_clock: MockC
         await wait_members(ensemble, {kept, 4, 5}, kept, 4, 5)
 
 
-async def test_a_joiner_that_is_down_is_counted(autojump_clock: MockClock) -> None:
+async def test_offline_joiner_counts_toward_quorum_size(autojump_clock: MockClock) -> None:
     """Three of four remain a quorum; with one more away nothing is decided until the joiner comes."""
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=1, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -179,7 +179,7 @@ async def test_a_joiner_that_is_down_is_counted(autojump_clock: MockClock) -> No
             assert voters(ensemble, 4) == {1, 2, 3, 4}
 
 
-async def test_a_designated_leader_that_dies_is_replaced(autojump_clock: MockClock) -> None:
+async def test_crashed_designated_leader_is_replaced(autojump_clock: MockClock) -> None:
     """The next leader is told that it leads, and loses power before it does."""
     async with open_ensemble(MemoryNetwork(), peers=5, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -209,7 +209,7 @@ async def test_a_designated_leader_that_dies_is_replaced(autojump_clock: MockClo
 # Upstream's ReconfigRecoveryTest and ReconfigDuringLeaderSyncTest.
 
 
-async def test_a_pending_membership_needs_its_own_quorum(autojump_clock: MockClock) -> None:
+async def test_election_requires_quorum_of_pending_config(autojump_clock: MockClock) -> None:
     """The old members all start; two of the three new ones do not, and without them nobody leads."""
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=2, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
@@ -228,9 +228,7 @@ async def test_a_pending_membership_needs_its_own_quorum(autojump_clock: MockClo
 
 
 @pytest.mark.parametrize("stays", [True, False])
-async def test_a_peer_with_a_pending_membership_joins_where_it_is_in_force(
-    stays: bool, autojump_clock: MockClock
-) -> None:
+async def test_peer_with_pending_config_rejoins_after_commit(stays: bool, autojump_clock: MockClock) -> None:
     """It loses power right after it noted what the others then commit without it."""
     async with open_ensemble(MemoryNetwork(), peers=5, settings=SETTINGS, flush_latency_s=0.01) as ensemble:
         leader = await ensemble.wait_serving()
@@ -250,7 +248,7 @@ async def test_a_peer_with_a_pending_membership_joins_where_it_is_in_force(
         await assert_all_equal(ensemble)
 
 
-async def test_observers_become_voters_by_an_election(autojump_clock: MockClock) -> None:
+async def test_pending_config_promotes_observers_at_election(autojump_clock: MockClock) -> None:
     """All start with a proposal in which they vote: it is completed with them, and they take part."""
     async with open_ensemble(MemoryNetwork(), peers=2, observers=2, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
@@ -267,9 +265,7 @@ async def test_observers_become_voters_by_an_election(autojump_clock: MockClock)
 
 
 @pytest.mark.parametrize("stage", [LearnerSyncing, SyncReceived, LearnerSynced])
-async def test_a_reconfiguration_while_a_learner_is_brought_up_to_date(
-    stage: type[Event], autojump_clock: MockClock
-) -> None:
+async def test_reconfig_during_learner_sync(stage: type[Event], autojump_clock: MockClock) -> None:
     """A member that comes back, and takes over its history while another one leaves and a third one joins."""
     network = MemoryNetwork()
     async with open_ensemble(network, peers=5, joiners=1, settings=SETTINGS, flush_latency_s=0.02) as ensemble:
@@ -308,7 +304,7 @@ async def test_a_reconfiguration_while_a_learner_is_brought_up_to_date(
         await assert_all_equal(ensemble)
 
 
-async def test_a_learner_is_not_told_that_a_proposal_is_committed(autojump_clock: MockClock) -> None:
+async def test_syncing_learner_keeps_uncommitted_config_pending(autojump_clock: MockClock) -> None:
     """It takes over its history while a reconfiguration waits for its quorum, which then never comes."""
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, observers=1, joiners=2, settings=SETTINGS) as ensemble:
@@ -327,7 +323,7 @@ async def test_a_learner_is_not_told_that_a_proposal_is_committed(autojump_clock
             assert voters(ensemble, 4) == {1, 2, 3}
 
 
-async def test_the_leader_names_a_learner_that_nobody_lists(autojump_clock: MockClock) -> None:
+async def test_conf_reports_unlisted_learner(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=1, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
 

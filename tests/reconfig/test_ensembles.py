@@ -19,7 +19,7 @@ from trioquorum_transports.memory import MemoryListener, MemoryNetwork, MemoryTr
 # Memberships that change while whole ensembles serve (upstream's ReconfigTest, StandaloneDisabledTest).
 
 
-async def test_one_peer_grows_to_five_and_shrinks_back(autojump_clock: MockClock) -> None:
+async def test_grow_from_one_to_five_and_back(autojump_clock: MockClock) -> None:
     """No leader changes on the way up; every peer shows the same configuration, and so do the disks."""
     async with open_ensemble(MemoryNetwork(), peers=1, joiners=4, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
@@ -52,7 +52,7 @@ async def test_one_peer_grows_to_five_and_shrinks_back(autojump_clock: MockClock
         assert len(ensemble.safety.leaders) == 1
 
 
-async def test_a_new_voter_is_needed_at_once(autojump_clock: MockClock) -> None:
+async def test_new_voter_immediately_raises_quorum_size(autojump_clock: MockClock) -> None:
     """Two of three were a quorum; of four, two are none."""
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=1, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -69,7 +69,7 @@ async def test_a_new_voter_is_needed_at_once(autojump_clock: MockClock) -> None:
             await client.create("/a")
 
 
-async def test_the_leader_is_removed_and_hands_over(autojump_clock: MockClock) -> None:
+async def test_removed_leader_hands_over(autojump_clock: MockClock) -> None:
     """The next leader is designated, so nobody votes; the old one goes on without a vote, and nothing is lost."""
     writers = Writers("/w")
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
@@ -97,7 +97,7 @@ async def test_the_leader_is_removed_and_hands_over(autojump_clock: MockClock) -
 
 
 @pytest.mark.parametrize("peer", ["leader", "follower"])
-async def test_roles_are_swapped(peer: str, autojump_clock: MockClock) -> None:
+async def test_demote_voter_to_observer_and_back(peer: str, autojump_clock: MockClock) -> None:
     """A voter becomes an observer and comes back, with the same data."""
     async with open_ensemble(MemoryNetwork(), peers=4, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -123,7 +123,7 @@ async def test_roles_are_swapped(peer: str, autojump_clock: MockClock) -> None:
         assert {"/a", "/b", "/c"} <= set(tree.nodes)
 
 
-async def test_an_observer_joins_and_leaves(autojump_clock: MockClock) -> None:
+async def test_add_and_remove_observer(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=1, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
         async with operator(ensemble) as client:
@@ -140,7 +140,7 @@ async def test_an_observer_joins_and_leaves(autojump_clock: MockClock) -> None:
         await assert_all_equal(ensemble)
 
 
-async def test_all_members_are_exchanged_at_once(autojump_clock: MockClock) -> None:
+async def test_non_incremental_reconfig_replaces_members(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=2, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
         await ensemble.start(4, 5)
@@ -155,7 +155,7 @@ async def test_all_members_are_exchanged_at_once(autojump_clock: MockClock) -> N
         await assert_all_equal(ensemble)
 
 
-async def test_groups_come_and_go(autojump_clock: MockClock) -> None:
+async def test_add_and_remove_groups(autojump_clock: MockClock) -> None:
     """The quorum system changes as a whole; members one by one only without groups."""
     grouped = [*(server_line(peer) for peer in range(1, 6)), "group.1=1:2", "group.2=3:4:5"]
     async with open_ensemble(MemoryNetwork(), peers=5, settings=SETTINGS) as ensemble:
@@ -170,7 +170,7 @@ async def test_groups_come_and_go(autojump_clock: MockClock) -> None:
             assert "group" not in text
 
 
-async def test_requests_that_are_refused(autojump_clock: MockClock) -> None:
+async def test_invalid_reconfig_requests_are_rejected(autojump_clock: MockClock) -> None:
     """In this order, and each changes nothing."""
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
@@ -193,7 +193,7 @@ async def test_requests_that_are_refused(autojump_clock: MockClock) -> None:
             assert await refused(client, [server_line(5)], from_config=1 << 32) is Code.BADVERSION
 
 
-async def test_a_reconfiguration_where_it_is_disabled(autojump_clock: MockClock) -> None:
+async def test_reconfig_is_rejected_when_disabled(autojump_clock: MockClock) -> None:
     settings = Settings(super_digest=digest_id(PASSWORD))
     async with open_ensemble(MemoryNetwork(), peers=3, settings=settings) as ensemble:
         await ensemble.wait_serving()
@@ -206,7 +206,7 @@ async def test_a_reconfiguration_where_it_is_disabled(autojump_clock: MockClock)
 
 @pytest.mark.parametrize("port", ["quorum", "election", "client"])
 @pytest.mark.parametrize("which", ["leader", "follower"])
-async def test_a_port_changes(port: str, which: str, autojump_clock: MockClock) -> None:
+async def test_reconfig_changes_port(port: str, which: str, autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -230,7 +230,7 @@ async def test_a_port_changes(port: str, which: str, autojump_clock: MockClock) 
         await assert_all_equal(ensemble)
 
 
-async def test_a_blocked_port_is_tried_until_it_is_free(autojump_clock: MockClock) -> None:
+async def test_new_port_in_use_is_retried(autojump_clock: MockClock) -> None:
     """A follower is to listen for votes where somebody else does: it stays in the ensemble, by the links it has."""
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
@@ -250,7 +250,7 @@ async def test_a_blocked_port_is_tried_until_it_is_free(autojump_clock: MockCloc
             assert len(events_of(ensemble, PortBlocked)) == blocked
 
 
-async def test_a_leader_whose_new_port_is_blocked_lets_others_lead(autojump_clock: MockClock) -> None:
+async def test_leader_steps_down_if_new_port_is_in_use(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -268,7 +268,7 @@ async def test_a_leader_whose_new_port_is_blocked_lets_others_lead(autojump_cloc
             await client.create("/a")
 
 
-async def test_a_peer_that_was_away_learns_the_configuration(autojump_clock: MockClock) -> None:
+async def test_offline_peer_learns_new_config_on_rejoin(autojump_clock: MockClock) -> None:
     """It knows only peers that are gone now and one that is still there; its own file still lists the old ones."""
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=2, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -292,7 +292,7 @@ async def test_a_peer_that_was_away_learns_the_configuration(autojump_clock: Moc
         await assert_all_equal(ensemble)
 
 
-async def test_the_configuration_outlives_a_restart_of_all(autojump_clock: MockClock) -> None:
+async def test_config_survives_full_restart(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=1, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
         await ensemble.start(4)
@@ -312,7 +312,7 @@ async def test_the_configuration_outlives_a_restart_of_all(autojump_clock: MockC
         assert next(it.event.new for it in events_of(ensemble, StateChanged, 2)) == "looking"
 
 
-async def test_a_watch_on_the_configuration_fires_once(autojump_clock: MockClock) -> None:
+async def test_config_watch_fires_once(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
         follower = next(peer for peer in (1, 2, 3) if peer != leader)
@@ -324,7 +324,7 @@ async def test_a_watch_on_the_configuration_fires_once(autojump_clock: MockClock
             assert told == ["/zookeeper/config"]
 
 
-async def test_two_at_once_are_one_after_the_other(autojump_clock: MockClock) -> None:
+async def test_concurrent_reconfig_fails_with_reconfig_in_progress(autojump_clock: MockClock) -> None:
     """The second finds the first under way; nothing of it happens."""
     async with open_ensemble(MemoryNetwork(), peers=5, settings=SETTINGS, flush_latency_s=0.1) as ensemble:
         leader = await ensemble.wait_serving()
@@ -345,7 +345,7 @@ async def test_two_at_once_are_one_after_the_other(autojump_clock: MockClock) ->
             assert f"server.{second}=" in text
 
 
-async def test_nobody_is_answered_before_it_is_committed(autojump_clock: MockClock) -> None:
+async def test_uncommitted_reconfig_is_not_acknowledged(autojump_clock: MockClock) -> None:
     """A reconfiguration that its quorums do not acknowledge is lost with its client's patience, not half done."""
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
@@ -362,7 +362,7 @@ async def test_nobody_is_answered_before_it_is_committed(autojump_clock: MockClo
         assert stored(ensemble, leader) == ({1, 2, 3}, None)
 
 
-async def test_an_observer_hears_of_it_through_a_follower(autojump_clock: MockClock) -> None:
+async def test_observer_learns_reconfig_through_observer_master(autojump_clock: MockClock) -> None:
     """It is fed by an observer master, who tells it what is committed and who leads."""
     async with open_ensemble(
         MemoryNetwork(), peers=3, observers=1, observer_masters=(1, 2, 3), joiners=1, settings=SETTINGS
@@ -380,7 +380,7 @@ async def test_an_observer_hears_of_it_through_a_follower(autojump_clock: MockCl
         await assert_all_equal(ensemble)
 
 
-async def test_who_was_away_while_all_others_moved_is_found(autojump_clock: MockClock) -> None:
+async def test_offline_peer_rejoins_after_all_others_moved(autojump_clock: MockClock) -> None:
     """It knows nobody's address; the leader knows its own."""
     async with open_ensemble(MemoryNetwork(), settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
@@ -434,7 +434,7 @@ def write_own_lines(ensemble: MemoryEnsemble) -> None:
 
 
 @pytest.mark.parametrize("settings", [SETTINGS, Settings()], ids=["reconfigured", "fixed"])
-async def test_everybody_leads_in_turn(settings: Settings, autojump_clock: MockClock) -> None:
+async def test_leader_rotation_with_wildcard_own_addresses(settings: Settings, autojump_clock: MockClock) -> None:
     async with open_ensemble(Machines(), peers=3, settings=settings, start=False) as ensemble:
         write_own_lines(ensemble)
         await ensemble.start()
@@ -452,7 +452,7 @@ async def test_everybody_leads_in_turn(settings: Settings, autojump_clock: MockC
         assert len(led) > 1
 
 
-async def test_a_member_that_moves_is_found(autojump_clock: MockClock) -> None:
+async def test_moved_member_with_wildcard_address_is_reachable(autojump_clock: MockClock) -> None:
     """It listens where the ensemble decided, and on every address as its operator wrote."""
     async with open_ensemble(Machines(), peers=3, settings=SETTINGS, start=False) as ensemble:
         write_own_lines(ensemble)

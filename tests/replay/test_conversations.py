@@ -21,7 +21,7 @@ SCENARIOS: Final = sorted((Path(__file__).parent / "recorded").glob("*.jsonl.gz"
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda path: path.name.partition(".")[0])
-def test_the_answers_are_the_recorded_ones(scenario: Path, tmp_path: Path) -> None:
+def test_responses_match_zookeeper_recording(scenario: Path, tmp_path: Path) -> None:
     events = load(scenario)
     settings = next(events)
     port = free_ports(1)[0]

@@ -110,7 +110,7 @@ def running(settings: dict[str, Any], folder: Path) -> Iterator[Servers]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_the_answers_are_the_recorded_ones(scenario: str, tmp_path: Path) -> None:
+def test_responses_match_zookeeper_recording(scenario: str, tmp_path: Path) -> None:
     events = load(RECORDED / f"{scenario}.jsonl.gz")
     with running(next(events), tmp_path) as servers:
         ports = {str(recorded).encode(): str(ours).encode() for recorded, ours in servers.ports.items()}

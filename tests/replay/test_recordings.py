@@ -30,7 +30,7 @@ def test_every_recording_is_replayed(folder: Path) -> None:
     assert unused(folder, "".join(file.read_text() for file in sorted(package.glob("*.py")))) == []
 
 
-def test_a_recording_that_nothing_names_is_found(tmp_path: Path) -> None:
+def test_unused_recording_is_detected(tmp_path: Path) -> None:
     for name in ("client-create.txt", "leader-03-stat.txt", "leader-04-cons.txt", "all.jsonl.gz"):
         (tmp_path / name).touch()
     source = 'names = ("create", "leader", "stat"); files = folder.glob("*.jsonl.gz")'

@@ -66,7 +66,7 @@ def test_script(path: Path, rewrite: bool) -> None:
     run(0, main)
 
 
-def test_every_trap_has_a_story() -> None:
+def test_every_known_pitfall_has_a_test() -> None:
     told = {int(path.name.partition("-")[0]) for path in scripts("traps")}
     assert told | ELSEWHERE.keys() == set(range(1, 36))
     assert told.isdisjoint(ELSEWHERE)

@@ -30,7 +30,7 @@ def config(folder: Path, *names: str, host: str = "127.0.0.1", **more: Any) -> S
     )
 
 
-async def test_a_certificate_that_runs_out_is_told_before_and_after(tmp_path: Path) -> None:
+async def test_expiring_and_expired_certificates_are_reported(tmp_path: Path) -> None:
     server = config(tmp_path, "127.0.0.1")
     ends = own_certificate(server.peer_tls).ends  # type: ignore[arg-type]
     assert await inspect_certificates(server, ends - 15 * DAY_S) == []
@@ -45,7 +45,7 @@ async def test_a_certificate_that_runs_out_is_told_before_and_after(tmp_path: Pa
     assert "is not valid yet" in early.text
 
 
-async def test_the_certificate_for_websocket_links_is_looked_at_too(tmp_path: Path) -> None:
+async def test_websocket_certificate_is_checked(tmp_path: Path) -> None:
     alone = ServerConfig(my_id=0, peers=(), client_addresses=(), data_dir=tmp_path, data_log_dir=tmp_path)
     file = Authority(tmp_path).issue("link.pem")
     [late] = await inspect_certificates(alone, 1e11, file)
@@ -62,7 +62,7 @@ async def test_the_certificate_for_websocket_links_is_looked_at_too(tmp_path: Pa
         (["10.9.8.7"], "zk1.nowhere.invalid", False),
     ],
 )
-async def test_a_certificate_for_another_host_is_told(
+async def test_certificate_hostname_mismatch_is_reported(
     tmp_path: Path, names: list[str], host: str, refused: bool
 ) -> None:
     server = config(tmp_path, *names, host=host)
@@ -73,7 +73,7 @@ async def test_a_certificate_for_another_host_is_told(
     assert await inspect_certificates(lenient, now) == []
 
 
-def test_files_that_would_end_the_start_are_told(tmp_path: Path) -> None:
+def test_unusable_credential_files_are_reported(tmp_path: Path) -> None:
     server = config(tmp_path, "127.0.0.1")
     assert list(unusable_files(server)) == []
     (tmp_path / "ca.pem").unlink()

@@ -40,7 +40,7 @@ async def answer(client: AsyncRaw) -> tuple[int, int]:
     return struct.unpack_from(">i", payload, 12)[0], len(payload)
 
 
-async def test_multis_and_multi_reads_follow_the_longest_request() -> None:
+async def test_multi_and_multi_read_limits_scale_with_frame_limit() -> None:
     async with running(client_frame_bytes_max=12 * MIB) as server:
         client = await server.client()
         await client.send(multi_of_creates(1, 9, MIB))
@@ -56,7 +56,7 @@ async def test_multis_and_multi_reads_follow_the_longest_request() -> None:
         assert (await answer(client))[0] == 0
 
 
-async def test_a_large_value_is_read_whole_however_it_arrives() -> None:
+async def test_value_larger_than_outbox_limit_is_delivered() -> None:
     """It is neither copied together with other replies nor cut for its size."""
     async with running(
         client_frame_bytes_max=70 * MIB, client_outbox_bytes_max=MIB, client_outbox_bytes_cut=4 * MIB
@@ -83,7 +83,7 @@ READS = 400
 LIMITS = {"client_outbox_bytes_max": 4 * SIZE, "client_outbox_bytes_cut": 20 * SIZE}
 
 
-async def test_a_client_that_reads_later_gets_all_of_them() -> None:
+async def test_slow_reader_gets_all_reads_queued_after_write() -> None:
     async with running(**LIMITS) as server:
         client, other = await server.client(), await server.client()
         await client.send(create(1, "/a", bytes(SIZE)))

@@ -69,7 +69,7 @@ async def answers(role: str) -> list[str]:
 
 
 @pytest.mark.parametrize("role", ["standalone", "leader", "follower"])
-async def test_answers_have_the_form_of_zookeepers(role: str) -> None:
+async def test_response_format_matches_zookeeper(role: str) -> None:
     for index, answer in enumerate(await answers(role)):
         word = WORDS[index]
         expected = answer_file(RECORDED, role, index).read_text()
@@ -84,7 +84,7 @@ async def test_answers_have_the_form_of_zookeepers(role: str) -> None:
             assert (word, found) == (word, expected)
 
 
-def test_the_scene_asks_every_word() -> None:
+def test_scenario_covers_every_word() -> None:
     assert set(WORDS) == FOUR_LETTER_WORDS
 
 
@@ -92,7 +92,7 @@ def numbers(answer: str) -> dict[str, str]:
     return dict(line.removeprefix("zk_").split("\t") for line in answer.splitlines())
 
 
-async def test_numbers_are_what_happened() -> None:
+async def test_counters_reflect_traffic_and_reset() -> None:
     async with running() as server:
         client = await server.client()
         await client.send(create(1, "/a", b"12345") + get_data(2, "/a") + get_data(3, "/a"))
@@ -120,7 +120,7 @@ async def test_numbers_are_what_happened() -> None:
         assert "recved=0,sent=0,sid=" in await server.word("cons")
 
 
-async def test_a_leader_and_its_followers_tell_what_they_are() -> None:
+async def test_mntr_reports_role_specific_metrics() -> None:
     async with quorum() as around:
         leader = numbers(await around.peers[around.leader].word("mntr"))
         follower = numbers(await around.peers[around.followers[0]].word("mntr"))
@@ -134,7 +134,7 @@ async def test_a_leader_and_its_followers_tell_what_they_are() -> None:
     assert "leader_uptime" not in follower
 
 
-async def test_digests_are_told_every_128_transactions() -> None:
+async def test_hash_lists_digest_every_128_transactions() -> None:
     async with running() as server:
         client = await server.client()
         await client.send(b"".join(create(xid, f"/n{xid}") for xid in range(1, 300)))
@@ -158,7 +158,7 @@ async def test_digests_are_told_every_128_transactions() -> None:
         ([b"nope"], ""),
     ],
 )
-async def test_what_the_first_four_bytes_are(pieces: list[bytes], answer: str) -> None:
+async def test_word_detection_from_first_four_bytes(pieces: list[bytes], answer: str) -> None:
     async with running() as server:
         client = await server.stranger()
         for piece in pieces:
@@ -182,7 +182,7 @@ async def watch(server: Server, count: int) -> AsyncRaw:
     return client
 
 
-async def test_who_pauses_gets_all_of_a_long_answer() -> None:
+async def test_slow_reader_receives_complete_long_response() -> None:
     async with running() as server:
         await watch(server, 20_000)
         slow = await server.stranger(receive_buffer=4096)
@@ -193,7 +193,7 @@ async def test_who_pauses_gets_all_of_a_long_answer() -> None:
         assert answer.endswith(b"\n\n")
 
 
-async def test_who_pauses_gets_large_replies_in_front_of_the_last_one() -> None:
+async def test_slow_reader_receives_all_replies_before_close() -> None:
     async with running() as server:
         client = await server.client()
         await client.send(create(1, "/large", b"x" * 900_000))
@@ -203,7 +203,7 @@ async def test_who_pauses_gets_large_replies_in_front_of_the_last_one() -> None:
         assert [xid for xid, _ in await client.replies()] == [*range(2, 9), 1]
 
 
-async def test_who_stops_reading_is_cut_and_the_log_says_so() -> None:
+async def test_stalled_reader_is_disconnected_and_logged() -> None:
     async with running(client_stuck_ms=500) as server:
         await watch(server, 20_000)
         stuck = await server.stranger(receive_buffer=4096)
@@ -214,7 +214,7 @@ async def test_who_stops_reading_is_cut_and_the_log_says_so() -> None:
         assert "stopped reading its final replies" in server.reasons()[-1]
 
 
-async def test_an_answer_that_takes_long_to_make_is_not_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slowly_generated_response_is_not_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     def slow(*_: object) -> Iterator[str]:
         yield "the beginning\n"
         ends = trio.current_time() + 3.5  # three looks at who takes its last replies
@@ -227,7 +227,7 @@ async def test_an_answer_that_takes_long_to_make_is_not_cut(monkeypatch: pytest.
         assert await server.word("dirs") == "the beginning\nthe end\n"
 
 
-async def test_a_word_that_fails_costs_its_answer_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failing_word_does_not_affect_server(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> Iterator[str]:
         yield "the beginning\n"
         raise ValueError("no such thing")
@@ -240,7 +240,7 @@ async def test_a_word_that_fails_costs_its_answer_alone(monkeypatch: pytest.Monk
         assert [(event.word, event.reason) for event in failed] == [("dirs", "ValueError: no such thing")]
 
 
-async def test_what_cannot_be_told_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unavailable_environment_values_are_omitted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A folder that was removed under the server, and a user without a name or HOME."""
     async with running() as server:
         gone = tmp_path / "gone"
@@ -260,7 +260,7 @@ def _nobody() -> str:
     raise KeyError("getpwuid(): uid not found: 12345")
 
 
-async def test_names_are_no_orders_to_a_terminal() -> None:
+async def test_control_characters_in_paths_are_escaped() -> None:
     name = "/a\nb\x1b[31m\x9b2J\u202ec"
     async with running() as server:
         client = await server.client()
@@ -270,7 +270,7 @@ async def test_names_are_no_orders_to_a_terminal() -> None:
             assert "/a\\nb\\x1b[31m\\x9b2J\\u202ec\n" in await server.word(word)
 
 
-async def test_counts_of_watches_are_told_without_a_walk() -> None:
+async def test_wchs_reports_watch_counts() -> None:
     async with running() as server:
         client = await watch(server, 1000)
         other = await server.client()

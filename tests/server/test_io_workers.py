@@ -52,7 +52,7 @@ async def served_by_workers(count: int, **settings: object) -> AsyncIterator[Ser
         yield server
 
 
-def test_records_come_out_as_they_went_in_however_the_stream_is_cut() -> None:
+def test_record_splitter_handles_any_split() -> None:
     records = [(1, DATA, 3, b"abc"), (2**40, TAKEN, 70_000, b""), (1, DATA, 0, b""), (3, LOST, 0, b"")]
     stream = b"".join(HEADER.pack(number, kind, size) + data for number, kind, size, data in records)
     for at in range(len(stream)):
@@ -60,7 +60,7 @@ def test_records_come_out_as_they_went_in_however_the_stream_is_cut() -> None:
         assert splitter.feed(stream[:at]) + splitter.feed(stream[at:]) == records
 
 
-async def test_requests_are_answered_in_their_order() -> None:
+async def test_requests_are_answered_in_order() -> None:
     async with served_by_workers(2) as server:
         first, second = await server.client(), await server.client()
         await first.send(
@@ -75,7 +75,7 @@ async def test_requests_are_answered_in_their_order() -> None:
         assert await second.reply() == (1, 0)
 
 
-async def test_an_event_comes_before_the_answer_that_shows_the_change() -> None:
+async def test_watch_event_precedes_reply_showing_change() -> None:
     async with served_by_workers(2) as server:
         watching, changing = await server.client(), await server.client()
         await changing.send(create(1, "/a", b"1"))
@@ -97,7 +97,7 @@ async def with_large_node(server: Server) -> AsyncRaw:
     return client
 
 
-async def test_much_goes_both_ways_and_a_slow_reader_holds_up_nobody() -> None:
+async def test_slow_reader_does_not_block_other_clients() -> None:
     async with served_by_workers(1, limits=Limits(client_outbox_bytes_max=1 << 20)) as server:
         slow = await with_large_node(server)
         await slow.send(b"".join(get_data(xid, "/large") for xid in range(30)))
@@ -111,7 +111,7 @@ async def test_much_goes_both_ways_and_a_slow_reader_holds_up_nobody() -> None:
         await slow.assert_alive()
 
 
-async def test_words_count_limit_and_tell_of_these_clients_too() -> None:
+async def test_words_and_limits_include_worker_connections() -> None:
     async with served_by_workers(1, limits=Limits(connections_per_ip_max=3)) as server:
         clients = [await server.client(), await server.client()]
         assert await server.word("ruok") == "imok"
@@ -127,7 +127,7 @@ async def test_words_count_limit_and_tell_of_these_clients_too() -> None:
                 await trio.sleep(0.01)
 
 
-async def test_a_word_is_answered_to_who_has_nothing_more_to_say() -> None:
+async def test_word_is_answered_after_half_close() -> None:
     async with served_by_workers(1) as server:
         asking = await server.stranger()
         await asking.send(b"ruok")
@@ -135,7 +135,7 @@ async def test_a_word_is_answered_to_who_has_nothing_more_to_say() -> None:
         assert await asking.rest() == b"imok"
 
 
-async def test_who_takes_no_last_replies_is_cut_as_soon_as_configured() -> None:
+async def test_stalled_closing_client_is_disconnected_after_timeout() -> None:
     limits = Limits(client_stuck_ms=300, client_outbox_bytes_max=1 << 26, client_outbox_bytes_cut=1 << 27)
     async with served_by_workers(1, limits=limits) as server:
         slow = await with_large_node(server)
@@ -148,7 +148,7 @@ async def test_who_takes_no_last_replies_is_cut_as_soon_as_configured() -> None:
                 await trio.sleep(0.05)
 
 
-async def test_a_killed_front_costs_its_connections_and_no_session() -> None:
+async def test_killed_worker_drops_connections_but_keeps_sessions() -> None:
     async with served_by_workers(1) as server:
         client = await server.client()
         await client.send(request(1, 1, _ephemeral("/mine")))
@@ -168,7 +168,7 @@ async def test_a_killed_front_costs_its_connections_and_no_session() -> None:
         await (await server.client()).assert_alive()
 
 
-async def test_a_killed_front_takes_along_who_left_replies_unread() -> None:
+async def test_killed_worker_closes_backpressured_connection() -> None:
     """Requests that had come and were kept back are lost with the connection."""
     async with served_by_workers(1, limits=Limits(client_outbox_bytes_max=1 << 16)) as server:
         slow = await with_large_node(server)
@@ -183,7 +183,7 @@ async def test_a_killed_front_takes_along_who_left_replies_unread() -> None:
                 await trio.sleep(0.01)
 
 
-async def test_fronts_stay_when_their_peer_gets_another_role() -> None:
+async def test_workers_survive_role_change() -> None:
     async with quorum(client_processes=1) as around:
         leader, home = around.leader, around.peers[around.followers[0]]
         client = await home.client()
@@ -206,7 +206,7 @@ async def test_fronts_stay_when_their_peer_gets_another_role() -> None:
         assert len(before & set(io_workers(os.getpid()))) == 2
 
 
-async def test_a_silent_session_expires_and_one_that_pings_does_not() -> None:
+async def test_only_silent_session_expires() -> None:
     async with served_by_workers(1, tick_time_ms=100) as server:
         silent, pinging = await server.stranger(), await server.client()
         await silent.handshake(connect_frame(200))
@@ -246,7 +246,7 @@ def process_with_fronts(folder: Path, count: int, *before: str) -> Iterator[tupl
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-def test_fronts_end_with_their_peer(tmp_path: Path, number: signal.Signals) -> None:
+def test_workers_exit_with_peer(tmp_path: Path, number: signal.Signals) -> None:
     with process_with_fronts(tmp_path, 2) as (peer, port):
         beside = io_workers(peer.pid)
         with Raw(port) as client:
@@ -256,7 +256,7 @@ def test_fronts_end_with_their_peer(tmp_path: Path, number: signal.Signals) -> N
         wait_until("they are gone", lambda: not any(map(_runs, beside)))
 
 
-def test_a_peer_serves_whom_its_fronts_have_no_files_for(tmp_path: Path) -> None:
+def test_peer_serves_clients_when_workers_run_out_of_descriptors(tmp_path: Path) -> None:
     files_max = 128
     with (
         process_with_fronts(tmp_path, 1, "sh", "-c", f'ulimit -n {files_max}; exec "$@"', "sh") as (_, port),

@@ -36,7 +36,7 @@ def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, obj
 
 
 @pytest.mark.parametrize("kind", ["jks", "p12"])
-def test_both_ends_of_a_connection_take_a_key_store(kind: str) -> None:
+def test_key_store_works_for_client_and_server(kind: str) -> None:
     tls = settings(kind)
     seen = shake_hands(server_context(tls), client_context(tls))
     assert seen is not None
@@ -53,7 +53,7 @@ def test_jks_certificate_with_a_negative_serial_number_loads_without_a_warning(t
     assert server_context(changed).cert_store_stats()["x509"]
 
 
-def test_certificates_of_a_jks_need_no_password() -> None:
+def test_jks_trust_store_needs_no_password() -> None:
     assert server_context(settings("jks", trust_password="")).cert_store_stats()["x509"]
 
 
@@ -69,20 +69,20 @@ def test_certificates_of_a_jks_need_no_password() -> None:
         ({"trust_file": str(STORES / "trust.p12"), "trust_password": "other"}, "trust.p12: cannot be used: "),
     ],
 )
-def test_what_cannot_be_used_is_said(changes: dict[str, str], message: str) -> None:
+def test_unusable_key_store_is_reported(changes: dict[str, str], message: str) -> None:
     with pytest.raises(ConfigError) as refused:
         server_context(settings("jks", **changes))
     assert str(refused.value).startswith(f"{STORES}/{message}")
 
 
-def test_without_the_library_its_name_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_keystores_extra_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cryptography", None)
     with pytest.raises(ConfigError, match=r"pip install 'trioquorum\[keystores\]'"):
         server_context(settings("p12"))
 
 
 @pytest.mark.parametrize("size", [5, 12, 40, 300])
-def test_a_store_that_was_cut_off_is_damaged(tmp_path: Path, size: int) -> None:
+def test_truncated_key_store_is_rejected(tmp_path: Path, size: int) -> None:
     cut = tmp_path / "cut.jks"
     cut.write_bytes((STORES / "key.jks").read_bytes()[:size])
     with pytest.raises(ConfigError, match=r"cut.jks: (cannot be used|contains no private key)"):
@@ -96,13 +96,13 @@ def authorities(store: Path, kind: str) -> set[str]:
 
 
 @pytest.mark.parametrize("kind", ["jks", "p12"])
-def test_what_is_above_the_own_key_is_trusted_only_where_it_has_an_entry(kind: str) -> None:
+def test_own_chain_is_trusted_only_with_explicit_entry(kind: str) -> None:
     """As Java does it: a certificate from a public authority lets nobody else in."""
     assert authorities(STORES / f"both.{kind}", kind) == {"Clients"}
     assert authorities(STORES / f"both-again.{kind}", kind) == {"Clients", "Public"}
 
 
-def test_a_read_only_file_system_will_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_store_loads_without_temp_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     def nowhere(**_: object) -> None:
         raise FileNotFoundError("No usable temporary directory found")
 

@@ -68,7 +68,7 @@ def rsa(tmp_path_factory):
 
 
 @pytest.mark.parametrize("suites", [each for count in (1, 2, 3) for each in itertools.combinations(SUITES, count)])
-async def test_any_list_with_a_usable_suite_works_and_no_other_suite_is_used(rsa, suites):
+async def test_only_listed_cipher_suites_are_negotiated(rsa, suites):
     tls = msgspec.structs.replace(rsa, cipher_suites=suites)
     unusable = {name for name in suites if SUITES[name] is None}
     unusable |= {"TLS_AES_128_GCM_SHA256"} & set(suites) if "TLS_AES_256_GCM_SHA384" not in suites else set()
@@ -138,7 +138,7 @@ def issue(name, issuer=None, *, key_ids):
 @pytest.mark.parametrize("names", [("CN=ca", "CN=ca"), ("CN=ca", "CN=ca2")])
 @pytest.mark.parametrize("ca_ids", [False, True])
 @pytest.mark.parametrize("leaf_ids", [False, True])
-async def test_rotated_ca_works_or_the_start_says_why_not(tmp_path, names, ca_ids, leaf_ids):
+async def test_ca_rotation_works_or_warns_at_startup(tmp_path, names, ca_ids, leaf_ids):
     ends, trust = [], tmp_path / "trust.pem"
     for number, name in enumerate(names):
         ca_key, ca = issue(name, key_ids=ca_ids)

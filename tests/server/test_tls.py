@@ -130,7 +130,7 @@ class TlsServer:
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_the_subject_is_who_a_client_is(ca: Authority, version: ssl.TLSVersion) -> None:
+async def test_certificate_subject_is_x509_identity(ca: Authority, version: ssl.TLSVersion) -> None:
     certificate = ca.issue("bob.pem", "127.0.0.1", common_name='bob, the "first"')
     context = ca.client(certificate)
     context.maximum_version = version
@@ -152,14 +152,14 @@ async def test_the_subject_is_who_a_client_is(ca: Authority, version: ssl.TLSVer
         assert bad[0] == INVALIDACL
 
 
-async def test_a_subject_may_be_the_super_user(ca: Authority) -> None:
+async def test_x509_super_user(ca: Authority) -> None:
     certificate = ca.issue("chief.pem", common_name="chief")
     async with serving(settings(ca), AuthSettings(x509_super_user=subject(certificate))) as server:
         assert ("super", "") in await who(await server.client(ca.client(certificate)))
         assert ("super", "") not in await who(await server.client(ca.client(ca.issue("other.pem"))))
 
 
-async def test_certificates_are_needed(ca: Authority, tmp_path: Path) -> None:
+async def test_client_auth_need_requires_trusted_certificate(ca: Authority, tmp_path: Path) -> None:
     stranger = Authority(tmp_path, "stranger")
     async with serving(settings(ca)) as server:
         assert "it presented no certificate, but one is required" in await server.is_refused(ca.client())
@@ -168,7 +168,7 @@ async def test_certificates_are_needed(ca: Authority, tmp_path: Path) -> None:
         await (await server.client(ca.client(ca.issue("bob.pem")))).assert_alive()
 
 
-async def test_clients_that_fail_are_counted_as_zookeeper_does(ca: Authority) -> None:
+async def test_failed_handshake_increments_auth_failed_count(ca: Authority) -> None:
     async with serving(settings(ca), schemes=("tcp", "tls")) as server:
         await server.is_refused(ca.client())
         words = await server.silent("tcp")
@@ -177,7 +177,7 @@ async def test_clients_that_fail_are_counted_as_zookeeper_does(ca: Authority) ->
         assert b"zk_auth_failed_count\t1\n" in told
 
 
-async def test_certificates_are_wanted(ca: Authority, tmp_path: Path) -> None:
+async def test_client_auth_want_accepts_missing_but_not_untrusted_certificate(ca: Authority, tmp_path: Path) -> None:
     """Without one a client is let in, with one that nobody vouches for it is not."""
     stranger = Authority(tmp_path, "stranger")
     auth = AuthSettings(required_schemes=frozenset(("x509", "digest")))
@@ -190,7 +190,7 @@ async def test_certificates_are_wanted(ca: Authority, tmp_path: Path) -> None:
         assert answer[0] == PROVE_FIRST
 
 
-async def test_certificates_are_not_asked_for(ca: Authority) -> None:
+async def test_client_auth_none_ignores_certificate(ca: Authority) -> None:
     async with serving(TlsSettings(key_file=str(ca.issue("server.pem")), client_auth="none")) as server:
         client = await server.client(ca.client(ca.issue("bob.pem")))
         assert await who(client) == [HERE]
@@ -199,7 +199,7 @@ async def test_certificates_are_not_asked_for(ca: Authority) -> None:
         assert bad[0] == INVALIDACL
 
 
-async def test_a_certificate_may_have_to_name_the_address(ca: Authority) -> None:
+async def test_client_hostname_verification(ca: Authority) -> None:
     async with serving(settings(ca, client_hostname_verification=True)) as server:
         await (await server.client(ca.client(ca.issue("here.pem", "10.0.0.1", "127.0.0.1")))).assert_alive()
         reason = "the client's certificate does not match its address"
@@ -211,7 +211,7 @@ async def test_a_certificate_may_have_to_name_the_address(ca: Authority) -> None
         await (await server.client(ca.client(ca.issue("both.pem", "10.0.0.0/8", "127.0.0.1")))).assert_alive()
 
 
-async def test_revoked_certificates(ca: Authority, tmp_path: Path) -> None:
+async def test_revoked_certificates_are_rejected(ca: Authority, tmp_path: Path) -> None:
     good, bad = ca.issue("good.pem"), ca.issue("bad.pem")
     tls = settings(ca, crl=True)
     with pytest.raises(ConfigError, match="contains no revocation list"):
@@ -225,7 +225,7 @@ async def test_revoked_certificates(ca: Authority, tmp_path: Path) -> None:
         assert "its certificate is refused: certificate revoked" in await server.is_refused(ca.client(good))
 
 
-async def test_whatever_the_trust_file_holds_is_trusted_also_below_a_root(ca: Authority, tmp_path: Path) -> None:
+async def test_intermediate_ca_can_be_trust_anchor(ca: Authority, tmp_path: Path) -> None:
     """As Java does it; an authority above, that is not in the file, vouches for nobody."""
     middle = Authority(tmp_path, "middle", above=ca)
     below, beside = middle.issue("below.pem"), ca.issue("beside.pem")
@@ -235,7 +235,7 @@ async def test_whatever_the_trust_file_holds_is_trusted_also_below_a_root(ca: Au
         assert "its certificate is refused" in await server.is_refused(ca.client(beside))
 
 
-async def test_revocation_lists_may_be_those_of_authorities_below_a_root(ca: Authority, tmp_path: Path) -> None:
+async def test_intermediate_ca_crl_is_honored(ca: Authority, tmp_path: Path) -> None:
     middle = Authority(tmp_path, "middle", above=ca)
     below, revoked = middle.issue("below.pem"), middle.issue("revoked.pem")
     trust = tmp_path / "trust.pem"
@@ -245,7 +245,7 @@ async def test_revocation_lists_may_be_those_of_authorities_below_a_root(ca: Aut
         assert "revoked" in await server.is_refused(ca.client(revoked))
 
 
-async def test_a_revocation_list_that_ran_out_is_named_in_the_log(ca: Authority) -> None:
+async def test_expired_crl_is_logged(ca: Authority) -> None:
     """It locks everybody out, on one morning."""
     ca.file.write_bytes(ca.file.read_bytes() + ca.revocations(days=-1))
     async with serving(settings(ca, crl=True)) as server:
@@ -254,7 +254,7 @@ async def test_a_revocation_list_that_ran_out_is_named_in_the_log(ca: Authority)
         assert [reason] == [event.reason for event in server.seen if isinstance(event, ClientsRefused)]
 
 
-async def test_files_that_change_are_read_again(ca: Authority, tmp_path: Path) -> None:
+async def test_changed_certificate_files_are_reloaded(ca: Authority, tmp_path: Path) -> None:
     """Who is connected stays; a file that is no use is told of once, and the one before stays in use."""
     tls = settings(ca, client_auth="none")
     other = Authority(tmp_path, "other")
@@ -272,7 +272,7 @@ async def test_files_that_change_are_read_again(ca: Authority, tmp_path: Path) -
         await first.assert_alive()
 
 
-async def test_files_that_change_may_be_left_alone(ca: Authority, tmp_path: Path) -> None:
+async def test_certificate_reload_can_be_disabled(ca: Authority, tmp_path: Path) -> None:
     tls = settings(ca, client_auth="none", reload=False)
     async with serving(tls) as server:
         Path(tls.key_file).unlink()
@@ -282,7 +282,7 @@ async def test_files_that_change_may_be_left_alone(ca: Authority, tmp_path: Path
 # Ports
 
 
-async def test_plain_clients_at_a_tls_port(ca: Authority) -> None:
+async def test_tls_port_rejects_plaintext_client(ca: Authority) -> None:
     async with serving(settings(ca, client_auth="none")) as server:
         plain = AsyncRaw(await server.silent())
         await plain.send(connect_frame())
@@ -290,7 +290,7 @@ async def test_plain_clients_at_a_tls_port(ca: Authority) -> None:
         await (await server.client(ca.client())).assert_alive()
 
 
-async def test_tls_clients_at_a_plain_port(ca: Authority) -> None:
+async def test_plaintext_port_rejects_tls_client(ca: Authority) -> None:
     async with serving(settings(ca, client_auth="none"), schemes=("tcp", "tls")) as server:
         with pytest.raises(trio.BrokenResourceError):
             await server.stranger(ca.client(), "tcp")
@@ -298,7 +298,7 @@ async def test_tls_clients_at_a_plain_port(ca: Authority) -> None:
         await (await server.client(ca.client())).assert_alive()
 
 
-async def test_one_port_for_both(ca: Authority) -> None:
+async def test_port_unification(ca: Authority) -> None:
     tls = settings(ca, client_auth="none", port_unification=True, detection_timeout_ms=50)
     async with serving(tls, schemes=("tcp",)) as server:
         plain, secret = await server.plain(), await server.client(ca.client(), "tcp")
@@ -318,7 +318,7 @@ async def test_one_port_for_both(ca: Authority) -> None:
         assert b"zk_num_alive_connections\t4\n" in await figures.rest()
 
 
-async def test_words_over_tls(ca: Authority) -> None:
+async def test_four_letter_words_over_tls(ca: Authority) -> None:
     async with serving(settings(ca, client_auth="none"), schemes=("tcp", "tls")) as server:
         client = await server.client(ca.client())
         word = await server.stranger(ca.client())
@@ -330,7 +330,7 @@ async def test_words_over_tls(ca: Authority) -> None:
         assert f"sid={client.session:#x}" in (await word.rest()).decode()
 
 
-async def test_a_goodbye_over_tls(ca: Authority) -> None:
+async def test_close_session_ends_with_close_notify(ca: Authority) -> None:
     """The reply comes, then the end, said as TLS wants it."""
     async with serving(settings(ca, client_auth="none")) as server:
         client = await server.client(ca.client())
@@ -340,7 +340,7 @@ async def test_a_goodbye_over_tls(ca: Authority) -> None:
         assert await client.stream.receive_some(1) == b""  # and no BrokenResourceError
 
 
-async def test_large_answers_over_tls(ca: Authority) -> None:
+async def test_large_replies_over_tls(ca: Authority) -> None:
     async with serving(settings(ca, client_auth="none")) as server:
         client = await server.client(ca.client())
         data = os.urandom(900_000)
@@ -355,7 +355,7 @@ async def test_large_answers_over_tls(ca: Authority) -> None:
 # Bounds
 
 
-async def test_handshakes_at_once_are_bounded(ca: Authority) -> None:
+async def test_concurrent_handshakes_are_bounded(ca: Authority) -> None:
     async with serving(settings(ca, client_auth="none"), tls_handshakes_max=2) as server:
         silent = [await server.silent() for _ in range(2)]
         await trio.testing.wait_all_tasks_blocked(0.05)
@@ -369,7 +369,7 @@ async def test_handshakes_at_once_are_bounded(ca: Authority) -> None:
             await client.assert_alive()
 
 
-async def test_a_handshake_has_its_time(ca: Authority) -> None:
+async def test_handshake_times_out(ca: Authority) -> None:
     async with serving(settings(ca, client_auth="none"), handshake_timeout_ms=100) as server:
         stream = await server.silent()
         await stream.send_all(b"\x16\x03\x01")
@@ -377,7 +377,7 @@ async def test_a_handshake_has_its_time(ca: Authority) -> None:
         assert server.reasons() == ["TLS handshake timed out"]
 
 
-async def test_connections_are_counted_with_the_plain_ones(ca: Authority) -> None:
+async def test_tls_and_plaintext_connections_share_limit(ca: Authority) -> None:
     limits = {"connections_per_ip_max": 2}
     async with serving(settings(ca, client_auth="none"), None, ("tcp", "tls"), **limits) as server:
         plain, secret = await server.plain(), await server.client(ca.client())
@@ -393,12 +393,12 @@ async def test_connections_are_counted_with_the_plain_ones(ca: Authority) -> Non
         await plain.assert_alive()
 
 
-async def test_a_client_without_a_session_has_its_time(ca: Authority) -> None:
+async def test_tls_connection_without_session_times_out(ca: Authority) -> None:
     async with serving(settings(ca, client_auth="none"), client_sessionless_ms=100) as server:
         assert await (await server.stranger(ca.client())).rest() == b""
 
 
-async def test_garbage_inside_tls(ca: Authority) -> None:
+async def test_garbage_inside_tls_closes_connection(ca: Authority) -> None:
     async with serving(settings(ca, client_auth="none")) as server:
         client = await server.stranger(ca.client())
         await client.send(b"\xff" * 100)
@@ -406,7 +406,7 @@ async def test_garbage_inside_tls(ca: Authority) -> None:
         await (await server.client(ca.client())).assert_alive()
 
 
-async def test_a_client_that_is_reset_in_its_handshake(ca: Authority) -> None:
+async def test_server_survives_reset_during_handshake(ca: Authority) -> None:
     async with serving(settings(ca, client_auth="none")) as server:
         stream = await server.silent()
         await stream.send_all(b"\x16\x03\x01")
@@ -431,7 +431,7 @@ async def test_a_client_that_is_reset_in_its_handshake(ca: Authority) -> None:
         ),
     ],
 )
-async def test_protocols_and_suites(
+async def test_protocol_and_cipher_suite_negotiation(
     ca: Authority, suites: tuple[str, ...], protocols: tuple[str, ...], spoken: set[str]
 ) -> None:
     async with serving(
@@ -464,7 +464,7 @@ async def test_protocols_and_suites(
         ("TLS_RSA_WITH_AES_128_GCM_SHA256", "AES128-GCM-SHA256"),
     ],
 )
-def test_names_of_suites(ca: Authority, suite: str, name: str) -> None:
+def test_java_cipher_suite_names_map_to_openssl(ca: Authority, suite: str, name: str) -> None:
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers(name)
     except ssl.SSLError:
@@ -497,7 +497,7 @@ def test_names_of_suites(ca: Authority, suite: str, name: str) -> None:
         ({"trust_file": "{dir}/odd.pem"}, "{dir}/odd.pem: cannot be used: "),
     ],
 )
-def test_settings_refused(ca: Authority, tmp_path: Path, changes: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_rejected(ca: Authority, tmp_path: Path, changes: dict[str, Any], message: str) -> None:
     tls = settings(ca)
     encrypted(Path(tls.key_file), "pw")
     (tmp_path / "a.p12").write_bytes(b"\x30\x82\x01")
@@ -514,7 +514,7 @@ def test_settings_refused(ca: Authority, tmp_path: Path, changes: dict[str, Any]
     assert str(refused.value).startswith(placed(message))
 
 
-def test_keys_with_passwords(ca: Authority, tmp_path: Path) -> None:
+def test_encrypted_private_keys(ca: Authority, tmp_path: Path) -> None:
     key = str(encrypted(ca.issue("server.pem"), "pw"))
     (tmp_path / "password").write_text("pw\n")
     server_context(TlsSettings(key_file=key, key_password="pw", client_auth="none"))
@@ -566,7 +566,7 @@ class Names(trio.abc.HostnameResolver):
         ("", "", False),
     ],
 )
-async def test_a_certificate_names_a_host(listed: str, host: str, expected: bool) -> None:
+async def test_verify_host_name(listed: str, host: str, expected: bool) -> None:
     trio.socket.set_custom_hostname_resolver(Names())  # type: ignore[arg-type]  # until the end of the run
     certificate = Certificate(subject="", names=(listed,), begins=0, ends=0, purposes=frozenset())
     assert await verify_host_name(certificate, host) == expected

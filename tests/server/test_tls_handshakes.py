@@ -10,7 +10,7 @@ from kazoo.client import KazooClient
 
 from tests.kit.certificates import Authority
 from tests.kit.raw_clients import PING, AsyncRaw, connect_frame
-from tests.server.test_tls import serving, settings
+from tests.server.test_client_authenticates_with_tls_certificate import serving, settings
 from trioquorum.server import tls_clients
 from trioquorum.server.tls_clients import STEPS_PER_TURN, TlsAcceptor
 from trioquorum.server.tls_session import TlsSession
@@ -30,7 +30,7 @@ class TurnCounter(trio.abc.Instrument):
         self.turns += 1
 
 
-async def test_a_burst_of_handshakes_is_spread_over_turns_of_the_loop(ca):
+async def test_handshake_burst_is_spread_over_loop_iterations(ca):
     hello = TlsSession(permissive(), server_side=False)
     hello.continue_handshake(b"")
     data, counter, answered = hello.take_output(), TurnCounter(), Counter()
@@ -93,7 +93,7 @@ async def test_requests_sent_with_the_end_of_the_handshake_are_answered(ca):
                 replies += session.decrypt(await stream.receive_some())
 
 
-async def test_kazoo_is_not_left_waiting_for_a_frame_that_it_has_received(ca):
+async def test_kazoo_does_not_stall_on_pipelined_replies(ca):
     """With two frames in one record, kazoo would get the second one only with its next ping, after 13 s."""
 
     def use(port):
@@ -114,7 +114,7 @@ async def test_kazoo_is_not_left_waiting_for_a_frame_that_it_has_received(ca):
 
 
 @pytest.mark.parametrize("unified", [False, True])
-async def test_a_peer_that_is_not_serving_completes_few_handshakes_and_answers_words(ca, monkeypatch, unified):
+async def test_non_serving_peer_limits_handshakes_and_answers_words(ca, monkeypatch, unified):
     scheme = "tcp" if unified else "tls"
     monkeypatch.setattr(tls_clients, "NOT_SERVING_PER_S", 0.01)  # One handshake uses up the budget for 100 s.
     monkeypatch.setattr(

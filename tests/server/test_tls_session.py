@@ -35,7 +35,7 @@ def read_available(sock, limit):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_every_frame_starts_a_record_however_the_sends_are_split(pair, seed):
+def test_every_frame_starts_a_new_record(pair, seed):
     rng = Random(seed)
     here, there = pair
     here.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, rng.choice((4096, 1 << 20)))
@@ -58,7 +58,7 @@ def test_every_frame_starts_a_record_however_the_sends_are_split(pair, seed):
     assert max(map(len, plaintexts)) <= CLIENT_PIECE_BYTES
 
 
-def test_a_client_that_does_not_read_has_one_batch_encrypted_ahead(pair):
+def test_buffered_ciphertext_is_limited_to_one_batch(pair):
     here, there = pair
     client, server = established(CLIENT_PIECE_BYTES)
     sock, frame = TlsSocket(here, server), (8 << 20).to_bytes(4) + bytes(8 << 20)
@@ -69,7 +69,7 @@ def test_a_client_that_does_not_read_has_one_batch_encrypted_ahead(pair):
 
 
 @pytest.mark.parametrize("step", [1, 7, 5000, 1 << 16])
-def test_records_are_decrypted_however_they_are_split(pair, step):
+def test_split_records_are_decrypted(pair, step):
     here, there = pair
     client, server = established(CLIENT_PIECE_BYTES)
     sock, received = TlsSocket(here, server), b""
@@ -82,7 +82,7 @@ def test_records_are_decrypted_however_they_are_split(pair, step):
 
 
 @pytest.mark.parametrize("ending", ["close_notify", "garbage"])
-def test_data_before_the_end_of_tls_is_delivered_and_the_socket_stays_readable(pair, ending):
+def test_data_before_tls_close_is_delivered(pair, ending):
     here, there = pair
     client, server = established()
     sock, data = TlsSocket(here, server), client.encrypt(b"request")

@@ -157,7 +157,7 @@ def refused(story: Story, *facts: str) -> None:
         assert fact in str(violation.value)
 
 
-def test_a_right_history_passes() -> None:
+def test_valid_history_passes() -> None:
     story = two_sessions()
     made = story.creates(A, "/a", b"1")
     first = story.stat("/a")
@@ -181,34 +181,34 @@ def test_a_right_history_passes() -> None:
 # Writes and their answers
 
 
-def test_an_acknowledged_write_that_is_not_there() -> None:
+def test_detects_lost_acknowledged_write() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     story.txns.pop()
     refused(story, "a write that was answered is committed", "told=3", "committed=None")
 
 
-def test_an_acknowledged_write_with_another_zxid() -> None:
+def test_detects_acknowledged_write_with_wrong_zxid() -> None:
     story = two_sessions()
     story.creates(A, "/a").zxid = 4
     refused(story, "a write that was answered is committed", "told=4", "committed=3")
 
 
-def test_a_write_that_did_something_else() -> None:
+def test_detects_transaction_differing_from_request() -> None:
     story = two_sessions()
     story.creates(A, "/a", b"1")
     story.txns[-1][1].record.data = b"2"  # type: ignore[attr-defined]
     refused(story, "a transaction matches its request", "b'1'", "b'2'")
 
 
-def test_a_refused_write_that_happened() -> None:
+def test_detects_committed_write_reported_as_failed() -> None:
     story = two_sessions()
     call = story.creates(A, "/a")
     call.error, call.result = Code.NODEEXISTS, None
     refused(story, "a write's reply matches its transaction", "NODEEXISTS", "committed=0")
 
 
-def test_a_write_that_happened_twice() -> None:
+def test_detects_duplicate_write() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     story.sets(A, "/a", b"x", 1)
@@ -216,7 +216,7 @@ def test_a_write_that_happened_twice() -> None:
     refused(story, "a request is executed once", "zxid=5", "first=4")
 
 
-def test_a_write_that_was_lost_on_the_way_and_done_behind_a_later_one() -> None:
+def test_detects_lost_write_committed_out_of_order() -> None:
     story = two_sessions()
     lost = story.ends(story.begins(A, Op.DELETE, PathVersionRequest("/a", -1)), None)
     story.creates(A, "/a")
@@ -227,7 +227,7 @@ def test_a_write_that_was_lost_on_the_way_and_done_behind_a_later_one() -> None:
 @pytest.mark.parametrize(
     "code", [Code.SESSIONMOVED, Code.SESSIONEXPIRED, Code.UNIMPLEMENTED, Code.SYSTEMERROR], ids=lambda code: code.name
 )
-def test_a_write_that_was_lost_on_the_way_and_refused_behind_a_later_one(code: Code) -> None:
+def test_accepts_lost_write_rejected_out_of_order(code: Code) -> None:
     story = two_sessions()
     lost = story.ends(story.begins(A, Op.DELETE, PathVersionRequest("/a", -1)), None)
     story.creates(A, "/a")
@@ -235,27 +235,27 @@ def test_a_write_that_was_lost_on_the_way_and_refused_behind_a_later_one(code: C
     story.check()
 
 
-def test_a_refusal_without_a_reason() -> None:
+def test_detects_unjustified_write_error() -> None:
     story = two_sessions()
     story.fails(A, Op.DELETE, PathVersionRequest("/zookeeper", -1), Code.NONODE)
     refused(story, "a write is refused for a reason", "told='NONODE'", "path='/zookeeper'")
 
 
-def test_a_compare_and_set_that_did_not_compare() -> None:
+def test_detects_ignored_expected_version() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     story.sets(A, "/a", b"2", 1, expected=7)
     refused(story, "a conditional write has the expected version", "expected=7", "had=0")
 
 
-def test_a_version_that_was_left_out() -> None:
+def test_detects_skipped_version() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     story.sets(A, "/a", b"2", 2)
     refused(story, "versions count changes", "had=0", "new=2")
 
 
-def test_a_reply_with_a_stat_of_another_time() -> None:
+def test_detects_stale_stat_in_write_reply() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     old = story.stat("/a")
@@ -263,7 +263,7 @@ def test_a_reply_with_a_stat_of_another_time() -> None:
     refused(story, "a write returns the resulting Stat", "version=0", "version=1")
 
 
-def test_a_create_that_is_told_another_path() -> None:
+def test_detects_wrong_path_in_create_reply() -> None:
     story = two_sessions()
     story.creates(A, "/a").result = PathResponse("/b")
     refused(story, "a create returns the created path", "told='/b'", "made='/a'")
@@ -272,14 +272,14 @@ def test_a_create_that_is_told_another_path() -> None:
 # Reads
 
 
-def test_a_read_of_what_never_was() -> None:
+def test_detects_read_of_unwritten_value() -> None:
     story = two_sessions()
     story.creates(A, "/a", b"1")
     story.gets(B, "/a", 3, b"2", story.stat("/a"))
     refused(story, "a read shows the tree at its zxid", "b'1'", "b'2'", "zxid=3")
 
 
-def test_a_read_of_what_was_no_more() -> None:
+def test_detects_stale_read() -> None:
     story = two_sessions()
     story.creates(A, "/a", b"1")
     old = story.stat("/a")
@@ -288,7 +288,7 @@ def test_a_read_of_what_was_no_more() -> None:
     refused(story, "a read shows the tree at its zxid", "b'1'", "b'2'", "zxid=4")
 
 
-def test_a_node_that_is_said_not_to_be_there() -> None:
+def test_detects_false_no_node() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     call = story.begins(B, Op.EXISTS, PathWatchRequest("/a", watch=False))
@@ -299,7 +299,7 @@ def test_a_node_that_is_said_not_to_be_there() -> None:
 # Order
 
 
-def test_a_write_that_went_before_one_that_was_done() -> None:
+def test_detects_real_time_order_violation() -> None:
     story = two_sessions()
     early = story.begins(A, Op.CREATE, CreateRequest("/a", b"", ACL, 0))
     late = story.begins(B, Op.CREATE, CreateRequest("/b", b"", ACL, 0))
@@ -313,7 +313,7 @@ def test_a_write_that_went_before_one_that_was_done() -> None:
     refused(story, "zxid order respects real time", "'client-a', 1, 4", "'client-b', 1, 3")
 
 
-def test_a_session_that_went_back() -> None:
+def test_detects_decreasing_session_zxid() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     before = story.stat("/a")
@@ -322,7 +322,7 @@ def test_a_session_that_went_back() -> None:
     refused(story, "a session's zxid never decreases", "zxid=3", "had=4")
 
 
-def test_replies_out_of_order() -> None:
+def test_detects_replies_out_of_order() -> None:
     story = two_sessions()
     first = story.begins(A, Op.SYNC, PathRequest("/"))
     story.ends(story.begins(A, Op.SYNC, PathRequest("/")), 2)
@@ -330,7 +330,7 @@ def test_replies_out_of_order() -> None:
     refused(story, "replies come in the order of requests", "xid=1", "after=2")
 
 
-def test_a_sync_that_does_not_see_what_was_done() -> None:
+def test_detects_sync_missing_acknowledged_write() -> None:
     story = two_sessions()
     early = story.begins(B, Op.SYNC, PathRequest("/"))
     story.creates(A, "/a")
@@ -370,26 +370,26 @@ def test_a_refusal_needs_a_transaction_and_a_cause() -> None:
 # Sessions
 
 
-def test_a_session_that_expired_too_early() -> None:
+def test_detects_premature_session_expiry() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     story.closes(A, time_ms=TIMEOUT_MS - 50)
     refused(story, "a session does not expire before its timeout", "last_write_ms=3", "expired_ms=9950")
 
 
-def test_a_session_that_is_called_expired_and_lives() -> None:
+def test_detects_live_session_reported_as_expired() -> None:
     story = two_sessions()
     story.turns(A, State.EXPIRED)
     refused(story, "only sessions that ended are called expired", "session=10")
 
 
-def test_a_session_that_nobody_made() -> None:
+def test_detects_uncommitted_session() -> None:
     story = two_sessions()
     story.txns.pop()
     refused(story, "a session that was granted exists", "session=11")
 
 
-def test_a_goodbye_that_nobody_heard() -> None:
+def test_detects_acknowledged_close_without_transaction() -> None:
     story = two_sessions()
     goodbye = story.begins(A, Op.CLOSE_SESSION, None)
     story.ends(goodbye, story.closes(B, xid=goodbye.xid))
@@ -397,21 +397,21 @@ def test_a_goodbye_that_nobody_heard() -> None:
         sessions.check(story.history, story.truth())
 
 
-def test_a_service_after_the_end() -> None:
+def test_detects_request_served_after_session_end() -> None:
     story = two_sessions()
     story.closes(A, time_ms=TIMEOUT_MS + 1)
     story.ends(story.begins(A, Op.SYNC, PathRequest("/")), 3)
     refused(story, "no request is served after its session has ended", "zxid=3", "closed=3")
 
 
-def test_an_ephemeral_that_outlives_its_session() -> None:
+def test_detects_ephemeral_outliving_session() -> None:
     story = two_sessions()
     story.creates(A, "/e", ephemeral=True)
     story.closes(A, paths=["/other"], time_ms=TIMEOUT_MS * 2)
     refused(story, "closeSession lists all ephemerals of the session", "'/e'", "'/other'")
 
 
-def test_a_write_of_a_session_that_ended() -> None:
+def test_detects_write_by_ended_session() -> None:
     story = two_sessions()
     story.closes(A, time_ms=TIMEOUT_MS * 2)
     story.creates(A, "/a")
@@ -430,7 +430,7 @@ def queues(story: Story, session: int, number: int, count: int) -> Call:
     return story.ends(call, zxid, PathResponse(path))
 
 
-def test_numbers_that_fall() -> None:
+def test_detects_non_increasing_sequence_numbers() -> None:
     story = two_sessions()
     story.creates(A, "/lock")
     queues(story, A, 1, 1)
@@ -440,7 +440,7 @@ def test_numbers_that_fall() -> None:
     refused(story, "sequence numbers rise", "parent='/lock', number=2, zxid=6, before=2, before_zxid=5")
 
 
-def test_two_that_hold_a_lock() -> None:
+def test_detects_two_lock_holders() -> None:
     story = two_sessions()
     story.creates(A, "/lock")
     story.creates(A, "/fence", count=2)
@@ -479,7 +479,7 @@ CHANGED, DELETED = EventType.NODE_DATA_CHANGED, EventType.NODE_DELETED
 CREATED, CHILDREN = EventType.NODE_CREATED, EventType.NODE_CHILDREN_CHANGED
 
 
-def test_a_change_that_is_told_in_time() -> None:
+def test_accepts_timely_watch_events() -> None:
     story = watched()
     story.told(B, CHANGED, "/a", 4)
     story.gets(B, "/a", 4, b"1", story.stat("/a"), watched=True)
@@ -490,7 +490,7 @@ def test_a_change_that_is_told_in_time() -> None:
     story.check()
 
 
-def test_a_change_that_is_seen_before_it_is_told() -> None:
+def test_detects_reply_before_watch_event() -> None:
     story = watched()
     story.gets(B, "/a", 4, b"1", story.stat("/a"))
     story.told(B, CHANGED, "/a", 4)
@@ -501,27 +501,27 @@ def test_a_change_that_is_seen_before_it_is_told() -> None:
     )
 
 
-def test_a_change_that_is_missed_over_a_reconnect() -> None:
+def test_detects_event_missed_across_reconnect() -> None:
     story = watched()
     reconnects(story)
     story.gets(B, "/a", 4, b"1", story.stat("/a"))
     refused(story, "a watch event precedes the reply that shows the change", "changed=4, seen=4")
 
 
-def test_an_event_that_is_told_twice() -> None:
+def test_detects_duplicate_watch_event() -> None:
     story = watched()
     story.told(B, CHANGED, "/a", 4)
     story.told(B, CHANGED, "/a", 4)
     refused(story, "only requested events are delivered, and only once", "'NODE_DATA_CHANGED', zxid=4")
 
 
-def test_an_event_that_nobody_asked_for() -> None:
+def test_detects_unrequested_watch_event() -> None:
     story = watched()
     story.told(B, CHILDREN, "/", 3)
     refused(story, "only requested events are delivered, and only once", "path='/', event='NODE_CHILDREN_CHANGED'")
 
 
-def test_the_second_change_instead_of_the_first() -> None:
+def test_detects_watch_skipping_first_change() -> None:
     story = watched(then=2)
     story.told(B, CHANGED, "/a", 5)
     refused(
@@ -529,32 +529,32 @@ def test_the_second_change_instead_of_the_first() -> None:
     )
 
 
-def test_a_change_of_another_kind() -> None:
+def test_detects_wrong_watch_event_type() -> None:
     story = watched()
     story.told(B, DELETED, "/a", 4)
     refused(story, "a one-shot watch reports the first change after it was set", "event='NODE_DELETED'")
 
 
-def test_what_was_seen_already_is_told() -> None:
+def test_detects_event_for_change_before_watch() -> None:
     story = watched(then=0)
     story.told(B, CREATED, "/a", 3)
     refused(story, "a one-shot watch reports the first change after it was set", "zxid=3", "first=None")
 
 
-def test_an_event_made_up_for_without_a_reconnect() -> None:
+def test_detects_catch_up_event_without_reconnect() -> None:
     story = watched()
     story.told(B, CHANGED, "/a", -1)
     refused(story, "catch-up events follow only a reconnect", "watched_since=3")
 
 
-def test_an_event_made_up() -> None:
+def test_detects_catch_up_event_without_change() -> None:
     story = watched(then=0)
     reconnects(story)
     story.told(B, CHANGED, "/a", -1)
     refused(story, "a catch-up event reports a real change", "watched_since=3")
 
 
-def test_an_end_that_is_made_up_for_each_of_two_watches() -> None:
+def test_accepts_one_catch_up_delete_event_per_watch() -> None:
     story = watched(then=0)
     call = story.begins(B, Op.GET_CHILDREN, PathWatchRequest("/a", watch=True), watched=True)
     story.ends(call, 3, ChildrenResponse([]))
@@ -568,7 +568,7 @@ def test_an_end_that_is_made_up_for_each_of_two_watches() -> None:
     refused(story, "only requested events are delivered, and only once", "'NODE_DELETED', zxid=-1")
 
 
-def test_a_node_that_came_and_went_while_its_watcher_was_away() -> None:
+def test_exists_watch_survives_create_and_delete_while_disconnected() -> None:
     story = two_sessions()
     story.turns(B, State.CONNECTED)
     call = story.begins(B, Op.EXISTS, PathWatchRequest("/a", watch=True), watched=True)
@@ -587,7 +587,7 @@ def test_a_node_that_came_and_went_while_its_watcher_was_away() -> None:
     refused(story, "a watch event precedes the reply that shows the change", "path='/a'", "changed=5, seen=5")
 
 
-def test_a_node_that_came_and_went_in_one_transaction() -> None:
+def test_accepts_no_event_for_create_and_delete_in_one_multi() -> None:
     story = two_sessions()
     story.turns(B, State.CONNECTED)
     call = story.begins(B, Op.EXISTS, PathWatchRequest("/a", watch=True), watched=True)
@@ -634,7 +634,7 @@ def workload(kind: type[Workload]) -> Any:
     return kind(NoScene())  # type: ignore[arg-type]
 
 
-def test_half_a_multi() -> None:
+def test_detects_partial_multi() -> None:
     story = bank()
     transfers(story, 5)
     story.check()
@@ -644,7 +644,7 @@ def test_half_a_multi() -> None:
     refused(story, "a multi is atomic", "asked=2, done=1")
 
 
-def test_a_multi_that_came_when_its_session_was_over() -> None:
+def test_accepts_multi_rejected_after_session_end() -> None:
     """Each of its parts is refused by itself."""
     story = bank()
     late = transfers(story, 5)
@@ -658,20 +658,20 @@ def test_a_multi_that_came_when_its_session_was_over() -> None:
     story.check()
 
 
-def test_a_failed_multi_that_changed_something() -> None:
+def test_detects_failed_multi_with_effects() -> None:
     story = bank()
     transfers(story, 5).result = [Code.OK, Code.BADVERSION]
     refused(story, "a multi that failed changed nothing", "BADVERSION", "done=2")
 
 
-def test_money_that_was_made() -> None:
+def test_detects_unbalanced_bank_transfer() -> None:
     story = bank()
     transfers(story, 5, done=6)
     with pytest.raises(InvariantViolation, match="balances sum to zero: zxid=8, total=1"):
         workload(Bank).check(story.truth())
 
 
-def test_an_ephemeral_that_somebody_removed() -> None:
+def test_detects_ephemeral_deleted_by_other_session() -> None:
     story = two_sessions()
     story.creates(A, "/ephemerals")
     story.creates(A, "/ephemerals/a", ephemeral=True)
@@ -683,7 +683,7 @@ def test_an_ephemeral_that_somebody_removed() -> None:
         workload(Ephemerals).check(story.truth())
 
 
-def test_a_compare_and_set_that_somebody_else_won() -> None:
+def test_detects_two_compare_and_set_winners() -> None:
     story = two_sessions()
     story.creates(A, "/register")
     story.creates(A, "/register/a")
@@ -698,7 +698,7 @@ def test_a_compare_and_set_that_somebody_else_won() -> None:
         register.check(story.truth())
 
 
-def test_a_watcher_that_is_told_twice() -> None:
+def test_detects_watcher_called_twice() -> None:
     watching = workload(Watching)
     watching.told = [1, 0, 2]
     with pytest.raises(InvariantViolation, match="a one-shot watcher fires at most once: watcher=2, times=2"):
@@ -712,7 +712,7 @@ def test_a_watcher_that_is_told_twice() -> None:
 # Histories
 
 
-def test_a_history_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     history = History(clock=lambda: 0.0)
     monkeypatch.setattr("trioquorum.simulator.history.CALLS_MAX", 10_001)
     assert not history.full
@@ -726,7 +726,7 @@ def test_a_history_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
 # Trees
 
 
-def test_trees_that_differ() -> None:
+def test_detects_diverged_trees() -> None:
     story = two_sessions()
     one = story.tree()
     story.creates(A, "/a")
@@ -738,7 +738,7 @@ def test_trees_that_differ() -> None:
         trees.check_equal({"peer_1": one, "peer_2": two})
 
 
-def test_a_tree_that_its_history_did_not_make() -> None:
+def test_detects_tree_differing_from_model() -> None:
     story = two_sessions()
     story.creates(A, "/a", b"1")
     tree = story.tree()
@@ -749,7 +749,7 @@ def test_a_tree_that_its_history_did_not_make() -> None:
         trees.check_matches_model(truth)
 
 
-def test_of_two_nodes_only_the_fields_that_differ_are_shown() -> None:
+def test_tree_diff_shows_only_differing_fields() -> None:
     story = two_sessions()
     story.creates(A, "/a", b"1")
     one, two = story.tree(), story.tree()
@@ -759,7 +759,7 @@ def test_of_two_nodes_only_the_fields_that_differ_are_shown() -> None:
         trees.check_equal({"peer_1": one, "peer_2": two})
 
 
-def test_each_checker_stands_alone() -> None:
+def test_checkers_run_independently() -> None:
     story = two_sessions()
     story.creates(A, "/a")
     truth = story.truth()
@@ -778,7 +778,7 @@ def asks_without_a_leader(story: Story, op: Op, zxid: int, error: Code | None = 
     return story.ends(call, zxid, result, error)
 
 
-def test_old_data_of_a_peer_without_a_leader() -> None:
+def test_accepts_stale_reads_from_read_only_peer() -> None:
     story = two_sessions()
     story.creates(A, "/a", b"0")
     stat = story.stat("/a")
@@ -791,14 +791,14 @@ def test_old_data_of_a_peer_without_a_leader() -> None:
     story.check()
 
 
-def test_a_peer_without_a_leader_shows_what_never_was() -> None:
+def test_detects_unwritten_value_from_read_only_peer() -> None:
     story = two_sessions()
     story.creates(A, "/a", b"0")
     asks_without_a_leader(story, Op.GET_DATA, 3, result=DataResponse(b"1", story.stat("/a")))
     refused(story, "a read shows the tree at its zxid", "zxid=3")
 
 
-def test_a_peer_without_a_leader_goes_back() -> None:
+def test_detects_decreasing_zxid_on_read_only_peer() -> None:
     story = two_sessions()
     story.creates(A, "/a", b"0")
     asks_without_a_leader(story, Op.GET_DATA, 3, result=DataResponse(b"0", story.stat("/a")))
@@ -807,13 +807,13 @@ def test_a_peer_without_a_leader_goes_back() -> None:
 
 
 @pytest.mark.parametrize("op", [Op.SET_DATA, Op.SYNC])
-def test_a_peer_without_a_leader_that_takes_a_write(op: Op) -> None:
+def test_detects_write_accepted_by_read_only_peer(op: Op) -> None:
     story = two_sessions()
     asks_without_a_leader(story, op, 2)
     refused(story, "a read-only peer refuses writes", f"op='{op.name}', told=None")
 
 
-def test_a_reader_that_gives_up_while_no_peer_has_a_leader() -> None:
+def test_accepts_read_only_client_closing_without_leader() -> None:
     readers = workload(Readers)
     lives = (
         (State.CONNECTED_READ_ONLY, State.CONNECTING, State.CONNECTED_READ_ONLY, State.CLOSED),
@@ -825,7 +825,7 @@ def test_a_reader_that_gives_up_while_no_peer_has_a_leader() -> None:
     readers.check(two_sessions().truth())
 
 
-def test_a_reader_that_is_left_behind() -> None:
+def test_detects_read_only_session_not_upgraded() -> None:
     readers = workload(Readers)
     record = readers.context.history.session("reader-0")
     for state in (State.CONNECTED_READ_ONLY, State.CONNECTING, State.CONNECTED, State.CLOSED):

@@ -34,7 +34,7 @@ def shows(story: Story, zxid: int) -> None:
     story.ends(story.begins(B, Op.WHO_AM_I, PathRequest("/")), zxid)
 
 
-def test_lasting_watches_tell_all_and_each_its_own() -> None:
+def test_accepts_complete_persistent_watch_events() -> None:
     story = lasting()
     story.told(B, CHILDREN, "/a", 4)
     story.sets(A, "/a", b"1", 1)
@@ -49,19 +49,19 @@ def test_lasting_watches_tell_all_and_each_its_own() -> None:
 
 
 @pytest.mark.parametrize("recursive", [False, True])
-def test_a_lasting_watch_that_misses_a_change(recursive: bool) -> None:
+def test_detects_missed_event(recursive: bool) -> None:
     story = lasting("/a" if not recursive else "/", recursive=recursive)
     shows(story, 4)
     refused(story, LASTS, "zxid=4, due=", "told=[], seen_by='reply 2'")
 
 
-def test_a_lasting_watch_that_goes_on_behind_a_hole() -> None:
+def test_detects_gap_in_events() -> None:
     story = lasting(recursive=True)
     story.told(B, CHANGED, "/a/b", 5)
     refused(story, LASTS, "zxid=4, due=", "told=[], seen_by='NODE_DATA_CHANGED'")
 
 
-def test_a_lasting_watch_that_tells_twice() -> None:
+def test_detects_duplicate_event() -> None:
     story = lasting()
     story.told(B, CHILDREN, "/a", 4)
     story.told(B, CHILDREN, "/a", 4)
@@ -69,7 +69,7 @@ def test_a_lasting_watch_that_tells_twice() -> None:
     refused(story, LASTS, "zxid=4, due=")
 
 
-def test_a_lasting_watch_that_tells_what_was_seen() -> None:
+def test_detects_event_for_already_seen_change() -> None:
     story = lasting()
     story.told(B, CHILDREN, "/a", 4)
     shows(story, 5)
@@ -77,13 +77,13 @@ def test_a_lasting_watch_that_tells_what_was_seen() -> None:
     refused(story, "only requested events are delivered, and only once", "zxid=4")
 
 
-def test_a_recursive_watch_that_tells_of_children() -> None:
+def test_detects_children_event_from_recursive_watch() -> None:
     story = lasting(recursive=True)
     story.told(B, CHILDREN, "/a", 4)
     refused(story, "only requested events are delivered, and only once", "event='NODE_CHILDREN_CHANGED'")
 
 
-def test_one_transaction_told_in_another_order() -> None:
+def test_detects_reordered_events_within_transaction() -> None:
     def multi() -> Story:
         story = lasting()
         story.told(B, CHILDREN, "/a", 4)
@@ -104,7 +104,7 @@ def test_one_transaction_told_in_another_order() -> None:
     refused(story, LASTS, "zxid=6")
 
 
-def test_a_lasting_watch_is_removed() -> None:
+def test_detects_event_after_watch_removal() -> None:
     story = lasting()
     story.told(B, CHILDREN, "/a", 4)
     story.ends(story.begins(B, Op.REMOVE_WATCHES, PathTypeRequest("/a", 4), watched=True), 5)
@@ -115,7 +115,7 @@ def test_a_lasting_watch_is_removed() -> None:
     refused(story, "only requested events are delivered, and only once", "zxid=6")
 
 
-def test_a_lasting_watch_that_its_server_does_not_know() -> None:
+def test_detects_watch_lost_by_server() -> None:
     story = lasting()
     story.told(B, CHILDREN, "/a", 4)
     removing = story.begins(B, Op.REMOVE_WATCHES, PathTypeRequest("/a", 4), watched=True)
@@ -123,7 +123,7 @@ def test_a_lasting_watch_that_its_server_does_not_know() -> None:
     refused(story, "a server holds the registered watches", "watch=('/a', False)")
 
 
-def test_what_happens_while_its_client_is_away_a_lasting_watch_need_not_tell() -> None:
+def test_accepts_events_missed_while_disconnected() -> None:
     story = lasting(recursive=True)
     reconnects(story)
     shows(story, 4)
@@ -135,7 +135,7 @@ def test_what_happens_while_its_client_is_away_a_lasting_watch_need_not_tell() -
     refused(story, LASTS, "zxid=6")
 
 
-def test_from_the_first_event_after_a_reconnect_on_nothing_is_missed() -> None:
+def test_detects_event_missed_after_reconnect() -> None:
     story = lasting(recursive=True)
     reconnects(story)
     story.told(B, CREATED, "/a/b", 4)
@@ -143,7 +143,7 @@ def test_from_the_first_event_after_a_reconnect_on_nothing_is_missed() -> None:
     refused(story, LASTS, "zxid=5")
 
 
-def test_the_next_server_tells_again_what_was_not_shown() -> None:
+def test_accepts_redelivery_of_unconfirmed_event_after_reconnect() -> None:
     story = lasting(recursive=True)
     story.told(B, CREATED, "/a/b", 4)
     reconnects(story)
@@ -156,7 +156,7 @@ def test_the_next_server_tells_again_what_was_not_shown() -> None:
     refused(story, "only requested events are delivered, and only once", "zxid=5")
 
 
-def test_a_lasting_watch_that_nobody_waited_for_ends_with_the_connection() -> None:
+def test_abandoned_watch_ends_with_connection() -> None:
     story = two_sessions()
     story.turns(B, State.CONNECTED)
     story.creates(A, "/a")
@@ -171,7 +171,7 @@ def test_a_lasting_watch_that_nobody_waited_for_ends_with_the_connection() -> No
     refused(story, "only requested events are delivered, and only once", "zxid=5")
 
 
-def test_who_is_put_off_learns_nothing_of_its_watches() -> None:
+def test_throttled_check_watches_is_ignored() -> None:
     story = lasting()
     story.told(B, CHILDREN, "/a", 4)
     asked = story.begins(B, Op.CHECK_WATCHES, PathTypeRequest("/a", 4))

@@ -37,13 +37,13 @@ def over(lost_at: float, told_at: float) -> Story:
     return story
 
 
-def test_a_session_is_there_for_who_comes_back_at_once() -> None:
+def test_detects_session_lost_despite_prompt_reconnect() -> None:
     with pytest.raises(InvariantViolation, match=TOO_EARLY):
         sessions.check_sessions_survive(over(20.0, 20.5).history, quiet=ALWAYS)
     sessions.check_sessions_survive(over(20.0, 20.0 + TIMEOUT_MS / 1000).history, quiet=ALWAYS)
 
 
-def test_a_connection_is_kept_by_who_has_its_session() -> None:
+def test_detects_connection_loss_in_healthy_ensemble() -> None:
     """Before that a connection from the time of the faults, which its client has left, may have taken it over."""
     story = Story()
     story.opens(A)
@@ -62,7 +62,7 @@ def test_a_connection_is_kept_by_who_has_its_session() -> None:
         liveness.check_steady(story.history, calm=calm)
 
 
-def test_a_write_shows_whose_session_it_is() -> None:
+def test_detects_connection_loss_after_successful_write() -> None:
     story = Story()
     story.opens(A)
     story.turns(A, State.CONNECTED)
@@ -73,7 +73,7 @@ def test_a_write_shows_whose_session_it_is() -> None:
         liveness.check_steady(story.history, calm=((20.0, math.inf),))
 
 
-def test_time_in_which_the_leader_stood_still_does_not_count() -> None:
+def test_leader_stall_does_not_count_toward_session_timeout() -> None:
     story = over(20.0, 29.0)
     story.creates(A, "/a")
     sessions.check_sessions_survive(story.history, quiet=ALWAYS)
@@ -87,7 +87,7 @@ def test_a_replaced_leader_must_not_expire_a_session_that_has_seen_nothing() -> 
         sessions.check_sessions_survive(story.history, quiet=ALWAYS, still=((10.0, 20.4),))
 
 
-def test_who_could_not_be_heard_has_nobody_to_blame() -> None:
+def test_accepts_expiry_of_partitioned_client() -> None:
     story = over(20.0, 20.5)
     sessions.check_sessions_survive(story.history, quiet=((0.0, 18.0), (19.0, math.inf)))
     story.now = 19.0
@@ -113,17 +113,17 @@ PLAIN = CreateTxn("/p", b"", [], False, 1)
 
 
 @pytest.mark.parametrize(("record", "at_ms"), [(CONTAINER, 9000), (TTL, 1400), (PLAIN, 9000)])
-def test_nothing_passes_before_its_time(record: Any, at_ms: int) -> None:
+def test_detects_premature_sweep(record: Any, at_ms: int) -> None:
     with pytest.raises(InvariantViolation, match="only empty containers and expired TTL nodes are swept"):
         sessions.check_sweeps(passes(record, at_ms=at_ms), clock_slack_ms=20)
 
 
-def test_containers_pass_behind_their_children_and_others_in_time() -> None:
+def test_accepts_sweep_of_emptied_container_and_expired_ttl_node() -> None:
     sessions.check_sweeps(passes(CONTAINER, at_ms=1001, child=True), clock_slack_ms=0)
     sessions.check_sweeps(passes(TTL, at_ms=1501), clock_slack_ms=0)
 
 
-def test_containers_that_were_never_used_pass_in_time_where_that_is_allowed() -> None:
+def test_unused_container_may_be_swept_only_after_interval() -> None:
     sessions.check_sweeps(passes(CONTAINER, at_ms=1500), clock_slack_ms=0, unused_ms=500)
     with pytest.raises(
         InvariantViolation,
@@ -132,7 +132,7 @@ def test_containers_that_were_never_used_pass_in_time_where_that_is_allowed() ->
         sessions.check_sweeps(passes(CONTAINER, at_ms=1499), clock_slack_ms=0, unused_ms=500)
 
 
-def test_a_digest_is_the_sum_of_all_nodes() -> None:
+def test_detects_digest_mismatch() -> None:
     tree = DataTree()
     check_digest(tree)
     tree.nodes._sum += 1
@@ -140,7 +140,7 @@ def test_a_digest_is_the_sum_of_all_nodes() -> None:
         check_digest(tree)
 
 
-async def test_who_is_not_understood_has_broken_the_protocol() -> None:
+async def test_detects_peer_protocol_error() -> None:
     protocol_rules = ProtocolRules()
     with protocol_rules.listening():
         error = PeerProtocolError("proposal 0x3 after 0x1")
@@ -151,7 +151,7 @@ async def test_who_is_not_understood_has_broken_the_protocol() -> None:
         protocol_rules.check()
 
 
-def test_who_lacks_nothing_gets_no_snapshot() -> None:
+def test_detects_snapshot_sent_to_up_to_date_learner() -> None:
     protocol_rules = ProtocolRules()
     for mode, zxid in (("DIFF", 5), ("SNAP", 4)):
         protocol_rules.event(1, LearnerSyncing(learner=2, mode=mode, learner_zxid=zxid, target_zxid=5, proposals=0))
@@ -162,7 +162,7 @@ def test_who_lacks_nothing_gets_no_snapshot() -> None:
     protocol_rules.check(forced=True)
 
 
-async def test_links_of_peers_are_kept_and_one_is_enough(autojump_clock: MockClock) -> None:
+async def test_detects_duplicate_and_dropped_peer_links(autojump_clock: MockClock) -> None:
     protocol_rules = ProtocolRules()
     up = LinkUp(kind="election", peer=2, address="")
     protocol_rules.event(1, up)
@@ -178,7 +178,7 @@ async def test_links_of_peers_are_kept_and_one_is_enough(autojump_clock: MockClo
         protocol_rules.check_calm(began + 4.0, math.inf)
 
 
-def test_room_that_was_reserved_in_a_log_goes_when_its_peer_stops() -> None:
+def test_detects_untrimmed_log_preallocation() -> None:
     files = {"log.1": bytearray(HEADER + bytes(4096)), "log.2": bytearray(HEADER)}
     sessions.check_log(1, files)
     del files["log.2"]
@@ -186,7 +186,7 @@ def test_room_that_was_reserved_in_a_log_goes_when_its_peer_stops() -> None:
         sessions.check_log(1, files)
 
 
-async def test_what_clients_leave_behind_is_found(autojump_clock: MockClock) -> None:
+async def test_detects_leaked_watches_and_acls(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3) as ensemble:
         await ensemble.wait_serving()
         async with ensemble.client() as client:

@@ -11,7 +11,7 @@ from trioquorum.simulator.simulation import simulate
 DRAWN = Choice(peers=3, safety_s=3.0, workloads=("register",))
 
 
-def test_what_is_new_has_children_and_the_rest_has_none() -> None:
+def test_only_plans_with_new_coverage_are_mutated() -> None:
     herd = PlanPool(5, 60, DRAWN.plan)
     plans = iter(herd)
     first = next(plans)
@@ -25,7 +25,7 @@ def test_what_is_new_has_children_and_the_rest_has_none() -> None:
     assert 20 < len(bred) < 50
 
 
-def test_a_child_is_a_plan_that_runs_and_reaches_something() -> None:
+def test_mutated_plan_runs_deterministically() -> None:
     bred = child(DRAWN.plan(1), DRAWN.plan(2), random.Random(3))
     assert msgspec.json.decode(msgspec.json.encode(bred), type=type(bred)) == bred
     report = simulate(bred)

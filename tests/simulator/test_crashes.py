@@ -36,7 +36,7 @@ async def crash_a_leader(ensemble: MemoryEnsemble, writers: Writers, rng: random
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", a_few(range(10), (0,)))
-async def test_the_leader_crashes_ten_times_with_writes_in_flight(seed: int, autojump_clock: MockClock) -> None:
+async def test_no_write_lost_across_repeated_leader_crashes(seed: int, autojump_clock: MockClock) -> None:
     rng = random.Random(seed)
     network = MemoryNetwork()
     nodes = [f"peer{peer}" for peer in range(1, 6)]

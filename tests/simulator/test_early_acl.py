@@ -45,7 +45,7 @@ EXPECTED = [Code.NOAUTH] * 5 + [Code.INVALIDACL] * 2
 
 
 @pytest.mark.parametrize("early", [True, False])
-async def test_a_peer_refuses_what_its_own_tree_forbids(early: bool, autojump_clock: MockClock) -> None:
+async def test_early_acl_check_rejects_without_transaction(early: bool, autojump_clock: MockClock) -> None:
     """Without a transaction, on the leader too; otherwise the leader says the same, and each costs one."""
     settings = Settings(acls_checked_early=early)
     async with open_ensemble(MemoryNetwork(), settings=settings) as ensemble:
@@ -68,7 +68,7 @@ async def test_a_peer_refuses_what_its_own_tree_forbids(early: bool, autojump_cl
         await assert_all_equal(ensemble)
 
 
-async def test_what_is_under_way_may_change_the_answer(autojump_clock: MockClock) -> None:
+async def test_early_acl_check_respects_in_flight_set_acl(autojump_clock: MockClock) -> None:
     """Who opens a node and writes to it in one breath is not refused by a peer that has not applied the first."""
     settings = Settings(acls_checked_early=True)
     async with open_ensemble(MemoryNetwork(), settings=settings, flush_latency_s=0.01) as ensemble:

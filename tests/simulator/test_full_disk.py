@@ -94,7 +94,7 @@ async def full_at(ensemble: MemoryEnsemble, disks: Disks, peer: int) -> None:
 
 
 @pytest.mark.parametrize("observers", [0, 1])
-async def test_writes_are_refused_while_a_leader_has_little_room(autojump_clock: MockClock, observers: int) -> None:
+async def test_writes_are_rejected_while_leader_disk_is_nearly_full(autojump_clock: MockClock, observers: int) -> None:
     async with ensemble_of_disks(observers=observers) as (ensemble, disks), AsyncExitStack() as stack:
         leader = await ensemble.wait_serving()
         clients = {peer: await stack.enter_async_context(ensemble.client(peer)) for peer in ensemble.peers}
@@ -124,7 +124,7 @@ async def test_writes_are_refused_while_a_leader_has_little_room(autojump_clock:
         assert {"/kept", *(f"/again-{peer}" for peer in clients)} <= set(tree.nodes)
 
 
-async def test_sessions_begin_and_end_while_a_leader_has_little_room(autojump_clock: MockClock) -> None:
+async def test_sessions_open_and_close_while_leader_disk_is_nearly_full(autojump_clock: MockClock) -> None:
     async with ensemble_of_disks() as (ensemble, disks):
         leader = await ensemble.wait_serving()
         async with ensemble.client() as watcher:
@@ -140,7 +140,7 @@ async def test_sessions_begin_and_end_while_a_leader_has_little_room(autojump_cl
             assert not await watcher.exists("/mine")
 
 
-async def test_who_is_elected_with_little_room_refuses_from_the_start(autojump_clock: MockClock) -> None:
+async def test_new_leader_with_nearly_full_disk_rejects_writes(autojump_clock: MockClock) -> None:
     async with ensemble_of_disks() as (ensemble, disks):
         leader = await ensemble.wait_serving()
         async with ensemble.client() as client:
@@ -162,7 +162,7 @@ async def test_who_is_elected_with_little_room_refuses_from_the_start(autojump_c
         await assert_all_equal(ensemble)
 
 
-async def test_writes_need_a_quorum_with_room(autojump_clock: MockClock) -> None:
+async def test_writes_require_quorum_with_free_space(autojump_clock: MockClock) -> None:
     async with ensemble_of_disks() as (ensemble, disks):
         leader = await ensemble.wait_serving()
         one, other = (peer for peer in ensemble.peers if peer != leader)
@@ -183,7 +183,7 @@ async def test_writes_need_a_quorum_with_room(autojump_clock: MockClock) -> None
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-async def test_who_cannot_log_any_more_waits_for_room_and_comes_back(role: str, autojump_clock: MockClock) -> None:
+async def test_peer_with_full_disk_rejoins_when_space_is_freed(role: str, autojump_clock: MockClock) -> None:
     async with ensemble_of_disks(settings=Settings(disk_reserve_bytes=0)) as (ensemble, disks):
         leader = await ensemble.wait_serving()
         victim = leader if role == "leader" else next(peer for peer in ensemble.peers if peer != leader)
@@ -210,7 +210,7 @@ async def test_who_cannot_log_any_more_waits_for_room_and_comes_back(role: str, 
         assert ensemble.peers[victim].running
 
 
-async def test_a_server_alone_comes_back_too(autojump_clock: MockClock) -> None:
+async def test_standalone_server_recovers_when_space_is_freed(autojump_clock: MockClock) -> None:
     async with ensemble_of_disks(peers=1) as (ensemble, disks):
         await ensemble.wait_serving()
         async with ensemble.client() as client:
@@ -230,7 +230,7 @@ async def test_a_server_alone_comes_back_too(autojump_clock: MockClock) -> None:
 
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize("tree_share", [0.01, 0.2])
-async def test_log_never_fills_a_small_volume(autojump_clock, peers, tree_share):
+async def test_log_never_fills_small_volume(autojump_clock, peers, tree_share):
     """Three times the volume is written to one znode, next to a tree of some size, and no write is refused."""
     volume, value = 20 * RESERVE, bytes(RESERVE // 5)
     async with ensemble_of_disks(peers=peers) as (ensemble, disks):
@@ -277,7 +277,7 @@ async def test_nearly_full_disk_is_freed_by_a_snapshot(autojump_clock, purges):
         assert ensemble.peers[1].database.tree.nodes["/state"].data == b"again"
 
 
-async def test_deletes_are_accepted_and_free_a_disk_that_the_tree_fills(autojump_clock):
+async def test_deletes_are_accepted_on_nearly_full_disk(autojump_clock):
     async with ensemble_of_disks() as (ensemble, disks):
         leader = await ensemble.wait_serving()
         async with ensemble.client(leader % 3 + 1) as client:

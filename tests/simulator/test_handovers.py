@@ -63,6 +63,6 @@ async def _cut_power(ensemble: MemoryEnsemble, peer: int | None, after_s: float)
 
 
 @pytest.mark.parametrize("first", [0, pytest.param(100, marks=pytest.mark.long)])
-def test_no_rule_breaks(first: int) -> None:
+def test_handovers_under_faults_keep_invariants(first: int) -> None:
     made = [run(seed, _hand_over, seed) for seed in range(first, first + (5 if first else 1))]
     assert sum(made) >= len(made)

@@ -17,7 +17,7 @@ EPOCH = 1 << 32
 
 
 @pytest.mark.parametrize(("seed", "java"), [(2, (3,)), (3, (1, 2))])
-def test_both_kinds_serve_and_lose_nothing(seed: int, java: tuple[int, ...]) -> None:
+def test_mixed_ensemble_simulation_passes(seed: int, java: tuple[int, ...]) -> None:
     plan = msgspec.structs.replace(draw(seed, tuple(WORKLOADS), peers=3, safety_s=5.0), java=java)
     report = simulate(plan, hashed=True)
     assert report.failure is None
@@ -36,7 +36,7 @@ def said(*packets: tuple[int, int]) -> bytes:
     return b"".join(encode_jute(QuorumPacket(kind, zxid)) for kind, zxid in packets)
 
 
-def test_a_leader_of_java_commits_before_it_lets_the_learner_serve() -> None:
+def test_emulated_java_leader_sends_commit_before_uptodate() -> None:
     protocol_rules = JavaDialect(_Always(), learns=False)  # type: ignore[arg-type]
     history = said((P.DIFF, 1), (P.PROPOSAL, 2), (P.NEWLEADER, EPOCH))
     assert protocol_rules.outgoing(history) == history
@@ -44,7 +44,7 @@ def test_a_leader_of_java_commits_before_it_lets_the_learner_serve() -> None:
     assert sent == said((P.PING, EPOCH), (P.COMMIT, 2), (P.UPTODATE, -1))
 
 
-def test_a_learner_of_java_acknowledges_its_history_twice() -> None:
+def test_emulated_java_learner_acks_history_twice() -> None:
     protocol_rules = JavaDialect(_Always(), learns=True)  # type: ignore[arg-type]
     protocol_rules.heard(said((P.DIFF, 2), (P.PROPOSAL, 1), (P.COMMIT, 1), (P.PROPOSAL, 2), (P.NEWLEADER, EPOCH)))
     first = said((P.ACK, EPOCH))
@@ -53,7 +53,7 @@ def test_a_learner_of_java_acknowledges_its_history_twice() -> None:
     assert protocol_rules.outgoing(said((P.ACK, 2))) == said((P.ACK, 2))
 
 
-def test_the_open_acl_is_the_same_whatever_its_number() -> None:
+def test_open_acl_compares_equal_regardless_of_id() -> None:
     """Snapshots of ZooKeeper's give it one like any other."""
     ours, theirs = DataTree(), DataTree()
     theirs.acls.by_id[2] = OPEN_ACL

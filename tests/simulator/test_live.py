@@ -52,7 +52,7 @@ async def elected_instead(ensemble: MemoryEnsemble, old: int) -> int:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_killed_leader_is_followed_by_another_and_follows_when_it_is_back(seed: int) -> None:
+def test_killed_leader_is_replaced_and_rejoins_as_follower(seed: int) -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         leader = await ensemble.wait_serving()
         disk = ensemble.peers[leader].disk
@@ -74,7 +74,7 @@ def test_a_killed_leader_is_followed_by_another_and_follows_when_it_is_back(seed
     assert play(scene, seed) == []
 
 
-def test_a_peer_that_runs_is_killed_before_it_starts_again() -> None:
+def test_restart_kills_running_peer_first() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         life = ensemble.peers[2].life
         await peers.execute(Restart(peer=2))
@@ -85,7 +85,7 @@ def test_a_peer_that_runs_is_killed_before_it_starts_again() -> None:
     play(scene)
 
 
-def test_a_paused_leader_takes_no_step_and_others_elect() -> None:
+def test_paused_leader_is_replaced() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         leader = await ensemble.wait_serving()
         await peers.execute(Pause(peer=leader))
@@ -99,7 +99,7 @@ def test_a_paused_leader_takes_no_step_and_others_elect() -> None:
     play(scene)
 
 
-def test_a_paused_peer_can_be_killed_and_started() -> None:
+def test_paused_peer_can_be_killed_and_restarted() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         await peers.execute(Pause(peer=3))
         await peers.execute(Kill(peer=3))
@@ -110,7 +110,7 @@ def test_a_paused_peer_can_be_killed_and_started() -> None:
     play(scene)
 
 
-def test_whoever_is_still_paused_at_the_end_ends_too() -> None:
+def test_paused_peers_stop_at_shutdown() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         del ensemble
         for peer in (1, 2, 3):
@@ -119,7 +119,7 @@ def test_whoever_is_still_paused_at_the_end_ends_too() -> None:
     play(scene)
 
 
-def test_the_smaller_side_of_a_partition_looks_and_comes_back() -> None:
+def test_minority_rejoins_after_partition_heals() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         leader = await ensemble.wait_serving()
         others = [peer for peer in (1, 2, 3) if peer != leader]
@@ -134,7 +134,7 @@ def test_the_smaller_side_of_a_partition_looks_and_comes_back() -> None:
     play(scene)
 
 
-def test_a_partition_outlives_the_peers_in_it() -> None:
+def test_partition_persists_across_peer_restart() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         await peers.execute(Partition(groups=[[1], [2, 3]]))
         await peers.execute(Restart(peer=1))
@@ -145,7 +145,7 @@ def test_a_partition_outlives_the_peers_in_it() -> None:
     play(scene)
 
 
-def test_another_partition_lets_nothing_through_of_what_the_first_held_back() -> None:
+def test_repartition_does_not_release_held_frames() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         await peers.execute(Partition(groups=[[1], [2, 3]]))
         await ensemble.wait_until(lambda: ensemble.peers[1].state == "looking")
@@ -180,7 +180,7 @@ def test_another_partition_lets_nothing_through_of_what_the_first_held_back() ->
         (Partition(groups=[[1], [1, 2]]), "a peer can be on only one side of a partition"),
     ],
 )
-def test_orders_that_make_no_sense(order: AnyOrder, why: str) -> None:
+def test_invalid_commands_are_rejected(order: AnyOrder, why: str) -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         del ensemble
         await peers.execute(Kill(peer=2))
@@ -191,7 +191,7 @@ def test_orders_that_make_no_sense(order: AnyOrder, why: str) -> None:
     play(scene)
 
 
-def test_the_client_at_work_goes_on_whatever_happens() -> None:
+def test_background_load_survives_faults() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         async def written(client: Client) -> int:
             with trio.fail_after(60):

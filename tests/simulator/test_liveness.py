@@ -40,24 +40,24 @@ class Told:
 
 
 @pytest.mark.parametrize("answered_at", [None, 14.0])
-def test_a_call_without_an_answer_in_time_is_found(answered_at: float | None) -> None:
+def test_detects_late_reply(answered_at: float | None) -> None:
     with pytest.raises(InvariantViolation, match=r"a healthy ensemble replies promptly: client='a', op='SYNC', xid=1"):
         liveness.check(Told(answered_at=answered_at).history, calm_since=5.0)
 
 
-def test_a_call_is_answered_or_its_connection_breaks_soon() -> None:
+def test_accepts_prompt_reply_or_disconnect() -> None:
     liveness.check(Told(answered_at=10.1).history, calm_since=5.0)
     liveness.check(Told(answered_at=None, lost_at=10.2).history, calm_since=5.0)
     liveness.check(Told(answered_at=10.5).history, calm_since=5.0, one_way_s=0.03)
 
 
-def test_a_call_may_wait_behind_others_where_servers_take_few_at_once() -> None:
+def test_reply_deadline_allows_for_throttling() -> None:
     liveness.check(Told(answered_at=12.0).history, calm_since=5.0, one_way_s=0.03, request_max=2)
     with pytest.raises(InvariantViolation):
         liveness.check(Told(answered_at=12.0).history, calm_since=5.0, one_way_s=0.03, request_max=10)
 
 
-def test_what_was_asked_under_faults_or_by_a_parted_client_is_not_judged() -> None:
+def test_calls_during_faults_or_partition_are_exempt() -> None:
     liveness.check(Told(answered_at=None).history, calm_since=11.0)
     parted = Told(answered_at=None)
     parted.now = 12.0
@@ -65,7 +65,7 @@ def test_what_was_asked_under_faults_or_by_a_parted_client_is_not_judged() -> No
     liveness.check(parted.history, calm_since=5.0)
 
 
-def test_who_comes_back_is_taken_back_soon() -> None:
+def test_detects_slow_reconnect() -> None:
     told = Told(answered_at=10.1)
     told.history.sessions[0].seen.append(StateChange(State.CONNECTED, 5, 61.0))
     liveness.check(told.history, calm_since=5.0)
@@ -108,7 +108,7 @@ async def isro(ensemble: MemoryEnsemble, peer: int) -> bytes | None:
     return answer
 
 
-async def test_reads_and_watches_but_no_writes(autojump_clock: MockClock) -> None:
+async def test_read_only_mode_serves_reads_and_watches_but_not_writes(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=ENABLED) as ensemble:
         await ensemble.wait_serving()
         async with ensemble.client() as client:
@@ -153,7 +153,7 @@ async def test_reads_and_watches_but_no_writes(autojump_clock: MockClock) -> Non
         assert alone not in tree.sessions
 
 
-async def test_who_asks_for_more_is_not_let_in(autojump_clock: MockClock) -> None:
+async def test_read_only_peer_rejects_read_write_client(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=ENABLED) as ensemble:
         survivor = await lose_the_others(ensemble)
         with pytest.raises(ConnectFailed):
@@ -164,7 +164,7 @@ async def test_who_asks_for_more_is_not_let_in(autojump_clock: MockClock) -> Non
         assert await client.receive() is None
 
 
-async def test_a_session_of_the_ensemble_waits_for_it(autojump_clock: MockClock) -> None:
+async def test_global_session_waits_for_quorum(autojump_clock: MockClock) -> None:
     """It must not be told that it is over, nor be renewed by who cannot know (§19)."""
     async with open_ensemble(MemoryNetwork(), settings=ENABLED) as ensemble:
         await ensemble.wait_serving()
@@ -182,7 +182,7 @@ async def test_a_session_of_the_ensemble_waits_for_it(autojump_clock: MockClock)
         assert State.EXPIRED not in states
 
 
-async def test_a_client_leaves_for_a_server_with_a_leader(autojump_clock: MockClock) -> None:
+async def test_read_only_client_moves_to_read_write_server(autojump_clock: MockClock) -> None:
     """It asks the others, though its own server goes on: that one is cut off from the rest."""
     async with open_ensemble(MemoryNetwork(), settings=ENABLED) as ensemble:
         leader = await ensemble.wait_serving()
@@ -204,7 +204,7 @@ async def test_a_client_leaves_for_a_server_with_a_leader(autojump_clock: MockCl
             assert not ensemble.peers[alone].established
 
 
-async def test_a_silent_session_ends_and_one_that_comes_back_goes_on(autojump_clock: MockClock) -> None:
+async def test_read_only_session_resumes_expires_and_closes(autojump_clock: MockClock) -> None:
     def hello(session: int = 0, password: bytes = bytes(16)) -> bytes:
         return frame(ConnectRequest(0, 0, 9000, session, password).encode() + b"\1")
 
@@ -233,7 +233,7 @@ async def test_a_silent_session_ends_and_one_that_comes_back_goes_on(autojump_cl
         assert await fourth.receive() is None
 
 
-async def test_it_is_off_unless_asked_for(autojump_clock: MockClock) -> None:
+async def test_read_only_mode_is_off_by_default(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         survivor = next(peer for peer in ensemble.peers if peer != leader)
@@ -245,7 +245,7 @@ async def test_it_is_off_unless_asked_for(autojump_clock: MockClock) -> None:
                 pass
 
 
-async def test_nobody_reads_while_a_leader_changes_the_tree(autojump_clock: MockClock) -> None:
+async def test_read_only_connections_close_before_next_role(autojump_clock: MockClock) -> None:
     """Read-only connections are gone before the next role begins."""
     async with open_ensemble(MemoryNetwork(), settings=ENABLED) as ensemble:
         survivor = await lose_the_others(ensemble)
@@ -265,7 +265,7 @@ async def test_nobody_reads_while_a_leader_changes_the_tree(autojump_clock: Mock
             assert seen
 
 
-async def test_long_answers_hold_nobody_up(autojump_clock: MockClock) -> None:
+async def test_read_only_peer_slices_large_set_watches(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=ENABLED) as ensemble:
         watches = ensemble.peers[await lose_the_others(ensemble)].database.tree.watches
         counts: set[int] = set()

@@ -47,9 +47,7 @@ async def figure(ensemble: MemoryEnsemble, peer: int, name: str) -> int:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_everything_but_ephemerals_without_a_transaction_for_the_session(
-    kind: str, autojump_clock: MockClock
-) -> None:
+async def test_local_session_needs_no_session_transaction(kind: str, autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), observers=1, settings=LOCAL) as ensemble:
         await ensemble.wait_serving()
         peer = a_peer(ensemble, kind)
@@ -75,7 +73,7 @@ async def test_everything_but_ephemerals_without_a_transaction_for_the_session(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_ephemerals_are_refused(kind: str, autojump_clock: MockClock) -> None:
+async def test_ephemerals_are_rejected_without_upgrading(kind: str, autojump_clock: MockClock) -> None:
     """Also as part of a multi, in place and order of ZooKeeper's checks; the session goes on."""
     async with open_ensemble(MemoryNetwork(), observers=1, settings=LOCAL) as ensemble:
         await ensemble.wait_serving()
@@ -97,7 +95,7 @@ async def test_ephemerals_are_refused(kind: str, autojump_clock: MockClock) -> N
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("way", ["create", "create2", "multi"])
-async def test_the_first_ephemeral_upgrades(kind: str, way: str, autojump_clock: MockClock) -> None:
+async def test_first_ephemeral_upgrades_session(kind: str, way: str, autojump_clock: MockClock) -> None:
     """Once; then the session is any other: it moves, and its end takes the ephemerals with it."""
     async with open_ensemble(MemoryNetwork(), observers=1, settings=UPGRADING) as ensemble:
         await ensemble.wait_serving()
@@ -127,7 +125,7 @@ async def test_the_first_ephemeral_upgrades(kind: str, way: str, autojump_clock:
         assert events_of(ensemble, SessionExpired) == []
 
 
-async def test_at_an_observer_that_a_follower_feeds(autojump_clock: MockClock) -> None:
+async def test_upgrade_through_observer_master(autojump_clock: MockClock) -> None:
     """Whose session it is travels through the follower as well."""
     network, masters = MemoryNetwork(), (1, 2, 3)
     async with open_ensemble(network, observers=1, observer_masters=masters, settings=UPGRADING) as ensemble:
@@ -147,9 +145,7 @@ async def test_at_an_observer_that_a_follower_feeds(autojump_clock: MockClock) -
 
 @pytest.mark.parametrize("upgraded", [True, False])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_who_is_silent_is_expired_by_its_peer_or_by_the_leader(
-    kind: str, upgraded: bool, autojump_clock: MockClock
-) -> None:
+async def test_idle_local_and_upgraded_sessions_expire(kind: str, upgraded: bool, autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), observers=1, settings=UPGRADING) as ensemble:
         await ensemble.wait_serving()
         peer = a_peer(ensemble, kind)
@@ -170,7 +166,7 @@ def create_ephemeral(xid: int, path: str) -> bytes:
     return create(xid, path)[:-4] + (1).to_bytes(4, "big")
 
 
-async def test_pings_keep_a_local_session(autojump_clock: MockClock) -> None:
+async def test_pings_keep_local_session_alive(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=LOCAL) as ensemble:
         leader = await ensemble.wait_serving()
         for peer in (leader, others(ensemble, leader)[0]):
@@ -180,7 +176,7 @@ async def test_pings_keep_a_local_session(autojump_clock: MockClock) -> None:
             assert changes(ensemble, peer) == ["began", "closed"]
 
 
-async def test_it_comes_back_to_its_peer_and_to_no_other(autojump_clock: MockClock) -> None:
+async def test_local_session_resumes_only_on_its_peer(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=LOCAL) as ensemble:
         leader = await ensemble.wait_serving()
         follower, other = others(ensemble, leader)
@@ -199,7 +195,7 @@ async def test_it_comes_back_to_its_peer_and_to_no_other(autojump_clock: MockClo
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_an_earlier_connections_write_answers_nothing(kind: str, autojump_clock: MockClock) -> None:
+async def test_old_connection_reply_is_not_matched_to_reused_xid(kind: str, autojump_clock: MockClock) -> None:
     """Its xid may be used again by the connection that took the session over."""
     async with open_ensemble(MemoryNetwork(), observers=1, settings=LOCAL) as ensemble:
         await ensemble.wait_serving()
@@ -218,7 +214,7 @@ async def test_an_earlier_connections_write_answers_nothing(kind: str, autojump_
                 assert int.from_bytes(answer.body[32:36], "big") == 2
 
 
-async def test_a_goodbye_waits_for_the_writes_in_front(autojump_clock: MockClock) -> None:
+async def test_close_session_waits_for_earlier_writes(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=LOCAL) as ensemble:
         leader = await ensemble.wait_serving()
         for peer in ensemble.peers:
@@ -233,7 +229,7 @@ async def test_a_goodbye_waits_for_the_writes_in_front(autojump_clock: MockClock
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_an_upgrade_and_a_goodbye_at_once(kind: str, autojump_clock: MockClock) -> None:
+async def test_pipelined_upgrade_and_close_session(kind: str, autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), observers=1, settings=UPGRADING) as ensemble:
         await ensemble.wait_serving()
         peer = a_peer(ensemble, kind)
@@ -246,7 +242,7 @@ async def test_an_upgrade_and_a_goodbye_at_once(kind: str, autojump_clock: MockC
         assert len(events_of(ensemble, SessionCreated, peer)) == 1
 
 
-async def test_a_session_moves_while_it_becomes_everybodys(autojump_clock: MockClock) -> None:
+async def test_reconnect_during_upgrade(autojump_clock: MockClock) -> None:
     """It comes back to its peer before the upgrade is committed: asked for, and with the fence of the leader.
 
     Each transaction has a commit of its own, so what the earlier connection asked for comes behind the session. The
@@ -270,7 +266,7 @@ async def test_a_session_moves_while_it_becomes_everybodys(autojump_clock: MockC
                 assert (answer.xid, answer.err, answer.body[4:]) == (1, 0, b"/n")
 
 
-async def test_it_ends_with_the_role_that_granted_it(autojump_clock: MockClock) -> None:
+async def test_local_session_expires_on_role_change(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=UPGRADING) as ensemble:
         leader = await ensemble.wait_serving()
         peer = others(ensemble, leader)[0]
@@ -290,7 +286,7 @@ async def test_it_ends_with_the_role_that_granted_it(autojump_clock: MockClock) 
             await ensemble.wait_serving()
 
 
-async def test_a_standalone_server_has_none_and_it_is_off_by_default(autojump_clock: MockClock) -> None:
+async def test_local_sessions_are_off_by_default(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
         for peer in ensemble.peers:
@@ -298,7 +294,7 @@ async def test_a_standalone_server_has_none_and_it_is_off_by_default(autojump_cl
                 assert client.session in tree(ensemble, peer).sessions
 
 
-async def test_read_only_sessions_are_no_concern_of_the_setting(autojump_clock: MockClock) -> None:
+async def test_read_only_session_is_not_upgraded(autojump_clock: MockClock) -> None:
     """A peer without a leader grants its own sessions; what would be an upgrade is refused like every write."""
     settings = Settings(local_sessions=True, local_sessions_upgrading=True, read_only_enabled=True)
     async with open_ensemble(MemoryNetwork(), settings=settings) as ensemble:

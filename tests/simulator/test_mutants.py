@@ -41,7 +41,7 @@ def hunt(mutant: Mutant, seeds: int) -> Report | None:
 
 @pytest.mark.skipif(__version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules")
 @pytest.mark.parametrize("name", a_few(NAMES, set(NAMES[::5]) - MANY_SEEDS))
-def test_a_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant = MUTANTS[NAMES.index(name)]
     mutant.plant(monkeypatch)
     report = hunt(mutant, mutant.seeds)
@@ -52,11 +52,11 @@ def test_a_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS[::SOUND], ids=NAMES[::SOUND])
-def test_without_the_bug_nothing_is_found(mutant: Mutant) -> None:
+def test_unmutated_run_passes(mutant: Mutant) -> None:
     report = hunt(mutant, 1)
     assert report is None, report.failure
 
 
-def test_each_bug_is_in_the_table_once() -> None:
+def test_mutant_names_are_unique() -> None:
     assert len(set(NAMES)) == len(NAMES)
     assert set(NAMES) > MANY_SEEDS

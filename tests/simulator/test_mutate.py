@@ -38,7 +38,7 @@ def work(queue, limit):
 """
 
 
-def test_every_kind_of_bug_is_made() -> None:
+def test_every_mutation_kind_is_generated() -> None:
     made = {(bug.kind, bug.planted(SOURCE).decode()) for bug in bugs_of("trioquorum/zab/x.py", SOURCE)}
     assert {kind for kind, _ in made} == {"condition", "comparison", "call", "exchange", "twice"}
     texts = [text for _, text in made]
@@ -50,7 +50,7 @@ def test_every_kind_of_bug_is_made() -> None:
     assert all("len(queue) <= limit" in text for text in texts), "what only checks is left alone"
 
 
-def test_every_bug_of_the_sources_can_be_planted() -> None:
+def test_mutants_are_valid_python() -> None:
     bugs = BUGS()
     assert len(bugs) > 1000
     assert len({bug.name for bug in bugs}) > 0.99 * len(bugs)
@@ -61,14 +61,14 @@ def test_every_bug_of_the_sources_can_be_planted() -> None:
         ast.parse(planted)
 
 
-def test_a_larger_sample_goes_on_from_the_smaller_one() -> None:
+def test_larger_sample_extends_smaller_sample() -> None:
     bugs = BUGS()
     assert sample(bugs, 30, 7)[:10] == sample(bugs, 10, 7)
 
 
 @pytest.mark.realtime
 @pytest.mark.slow
-def test_a_hunt_finds_a_bug_and_leaves_the_sources_and_this_process_alone() -> None:
+def test_hunt_detects_mutant_without_side_effects() -> None:
     file = "trioquorum/zab/leader.py"
     source = (ROOT / file).read_bytes()
     bug = next(it for it in bugs_of(file, source) if it.kind == "condition" and "outstanding" in it.before)
@@ -82,12 +82,12 @@ def test_a_hunt_finds_a_bug_and_leaves_the_sources_and_this_process_alone() -> N
 
 
 @pytest.mark.realtime
-def test_a_run_that_ends_its_process_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_crash_counts_as_detection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trial, "simulate", lambda _: os.kill(os.getpid(), signal.SIGKILL))
     assert "does not end in order: -9" in hunt(BUGS()[0], [0]).what
 
 
-def test_every_kind_of_bug_can_be_planted_in_what_is_loaded() -> None:
+def test_every_mutation_kind_can_be_applied_to_loaded_code() -> None:
     bugs = {bug.kind: bug for bug in bugs_of(NODES, (ROOT / NODES).read_bytes())}
     assert len(bugs) > 3
     for bug in bugs.values():
@@ -106,7 +106,7 @@ def _functions() -> list[FunctionType]:
     return [it for it in gc.get_objects() if type(it) is FunctionType and it.__code__.co_filename == file]
 
 
-def test_seeds_that_come_by_a_bug_are_tried_those_first_that_run_most_of_its_file() -> None:
+def test_seeds_reaching_mutant_are_ordered_by_file_coverage() -> None:
     bug = BUGS()[0]
     here, elsewhere = {bug.file: [bug.first]}, {bug.file: [bug.last + 1]}
     more = {bug.file: [bug.first, bug.last + 1]}
@@ -114,7 +114,7 @@ def test_seeds_that_come_by_a_bug_are_tried_those_first_that_run_most_of_its_fil
     assert places.seeds_of(bug) == [3, 1, 0]
 
 
-def test_steps_that_know_nothing_of_each_other_are_not_exchanged() -> None:
+def test_independent_statements_are_not_swapped() -> None:
     source = b"""
 def work(self, key):
     self.seen.add(key)
@@ -127,7 +127,7 @@ def work(self, key):
     assert made == {"self.told.discard(key)\n    self.tell(key)"}
 
 
-def test_what_changes_nothing_is_no_bug() -> None:
+def test_equivalent_mutants_are_skipped() -> None:
     source = b"""
 async def work(self, zxid):
     if zxid > self.last:
@@ -149,7 +149,7 @@ async def work(self, zxid):
     }
 
 
-def test_how_much_is_done_at_a_time_does_not_matter() -> None:
+def test_batch_size_conditions_are_not_mutated() -> None:
     source = b"""
 def work(names):
     for number, name in enumerate(names):
@@ -162,7 +162,7 @@ def work(names):
     assert made == {("condition", "number > LISTED_AT_ONCE")}
 
 
-def test_a_share_has_a_margin() -> None:
+def test_detection_rate_confidence_interval() -> None:
     low, high = likely(30, 50)
     assert (round(low, 2), round(high, 2)) == (0.46, 0.72)
     assert likely(0, 0) == (0.0, 1.0)

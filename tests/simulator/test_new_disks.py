@@ -46,13 +46,13 @@ async def _new_disks(*peers: int, told: bool) -> None:
         await ensemble.wait_serving()
 
 
-async def test_all_disks_are_new_and_a_client_was_told(autojump_clock: MockClock) -> None:
+async def test_checker_detects_lost_writes_when_all_disks_are_wiped(autojump_clock: MockClock) -> None:
     assert await _broken(partial(_new_disks, 1, 2, 3, told=True)) == "acknowledged writes survive every leader"
 
 
 @pytest.mark.parametrize("gone", [2, 3])
 @pytest.mark.parametrize("restarted", [False, True])
-async def test_a_new_ensemble_loses_a_peer_before_the_last_has_come(
+async def test_empty_ensemble_accepts_late_first_time_voter(
     gone: int, restarted: bool, autojump_clock: MockClock
 ) -> None:
     """Peer 3 led the first epoch, in which nothing was written: the last peer has missed nothing."""
@@ -69,7 +69,7 @@ async def test_a_new_ensemble_loses_a_peer_before_the_last_has_come(
         assert events_of(ensemble, VotersWithoutData) == []
 
 
-async def test_an_ensemble_with_data_loses_a_peer_before_the_last_has_come(autojump_clock: MockClock) -> None:
+async def test_empty_voter_does_not_complete_quorum_of_ensemble_with_data(autojump_clock: MockClock) -> None:
     """A peer that has never come looks like one that lost its disk: they wait for the one that may know more."""
     async with open_ensemble(MemoryNetwork(), start=False) as ensemble:
         await ensemble.start(2, 3)
@@ -87,13 +87,13 @@ async def test_an_ensemble_with_data_loses_a_peer_before_the_last_has_come(autoj
         assert "/a" in (await assert_all_equal(ensemble)).nodes
 
 
-async def test_one_disk_is_new(autojump_clock: MockClock) -> None:
+async def test_checker_accepts_wiped_disk_only_if_declared(autojump_clock: MockClock) -> None:
     """As long as a quorum has everything that is in order, if the checker is told; otherwise it is a lost promise."""
     await _new_disks(1, told=True)
     assert await _broken(partial(_new_disks, 1, told=False)) == "epochs never decrease"
 
 
-async def test_who_left_before_the_first_write_does_not_lead_an_empty_voter_if_it_knows_of_later_terms(
+async def test_stale_peer_aware_of_later_epochs_does_not_lead_empty_voter(
     autojump_clock: MockClock,
 ) -> None:
     network = MemoryNetwork()

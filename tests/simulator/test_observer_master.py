@@ -45,7 +45,7 @@ def fed_by(ensemble: MemoryEnsemble, observer: int) -> int:
     return term.master
 
 
-async def test_observers_are_fed_by_followers_alone(autojump_clock: MockClock) -> None:
+async def test_observers_replicate_only_from_followers(autojump_clock: MockClock) -> None:
     """In commit order, under load, and the leader does not even know them."""
     writers = Writers("/w")
     async with open_ensemble(MemoryNetwork(), observers=4, observer_masters=VOTERS) as ensemble:
@@ -64,7 +64,7 @@ async def test_observers_are_fed_by_followers_alone(autojump_clock: MockClock) -
         assert {it.event.learner for it in events_of(ensemble, LearnerSynced, leader)} == followers
 
 
-async def test_without_masters_the_leader_feeds(autojump_clock: MockClock) -> None:
+async def test_leader_serves_observers_without_observer_master(autojump_clock: MockClock) -> None:
     """Also where the only master there is leads; as soon as it follows it is asked again."""
     async with open_ensemble(MemoryNetwork(), observers=1, observer_masters=[3]) as ensemble:
         leader = await ensemble.wait_serving()
@@ -77,7 +77,7 @@ async def test_without_masters_the_leader_feeds(autojump_clock: MockClock) -> No
         await assert_all_equal(ensemble)
 
 
-async def test_a_session_reads_its_own_writes_and_syncs(autojump_clock: MockClock) -> None:
+async def test_observer_session_reads_own_writes_and_syncs(autojump_clock: MockClock) -> None:
     """Syncs of observers and of their master's own clients are answered in one order, whatever is between them."""
     async with open_ensemble(MemoryNetwork(), observers=2, observer_masters=[1]) as ensemble:
         await ensemble.wait_serving()
@@ -112,7 +112,7 @@ async def test_a_session_reads_its_own_writes_and_syncs(autojump_clock: MockCloc
     [(4, 5), (4, 1), (1, 4), (4, 2), (2, 4), (4, 3), (3, 4), (4, 4)],
     ids=lambda way: "{}-{}".format(*way),
 )
-async def test_a_session_moves(way: tuple[int, int], autojump_clock: MockClock) -> None:
+async def test_session_moves_between_observers_and_voters(way: tuple[int, int], autojump_clock: MockClock) -> None:
     """Between observers of one master, to and from that master, another follower, the leader."""
     here, there = way
     async with open_ensemble(MemoryNetwork(), observers=2, observer_masters=[1]) as ensemble:
@@ -136,7 +136,7 @@ async def test_a_session_moves(way: tuple[int, int], autojump_clock: MockClock) 
         assert "/mine" not in tree.nodes
 
 
-async def test_a_dead_session_is_refused_through_a_master(autojump_clock: MockClock) -> None:
+async def test_expired_session_is_rejected_through_master(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), observers=1, observer_masters=[1]) as ensemble:
         await ensemble.wait_serving()
         async with session(ensemble, 4) as gone:
@@ -152,7 +152,7 @@ async def test_a_dead_session_is_refused_through_a_master(autojump_clock: MockCl
 
 
 @pytest.mark.parametrize("there", [5, 1])
-async def test_what_a_session_asked_where_it_left_is_not_done(there: int, autojump_clock: MockClock) -> None:
+async def test_write_from_old_observer_of_moved_session_is_not_executed(there: int, autojump_clock: MockClock) -> None:
     """The leader refuses what comes from the wrong peer, but to it a master and its observers are one."""
     network = MemoryNetwork()
     async with open_ensemble(network, observers=2, observer_masters=[1]) as ensemble:
@@ -173,7 +173,7 @@ async def test_what_a_session_asked_where_it_left_is_not_done(there: int, autoju
         assert "/late" not in tree.nodes
 
 
-async def test_a_client_whose_questions_overtook_each_other_is_not_left_waiting(autojump_clock: MockClock) -> None:
+async def test_reordered_revalidations_do_not_hang_client(autojump_clock: MockClock) -> None:
     """What it asked of the observer that it left comes last, and seems to be where it is."""
     network = MemoryNetwork()
     async with open_ensemble(network, observers=2, observer_masters=[1]) as ensemble:
@@ -196,7 +196,7 @@ async def test_a_client_whose_questions_overtook_each_other_is_not_left_waiting(
 
 
 @pytest.mark.parametrize("victim", ["master", "leader"])
-async def test_a_session_outlives_whoever_is_lost(victim: str, autojump_clock: MockClock) -> None:
+async def test_observer_session_survives_master_or_leader_loss(victim: str, autojump_clock: MockClock) -> None:
     """The observer goes to another follower; its client notices a short break."""
     async with open_ensemble(MemoryNetwork(), peers=5, observers=1, observer_masters=(1, 2, 3, 4, 5)) as ensemble:
         writers = Writers("/w")
@@ -223,7 +223,7 @@ async def test_a_session_outlives_whoever_is_lost(victim: str, autojump_clock: M
         assert writers.acked.keys() <= tree.nodes.keys()
 
 
-async def test_an_observer_without_any_master_comes_back_with_one(autojump_clock: MockClock) -> None:
+async def test_observer_reconnects_when_master_returns(autojump_clock: MockClock) -> None:
     """It keeps asking, with a pause of its own choice behind each pass, and serves nobody meanwhile."""
     settings = Settings(observer_reconnect_delay_ms=500)
     async with open_ensemble(MemoryNetwork(), observers=1, observer_masters=[1, 2], settings=settings) as ensemble:
@@ -267,7 +267,7 @@ async def test_an_observer_that_falls_too_far_behind_gets_the_rest_from_the_log(
         assert {"/0", "/119", "/last"} <= tree.nodes.keys()
 
 
-async def test_what_is_committed_during_a_snapshot_follows_it(autojump_clock: MockClock) -> None:
+async def test_commits_during_snapshot_sync_are_delivered(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     limits = Limits(committed_log_txns_max=10, snapshot_chunk_bytes=1000)
     async with open_ensemble(
@@ -290,7 +290,7 @@ async def test_what_is_committed_during_a_snapshot_follows_it(autojump_clock: Mo
         await assert_all_equal(ensemble)
 
 
-async def test_an_observer_ahead_of_a_master_waits_for_it(autojump_clock: MockClock) -> None:
+async def test_observer_ahead_of_master_is_not_truncated(autojump_clock: MockClock) -> None:
     """What its clients have seen is not taken back, however far behind the only master left is."""
     network = MemoryNetwork()
     async with open_ensemble(network, observers=1, observer_masters=[1, 2]) as ensemble:
@@ -315,7 +315,7 @@ async def test_an_observer_ahead_of_a_master_waits_for_it(autojump_clock: MockCl
         await assert_all_equal(ensemble)
 
 
-async def test_a_silent_observer_is_given_up(autojump_clock: MockClock) -> None:
+async def test_partitioned_observer_is_dropped_and_falls_back_to_leader(autojump_clock: MockClock) -> None:
     """It turns to the leader when no master answers."""
     network = MemoryNetwork()
     async with open_ensemble(network, observers=2, observer_masters=[1]) as ensemble:
@@ -333,7 +333,7 @@ async def test_a_silent_observer_is_given_up(autojump_clock: MockClock) -> None:
         await assert_all_equal(ensemble)
 
 
-async def test_one_follower_feeds_many(autojump_clock: MockClock) -> None:
+async def test_one_follower_serves_many_observers(autojump_clock: MockClock) -> None:
     writers = Writers("/w")
     async with open_ensemble(MemoryNetwork(), observers=15, observer_masters=[1]) as ensemble:
         await ensemble.wait_serving()
@@ -357,7 +357,7 @@ async def test_one_follower_feeds_many(autojump_clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("seed", a_few(range(3), (0,)))
-def test_it_holds_whatever_breaks(seed: int) -> None:
+def test_invariants_hold_under_random_faults(seed: int) -> None:
     """Followers, leaders and observers crash and are cut off while clients of observers write."""
 
     async def run() -> None:
@@ -390,7 +390,7 @@ def test_it_holds_whatever_breaks(seed: int) -> None:
     seeded.run(seed, run)
 
 
-def test_a_port_that_nobody_calls_costs_nothing() -> None:
+def test_unused_observer_master_port_has_no_overhead() -> None:
     """Not a frame and no wake-up more than without one."""
 
     def sent(masters: tuple[int, ...]) -> list[bytes]:

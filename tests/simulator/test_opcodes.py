@@ -15,7 +15,7 @@ from trioquorum_transports.memory import MemoryNetwork
 
 @pytest.mark.parametrize("op", [Op.NOTIFICATION, Op.CHECK, Op.ERROR, Op.CREATE_SESSION, 10, 23, 99, 108, -2])
 @pytest.mark.parametrize("leads", [True, False])
-async def test_what_is_no_request(op: int, leads: bool, autojump_clock: MockClock) -> None:
+async def test_invalid_opcode_is_rejected_and_disconnects(op: int, leads: bool, autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         peer = leader if leads else leader % 3 + 1

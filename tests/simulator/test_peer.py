@@ -43,7 +43,7 @@ async def two(lone: int | None) -> AsyncIterator[tuple[MemoryEnsemble, Says]]:
         yield ensemble, Says(ensemble, lone)
 
 
-async def test_the_other_one_goes_on_without_the_leader(autojump_clock: MockClock) -> None:
+async def test_oracle_lets_follower_take_over_alone(autojump_clock: MockClock) -> None:
     async with two(lone=1) as (ensemble, _):
         await ensemble.start()
         assert await ensemble.wait_serving() == 2
@@ -61,7 +61,7 @@ async def test_the_other_one_goes_on_without_the_leader(autojump_clock: MockCloc
 
 
 @pytest.mark.parametrize("way", ["crash", "partition"])
-async def test_a_leader_commits_alone_what_its_follower_left_behind(way: str, autojump_clock: MockClock) -> None:
+async def test_oracle_lets_leader_commit_outstanding_writes_alone(way: str, autojump_clock: MockClock) -> None:
     async with two(lone=1) as (ensemble, _):
         await ensemble.start(1)
         assert await ensemble.wait_serving(1) == 1
@@ -93,7 +93,7 @@ async def test_a_leader_commits_alone_what_its_follower_left_behind(way: str, au
         assert len(ensemble.safety.leaders) == 1
 
 
-async def test_without_its_word_one_of_two_is_no_quorum(autojump_clock: MockClock) -> None:
+async def test_single_voter_has_no_quorum_without_oracle_approval(autojump_clock: MockClock) -> None:
     async with two(lone=None) as (ensemble, says):
         await ensemble.start()
         leader = await ensemble.wait_serving()
@@ -109,7 +109,7 @@ async def test_without_its_word_one_of_two_is_no_quorum(autojump_clock: MockCloc
             await ensemble.wait_serving(leader, within_s=61)
 
 
-async def test_a_leader_that_may_not_go_on_gives_way(autojump_clock: MockClock) -> None:
+async def test_leader_steps_down_when_oracle_picks_other_peer(autojump_clock: MockClock) -> None:
     """2 leads and is cut off; the oracle names 1: 2 steps down, 1 takes over, and 2 takes back what only it has."""
     async with two(lone=1) as (ensemble, _):
         await ensemble.start()
@@ -130,7 +130,7 @@ async def test_a_leader_that_may_not_go_on_gives_way(autojump_clock: MockClock) 
         assert "/lost" not in tree.nodes
 
 
-async def test_three_voters_ask_no_oracle(autojump_clock: MockClock) -> None:
+async def test_oracle_is_ignored_with_three_voters(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, settings=ASKED, start=False) as ensemble:
         Says(ensemble, lone=3)
         await ensemble.start(3)
@@ -139,17 +139,17 @@ async def test_three_voters_ask_no_oracle(autojump_clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize(("text", "yes"), [("1", True), ("1\n", True), ("10", True), ("0", False), ("", False)])
-async def test_a_file_says_it_with_its_first_character(text: str, yes: bool, tmp_path: Path) -> None:
+async def test_file_oracle_reads_first_character(text: str, yes: bool, tmp_path: Path) -> None:
     file = tmp_path / "oracle"
     file.write_text(text)
     assert await file_oracle(file)() is yes
 
 
-async def test_no_file_means_no(tmp_path: Path) -> None:
+async def test_missing_oracle_file_denies(tmp_path: Path) -> None:
     assert not await Oracle(file_oracle(tmp_path / "none")).lets_lead_alone()
 
 
-async def test_no_answer_means_no(autojump_clock: MockClock) -> None:
+async def test_oracle_timeout_denies(autojump_clock: MockClock) -> None:
     async def hangs() -> bool:
         await trio.sleep_forever()
         return True

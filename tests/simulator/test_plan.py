@@ -21,12 +21,12 @@ from trioquorum.testing.sim_disk import DiskFaults, SimDisk, folders
 WORKLOADS = ("a", "b", "c")
 
 
-def test_a_seed_is_one_plan() -> None:
+def test_plan_is_determined_by_seed() -> None:
     assert draw(7, WORKLOADS) == draw(7, WORKLOADS)
     assert draw(7, WORKLOADS) != draw(8, WORKLOADS)
 
 
-def test_what_is_fixed_leaves_the_rest_as_it_was() -> None:
+def test_overrides_leave_rest_of_plan_unchanged() -> None:
     drawn, fixed = draw(7, WORKLOADS), draw(7, WORKLOADS, peers=5)
     assert fixed.peers == 5
     assert fixed.faults == drawn.faults
@@ -35,7 +35,7 @@ def test_what_is_fixed_leaves_the_rest_as_it_was() -> None:
     assert only_disks.faults == tuple(fault for fault in drawn.faults if fault.kind in DISK)
 
 
-def test_over_many_seeds_everything_is_drawn() -> None:
+def test_seeds_cover_all_plan_options() -> None:
     plans = [draw(seed, WORKLOADS) for seed in range(300)]
     assert {fault.kind for plan in plans for fault in plan.faults} == set(KINDS)
     assert {plan.peers for plan in plans} == {1, 2, 3, 4, 5}
@@ -55,7 +55,7 @@ def test_over_many_seeds_everything_is_drawn() -> None:
     assert 0 < sum(plan.reconfigures for plan in plans) < len(plans) / 8
 
 
-def test_a_plan_survives_being_written_down() -> None:
+def test_plan_json_round_trip() -> None:
     plan = draw(7, WORKLOADS)
     assert msgspec.json.decode(msgspec.json.encode(plan), type=Plan) == plan
 
@@ -64,11 +64,11 @@ def test_a_plan_survives_being_written_down() -> None:
     ("text", "kinds"),
     [("all", KINDS), ("none", ()), ("disk", ("void_promise", *DISK, "hung_disk")), ("crash, cut", ("cut", "crash"))],
 )
-def test_faults_are_named(text: str, kinds: tuple[str, ...]) -> None:
+def test_parse_fault_kinds(text: str, kinds: tuple[str, ...]) -> None:
     assert kinds_of(text) == kinds
 
 
-def test_an_unknown_fault_is_an_error_that_lists_them() -> None:
+def test_unknown_fault_error_lists_choices() -> None:
     with pytest.raises(ConfigError, match="'meteor'; choose from all, none, network"):
         kinds_of("disk,meteor")
 
@@ -77,7 +77,7 @@ def busy(faults: int) -> Plan:
     return next(plan for seed in range(1000) if len((plan := draw(seed, WORKLOADS)).faults) >= faults)
 
 
-def test_shrinking_finds_the_strikes_and_the_workload_that_it_takes() -> None:
+def test_shrink_finds_minimal_faults_and_workloads() -> None:
     plan = msgspec.structs.replace(busy(12), workloads=WORKLOADS)
     needed = {plan.faults[2], plan.faults[9]}
 
@@ -90,7 +90,7 @@ def test_shrinking_finds_the_strikes_and_the_workload_that_it_takes() -> None:
     assert fails(plan.keeping(found.faults, found.workloads))
 
 
-def test_shrinking_has_a_bound() -> None:
+def test_shrink_respects_run_limit() -> None:
     runs = 0
 
     def fails(part: Plan) -> bool:
@@ -101,7 +101,7 @@ def test_shrinking_has_a_bound() -> None:
     assert shrink(busy(12), fails, runs_max=5).runs == runs == 5
 
 
-def test_what_fails_by_itself_shrinks_to_nothing() -> None:
+def test_unconditional_failure_shrinks_to_empty_plan() -> None:
     found = shrink(busy(5), lambda part: True)
     assert found.faults == ()
     assert found.workloads == ()
@@ -110,7 +110,7 @@ def test_what_fails_by_itself_shrinks_to_nothing() -> None:
 # What seeds configure, and the folders and files that simulated servers have by it.
 
 
-def test_every_option_exists_and_is_drawn() -> None:
+def test_every_option_exists_and_is_sampled() -> None:
     drawn = [options.draw_options(seed) for seed in range(200)]
     assert {name for each in drawn for name in each.limits} == set(options.LIMITS) <= set(Limits.__struct_fields__)
     assert {name for each in drawn for name in each.throttles} == set(options.THROTTLES)
@@ -120,12 +120,12 @@ def test_every_option_exists_and_is_drawn() -> None:
     assert {each.log_apart for each in drawn} == {False, True}
 
 
-def test_a_plain_plan_has_none_of_them() -> None:
+def test_plain_plan_has_no_random_options() -> None:
     plans = [Choice(plain=True).plan(seed) for seed in range(50)]
     assert all(not (plan.throttles or plan.log_apart or plan.settings.keys() & options.SETTINGS) for plan in plans)
 
 
-async def test_a_log_has_a_folder_of_its_own() -> None:
+async def test_log_and_data_directories_are_separate() -> None:
     disk = MemoryDisk({"log.1": b"1", "snapshot.0": b"", "acceptedEpoch": b"1", MARKER: b""})
     rest, log = folders(disk)
     assert await log.list() == [MARKER, "log.1"]
@@ -134,7 +134,7 @@ async def test_a_log_has_a_folder_of_its_own() -> None:
     assert "log.1" not in disk.files
 
 
-async def test_what_was_written_and_not_flushed_is_on_no_disk(autojump_clock: MockClock) -> None:
+async def test_unflushed_write_is_lost_in_crash(autojump_clock: MockClock) -> None:
     disk = SimDisk(Random(1), DiskFaults(), Counter())
     await disk.create(f"{LOG}.1")
     disk.write(f"{LOG}.1", b"one", 0)
@@ -145,7 +145,7 @@ async def test_what_was_written_and_not_flushed_is_on_no_disk(autojump_clock: Mo
 
 
 @pytest.mark.parametrize("step", [1 << 12, 1 << 15])
-async def test_a_log_grows_in_steps(step: int, autojump_clock: MockClock) -> None:
+async def test_log_is_preallocated_in_steps(step: int, autojump_clock: MockClock) -> None:
     disk = SimDisk(Random(1), DiskFaults(), Counter())
     disk.preallocate_bytes = step
     file = await disk.create(f"{LOG}.1")
@@ -155,7 +155,7 @@ async def test_a_log_grows_in_steps(step: int, autojump_clock: MockClock) -> Non
     assert disk.files[f"{LOG}.1"] == b"x" * 100
 
 
-def test_every_plan_can_be_saved_and_read_again() -> None:
+def test_plans_of_many_seeds_round_trip_as_json() -> None:
     for seed in range(300):
         plan = Choice().plan(seed)
         assert msgspec.json.decode(msgspec.json.encode(plan), type=Plan) == plan

@@ -10,7 +10,7 @@ from trioquorum.testing.peer import Life
 from trioquorum_transports.memory import MemoryNetwork
 
 
-async def test_a_port_that_is_still_taken_is_waited_for(autojump_clock: MockClock) -> None:
+async def test_quorum_port_in_use_is_retried(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=1, start=False) as ensemble:
         quorum, *_ = ensemble.addresses(1)
@@ -22,7 +22,7 @@ async def test_a_port_that_is_still_taken_is_waited_for(autojump_clock: MockCloc
         await ensemble.wait_serving()
 
 
-async def test_a_port_that_stays_taken_is_an_error(autojump_clock: MockClock) -> None:
+async def test_quorum_port_permanently_in_use_is_fatal(autojump_clock: MockClock) -> None:
     errors: list[Exception] = []
 
     def failed(life: Life, error: Exception) -> bool:
@@ -44,7 +44,7 @@ async def test_a_port_that_stays_taken_is_an_error(autojump_clock: MockClock) ->
     assert error.filename == str(quorum)
 
 
-async def test_a_port_full_of_learners_takes_no_more(autojump_clock: MockClock) -> None:
+async def test_learner_connections_are_limited(autojump_clock: MockClock) -> None:
     """Who has said who it is does not make room; the place is free when its link ends."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()  # All have data: with one that has none the leader would wait for the third.

@@ -15,7 +15,7 @@ from trioquorum.transport import Address
 
 
 @pytest.mark.parametrize("port", [QUORUM_PORT, ELECTION_PORT, CLIENT_PORT])
-async def test_silent_callers_disturb_nobody(port: int, autojump_clock: MockClock) -> None:
+async def test_idle_connections_do_not_disrupt_ensemble(port: int, autojump_clock: MockClock) -> None:
     network = new_network()
     hung_up = []
 
@@ -35,7 +35,7 @@ async def test_silent_callers_disturb_nobody(port: int, autojump_clock: MockCloc
     assert network.left() == ([], [])
 
 
-async def test_a_silent_caller_ends_by_cancellation_or_its_time(autojump_clock: MockClock) -> None:
+async def test_idle_probe_ends_on_timeout_or_cancellation(autojump_clock: MockClock) -> None:
     network = new_network()
     address = Address("memory", "b", 1)
     listener = await network.transport("b").listen(address, frame_bytes_max=10)
@@ -49,7 +49,7 @@ async def test_a_silent_caller_ends_by_cancellation_or_its_time(autojump_clock: 
     assert network.left()[1] == []
 
 
-async def test_a_slow_reader_slows_only_itself(autojump_clock: MockClock) -> None:
+async def test_slow_reader_does_not_delay_others(autojump_clock: MockClock) -> None:
     network = new_network()
     read = []
 
@@ -72,7 +72,7 @@ async def test_a_slow_reader_slows_only_itself(autojump_clock: MockClock) -> Non
     assert network.left() == ([], [])
 
 
-async def test_clients_survive_connections_that_break_in_the_middle_of_a_frame(autojump_clock: MockClock) -> None:
+async def test_clients_survive_mid_frame_disconnects(autojump_clock: MockClock) -> None:
     network = new_network()
     rng = random.Random(1)
     lost = 0

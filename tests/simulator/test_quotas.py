@@ -36,7 +36,7 @@ async def refused(write: Callable[..., object], *args: object) -> None:
     assert failed.value.code is Code.QUOTAEXCEEDED
 
 
-async def test_hard_limits_are_kept_by_every_peer(autojump_clock: MockClock) -> None:
+async def test_hard_limits_are_enforced_on_every_peer(autojump_clock: MockClock) -> None:
     settings = Settings(quotas_enforced=True)
     async with open_ensemble(MemoryNetwork(), observers=1, settings=settings) as ensemble:
         leader = await ensemble.wait_serving()
@@ -59,7 +59,7 @@ async def test_hard_limits_are_kept_by_every_peer(autojump_clock: MockClock) -> 
         ]
 
 
-async def test_the_operator_is_told_once_a_minute(autojump_clock: MockClock) -> None:
+async def test_quota_warning_is_emitted_once_a_minute(autojump_clock: MockClock) -> None:
     """Of each quota, and of both kinds; nothing is refused where limits are not enforced."""
     async with open_ensemble(MemoryNetwork(), peers=1) as ensemble:
         await ensemble.wait_serving()
@@ -77,7 +77,7 @@ async def test_the_operator_is_told_once_a_minute(autojump_clock: MockClock) -> 
         assert not any(it.event.refused for it in events_of(ensemble, QuotaExceeded))
 
 
-async def test_stats_outlive_crashes_snapshots_and_other_leaders(autojump_clock: MockClock) -> None:
+async def test_quota_stats_survive_crashes_snapshots_and_leader_changes(autojump_clock: MockClock) -> None:
     """Whatever way a peer came by its tree, by log or by SNAP, it counts the same."""
     limits = Limits(snap_count=20, committed_log_txns_max=10)
     settings = Settings(quotas_enforced=True, force_snapshot_sync=True)

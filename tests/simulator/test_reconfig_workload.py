@@ -20,7 +20,7 @@ CHOICE = Choice(workloads=("storm", "register"), safety_s=10.0)
 
 
 @pytest.mark.parametrize("seed", [2, 9, 11])
-def test_a_storm_passes(seed: int) -> None:
+def test_reconfig_workload_passes(seed: int) -> None:
     """Everybody is a member in the end, whatever was in between."""
     plan = CHOICE.plan(seed)
     lines: list[str] = []
@@ -31,12 +31,12 @@ def test_a_storm_passes(seed: int) -> None:
     assert len(set(versions)) > 3
 
 
-def test_a_lone_server_has_no_members_to_change() -> None:
+def test_reconfig_workload_passes_with_single_peer() -> None:
     assert simulate(Choice(workloads=("storm",), safety_s=1.0, peers=1).plan(704)).failure is None
 
 
 @pytest.mark.long
-def test_all_that_operators_do_is_done() -> None:
+def test_workload_covers_successful_and_rejected_reconfigs() -> None:
     """Some are refused, for every reason; some succeed."""
     run = Run(Choice(workloads=("storm",), safety_s=60.0, peers=3, kinds=("break_links",)).plan(3), Trace())
     seeded.run(3, run.main)
@@ -51,7 +51,7 @@ class NoScene:
     over = True
 
 
-def test_an_answer_that_the_history_lacks_is_noticed() -> None:
+def test_checker_detects_uncommitted_and_invalid_reconfigs() -> None:
     storm = Reconfig(NoScene())  # type: ignore[arg-type]
     header = TxnHeader(1, 1, 0x100000001, 1, Op.RECONFIG)
     truth = CommittedHistory([])

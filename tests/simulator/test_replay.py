@@ -43,7 +43,7 @@ def trace(seed: int) -> list[Happening]:
     return trio.run(run, seed, clock=MockClock(autojump_threshold=0))
 
 
-def test_a_seed_repeats_every_event(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_same_seed_reproduces_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
     first, second = trace(1), trace(1)
     assert len(first) > 200

@@ -47,7 +47,7 @@ def create(path: str, flags: int = 0) -> Part:
         ([Part(Op.SET_ACL, "/a", version=1, acl=OPEN)], Refusal(0, Code.BADVERSION)),
     ],
 )
-def test_what_becomes_of_a_request(parts: list[Part], expected: Refusal | None) -> None:
+def test_model_predicts_write_errors(parts: list[Part], expected: Refusal | None) -> None:
     model = tree()
     assert predict_refusal(parts, model) == expected
     assert model.nodes["/a"] == tree().nodes["/a"], "foreseeing changes nothing"

@@ -28,7 +28,7 @@ async def lets(ensemble: MemoryEnsemble, peer: int) -> bool:
     return await oracle()
 
 
-async def test_one_goes_on_and_the_other_one_does_not_go_on_without_it(autojump_clock: MockClock) -> None:
+async def test_oracle_never_approves_stale_peer(autojump_clock: MockClock) -> None:
     async with two(set()) as ensemble:
         await ensemble.start()
         leader = await ensemble.wait_serving()
@@ -44,7 +44,7 @@ async def test_one_goes_on_and_the_other_one_does_not_go_on_without_it(autojump_
         assert await ensemble.wait_serving() == other
 
 
-async def test_who_stands_still_and_was_let_keeps_its_right(autojump_clock: MockClock) -> None:
+async def test_frozen_approved_peer_keeps_approval(autojump_clock: MockClock) -> None:
     frozen: set[int] = set()
     async with two(frozen) as ensemble:
         await ensemble.start()
@@ -59,7 +59,7 @@ async def test_who_stands_still_and_was_let_keeps_its_right(autojump_clock: Mock
         assert await lets(ensemble, 2)
 
 
-async def test_who_was_never_let_is_no_quorum(autojump_clock: MockClock) -> None:
+async def test_checker_detects_lone_leader_without_approval(autojump_clock: MockClock) -> None:
     async with two(set()) as ensemble:
         safety = Safety(ensemble.peers)
         with pytest.raises(InvariantViolation, match="a quorum promised to follow"):

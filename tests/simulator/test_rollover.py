@@ -37,7 +37,7 @@ def disk_at(epoch: int, counter: int) -> MemoryDisk:
 
 
 @pytest.mark.parametrize("victims", ["nobody", "followers", "leaders"])
-async def test_an_ensemble_goes_through_epochs(victims: str, autojump_clock: MockClock) -> None:
+async def test_ensemble_starts_new_epoch_on_zxid_rollover(victims: str, autojump_clock: MockClock) -> None:
     limits, rng = Limits(epoch_txns_max=20), random.Random(7)
     async with open_ensemble(MemoryNetwork(), limits=limits, flush_latency_s=0.002, start=False) as ensemble:
         for peer in ensemble.peers.values():
@@ -72,7 +72,7 @@ async def test_an_ensemble_goes_through_epochs(victims: str, autojump_clock: Moc
         assert all(zxid & 0xFFFFFFFF <= 20 for zxid in ensemble.safety.history)
 
 
-async def test_a_server_on_its_own_goes_on_in_the_next_epoch(autojump_clock: MockClock) -> None:
+async def test_standalone_server_starts_new_epoch_on_zxid_rollover(autojump_clock: MockClock) -> None:
     config = ServerConfig(
         my_id=0,
         peers=(),

@@ -81,7 +81,7 @@ def zxids(*counters: int, epoch: int = 1) -> list[int]:
     return [epoch << 32 | counter for counter in counters]
 
 
-async def test_one_history_is_fine_in_any_pieces() -> None:
+async def test_accepts_same_history_in_any_batches() -> None:
     safety, (a, b) = await make_peers()
     a.lead(1)
     b.follow(0, 1)
@@ -97,28 +97,28 @@ async def test_one_history_is_fine_in_any_pieces() -> None:
     assert safety.leaders == {1: 0, 2: 1}
 
 
-async def test_two_leaders_of_one_epoch() -> None:
+async def test_detects_two_leaders_in_one_epoch() -> None:
     _, (a, b) = await make_peers()
     a.lead(1)
     with pytest.raises(InvariantViolation, match="each term has an epoch of its own"):
         b.lead(1)
 
 
-async def test_a_second_term_in_one_epoch() -> None:
+async def test_detects_reused_epoch() -> None:
     _, (a, _) = await make_peers()
     a.lead(1)
     with pytest.raises(InvariantViolation, match="each term has an epoch of its own"):
         a.lead(1)
 
 
-async def test_a_follower_of_somebody_else() -> None:
+async def test_detects_follower_of_wrong_leader() -> None:
     _, (a, b, c) = await make_peers(3)
     a.lead(1)
     with pytest.raises(InvariantViolation, match="learners follow the epoch's leader"):
         b.follow(c.number, 1)
 
 
-async def test_an_observer_fed_in_an_epoch_that_its_master_never_followed_in() -> None:
+async def test_detects_observer_master_from_other_epoch() -> None:
     _, (a, b, c) = await make_peers(3)
     a.lead(1)
     b.follow(0, 1)
@@ -129,14 +129,14 @@ async def test_an_observer_fed_in_an_epoch_that_its_master_never_followed_in() -
         a.tell(msgspec.structs.replace(fed, epoch=2))
 
 
-async def test_another_transaction_in_the_same_place() -> None:
+async def test_detects_different_transaction_at_same_zxid() -> None:
     _, (a, b) = await make_peers()
     a.commit(*zxids(1, 2))
     with pytest.raises(InvariantViolation, match="all peers commit the same transactions"):
         b.commit(*zxids(1, 2), data=b"other")
 
 
-async def test_a_transaction_that_others_skipped() -> None:
+async def test_detects_commit_skipped_by_other_peers() -> None:
     _, (a, b) = await make_peers()
     a.commit(*zxids(1), *zxids(1, epoch=2))
     b.commit(*zxids(1))
@@ -144,7 +144,7 @@ async def test_a_transaction_that_others_skipped() -> None:
         b.commit(*zxids(2))
 
 
-async def test_a_transaction_that_this_peer_skipped() -> None:
+async def test_detects_skipped_commit() -> None:
     _, (a, b) = await make_peers()
     a.commit(*zxids(1, 2), *zxids(1, epoch=2))
     b.commit(*zxids(1))
@@ -152,7 +152,7 @@ async def test_a_transaction_that_this_peer_skipped() -> None:
         b.commit(*zxids(1, epoch=2))
 
 
-async def test_more_at_once_than_a_committed_log_holds() -> None:
+async def test_history_gap_is_filled_from_other_peers() -> None:
     """Then the checker does not know what was between, and learns it from the next peer."""
     safety, (a, b, c) = await make_peers(3, committed_log=3)
     a.commit(*zxids(*range(1, 11)))
@@ -165,7 +165,7 @@ async def test_more_at_once_than_a_committed_log_holds() -> None:
         c.commit(*zxids(4), data=b"other")
 
 
-async def test_a_leader_that_lacks_the_last_commit() -> None:
+async def test_detects_leader_missing_committed_transaction() -> None:
     _, (a, b) = await make_peers()
     a.lead(1)
     a.commit(*zxids(1, 2))
@@ -174,21 +174,21 @@ async def test_a_leader_that_lacks_the_last_commit() -> None:
         b.lead(2)
 
 
-async def test_a_sync_that_takes_a_commit_back() -> None:
+async def test_detects_sync_reverting_commit() -> None:
     _, (a, _) = await make_peers()
     a.commit(*zxids(1, 2))
     with pytest.raises(InvariantViolation, match="a sync never reverts a commit"):
         a.tell(SyncReceived(mode="TRUNC", zxid=EPOCH | 1, proposals=0))
 
 
-async def test_what_only_one_learner_applied_may_be_lost_in_its_crash() -> None:
+async def test_accepts_applied_transaction_lost_in_learner_crash() -> None:
     _, (a, _) = await make_peers()
     a.commit(*zxids(1, 2))
     a.tell(PeerStarted(peer=0, last_zxid=EPOCH | 1, accepted_epoch=1, current_epoch=1))
     a.tell(SyncReceived(mode="DIFF", zxid=EPOCH | 1, proposals=0))
 
 
-async def test_equal_histories_with_different_trees() -> None:
+async def test_detects_different_trees_with_equal_histories() -> None:
     _, (a, b) = await make_peers()
     a.commit(*zxids(1))
     b.db.tree.set_acl("/", None, 1)
@@ -196,7 +196,7 @@ async def test_equal_histories_with_different_trees() -> None:
         b.commit(*zxids(1))
 
 
-async def test_a_digest_that_is_wrong_while_a_peer_loads() -> None:
+async def test_detects_digest_mismatch_during_load() -> None:
     safety = Safety()
     with pytest.raises(InvariantViolation, match="trees match their recorded digests"):
         safety.check(1, None, DigestMismatch(zxid=1, expected=1, found=2))
@@ -216,34 +216,34 @@ def session_payload(zxid: int, kind: Op, session: int = 7) -> bytes:
     return TxnHeader(session, 0, zxid, 1, kind).encode()
 
 
-async def test_an_older_epoch_that_goes_on_behind_the_new_leader() -> None:
+async def test_detects_old_epoch_commit_after_new_leader() -> None:
     _, (a, b) = await make_peers()
     a.lead(2)
     with pytest.raises(InvariantViolation, match="a leader has delivered all of earlier epochs"):
         b.commit(*zxids(1))
 
 
-async def test_an_epoch_with_a_gap() -> None:
+async def test_detects_zxid_gap_within_epoch() -> None:
     one, three = zxids(1, 3)
     with pytest.raises(InvariantViolation, match="delivered in the order of zxids"):
         delivered((one, session_payload(one, Op.PING)), (three, session_payload(three, Op.PING)))
 
 
 @pytest.mark.parametrize("again", [Op.CLOSE_SESSION, Op.CREATE_SESSION])
-async def test_a_session_that_goes_on_behind_its_end(again: Op) -> None:
+async def test_detects_transaction_after_session_close(again: Op) -> None:
     one, two = zxids(1, 2)
     with pytest.raises(InvariantViolation, match="a session ends once"):
         delivered((one, session_payload(one, Op.CLOSE_SESSION)), (two, session_payload(two, again)))
 
 
-async def test_ephemerals_of_nobody() -> None:
+async def test_detects_orphaned_ephemerals() -> None:
     _, (a, _) = await make_peers()
     a.db.tree.ephemerals[7] = {"/e"}
     with pytest.raises(InvariantViolation, match="ephemerals have a live session"):
         a.lead(1)
 
 
-async def test_ephemerals_of_nobody_are_found_between_terms() -> None:
+async def test_detects_orphaned_ephemerals_in_periodic_check() -> None:
     _, (a, _) = await make_peers()
     a.lead(1)
     a.db.tree.ephemerals[7] = {"/e"}
@@ -253,7 +253,7 @@ async def test_ephemerals_of_nobody_are_found_between_terms() -> None:
         a.commit(*zxids(COMMITS_PER_CHECK))
 
 
-async def test_equal_histories_with_different_sessions() -> None:
+async def test_detects_different_sessions_with_equal_histories() -> None:
     _, (a, b) = await make_peers()
     a.lead(1)
     b.db.tree.sessions[7] = 1000
@@ -261,7 +261,7 @@ async def test_equal_histories_with_different_sessions() -> None:
         b.follow(0, 1)
 
 
-async def test_a_log_that_is_written_between_roles() -> None:
+async def test_detects_log_write_between_roles() -> None:
     roles = Roles()
     _, (a, _) = await make_peers()
     looking = StateChanged(old="following", new="looking", reason="")
@@ -276,7 +276,7 @@ async def test_a_log_that_is_written_between_roles() -> None:
         roles.event(1, a.db, looking)
 
 
-async def test_delivered_and_never_proposed() -> None:
+async def test_detects_delivery_without_proposal() -> None:
     _, (a, _) = await make_peers()
     stage = Stage()
     stage.join(FOLLOWER)
@@ -286,7 +286,7 @@ async def test_delivered_and_never_proposed() -> None:
         stage.safety.check(LEADER, a.db, Committed(zxid=START | 2))
 
 
-def test_the_highest_zxid_of_replies_in_any_pieces() -> None:
+def test_highest_reply_zxid_is_parsed_across_chunks() -> None:
     replies = [reply(1, 5, 0, b"x" * 100), reply(2, 9, 0), reply(3, -1, -101), reply(4, EPOCH, 0)]
     # Without the byte that says whether there is a leader, with it, and with it set.
     for greeting, highest in ((bytes(36), 9), (bytes(37), 9), (bytes(36) + b"\1", 0)):
@@ -310,7 +310,7 @@ def elected(stage: Stage, *voters: int) -> None:
     stage.tell(LEADER, Elected(leader=LEADER, round=1, voters=voters, duration_ms=0))
 
 
-def test_electors_know_no_more_than_whom_they_elect() -> None:
+def test_detects_voter_ahead_of_elected_leader() -> None:
     stage = Stage()
     look(stage, LEADER, 7)
     look(stage, FOLLOWER, 7)
@@ -320,7 +320,7 @@ def test_electors_know_no_more_than_whom_they_elect() -> None:
         elected(stage, LEADER, LATE)
 
 
-def test_an_elector_may_have_learnt_more_since_it_voted() -> None:
+def test_accepts_voter_advancing_after_its_vote() -> None:
     stage = Stage()
     look(stage, LEADER, 7)
     look(stage, FOLLOWER, 7)
@@ -328,7 +328,7 @@ def test_an_elector_may_have_learnt_more_since_it_voted() -> None:
     elected(stage, LEADER, FOLLOWER)
 
 
-def test_a_round_that_was_joined_counts_like_one_begun() -> None:
+def test_voter_check_applies_to_joined_round() -> None:
     stage = Stage()
     look(stage, LEADER, 7)
     look(stage, FOLLOWER, 8, number=0)

@@ -48,7 +48,7 @@ def reconfigured(stage: Stage, *holders: int) -> QuorumConfig:
     return new
 
 
-def test_a_healthy_reconfiguration() -> None:
+def test_accepts_valid_reconfig() -> None:
     """What was proposed meanwhile needs quorums of both, what was proposed before only the old one's."""
     stage = Stage()
     new = of(FIRST, LEADER, OBSERVER)
@@ -68,7 +68,7 @@ def test_a_healthy_reconfiguration() -> None:
     stage.hear(FOLLOWER, P.COMMIT, START | 4)
 
 
-def test_a_new_leader_completes_what_was_pending() -> None:
+def test_accepts_new_leader_committing_pending_config() -> None:
     """By the quorums that took over its history; and those who were members when it began are asked no more."""
     stage = Stage()
     pending = of(FIRST - (1 << 32), LEADER, FOLLOWER)
@@ -182,7 +182,7 @@ def _led_by_who_has_no_vote(stage: Stage) -> None:
         ("a demoted leader commits nothing", _led_by_who_has_no_vote),
     ],
 )
-def test_what_is_broken_is_found(rule: str, story: Story) -> None:
+def test_detects_each_rule_violation(rule: str, story: Story) -> None:
     with pytest.raises(InvariantViolation) as caught:
         story(Stage())
     assert str(caught.value).partition(":")[0] == rule

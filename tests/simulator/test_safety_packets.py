@@ -35,7 +35,7 @@ def breaks(rule: str) -> Callable[[Story], Story]:
     return add
 
 
-def test_a_healthy_term() -> None:
+def test_accepts_valid_term() -> None:
     stage = Stage()
     stage.join(FOLLOWER, LATE, OBSERVER)
     stage.propose(1, 2, to=(FOLLOWER, LATE))
@@ -68,7 +68,7 @@ def committed(stage: Stage, counter: int) -> None:
     stage.hear(FOLLOWER, P.COMMIT, START | counter)
 
 
-def test_a_follower_that_feeds() -> None:
+def test_accepts_observer_master_traffic() -> None:
     stage = Stage()
     feeding(stage)
     committed(stage, 1)
@@ -546,7 +546,7 @@ def answer(stage: Stage, sid: int, zxid: int) -> None:
     stage.safety.frame(None, sid, CLIENT_PORT, 99, greeting + reply, dialler_sends=False)
 
 
-def test_a_follower_answers_what_two_of_three_disks_hold() -> None:
+def test_accepts_early_commit_logged_by_quorum() -> None:
     stage = Stage()
     reported(stage)
     stage.disk(FOLLOWER).logged = START | 1
@@ -567,18 +567,18 @@ def _leader_without_what_was_answered(stage: Stage) -> None:
     stage.join(FOLLOWER)
 
 
-def test_a_voter_without_data_says_so() -> None:
+def test_accepts_vote_of_voter_without_data() -> None:
     _votes(Stage(), -1, EPOCH - 1)
 
 
 @pytest.mark.parametrize(("rule", "story"), BROKEN, ids=[story.__name__.strip("_") for _, story in BROKEN])
-def test_what_is_broken_is_found(rule: str, story: Story) -> None:
+def test_detects_each_rule_violation(rule: str, story: Story) -> None:
     with pytest.raises(InvariantViolation) as caught:
         story(Stage())
     assert str(caught.value).startswith(f"{rule}: ")
 
 
-def test_a_learner_that_has_taken_over_applied_no_more_than_was_committed_then() -> None:
+def test_detects_learner_applying_uncommitted_during_sync() -> None:
     stage = Stage()
     stage.join(FOLLOWER)
     stage.propose(1, to=())
@@ -594,13 +594,13 @@ def test_a_learner_that_has_taken_over_applied_no_more_than_was_committed_then()
         stage.safety._links.took_over(LATE, START | 1)
 
 
-def test_an_acknowledgement_counts_though_its_disk_is_lost_before_the_commit() -> None:
+def test_ack_counts_even_if_disk_is_lost_before_commit() -> None:
     stage = Stage()
     _loses_what_it_acknowledged(stage)
     stage.hear(FOLLOWER, P.COMMIT, START | 1)
 
 
-def test_who_knows_more_than_the_leader_is_not_among_its_quorum() -> None:
+def test_learner_ahead_of_leader_does_not_count_toward_quorum() -> None:
     stage = Stage()
     stage.disk(FOLLOWER).logged = (EPOCH - 1) << 32 | 1
     stage.meet(FOLLOWER)

@@ -6,7 +6,7 @@ from pathlib import Path
 from trioquorum.testing import safety
 
 
-def test_the_table_lists_the_rules_and_no_others() -> None:
+def test_documented_rules_match_invariants() -> None:
     named: set[str] = set()
     for module in Path(safety.__file__).parent.glob("*.py"):
         for call in module.read_text().split("invariant(")[1:]:

@@ -32,7 +32,7 @@ def case(name):
 
 
 @pytest.mark.parametrize("name", [case(name) for name in PLANS])
-def test_what_once_failed_does_not_fail_again(name):
+def test_regression_plan_passes(name):
     report = simulate(PLANS[name])
     assert report.failure is None, report.failure
 

@@ -27,18 +27,18 @@ async def _order(tasks: int) -> list[int]:
     return order
 
 
-def test_a_seed_decides_the_schedule() -> None:
+def test_seed_determines_schedule() -> None:
     assert seeded.run(1, _order, 6) == seeded.run(1, _order, 6)
     assert seeded.run(1, _order, 6) != seeded.run(2, _order, 6)
 
 
-def test_trio_has_the_private_names_and_gets_them_back() -> None:
+def test_trio_scheduler_internals_are_restored() -> None:
     before = scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r
     seeded.run(1, trio.sleep, 1)
     assert (scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r) == before
 
 
-def test_a_batch_is_shuffled_as_by_the_standard_library() -> None:
+def test_shuffle_matches_standard_library() -> None:
     ours, theirs = seeded.Schedule(1), random.Random("schedule/1")
     ours.now = lambda: 0.0
     for size in range(20):
@@ -48,7 +48,7 @@ def test_a_batch_is_shuffled_as_by_the_standard_library() -> None:
         assert one == two
 
 
-def test_cheap_waits_change_no_step_of_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_optimized_sleeps_do_not_change_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Choice(peers=3, safety_s=5.0, workloads=("register",)).plan(4)
     cheap = simulate(plan, hashed=True)
     monkeypatch.setattr(seeded, "Sleeper", ScopedSleeper)
@@ -57,7 +57,7 @@ def test_cheap_waits_change_no_step_of_a_run(monkeypatch: pytest.MonkeyPatch) ->
     assert (cheap.failure, cheap.steps, cheap.digest) == (None, usual.steps, usual.digest)
 
 
-def test_instruments_still_hear_of_steps() -> None:
+def test_instruments_receive_task_steps() -> None:
     class Coverage(trio.abc.Instrument):
         count = 0
 
@@ -72,7 +72,7 @@ def test_instruments_still_hear_of_steps() -> None:
     assert seeded.run(1, main, Coverage()) > 0
 
 
-def test_outside_there_is_no_schedule() -> None:
+def test_schedule_raises_outside_seeded_run() -> None:
     async def ask() -> None:
         seeded.schedule()
 
@@ -101,12 +101,12 @@ async def _frozen() -> list[tuple[str, float]]:
     return [(name, round(time)) for name, time in seen if name != "b"]
 
 
-def test_a_frozen_node_takes_no_step_and_finds_its_time_gone() -> None:
+def test_frozen_node_does_not_run_until_thawed() -> None:
     a = [it for it in seeded.run(3, _frozen) if it[0].startswith("a")]
     assert a == [("a", 1), ("a", 2), ("a ended", 22)]
 
 
-def test_a_loop_that_never_waits_is_found() -> None:
+def test_busy_loop_is_detected() -> None:
     async def spin() -> None:
         while True:
             await trio.lowlevel.checkpoint()
@@ -121,12 +121,12 @@ async def _ticks_for_ever() -> None:
 
 
 @pytest.mark.parametrize("endless", [_ticks_for_ever, trio.sleep_forever])
-def test_a_run_that_is_not_over_in_time_is_ended(endless) -> None:
+def test_run_exceeding_time_limit_raises_stuck(endless) -> None:
     with pytest.raises(seeded.Stuck, match=r"^not over after 100 s$"):
         seeded.run(1, endless, until_s=100)
 
 
-def test_a_run_that_waits_for_a_frozen_node_is_ended() -> None:
+def test_stuck_error_lists_frozen_nodes() -> None:
     async def frozen_for_ever() -> None:
         seeded.NODE.set("a")
         seeded.schedule().freeze("a")
@@ -136,7 +136,7 @@ def test_a_run_that_waits_for_a_frozen_node_is_ended() -> None:
         seeded.run(1, frozen_for_ever, until_s=100)
 
 
-def test_a_run_that_is_over_at_its_limit_returns() -> None:
+def test_run_ending_exactly_at_limit_returns() -> None:
     async def last() -> float:
         await trio.sleep(100)
         return trio.current_time()

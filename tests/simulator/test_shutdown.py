@@ -79,7 +79,7 @@ def assert_silent(network: MemoryNetwork) -> None:
 
 
 @pytest.mark.parametrize("moment", a_few(MOMENTS, MOMENTS[::4]))
-async def test_an_ensemble_is_cancelled_at_any_moment(moment: int, autojump_clock: MockClock) -> None:
+async def test_cancellation_at_any_point_leaks_nothing(moment: int, autojump_clock: MockClock) -> None:
     remains = Remains()
     network = MemoryNetwork()
     heard: list[Event] = []
@@ -104,17 +104,13 @@ async def test_an_ensemble_is_cancelled_at_any_moment(moment: int, autojump_cloc
 
 @pytest.mark.parametrize("victim", [1, 3])
 @pytest.mark.parametrize("moment", a_few(MOMENTS, MOMENTS[::4]))
-async def test_a_peer_is_stopped_at_any_moment_and_comes_back(
-    victim: int, moment: int, autojump_clock: MockClock
-) -> None:
+async def test_peer_restarts_after_stop_at_any_point(victim: int, moment: int, autojump_clock: MockClock) -> None:
     await _end_at(victim, moment, power_off=False)
 
 
 @pytest.mark.parametrize("victim", [1, 3])
 @pytest.mark.parametrize("moment", a_few(MOMENTS, MOMENTS[::4]))
-async def test_a_peer_loses_power_at_any_moment_and_comes_back(
-    victim: int, moment: int, autojump_clock: MockClock
-) -> None:
+async def test_peer_restarts_after_power_loss_at_any_point(victim: int, moment: int, autojump_clock: MockClock) -> None:
     await _end_at(victim, moment, power_off=True)
 
 
@@ -162,7 +158,7 @@ async def _write(ensemble: MemoryEnsemble) -> None:
                 await client.create("/a-", sequence=True)
 
 
-async def test_a_stopped_peer_says_so_last(autojump_clock: MockClock) -> None:
+async def test_peer_stopped_is_last_event(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         await ensemble.stop(leader)
@@ -172,7 +168,7 @@ async def test_a_stopped_peer_says_so_last(autojump_clock: MockClock) -> None:
         assert len(events_of(ensemble, PeerStopped)) == 1, "who loses power says nothing"
 
 
-async def test_what_was_acknowledged_before_the_stop_is_on_the_disks_of_a_quorum(autojump_clock: MockClock) -> None:
+async def test_acknowledged_writes_are_on_quorum_after_stop(autojump_clock: MockClock) -> None:
     """Also while more is being written: the peers do not stop in the middle of something that they promised."""
     acked: list[str] = []
     async with open_ensemble(MemoryNetwork(), flush_latency_s=0.005) as ensemble:
@@ -206,7 +202,7 @@ def remains() -> Iterator[None]:
 
 
 @pytest.mark.realtime
-async def test_a_real_server_leaves_nothing_but_its_data(tmp_path: Path, remains: None) -> None:
+async def test_real_server_shutdown_leaks_nothing_and_keeps_data(tmp_path: Path, remains: None) -> None:
     before = Remains()
     config = standalone(tmp_path, Address("tcp", "127.0.0.1", 0))
     async with trio.open_nursery() as nursery:
@@ -247,7 +243,7 @@ def lay_out(folder: Path) -> list[ServerConfig]:
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("last", ["looking", "discovery", "synchronization", "broadcast"])
-async def test_a_real_ensemble_leaves_nothing(last: str, tmp_path: Path, remains: None) -> None:
+async def test_real_ensemble_shutdown_leaks_nothing(last: str, tmp_path: Path, remains: None) -> None:
     before = Remains()
     served: set[int] = set()
 

@@ -58,7 +58,7 @@ async def log_of(disk: SimDisk, records: int = 0) -> TxnLog:
 # Slow and failing flushes
 
 
-async def test_flushes_take_their_time_and_stall(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
+async def test_flush_latency_and_stalls(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
     heard = Heard()
     disk = sim_disk(flush_latency_s=0.01, flush_extra_s=0.05, stall_rate=0.2, stall_s=8.0)
     db = await load(disk, heard=heard)
@@ -79,7 +79,7 @@ async def test_flushes_take_their_time_and_stall(autojump_clock: MockClock, nurs
     nursery.cancel_scope.cancel()
 
 
-async def test_a_power_cut_ends_a_stall(autojump_clock: MockClock) -> None:
+async def test_power_loss_ends_flush_stall(autojump_clock: MockClock) -> None:
     disk = sim_disk(stall_rate=1.0, stall_s=1000.0)
     ended_s = []
 
@@ -125,7 +125,7 @@ async def create_many(client: Client, base: str, count: int) -> None:
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-async def test_a_failed_flush_stops_the_peer_and_the_others_go_on(role: str, autojump_clock: MockClock) -> None:
+async def test_failed_flush_stops_only_affected_peer(role: str, autojump_clock: MockClock) -> None:
     failures: list[tuple[int, str]] = []
     async with ensemble_of_sim_disks(failures) as (ensemble, faults, counts):
         leader = await ensemble.wait_serving()
@@ -158,7 +158,7 @@ async def failed_append(seed: int, *, torn_rate: float = 0.8) -> SimDisk:
     return disk
 
 
-async def test_a_power_cut_behind_a_failed_flush_leaves_some_of_it() -> None:
+async def test_power_loss_after_failed_flush_keeps_prefix() -> None:
     left = set()
     for seed in range(40):
         disk = await failed_append(seed)
@@ -170,7 +170,7 @@ async def test_a_power_cut_behind_a_failed_flush_leaves_some_of_it() -> None:
     assert left == {3, 4, 5, 6}
 
 
-async def test_what_a_failed_flush_left_in_memory_is_durable_before_anybody_builds_on_it() -> None:
+async def test_recovery_makes_failed_flush_data_durable() -> None:
     for seed in range(10):
         disk = await failed_append(seed)
         log = await log_of(disk)
@@ -179,7 +179,7 @@ async def test_what_a_failed_flush_left_in_memory_is_durable_before_anybody_buil
         assert await TxnLog(disk.crash(), Heard().events).recover() == 7
 
 
-async def test_a_later_flush_does_not_write_what_a_failed_one_lost() -> None:
+async def test_later_flush_does_not_persist_failed_flush_data() -> None:
     """As on Linux: without this no simulation could tell a start that trusts what it reads."""
     disk = await failed_append(1, torn_rate=0.0)
     size = len(disk.files["log.1"])
@@ -194,7 +194,7 @@ async def test_a_later_flush_does_not_write_what_a_failed_one_lost() -> None:
 # A full disk
 
 
-async def test_what_does_not_fit_is_cut_off_at_restart() -> None:
+async def test_partial_append_on_full_disk_is_truncated_at_restart() -> None:
     disk = sim_disk()
     log = await log_of(disk, 3)
     used = sum(map(len, disk.files.values()))
@@ -207,7 +207,7 @@ async def test_what_does_not_fit_is_cut_off_at_restart() -> None:
     assert [event.bytes_cut for event in heard.of(TornTailCut)] == [5]
 
 
-async def test_a_snapshot_that_does_not_fit_is_gone() -> None:
+async def test_snapshot_on_full_disk_is_removed() -> None:
     disk = sim_disk()
     db = await load(disk)
     disk.faults.capacity_bytes = sum(map(len, disk.files.values())) + 10
@@ -241,7 +241,7 @@ async def crashed_while_appending(disk: SimDisk, records: int) -> SimDisk:
 
 
 @pytest.mark.parametrize("tail", [{}, {"zeros_rate": 1.0}, {"garbage_rate": 1.0}, {"zeros_rate": 1, "garbage_rate": 1}])
-async def test_a_torn_append_is_cut_off_at_restart(tail: dict[str, float], autojump_clock: MockClock) -> None:
+async def test_torn_append_is_truncated_at_restart(tail: dict[str, float], autojump_clock: MockClock) -> None:
     found = Counter[int]()
     cut = 0
     counts = Counter[str]()
@@ -263,13 +263,13 @@ async def test_a_torn_append_is_cut_off_at_restart(tail: dict[str, float], autoj
     assert ("garbage in a torn record" in counts) == ("garbage_rate" in tail)
 
 
-async def test_an_append_in_flight_is_lost_without_faults(autojump_clock: MockClock) -> None:
+async def test_in_flight_append_is_lost_in_crash(autojump_clock: MockClock) -> None:
     disk = await crashed_while_appending(sim_disk(), 4)
     assert await TxnLog(disk, Heard().events).recover() == 3
     assert not disk.counts
 
 
-async def test_a_crash_while_an_epoch_is_noted_leaves_the_old_or_the_new(autojump_clock: MockClock) -> None:
+async def test_epoch_write_is_atomic_across_crash(autojump_clock: MockClock) -> None:
     left = set()
     for seed in range(60):
         disk = sim_disk(seed, done_rate=0.3, unfinished_rate=0.5)
@@ -290,7 +290,7 @@ async def test_a_crash_while_an_epoch_is_noted_leaves_the_old_or_the_new(autojum
     assert left == {(11, b"none"), (11, b""), (11, b"1"), (11, b"12"), (12, b"none")}
 
 
-async def test_a_crash_while_a_snapshot_is_written_leaves_it_whole_or_unfinished(autojump_clock: MockClock) -> None:
+async def test_crash_leaves_snapshot_complete_or_temporary(autojump_clock: MockClock) -> None:
     left = Counter[str]()
     for seed in range(60):
         disk = sim_disk(seed, done_rate=0.5, unfinished_rate=0.5)
@@ -314,7 +314,7 @@ async def test_a_crash_while_a_snapshot_is_written_leaves_it_whole_or_unfinished
     assert set(left) == {"nothing", "snapshot.7", "tmp.snapshot.7"}
 
 
-async def test_a_snapshot_that_was_given_up_may_come_back_unfinished() -> None:
+async def test_cancelled_snapshot_may_reappear_as_temporary_file() -> None:
     async def given_up(seed: int) -> SimDisk:
         disk = sim_disk(seed, unfinished_rate=0.5)
         with trio.CancelScope() as scope:
@@ -340,7 +340,7 @@ CHANGES: dict[str, tuple[Callable[[SimDisk], Awaitable[object]], dict[str, bytes
 
 
 @pytest.mark.parametrize("kind", CHANGES)
-async def test_a_crash_during_another_change_leaves_it_done_or_undone(kind: str, autojump_clock: MockClock) -> None:
+async def test_file_operations_are_atomic_across_crash(kind: str, autojump_clock: MockClock) -> None:
     change, done = CHANGES[kind]
     left = []
     for seed in range(20):
@@ -359,7 +359,7 @@ async def test_a_crash_during_another_change_leaves_it_done_or_undone(kind: str,
     assert {str(files) for files in left} == {str({"a": b"1234"}), str(done)}
 
 
-async def test_a_change_that_was_begun_ends_though_its_caller_is_cancelled(autojump_clock: MockClock) -> None:
+async def test_started_write_completes_despite_cancellation(autojump_clock: MockClock) -> None:
     disk = sim_disk(flush_latency_s=1.0)
     with trio.move_on_after(0.5):
         await disk.write_atomic("a", b"1")
@@ -373,7 +373,7 @@ async def test_a_change_that_was_begun_ends_though_its_caller_is_cancelled(autoj
 # What it holds
 
 
-async def test_what_is_being_written_is_not_left_behind(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
+async def test_in_progress_write_is_not_reported_as_leftover(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
     disk = sim_disk(flush_latency_s=1.0)
     disk.files["snapshot.0"] = bytearray(b"all")
     nursery.start_soon(disk.write_atomic, "origin", b"{}")
@@ -383,7 +383,7 @@ async def test_what_is_being_written_is_not_left_behind(autojump_clock: MockCloc
     assert disk.leftover_files(1) == ["currentEpoch.tmp"]
 
 
-async def test_the_logged_zxid_is_what_the_files_hold(autojump_clock: MockClock) -> None:
+async def test_logged_zxid_matches_files(autojump_clock: MockClock) -> None:
     def held(disk: SimDisk) -> int:
         found = [zxid for zxid, _ in sorted_by_zxid(disk.files, SNAPSHOT)]
         for _, name in sorted_by_zxid(disk.files, LOG):
@@ -462,7 +462,7 @@ def tree_of(zxid: int) -> DataTree:
 
 
 @pytest.mark.parametrize("rot", ["flip", "lose"])
-async def test_rot_is_refused_or_does_not_matter_or_shortens_the_log(rot: str) -> None:
+async def test_bit_rot_is_rejected_harmless_or_shortens_log(rot: str) -> None:
     outcomes = Counter[str]()
     for seed in range(80):
         disk, db = await directory(seed)
@@ -491,7 +491,7 @@ async def test_rot_is_refused_or_does_not_matter_or_shortens_the_log(rot: str) -
     assert (outcomes["shortened"] > 0) == (rot == "lose")
 
 
-async def test_an_empty_disk_has_nothing_to_rot() -> None:
+async def test_empty_disk_has_nothing_to_corrupt() -> None:
     disk = sim_disk()
     await disk.write_atomic("acceptedEpoch", b"1")
     assert disk.flip_bit(random.Random(1)) is None
@@ -500,7 +500,7 @@ async def test_an_empty_disk_has_nothing_to_rot() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_a_peer_with_a_rotten_disk_comes_back_with_the_right_data(seed: int, autojump_clock: MockClock) -> None:
+async def test_peer_with_corrupt_disk_recovers_correct_data(seed: int, autojump_clock: MockClock) -> None:
     failures: list[tuple[int, str]] = []
     rng = random.Random(seed)
     async with ensemble_of_sim_disks(failures) as (ensemble, _, _):
@@ -532,7 +532,7 @@ async def test_a_peer_with_a_rotten_disk_comes_back_with_the_right_data(seed: in
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_power_cuts_on_bad_disks_lose_nothing_acknowledged(seed: int) -> None:
+def test_power_loss_on_faulty_disks_loses_no_acknowledged_write(seed: int) -> None:
     counts = seeded.run(seed, power_cuts, seed)
     assert counts["append torn"] > 0
     assert counts["zeros behind a log"] > 0
@@ -575,7 +575,7 @@ async def power_cuts(seed: int) -> Counter[str]:
     return counts
 
 
-async def test_a_seed_decides_everything(autojump_clock: MockClock) -> None:
+async def test_disk_faults_are_determined_by_seed(autojump_clock: MockClock) -> None:
     async def life(seed: int) -> list[dict[str, bytes]]:
         disk = sim_disk(seed, flush_extra_s=0.1, torn_rate=0.5, zeros_rate=0.5, garbage_rate=0.5)
         found = []
@@ -587,7 +587,7 @@ async def test_a_seed_decides_everything(autojump_clock: MockClock) -> None:
     assert await life(1) == await life(1) != await life(2)
 
 
-def test_every_python_finds_what_a_folder_can_do() -> None:
+def test_protocol_check_is_independent_of_python_version() -> None:
     """Newer ones look as ``getattr_static`` does. Else the same seed would be another run there."""
     disk = sim_disk()
     for folder in folders(disk):

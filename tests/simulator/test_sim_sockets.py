@@ -33,7 +33,7 @@ class Link:
         return 0
 
 
-async def test_a_socket_takes_and_gives_pieces(autojump_clock: MockClock) -> None:
+async def test_partial_sends_and_receives_preserve_data(autojump_clock: MockClock) -> None:
     link, left, pieces = Link(1000), DATA, set()
     sock = SimSocket(7, link, Random(1), lambda: None)  # type: ignore[arg-type]
     while left:
@@ -56,7 +56,7 @@ async def test_a_socket_takes_and_gives_pieces(autojump_clock: MockClock) -> Non
         sock.recv(1)
 
 
-async def test_a_socket_without_room_says_when_there_may_be_some(autojump_clock: MockClock) -> None:
+async def test_full_socket_blocks_and_closed_socket_raises(autojump_clock: MockClock) -> None:
     sock = SimSocket(7, Link(0), Random(1), lambda: None)  # type: ignore[arg-type]
     with pytest.raises(BlockingIOError):
         sock.send(b"x")
@@ -66,7 +66,7 @@ async def test_a_socket_without_room_says_when_there_may_be_some(autojump_clock:
         sock.send(b"x")
 
 
-async def test_clients_are_served_over_such_sockets(autojump_clock: MockClock) -> None:
+async def test_clients_are_served_over_simulated_sockets(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=1, start=False) as ensemble:
         peer = ensemble.peers[1]
         peer.reaches = with_sockets(peer.reaches, Random(1))
@@ -77,7 +77,7 @@ async def test_clients_are_served_over_such_sockets(autojump_clock: MockClock) -
                 assert (await client.get("/a"))[0] == DATA
 
 
-def test_such_a_run_is_the_same_each_time() -> None:
+def test_run_with_simulated_sockets_is_deterministic() -> None:
     plan = Choice(safety_s=3.0, workloads=("mixed",)).plan(2)
     first, second = (simulate(plan, hashed=True) for _ in range(2))
     assert plan.sockets
@@ -85,7 +85,7 @@ def test_such_a_run_is_the_same_each_time() -> None:
     assert first.digest == second.digest
 
 
-async def test_a_socket_may_take_bytes_before_it_is_reported_as_writable(autojump_clock: MockClock) -> None:
+async def test_send_may_succeed_before_socket_is_reported_writable(autojump_clock: MockClock) -> None:
     sock, taken = SimSocket(7, Link(1000), Random(1), lambda: None), 0  # type: ignore[arg-type]
     for _ in range(20):
         sock.full_until = trio.current_time() + 1
@@ -95,7 +95,7 @@ async def test_a_socket_may_take_bytes_before_it_is_reported_as_writable(autojum
     assert 0 < taken < 20
 
 
-async def test_the_length_of_the_answer_to_a_word_draws_nothing(autojump_clock: MockClock) -> None:
+async def test_four_letter_response_consumes_no_randomness(autojump_clock: MockClock) -> None:
     rng = Random(1)
     sock, before = SimSocket(7, Link(1000), rng, lambda: None), rng.getstate()  # type: ignore[arg-type]
     sock.feed(b"mntr")

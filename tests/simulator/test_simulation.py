@@ -53,7 +53,7 @@ def simulated_by(python: str, seed: int, hash_seed: str, prelude: str = "") -> s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", a_few((1, 7), (1,)))
-def test_a_seed_repeats_every_line_whatever_the_hash_seed(seed: int) -> None:
+def test_trace_is_independent_of_hash_seed(seed: int) -> None:
     report = simulate(Choice(safety_s=4.0).plan(seed), hashed=True)
     here = f"{report.digest} {report.steps} {report.calls} {report.failure}\n"
     assert report.failure is None
@@ -63,7 +63,7 @@ def test_a_seed_repeats_every_line_whatever_the_hash_seed(seed: int) -> None:
 
 
 @pytest.mark.long
-def test_a_seed_gives_the_same_run_without_epoll_and_eventfd():
+def test_trace_is_identical_without_epoll_and_eventfd():
     here = simulated_by(sys.executable, 3, "1")
     assert simulated_by(sys.executable, 3, "1", "import tests.kit.without_linux\n") == here
 
@@ -74,17 +74,17 @@ OTHERS = list(filter(None, os.environ.get("TRIOQUORUM_PYTHONS", "").split(os.pat
 @pytest.mark.slow
 @pytest.mark.skipif(not OTHERS, reason="TRIOQUORUM_PYTHONS names no other interpreters that have trioquorum installed")
 @pytest.mark.parametrize("python", OTHERS)
-def test_a_seed_repeats_every_line_on_other_pythons(python: str) -> None:
+def test_trace_is_identical_across_python_versions(python: str) -> None:
     assert simulated_by(python, 4, "3") == simulated_by(sys.executable, 4, "4")
 
 
-def test_another_seed_is_another_run() -> None:
+def test_different_seeds_give_different_runs() -> None:
     one, other = (simulate(Choice(safety_s=2.0).plan(seed), hashed=True) for seed in (1, 2))
     assert one.digest != other.digest
 
 
 @pytest.mark.parametrize("kind", a_few(KINDS, KINDS[::3]))
-def test_a_run_survives_each_kind_of_fault(kind: str) -> None:
+def test_run_survives_each_fault_kind(kind: str) -> None:
     choice = Choice(kinds=(kind,), peers=3, safety_s=6.0, workloads=("register",))
     plans = (choice.plan(seed) for seed in range(10_000))
     report = simulate(next(plan for plan in plans if any(fault.kind == kind for fault in plan.faults)))
@@ -92,7 +92,7 @@ def test_a_run_survives_each_kind_of_fault(kind: str) -> None:
     assert report.transactions > 0
 
 
-def test_a_campaign_adds_up() -> None:
+def test_campaign_summary_totals_reports() -> None:
     told: list[Report] = []
     summary = campaign(range(3), Choice(safety_s=1.0), jobs=1, done=told.append)
     assert [report.plan.seed for report in told] == [0, 1, 2]
@@ -102,7 +102,7 @@ def test_a_campaign_adds_up() -> None:
     assert summary.virtual_s == sum(report.virtual_s for report in told)
 
 
-def test_a_campaign_ends_at_its_limit() -> None:
+def test_campaign_stops_at_time_limit() -> None:
     assert campaign(range(1000), Choice(safety_s=1.0), jobs=1, limit_s=0.0).seeds == 0
 
 
@@ -118,7 +118,7 @@ def test_committed_zxids_have_no_gaps_inside_an_epoch() -> None:
 # A failure names peer, line and moment, and the trace ends there.
 
 
-def test_a_peer_that_breaks_a_rule_is_named_with_its_line_and_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_violation_reports_peer_line_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
     mutant = next(it for it in MUTANTS if it.name == "follower_acknowledges_what_it_has_not_flushed")
     mutant.plant(monkeypatch)
     report = simulate(mutant.plan(0))
@@ -132,7 +132,7 @@ def test_a_peer_that_breaks_a_rule_is_named_with_its_line_and_moment(monkeypatch
     assert last_s == pytest.approx(failure.at_s, abs=1e-5), "the shutdown explains nothing"
 
 
-def test_the_trace_around_the_transaction_that_the_facts_name() -> None:
+def test_trace_excerpt_is_centered_on_failing_zxid() -> None:
     trace = Trace()
     for number in range(1, 200):
         trace.add(number, 1, Proposed(first_zxid=1 << 32 | number, last_zxid=1 << 32 | number))
@@ -148,7 +148,7 @@ def test_the_trace_around_the_transaction_that_the_facts_name() -> None:
     assert "0x1000000c7" in trace.page()[-1]
 
 
-def test_the_trace_around_the_call_that_the_facts_name() -> None:
+def test_trace_excerpt_is_centered_on_failing_call() -> None:
     trace = Trace()
     for number in range(1, 200):
         trace.add(number, 1, Committed(zxid=1 << 32 | number))
@@ -173,13 +173,13 @@ async def write_much(ensemble: MemoryEnsemble) -> None:
             await client.create("/a-", sequence=True)
 
 
-async def test_snapshots_come_where_much_is_logged(autojump_clock: MockClock) -> None:
+async def test_snapshot_check_passes_under_write_load(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), limits=Limits(snap_count=SNAP_COUNT)) as ensemble:
         await write_much(ensemble)
         await check_snapshots_are_taken(ensemble, dict.fromkeys(ensemble.peers, 0), SNAP_COUNT)
 
 
-async def test_a_snapshot_that_does_not_come_is_found(autojump_clock: MockClock) -> None:
+async def test_detects_missing_snapshot(autojump_clock: MockClock) -> None:
     """What a peer had when it began to serve does not count."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await write_much(ensemble)
@@ -189,7 +189,7 @@ async def test_a_snapshot_that_does_not_come_is_found(autojump_clock: MockClock)
             await check_snapshots_are_taken(ensemble, {1: last, 2: 0, 3: last}, SNAP_COUNT)
 
 
-async def test_a_few_transactions_after_a_snapshot_are_in_order(autojump_clock):
+async def test_snapshot_check_tolerates_few_extra_transactions(autojump_clock):
     """They may have been proposed when it began, however small ``snap_count`` is."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
@@ -201,13 +201,13 @@ async def test_a_few_transactions_after_a_snapshot_are_in_order(autojump_clock):
         assert trio.current_time() == began
 
 
-async def test_peers_at_rest_say_little(autojump_clock: MockClock) -> None:
+async def test_idle_peers_send_only_heartbeats(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
         await check_idle_traffic(ensemble)
 
 
-async def test_a_leader_that_asks_too_often_is_found(autojump_clock: MockClock) -> None:
+async def test_detects_excessive_heartbeats(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), start=False) as ensemble:
         hasty = ensemble.peers[3]
         hasty.config = msgspec.structs.replace(hasty.config, tick_time_ms=hasty.config.tick_time_ms // 2)
@@ -217,7 +217,7 @@ async def test_a_leader_that_asks_too_often_is_found(autojump_clock: MockClock) 
             await check_idle_traffic(ensemble)
 
 
-def test_a_run_that_fails_while_a_disk_hangs_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_run_terminates_despite_hung_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     async def fails(nemesis, fault):
         await trio.lowlevel.checkpoint()
         raise InvariantViolation("planted")

@@ -50,7 +50,7 @@ async def there(client: Client, *paths: str) -> list[str]:
     return [path for path in paths if await client.exists(path)]
 
 
-async def test_containers_go_when_they_are_emptied_or_never_used(autojump_clock: MockClock) -> None:
+async def test_emptied_and_unused_containers_are_deleted(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=Settings(container_unused_ms_max=300_000)) as ensemble:
         await ensemble.wait_serving()
         async with ensemble.client() as client:
@@ -73,7 +73,7 @@ async def test_containers_go_when_they_are_emptied_or_never_used(autojump_clock:
         assert len({it.peer for it in events_of(ensemble, NodesSwept)}) == 1
 
 
-async def test_ttl_nodes_go_when_they_are_idle_and_have_no_children(autojump_clock: MockClock) -> None:
+async def test_idle_childless_ttl_nodes_are_deleted(autojump_clock: MockClock) -> None:
     told: list[tuple[EventType | None, str]] = []
     async with open_ensemble(MemoryNetwork(), observers=1, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
@@ -94,7 +94,7 @@ async def test_ttl_nodes_go_when_they_are_idle_and_have_no_children(autojump_clo
         assert tree.ttls == set()
 
 
-async def test_without_extended_types_no_time_to_live(autojump_clock: MockClock) -> None:
+async def test_ttl_nodes_require_extended_types(autojump_clock: MockClock) -> None:
     """Those that were made while there were such types stay."""
     async with open_ensemble(MemoryNetwork(), settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
@@ -113,7 +113,7 @@ async def test_without_extended_types_no_time_to_live(autojump_clock: MockClock)
             assert await there(client, "/mortal") == ["/mortal"]
 
 
-async def test_the_next_leader_goes_on(autojump_clock: MockClock) -> None:
+async def test_new_leader_continues_sweep(autojump_clock: MockClock) -> None:
     """And what is left of a sweep is deleted by it, at its first look."""
     settings = Settings(container_deletions_per_minute_max=6)
     async with open_ensemble(MemoryNetwork(), settings=settings) as ensemble:
@@ -138,7 +138,7 @@ async def test_the_next_leader_goes_on(autojump_clock: MockClock) -> None:
             ]
 
 
-async def test_who_comes_back_during_a_sweep_keeps_its_node(autojump_clock: MockClock) -> None:
+async def test_node_modified_during_sweep_is_kept(autojump_clock: MockClock) -> None:
     """It is looked at again in the moment of its deletion."""
     settings = Settings(extended_types_enabled=True, container_deletions_per_minute_max=6)
     async with open_ensemble(MemoryNetwork(), settings=settings) as ensemble:
@@ -155,7 +155,7 @@ async def test_who_comes_back_during_a_sweep_keeps_its_node(autojump_clock: Mock
             assert await there(client, "/a", "/b", "/c") == ["/b", "/c"]
 
 
-async def test_a_client_may_not_sweep(autojump_clock: MockClock) -> None:
+async def test_client_delete_container_is_rejected(autojump_clock: MockClock) -> None:
     """On the leader and through a follower (trap 17): even a container that anybody could delete."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
@@ -192,7 +192,7 @@ async def alone(config: Callable[..., ServerConfig], **settings: object) -> Asyn
         nursery.cancel_scope.cancel()
 
 
-async def test_a_server_on_its_own_sweeps_too(autojump_clock: MockClock) -> None:
+async def test_standalone_server_sweeps(autojump_clock: MockClock) -> None:
     settings = {"extended_types_enabled": True, "container_check_interval_ms": 1000, "container_unused_ms_max": 5000}
     async with alone(ServerConfig, **settings) as server, server.client() as client:
         await mortal(client, "/ttl", 3000)

@@ -21,14 +21,14 @@ from trioquorum_transports.memory import MemoryNetwork
 CAREFUL = Settings(trust_empty_data=False)
 
 
-async def test_an_ensemble_that_nobody_vouches_for_never_elects(autojump_clock: MockClock) -> None:
+async def test_uninitialized_ensemble_never_elects(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=CAREFUL) as ensemble:
         await trio.sleep(120)
         assert events_of(ensemble, Elected) == []
         assert len(events_of(ensemble, DataUntrusted)) == 3
 
 
-async def test_a_new_ensemble_begins_with_the_marker(autojump_clock: MockClock) -> None:
+async def test_initialize_marker_bootstraps_ensemble(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=CAREFUL, start=False) as ensemble:
         for peer in ensemble.peers.values():
             peer.disk = MemoryDisk({MARKER: b""})
@@ -38,7 +38,7 @@ async def test_a_new_ensemble_begins_with_the_marker(autojump_clock: MockClock) 
         await assert_all_equal(ensemble)
 
 
-async def test_two_voters_of_three_must_not_outvote_what_they_lost(autojump_clock: MockClock) -> None:
+async def test_wiped_and_lagging_voters_do_not_form_quorum(autojump_clock: MockClock) -> None:
     """A write is on 1 and 2, then 2 loses its disk: 2 and 3 together know nothing of it (ZOOKEEPER-3056)."""
     async with open_ensemble(MemoryNetwork(), settings=CAREFUL, start=False) as ensemble:
         for peer in ensemble.peers.values():
@@ -76,9 +76,7 @@ class Unwritable(MemoryDisk):
 
 @pytest.mark.parametrize("file", [ACCEPTED, CURRENT])
 @pytest.mark.parametrize("victim", [1, 3])
-async def test_a_peer_that_cannot_write_its_epoch_never_serves(
-    file: str, victim: int, autojump_clock: MockClock
-) -> None:
+async def test_peer_with_unwritable_epoch_never_serves(file: str, victim: int, autojump_clock: MockClock) -> None:
     """Upstream's EpochWriteFailureTest; 3 would lead, 1 follow. Its epoch stays what it was, on disk too."""
     disk = Unwritable()
     failed = pytest.RaisesExc(DiskFailed, match=f"{file} cannot be written")
@@ -98,7 +96,7 @@ async def test_a_peer_that_cannot_write_its_epoch_never_serves(
     assert int(disk.files[CURRENT]) <= int(disk.files[ACCEPTED])
 
 
-async def test_a_server_on_its_own_does_not_take_nothing_for_its_data(autojump_clock: MockClock) -> None:
+async def test_standalone_server_rejects_untrusted_empty_data_dir(autojump_clock: MockClock) -> None:
     config = ServerConfig(
         my_id=0,
         peers=(),

@@ -17,7 +17,7 @@ QUICK = [name for name in NAMES if name != LargeMulti.name]
 
 
 @pytest.mark.parametrize("name", a_few(NAMES, QUICK[::4]))
-def test_a_workload_is_clean_on_a_healthy_ensemble(name: str) -> None:
+def test_workload_passes_on_healthy_ensemble(name: str) -> None:
     history, _ = seeded.run(1, perform, ALL_WORKLOADS[name], 1)
     calls = list(history.all_calls())
     assert len(calls) > 100
@@ -29,7 +29,7 @@ def test_a_workload_is_clean_on_a_healthy_ensemble(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", a_few(NAMES, QUICK[::2]))
-def test_a_workload_is_clean_when_the_leader_crashes(name: str) -> None:
+def test_workload_passes_across_leader_crash(name: str) -> None:
     history, _ = seeded.run(2, perform, ALL_WORKLOADS[name], 2, leader_crash)
     states = [it.state for record in history.sessions for it in record.seen if isinstance(it, StateChange)]
     assert State.CONNECTING in states

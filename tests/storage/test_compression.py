@@ -51,19 +51,19 @@ def unpacked(data: bytes, method: Method, step: int = 4096) -> bytes:
 
 @methods
 @given(st.lists(st.binary(max_size=300)), st.integers(1, 400))
-def test_what_is_packed_comes_out(method: Method, parts: list[bytes], step: int) -> None:
+def test_compression_round_trip(method: Method, parts: list[bytes], step: int) -> None:
     assert unpacked(packed(parts, method), method, step) == b"".join(parts)
 
 
 @methods
 @pytest.mark.parametrize("size", [n + d for n in (SNAPPY_BLOCK_BYTES, 3 * SNAPPY_BLOCK_BYTES) for d in (-1, 0, 1)])
-def test_sizes_about_a_block(method: Method, size: int) -> None:
+def test_round_trip_at_block_boundaries(method: Method, size: int) -> None:
     for data in (bytes(size), random.Random(size).randbytes(size)):
         assert unpacked(packed([data], method), method) == data
         assert unpacked(packed([data[:1000], data[1000:]], method), method) == data
 
 
-def test_snappy_is_framed_as_zookeeper_does() -> None:
+def test_snappy_framing_matches_zookeeper() -> None:
     data = packed([bytes(2 * SNAPPY_BLOCK_BYTES + 7)], "snappy")
     assert data.startswith(HEADER)
     ends = [len(HEADER)]
@@ -75,7 +75,7 @@ def test_snappy_is_framed_as_zookeeper_does() -> None:
 
 
 @pytest.mark.parametrize("method", METHODS[1:])
-def test_zookeepers_files_hold_what_its_plain_one_holds(method: Method) -> None:
+def test_zookeeper_compressed_snapshot_matches_plain(method: Method) -> None:
     files = image(f"standalone-{method}")
     assert unpacked(files[f"snapshot.0.{method}"], method) == image(PLAIN)["snapshot.0"]
 
@@ -95,7 +95,7 @@ def test_zookeepers_files_hold_what_its_plain_one_holds(method: Method) -> None:
         (HEADER + pack(">i", 3) + b"\5\0", "truncated or has trailing data"),
     ],
 )
-def test_what_is_not_snappy_is_damage(data: bytes, message: str) -> None:
+def test_invalid_snappy_raises_corrupt_snapshot(data: bytes, message: str) -> None:
     with pytest.raises(CorruptSnapshot, match=message):
         unpacked(data, "snappy")
     with pytest.raises(CorruptSnapshot, match=message):
@@ -103,7 +103,7 @@ def test_what_is_not_snappy_is_damage(data: bytes, message: str) -> None:
 
 
 @methods
-async def test_a_tree_is_written_and_loaded(method: Method) -> None:
+async def test_compressed_snapshot_round_trip(method: Method) -> None:
     tree = DataTree()
     rng = random.Random(7)
     for zxid in range(1, 400):
@@ -124,7 +124,7 @@ async def test_a_tree_is_written_and_loaded(method: Method) -> None:
         assert gzip.decompress(disk.files[name]) == plain.files["snapshot.18f"]
 
 
-async def test_a_new_file_of_the_same_transactions_replaces_one_by_another_method() -> None:
+async def test_snapshot_replaces_same_zxid_with_other_compression() -> None:
     disk = MemoryDisk()
     for method in ("", "gz", "snappy", ""):
         await write_snapshot(disk, DataTree(), Heard().events, 5000, method)
@@ -132,7 +132,7 @@ async def test_a_new_file_of_the_same_transactions_replaces_one_by_another_metho
 
 
 @methods
-async def test_a_database_writes_as_it_was_told(method: Method) -> None:
+async def test_database_uses_configured_compression(method: Method) -> None:
     disk = MemoryDisk()
     db = await Database.load(disk, disk, Limits(), Heard().events, slow_flush_ms=1000, compression=method)
     assert list(disk.files) == [f"snapshot.0{suffix_of(method)}"]
@@ -149,7 +149,7 @@ async def test_a_database_writes_as_it_was_told(method: Method) -> None:
     assert content(again.tree) == content(db.tree)
 
 
-async def test_without_the_library_it_is_said_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_snappy_extra_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cramjam", None)  # as if it were not there
     files = image("standalone-snappy")
     heard = Heard()

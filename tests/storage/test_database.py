@@ -89,7 +89,7 @@ def stream(tree: DataTree) -> Stream:
     return Stream(body_chunks(tree, 100))
 
 
-async def test_an_empty_directory_is_an_empty_database_and_says_so() -> None:
+async def test_empty_directory_loads_as_empty_database() -> None:
     disk, heard = MemoryDisk(), Heard()
     db = await load(disk, heard=heard)
     assert (db.last_zxid, db.last_logged) == (0, 0)
@@ -108,7 +108,7 @@ class SlowReads(MemoryDisk):
         return await super().read_at(name, at, size)
 
 
-async def test_how_long_snapshot_and_log_took_is_told_apart(autojump_clock: MockClock) -> None:
+async def test_snapshot_and_log_load_times_are_reported_separately(autojump_clock: MockClock) -> None:
     heard, metrics = Heard(), Metrics(trio.current_time)
     await load(SlowReads(directory({E1 + 1: tree_of(E1 + 1)}, [E1 + 1, E1 + 2])), heard=heard)
     (event,) = heard.of(DatabaseLoaded)
@@ -121,7 +121,7 @@ async def test_how_long_snapshot_and_log_took_is_told_apart(autojump_clock: Mock
     assert told["sum_startup_txns_load_time"] == event.duration_ms - event.snapshot_ms
 
 
-async def test_what_is_logged_counts_after_a_restart_whether_applied_or_not(nursery: trio.Nursery) -> None:
+async def test_restart_applies_all_logged_transactions(nursery: trio.Nursery) -> None:
     disk = MemoryDisk()
     db = await load(disk)
     await nursery.start(db.log_writer.run)
@@ -135,7 +135,7 @@ async def test_what_is_logged_counts_after_a_restart_whether_applied_or_not(nurs
     nursery.cancel_scope.cancel()
 
 
-async def test_fast_forward_applies_what_is_logged(nursery: trio.Nursery) -> None:
+async def test_fast_forward_applies_logged_transactions(nursery: trio.Nursery) -> None:
     db = await load(MemoryDisk())
     await nursery.start(db.log_writer.run)
     append(db, *range(1, 6))
@@ -149,7 +149,7 @@ async def test_fast_forward_applies_what_is_logged(nursery: trio.Nursery) -> Non
     nursery.cancel_scope.cancel()
 
 
-async def test_commits_follow_the_log() -> None:
+async def test_commits_must_follow_log_order() -> None:
     db = await load(MemoryDisk())
     append(db, 1, 2, 3)
     with pytest.raises(InvariantViolation, match="in the order of the log"):
@@ -159,7 +159,7 @@ async def test_commits_follow_the_log() -> None:
         commit(db, 1)
 
 
-async def test_an_epoch_begins_behind_everything(nursery: trio.Nursery) -> None:
+async def test_begin_epoch_requires_applied_log_and_higher_epoch(nursery: trio.Nursery) -> None:
     disk = MemoryDisk()
     db = await load(disk)
     await nursery.start(db.log_writer.run)
@@ -178,7 +178,7 @@ async def test_an_epoch_begins_behind_everything(nursery: trio.Nursery) -> None:
     nursery.cancel_scope.cancel()
 
 
-def test_the_committed_log_is_bounded_and_has_no_hole() -> None:
+def test_committed_log_is_bounded_and_contiguous() -> None:
     log = CommittedLog(3)
     zxids = [*range(E1 + 1, E1 + 21), E2 + 1, E2 + 2]
     for zxid in zxids:
@@ -193,7 +193,7 @@ def test_the_committed_log_is_bounded_and_has_no_hole() -> None:
             after.advance(zxid)
 
 
-def test_the_committed_log_is_bounded_by_what_it_takes() -> None:
+def test_committed_log_is_bounded_by_bytes() -> None:
     log = CommittedLog(500, 1000)
     for zxid in range(1, 101):
         log.logged([(zxid, bytes(400))], 400)
@@ -208,7 +208,7 @@ def test_the_committed_log_is_bounded_by_what_it_takes() -> None:
     assert [zxid for zxid, _ in log.records()] == [103]
 
 
-def test_what_is_logged_and_not_applied_is_not_served() -> None:
+def test_committed_log_excludes_unapplied_records() -> None:
     log = CommittedLog(2)
     log.logged([(1, b"one"), (2, b"two"), (3, b"three")], 11)
     assert not log.records()
@@ -218,13 +218,13 @@ def test_what_is_logged_and_not_applied_is_not_served() -> None:
         log.advance(3)
 
 
-async def test_the_newest_committed_are_kept_from_the_log() -> None:
+async def test_load_fills_committed_log_with_newest_records() -> None:
     disk = MemoryDisk(directory({0: DataTree()}, list(range(1, 21))))
     db = await load(disk, limits=Limits(committed_log_txns_max=5))
     assert [zxid for zxid, _ in db.committed_log.records()] == [16, 17, 18, 19, 20]
 
 
-async def test_directories_must_not_be_mixed_up() -> None:
+async def test_misplaced_log_and_snapshot_files_are_rejected() -> None:
     files = directory({0: DataTree()}, [1, 2])
     logs = {name: data for name, data in files.items() if name.startswith("log")}
     snapshots = {name: data for name, data in files.items() if name.startswith("snapshot")}
@@ -235,7 +235,7 @@ async def test_directories_must_not_be_mixed_up() -> None:
         await load(MemoryDisk(snapshots), MemoryDisk(files))
 
 
-async def test_what_a_crash_left_of_a_snapshot_is_removed() -> None:
+async def test_temporary_snapshot_is_removed_on_load() -> None:
     disk = MemoryDisk(directory({0: DataTree()}) | {"tmp.snapshot.5": b"half", "tmp.other": b"", "myid": b"1"})
     await load(disk)
     assert sorted(disk.files) == ["myid", "snapshot.0", "tmp.other"]
@@ -250,12 +250,12 @@ async def test_what_a_crash_left_of_a_snapshot_is_removed() -> None:
         directory({E1: DataTree()}, [E1 + 2]),
     ],
 )
-async def test_a_log_that_does_not_lead_on_is_refused(files: dict[str, bytes]) -> None:
+async def test_log_gap_is_rejected(files: dict[str, bytes]) -> None:
     with pytest.raises(CorruptLog, match="nothing between"):
         await load(MemoryDisk(files))
 
 
-async def test_a_hole_that_a_snapshot_covers_is_fine() -> None:
+async def test_log_gap_covered_by_snapshot_is_accepted() -> None:
     """As SNAP leaves it: the log goes on behind the snapshot."""
     tree = tree_of(*range(1, 10))
     disk = MemoryDisk(directory({0: DataTree(), 9: tree}, [1, 2, 3], [10, 11]))
@@ -265,7 +265,7 @@ async def test_a_hole_that_a_snapshot_covers_is_fine() -> None:
 
 
 @pytest.mark.parametrize("logs", [([1, 2, 3],), ([1, 2, 3], [10, 11]), ([1, 2, 3], [E1 + 1])])
-async def test_a_snapshot_that_nothing_can_stand_for_is_missed(logs: tuple[list[int], ...]) -> None:
+async def test_corrupt_snapshot_not_covered_by_log_is_rejected(logs: tuple[list[int], ...]) -> None:
     """It is damaged, and the older ones lead to less than it held: acknowledged transactions would be gone."""
     files = directory({0: DataTree(), 9: tree_of(*range(1, 10))}, *logs)
     files["snapshot.9"] = files["snapshot.9"][:-1]
@@ -286,7 +286,7 @@ def with_digests(*zxids: int, wrong_from: int = 0) -> bytes:
     return HEADER + encode_records(payloads)
 
 
-async def test_digests_of_the_log_are_compared() -> None:
+async def test_log_digests_are_verified() -> None:
     heard = Heard()
     files = directory({0: DataTree()}) | {"log.1": with_digests(1, 2, 3, 4, wrong_from=3)}
     db = await load(MemoryDisk(files), heard=heard)
@@ -295,7 +295,7 @@ async def test_digests_of_the_log_are_compared() -> None:
 
 
 @pytest.mark.parametrize("keeps_digest", [True, False])
-async def test_a_fuzzy_snapshot_is_not_compared_before_its_end(keeps_digest: bool) -> None:
+async def test_digests_are_not_verified_within_fuzzy_range(keeps_digest: bool) -> None:
     """It holds the fourth transaction already, so after the third the tree is not what the leader's was."""
     tree = tree_of(1, 2, 3, 4)
     tree.keeps_digest = keeps_digest
@@ -325,7 +325,7 @@ def follow(db: Database, payloads: Iterable[tuple[int, bytes]]) -> None:
         db.apply(decode_txn(payload))
 
 
-async def test_each_row_of_differences_is_told_of_once() -> None:
+async def test_consecutive_digest_mismatches_are_reported_once() -> None:
     """All are counted. A digest that agrees ends the row."""
     heard = Heard()
     db = await load(MemoryDisk(), heard=heard)
@@ -341,7 +341,7 @@ async def test_each_row_of_differences_is_told_of_once() -> None:
     assert [event.zxid for event in heard.of(DigestMismatch)] == [3, 7]
 
 
-async def test_a_node_that_is_not_what_was_written_is_noticed() -> None:
+async def test_in_memory_corruption_causes_digest_mismatch() -> None:
     """When its digest is made again, and from a snapshot, which holds what the memory held."""
     heard = Heard()
     disk = MemoryDisk()
@@ -370,7 +370,7 @@ async def test_a_node_that_is_not_what_was_written_is_noticed() -> None:
     assert [event.zxid for event in again.of(DigestMismatch)] == [3]
 
 
-async def test_a_leaders_fuzzy_snapshot_is_compared_from_where_it_is_exact() -> None:
+async def test_digests_are_verified_after_fuzzy_leader_snapshot() -> None:
     """It holds two transactions already that come behind it; until then, over a restart too, nothing can agree."""
     leader, payloads = leaders(*range(1, 8))
     ahead, _ = leaders(*range(1, 6))
@@ -389,7 +389,7 @@ async def test_a_leaders_fuzzy_snapshot_is_compared_from_where_it_is_exact() -> 
     assert leader.last_zxid == db.last_zxid
 
 
-async def test_a_snapshot_that_never_agrees_is_told_of_once_the_history_has_come() -> None:
+async def test_diverged_snapshot_is_reported_after_sync() -> None:
     _, payloads = leaders(*range(1, 8))
     wrong, _ = leaders(*range(1, 4))
     wrong.set_data("/n1", b"not what was written", 0, 1, 0)
@@ -403,7 +403,7 @@ async def test_a_snapshot_that_never_agrees_is_told_of_once_the_history_has_come
     assert [event.zxid for event in heard.of(DigestMismatch)] == [6]
 
 
-async def test_a_tree_without_digests_compares_nothing() -> None:
+async def test_disabled_digests_are_not_verified() -> None:
     heard = Heard()
     _, payloads = leaders(1, 2, 3)
     disk = MemoryDisk()
@@ -418,7 +418,7 @@ async def test_a_tree_without_digests_compares_nothing() -> None:
 
 
 @pytest.mark.parametrize("to", [E1 + 2, E1 + 3, E1 + 4, E2 + 1, E2 + 3])
-async def test_truncate_forgets_in_memory_and_on_disk(to: int) -> None:
+async def test_truncate_applies_to_memory_and_disk(to: int) -> None:
     zxids = [E1 + 1, E1 + 2, E1 + 3, E1 + 4, E2 + 1, E2 + 2, E2 + 3]
     kept = [zxid for zxid in zxids if zxid <= to]
     disk = MemoryDisk(directory({E1 + 1: tree_of(E1 + 1), E2 + 1: tree_of(*zxids[:5])}, zxids[:3], zxids[3:]))
@@ -436,7 +436,7 @@ async def test_truncate_forgets_in_memory_and_on_disk(to: int) -> None:
     assert content(db.tree) == content(tree_of(*kept, E3 + 1))
 
 
-async def test_truncate_to_where_an_epoch_begins() -> None:
+async def test_truncate_to_epoch_start() -> None:
     disk = MemoryDisk(directory({0: DataTree()}, [E1 + 1, E1 + 2, E2 + 1]))
     db = await load(disk)
     await db.truncate(E2)
@@ -455,7 +455,7 @@ async def test_truncate_to_where_an_epoch_begins() -> None:
         (directory({E1 + 3: tree_of(E1 + 1, E1 + 2, E1 + 3)}, [E1 + 1, E1 + 2, E1 + 3, E1 + 4]), E1 + 2),
     ],
 )
-async def test_truncate_to_what_was_never_here_changes_nothing(files: dict[str, bytes], to: int) -> None:
+async def test_truncate_to_unknown_zxid_changes_nothing(files: dict[str, bytes], to: int) -> None:
     """Less history under the same currentEpoch could win an election that it must lose."""
     disk = MemoryDisk(files)
     db = await load(disk)
@@ -482,7 +482,7 @@ async def test_truncate_to_what_was_never_here_changes_nothing(files: dict[str, 
         (E2, tree_of(E1 + 1, last=E2), "log.100000001 snapshot.0 snapshot.100000002 snapshot.200000000"),
     ],
 )
-async def test_replace_takes_over_a_snapshot(zxid: int, tree: DataTree, left: str) -> None:
+async def test_replace_installs_snapshot(zxid: int, tree: DataTree, left: str) -> None:
     mine = tree_of(E1 + 1, E1 + 2)
     disk = MemoryDisk(directory({0: DataTree(), E1 + 2: mine}, [E1 + 1, E1 + 2, E1 + 3]))
     db = await load(disk)
@@ -499,7 +499,7 @@ async def test_replace_takes_over_a_snapshot(zxid: int, tree: DataTree, left: st
     assert content(db.tree) == content(tree)
 
 
-async def test_after_replace_the_log_goes_on_in_a_new_file() -> None:
+async def test_replace_starts_new_log_file() -> None:
     """What lies in the old file need not be the history that the snapshot continues."""
     disk = MemoryDisk(directory({0: DataTree()}, [E1 + 1, E1 + 2]))
     heard = Heard()
@@ -518,7 +518,7 @@ async def test_after_replace_the_log_goes_on_in_a_new_file() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_hole_where_an_epoch_begins_is_not_served_either() -> None:
+async def test_read_log_does_not_span_gap_at_epoch_start() -> None:
     """Zxids alone do not show it, to whoever stands at the last record of the old file least of all."""
     disk = MemoryDisk(directory({0: DataTree()}, [E1 + 1, E1 + 2]))
     db = await load(disk)
@@ -535,7 +535,7 @@ async def test_a_hole_where_an_epoch_begins_is_not_served_either() -> None:
 
 
 @pytest.mark.parametrize("zxid", [E1 + 5, E2])
-async def test_nor_is_it_after_a_restart_before_the_next_transaction(zxid: int) -> None:
+async def test_read_log_does_not_span_gap_after_restart(zxid: int) -> None:
     disk = MemoryDisk(directory({0: DataTree()}, [E1 + 1, E1 + 2]))
     await (await load(disk)).replace(stream(tree_of(*range(E1 + 1, E1 + 6))), zxid)
     db = await load(disk)
@@ -548,7 +548,7 @@ async def test_nor_is_it_after_a_restart_before_the_next_transaction(zxid: int) 
     assert (await load(disk)).last_zxid == E3 + 1
 
 
-async def test_a_log_that_is_cut_back_in_front_of_a_leaders_snapshot_opens_again() -> None:
+async def test_log_truncated_before_leader_snapshot_reloads() -> None:
     """What comes next follows what is left, and not the snapshot, which is gone."""
     disk = MemoryDisk(directory({0: DataTree()}, [E1 + 1, E1 + 2]))
     db = await load(disk)
@@ -563,7 +563,7 @@ async def test_a_log_that_is_cut_back_in_front_of_a_leaders_snapshot_opens_again
     assert content((await load(disk)).tree) == content(tree_of(E1 + 1, E1 + 2, E2 + 1))
 
 
-async def test_half_a_snapshot_changes_nothing() -> None:
+async def test_replace_with_corrupt_snapshot_changes_nothing() -> None:
     files = directory({0: DataTree()}, [E1 + 1, E1 + 2])
     disk = MemoryDisk(files)
     db = await load(disk)
@@ -611,14 +611,14 @@ async def crash_at_every_change(
             return
 
 
-async def test_a_crash_while_truncating() -> None:
+async def test_crash_during_truncate() -> None:
     zxids = [E1 + 1, E1 + 2, E1 + 3, E1 + 4, E1 + 5, E1 + 6]
     files = directory({0: DataTree(), E1 + 4: tree_of(*zxids[:4])}, zxids[:3], zxids[3:5], zxids[5:])
     allowed = [tree_of(*zxids[:count]) for count in range(2, 7)]
     await crash_at_every_change(files, lambda db: db.truncate(E1 + 2), allowed, tree_of(*zxids[:2]))
 
 
-async def test_a_crash_while_restoring() -> None:
+async def test_crash_during_restore() -> None:
     zxids = [E1 + 1, E1 + 2, E1 + 3]
     files = directory({0: DataTree()}, zxids)
     other = tree_of(E3 + 1, E3 + 2)
@@ -630,7 +630,7 @@ async def test_a_crash_while_restoring() -> None:
     await crash_at_every_change(files, restore, [tree_of(*zxids), other], other)
 
 
-async def test_a_restored_tree_is_cut_off_like_a_transaction_that_nobody_else_has() -> None:
+async def test_uncommitted_restore_can_be_truncated() -> None:
     zxids = [E1 + 1, E1 + 2, E1 + 3]
     disk = MemoryDisk(directory({0: DataTree()}, zxids))
     db = await load(disk)
@@ -643,7 +643,7 @@ async def test_a_restored_tree_is_cut_off_like_a_transaction_that_nobody_else_ha
     assert content(db.tree) == content(tree_of(*zxids)) == content((await load(disk)).tree)
 
 
-async def test_a_crash_while_replacing() -> None:
+async def test_crash_during_replace() -> None:
     zxids = [E1 + 1, E1 + 2, E1 + 3, E1 + 4]
     files = directory({0: DataTree(), E1 + 4: tree_of(*zxids)}, zxids[:3], zxids[3:])
     ahead = tree_of(E1 + 1, E2 + 7)
@@ -654,7 +654,7 @@ async def test_a_crash_while_replacing() -> None:
 
 
 @pytest.mark.parametrize("logs", [[], [[E1 + 5]], [[E1 + 1, E1 + 2, E1 + 3, E1 + 4, E1 + 5]]])
-async def test_a_crash_while_replacing_by_less_than_the_only_snapshot_has(logs: list[list[int]]) -> None:
+async def test_crash_during_replace_with_older_snapshot(logs: list[list[int]]) -> None:
     """Without any snapshot a peer would have lost all that it ever acknowledged."""
     zxids = [E1 + 1, E1 + 2, E1 + 3, E1 + 4]
     files = directory({E1 + 4: tree_of(*zxids)}, *logs)
@@ -663,7 +663,7 @@ async def test_a_crash_while_replacing_by_less_than_the_only_snapshot_has(logs: 
     await crash_at_every_change(files, lambda db: db.replace(stream(behind), E1 + 2), allowed, behind)
 
 
-async def test_a_crash_while_a_snapshot_is_taken_or_files_are_purged() -> None:
+async def test_crash_during_snapshot_or_purge() -> None:
     zxids = list(range(1, 9))
     files = directory({0: DataTree(), 3: tree_of(1, 2, 3)}, zxids[:2], zxids[2:5], zxids[5:])
     tree = tree_of(*zxids)
@@ -680,7 +680,7 @@ STEPS = ["append", "append and crash", "commit", "fast forward", "snapshot", "pu
 
 @given(st.lists(st.sampled_from(STEPS), max_size=25))
 @settings(deadline=None)
-def test_nothing_durable_is_ever_lost(steps: list[str]) -> None:
+def test_durable_transactions_survive_any_operation_sequence(steps: list[str]) -> None:
     async def live(disk: MemoryDisk, rest: list[str], logged: int) -> tuple[MemoryDisk, int]:
         """One life of a peer: until the next restart or crash."""
         db = await load(disk)
@@ -720,7 +720,7 @@ def test_nothing_durable_is_ever_lost(steps: list[str]) -> None:
     trio.run(run)
 
 
-async def test_sizes_and_records_for_a_learner() -> None:
+async def test_read_log_and_log_sizes() -> None:
     disk = MemoryDisk(directory({0: DataTree(), 3: tree_of(1, 2, 3)}, [1, 2, 3], [4, 5], [6]))
     db = await load(disk)
     assert [zxid for zxid, _ in await db.read_log(2)] == [2, 3, 4, 5, 6]
@@ -731,7 +731,7 @@ async def test_sizes_and_records_for_a_learner() -> None:
     )
 
 
-async def test_a_database_of_five_thousand_loads(nursery: trio.Nursery) -> None:
+async def test_load_yields_to_event_loop(nursery: trio.Nursery) -> None:
     """Loading yields to others all the time."""
     disk = MemoryDisk(directory({0: DataTree()}, list(range(1, 5001))))
     turns = 0
@@ -756,7 +756,7 @@ LINUX = pytest.mark.skipif(sys.platform != "linux", reason="/proc tells which fi
 
 
 @pytest.mark.parametrize(("log_folder", "moves"), [("data", ["data"]), ("logs", ["data", "logs"])])
-def test_all_but_the_promises_is_set_aside_each_time(tmp_path, log_folder, moves):
+def test_set_aside_keeps_only_accepted_epoch(tmp_path, log_folder, moves):
     data, logs = tmp_path / "data", tmp_path / log_folder
     data.mkdir()
     (data / ACCEPTED).write_text("7")
@@ -781,7 +781,7 @@ def filled(folder):
 
 
 @LINUX
-def test_a_power_failure_later_brings_nothing_back(tmp_path):
+def test_set_aside_is_durable(tmp_path):
     data, logs = filled(tmp_path)
     with OnDisk(tmp_path) as disk:
         set_aside(data, logs)
@@ -790,7 +790,7 @@ def test_a_power_failure_later_brings_nothing_back(tmp_path):
 
 
 @LINUX
-def test_logs_stay_until_their_snapshots_are_durably_gone(tmp_path):
+def test_set_aside_moves_snapshots_before_logs(tmp_path):
     """Else a power failure could leave the snapshot alone, which would pass for the whole."""
     data, logs = filled(tmp_path)
     with OnDisk(tmp_path) as disk:
@@ -799,7 +799,7 @@ def test_logs_stay_until_their_snapshots_are_durably_gone(tmp_path):
 
 
 @LINUX
-def test_the_promises_are_on_the_disk_before_their_folder_moves(tmp_path, monkeypatch):
+def test_set_aside_flushes_accepted_epoch_before_rename(tmp_path, monkeypatch):
     """Else a power failure could leave neither, and this peer would vote as a new one."""
     data, logs = filled(tmp_path)
     before, rename = [], os.rename
@@ -820,7 +820,7 @@ class Killed(BaseException):
 
 
 @pytest.mark.parametrize("again", [True, False])
-def test_who_is_killed_between_two_moves_keeps_the_promises(tmp_path, monkeypatch, again):
+def test_interrupted_set_aside_keeps_accepted_epoch(tmp_path, monkeypatch, again):
     data, logs = filled(tmp_path)
     rename = os.rename
 
@@ -844,7 +844,7 @@ def test_who_is_killed_between_two_moves_keeps_the_promises(tmp_path, monkeypatc
 
 
 @LINUX
-def test_what_a_crash_interrupted_is_finished_durably(tmp_path):
+def test_finish_set_aside_is_durable(tmp_path):
     data, logs = filled(tmp_path)
     set_aside(data, logs)
     data.rename(data.with_name(data.name + FRESH))
@@ -854,7 +854,7 @@ def test_what_a_crash_interrupted_is_finished_durably(tmp_path):
     assert disk.left() == disk.there()
 
 
-def test_what_was_begun_and_not_finished_is_thrown_away(tmp_path):
+def test_set_aside_discards_incomplete_staging_directory(tmp_path):
     data, logs = filled(tmp_path)
     fresh = shutil.copytree(data, data.with_name(data.name + FRESH))
     (fresh / ACCEPTED).write_text("6")
@@ -863,7 +863,7 @@ def test_what_was_begun_and_not_finished_is_thrown_away(tmp_path):
     assert (data / ACCEPTED).read_text() == "7"
 
 
-def test_data_of_a_server_that_runs_is_not_touched(tmp_path):
+def test_set_aside_rejects_directory_in_use(tmp_path):
     data, logs = filled(tmp_path)
     for used in (data, logs):
         with RealDisk(used), pytest.raises(StorageError, match="is in use by process"):
@@ -872,12 +872,12 @@ def test_data_of_a_server_that_runs_is_not_touched(tmp_path):
     assert not list(tmp_path.rglob("*.aside*"))
 
 
-def test_a_peer_without_data_gets_only_the_marker(tmp_path):
+def test_set_aside_without_data_writes_only_marker(tmp_path):
     assert set_aside(tmp_path / "data", tmp_path / "logs") == []
     assert [file.name for file in (tmp_path / "data").iterdir()] == [RESYNC_MARKER]
 
 
-async def test_a_long_transaction_that_a_role_began_is_finished_before_the_vote():
+async def test_fast_forward_finishes_sliced_transaction():
     parts = [SubTxn(Op.CREATE, CreateTxn(f"/{n}", b"", None, False, -1).encode()) for n in range(3 * NODES_PER_SLICE)]
     long = Txn(TxnHeader(1, 0, 1, 0, Op.MULTI), MultiTxn(parts))
     db = await load(MemoryDisk())

@@ -71,7 +71,7 @@ async def test_append_and_read(disk: Disk) -> None:
 
 
 @pytest.mark.realtime
-async def test_open_append_cuts_first(disk: Disk) -> None:
+async def test_open_append_truncates_first(disk: Disk) -> None:
     await disk.write_atomic("log.1", b"good and bad" + bytes(99))
     file = await disk.open_append("log.1", 5)
     assert file.size == 5
@@ -81,7 +81,7 @@ async def test_open_append_cuts_first(disk: Disk) -> None:
     assert await disk.read("log.1") == b"good enough"
 
 
-async def test_small_and_large_files_appear_whole(disk: Disk) -> None:
+async def test_atomic_writes_appear_complete(disk: Disk) -> None:
     await disk.write_atomic("currentEpoch", b"1")
     await disk.write_atomic("currentEpoch", b"22")
     async with disk.stream_atomic("snapshot.5") as file:
@@ -93,7 +93,7 @@ async def test_small_and_large_files_appear_whole(disk: Disk) -> None:
     assert await disk.read("currentEpoch") == b"22"
 
 
-async def test_what_was_made_ready_is_only_put_in_place(real: RealDisk) -> None:
+async def test_prepared_write_is_invisible_until_committed(real: RealDisk) -> None:
     await real.write_atomic("currentEpoch", b"1")
     await real.prepare_write("currentEpoch", b"2")
     assert await real.read("currentEpoch") == b"1"
@@ -105,7 +105,7 @@ async def test_what_was_made_ready_is_only_put_in_place(real: RealDisk) -> None:
         assert await real.read("currentEpoch") == epoch
 
 
-async def test_a_ready_file_saves_a_flush(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_prepared_write_saves_a_flush(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     flushed: list[str] = []
 
     def note(fd: int) -> None:
@@ -123,7 +123,7 @@ async def test_a_ready_file_saves_a_flush(real: RealDisk, monkeypatch: pytest.Mo
     assert flushed == ["tmp.currentEpoch", folder, "currentEpoch.tmp", folder]
 
 
-async def test_what_cannot_be_made_ready_is_written_later(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_prepare_falls_back_to_normal_write(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -143,9 +143,7 @@ async def test_what_cannot_be_made_ready_is_written_later(real: RealDisk, monkey
     assert await real.read("currentEpoch") == b"8"
 
 
-async def test_a_large_file_goes_to_the_disk_while_it_is_written(
-    real: RealDisk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_large_file_is_written_back_incrementally(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     advised: list[tuple[int, int]] = []
     advise = os.posix_fadvise
 
@@ -163,7 +161,7 @@ async def test_a_large_file_goes_to_the_disk_while_it_is_written(
     assert await real.read("snapshot.1") == b"".join(chunks)
 
 
-async def test_a_stream_that_fails_leaves_the_old_file(disk: Disk) -> None:
+async def test_failed_stream_keeps_old_file(disk: Disk) -> None:
     await disk.write_atomic("snapshot.5", b"old")
     with pytest.raises(StorageError, match=r"(?i)no such file"):
         await _copy(disk, "snapshot.4", "snapshot.5")
@@ -177,7 +175,7 @@ async def test_a_stream_that_fails_leaves_the_old_file(disk: Disk) -> None:
     assert await disk.read("snapshot.5") == b"old"
 
 
-async def test_truncate_remove_and_what_is_not_there(disk: Disk) -> None:
+async def test_truncate_remove_and_missing_file(disk: Disk) -> None:
     await disk.write_atomic("log.1", b"abcdef")
     await disk.truncate("log.1", 2)
     assert await disk.read("log.1") == b"ab"
@@ -191,7 +189,7 @@ async def test_truncate_remove_and_what_is_not_there(disk: Disk) -> None:
 
 
 @pytest.mark.realtime
-async def test_a_cancelled_append_is_still_finished(disk: Disk) -> None:
+async def test_cancelled_append_completes(disk: Disk) -> None:
     file = await disk.create("log.1")
     with trio.CancelScope() as scope:
         scope.cancel()
@@ -205,7 +203,7 @@ async def test_a_cancelled_append_is_still_finished(disk: Disk) -> None:
 
 
 @pytest.mark.realtime
-async def test_space_is_allocated_ahead_and_given_back(real: RealDisk) -> None:
+async def test_preallocation_is_trimmed_on_close(real: RealDisk) -> None:
     file = await real.create("log.1")
     sizes = []
     for size in (10, 100, STEP, 3 * STEP):
@@ -219,7 +217,7 @@ async def test_space_is_allocated_ahead_and_given_back(real: RealDisk) -> None:
 
 @pytest.mark.realtime
 @pytest.mark.usefixtures("flushing_write")
-async def test_one_failed_flush_is_enough(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_single_flush_failure_is_fatal(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next one would succeed and write nothing."""
     file = await real.create("log.1")
     await file.append(b"durable")
@@ -240,7 +238,7 @@ def _reserve_nothing(patch: pytest.MonkeyPatch, error: int) -> None:
 
 
 @pytest.mark.realtime
-async def test_a_file_system_that_cannot_allocate(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_append_works_without_fallocate(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     _reserve_nothing(monkeypatch, errno.EOPNOTSUPP)
     file = await real.create("log.1")
     await file.append(b"abc")
@@ -268,7 +266,7 @@ def _fail_flushes(patch: pytest.MonkeyPatch, error: int, times: int = sys.maxsiz
     patch.setattr(os, "pwritev", write)
 
 
-def test_no_write_is_trusted_to_flush_where_no_block_device_is_below() -> None:
+def test_sync_write_flag_is_disabled_without_block_device() -> None:
     assert portable.sync_write_flag(Path("/proc")) == 0
 
 
@@ -293,7 +291,7 @@ def flushing_write(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.realtime
 @pytest.mark.usefixtures("flushing_write")
-async def test_a_failed_flush_is_never_tried_again(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_flush_is_never_retried(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     file = await real.create("log.1")
     await file.append(b"abc")
     with monkeypatch.context() as patch:
@@ -308,7 +306,7 @@ async def test_a_failed_flush_is_never_tried_again(real: RealDisk, monkeypatch: 
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("force_sync", [True, False])
-async def test_one_call_writes_and_flushes_what_is_reserved(
+async def test_append_uses_sync_write_and_resumes_short_writes(
     tmp_path: Path, flushing_write: int, force_sync: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And goes on where it stopped."""
@@ -336,7 +334,7 @@ async def test_one_call_writes_and_flushes_what_is_reserved(
 
 
 @pytest.mark.realtime
-async def test_a_full_disk_is_reported(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_is_reported(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -348,7 +346,7 @@ async def test_a_full_disk_is_reported(real: RealDisk, monkeypatch: pytest.Monke
     assert "tmp.snapshot.5" not in await real.list()
 
 
-async def test_a_server_can_be_started_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_can_be_opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -359,7 +357,7 @@ async def test_a_server_can_be_started_on_a_full_disk(tmp_path: Path, monkeypatc
 
 @pytest.mark.realtime
 @pytest.mark.usefixtures("flushing_write")
-async def test_what_is_too_much_for_a_flush_is_in_doubt(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_enospc_on_flush_is_fatal(real: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     _fail_flushes(monkeypatch, errno.ENOSPC)
     with pytest.raises(DiskFailed, match="No space left on device; this peer stops") as failure:
         await _append(real)
@@ -368,7 +366,7 @@ async def test_what_is_too_much_for_a_flush_is_in_doubt(real: RealDisk, monkeypa
 
 @pytest.mark.realtime
 @pytest.mark.parametrize(("keep_free_bytes", "size"), [(0, 1 << 20), (1 << 60, 3)])
-async def test_logs_grow_in_steps_only_where_enough_stays_free(tmp_path: Path, keep_free_bytes: int, size: int) -> None:
+async def test_preallocation_respects_keep_free_bytes(tmp_path: Path, keep_free_bytes: int, size: int) -> None:
     with RealDisk(tmp_path / "data", preallocate_bytes=1 << 20, keep_free_bytes=keep_free_bytes) as disk:
         file = await disk.create("log.1")
         await file.append(b"abc")
@@ -397,7 +395,7 @@ async def _append(disk: Disk) -> None:
 
 
 @pytest.mark.realtime
-async def test_one_thread_that_ends(tmp_path: Path) -> None:
+async def test_logs_share_one_thread_that_exits_on_close(tmp_path: Path) -> None:
     with RealDisk(tmp_path) as disk:
         first, second = await disk.create("log.1"), await disk.create("log.2")
         await first.append(b"a")
@@ -409,9 +407,7 @@ async def test_one_thread_that_ends(tmp_path: Path) -> None:
 
 
 @pytest.mark.realtime
-async def test_the_next_server_comes_when_the_last_flush_is_over(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_close_waits_for_in_flight_flush(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever is cancelled may have begun one."""
     over: list[int] = []
 
@@ -434,7 +430,7 @@ def _descriptors() -> set[Path]:
 
 
 @pytest.mark.realtime
-async def test_nothing_stays_open(tmp_path: Path) -> None:
+async def test_no_descriptor_leak(tmp_path: Path) -> None:
     before = _descriptors()
     with RealDisk(tmp_path) as disk:
         file = await disk.create("log.1")
@@ -451,7 +447,7 @@ async def test_nothing_stays_open(tmp_path: Path) -> None:
 
 
 @pytest.mark.realtime
-def test_a_directory_is_used_by_one_server(tmp_path: Path) -> None:
+def test_directory_lock_is_exclusive(tmp_path: Path) -> None:
     with RealDisk(tmp_path):
         code = (
             "import sys, pathlib\nfrom trioquorum.storage.disk import RealDisk\n"
@@ -467,7 +463,7 @@ def test_a_directory_is_used_by_one_server(tmp_path: Path) -> None:
         assert again.path == tmp_path
 
 
-def test_a_directory_that_cannot_be_one(tmp_path: Path) -> None:
+def test_file_as_data_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
     with pytest.raises(StorageError, match="choose another data directory"):
         RealDisk(tmp_path / "file")
@@ -475,11 +471,11 @@ def test_a_directory_that_cannot_be_one(tmp_path: Path) -> None:
         RealDisk(tmp_path / "file" / "below")
 
 
-async def test_the_lock_file_is_not_listed(real: RealDisk) -> None:
+async def test_lock_file_is_not_listed(real: RealDisk) -> None:
     assert await real.list() == []
 
 
-async def test_a_crash_keeps_what_was_durable_and_the_start_of_what_was_not(
+async def test_crash_keeps_durable_data_and_prefix_of_unflushed_data(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     del autojump_clock
@@ -513,7 +509,7 @@ async def test_a_crash_keeps_what_was_durable_and_the_start_of_what_was_not(
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("doubtful_bytes", [0, 1, 100_000, 1 << 40])
-async def test_settling_changes_no_byte(disk: Disk, doubtful_bytes: int) -> None:
+async def test_make_durable_preserves_contents(disk: Disk, doubtful_bytes: int) -> None:
     file = await disk.create("log.1")
     await file.append(b"one" + bytes(5000) + b"two" * 50_000)
     await disk.write_atomic("currentEpoch", b"1")
@@ -533,7 +529,7 @@ async def test_settling_changes_no_byte(disk: Disk, doubtful_bytes: int) -> None
         (settling.ALIGNMENT_BYTES + 5000, 5001, 0),
     ],
 )
-async def test_settling_writes_again_what_is_doubtful_up_to_preallocated_zeros(
+async def test_make_durable_rewrites_tail_up_to_preallocation(
     end: int, doubtful_bytes: int, begin: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[int] = []
@@ -575,7 +571,7 @@ def flushed(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 
 
 @needs_proc
-def test_every_new_folder_is_named_durably(tmp_path: Path, flushed: list[Path]) -> None:
+def test_parents_of_new_directory_are_flushed(tmp_path: Path, flushed: list[Path]) -> None:
     with RealDisk(tmp_path / "a" / "b" / "c"):
         assert {tmp_path, tmp_path / "a", tmp_path / "a" / "b"} <= set(flushed)
     flushed.clear()
@@ -585,7 +581,7 @@ def test_every_new_folder_is_named_durably(tmp_path: Path, flushed: list[Path]) 
 
 
 @needs_proc
-async def test_a_start_flushes_all_that_it_finds(tmp_path: Path, flushed: list[Path]) -> None:
+async def test_make_durable_flushes_all_files(tmp_path: Path, flushed: list[Path]) -> None:
     for name in ("acceptedEpoch", "snapshot.0", "log.1"):
         (tmp_path / name).write_bytes(b"copied a moment ago")
     with RealDisk(tmp_path) as disk:
@@ -613,7 +609,7 @@ async def stream(disk: RealDisk) -> None:
     [create, stream, lambda disk: disk.write_atomic("acceptedEpoch", b"2"), lambda disk: disk.remove("log.1")],
     ids=["create", "stream", "write", "remove"],
 )
-async def test_a_changed_name_is_durable_when_that_is_told(
+async def test_directory_changes_are_durable_on_return(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: Callable[[RealDisk], Awaitable[None]]
 ) -> None:
     (tmp_path / "log.1").write_bytes(b"")
@@ -638,7 +634,7 @@ async def test_a_changed_name_is_durable_when_that_is_told(
 
 @pytest.mark.realtime
 @needs_proc
-async def test_what_was_cut_off_a_log_stays_off(tmp_path: Path) -> None:
+async def test_truncation_is_durable(tmp_path: Path) -> None:
     """A leader's other history is written behind it next."""
     (tmp_path / "log.1").write_bytes(b"good and bad")
     with OnDisk(tmp_path) as disk, RealDisk(tmp_path) as real:
@@ -650,7 +646,7 @@ async def test_what_was_cut_off_a_log_stays_off(tmp_path: Path) -> None:
 
 
 @needs_proc
-async def test_a_file_that_is_replaced_is_whole_after_a_power_failure(tmp_path: Path) -> None:
+async def test_file_replacement_is_atomic_across_power_loss(tmp_path: Path) -> None:
     """The old one or the new one, at any time."""
     for name in ("acceptedEpoch", "snapshot.1"):
         (tmp_path / name).write_bytes(b"old")
@@ -693,7 +689,7 @@ def calls(monkeypatch):
 
 
 @needs_proc_for_calls
-def test_the_end_of_a_log_goes_from_memory_to_the_disk_and_is_read_from_there(tmp_path, calls):
+def test_make_durable_rewrites_log_tail_and_drops_page_cache(tmp_path, calls):
     (tmp_path / LOG).write_bytes(b"x" * 3 * disk_module.PIECE_BYTES)
     make_durable(tmp_path, LOG, disk_module.PIECE_BYTES)
     steps = [("read", LOG), ("forget", LOG), ("write", LOG), ("flush", LOG), ("forget", LOG), ("flush", tmp_path.name)]
@@ -701,7 +697,7 @@ def test_the_end_of_a_log_goes_from_memory_to_the_disk_and_is_read_from_there(tm
 
 
 @needs_proc_for_calls
-def test_what_cannot_be_flushed_is_not_found_in_memory_by_the_next_start(tmp_path, calls, monkeypatch):
+def test_failed_flush_drops_page_cache(tmp_path, calls, monkeypatch):
     def fail(_):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 

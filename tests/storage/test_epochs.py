@@ -34,7 +34,7 @@ async def epochs(last_zxid: int = 0, **files: str) -> tuple[Epochs, dict[str, st
         (0x300000003, {"acceptedEpoch": "4", "currentEpoch": "3", "currentEpoch_tmp": "4"}, 4, 3),
     ],
 )
-async def test_start(last_zxid: int, files: dict[str, str], accepted: int, current: int) -> None:
+async def test_load_initializes_epoch_files(last_zxid: int, files: dict[str, str], accepted: int, current: int) -> None:
     loaded, written = await epochs(last_zxid, **files)
     assert (loaded.accepted, loaded.current) == (accepted, current)
     assert written["acceptedEpoch"].strip() == str(accepted)
@@ -52,12 +52,12 @@ async def test_start(last_zxid: int, files: dict[str, str], accepted: int, curre
         (0, {"acceptedEpoch": "1_0"}, "acceptedEpoch contains b'1_0'"),
     ],
 )
-async def test_contradictions_are_refused(last_zxid: int, files: dict[str, str], message: str) -> None:
+async def test_inconsistent_epochs_are_rejected(last_zxid: int, files: dict[str, str], message: str) -> None:
     with pytest.raises(StorageError, match=message):
         await epochs(last_zxid, **files)
 
 
-async def test_set_is_durable_before_it_is_believed() -> None:
+async def test_failed_write_leaves_epochs_unchanged() -> None:
     class Failing(MemoryDisk):
         fails = False
 
@@ -81,7 +81,7 @@ async def test_set_is_durable_before_it_is_believed() -> None:
     await loaded.set_accepted(3)  # nothing to write
 
 
-async def test_epochs_never_decrease_and_current_is_an_accepted_one() -> None:
+async def test_epochs_never_decrease_and_current_never_exceeds_accepted() -> None:
     loaded, _ = await epochs(acceptedEpoch="4", currentEpoch="3")
     for step in (loaded.set_accepted(3), loaded.set_current(2), loaded.set_current(5)):
         with pytest.raises(InvariantViolation):
@@ -89,7 +89,7 @@ async def test_epochs_never_decrease_and_current_is_an_accepted_one() -> None:
     assert (loaded.accepted, loaded.current) == (4, 3)
 
 
-async def test_the_next_epoch_is_noted_before_anybody_asks() -> None:
+async def test_next_epoch_is_persisted_in_advance() -> None:
     disk = MemoryDisk({"acceptedEpoch": b"4", "currentEpoch": b"4"})
     loaded = await Epochs.load(disk, 0x400000001)
     async with trio.open_nursery() as nursery:

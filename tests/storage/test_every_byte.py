@@ -33,7 +33,7 @@ async def found(directory: Directory, name: str, damaged: list[bytes]) -> Counte
 
 @every
 @directories
-async def test_every_changed_byte_is_found_or_harmless(name: str, every: int) -> None:
+async def test_every_corrupted_byte_is_detected_or_harmless(name: str, every: int) -> None:
     """Of the last log only the last transaction may go, where it looks like an interrupted write, and it is told."""
     directory = await DIRECTORIES[name]()
     before_last = sorted(directory.states)[-2]
@@ -47,7 +47,7 @@ async def test_every_changed_byte_is_found_or_harmless(name: str, every: int) ->
 
 
 @pytest.mark.parametrize("name", a_few(DIRECTORIES, ("three_logs", "packed_by_snappy", "zookeepers")))
-async def test_every_cut_is_found_or_a_prefix(name: str) -> None:
+async def test_every_truncation_is_detected_or_leaves_prefix(name: str) -> None:
     """A cut between two records of the last log is the log as it was then, which nobody can tell from it.
 
     A checksum begins with four bytes of 0, so that a cut behind one of those leaves a log with padding.
@@ -66,7 +66,7 @@ async def test_every_cut_is_found_or_a_prefix(name: str) -> None:
 
 
 @every
-async def test_the_only_snapshot_is_read_whole_or_refused(every: int) -> None:
+async def test_sole_snapshot_loads_completely_or_is_rejected(every: int) -> None:
     for directory in (await purged(), await packed(), await packed_by_snappy()):
         (name,) = directory.fragile
         data = directory.files[name]
@@ -75,7 +75,7 @@ async def test_the_only_snapshot_is_read_whole_or_refused(every: int) -> None:
             assert (outcome.what, outcome.skipped) in {("whole", ()), ("refused", (name,))}
 
 
-async def test_where_zookeepers_log_lost_its_end_before_an_epoch() -> None:
+async def test_truncated_zookeeper_log_is_detected_by_digest() -> None:
     """Its files do not say what they follow; the digests of the next transactions do."""
     files = image("ens-leader-loss-s3")
     files = {name: files[name] for name in ("snapshot.0", "log.100000001", "log.200000001")}

@@ -78,7 +78,7 @@ def thin(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ThinDisk]:
         yield disk
 
 
-async def test_nothing_is_acknowledged_behind_what_a_failed_flush_lost(thin: ThinDisk) -> None:
+async def test_append_after_failed_flush_survives_remount(thin: ThinDisk) -> None:
     """The next process finds the lost write in memory: it is on the disk before anything is appended behind it."""
     folder = thin.folder / "data"
     with RealDisk(folder, preallocate_bytes=8 << 20) as disk:
@@ -103,7 +103,7 @@ async def test_nothing_is_acknowledged_behind_what_a_failed_flush_lost(thin: Thi
 
 
 @pytest.mark.parametrize("thin", ["ext3"], indirect=True)
-async def test_no_space_is_reserved_by_writing_all_of_it(thin: ThinDisk) -> None:
+async def test_preallocation_is_not_emulated_by_writing_zeros(thin: ThinDisk) -> None:
     """As the C library does where the file system cannot reserve any: tens of thousands of writes for a new log."""
     with RealDisk(thin.folder / "data", preallocate_bytes=24 << 20) as disk:
         log = TxnLog(disk, Heard().events)

@@ -48,7 +48,7 @@ ZXID_BYTES = 8 + 13
 
 
 @pytest.mark.parametrize("name", GOOD)
-async def test_a_directory_of_zookeeper_loads(name: str) -> None:
+async def test_zookeeper_data_directory_loads(name: str) -> None:
     heard = Heard()
     files = image(name)
     disk = MemoryDisk(files)
@@ -66,7 +66,7 @@ async def test_a_directory_of_zookeeper_loads(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", GOOD)
-async def test_logs_encode_to_the_same_bytes(name: str) -> None:
+async def test_zookeeper_logs_reencode_identically(name: str) -> None:
     files = image(name)
     logs = [log for log in files if log.startswith("log.")]
     assert logs
@@ -79,7 +79,7 @@ async def test_logs_encode_to_the_same_bytes(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in GOOD if name not in PACKED])
-async def test_snapshots_encode_to_the_same_bytes(name: str) -> None:
+async def test_zookeeper_snapshots_reencode_identically(name: str) -> None:
     files = image(name)
     snapshots = [snapshot for snapshot in files if snapshot.startswith("snapshot.")]
     assert snapshots
@@ -108,7 +108,7 @@ async def test_snapshots_encode_to_the_same_bytes(name: str) -> None:
         ("torn-eor-missing", 385, 61),
     ],
 )
-async def test_a_torn_tail_is_cut_off(name: str, cut_at: int, bytes_cut: int) -> None:
+async def test_torn_tail_is_truncated(name: str, cut_at: int, bytes_cut: int) -> None:
     heard = Heard()
     disk = MemoryDisk(image(name))
     db = await load(disk, heard=heard)
@@ -122,7 +122,7 @@ async def test_a_torn_tail_is_cut_off(name: str, cut_at: int, bytes_cut: int) ->
     assert not again.of(TornTailCut)
 
 
-async def test_a_record_that_kill_9_tore_is_cut_off() -> None:
+async def test_record_torn_by_kill_9_is_truncated() -> None:
     heard = Heard()
     db = await load(MemoryDisk(image("torn-kill9")), heard=heard)
     assert len(heard.of(TornTailCut)) == 1
@@ -142,7 +142,7 @@ async def test_a_record_that_kill_9_tore_is_cut_off() -> None:
         ("log-bad-magic", "log.26 is damaged: invalid log header"),
     ],
 )
-async def test_a_damaged_log_is_refused(name: str, message: str) -> None:
+async def test_corrupt_log_is_rejected(name: str, message: str) -> None:
     files = image(name)
     disk = MemoryDisk(files)
     with pytest.raises(CorruptLog, match=message):
@@ -151,7 +151,7 @@ async def test_a_damaged_log_is_refused(name: str, message: str) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 7, 16])
-async def test_a_last_log_without_a_record_is_no_harm(size: int) -> None:
+async def test_empty_last_log_is_harmless(size: int) -> None:
     files = image(PLAIN)
     files["log.26"] = files["log.26"][:size]
     disk = MemoryDisk(files)
@@ -161,7 +161,7 @@ async def test_a_last_log_without_a_record_is_no_harm(size: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["snap-flip", "snap-cut"])
-async def test_a_bad_snapshot_gives_way_to_an_older_one(name: str) -> None:
+async def test_corrupt_snapshot_falls_back_to_older_one(name: str) -> None:
     heard = Heard()
     db = await load(MemoryDisk(image(name)), heard=heard)
     assert [event.file for event in heard.of(SnapshotSkipped)] == ["snapshot.25"]
@@ -170,14 +170,14 @@ async def test_a_bad_snapshot_gives_way_to_an_older_one(name: str) -> None:
     assert db.digests.mismatches == 0
 
 
-async def test_the_layout_of_3_5_has_no_digest() -> None:
+async def test_zookeeper_3_5_snapshot_without_digest_loads() -> None:
     heard = Heard()
     db = await load(MemoryDisk(image("snap-no-digest-block")), heard=heard)
     assert {type(event) for event in heard.all} == {DatabaseLoaded}
     assert seen_tree(db.tree) == expected_tree(PLAIN)
 
 
-async def test_a_wrong_digest_is_reported_once() -> None:
+async def test_digest_mismatch_is_reported_once() -> None:
     heard = Heard()
     db = await load(MemoryDisk(image("snap-digest-mismatch")), heard=heard)
     assert heard.of(DigestMismatch) == [DigestMismatch(zxid=0x25, expected=31262406989, found=31262406988)]
@@ -186,7 +186,7 @@ async def test_a_wrong_digest_is_reported_once() -> None:
 
 
 @pytest.mark.parametrize("name", ["log-empty", "log-header-only"])
-async def test_a_log_that_had_just_begun_is_taken(name: str) -> None:
+async def test_newly_created_log_without_records_loads(name: str) -> None:
     """ZooKeeper starts from one with a header, and refuses one without, which a crash leaves as well."""
     heard = Heard()
     db = await load(MemoryDisk(image(name)), heard=heard)
@@ -196,14 +196,14 @@ async def test_a_log_that_had_just_begun_is_taken(name: str) -> None:
     assert seen_tree(db.tree) == expected
 
 
-async def test_a_log_without_any_snapshot_is_refused() -> None:
+async def test_log_without_snapshot_is_rejected() -> None:
     files = {name: data for name, data in image(PLAIN).items() if name.startswith("log.")}
     with pytest.raises(StorageError, match="no snapshot"):
         await load(MemoryDisk(files))
 
 
 @pytest.mark.parametrize("name", PACKED)
-async def test_a_truncated_compressed_snapshot_is_skipped(name: str) -> None:
+async def test_truncated_compressed_snapshot_is_skipped(name: str) -> None:
     files = image(name)
     (file,) = (file for file in files if file.startswith("snapshot.25."))
     files[file] = files[file][:-20]
@@ -213,7 +213,7 @@ async def test_a_truncated_compressed_snapshot_is_skipped(name: str) -> None:
     assert db.last_zxid == 0x2B
 
 
-def test_a_snap_of_a_java_leader_is_read_and_written_alike() -> None:
+def test_java_snap_stream_round_trip() -> None:
     stream = (IMAGES / "restart-snap.stream").read_bytes()
     signature = b"\0\0\0\x0aBenWasHere"
     body = stream.removesuffix(signature)
@@ -227,7 +227,7 @@ def test_a_snap_of_a_java_leader_is_read_and_written_alike() -> None:
     assert b"".join(body_chunks(tree, 100)) == body
 
 
-def test_every_directory_is_looked_at() -> None:
+def test_every_fixture_directory_is_covered() -> None:
     """Guards the list of good ones."""
     folders = {file.name for file in IMAGES.iterdir() if file.is_dir()} - {"damaged"}
     assert folders == GOOD.keys() | {"torn-kill9", "ours-2026-12"}
@@ -243,7 +243,7 @@ SESSION = 45763816824963072
 
 
 @pytest.mark.parametrize("lost", [(), ("snapshot.1f",)], ids=["newest snapshot", "whole log"])
-async def test_data_of_an_earlier_version_opens_whole(lost: tuple[str, ...]) -> None:
+async def test_data_directory_of_earlier_version_loads(lost: tuple[str, ...]) -> None:
     heard = Heard()
     files = {name: data for name, data in image(EARLIER).items() if name not in lost}
     disk = MemoryDisk(files)

@@ -22,7 +22,7 @@ LARGE = bytes(range(256)) * 4096 * 65  # 65 MiB
 
 @pytest.mark.long
 @pytest.mark.slow
-async def test_a_large_value_survives_restarts_and_a_snapshot() -> None:
+async def test_large_value_survives_restart_and_snapshot() -> None:
     disk = MemoryDisk()
     await load(disk)
     log = TxnLog(disk, Heard().events)
@@ -36,7 +36,7 @@ async def test_a_large_value_survives_restarts_and_a_snapshot() -> None:
     assert (again.last_zxid, again.tree.nodes["/large"].data, "/after" in again.tree.nodes) == (3, LARGE, True)
 
 
-def test_a_large_value_is_not_copied_for_every_piece_of_a_snapshot() -> None:
+def test_large_value_is_parsed_in_linear_time() -> None:
     """The time to take one in grows as its size, however small the pieces are."""
     tree = DataTree()
     tree.create("/large", LARGE, None, 0, 1, 1, 1)
@@ -51,7 +51,7 @@ def test_a_large_value_is_not_copied_for_every_piece_of_a_snapshot() -> None:
     assert found.nodes["/large"].data == LARGE
 
 
-def test_a_request_that_could_not_be_read_back_is_refused_at_the_start() -> None:
+def test_frame_limit_above_storage_maximum_is_rejected() -> None:
     config = standalone()
     most = Limits(client_frame_bytes_max=REQUEST_BYTES_MAX)
     check(msgspec.structs.replace(config, limits=most), "here")

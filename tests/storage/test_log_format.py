@@ -27,7 +27,7 @@ PAYLOADS = st.lists(DATA, min_size=1, max_size=6).map(
 )
 
 
-def test_a_log_of_one_session() -> None:
+def test_single_record_log_matches_golden_bytes() -> None:
     header = TxnHeader(0x0100000000000000, 0, 0x100000001, 1700000000000, Op.CREATE_SESSION)
     payload = Txn(header, CreateSessionTxn(4000), TxnDigest(2, 1371985504)).encode()
     assert HEADER + encode_records([payload]) == ONE_SESSION
@@ -41,7 +41,7 @@ def records(payloads: list[bytes]) -> list[tuple[int, bytes]]:
 
 
 @given(PAYLOADS, st.integers(0, 1024))
-def test_padding_is_the_end(payloads: list[bytes], padding: int) -> None:
+def test_zero_padding_ends_log(payloads: list[bytes], padding: int) -> None:
     data = encode_records(payloads)
     parsed = parse_records(data + bytes(padding), whole=True)
     assert parsed.records == records(payloads)
@@ -49,7 +49,7 @@ def test_padding_is_the_end(payloads: list[bytes], padding: int) -> None:
 
 
 @given(PAYLOADS, st.data())
-def test_a_file_read_in_pieces_of_any_size(payloads: list[bytes], draw: st.DataObject) -> None:
+def test_parsing_is_independent_of_read_size(payloads: list[bytes], draw: st.DataObject) -> None:
     data = encode_records(payloads) + bytes(draw.draw(st.integers(0, 600)))
     found: list[tuple[int, bytes]] = []
     at = need = 0
@@ -68,7 +68,7 @@ def test_a_file_read_in_pieces_of_any_size(payloads: list[bytes], draw: st.DataO
 
 
 @given(PAYLOADS, st.data())
-def test_an_interrupted_write_leaves_whole_records_only(payloads: list[bytes], draw: st.DataObject) -> None:
+def test_torn_write_yields_only_complete_records(payloads: list[bytes], draw: st.DataObject) -> None:
     """Its first bytes arrived; behind them the file ends, or goes on with zeros that were preallocated."""
     data = encode_records(payloads)
     arrived = draw.draw(st.integers(0, len(data) - 1))
@@ -84,7 +84,7 @@ def test_an_interrupted_write_leaves_whole_records_only(payloads: list[bytes], d
 
 
 @given(PAYLOADS.filter(lambda payloads: len(payloads) > 1), st.data())
-def test_a_flipped_bit_never_hides_what_follows(payloads: list[bytes], draw: st.DataObject) -> None:
+def test_bit_flip_before_last_record_is_corruption(payloads: list[bytes], draw: st.DataObject) -> None:
     """Only damage of the last record can look like an interrupted write."""
     data = bytearray(encode_records(payloads))
     before_last = len(encode_records(payloads[:-1]))
@@ -94,7 +94,7 @@ def test_a_flipped_bit_never_hides_what_follows(payloads: list[bytes], draw: st.
         parse_records(bytes(data) + bytes(1024), whole=True)
 
 
-def test_lost_pages_are_an_interrupted_write() -> None:
+def test_lost_pages_are_treated_as_torn_write() -> None:
     """Power loss may keep the last pages of a write and lose earlier ones."""
     payloads = [create(n + 1, f"/n{n}", b"x" * 300) for n in range(30)]
     data = bytearray(encode_records(payloads))
@@ -106,14 +106,14 @@ def test_lost_pages_are_an_interrupted_write() -> None:
 
 
 @pytest.mark.parametrize("length", [-1, -(2**31), RECORD_BYTES_MAX + 1, 2**31 - 1])
-def test_impossible_lengths_are_damage(length: int) -> None:
+def test_invalid_record_length_is_corruption(length: int) -> None:
     data = bytes(8) + length.to_bytes(4, "big", signed=True) + bytes(100)
     with pytest.raises(CorruptLog, match="bytes at 1024"):
         parse_records(data, whole=True, base=1024)
 
 
 @pytest.mark.parametrize("arrived", range(1, 13))
-def test_a_write_that_stopped_in_the_front_of_a_record(arrived: int) -> None:
+def test_write_torn_in_record_header(arrived: int) -> None:
     data = encode_records([create(1, "/a")])
     parsed = parse_records(data[:arrived] + bytes(1024), whole=True)
     assert (parsed.records, parsed.at) == ([], 0)
@@ -121,14 +121,14 @@ def test_a_write_that_stopped_in_the_front_of_a_record(arrived: int) -> None:
     assert parsed.stop is (Stop.TORN if arrived > 4 else Stop.END)
 
 
-def test_an_end_byte_that_is_neither_right_nor_missing() -> None:
+def test_wrong_end_of_record_byte_is_corruption() -> None:
     data = encode_records([create(1, "/a")])
     assert parse_records(data[:-1] + b"\0" + bytes(1024), whole=True).stop is Stop.TORN
     with pytest.raises(CorruptLog, match="is unterminated, and more data follows"):
         parse_records(data[:-1] + b"C" + bytes(1024), whole=True)
 
 
-def test_a_wrong_length_that_points_into_zeros() -> None:
+def test_wrong_length_pointing_at_zeros_is_corruption() -> None:
     payload = create(1, "/a", bytes(2500))
     data = bytearray(encode_records([payload, create(2, "/b")]))
     data[10] ^= 4  # 1024 bytes less
@@ -136,14 +136,14 @@ def test_a_wrong_length_that_points_into_zeros() -> None:
         parse_records(bytes(data) + bytes(1024), whole=True)
 
 
-def test_a_wrong_length_that_points_behind_other_records() -> None:
+def test_wrong_length_spanning_records_is_corruption() -> None:
     data = bytearray(encode_records([create(1, "/a"), create(2, "/b"), create(3, "/c")]))
     data[8:12] = (600).to_bytes(4, "big")
     with pytest.raises(CorruptLog, match="is unterminated, and records follow"):
         parse_records(bytes(data) + bytes(4096), whole=True)
 
 
-def test_a_length_that_became_zero_hides_nothing() -> None:
+def test_zeroed_length_is_not_mistaken_for_padding() -> None:
     """A length that is a power of two is one flipped bit away from padding."""
     payload = create(1, "/a", bytes(13))
     data = bytearray(encode_records([payload, create(2, "/b")]))
@@ -155,7 +155,7 @@ def test_a_length_that_became_zero_hides_nothing() -> None:
         assert parse_records(bytes(data[:cut]), whole=False).stop is Stop.MORE
 
 
-def test_records_are_passed_over_up_to_whatever_is_not_all_right() -> None:
+def test_skip_records_stops_at_target_or_invalid_record() -> None:
     payloads = [create(zxid, f"/n{zxid}") for zxid in (5, 6, 7, 9)]
     data = encode_records(payloads)
     ends = [len(encode_records(payloads[:count])) for count in range(5)]

@@ -11,7 +11,7 @@ def payloads(*zxids: int) -> list[bytes]:
     return [create(zxid, f"/n{zxid}") for zxid in zxids]
 
 
-async def test_the_last_logged_zxid_follows_the_log() -> None:
+async def test_logged_zxid_tracks_append_and_truncate() -> None:
     disk = MemoryDisk()
     log = TxnLog(disk, Events())
     assert disk.logged_zxid() == 0
@@ -28,7 +28,7 @@ async def test_the_last_logged_zxid_follows_the_log() -> None:
     await log.aclose()
 
 
-async def test_half_a_record_is_not_logged() -> None:
+async def test_partial_record_does_not_count_as_logged() -> None:
     disk = MemoryDisk()
     log = TxnLog(disk, Events())
     await log.append(payloads(1))
@@ -38,7 +38,7 @@ async def test_half_a_record_is_not_logged() -> None:
     await log.aclose()
 
 
-async def test_a_snapshot_counts_from_the_moment_it_is_whole() -> None:
+async def test_snapshot_counts_only_when_complete() -> None:
     disk = MemoryDisk()
     async with disk.stream_atomic("snapshot.500") as file:
         await file.write(b"x")
@@ -48,7 +48,7 @@ async def test_a_snapshot_counts_from_the_moment_it_is_whole() -> None:
     assert disk.logged_zxid() == 0
 
 
-async def test_the_epochs() -> None:
+async def test_epoch_reads_epoch_files() -> None:
     disk = MemoryDisk()
     assert disk.epoch(ACCEPTED) is None
     epochs = await Epochs.load(disk, 0)

@@ -27,7 +27,7 @@ def voters(origin: Origin) -> list[frozenset[int]]:
     return [each.voters for each in origin.lists]
 
 
-async def test_a_new_list_counts_beside_the_old_one_until_its_leader_is_established(autojump_clock: MockClock) -> None:
+async def test_old_and_new_member_lists_are_kept_until_established(autojump_clock: MockClock) -> None:
     disk = MemoryDisk()
     origin = await Origin.load(disk, 1, 0)
     assert not origin.lists
@@ -47,14 +47,14 @@ async def test_a_new_list_counts_beside_the_old_one_until_its_leader_is_establis
     assert not (await Origin.load(disk, 1, 0)).lists, "after a reconfiguration the ensemble decides"
 
 
-async def test_where_no_list_changes_nothing_is_written_before_an_acknowledgement(autojump_clock: MockClock) -> None:
+async def test_join_with_unchanged_members_writes_nothing(autojump_clock: MockClock) -> None:
     disk = MemoryDisk()
     origin = Origin(disk, 1, 2, [listed(1, 2, 3)])
     await origin.join(listed(3, 2, 1), origin.lists)
     assert not disk.files
 
 
-async def test_all_that_a_standalone_server_wrote_is_committed(autojump_clock: MockClock) -> None:
+async def test_standalone_history_counts_as_committed(autojump_clock: MockClock) -> None:
     """Its data may be of an earlier version, or of ZooKeeper, and its id another one by now."""
     disk = MemoryDisk()
     origin = await Origin.load(disk, 7, 0x16)
@@ -67,13 +67,13 @@ async def test_all_that_a_standalone_server_wrote_is_committed(autojump_clock: M
     assert (voters(origin), origin.committed) == ([{8}, {1, 2, 8}], 0x20)
 
 
-async def test_what_an_ensemble_wrote_before_this_was_remembered(autojump_clock: MockClock) -> None:
+async def test_ensemble_data_without_origin_file_has_empty_origin(autojump_clock: MockClock) -> None:
     origin = await Origin.load(MemoryDisk(), 1, 0x500000003)
     assert (voters(origin), origin.committed, origin.epoch) == ([], 0, 0)
 
 
 @pytest.mark.parametrize("text", [b"", b"{}", b"[]", b'{"epoch": 1, "committed": "x"}', b"\xff"])
-async def test_a_damaged_file_is_refused(text: bytes, autojump_clock: MockClock) -> None:
+async def test_corrupt_origin_file_is_rejected(text: bytes, autojump_clock: MockClock) -> None:
     with pytest.raises(StorageError, match="origin cannot be read"):
         await Origin.load(MemoryDisk({ORIGIN: text}), 1, 0)
 
@@ -95,14 +95,14 @@ async def load(disk: MemoryDisk, trust: Trust, logs: MemoryDisk | None = None, h
     return await Database.load(disk, logs or disk, Limits(), events, slow_flush_ms=1000, trust=trust)
 
 
-async def test_an_empty_directory_may_vote_when_it_is_trusted() -> None:
+async def test_trusted_empty_directory_may_vote() -> None:
     disk, heard = MemoryDisk(), Heard()
     db = await load(disk, Trust(), heard=heard)
     assert (db.last_zxid, db.vote_zxid, db.joinable_zxid) == (0, 0, 0)
     assert heard.of(DataUntrusted) == []
 
 
-async def test_an_empty_directory_may_not_vote_when_nobody_vouches() -> None:
+async def test_untrusted_empty_directory_may_not_vote() -> None:
     """However often it starts: it must not leave a snapshot that makes it look like a database."""
     disk = MemoryDisk()
     for _ in range(2):
@@ -113,7 +113,7 @@ async def test_an_empty_directory_may_not_vote_when_nobody_vouches() -> None:
         assert len(heard.of(DataUntrusted)) == 1
 
 
-async def test_the_marker_vouches_once() -> None:
+async def test_initialize_marker_is_consumed() -> None:
     snapshots, logs = MemoryDisk(), MemoryDisk({MARKER: b""})
     db = await load(snapshots, CAREFUL, logs)
     assert db.vote_zxid == 0
@@ -123,7 +123,7 @@ async def test_the_marker_vouches_once() -> None:
     assert (await load(snapshots, CAREFUL, logs)).vote_zxid == -1
 
 
-async def test_the_marker_counts_until_the_database_says_so_itself() -> None:
+async def test_initialize_marker_survives_failed_first_snapshot() -> None:
     class Failing(MemoryDisk):
         async def flush(self, name: str, size: int) -> None:
             raise DiskFailed(name)
@@ -134,7 +134,7 @@ async def test_the_marker_counts_until_the_database_says_so_itself() -> None:
     assert (await load(MemoryDisk(), CAREFUL, logs)).vote_zxid == 0
 
 
-async def test_a_marker_beside_data_is_spent() -> None:
+async def test_initialize_marker_is_removed_when_data_exists() -> None:
     disk = MemoryDisk({MARKER: b"", **log(E1 + 1)})
     with pytest.raises(StorageError, match="there is a log but no snapshot"):
         await load(disk, CAREFUL)
@@ -142,7 +142,7 @@ async def test_a_marker_beside_data_is_spent() -> None:
     assert MARKER not in disk.files
 
 
-async def test_an_untrusted_database_is_trusted_with_a_leaders_snapshot() -> None:
+async def test_leader_snapshot_makes_database_trusted() -> None:
     class Body:
         def __init__(self) -> None:
             self.chunks = body_chunks(DataTree(), 1000)
@@ -167,7 +167,7 @@ async def test_an_untrusted_database_is_trusted_with_a_leaders_snapshot() -> Non
     assert (await load(disk, CAREFUL)).vote_zxid == E1 + 7
 
 
-async def test_a_log_without_a_snapshot_is_refused() -> None:
+async def test_log_without_snapshot_is_rejected() -> None:
     disk = MemoryDisk(log(E1 + 1, E1 + 2))
     before = {name: bytes(data) for name, data in disk.files.items()}
     with pytest.raises(StorageError, match="there is a log but no snapshot"):
@@ -175,7 +175,7 @@ async def test_a_log_without_a_snapshot_is_refused() -> None:
     assert disk.files == before
 
 
-async def test_a_log_without_a_snapshot_is_all_there_is_when_an_operator_says_so() -> None:
+async def test_log_without_snapshot_loads_when_empty_snapshot_is_trusted() -> None:
     """And it gets its snapshot, so that it need not be said again."""
     disk = MemoryDisk(log(E1 + 1, E1 + 2))
     db = await load(disk, UPGRADE)
@@ -185,18 +185,18 @@ async def test_a_log_without_a_snapshot_is_all_there_is_when_an_operator_says_so
     assert again.tree.digest == db.tree.digest
 
 
-async def test_nobody_can_vouch_for_a_hole() -> None:
+async def test_log_gap_is_rejected_even_when_empty_snapshot_is_trusted() -> None:
     with pytest.raises(CorruptLog):
         await load(MemoryDisk(log(E1 + 2, E1 + 3)), UPGRADE)
 
 
-async def test_snapshots_that_are_damaged_are_not_missing_ones() -> None:
+async def test_corrupt_snapshot_is_not_treated_as_missing() -> None:
     disk = MemoryDisk({"snapshot.0": b"", **log(E1 + 1)})
     with pytest.raises(StorageError, match="none of the 1 snapshots can be used"):
         await load(disk, UPGRADE)
 
 
-def test_the_marker_lies_beside_the_folder_of_logs(tmp_path: Path) -> None:
+def test_initialize_marker_is_moved_into_log_dir(tmp_path: Path) -> None:
     folder = tmp_path / "version-2"
     folder.mkdir()
     move_initialize_marker(tmp_path, folder)

@@ -45,7 +45,7 @@ def config(*, snap_count: int | None, log_bytes: int) -> ServerConfig:
     ("snap_count", "log_bytes", "taken"),
     [(100_000, 10_000, True), (100_000, 0, False), (100_000, 1 << 30, False), (10, 0, True)],
 )
-async def test_a_snapshot_is_due_after_so_many_transactions_or_so_much_log(
+async def test_snapshot_is_triggered_by_txn_count_or_log_size(
     autojump_clock: trio.testing.MockClock, snap_count: int, log_bytes: int, taken: bool
 ) -> None:
     del autojump_clock
@@ -70,7 +70,7 @@ async def test_a_snapshot_is_due_after_so_many_transactions_or_so_much_log(
 
 
 @pytest.mark.parametrize(("snap_count", "taken"), [(None, 5), (20, 13)])
-async def test_large_trees_are_written_as_seldom_as_they_are_large(
+async def test_snapshot_interval_scales_with_tree_size(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, snap_count: int | None, taken: int
 ) -> None:
     del autojump_clock
@@ -93,7 +93,7 @@ async def test_large_trees_are_written_as_seldom_as_they_are_large(
 
 
 @pytest.mark.parametrize("nearly_full", [False, True])
-async def test_a_snapshot_that_does_not_fit_is_put_off(
+async def test_snapshot_is_deferred_without_free_space(
     autojump_clock: trio.testing.MockClock, nearly_full: bool
 ) -> None:
     """Known before, or found out: nothing of it is left, the log goes on, and another one comes when there is room."""
@@ -177,7 +177,7 @@ async def test_purge(snapshots: tuple[int, ...], keep: int, left: str) -> None:
 
 
 @pytest.mark.parametrize("damaged", [b"", b"ZKSN" + bytes(100), b"XXXX" + bytes(100) + b"\0\0\0\1/"])
-async def test_a_bad_snapshot_does_not_push_a_good_one_out(damaged: bytes) -> None:
+async def test_corrupt_snapshots_do_not_count_toward_retention(damaged: bytes) -> None:
     disk = directory(3, 6)
     disk.files["snapshot.8"] = bytearray(damaged)
     disk.files["snapshot.9"] = bytearray(damaged)
@@ -187,7 +187,7 @@ async def test_a_bad_snapshot_does_not_push_a_good_one_out(damaged: bytes) -> No
     assert (await load(disk)).last_zxid == 14
 
 
-async def test_compressed_snapshots_count_by_their_magic() -> None:
+async def test_compressed_snapshots_are_validated_by_magic() -> None:
     disk = directory(3)
     disk.files["snapshot.6.gz"] = bytearray(b"\x1f\x8b" + bytes(99))
     disk.files["snapshot.8.snappy"] = bytearray(b"\x82SNAPPY\0" + bytes(99))
@@ -199,7 +199,7 @@ async def test_compressed_snapshots_count_by_their_magic() -> None:
     ]  # fmt: skip
 
 
-async def test_two_directories_and_the_database() -> None:
+async def test_purge_with_separate_log_dir() -> None:
     both = directory(0, 6, 8)
     snapshots = MemoryDisk({name: bytes(data) for name, data in both.files.items() if name.startswith("snap")})
     logs = MemoryDisk({name: bytes(data) for name, data in both.files.items() if name.startswith("log")})
@@ -237,7 +237,7 @@ def aged(*snapshots: int) -> MemoryDisk:
         (0, 1700, "log.6 log.7 log.d snapshot.6 snapshot.c"),
     ],
 )
-async def test_as_much_of_the_past_stays_as_is_wanted(since_h: int, bytes_max: int, left: str) -> None:
+async def test_purge_honors_history_retention(since_h: int, bytes_max: int, left: str) -> None:
     disk = aged(0, 5, 6, 12)
     await purge(disk, disk, 1, Heard().events, History(since_h * HOUR_MS, bytes_max))
     assert " ".join(sorted(disk.files)) == left

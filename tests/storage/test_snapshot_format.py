@@ -52,7 +52,7 @@ def parsed(data: bytes, chunk: int = 1 << 20, *, body: bool = False) -> DataTree
     return tree
 
 
-def test_a_fresh_tree_as_3_8_writes_it() -> None:
+def test_empty_tree_snapshot_matches_zookeeper_3_8() -> None:
     data = image(PLAIN)["snapshot.0"]
     tree = parsed(data)
     tree.sessions[0x0100000000000000] = 4000
@@ -63,12 +63,12 @@ def test_a_fresh_tree_as_3_8_writes_it() -> None:
 
 
 @pytest.mark.parametrize("chunk", [1, 2, 7, 60, 1000])
-def test_pieces_of_any_size_read_the_same(chunk: int) -> None:
+def test_parsing_is_independent_of_chunk_size(chunk: int) -> None:
     data = image(PLAIN)["snapshot.25"]
     assert content(parsed(data, chunk)) == content(parsed(data))
 
 
-def test_a_snapshot_is_cut_into_bounded_chunks() -> None:
+def test_snapshot_chunks_are_bounded() -> None:
     tree = DataTree()
     for n in range(6000):
         apply_txn(tree, decode_txn(create(n + 1, f"/node-{n}", b"x" * 100)))
@@ -81,7 +81,7 @@ def test_a_snapshot_is_cut_into_bounded_chunks() -> None:
 
 @given(st.data())
 @settings(max_examples=300)
-def test_any_flipped_bit_is_found(draw: st.DataObject) -> None:
+def test_any_bit_flip_is_detected(draw: st.DataObject) -> None:
     data = bytearray(image(PLAIN)["snapshot.25"])
     bit = draw.draw(st.integers(0, 8 * len(data) - 1))
     data[bit // 8] ^= 1 << bit % 8
@@ -89,7 +89,7 @@ def test_any_flipped_bit_is_found(draw: st.DataObject) -> None:
         parsed(bytes(data))
 
 
-def test_no_part_of_a_snapshot_is_a_snapshot() -> None:
+def test_truncated_snapshot_is_rejected() -> None:
     """But the layout of 3.5 ends behind the first seal, and 3.8 behind the digest."""
     data = image(PLAIN)["snapshot.25"]
     data = b"".join(snapshot_chunks(parsed(data), 0x25, 1 << 20))
@@ -104,7 +104,7 @@ def test_no_part_of_a_snapshot_is_a_snapshot() -> None:
         parsed(data + b"\0")
 
 
-def test_the_zxid_without_a_digest_is_not_taken_for_one() -> None:
+def test_trailing_zxid_is_not_mistaken_for_digest() -> None:
     tree = DataTree(keeps_digest=False)
     tree.last_zxid = 7
     parser = SnapshotParser(DataTree())
@@ -114,7 +114,7 @@ def test_the_zxid_without_a_digest_is_not_taken_for_one() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_hostile_bodies_are_refused(data: bytes) -> None:
+def test_malformed_bodies_are_rejected(data: bytes) -> None:
     with pytest.raises(CorruptSnapshot):
         parsed(data, body=True)
 
@@ -169,7 +169,7 @@ def txns(kinds: list[tuple[Op, Record, int]], first: int, tree: DataTree) -> lis
     st.booleans(),
     st.data(),
 )
-def test_replay_makes_a_fuzzy_snapshot_exact(before: list, during: list, wide: bool, draw: st.DataObject) -> None:
+def test_replay_makes_fuzzy_snapshot_exact(before: list, during: list, wide: bool, draw: st.DataObject) -> None:
     """``wide``: two children are so many already that their table is divided, into two parts."""
     with pytest.MonkeyPatch.context() as patch:
         if wide:
@@ -203,7 +203,7 @@ def replay_over_a_fuzzy_snapshot(before: list, during: list, chunks_between: Cal
     assert content(loaded) == content(tree)
 
 
-def test_a_snapshot_of_very_many_children_that_come_and_go() -> None:
+def test_fuzzy_snapshot_of_large_changing_parent() -> None:
     """Each chunk is followed by creates and deletes below the one parent that has them all."""
     rng = random.Random(8)
     tree = DataTree()
@@ -229,7 +229,7 @@ def test_a_snapshot_of_very_many_children_that_come_and_go() -> None:
     assert content(loaded) == content(tree)
 
 
-async def test_written_and_loaded_again() -> None:
+async def test_write_and_load_round_trip() -> None:
     heard = Heard()
     disk = MemoryDisk()
     db = await load(MemoryDisk(image(PLAIN)))
@@ -243,7 +243,7 @@ async def test_written_and_loaded_again() -> None:
     assert (loaded.zxid, loaded.digest.zxid, loaded.digest.digest) == (0x2B, 0x2B, db.tree.digest)
 
 
-async def test_gzip_is_read_by_its_suffix() -> None:
+async def test_gzip_is_selected_by_suffix() -> None:
     data = image(PLAIN)["snapshot.25"]
     heard = Heard()
     loaded = await load_newest(MemoryDisk({"snapshot.25.gz": gzip.compress(data)}), heard.events)
@@ -256,13 +256,13 @@ async def test_gzip_is_read_by_its_suffix() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 8, 20])
-async def test_a_gzip_that_was_not_written_to_its_end(cut: int) -> None:
+async def test_truncated_gzip_is_rejected(cut: int) -> None:
     data = gzip.compress(image(PLAIN)["snapshot.25"])
     with pytest.raises(StorageError):
         await load_newest(MemoryDisk({"snapshot.25.gz": data[:-cut]}), Heard().events)
 
 
-async def test_damaged_snappy_is_skipped() -> None:
+async def test_corrupt_snappy_snapshot_is_skipped() -> None:
     heard = Heard()
     files = {"snapshot.0": image(PLAIN)["snapshot.0"], "snapshot.25.snappy": b"\x82SNAPPY\0" + bytes(99)}
     loaded = await load_newest(MemoryDisk(files), heard.events)
@@ -271,14 +271,14 @@ async def test_damaged_snappy_is_skipped() -> None:
     assert "snappy" in heard.of(SnapshotSkipped)[0].reason
 
 
-async def test_only_names_of_snapshots_count() -> None:
+async def test_non_snapshot_file_names_are_ignored() -> None:
     heard = Heard()
     data = image(PLAIN)["snapshot.0"]
     names = ["snapshot", "snapshot.xyz", "snapshots.5", "tmp.snapshot.5", "log.5"]
     assert await load_newest(MemoryDisk(dict.fromkeys(names, data)), heard.events) is None
 
 
-async def test_a_failed_write_leaves_nothing() -> None:
+async def test_failed_write_leaves_no_file() -> None:
     class Full(MemoryDisk):
         async def flush(self, name: str, size: int) -> None:
             raise DiskFailed(f"{name} cannot be written: {size}")
@@ -289,7 +289,7 @@ async def test_a_failed_write_leaves_nothing() -> None:
     assert not disk.files
 
 
-async def test_a_fuzzy_snapshot_and_its_log_load_exactly() -> None:
+async def test_fuzzy_snapshot_and_log_load_without_digest_mismatch() -> None:
     """The digest in the file belongs to the moment when its last node was written."""
     tree = DataTree()
     payloads = [create(1, "/a"), create(2, "/b"), set_data(3, "/a", b"new"), create(4, "/z", b"late", 3)]
@@ -310,7 +310,7 @@ async def test_a_fuzzy_snapshot_and_its_log_load_exactly() -> None:
     assert db.last_zxid == 2
 
 
-async def test_what_another_ensemble_wrote_later_is_of_the_present() -> None:
+async def test_future_zxids_in_foreign_snapshot_are_clamped() -> None:
     tree = DataTree()
     for payload in (create(5, "/a"), create(9, "/b")):
         apply_txn(tree, decode_txn(payload))

@@ -35,7 +35,7 @@ FIRST, SECOND, THIRD = creates(range(E1 + 1, E1 + 4)), creates(range(E1 + 4, E1 
 ALL = FIRST + SECOND + THIRD
 
 
-async def test_a_file_is_named_by_its_first_zxid() -> None:
+async def test_file_is_named_after_first_zxid() -> None:
     disk = MemoryDisk()
     log = await log_of(disk, FIRST, SECOND, THIRD)
     assert list(disk.files) == ["log.100000001", "log.100000004", "log.200000001"]
@@ -43,7 +43,7 @@ async def test_a_file_is_named_by_its_first_zxid() -> None:
     assert log.last_zxid == E2 + 2
 
 
-async def test_a_batch_is_one_flush() -> None:
+async def test_batch_is_flushed_once() -> None:
     flushes: list[int] = []
 
     class Counting(MemoryDisk):
@@ -59,7 +59,7 @@ async def test_a_batch_is_one_flush() -> None:
 
 
 @pytest.mark.parametrize("zxid", [0, *(zxid for zxid, _ in ALL)])
-async def test_reading_behind_a_zxid(zxid: int) -> None:
+async def test_read_after_zxid(zxid: int) -> None:
     log = await log_of(MemoryDisk(), FIRST, SECOND, THIRD)
     assert await after(log, zxid) == [record for record in ALL if record[0] > zxid]
 
@@ -76,13 +76,13 @@ async def test_reading_behind_a_zxid(zxid: int) -> None:
         (E2 + 9, E2 + 2),
     ],
 )
-async def test_reading_from_a_zxid_begins_at_or_before_it(zxid: int, first: int) -> None:
+async def test_read_from_starts_at_or_before_zxid(zxid: int, first: int) -> None:
     log = await log_of(MemoryDisk(), FIRST, SECOND, THIRD)
     found = await from_(log, zxid)
     assert found == [record[0] for record in ALL if record[0] >= first]
 
 
-async def test_size_from_counts_the_files_that_would_be_read() -> None:
+async def test_size_from_sums_files_to_be_read() -> None:
     disk = MemoryDisk()
     log = await log_of(disk, FIRST, SECOND)
     await log.append([payload for _, payload in THIRD])
@@ -93,7 +93,7 @@ async def test_size_from_counts_the_files_that_would_be_read() -> None:
     assert await log.size_from(E2 + 7) == sizes["log.200000001"]
 
 
-async def test_an_append_that_is_under_way_is_not_read() -> None:
+async def test_in_flight_append_is_not_read() -> None:
     disk = MemoryDisk()
     log = await log_of(disk)
     await log.append([payload for _, payload in FIRST])
@@ -103,7 +103,7 @@ async def test_an_append_that_is_under_way_is_not_read() -> None:
     assert await after(log, E1 + 2) == FIRST[2:]
 
 
-async def test_after_a_restart_the_last_file_goes_on() -> None:
+async def test_restart_appends_to_last_file() -> None:
     disk = MemoryDisk()
     log = await log_of(disk)
     await log.append([payload for _, payload in FIRST])
@@ -114,7 +114,7 @@ async def test_after_a_restart_the_last_file_goes_on() -> None:
     assert await after(log, 0) == FIRST + SECOND
 
 
-async def test_a_file_with_a_header_only_is_used_by_whatever_comes_next() -> None:
+async def test_header_only_file_is_reused() -> None:
     disk = MemoryDisk({"log.100000001": HEADER + encode_records([FIRST[0][1]]), "log.100000002": HEADER + bytes(99)})
     log = TxnLog(disk, Heard().events)
     assert await log.recover() == E1 + 1
@@ -125,14 +125,14 @@ async def test_a_file_with_a_header_only_is_used_by_whatever_comes_next() -> Non
 
 
 @pytest.mark.parametrize("begun", [b"", HEADER[:5], HEADER[:8], HEADER[:2] + bytes(9999), bytes(16), bytes(100_000)])
-async def test_a_last_file_that_never_got_its_header_is_removed(begun: bytes) -> None:
+async def test_last_file_without_header_is_removed(begun: bytes) -> None:
     disk = MemoryDisk({"log.100000001": HEADER + encode_records([FIRST[0][1]]), "log.100000002": begun})
     log = TxnLog(disk, Heard().events)
     assert await log.recover() == E1 + 1
     assert list(disk.files) == ["log.100000001"]
 
 
-async def test_a_lost_file_shows_where_an_epoch_begins_too() -> None:
+async def test_missing_file_is_detected_at_epoch_boundary() -> None:
     disk = MemoryDisk()
     log = await log_of(disk, FIRST, SECOND, THIRD)
     del disk.files["log.100000004"]
@@ -141,7 +141,7 @@ async def test_a_lost_file_shows_where_an_epoch_begins_too() -> None:
     assert await after(log, E1 + 5) == THIRD
 
 
-async def test_files_of_zookeeper_do_not_say_what_they_follow() -> None:
+async def test_zookeeper_files_without_predecessor_zxid_are_accepted() -> None:
     disk = MemoryDisk()
     log = await log_of(disk, FIRST, THIRD)
     disk.files["log.200000001"][:16] = HEADER
@@ -149,7 +149,7 @@ async def test_files_of_zookeeper_do_not_say_what_they_follow() -> None:
 
 
 @pytest.mark.parametrize("in_one_file", [True, False])
-async def test_what_zookeeper_has_logged_twice_is_read_once(in_one_file: bool) -> None:
+async def test_duplicate_zookeeper_records_are_read_once(in_one_file: bool) -> None:
     """It logs again what it had logged, but not applied, when its leader went away."""
     disk = MemoryDisk()
     first, again = FIRST + SECOND, SECOND + THIRD
@@ -166,7 +166,7 @@ async def test_what_zookeeper_has_logged_twice_is_read_once(in_one_file: bool) -
     assert await after(log, 0) == FIRST + SECOND[:1]
 
 
-async def test_a_file_behind_a_snapshot_that_was_never_logged_says_so() -> None:
+async def test_file_after_snap_sync_records_gap() -> None:
     disk = MemoryDisk()
     log = await log_of(disk, FIRST)
     log.base = E1 + 5
@@ -176,7 +176,7 @@ async def test_a_file_behind_a_snapshot_that_was_never_logged_says_so() -> None:
     assert await after(log, E1 + 5) == THIRD
 
 
-async def test_a_file_that_has_a_header_only_follows_what_is_there_when_it_is_used() -> None:
+async def test_reused_header_only_file_updates_predecessor_zxid() -> None:
     disk = MemoryDisk({"log.100000001": HEADER + encode_records([FIRST[0][1]]), "log.100000002": header(E1 + 1)})
     log = TxnLog(disk, Heard().events)
     await log.recover()
@@ -188,7 +188,7 @@ async def test_a_file_that_has_a_header_only_follows_what_is_there_when_it_is_us
     assert await after(log, E1 + 5) == THIRD[:1]
 
 
-async def test_a_file_whose_padding_is_cut_off_while_it_is_read_ends_there() -> None:
+async def test_padding_trimmed_during_read_ends_file() -> None:
     """A snapshot lets the log go on in another file, and a learner may be about to read this one."""
 
     class Closing(MemoryDisk):
@@ -200,7 +200,7 @@ async def test_a_file_whose_padding_is_cut_off_while_it_is_read_ends_there() -> 
         assert await after(TxnLog(disk, Heard().events), 0) == FIRST
 
 
-async def test_an_empty_file_in_the_middle_is_damage() -> None:
+async def test_empty_middle_file_is_corruption() -> None:
     disk = MemoryDisk()
     log = await log_of(disk, FIRST, SECOND, THIRD)
     disk.files["log.100000004"].clear()
@@ -208,7 +208,7 @@ async def test_an_empty_file_in_the_middle_is_damage() -> None:
         await after(log, 0)
 
 
-async def test_a_torn_record_in_the_middle_is_the_end_of_its_file() -> None:
+async def test_torn_record_ends_middle_file() -> None:
     """ZooKeeper leaves it there and begins a new file; nothing is lost if that one goes on without a hole."""
     disk = MemoryDisk()
     log = await log_of(disk, FIRST, SECOND, THIRD)
@@ -219,7 +219,7 @@ async def test_a_torn_record_in_the_middle_is_the_end_of_its_file() -> None:
         await after(log, 0)
 
 
-async def test_a_missing_file_is_a_hole() -> None:
+async def test_missing_file_is_reported_as_gap() -> None:
     disk = MemoryDisk()
     log = await log_of(disk, FIRST, SECOND, THIRD)
     del disk.files["log.100000004"]
@@ -230,7 +230,7 @@ async def test_a_missing_file_is_a_hole() -> None:
         await after(log, E1 + 5)
 
 
-async def test_a_file_that_is_purged_while_it_is_read() -> None:
+async def test_file_purged_during_read_raises_storage_error() -> None:
     disk = MemoryDisk()
     log = await log_of(disk, FIRST, SECOND)
     reader = await log.read_after(0)
@@ -240,7 +240,7 @@ async def test_a_file_that_is_purged_while_it_is_read() -> None:
         await anext(reader)
 
 
-async def test_large_records_and_many_small_ones() -> None:
+async def test_read_batches_are_bounded() -> None:
     records = [*creates(range(1, 3000)), (3000, creates([3000])[0][1] + bytes(300_000)), *creates(range(3001, 3010))]
     log = await log_of(MemoryDisk(), records)
     reader = await log.read_after(0)
@@ -256,7 +256,7 @@ async def test_large_records_and_many_small_ones() -> None:
 
 @pytest.mark.parametrize("zxid", [0, E1, *(zxid for zxid, _ in ALL), E2 + 99])
 @pytest.mark.parametrize("rolled", [True, False])
-async def test_truncate_keeps_what_is_not_behind(zxid: int, rolled: bool) -> None:
+async def test_truncate_keeps_records_up_to_zxid(zxid: int, rolled: bool) -> None:
     disk = MemoryDisk()
     heard = Heard()
     log = TxnLog(disk, heard.events)
@@ -278,7 +278,7 @@ async def test_truncate_keeps_what_is_not_behind(zxid: int, rolled: bool) -> Non
 
 
 @pytest.mark.parametrize("operations", range(6))
-async def test_a_crash_while_truncating_leaves_a_prefix(operations: int) -> None:
+async def test_crash_during_truncate_leaves_prefix(operations: int) -> None:
     class Crashing(MemoryDisk):
         left = 1000
 
@@ -305,7 +305,7 @@ async def test_a_crash_while_truncating_leaves_a_prefix(operations: int) -> None
 
 
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=5), st.integers(0, 400), st.booleans())
-def test_a_crash_while_appending_loses_nothing_durable(batches: list[int], torn_bytes: int, padded: bool) -> None:
+def test_crash_during_append_keeps_durable_records(batches: list[int], torn_bytes: int, padded: bool) -> None:
     async def run() -> None:
         disk = MemoryDisk(flush_latency_s=0.01)
         log = await log_of(disk)
@@ -338,7 +338,7 @@ def test_a_crash_while_appending_loses_nothing_durable(batches: list[int], torn_
     trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-async def test_a_log_that_is_found_whole_is_flushed_before_anybody_relies_on_it() -> None:
+async def test_recover_flushes_intact_log() -> None:
     """A process that was killed between write and flush leaves records to the page cache, and power may fail next."""
     flushed: list[str] = []
 

@@ -57,7 +57,7 @@ def local(folder: Path, *lines: str) -> Path:
     return path
 
 
-def test_nothing_is_in_the_way_of_a_healthy_ensemble() -> None:
+def test_healthy_ensemble_has_no_blockers() -> None:
     assert in_the_way(three(), ENSEMBLE, [], "trioquorum") == []
 
 
@@ -71,16 +71,16 @@ def test_nothing_is_in_the_way_of_a_healthy_ensemble() -> None:
         ({"version": (3, 3, 6)}, "server 2 runs ZooKeeper 3.3.6; upgrade it to 3.8 first"),
     ],
 )
-def test_a_server_that_is_not_well_is_in_the_way(of_two: dict[str, Any], reason: str) -> None:
+def test_unhealthy_server_blocks_takeover(of_two: dict[str, Any], reason: str) -> None:
     assert in_the_way(three(**of_two), ENSEMBLE, [], "trioquorum") == [reason]
 
 
-def test_followers_that_the_leader_misses_are_in_the_way() -> None:
+def test_unsynced_follower_blocks_takeover() -> None:
     servers = [server(1), server(2), server(3, "leader", synced=1)]
     assert in_the_way(servers, ENSEMBLE, [], "trioquorum") == ["server 3 leads, and has 1 followers in sync, not 2"]
 
 
-def test_lists_of_members_must_agree_in_any_order() -> None:
+def test_member_lists_must_match_ignoring_order() -> None:
     servers = [server(1, config="a\nb"), server(2, config="b\na"), server(3, "leader", config="a\nb")]
     assert in_the_way(servers, ENSEMBLE, [], "trioquorum") == []
     servers[1].config = "a"
@@ -88,13 +88,13 @@ def test_lists_of_members_must_agree_in_any_order() -> None:
     assert reason == "server 1 and server 3; server 2 have different lists of members"
 
 
-def test_two_voters_cannot_spare_one() -> None:
+def test_two_voter_ensemble_blocks_takeover() -> None:
     two = QuorumConfig([member for member in ENSEMBLE.members.values() if member.id != 2], 0)
     reasons = in_the_way([server(1), server(3, "leader")], two, [], "trioquorum")
     assert [reason.partition(" there")[0] for reason in reasons] == ["without server 1", "without server 3"]
 
 
-async def test_containers_keep_an_ensemble_with_3_4_as_it_is(tmp_path: Path) -> None:
+async def test_containers_block_takeover_with_zookeeper_3_4(tmp_path: Path) -> None:
     found = await read_file(file(tmp_path))
     found.holds = EMPTY
     assert in_the_way(three(version=(3, 4, 14)), ENSEMBLE, [found], "trioquorum") == []
@@ -110,7 +110,7 @@ async def both(folder: Path, one: Sequence[str], other: Sequence[str]) -> list[s
     return in_the_way(three(), ENSEMBLE, files, "trioquorum")
 
 
-async def test_files_must_agree_about_tls(tmp_path: Path) -> None:
+async def test_quorum_tls_settings_must_be_compatible(tmp_path: Path) -> None:
     stores = peer_tls(tmp_path, "h1")
     tls, either = [*stores, "sslQuorum=true"], [*stores, "portUnification=true"]
     for one, other in ((tls, tls), ([], []), ([], either), (either, [*tls, "portUnification=true"])):
@@ -120,7 +120,7 @@ async def test_files_must_agree_about_tls(tmp_path: Path) -> None:
     assert "with TLS (sslQuorum)" in reasons[1]
 
 
-async def test_files_must_agree_about_sasl(tmp_path: Path) -> None:
+async def test_quorum_sasl_settings_must_be_compatible(tmp_path: Path) -> None:
     users = [f"{key}={value}" for key, value in peer_sasl(tmp_path).items()]
     proves = [*users, "fips-mode=false", "quorum.auth.enableSasl=true", "quorum.auth.learnerRequireSasl=true"]
     required = [*proves, "quorum.auth.serverRequireSasl=true"]
@@ -129,7 +129,7 @@ async def test_files_must_agree_about_sasl(tmp_path: Path) -> None:
     assert "requires SASL from peers" in reason
 
 
-async def test_later_versions_refuse_digest_md5(tmp_path: Path) -> None:
+async def test_digest_md5_blocks_takeover_from_zookeeper_3_9_4(tmp_path: Path) -> None:
     users = [f"{key}={value}" for key, value in peer_sasl(tmp_path).items()]
     found = await read_file(file(tmp_path, *users, "quorum.auth.enableSasl=true"))
     (reason,) = in_the_way(three(version=(3, 9, 4)), ENSEMBLE, [found], "trioquorum")
@@ -138,7 +138,7 @@ async def test_later_versions_refuse_digest_md5(tmp_path: Path) -> None:
     assert in_the_way(three(version=(3, 9, 4)), ENSEMBLE, [found], "ZooKeeper") == []
 
 
-async def test_a_reconfiguration_that_is_under_way_is_in_the_way(tmp_path: Path) -> None:
+async def test_pending_reconfig_blocks_takeover(tmp_path: Path) -> None:
     path = file(tmp_path)
     path.with_name(f"{path.name}.dynamic.next").write_text("")
     assert in_the_way(three(), ENSEMBLE, [await read_file(path)], "trioquorum") == [
@@ -146,14 +146,14 @@ async def test_a_reconfiguration_that_is_under_way_is_in_the_way(tmp_path: Path)
     ]
 
 
-async def test_who_lists_no_client_port_has_that_of_the_others(tmp_path: Path) -> None:
+async def test_members_without_client_port_use_configured_port(tmp_path: Path) -> None:
     path = file(tmp_path)
     path.write_text(path.read_text().replace(";2181", "") + "\nclientPort=2182\n")
     members = members_of([await read_file(path)])
     assert [str(each.client) for each in members] == ["tcp://h1:2182", "tcp://h2:2182", "tcp://h3:2182"]
 
 
-async def test_who_is_reached_by_tls_alone_is_asked_so(tmp_path: Path) -> None:
+async def test_tls_only_members_are_queried_over_tls(tmp_path: Path) -> None:
     path = local(tmp_path)
     text = path.read_text().replace(";2181", "")
     path.write_text(f"{text}\nsecureClientPort=2281\nssl.clientAuth=none\nssl.keyStore.location={tmp_path}/none\n")
@@ -164,7 +164,7 @@ async def test_who_is_reached_by_tls_alone_is_asked_so(tmp_path: Path) -> None:
     assert f"{tmp_path}/none: cannot be read" in reason
 
 
-async def test_a_certificate_that_others_refuse_is_in_the_way(tmp_path: Path) -> None:
+async def test_certificate_hostname_mismatch_blocks_takeover(tmp_path: Path) -> None:
     path = local(tmp_path)
     text = path.read_text().replace("server.1=h1", "server.1=127.0.0.1")
     path.write_text("\n".join([text, "sslQuorum=true", *peer_tls(tmp_path, "10.9.8.7")]))
@@ -183,7 +183,7 @@ async def test_a_certificate_that_others_refuse_is_in_the_way(tmp_path: Path) ->
         ((3, 8, 6), "", False),
     ],
 )
-async def test_certificates_that_only_zookeeper_3_9_takes_are_a_remark(
+async def test_certificate_accepted_only_by_zookeeper_3_9_warns(
     tmp_path: Path, version: tuple[int, int, int], line: str, told: bool
 ) -> None:
     path = file(tmp_path, "sslQuorum=true", line, *peer_tls(tmp_path, "10.9.8.7"))
@@ -191,19 +191,19 @@ async def test_certificates_that_only_zookeeper_3_9_takes_are_a_remark(
     assert any("ssl.quorum.hostnameVerification=false first" in each for each in lines) == told
 
 
-def test_remarks_name_each_version_once() -> None:
+def test_version_warnings_are_deduplicated() -> None:
     lines = remarks([server(1, version=(3, 8, 0)), server(2, version=(3, 8, 0)), server(3, version=(3, 10, 0))], [])
     assert [line.split(" ")[1] for line in lines] == ["3.8.0", "3.10.0"]
 
 
-def test_observers_go_first_and_the_leader_last() -> None:
+def test_observers_are_replaced_first_and_leader_last() -> None:
     servers = [server(1, "leader"), server(2), server(3), server(4, "observer"), server(5, kind="trioquorum")]
     servers[3].member = structs.replace(servers[3].member, votes=False)
     assert [each.member.id for each in replacement_order(servers, "trioquorum")] == [4, 2, 3, 1]
     assert [each.member.id for each in replacement_order(servers, "ZooKeeper")] == [5]
 
 
-def test_the_words_of_both_kinds_are_read() -> None:
+def test_four_letter_responses_identify_implementation() -> None:
     words = "Zookeeper version: {}, built on 2026-01-01\nZxid: 0x10\nMode: follower\n"
     found = server(1)
     read_words(found, words.format("3.9.0-trioquorum-0.1"), "zk_synced_followers\t2.0\n")
@@ -212,6 +212,6 @@ def test_the_words_of_both_kinds_are_read() -> None:
     assert (found.kind, found.runs, found.synced) == ("ZooKeeper", "ZooKeeper 3.8.0", None)
 
 
-def test_what_is_down_comes_first() -> None:
+def test_down_server_is_replaced_first() -> None:
     servers = [server(1), server(2, kind=None, role="", silent="does not answer"), server(3, "leader")]
     assert [each.member.id for each in replacement_order(servers, "trioquorum")] == [2, 1, 3]

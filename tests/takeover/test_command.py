@@ -24,7 +24,7 @@ def takeover(ensemble: MixedEnsemble, *options: str) -> Result:
 
 
 @pytest.mark.long
-def test_look_replace_and_give_up(ensemble: MixedEnsemble) -> None:
+def test_takeover_prints_plan_and_aborts_on_failure(ensemble: MixedEnsemble) -> None:
     leader = ensemble.leader()
     last = f"3. server {leader} at 127.0.0.{leader}: systemctl stop trioquorum && systemctl start zookeeper"
     looked = takeover(ensemble, "--back")
@@ -48,7 +48,7 @@ def test_look_replace_and_give_up(ensemble: MixedEnsemble) -> None:
     assert "in the way: server 2 does not answer" in looked.output
 
 
-def test_options_that_do_not_go_together(tmp_path: Path) -> None:
+def test_invalid_options_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "zoo.cfg").write_text("dataDir=/nowhere\nclientPort=1\n")
     alone = CliRunner().invoke(cli.app, ["takeover", str(tmp_path / "zoo.cfg")])
     assert alone.exit_code == 2
@@ -58,7 +58,7 @@ def test_options_that_do_not_go_together(tmp_path: Path) -> None:
 
 
 @pytest.mark.realtime
-def test_a_server_that_is_not_there_is_not_replaced_in_silence(tmp_path: Path) -> None:
+def test_only_rejects_unknown_server(tmp_path: Path) -> None:
     servers = "".join(f"server.{n}=127.0.0.1:{n}:{n + 1};1\n" for n in (2, 4, 6))
     (tmp_path / "zoo.cfg").write_text(f"dataDir={tmp_path}/data\ninitLimit=5\nsyncLimit=5\n{servers}")
     wrong = CliRunner().invoke(cli.app, ["takeover", str(tmp_path / "zoo.cfg"), "--go", "--only", "3"])

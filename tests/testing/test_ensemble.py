@@ -42,7 +42,7 @@ def client(ensemble: ZooKeeper) -> Iterator[KazooClient]:
 
 
 @pytest.mark.realtime
-def test_writes_go_on_without_the_leader_that_crashed(ensemble: ZooKeeper, client: KazooClient) -> None:
+def test_writes_continue_after_leader_crash(ensemble: ZooKeeper, client: KazooClient) -> None:
     client.create("/a", b"1")
     leader = ensemble.leader
     ensemble.crash(leader)
@@ -54,7 +54,7 @@ def test_writes_go_on_without_the_leader_that_crashed(ensemble: ZooKeeper, clien
 
 
 @pytest.mark.realtime
-def test_who_is_cut_off_no_longer_leads(ensemble: ZooKeeper, client: KazooClient) -> None:
+def test_partitioned_leader_is_replaced(ensemble: ZooKeeper, client: KazooClient) -> None:
     client.create("/a", b"1")
     leader = ensemble.leader
     began = time.monotonic()
@@ -71,7 +71,7 @@ def test_who_is_cut_off_no_longer_leads(ensemble: ZooKeeper, client: KazooClient
 
 
 @pytest.mark.realtime
-def test_without_a_quorum_there_is_no_leader(ensemble: ZooKeeper) -> None:
+def test_no_leader_without_quorum(ensemble: ZooKeeper) -> None:
     ensemble.partition([1], [2], [3])
     with pytest.raises(ServerFailed, match="there can be no leader"):
         ensemble.leader  # noqa: B018
@@ -84,7 +84,7 @@ def test_without_a_quorum_there_is_no_leader(ensemble: ZooKeeper) -> None:
 
 
 @pytest.mark.realtime
-def test_a_paused_leader_is_replaced_and_comes_back(ensemble: ZooKeeper) -> None:
+def test_paused_leader_is_replaced_and_rejoins(ensemble: ZooKeeper) -> None:
     leader = ensemble.leader
     ensemble.pause(leader)
     assert ensemble.leader != leader
@@ -95,7 +95,7 @@ def test_a_paused_leader_is_replaced_and_comes_back(ensemble: ZooKeeper) -> None
 
 
 @pytest.mark.realtime
-def test_who_stood_still_together_goes_on_as_before(ensemble: ZooKeeper) -> None:
+def test_pausing_all_peers_triggers_no_election(ensemble: ZooKeeper) -> None:
     """So it is when a test holds the interpreter for long, or a laptop sleeps."""
     terms = [server.established for server in ensemble._servers.values()]
     ensemble.pause()
@@ -106,7 +106,7 @@ def test_who_stood_still_together_goes_on_as_before(ensemble: ZooKeeper) -> None
 
 
 @pytest.mark.realtime
-def test_an_observer_serves_and_does_not_vote() -> None:
+def test_observer_serves_and_does_not_vote() -> None:
     with ZooKeeper(1, observers=1) as zookeeper:
         assert zookeeper.leader == 1
         client = KazooClient(zookeeper.address(2))
@@ -128,7 +128,7 @@ def test_an_observer_serves_and_does_not_vote() -> None:
         (lambda it: it.wipe(1), "peer1 is running; stop it first"),
     ],
 )
-def test_what_makes_no_sense_is_refused(ensemble: ZooKeeper, act: object, message: str) -> None:
+def test_invalid_arguments_are_rejected(ensemble: ZooKeeper, act: object, message: str) -> None:
     assert callable(act)
     with pytest.raises(ValueError, match=message):
         act(ensemble)
@@ -148,7 +148,7 @@ def others(ensemble: MemoryEnsemble, *these: int) -> list[int]:
     return [peer for peer in ensemble.peers if peer not in these]
 
 
-async def test_five_peers_survive_their_leader(autojump_clock: MockClock) -> None:
+async def test_five_peers_survive_leader_crash(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=5) as ensemble:
         first = await ensemble.wait_serving()
         async with ensemble.client() as client:
@@ -172,7 +172,7 @@ async def test_five_peers_survive_their_leader(autojump_clock: MockClock) -> Non
         assert "/a" in tree.nodes
 
 
-async def test_an_election_among_equals_takes_no_longer_than_it_must(autojump_clock: MockClock) -> None:
+async def test_initial_election_picks_highest_id_promptly(autojump_clock: MockClock) -> None:
     """The highest id wins, one settle time after the votes are in; that no link is ever missing is worth a second."""
     async with open_ensemble(MemoryNetwork(), peers=5) as ensemble:
         assert await ensemble.wait_serving() == 5
@@ -180,7 +180,7 @@ async def test_an_election_among_equals_takes_no_longer_than_it_must(autojump_cl
         assert {it.event.leader for it in events_of(ensemble, Elected)} == {5}
 
 
-async def test_a_minority_steps_down_and_the_majority_serves(autojump_clock: MockClock) -> None:
+async def test_minority_steps_down_and_majority_serves(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=5) as ensemble:
         leader = await ensemble.wait_serving()
         minority = [leader, others(ensemble, leader)[0]]
@@ -205,7 +205,7 @@ async def test_a_minority_steps_down_and_the_majority_serves(autojump_clock: Moc
 
 
 @pytest.mark.parametrize("way", ["both", "to the leader", "from the leader"])
-async def test_a_leader_without_its_quorum_steps_down_in_time(way: str, autojump_clock: MockClock) -> None:
+async def test_leader_without_quorum_steps_down_in_time(way: str, autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3) as ensemble:
         leader = await ensemble.wait_serving()
@@ -238,7 +238,7 @@ async def test_a_leader_without_its_quorum_steps_down_in_time(way: str, autojump
 
 
 @pytest.mark.parametrize("mode", ["TRUNC", "SNAP"])
-async def test_a_write_that_no_quorum_has_is_taken_back(mode: str, autojump_clock: MockClock) -> None:
+async def test_uncommitted_write_is_discarded_on_rejoin(mode: str, autojump_clock: MockClock) -> None:
     """The old leader logged it; the others went on without it.
 
     It is cut from the old leader's log when it comes back. Where the others wrote meanwhile the transaction's epoch
@@ -266,7 +266,7 @@ async def test_a_write_that_no_quorum_has_is_taken_back(mode: str, autojump_cloc
 
 
 @pytest.mark.parametrize("torn_bytes", [0, 1, 100, 10_000])
-async def test_all_peers_lose_power_at_once(torn_bytes: int, autojump_clock: MockClock) -> None:
+async def test_acknowledged_writes_survive_total_power_loss(torn_bytes: int, autojump_clock: MockClock) -> None:
     writers = Writers("/w")
     async with open_ensemble(MemoryNetwork(), flush_latency_s=0.002) as ensemble:
         await ensemble.wait_serving()
@@ -288,7 +288,7 @@ async def test_all_peers_lose_power_at_once(torn_bytes: int, autojump_clock: Moc
 
 
 @pytest.mark.parametrize("victim", ["learner", "leader"])
-async def test_a_crash_in_the_middle_of_a_snapshot(victim: str, autojump_clock: MockClock) -> None:
+async def test_crash_during_snapshot_sync(victim: str, autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, settings=SNAPSHOTS_ONLY, limits=SMALL_HISTORY) as ensemble:
         leader = await ensemble.wait_serving()
@@ -315,7 +315,7 @@ async def test_a_crash_in_the_middle_of_a_snapshot(victim: str, autojump_clock: 
         assert events_of(ensemble, SyncReceived, behind)[-1].event.mode == "SNAP"
 
 
-async def test_a_new_leader_counts_on_nothing_that_is_not_on_disk(autojump_clock: MockClock) -> None:
+async def test_follower_persists_history_before_new_leader_commits(autojump_clock: MockClock) -> None:
     """What only the leader had logged is committed once a quorum took its history over: that must survive all."""
     async with open_ensemble(MemoryNetwork(), flush_latency_s=0.05) as ensemble:
         leader = await ensemble.wait_serving()
@@ -340,7 +340,7 @@ async def test_a_new_leader_counts_on_nothing_that_is_not_on_disk(autojump_clock
         assert "/only-here" in (await on_disk(ensemble.peers[follower].disk)).nodes
 
 
-async def test_who_serves_has_its_epoch_on_disk(autojump_clock: MockClock) -> None:
+async def test_epochs_are_persisted_before_serving(autojump_clock: MockClock) -> None:
     """Leader, follower and observer: it decides the next election."""
     noted: list[tuple[int, bytes, bytes]] = []
     async with open_ensemble(MemoryNetwork(), observers=1, flush_latency_s=0.05, start=False) as ensemble:
@@ -359,7 +359,7 @@ async def test_who_serves_has_its_epoch_on_disk(autojump_clock: MockClock) -> No
 
 
 @pytest.mark.parametrize("mode", ["DIFF", "SNAP"])
-async def test_learners_join_at_once_though_writes_go_on(mode: str, autojump_clock: MockClock) -> None:
+async def test_learners_sync_under_write_load(mode: str, autojump_clock: MockClock) -> None:
     """What is proposed, committed or acknowledged while they are brought up to date reaches them exactly once."""
     settings, limits = (SNAPSHOTS_ONLY, SMALL_HISTORY) if mode == "SNAP" else (Settings(), Limits())
     network = MemoryNetwork()
@@ -389,7 +389,7 @@ async def test_learners_join_at_once_though_writes_go_on(mode: str, autojump_clo
         writers.check(await assert_all_equal(ensemble))
 
 
-async def test_observers_in_memory_serve_and_do_not_vote(autojump_clock: MockClock) -> None:
+async def test_in_memory_observers_serve_and_do_not_vote(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, observers=2) as ensemble:
         leader = await ensemble.wait_serving()
         assert leader <= 3
@@ -410,7 +410,7 @@ async def test_observers_in_memory_serve_and_do_not_vote(autojump_clock: MockClo
         assert {it.peer for it in events_of(ensemble, Established) if it.event.role == "observer"} == {4, 5}
 
 
-async def test_one_of_three_peers_serves_nobody(autojump_clock: MockClock) -> None:
+async def test_single_peer_of_three_does_not_serve(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), start=False) as ensemble:
         await ensemble.start(2)
         await trio.sleep(60)
@@ -422,7 +422,7 @@ async def test_one_of_three_peers_serves_nobody(autojump_clock: MockClock) -> No
         assert await ensemble.wait_serving() == 2
 
 
-async def test_reads_are_local_until_a_sync(autojump_clock: MockClock) -> None:
+async def test_reads_may_be_stale_until_sync(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network) as ensemble:
         leader = await ensemble.wait_serving()
@@ -440,7 +440,7 @@ async def test_reads_are_local_until_a_sync(autojump_clock: MockClock) -> None:
             assert (await reader.get("/a"))[0] == b"new"
 
 
-async def test_a_sync_waits_for_what_was_proposed_before_it(autojump_clock: MockClock) -> None:
+async def test_sync_waits_for_earlier_proposals(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), flush_latency_s=0.5) as ensemble:
         leader = await ensemble.wait_serving()
         async with ensemble.client(leader) as writer, ensemble.client(others(ensemble, leader)[0]) as reader:
@@ -454,7 +454,7 @@ async def test_a_sync_waits_for_what_was_proposed_before_it(autojump_clock: Mock
                 assert (await reader.get("/a"))[0] == b"new"
 
 
-async def test_a_client_reads_what_it_wrote_on_a_slow_peer(autojump_clock: MockClock) -> None:
+async def test_read_your_writes_on_slow_peer(autojump_clock: MockClock) -> None:
     """And requests of one session are answered in their order, though reads need no leader."""
     network = MemoryNetwork()
     async with open_ensemble(network) as ensemble:
@@ -478,7 +478,7 @@ async def test_a_client_reads_what_it_wrote_on_a_slow_peer(autojump_clock: MockC
         assert read == {0: b"0", 1: b"1", 2: b"2", 3: b"3"}
 
 
-async def test_a_multi_happens_on_every_peer_or_on_none(autojump_clock: MockClock) -> None:
+async def test_multi_is_atomic_on_all_peers(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         async with ensemble.client(others(ensemble, leader)[0]) as client:
@@ -493,7 +493,7 @@ async def test_a_multi_happens_on_every_peer_or_on_none(autojump_clock: MockCloc
         assert tree.nodes["/a"].stat[:16] == tree.nodes["/a/b"].stat[:8] * 2
 
 
-async def test_watches_fire_on_the_peer_that_holds_them(autojump_clock: MockClock) -> None:
+async def test_watches_fire_for_writes_through_other_peer(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         here, there = others(ensemble, leader)
@@ -516,7 +516,7 @@ async def test_watches_fire_on_the_peer_that_holds_them(autojump_clock: MockCloc
             assert told == [(EventType.NODE_DATA_CHANGED, "/a")]
 
 
-async def test_a_watch_moves_with_its_client_and_misses_nothing(autojump_clock: MockClock) -> None:
+async def test_watch_survives_failover_without_missing_event(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         here, there = others(ensemble, leader)
@@ -531,7 +531,7 @@ async def test_a_watch_moves_with_its_client_and_misses_nothing(autojump_clock: 
             assert told == [(EventType.NODE_DATA_CHANGED, "/a")]
 
 
-async def test_a_learner_that_was_away_gets_what_it_missed(autojump_clock: MockClock) -> None:
+async def test_restarted_learner_catches_up_by_diff(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         away = others(ensemble, leader)[0]
@@ -548,7 +548,7 @@ async def test_a_learner_that_was_away_gets_what_it_missed(autojump_clock: MockC
         await assert_all_equal(ensemble)
 
 
-async def test_large_replies_cross_a_memory_link(autojump_clock: MockClock) -> None:
+async def test_large_replies_over_memory_link(autojump_clock: MockClock) -> None:
     """Answers that leave in one wake-up are larger together than a frame of the link."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
@@ -566,7 +566,7 @@ async def test_large_replies_cross_a_memory_link(autojump_clock: MockClock) -> N
         await assert_all_equal(ensemble)
 
 
-async def test_a_stopped_ensemble_starts_with_all_it_had(autojump_clock: MockClock) -> None:
+async def test_restarted_ensemble_keeps_data(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
         async with ensemble.client() as client:
@@ -583,7 +583,7 @@ async def test_a_stopped_ensemble_starts_with_all_it_had(autojump_clock: MockClo
 
 
 @pytest.mark.parametrize("purges", [True, False])
-async def test_old_snapshots_are_removed_unless_they_are_to_stay(purges: bool, autojump_clock: MockClock) -> None:
+async def test_old_snapshots_are_purged_only_if_enabled(purges: bool, autojump_clock: MockClock) -> None:
     kept = 2
     limits = Limits(snap_count=4, snapshots_kept=kept)
     async with open_ensemble(
@@ -606,7 +606,7 @@ def logged(peer: MemoryPeer) -> list[Txn]:
 
 
 @pytest.mark.parametrize("kept", [True, False])
-async def test_all_peers_log_the_leaders_digests(autojump_clock: MockClock, kept: bool) -> None:
+async def test_all_peers_log_leader_digests(autojump_clock: MockClock, kept: bool) -> None:
     """One by one all but failed ones have that of the tree behind them, unless a setting says that none has."""
     async with open_ensemble(MemoryNetwork(), settings=Settings(tree_digests=kept)) as ensemble:
         await ensemble.wait_serving()
@@ -628,7 +628,7 @@ async def test_all_peers_log_the_leaders_digests(autojump_clock: MockClock, kept
             assert all((txn.digest is not None) == (kept and txn not in failed) for txn in txns)
 
 
-async def test_under_load_few_transactions_have_digests(autojump_clock: MockClock) -> None:
+async def test_digests_are_sparse_under_load(autojump_clock: MockClock) -> None:
     """All peers compare those, so that they are right."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()

@@ -28,7 +28,7 @@ def run(folder: Path, text: str, *options: str) -> str:
     ).stdout
 
 
-def test_each_test_has_what_it_asks_for(tmp_path: Path) -> None:
+def test_fixtures_honor_markers_and_isolate_tests(tmp_path: Path) -> None:
     said = run(
         tmp_path,
         """
@@ -59,7 +59,7 @@ def test_nothing_is_left_of_it(zookeeper_proc, zookeeper_session):
     assert "5 passed" in said, said
 
 
-def test_the_test_fails_in_which_the_server_does(tmp_path: Path) -> None:
+def test_server_failure_fails_current_test(tmp_path: Path) -> None:
     said = run(
         tmp_path,
         """
@@ -91,7 +91,7 @@ def test_with_an_error_of_its_own(zookeeper):
 
 
 @pytest.mark.parametrize("option", ["--trioquorum-hosts", "--zookeeper-hosts"])
-def test_settings_come_from_the_ini_file_and_hosts_from_the_option(tmp_path: Path, option: str) -> None:
+def test_ini_settings_and_hosts_option(tmp_path: Path, option: str) -> None:
     (tmp_path / "pytest.ini").write_text("[pytest]\nzookeeper_settings =\n    tick_time_ms = 60\n")
     with ZooKeeper() as elsewhere:
         elsewhere.load({"/theirs": b""})
@@ -116,7 +116,7 @@ def test_hosts(zookeeper_session, zookeeper_client):
     ("line", "message"),
     [("tick_tim_ms = 60", "did you mean tick_time_ms?"), ("tick_time_ms 60", "write tick_time_ms = 50")],
 )
-def test_a_wrong_setting_is_told(tmp_path: Path, line: str, message: str) -> None:
+def test_invalid_ini_setting_is_reported(tmp_path: Path, line: str, message: str) -> None:
     (tmp_path / "pytest.ini").write_text(f"[pytest]\nzookeeper_settings =\n    {line}\n")
     assert message in run(tmp_path, "def test_it(zookeeper): pass")
 
@@ -130,7 +130,7 @@ def pytest_addoption(parser):
 
 
 @pytest.mark.parametrize("place", ["conftest.py", "early_plugin.py", "deep/er/conftest.py"])
-def test_a_project_keeps_its_own_options_and_fixtures(tmp_path: Path, place: str, monkeypatch) -> None:
+def test_project_options_and_fixtures_take_precedence(tmp_path: Path, place: str, monkeypatch) -> None:
     (tmp_path / place).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / place).write_text(OWN_OPTIONS)
     if place == "early_plugin.py":
@@ -164,7 +164,7 @@ def test_missing_kazoo_is_an_error(tmp_path: Path) -> None:
     assert "pip install 'trioquorum[testing]'" in said
 
 
-def test_importing_the_package_before_pytest_starts_causes_no_warning(tmp_path: Path) -> None:
+def test_import_before_pytest_causes_no_warning(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text("def test_it(): pass")
     program = """
 import pytest, trioquorum, trioquorum_transports
@@ -180,7 +180,7 @@ exit(pytest.main(["-W", "error"], [AsForAnInstalledWheel()]))
 
 @pytest.mark.long
 @pytest.mark.parametrize("versions", ["pytest==6.2.5 pluggy==0.13.1 py attrs toml", "pytest==7.2.1 pluggy==1.0.0"])
-def test_old_versions_of_pytest(tmp_path: Path, versions: str, monkeypatch) -> None:
+def test_plugin_supports_old_pytest_versions(tmp_path: Path, versions: str, monkeypatch) -> None:
     install = [sys.executable, "-m", "pip", "install", "-q", "--no-compile", "--no-deps", "--target", tmp_path / "old"]
     subprocess.run([*install, *versions.split()], check=True)
     monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", f"{tmp_path / 'old'}{os.pathsep}{ENVIRONMENT['PYTHONPATH']}")
@@ -204,7 +204,7 @@ def test_server_failure(zookeeper):
     assert "ServerFailed" in said
 
 
-def test_a_run_without_a_server_imports_nothing(tmp_path: Path) -> None:
+def test_unused_plugin_imports_no_server_modules(tmp_path: Path) -> None:
     said = run(
         tmp_path,
         """
@@ -220,7 +220,7 @@ def test_it():
     assert "1 passed" in said, said
 
 
-def test_a_client_of_this_package(tmp_path: Path) -> None:
+def test_async_client_fixture_with_anyio_and_trio(tmp_path: Path) -> None:
     said = run(
         tmp_path,
         """
@@ -242,7 +242,7 @@ async def test_with_trio(zookeeper_session, zookeeper_async_client):
     assert "3 passed" in said, said
 
 
-def test_a_client_of_this_package_with_pytest_asyncio(tmp_path: Path) -> None:
+def test_async_client_fixture_with_pytest_asyncio(tmp_path: Path) -> None:
     pytest.importorskip("pytest_asyncio")
     said = run(
         tmp_path,
@@ -264,7 +264,7 @@ async def test_with_trio(zookeeper_async_client):
 
 
 @pytest.mark.long
-def test_it_works_beside_other_plugins(tmp_path: Path) -> None:
+def test_plugin_works_with_xdist_anyio_and_trio(tmp_path: Path) -> None:
     pytest.importorskip("xdist")
     said = run(
         tmp_path,

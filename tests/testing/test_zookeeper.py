@@ -59,7 +59,7 @@ def descriptors() -> int:
 
 
 @pytest.mark.realtime
-def test_a_client_writes_and_the_test_sees_it(connect: Callable[..., KazooClient]) -> None:
+def test_tree_reflects_client_writes(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper() as zookeeper:
         client = connect(zookeeper)
         client.create("/app/leader", b"me", makepath=True)
@@ -69,7 +69,7 @@ def test_a_client_writes_and_the_test_sees_it(connect: Callable[..., KazooClient
 
 
 @pytest.mark.realtime
-def test_a_tree_is_there_before_the_client_comes(connect: Callable[..., KazooClient]) -> None:
+def test_load_prepopulates_tree(connect: Callable[..., KazooClient]) -> None:
     tree: dict[str, bytes | str] = {"/config/a": "1", "/config/a/b": b"2", "/config-old": b""}
     with ZooKeeper() as zookeeper:
         zookeeper.load(tree)
@@ -82,7 +82,7 @@ def test_a_tree_is_there_before_the_client_comes(connect: Callable[..., KazooCli
 
 
 @pytest.mark.realtime
-def test_many_nodes_are_loaded_in_one_go() -> None:
+def test_load_handles_many_nodes() -> None:
     tree = {f"/app/{number}": bytes(100) for number in range(10_000)}
     with ZooKeeper() as zookeeper:
         zookeeper.load(tree)
@@ -90,7 +90,7 @@ def test_many_nodes_are_loaded_in_one_go() -> None:
 
 
 @pytest.mark.realtime
-def test_a_restart_keeps_port_data_and_sessions(connect: Callable[..., KazooClient]) -> None:
+def test_restart_keeps_port_data_and_sessions(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper() as zookeeper:
         client = connect(zookeeper)
         client.create("/a", b"1", ephemeral=True)
@@ -105,7 +105,7 @@ def test_a_restart_keeps_port_data_and_sessions(connect: Callable[..., KazooClie
 
 
 @pytest.mark.realtime
-def test_what_was_acknowledged_survives_a_crash(connect: Callable[..., KazooClient]) -> None:
+def test_acknowledged_writes_survive_crash(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper() as zookeeper:
         client = connect(zookeeper)
         for number in range(20):
@@ -117,7 +117,7 @@ def test_what_was_acknowledged_survives_a_crash(connect: Callable[..., KazooClie
 
 
 @pytest.mark.realtime
-def test_a_paused_server_answers_when_it_goes_on(connect: Callable[..., KazooClient]) -> None:
+def test_paused_server_replies_after_resume(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper() as zookeeper:
         client = connect(zookeeper)
         zookeeper.pause()
@@ -129,7 +129,7 @@ def test_a_paused_server_answers_when_it_goes_on(connect: Callable[..., KazooCli
 
 
 @pytest.mark.realtime
-def test_a_session_expires_when_the_test_says_so(connect: Callable[..., KazooClient]) -> None:
+def test_expire_ends_session(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper() as zookeeper:
         client, other = connect(zookeeper), connect(zookeeper)
         lost = threading.Event()
@@ -148,7 +148,7 @@ def test_a_session_expires_when_the_test_says_so(connect: Callable[..., KazooCli
 
 
 @pytest.mark.realtime
-def test_settings_are_those_of_the_server(connect: Callable[..., KazooClient]) -> None:
+def test_settings_are_applied(connect: Callable[..., KazooClient]) -> None:
     with ZooKeeper(settings={"tick_time_ms": 50, "limits": {"client_frame_bytes_max": 2000}}) as zookeeper:
         client = connect(zookeeper)
         assert "tickTime=50" in client.command(b"conf")
@@ -167,13 +167,13 @@ def test_settings_are_those_of_the_server(connect: Callable[..., KazooClient]) -
         ({"limits": {"snap_cont": 5}}, "snap_cont"),
     ],
 )
-def test_a_wrong_setting_is_named(settings: dict[str, object], message: str) -> None:
+def test_invalid_setting_is_reported(settings: dict[str, object], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         ZooKeeper(settings=settings)
 
 
 @pytest.mark.realtime
-def test_a_port_in_use_is_named() -> None:
+def test_port_in_use_is_reported() -> None:
     with ZooKeeper() as zookeeper, pytest.raises(OSError, match=str(zookeeper.port)):
         ZooKeeper(port=zookeeper.port)
 
@@ -186,7 +186,7 @@ def break_disk(zookeeper: ZooKeeper) -> None:
 
 
 @pytest.mark.realtime
-def test_a_server_that_ends_by_itself_fails_the_test() -> None:
+def test_server_failure_raises_server_failed() -> None:
     with (
         pytest.raises(ServerFailed, match=r"peer1 of the test's ZooKeeper: .*cannot be written"),
         ZooKeeper() as started,
@@ -195,7 +195,7 @@ def test_a_server_that_ends_by_itself_fails_the_test() -> None:
 
 
 @pytest.mark.realtime
-def test_an_error_of_the_test_itself_comes_with_that_of_the_server() -> None:
+def test_server_failure_is_attached_to_test_exception() -> None:
     with pytest.raises(KeyError) as caught, ZooKeeper() as zookeeper:  # noqa: PT012
         break_disk(zookeeper)
         raise KeyError
@@ -203,7 +203,7 @@ def test_an_error_of_the_test_itself_comes_with_that_of_the_server() -> None:
 
 
 @pytest.mark.realtime
-def test_no_thread_port_or_file_is_left() -> None:
+def test_no_thread_or_descriptor_leak() -> None:
     with ZooKeeper():
         pass
     gc.collect()
@@ -223,14 +223,14 @@ def test_no_thread_port_or_file_is_left() -> None:
 
 
 @pytest.mark.realtime
-def test_the_log_is_that_of_the_test(caplog: pytest.LogCaptureFixture) -> None:
+def test_server_logs_are_captured(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "trioquorum"), ZooKeeper():
         pass
     assert any("established" in record.getMessage() for record in caplog.records)
 
 
 @pytest.mark.realtime
-async def test_it_works_beside_trio() -> None:
+async def test_usable_from_trio() -> None:
     with ZooKeeper() as zookeeper:
         async with connect_tcp(zookeeper.hosts) as client:
             await client.create("/a", b"1")
@@ -243,7 +243,7 @@ async def test_it_works_beside_trio() -> None:
 
 
 @pytest.mark.realtime
-def test_it_works_beside_asyncio() -> None:
+def test_usable_from_asyncio() -> None:
     async def main() -> None:
         with ZooKeeper() as zookeeper:
             async with connect_tcp(zookeeper.hosts) as client:
@@ -254,7 +254,7 @@ def test_it_works_beside_asyncio() -> None:
 
 
 @pytest.mark.realtime
-def test_no_file_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_files_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with ZooKeeper() as zookeeper:
         zookeeper.load({"/a": b"1"})
@@ -288,14 +288,14 @@ os.waitpid(stays, 0)
 
 
 @pytest.mark.realtime
-def test_forked_processes_have_no_part_in_it() -> None:
+def test_forked_child_does_not_affect_server() -> None:
     """One that ends leaves the server alone; one that lives keeps neither its port nor its connections."""
     ran = subprocess.run([sys.executable, "-c", FORKED], capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
 
 
 @pytest.mark.realtime
-def test_programs_on_gevent_are_told_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gevent_monkey_patching_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def replaced(*_: object) -> None:
         """As ``monkey.patch_all`` leaves one."""
 
@@ -331,9 +331,7 @@ async def silent_session(ensemble: MemoryEnsemble, peer: int) -> AsyncIterator[i
 
 
 @pytest.mark.parametrize("timeout_ms", [4000, 10_000])
-async def test_a_connection_that_its_session_left_is_closed_when_silent(
-    timeout_ms: int, autojump_clock: MockClock
-) -> None:
+async def test_idle_connection_of_moved_session_is_closed(timeout_ms: int, autojump_clock: MockClock) -> None:
     """At the end of the ten seconds in which the timeout ran out; who speaks, or is a new connection, stays."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
@@ -366,7 +364,7 @@ def in_ms(time_s: float) -> int:
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.3, 0.95, 1.2, 1.95])
-async def test_a_silent_session_expires_at_its_tick(after_s: float, autojump_clock: MockClock) -> None:
+async def test_idle_session_expires_on_tick_boundary(after_s: float, autojump_clock: MockClock) -> None:
     """Its deadline is the next multiple of the tick behind timeout; the leader looks every tick since it leads.
 
     It was last heard of by the answers to the ping behind its creation: learners report a new session once.
@@ -389,7 +387,7 @@ async def test_a_silent_session_expires_at_its_tick(after_s: float, autojump_clo
         assert {it.peer for it in events_of(ensemble, SessionClosed)} == {1, 2, 3}
 
 
-async def test_a_silent_session_of_a_follower_expires_within_half_a_tick_more(autojump_clock: MockClock) -> None:
+async def test_idle_follower_session_expires_at_most_half_a_tick_later(autojump_clock: MockClock) -> None:
     """The leader hears of a touch with the answer to its next ping, every half tick."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
@@ -401,7 +399,7 @@ async def test_a_silent_session_of_a_follower_expires_within_half_a_tick_more(au
         assert heard_ms + TIMEOUT_MS < expired_ms <= heard_ms + TIMEOUT_MS + PING_MS + 2 * TICK_MS
 
 
-async def test_pings_keep_sessions_alive_everywhere(autojump_clock: MockClock) -> None:
+async def test_pings_keep_sessions_alive_on_every_peer(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), observers=1) as ensemble:
         await ensemble.wait_serving()
         async with (
@@ -416,7 +414,7 @@ async def test_pings_keep_sessions_alive_everywhere(autojump_clock: MockClock) -
             assert events_of(ensemble, SessionExpired) == []
 
 
-async def test_an_unreachable_client_loses_session_and_ephemerals(autojump_clock: MockClock) -> None:
+async def test_partitioned_client_loses_session_and_ephemerals(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network) as ensemble:
         await ensemble.wait_serving()
@@ -448,7 +446,7 @@ async def test_an_unreachable_client_loses_session_and_ephemerals(autojump_clock
         await assert_all_equal(ensemble)
 
 
-async def test_a_new_leader_gives_every_session_its_full_timeout(autojump_clock: MockClock) -> None:
+async def test_new_leader_restarts_session_timeouts(autojump_clock: MockClock) -> None:
     """It has heard of nobody yet; and a session whose client is gone ends under it all the same."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
@@ -471,14 +469,14 @@ async def test_a_new_leader_gives_every_session_its_full_timeout(autojump_clock:
             assert all("/mine" not in ensemble.peers[peer].database.tree.nodes for peer in ensemble.running())
 
 
-async def test_the_server_grants_timeouts_between_two_and_twenty_ticks(autojump_clock: MockClock) -> None:
+async def test_session_timeout_is_clamped_to_2_to_20_ticks(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
         async with ensemble.client(session_timeout_ms=1) as hasty, ensemble.client(session_timeout_ms=10**6) as lazy:
             assert (hasty.session_timeout_ms, lazy.session_timeout_ms) == (2 * TICK_MS, 20 * TICK_MS)
 
 
-async def test_session_ids_are_given_once(autojump_clock: MockClock) -> None:
+async def test_session_ids_are_unique_across_restarts(autojump_clock: MockClock) -> None:
     """Also by peers that crashed and came back in the same moment."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         sessions: list[int] = []

@@ -117,7 +117,7 @@ async def flood(link: Link, frame: bytes) -> None:
 # Frames
 
 
-async def test_frames_arrive_whole_and_in_order_whatever_their_size(link: tuple[Link, Link]) -> None:
+async def test_frames_of_any_size_arrive_intact_and_in_order(link: tuple[Link, Link]) -> None:
     edges = [power + off for power in (4, 128, 4096, 65536, 1 << 18) for off in (-4, -1, 0, 1)]
     random = Random(7)
     frames = [random.randbytes(size) for size in (0, 1, 2, 3, 0, 0, *edges, FRAME_BYTES_MAX, 0, 1)]
@@ -135,7 +135,7 @@ async def send_all(link: Link, frames: list[bytes]) -> None:
         await link.send(frame)
 
 
-async def test_thousands_of_frames_each_way_at_once(link: tuple[Link, Link]) -> None:
+async def test_concurrent_bidirectional_traffic(link: tuple[Link, Link]) -> None:
     dialled, accepted = link
     async with trio.open_nursery() as nursery:
         nursery.start_soon(send_numbered, dialled, 2_000, 20)
@@ -157,7 +157,7 @@ async def test_links_of_one_listener_are_independent(transport: Transport, anywh
     await close(listener, *dialled, *accepted)
 
 
-async def test_ends_say_who_is_at_the_other_end(link: tuple[Link, Link], scheme: str) -> None:
+async def test_remote_is_address_with_transport_scheme(link: tuple[Link, Link], scheme: str) -> None:
     for end in link:
         assert Address.parse(end.remote).scheme in (scheme, *scheme.split("+"))
 
@@ -165,7 +165,7 @@ async def test_ends_say_who_is_at_the_other_end(link: tuple[Link, Link], scheme:
 # Limits
 
 
-async def test_too_large_a_frame_is_refused_to_its_sender_and_the_link_lives_on(link: tuple[Link, Link]) -> None:
+async def test_oversized_send_raises_and_keeps_link_open(link: tuple[Link, Link]) -> None:
     dialled, accepted = link
     with pytest.raises(LocalProtocolError):
         await dialled.send(bytes(FRAME_BYTES_MAX + 1))
@@ -173,7 +173,7 @@ async def test_too_large_a_frame_is_refused_to_its_sender_and_the_link_lives_on(
     assert await accepted.receive() == b"still here"
 
 
-async def test_too_large_a_frame_from_the_other_end_closes_the_link(transport: Transport, anywhere: Address) -> None:
+async def test_oversized_incoming_frame_closes_link(transport: Transport, anywhere: Address) -> None:
     async with linked(transport, anywhere, accepted_frame_bytes_max=100) as (dialled, accepted):
         await dialled.send(bytes(100))
         await dialled.send(bytes(101))
@@ -188,7 +188,7 @@ async def test_too_large_a_frame_from_the_other_end_closes_the_link(transport: T
             await dialled.receive()
 
 
-async def test_a_sender_waits_for_a_reader_that_does_not_read(link: tuple[Link, Link]) -> None:
+async def test_send_blocks_when_receiver_does_not_read(link: tuple[Link, Link]) -> None:
     dialled, accepted = link
     size = 64 << 10
     count = 0
@@ -215,7 +215,7 @@ async def expect_tail(link: Link, first: int, end: int, size: int) -> None:
         assert await link.receive() == numbered(number, size)
 
 
-async def test_empty_frames_are_held_back_too(link: tuple[Link, Link]) -> None:
+async def test_backpressure_applies_to_empty_frames(link: tuple[Link, Link]) -> None:
     dialled, _ = link
     count = 0
 
@@ -237,7 +237,7 @@ async def test_empty_frames_are_held_back_too(link: tuple[Link, Link]) -> None:
 
 
 @pytest.mark.parametrize("closer_dialled", [True, False])
-async def test_frames_that_arrived_are_read_before_the_end(link: tuple[Link, Link], *, closer_dialled: bool) -> None:
+async def test_buffered_frames_survive_remote_close(link: tuple[Link, Link], *, closer_dialled: bool) -> None:
     closer, reader = link if closer_dialled else link[::-1]
     await send_numbered(closer, 100, 50)
     await closer.aclose()
@@ -248,7 +248,7 @@ async def test_frames_that_arrived_are_read_before_the_end(link: tuple[Link, Lin
 
 
 @pytest.mark.parametrize("closer_dialled", [True, False])
-async def test_either_end_may_close_while_the_other_sends(link: tuple[Link, Link], *, closer_dialled: bool) -> None:
+async def test_either_end_may_close_while_other_sends(link: tuple[Link, Link], *, closer_dialled: bool) -> None:
     closer, sender = link if closer_dialled else link[::-1]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(flood, sender, bytes(10_000))
@@ -261,7 +261,7 @@ async def test_either_end_may_close_while_the_other_sends(link: tuple[Link, Link
         await sender.receive()
 
 
-async def test_closing_wakes_a_sender_that_waits_for_room(link: tuple[Link, Link]) -> None:
+async def test_close_wakes_blocked_sender(link: tuple[Link, Link]) -> None:
     dialled, accepted = link
     async with trio.open_nursery() as nursery:
         nursery.start_soon(flood, dialled, bytes(FRAME_BYTES_MAX))
@@ -269,7 +269,7 @@ async def test_closing_wakes_a_sender_that_waits_for_room(link: tuple[Link, Link
         await accepted.aclose()
 
 
-async def test_closing_wakes_both_tasks_of_the_same_end(link: tuple[Link, Link]) -> None:
+async def test_close_wakes_local_sender_and_receiver(link: tuple[Link, Link]) -> None:
     dialled, _ = link
     received: list[bytes] = []
 
@@ -284,7 +284,7 @@ async def test_closing_wakes_both_tasks_of_the_same_end(link: tuple[Link, Link])
     assert received == []
 
 
-async def test_what_is_not_yet_read_is_gone_at_the_end_that_closes(link: tuple[Link, Link]) -> None:
+async def test_local_close_discards_unread_frames(link: tuple[Link, Link]) -> None:
     dialled, accepted = link
     await send_numbered(accepted, 3, 8)
     assert await dialled.receive() == numbered(0, 8)
@@ -303,7 +303,7 @@ async def test_aclose_is_idempotent(link: tuple[Link, Link]) -> None:
     await dialled.aclose()
 
 
-async def test_aclose_does_its_work_when_cancelled(link: tuple[Link, Link]) -> None:
+async def test_aclose_closes_link_when_cancelled(link: tuple[Link, Link]) -> None:
     dialled, accepted = link
     with trio.CancelScope() as scope:
         scope.cancel()
@@ -318,7 +318,7 @@ async def test_aclose_does_its_work_when_cancelled(link: tuple[Link, Link]) -> N
 
 
 @pytest.mark.parametrize("size", [4, 1000, FRAME_BYTES_MAX])
-async def test_a_cancelled_send_never_delivers_half_a_frame(link: tuple[Link, Link], size: int) -> None:
+async def test_cancelled_send_never_delivers_partial_frame(link: tuple[Link, Link], size: int) -> None:
     dialled, accepted = link
     sent = 0
     received: list[bytes] = []
@@ -349,7 +349,7 @@ async def test_a_cancelled_send_never_delivers_half_a_frame(link: tuple[Link, Li
     assert received == [*(numbered(number, size) for number in range(sent)), *after]
 
 
-async def test_a_cancelled_receive_loses_nothing(link: tuple[Link, Link]) -> None:
+async def test_cancelled_receive_loses_no_frame(link: tuple[Link, Link]) -> None:
     dialled, accepted = link
     received: list[bytes] = []
 
@@ -373,7 +373,7 @@ async def test_a_cancelled_receive_loses_nothing(link: tuple[Link, Link]) -> Non
     assert received == [numbered(number, 1000) for number in range(0, 300, 3)]
 
 
-async def test_every_call_can_be_cancelled(link: tuple[Link, Link], transport: Transport, anywhere: Address) -> None:
+async def test_every_call_is_cancellable(link: tuple[Link, Link], transport: Transport, anywhere: Address) -> None:
     dialled, accepted = link
     await accepted.send(b"there to be read")
     listener = await transport.listen(anywhere, frame_bytes_max=10)
@@ -393,7 +393,7 @@ async def test_every_call_can_be_cancelled(link: tuple[Link, Link], transport: T
         assert scope.cancelled_caught, call
 
 
-async def test_a_flood_on_one_link_lets_the_others_work(link: tuple[Link, Link]) -> None:
+async def test_busy_link_does_not_starve_other_tasks(link: tuple[Link, Link]) -> None:
     dialled, accepted = link
     turns = 0
 
@@ -416,14 +416,14 @@ async def test_a_flood_on_one_link_lets_the_others_work(link: tuple[Link, Link])
 # Dialling and listening
 
 
-async def test_dialling_where_nobody_listens_fails(transport: Transport, anywhere: Address) -> None:
+async def test_connect_fails_without_listener(transport: Transport, anywhere: Address) -> None:
     listener = await transport.listen(anywhere, frame_bytes_max=10)
     await listener.aclose()
     with trio.fail_after(5), pytest.raises(ConnectFailed):
         await transport.connect(listener.address, frame_bytes_max=10)
 
 
-async def test_a_cancelled_dial_leaves_nothing_behind(transport: Transport, anywhere: Address) -> None:
+async def test_cancelled_connect_leaks_nothing(transport: Transport, anywhere: Address) -> None:
     listener = await transport.listen(anywhere, frame_bytes_max=10)
     with trio.CancelScope() as scope:
         scope.cancel()
@@ -432,7 +432,7 @@ async def test_a_cancelled_dial_leaves_nothing_behind(transport: Transport, anyw
     await listener.aclose()
 
 
-async def test_an_address_in_use_is_an_os_error_until_it_is_given_back(transport: Transport, anywhere: Address) -> None:
+async def test_listen_on_address_in_use_raises_os_error(transport: Transport, anywhere: Address) -> None:
     first = await transport.listen(anywhere, frame_bytes_max=10)
     with pytest.raises(OSError, match=r"."):
         await transport.listen(first.address, frame_bytes_max=10)
@@ -442,7 +442,7 @@ async def test_an_address_in_use_is_an_os_error_until_it_is_given_back(transport
     await second.aclose()
 
 
-async def test_a_silent_caller_disturbs_nobody(transport: Transport, anywhere: Address) -> None:
+async def test_idle_connection_does_not_block_others(transport: Transport, anywhere: Address) -> None:
     listener = await transport.listen(anywhere, frame_bytes_max=10)
     silent = await transport.connect(listener.address, frame_bytes_max=10)
     silent_accepted = await listener.accept()
@@ -456,9 +456,7 @@ async def test_a_silent_caller_disturbs_nobody(transport: Transport, anywhere: A
     await close(listener, silent, silent_accepted, lively, lively_accepted)
 
 
-async def test_a_caller_that_left_before_it_was_accepted_disturbs_nobody(
-    transport: Transport, anywhere: Address
-) -> None:
+async def test_connection_closed_before_accept_is_harmless(transport: Transport, anywhere: Address) -> None:
     listener = await transport.listen(anywhere, frame_bytes_max=10)
     gone = await transport.connect(listener.address, frame_bytes_max=10)
     await gone.aclose()
@@ -471,9 +469,7 @@ async def test_a_caller_that_left_before_it_was_accepted_disturbs_nobody(
     await close(listener, there, *accepted)
 
 
-async def test_closing_a_listener_wakes_accept_and_spares_accepted_links(
-    transport: Transport, anywhere: Address
-) -> None:
+async def test_listener_close_wakes_accept_and_keeps_accepted_links(transport: Transport, anywhere: Address) -> None:
     listener = await transport.listen(anywhere, frame_bytes_max=10)
     dialled = await transport.connect(listener.address, frame_bytes_max=10)
     accepted = await listener.accept()
@@ -500,7 +496,7 @@ async def test_closing_a_listener_wakes_accept_and_spares_accepted_links(
     await accepted.aclose()
 
 
-async def test_closing_a_listener_ends_links_nobody_accepted(transport: Transport, anywhere: Address) -> None:
+async def test_listener_close_ends_unaccepted_links(transport: Transport, anywhere: Address) -> None:
     listener = await transport.listen(anywhere, frame_bytes_max=10)
     dialled = await transport.connect(listener.address, frame_bytes_max=10)
     with trio.CancelScope() as scope:
@@ -511,7 +507,7 @@ async def test_closing_a_listener_ends_links_nobody_accepted(transport: Transpor
     await dialled.aclose()
 
 
-async def test_a_cancelled_accept_loses_no_caller(transport: Transport, anywhere: Address) -> None:
+async def test_cancelled_accept_loses_no_connection(transport: Transport, anywhere: Address) -> None:
     listener = await transport.listen(anywhere, frame_bytes_max=10)
     accepted: list[Link] = []
 
@@ -532,7 +528,7 @@ async def test_a_cancelled_accept_loses_no_caller(transport: Transport, anywhere
     await close(listener, dialled, *accepted)
 
 
-async def test_nothing_is_left_over(transport: Transport, anywhere: Address) -> None:
+async def test_no_task_or_descriptor_leak(transport: Transport, anywhere: Address) -> None:
     def living() -> tuple[int, int, int]:
         statistics = trio.lowlevel.current_statistics()
         waits = statistics.io_statistics

@@ -23,7 +23,7 @@ async def cut_link() -> tuple[ThreadNetwork, CutLink, CutLink]:
     return network, dialled, accepted
 
 
-def test_a_partition_replaces_the_last_and_spares_nodes_in_no_group() -> None:
+def test_partition_replaces_previous_and_ignores_unlisted_nodes() -> None:
     cuts = Cuts()
     cuts.partition([[1], [4]])
     cuts.partition([[1], [2, 3]])
@@ -31,7 +31,7 @@ def test_a_partition_replaces_the_last_and_spares_nodes_in_no_group() -> None:
     assert [(a, b) for a in nodes for b in nodes if cuts.is_cut((a, b))] == [(1, 2), (1, 3), (2, 1), (3, 1)]
 
 
-async def test_nothing_passes_a_cut_and_nothing_is_lost(autojump_clock: MockClock) -> None:
+async def test_cut_holds_frames_without_loss(autojump_clock: MockClock) -> None:
     network, dialled, accepted = await cut_link()
     assert dialled.send_nowait(b"second") is None
     with trio.move_on_after(1):
@@ -48,7 +48,7 @@ async def test_nothing_passes_a_cut_and_nothing_is_lost(autojump_clock: MockCloc
     assert [await accepted.receive(), await accepted.receive()] == [b"first", b"second"]
 
 
-async def test_the_death_of_the_other_end_is_noticed_after_the_cut(autojump_clock: MockClock) -> None:
+async def test_remote_crash_is_noticed_only_after_heal(autojump_clock: MockClock) -> None:
     network, dialled, _ = await cut_link()
     network.node_down("b")
     with trio.move_on_after(1):
@@ -58,7 +58,7 @@ async def test_the_death_of_the_other_end_is_noticed_after_the_cut(autojump_cloc
         await dialled.receive()
 
 
-async def test_closing_ends_a_receive_that_a_cut_holds(autojump_clock: MockClock) -> None:
+async def test_close_wakes_receive_blocked_by_cut(autojump_clock: MockClock) -> None:
     _, _, accepted = await cut_link()
 
     async def close_later() -> None:

@@ -89,7 +89,7 @@ def test_only_tcp_is_polled() -> None:
 
 
 @pytest.mark.parametrize("scheme", ADDRESSES)
-async def test_frames_come_in_order_until_they_are_not_taken(scheme: str) -> None:
+async def test_frames_are_delivered_in_order_until_callback_stops(scheme: str) -> None:
     async with linked(scheme) as (link, other):
         taker = Taker()
         sent = [b"one", b"", bytes(300_000), b"stop", b"two", b"stop", b"three"]
@@ -110,7 +110,7 @@ async def test_frames_come_in_order_until_they_are_not_taken(scheme: str) -> Non
 
 
 @pytest.mark.parametrize("scheme", ADDRESSES)
-async def test_what_take_raises_ends_the_delivery_behind_a_flush(scheme: str) -> None:
+async def test_callback_exception_ends_delivery_after_flush(scheme: str) -> None:
     async with linked(scheme) as (link, other):
         taker = Taker()
         for frame in (b"one", b"bad", b"two"):
@@ -124,7 +124,7 @@ async def test_what_take_raises_ends_the_delivery_behind_a_flush(scheme: str) ->
 
 
 @pytest.mark.parametrize("scheme", ADDRESSES)
-async def test_what_flush_raises_ends_the_delivery(scheme: str) -> None:
+async def test_flush_exception_ends_delivery(scheme: str) -> None:
     def flush() -> None:
         raise ValueError("flush")
 
@@ -137,7 +137,7 @@ async def test_what_flush_raises_ends_the_delivery(scheme: str) -> None:
 
 
 @pytest.mark.parametrize("scheme", ADDRESSES)
-async def test_cancelled_it_takes_nothing_more_and_loses_nothing(scheme: str) -> None:
+async def test_cancelled_delivery_loses_no_frame(scheme: str) -> None:
     async with linked(scheme) as (link, other):
         taker = Taker()
         async with trio.open_nursery() as nursery:
@@ -156,7 +156,7 @@ async def test_cancelled_it_takes_nothing_more_and_loses_nothing(scheme: str) ->
 
 
 @pytest.mark.parametrize("scheme", ADDRESSES)
-async def test_the_end_comes_behind_the_last_frame(scheme: str) -> None:
+async def test_link_closed_is_raised_after_last_frame(scheme: str) -> None:
     async with linked(scheme) as (link, other):
         taker = Taker()
         for number in range(3):
@@ -169,7 +169,7 @@ async def test_the_end_comes_behind_the_last_frame(scheme: str) -> None:
 
 
 @pytest.mark.parametrize("scheme", ADDRESSES)
-async def test_a_link_that_is_closed_here_ends_the_delivery(scheme: str) -> None:
+async def test_local_close_ends_delivery(scheme: str) -> None:
     async with linked(scheme) as (link, _):
         taker = Taker()
         ended: list[str] = []
@@ -189,7 +189,7 @@ async def test_a_link_that_is_closed_here_ends_the_delivery(scheme: str) -> None
             await deliver(link, taker.take, taker.flush)
 
 
-async def test_a_frame_that_is_too_large_is_judged_behind_those_before_it() -> None:
+async def test_oversized_frame_is_rejected_after_earlier_frames() -> None:
     left, right = socket.socketpair()
     link, taker = TcpLink(left, "tcp://there", 100), Taker()
     right.sendall(b"\0\0\0\1a\0\1\0\0")
@@ -200,7 +200,7 @@ async def test_a_frame_that_is_too_large_is_judged_behind_those_before_it() -> N
     right.close()
 
 
-async def test_who_does_not_take_is_not_read_for() -> None:
+async def test_stopped_delivery_applies_backpressure() -> None:
     """While nobody takes frames the kernel's buffers fill, and the other end has to wait."""
     async with linked("tcp") as (link, other):
         taker = Taker()
@@ -213,7 +213,7 @@ async def test_who_does_not_take_is_not_read_for() -> None:
         assert taker.frames == [b"stop"]
 
 
-async def test_one_link_that_floods_starves_no_other() -> None:
+async def test_flooding_link_does_not_starve_others() -> None:
     async with linked("tcp") as (flood, flooding), linked("tcp") as (calm, calling):
         seen: list[str] = []
         at = -1
@@ -246,7 +246,7 @@ async def test_one_link_that_floods_starves_no_other() -> None:
     assert seen.index("call") - at <= 2 * FRAMES_AT_ONCE
 
 
-async def test_a_cancelled_owner_gets_no_frame_of_the_rest_of_its_burst() -> None:
+async def test_cancellation_stops_delivery_mid_burst() -> None:
     async with linked("tcp") as (link, other), linked("tcp") as (driver, _):
         scope = trio.CancelScope()
         taken: list[Any] = []
@@ -274,7 +274,7 @@ async def test_a_cancelled_owner_gets_no_frame_of_the_rest_of_its_burst() -> Non
         assert await link.receive() == b"two"
 
 
-async def test_tls_frames_that_fill_the_send_buffer_arrive_whole_and_in_order() -> None:
+async def test_tls_frames_survive_full_send_buffer() -> None:
     async with linked("tcp+tls") as (link, other):
         sent, left = [], 0
         while not left:
@@ -291,7 +291,7 @@ async def test_tls_frames_that_fill_the_send_buffer_arrive_whole_and_in_order() 
         assert taker.frames == [*sent, b"after the remainder", b"stop"]
 
 
-async def test_an_oversized_tls_frame_ends_the_delivery_after_earlier_frames() -> None:
+async def test_oversized_tls_frame_is_rejected_after_earlier_frames() -> None:
     async with linked("tcp+tls") as (link, other):
         taker = Taker()
         await other.write(b"\0\0\0\1a" + (FRAME_BYTES_MAX + 1).to_bytes(4))

@@ -46,7 +46,7 @@ async def ip_of(name: str) -> str:
     return str(place[0])
 
 
-async def test_a_new_answer_counts_at_once(autojump_clock: MockClock) -> None:
+async def test_changed_dns_result_is_used_immediately(autojump_clock: MockClock) -> None:
     server = NameServer()
     assert await ip_of("zk1") == "10.0.0.1"
     server.ip = "10.0.0.2"
@@ -55,7 +55,7 @@ async def test_a_new_answer_counts_at_once(autojump_clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("ask", [ip_of, reverse_lookup], ids=["address", "name"])
-async def test_the_last_answer_counts_while_no_other_comes(
+async def test_cached_result_is_used_while_dns_fails_or_is_slow(
     ask: Callable[[str], object], autojump_clock: MockClock
 ) -> None:
     server = NameServer()
@@ -72,7 +72,7 @@ async def test_the_last_answer_counts_while_no_other_comes(
     assert await ask("zk1") != known  # type: ignore[misc]
 
 
-async def test_who_asks_for_an_unknown_name_waits_and_may_give_up(autojump_clock: MockClock) -> None:
+async def test_uncached_lookup_blocks_and_is_cancellable(autojump_clock: MockClock) -> None:
     server = NameServer()
     server.delay_s = 5.0
     for _ in range(4):
@@ -87,12 +87,12 @@ async def test_who_asks_for_an_unknown_name_waits_and_may_give_up(autojump_clock
         await ip_of("zk2")
 
 
-async def test_an_address_needs_no_name_server(autojump_clock: MockClock) -> None:
+async def test_ip_literal_needs_no_lookup(autojump_clock: MockClock) -> None:
     trio.socket.set_custom_hostname_resolver(None)
     assert await ip_of("10.0.0.7") == "10.0.0.7"
 
 
-async def test_answers_are_bounded(autojump_clock: MockClock) -> None:
+async def test_dns_cache_is_bounded(autojump_clock: MockClock) -> None:
     NameServer()
     for number in range(CACHE_ENTRIES_MAX + 10):
         await ip_of(f"zk{number}")

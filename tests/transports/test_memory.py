@@ -66,7 +66,7 @@ async def receive_timed(link: Link) -> tuple[float, bytes]:
 # Latency
 
 
-async def test_without_faults_nothing_takes_time(
+async def test_no_latency_by_default(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener
 ) -> None:
     start = trio.current_time()
@@ -82,7 +82,7 @@ async def test_without_faults_nothing_takes_time(
     assert trio.current_time() == start
 
 
-async def test_a_frame_takes_its_latency_and_later_ones_do_not_queue_behind_it(
+async def test_latency_does_not_accumulate_across_frames(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -96,7 +96,7 @@ async def test_a_frame_takes_its_latency_and_later_ones_do_not_queue_behind_it(
     assert await receive_timed(a) == (0.25, b"back")
 
 
-async def test_dialling_takes_a_round_trip(
+async def test_connect_takes_one_round_trip(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener
 ) -> None:
     network.delay("b", "a", 0.5)
@@ -107,7 +107,7 @@ async def test_dialling_takes_a_round_trip(
     await a.aclose()
 
 
-async def test_a_close_travels_behind_the_frames(
+async def test_close_arrives_after_earlier_frames(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -122,7 +122,7 @@ async def test_a_close_travels_behind_the_frames(
         await b.send(b"")
 
 
-async def test_a_close_on_its_way_wakes_a_sender_that_waits_for_room(
+async def test_delayed_close_wakes_blocked_sender(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -135,7 +135,7 @@ async def test_a_close_on_its_way_wakes_a_sender_that_waits_for_room(
     assert trio.current_time() - start == pytest.approx(0.5)
 
 
-async def test_less_latency_never_lets_a_frame_overtake(
+async def test_reduced_latency_does_not_reorder_frames(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -147,7 +147,7 @@ async def test_less_latency_never_lets_a_frame_overtake(
     assert await receive_timed(b) == (0.0, b"fast")
 
 
-async def test_jitter_comes_from_the_given_random_and_keeps_order(
+async def test_jitter_is_seeded_and_preserves_order(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -173,7 +173,7 @@ async def test_jitter_comes_from_the_given_random_and_keeps_order(
 # Cuts
 
 
-async def test_a_cut_holds_frames_until_it_heals(
+async def test_cut_holds_frames_until_healed(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -189,7 +189,7 @@ async def test_a_cut_holds_frames_until_it_heals(
     assert await a.receive() == b"3"
 
 
-async def test_healing_wakes_who_waits(
+async def test_heal_wakes_blocked_receiver(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -208,7 +208,7 @@ async def test_healing_wakes_who_waits(
     assert await receive_timed(b) == (1.0, b"latency stays")
 
 
-async def test_a_one_way_cut_lets_the_other_way_live(
+async def test_one_way_cut_keeps_reverse_direction(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -221,7 +221,7 @@ async def test_a_one_way_cut_lets_the_other_way_live(
     assert await b.receive() == b"held"
 
 
-async def test_frames_in_flight_are_held_and_arrived_ones_stay_readable(
+async def test_cut_holds_in_flight_frames_but_not_delivered_ones(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -237,7 +237,7 @@ async def test_frames_in_flight_are_held_and_arrived_ones_stay_readable(
     assert await b.receive() == b"in flight"
 
 
-async def test_a_close_is_held_too(
+async def test_cut_holds_close(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -252,7 +252,7 @@ async def test_a_close_is_held_too(
         await b.receive()
 
 
-async def test_a_cut_holds_senders_back_when_the_buffer_is_full(
+async def test_cut_blocks_sender_when_buffer_is_full(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -269,7 +269,7 @@ async def test_a_cut_holds_senders_back_when_the_buffer_is_full(
     assert await b.receive() == b"next"
 
 
-async def test_the_buffer_counts_bytes_and_lets_a_large_frame_go_alone(
+async def test_buffer_is_byte_limited_but_admits_one_large_frame(
     autojump_clock: MockClock, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -285,7 +285,7 @@ async def test_the_buffer_counts_bytes_and_lets_a_large_frame_go_alone(
     assert patience.cancelled_caught
 
 
-async def test_other_pairs_are_not_touched(
+async def test_faults_do_not_affect_other_node_pairs(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -299,7 +299,7 @@ async def test_other_pairs_are_not_touched(
     assert await receive_timed(b) == (0.0, b"1")
 
 
-async def test_a_stalled_link_takes_everything_and_delivers_nothing(
+async def test_stalled_link_drops_frames_silently(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -322,7 +322,7 @@ async def test_a_stalled_link_takes_everything_and_delivers_nothing(
 
 
 @pytest.mark.parametrize(("source", "target"), [("a", "b"), ("b", "a")])
-async def test_dialling_hangs_while_either_way_is_cut(
+async def test_connect_hangs_while_either_direction_is_cut(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener, source: str, target: str
 ) -> None:
     network.cut_one_way(source, target)
@@ -346,7 +346,7 @@ async def test_dialling_hangs_while_either_way_is_cut(
     await b.aclose()
 
 
-async def test_a_cut_hides_that_nobody_listens(autojump_clock: MockClock, network: MemoryNetwork) -> None:
+async def test_cut_hides_connection_refused(autojump_clock: MockClock, network: MemoryNetwork) -> None:
     nowhere = Address("memory", "b", 99)
     with pytest.raises(ConnectFailed):
         await network.transport("a").connect(nowhere, frame_bytes_max=10)
@@ -360,7 +360,7 @@ async def test_a_cut_hides_that_nobody_listens(autojump_clock: MockClock, networ
 
 
 @pytest.mark.parametrize("cut_first", [False, True])
-async def test_a_break_ends_both_ends_at_once(
+async def test_break_closes_both_ends_immediately(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink], *, cut_first: bool
 ) -> None:
     a, b = ends
@@ -388,7 +388,7 @@ async def test_a_break_ends_both_ends_at_once(
         await b.receive()
 
 
-async def test_a_break_loses_what_is_in_flight_but_not_what_arrived(
+async def test_break_loses_only_in_flight_frames(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -403,7 +403,7 @@ async def test_a_break_loses_what_is_in_flight_but_not_what_arrived(
         await trio.sleep(2.0)
 
 
-async def test_a_node_that_goes_down_takes_its_links_and_listeners_along(
+async def test_node_down_closes_its_links_and_listeners(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -439,7 +439,7 @@ async def test_a_node_that_goes_down_takes_its_links_and_listeners_along(
         await each.aclose()
 
 
-async def test_a_node_that_dialled_goes_down_too(
+async def test_node_down_closes_outbound_links(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     network.node_down("a")
@@ -447,7 +447,7 @@ async def test_a_node_that_dialled_goes_down_too(
         await ends[1].receive()
 
 
-async def test_who_dies_behind_a_stalled_link_is_not_missed(
+async def test_stalled_link_hides_node_down(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -462,7 +462,7 @@ async def test_who_dies_behind_a_stalled_link_is_not_missed(
 # Names and books
 
 
-async def test_a_full_backlog_holds_diallers_back(
+async def test_full_backlog_blocks_connect(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener
 ) -> None:
     dialled = [await dial(network, listener) for _ in range(BACKLOG)]
@@ -481,14 +481,12 @@ async def test_a_full_backlog_holds_diallers_back(
         await end.aclose()
 
 
-async def test_remote_names_the_node_that_dialled(
-    autojump_clock: MockClock, ends: tuple[MemoryLink, MemoryLink]
-) -> None:
+async def test_remote_is_other_node_address(autojump_clock: MockClock, ends: tuple[MemoryLink, MemoryLink]) -> None:
     a, b = ends
     assert (a.remote, b.remote) == ("memory://b", "memory://a")
 
 
-async def test_ports_are_part_of_the_name(autojump_clock: MockClock, network: MemoryNetwork) -> None:
+async def test_listeners_are_distinguished_by_port(autojump_clock: MockClock, network: MemoryNetwork) -> None:
     transport = network.transport("b")
     bound = [await transport.listen(Address("memory", "b", port), frame_bytes_max=20) for port in (0, 1, 2)]
     links = [await transport.connect(Address("memory", "b", port), frame_bytes_max=20) for port in (0, 1, 2)]
@@ -500,9 +498,7 @@ async def test_ports_are_part_of_the_name(autojump_clock: MockClock, network: Me
             await open_thing.aclose()
 
 
-async def test_networks_do_not_know_each_other_and_the_default_is_shared(
-    autojump_clock: MockClock, network: MemoryNetwork
-) -> None:
+async def test_networks_are_isolated_and_default_is_shared(autojump_clock: MockClock, network: MemoryNetwork) -> None:
     name = Address("memory", "only-here")
     listener = await MemoryTransport().listen(name, frame_bytes_max=10)
     with pytest.raises(ConnectFailed):
@@ -512,7 +508,7 @@ async def test_networks_do_not_know_each_other_and_the_default_is_shared(
     await listener.aclose()
 
 
-async def test_the_network_forgets_links_that_ended(
+async def test_ended_links_are_removed_from_network(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener
 ) -> None:
     closed, broken = await dial(network, listener), await dial(network, listener)
@@ -527,9 +523,7 @@ async def test_the_network_forgets_links_that_ended(
     await broken.aclose()
 
 
-async def test_two_tasks_that_receive_on_one_link_are_a_bug(
-    autojump_clock: MockClock, ends: tuple[MemoryLink, MemoryLink]
-) -> None:
+async def test_concurrent_receive_raises(autojump_clock: MockClock, ends: tuple[MemoryLink, MemoryLink]) -> None:
     a, _ = ends
     async with trio.open_nursery() as nursery:
         nursery.start_soon(a.receive)
@@ -539,7 +533,7 @@ async def test_two_tasks_that_receive_on_one_link_are_a_bug(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_tap_is_told_what_leaves_and_from_where() -> None:
+async def test_tap_sees_frames_with_their_origin() -> None:
     network = MemoryNetwork()
     told: list[tuple[tuple[str, str], int, bool, bytes, int]] = []
     network.tap = lambda *frame: told.append(frame)
@@ -560,7 +554,7 @@ async def test_a_tap_is_told_what_leaves_and_from_where() -> None:
 # Bandwidth, ways that differ, and breaks in the middle of a frame
 
 
-async def test_a_narrow_way_takes_frames_one_after_the_other(
+async def test_bandwidth_limit_serializes_frames(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -581,7 +575,7 @@ async def test_a_narrow_way_takes_frames_one_after_the_other(
     assert (await receive_timed(b))[0] == 0.25
 
 
-async def test_what_waits_leaves_when_the_way_is_wide_again(
+async def test_removing_bandwidth_limit_releases_queued_frames(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -595,7 +589,7 @@ async def test_what_waits_leaves_when_the_way_is_wide_again(
     assert (await receive_timed(b))[0] == 0.0
 
 
-async def test_links_share_a_narrow_way(
+async def test_links_share_bandwidth(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener
 ) -> None:
     network.bandwidth("a", "b", 100)
@@ -609,7 +603,7 @@ async def test_links_share_a_narrow_way(
         await link.aclose()
 
 
-async def test_two_ways_may_take_different_times(
+async def test_asymmetric_latency(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -621,7 +615,7 @@ async def test_two_ways_may_take_different_times(
     assert await receive_timed(b) == (1.5, b"slow")
 
 
-async def test_a_link_breaks_in_the_middle_of_a_frame(
+async def test_mid_frame_break_drops_frame(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -649,7 +643,7 @@ async def read_to_end(stream: LinkStream) -> bytes:
             return data
 
 
-async def test_of_a_stream_a_part_of_the_frame_arrives(
+async def test_mid_frame_break_delivers_prefix_on_stream(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener
 ) -> None:
     """Then the end: what the user of a byte stream sees when a connection is reset."""
@@ -670,7 +664,7 @@ async def test_of_a_stream_a_part_of_the_frame_arrives(
     assert network.left() == ([], ["b:0"])
 
 
-async def test_a_stream_breaks_where_its_seam_is(
+async def test_stream_break_position_is_configurable(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener
 ) -> None:
     ports = [listener.address.port]
@@ -684,7 +678,7 @@ async def test_a_stream_breaks_where_its_seam_is(
     await b.aclose()
 
 
-async def test_links_break_as_often_as_they_are_told_to(
+async def test_break_rate_is_honored_and_seeded(
     autojump_clock: MockClock, network: MemoryNetwork, listener: MemoryListener
 ) -> None:
     async def broken(seed: int, rate: float) -> list[int]:
@@ -708,7 +702,7 @@ async def test_links_break_as_often_as_they_are_told_to(
     assert await broken(1, 0.0) == []
 
 
-async def test_a_break_behind_a_cut_is_seen_when_it_heals(
+async def test_break_during_cut_is_seen_after_heal(
     autojump_clock: MockClock, network: MemoryNetwork, ends: tuple[MemoryLink, MemoryLink]
 ) -> None:
     a, b = ends
@@ -728,7 +722,7 @@ async def test_a_break_behind_a_cut_is_seen_when_it_heals(
         await b.receive()
 
 
-async def test_a_simulation_finds_its_network_by_entry_point(autojump_clock: MockClock) -> None:
+async def test_simulator_network_is_loaded_from_entry_point(autojump_clock: MockClock) -> None:
     network, other = new_network(), new_network()
     address = Address("memory", "b", 1)
     listener = await network.transport("b").listen(address, frame_bytes_max=10)

@@ -52,7 +52,7 @@ OPTIONS: list[str] = []
 
 @pytest.mark.long
 @pytest.mark.parametrize("by_websocket", [(1,), (3,), (1, 3)], ids=str)
-def test_some_peers_are_reached_by_tcp_and_others_by_websocket(tmp_path: Path, by_websocket: tuple[int, ...]) -> None:
+def test_ensemble_with_tcp_and_websocket_peers(tmp_path: Path, by_websocket: tuple[int, ...]) -> None:
     with Ensemble(tmp_path) as ensemble:
         reached_by(ensemble, **{f"peer{peer}": "ws" for peer in by_websocket})
         ensemble.start()
@@ -60,7 +60,7 @@ def test_some_peers_are_reached_by_tcp_and_others_by_websocket(tmp_path: Path, b
 
 
 @pytest.mark.realtime
-def test_a_peer_is_reached_by_both(tmp_path: Path) -> None:
+def test_peer_accepts_tcp_and_websocket_on_one_port(tmp_path: Path) -> None:
     with Ensemble(tmp_path) as ensemble:
         as_tcp = ensemble.config.read_text()
         # All listen for both. 2 and 3 dial peer 1, as peers do whose number is lower: one by each.
@@ -90,7 +90,7 @@ def secrets(folder: Path) -> list[str]:
 
 
 @pytest.mark.long
-def test_peers_know_each_other_by_token_and_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peers_authenticate_by_token_and_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     options = secrets(tmp_path)
     monkeypatch.setitem(globals(), "OPTIONS", options)
     with Ensemble(tmp_path) as ensemble:
@@ -106,7 +106,7 @@ def test_peers_know_each_other_by_token_and_certificate(tmp_path: Path, monkeypa
 
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", ["ws", "wss"])
-def test_who_does_not_know_the_secret_stays_alone(tmp_path: Path, scheme: str) -> None:
+def test_peer_with_wrong_credentials_cannot_join(tmp_path: Path, scheme: str) -> None:
     stranger = tmp_path / "stranger"
     stranger.mkdir()
     options = secrets(tmp_path)
@@ -126,7 +126,7 @@ def test_who_does_not_know_the_secret_stays_alone(tmp_path: Path, scheme: str) -
         assert ensemble.events(3, "link_up") == []
 
 
-def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
+def test_unusable_certificate_files_are_reported(tmp_path: Path) -> None:
     authority = trustme.CA()
     certificate, key = tmp_path / "a.pem", tmp_path / "k.pem"
     authority.cert_pem.write_to_path(certificate)

@@ -36,7 +36,7 @@ async def raw() -> AsyncIterator[tuple[trio.SocketStream, TcpLink]]:
     await link.aclose()
 
 
-async def test_a_frame_sent_byte_by_byte_arrives_whole(raw: tuple[trio.SocketStream, TcpLink]) -> None:
+async def test_frame_sent_byte_by_byte_is_reassembled(raw: tuple[trio.SocketStream, TcpLink]) -> None:
     caller, link = raw
     received: list[bytes] = []
 
@@ -51,7 +51,7 @@ async def test_a_frame_sent_byte_by_byte_arrives_whole(raw: tuple[trio.SocketStr
     assert received == [b"hello", b"world"]
 
 
-async def test_the_announced_size_is_judged_before_the_bytes_come(raw: tuple[trio.SocketStream, TcpLink]) -> None:
+async def test_oversized_length_is_rejected_before_payload(raw: tuple[trio.SocketStream, TcpLink]) -> None:
     caller, link = raw
     await caller.send_all(framed(b"fine") + b"\xff\xff\xff\xff")
     assert await link.receive() == b"fine"
@@ -60,7 +60,7 @@ async def test_the_announced_size_is_judged_before_the_bytes_come(raw: tuple[tri
     assert await caller.receive_some() == b""
 
 
-async def test_a_client_that_speaks_something_else_is_refused(raw: tuple[trio.SocketStream, TcpLink]) -> None:
+async def test_foreign_protocol_is_rejected(raw: tuple[trio.SocketStream, TcpLink]) -> None:
     caller, link = raw
     await caller.send_all(b"GET / HTTP/1.1\r\n\r\n")
     with pytest.raises(PeerProtocolError):
@@ -68,7 +68,7 @@ async def test_a_client_that_speaks_something_else_is_refused(raw: tuple[trio.So
 
 
 @pytest.mark.parametrize("cut", [1, 4, 5, 103])
-async def test_a_frame_that_was_begun_is_never_delivered(raw: tuple[trio.SocketStream, TcpLink], cut: int) -> None:
+async def test_partial_frame_is_never_delivered(raw: tuple[trio.SocketStream, TcpLink], cut: int) -> None:
     caller, link = raw
     await caller.send_all(framed(b"whole") + framed(bytes(100))[:cut])
     await caller.send_eof()
@@ -77,7 +77,7 @@ async def test_a_frame_that_was_begun_is_never_delivered(raw: tuple[trio.SocketS
         await link.receive()
 
 
-async def test_a_reset_is_an_end_with_its_reason(raw: tuple[trio.SocketStream, TcpLink]) -> None:
+async def test_reset_raises_link_closed_with_reason(raw: tuple[trio.SocketStream, TcpLink]) -> None:
     caller, link = raw
     await caller.send_all(framed(b"last words"))
     assert await link.receive() == b"last words"
@@ -89,7 +89,7 @@ async def test_a_reset_is_an_end_with_its_reason(raw: tuple[trio.SocketStream, T
         await link.send(b"")
 
 
-async def test_a_send_cancelled_half_way_ends_the_link_for_both() -> None:
+async def test_send_cancelled_mid_frame_closes_link() -> None:
     listener = await TcpTransport().listen(LOOPBACK, frame_bytes_max=64 << 20)
     dialled = await TcpTransport().connect(listener.address, frame_bytes_max=64 << 20)
     accepted = await listener.accept()
@@ -107,7 +107,7 @@ async def test_a_send_cancelled_half_way_ends_the_link_for_both() -> None:
         await end.aclose()
 
 
-async def test_a_send_cancelled_before_its_first_byte_does_no_harm() -> None:
+async def test_send_cancelled_before_first_byte_keeps_link() -> None:
     left, right = socket.socketpair()
     left.setblocking(False)
     sender, receiver = TcpLink(left, "tcp://sender", 1000), TcpLink(right, "tcp://receiver", 1000)
@@ -143,7 +143,7 @@ class DribblingSocket(socket.socket):
         return self.send(b"".join(buffers)[:3])
 
 
-async def test_a_frame_that_leaves_in_crumbs_arrives_whole() -> None:
+async def test_short_writes_deliver_complete_frame() -> None:
     left, right = socket.socketpair()
     sender = TcpLink(DribblingSocket(fileno=left.detach()), "tcp://sender", 1000)
     receiver = TcpLink(right, "tcp://receiver", 1000)
@@ -154,7 +154,7 @@ async def test_a_frame_that_leaves_in_crumbs_arrives_whole() -> None:
     await receiver.aclose()
 
 
-async def test_options_of_a_link(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_socket_options(monkeypatch: pytest.MonkeyPatch) -> None:
     connected: list[socket.socket] = []
     initialise = TcpLink.__init__
 
@@ -194,7 +194,7 @@ class FlakySocket(socket.socket):
 @pytest.mark.parametrize(
     "failures", [[errno.EMFILE], [errno.ENFILE, errno.ENOBUFS], [errno.ECONNABORTED, errno.EPROTO]]
 )
-async def test_accepting_goes_on_after_errors_that_pass(failures: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_accept_retries_transient_errors(failures: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tcp, "ACCEPT_BACKOFF_S", 0.001)
     listener = TcpListener([FlakySocket(failures)], "127.0.0.1", 100)
     dialled = await TcpTransport().connect(listener.address, frame_bytes_max=100)
@@ -205,7 +205,7 @@ async def test_accepting_goes_on_after_errors_that_pass(failures: list[int], mon
         await end.aclose()
 
 
-async def test_accepting_ends_with_an_error_that_stays() -> None:
+async def test_accept_fails_on_permanent_error() -> None:
     listener = TcpListener([FlakySocket([errno.EINVAL])], "127.0.0.1", 100)
     with pytest.raises(LinkClosed, match="as the test wants"):
         await listener.accept()
@@ -230,7 +230,7 @@ def resolves_to(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     return resolve_to
 
 
-async def test_a_name_with_several_addresses_is_bound_at_each(resolves_to: Callable[..., None]) -> None:
+async def test_listen_binds_every_address_of_hostname(resolves_to: Callable[..., None]) -> None:
     resolves_to("127.0.0.1", "127.0.0.2")
     listener = await TcpTransport().listen(Address("tcp", "both"), frame_bytes_max=100)
     assert listener.address.host == "both"
@@ -245,7 +245,7 @@ async def test_a_name_with_several_addresses_is_bound_at_each(resolves_to: Calla
     await listener.aclose()
 
 
-async def test_addresses_this_machine_lacks_are_passed_over_when_binding(resolves_to: Callable[..., None]) -> None:
+async def test_listen_skips_non_local_addresses(resolves_to: Callable[..., None]) -> None:
     resolves_to("203.0.113.1", "127.0.0.1")
     listener = await TcpTransport().listen(LOOPBACK, frame_bytes_max=100)
     await listener.aclose()
@@ -254,7 +254,7 @@ async def test_addresses_this_machine_lacks_are_passed_over_when_binding(resolve
         await TcpTransport().listen(LOOPBACK, frame_bytes_max=100)
 
 
-async def test_dialling_tries_every_address_of_a_name(resolves_to: Callable[..., None]) -> None:
+async def test_connect_tries_every_address_of_hostname(resolves_to: Callable[..., None]) -> None:
     resolves_to("127.0.0.1")
     listener = await TcpTransport().listen(LOOPBACK, frame_bytes_max=100)
     resolves_to("127.0.0.2", "127.0.0.1")
@@ -265,7 +265,7 @@ async def test_dialling_tries_every_address_of_a_name(resolves_to: Callable[...,
         await TcpTransport().connect(listener.address, frame_bytes_max=100)
 
 
-async def test_an_address_that_stays_silent_gives_way_to_the_next(
+async def test_connect_falls_back_after_unresponsive_address(
     resolves_to: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tcp, "ATTEMPT_S", 0.001)
@@ -299,9 +299,7 @@ async def test_ipv6() -> None:
 
 
 @pytest.mark.parametrize("failure", [socket.gaierror(socket.EAI_NONAME, "unknown"), UnicodeError("too long")])
-async def test_a_name_that_is_none_fails_the_dial_and_the_bind(
-    failure: Exception, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unresolvable_name_fails_connect_and_listen(failure: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
     async def getaddrinfo(*_: Any, **_hints: Any) -> None:
         await trio.lowlevel.checkpoint()
         raise failure
@@ -313,7 +311,7 @@ async def test_a_name_that_is_none_fails_the_dial_and_the_bind(
         await TcpTransport().listen(LOOPBACK, frame_bytes_max=100)
 
 
-async def test_a_dialler_never_talks_to_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_self_connect_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     class BoundToTarget(socket.socket):
         """Takes the port it dials as its own, as the kernel may choose to."""
 
@@ -328,7 +326,7 @@ async def test_a_dialler_never_talks_to_itself(monkeypatch: pytest.MonkeyPatch) 
         await TcpTransport().connect(listener.address, frame_bytes_max=100)
 
 
-async def test_frames_sent_without_waiting_keep_their_order_and_their_rest_leaves_first() -> None:
+async def test_send_nowait_preserves_order_across_partial_writes() -> None:
     listener = await TcpTransport().listen(LOOPBACK, frame_bytes_max=1 << 20)
     link = await TcpTransport().connect(listener.address, frame_bytes_max=1 << 20)
     other = await listener.accept()
@@ -364,7 +362,7 @@ async def test_frames_sent_without_waiting_keep_their_order_and_their_rest_leave
     await listener.aclose()
 
 
-async def test_what_is_too_large_or_comes_too_late_is_not_taken() -> None:
+async def test_send_nowait_declines_oversized_frame_and_closed_link() -> None:
     listener = await TcpTransport().listen(LOOPBACK, frame_bytes_max=10)
     link = await TcpTransport().connect(listener.address, frame_bytes_max=10)
     assert link.send_nowait(bytes(11)) is None
@@ -374,7 +372,7 @@ async def test_what_is_too_large_or_comes_too_late_is_not_taken() -> None:
     await listener.aclose()
 
 
-async def test_a_peer_at_several_places_is_reached_at_the_first_that_answers() -> None:
+async def test_multi_address_connect_uses_first_reachable() -> None:
     listener = await TcpTransport().listen(
         Address("tcp", "127.0.0.1", 0, others=(("127.0.0.2", 0),)), frame_bytes_max=100
     )
@@ -400,6 +398,6 @@ async def test_a_peer_at_several_places_is_reached_at_the_first_that_answers() -
 
 
 @pytest.mark.parametrize("text", ["ws://a:1|b:2", "tcp://a:1|", "tcp://a:1|b", "|tcp://a:1"])
-def test_several_places_are_written_strictly(text: str) -> None:
+def test_malformed_multi_address_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError):
         Address.parse(text)

@@ -30,7 +30,7 @@ async def exchange(dialled: Link, accepted: Link) -> None:
     await accepted.aclose()
 
 
-async def test_both_are_taken_beside_each_other() -> None:
+async def test_port_accepts_tcp_and_websocket() -> None:
     listener = await EitherTransport().listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
     for scheme, transport in (("ws", WebSocketTransport()), ("tcp", TcpTransport()), ("ws", WebSocketTransport())):
         dialled = await transport.connect(by(scheme, listener), frame_bytes_max=FRAME_BYTES_MAX)
@@ -42,7 +42,7 @@ async def test_both_are_taken_beside_each_other() -> None:
     await listener.aclose()
 
 
-async def test_who_says_nothing_is_spoken_to_by_tcp() -> None:
+async def test_silent_connection_defaults_to_tcp() -> None:
     listener = await EitherTransport().listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
     async with await trio.open_tcp_stream("127.0.0.1", listener.address.port) as silent:
         accepted = await listener.accept()
@@ -52,7 +52,7 @@ async def test_who_says_nothing_is_spoken_to_by_tcp() -> None:
     await listener.aclose()
 
 
-async def test_silent_callers_are_bounded_and_do_not_hold_up_others() -> None:
+async def test_idle_connections_are_bounded_and_do_not_block_others() -> None:
     listener = await EitherTransport().listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
     silent = [await trio.open_tcp_stream("127.0.0.1", listener.address.port) for _ in range(HANDSHAKES_MAX + 5)]
     refused = 0
@@ -84,7 +84,7 @@ async def next_is_gone(listener: Listener) -> bool:
     return False
 
 
-async def test_the_token_guards_the_websocket_side() -> None:
+async def test_websocket_connection_requires_token() -> None:
     either = transports_of(LinkSecurity(token="a secret"))["tcp+ws"]
     listener = await either.listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
     with pytest.raises(ConnectFailed, match="401"):

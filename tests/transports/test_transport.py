@@ -14,7 +14,7 @@ from trioquorum_transports.memory import MemoryNetwork
 
 
 @pytest.mark.parametrize(("given", "bound"), [("p1", "0.0.0.0"), ("::1", "::")])
-async def test_who_listens_everywhere_is_reached_at_the_port_it_was_given(given: str, bound: str) -> None:
+async def test_listen_on_all_addresses_keeps_port(given: str, bound: str) -> None:
     inner = Transports(memory=MemoryNetwork().transport("p1"))
     transport = inner.on_all_addresses()["memory"]
     listener = await transport.listen(Address("memory", given, 7), frame_bytes_max=100)
@@ -34,7 +34,7 @@ FRAME_BYTES_MAX = 1000
 
 
 @pytest.mark.realtime
-async def test_the_shown_transport_works() -> None:
+async def test_docstring_example_transport_works() -> None:
     assert transport.__doc__ is not None
     shown = transport.__doc__.partition("::\n")[2].partition("\nIts package")[0]
     made: dict[str, Any] = dict(vars(transport))

@@ -45,24 +45,24 @@ async def refused(
 SECRET = {"Authorization": "Bearer the secret"}
 
 
-async def test_who_does_not_know_the_token_is_refused(listener: WebSocketListener) -> None:
+async def test_missing_or_wrong_token_is_rejected(listener: WebSocketListener) -> None:
     assert await refused(listener, {}) == 401
     assert await refused(listener, {"Authorization": "Bearer the secre"}) == 401
     with pytest.raises(ConnectFailed, match="refused with status 401"):
         await WebSocketTransport(token="another").connect(listener.address, frame_bytes_max=FRAME_BYTES_MAX)
 
 
-async def test_a_page_from_elsewhere_is_refused_even_with_the_token(listener: WebSocketListener) -> None:
+async def test_foreign_origin_is_rejected_even_with_token(listener: WebSocketListener) -> None:
     assert await refused(listener, SECRET | {"Origin": "https://elsewhere.example"}) == 403
     assert await refused(listener, SECRET | {"Origin": "null"}) == 403
 
 
-async def test_who_asks_for_something_else_is_refused(listener: WebSocketListener) -> None:
+async def test_wrong_path_or_subprotocol_is_rejected(listener: WebSocketListener) -> None:
     assert await refused(listener, SECRET, resource="/") == 404
     assert await refused(listener, SECRET, subprotocol="chat") == 404
 
 
-async def test_after_refusals_a_peer_is_let_in(listener: WebSocketListener) -> None:
+async def test_valid_peer_is_accepted_after_rejection(listener: WebSocketListener) -> None:
     await refused(listener, {})
     transport = WebSocketTransport(token="the secret")
     dialled = await transport.connect(listener.address, frame_bytes_max=FRAME_BYTES_MAX)
@@ -73,7 +73,7 @@ async def test_after_refusals_a_peer_is_let_in(listener: WebSocketListener) -> N
     await accepted.aclose()
 
 
-async def test_a_known_page_is_let_in_and_its_text_is_no_frame(listener: WebSocketListener) -> None:
+async def test_allowed_origin_is_accepted_and_text_message_is_rejected(listener: WebSocketListener) -> None:
     headers = [(b"Authorization", b"Bearer the secret"), (b"Origin", b"https://known.example")]
     host, port = listener.address.host, listener.address.port
     async with await trio.open_tcp_stream(host, port) as stream, trio.open_nursery() as nursery:
@@ -96,19 +96,17 @@ async def test_a_known_page_is_let_in_and_its_text_is_no_frame(listener: WebSock
     "garbage",
     [b"GET / HTTP/1.1\r\n\r\n", b"\x00" * 100, b"\xff\xf4\xff\xfd", b"POST / HTTP/1.0\r\nContent-Length: 9\r\n\r\n"],
 )
-async def test_garbage_instead_of_a_handshake_ends_the_connection_only(
-    listener: WebSocketListener, garbage: bytes
-) -> None:
+async def test_garbage_handshake_closes_only_that_connection(listener: WebSocketListener, garbage: bytes) -> None:
     stream = await trio.open_tcp_stream(listener.address.host, listener.address.port)
     async with stream:
         await stream.send_all(garbage)
         with trio.fail_after(10):
             while await stream.receive_some():
                 pass
-    await test_after_refusals_a_peer_is_let_in(listener)
+    await test_valid_peer_is_accepted_after_rejection(listener)
 
 
-async def test_silent_callers_take_no_more_than_their_places() -> None:
+async def test_pending_handshakes_are_bounded() -> None:
     transport = WebSocketTransport()
     listener = await transport.listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
     host, port = listener.address.host, listener.address.port
@@ -133,7 +131,7 @@ async def test_silent_callers_take_no_more_than_their_places() -> None:
     await listener.aclose()
 
 
-async def test_a_listener_that_hangs_up_in_the_handshake_fails_the_dial() -> None:
+async def test_connect_fails_if_server_closes_during_handshake() -> None:
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listeners[0].socket.getsockname()[1]
     async with trio.open_nursery() as nursery:
@@ -147,6 +145,6 @@ async def test_a_listener_that_hangs_up_in_the_handshake_fails_the_dial() -> Non
         nursery.cancel_scope.cancel()
 
 
-async def test_tls_needs_a_certificate_to_listen() -> None:
+async def test_wss_listen_requires_certificate() -> None:
     with pytest.raises(OSError, match="certificate"):
         await WebSocketTransport().listen(Address("wss", "127.0.0.1"), frame_bytes_max=FRAME_BYTES_MAX)

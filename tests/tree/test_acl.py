@@ -26,7 +26,7 @@ def test_digest_ids() -> None:
     assert digest_id(b"\xff:a").startswith("\ufffd:")
 
 
-def test_the_open_acl_is_known_by_its_bytes() -> None:
+def test_open_acl_bytes_match_encoding() -> None:
     assert OPEN_ACL_BYTES in SetAclRequest("/a", list(OPEN_ACL), -1).encode()
 
 
@@ -52,12 +52,12 @@ def test_the_open_acl_is_known_by_its_bytes() -> None:
         (Acl(Perm.READ, "sasl", "bob"), [("sasl", "al"), ("digest", "bob")], False),
     ],
 )
-def test_who_may_read(entry: Acl, who: list[tuple[str, str]], granted: bool) -> None:
+def test_read_permission_check(entry: Acl, who: list[tuple[str, str]], granted: bool) -> None:
     assert allowed((entry,), Perm.READ, who) is granted
     assert allowed((*MANY, entry), Perm.READ, who) is granted
 
 
-def test_several_bits_mean_any_of_them_and_an_empty_acl_means_everyone() -> None:
+def test_any_permission_bit_suffices_and_empty_acl_allows_all() -> None:
     assert allowed((Acl(Perm.ADMIN, "world", "anyone"),), Perm.READ | Perm.ADMIN, [])
     assert allowed((), Perm.WRITE, [])
     with pytest.raises(RequestFailed, match="NOAUTH"):
@@ -99,23 +99,23 @@ def test_fixup_drops_duplicates_and_resolves_auth() -> None:
         [Acl(31, "world", "anyone"), Acl(31, "auth", "")],
     ],
 )
-def test_malformed_acls(acl: list[Acl] | None) -> None:
+def test_malformed_acls_are_rejected(acl: list[Acl] | None) -> None:
     with pytest.raises(RequestFailed) as failed:
         fixup_acl(acl, [HERE])
     assert failed.value.code is Code.INVALIDACL
 
 
-def test_an_acl_may_have_the_most_entries_allowed() -> None:
+def test_acl_with_maximum_entries_is_accepted() -> None:
     acl = [Acl(Perm.READ, "digest", f"{i}:") for i in range(ACL_ENTRIES_MAX)]
     assert fixup_acl(acl, []) == acl
 
 
-def test_redacted_hides_hashes_only() -> None:
+def test_redaction_hides_only_password_hashes() -> None:
     acl = (Acl(1, *BOB), Acl(31, "world", "anyone"), Acl(2, "ip", "1.2.3.4"))
     assert redacted(acl) == [Acl(1, "digest", "bob:x"), acl[1], acl[2]]
 
 
-def test_ids_are_shared_released_and_never_given_twice() -> None:
+def test_acl_ids_are_shared_released_and_never_reused() -> None:
     acls = AclCache()
     assert acls.acquire(list(OPEN_ACL)) == acls.acquire(None) == OPEN_ACL_ID
     first = acls.acquire([Acl(1, "world", "anyone")])
@@ -129,7 +129,7 @@ def test_ids_are_shared_released_and_never_given_twice() -> None:
     assert len(acls.by_id) == 1
 
 
-def test_a_snapshot_may_name_an_id_that_it_lacks_and_the_id_stays_taken() -> None:
+def test_acl_id_missing_from_snapshot_stays_reserved() -> None:
     acls = AclCache()
     acls.restore(3, [Acl(1, "world", "anyone")])
     acls.restore(4, [Acl(2, "world", "anyone")])

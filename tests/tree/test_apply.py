@@ -86,7 +86,7 @@ MUCH_DATA = {
 
 
 @pytest.mark.parametrize("make", LONG.values(), ids=LONG)
-def test_the_tree_is_the_same(make):
+def test_sliced_apply_matches_unsliced_apply(make):
     one, told = grown()
     other, told_too = grown()
     zxid = one.last_zxid + 1
@@ -109,7 +109,7 @@ def test_the_tree_is_the_same(make):
 
 
 @pytest.mark.parametrize("make", LONG.values(), ids=LONG)
-def test_what_changes_is_known_before_and_little_changes_at_once(make):
+def test_slices_are_small_and_declare_touched_paths(make):
     tree, listener = grown()
     long = LongTxn(tree, txn(tree.last_zxid + 1, *make(tree)))
     done = False
@@ -122,7 +122,7 @@ def test_what_changes_is_known_before_and_little_changes_at_once(make):
 
 
 @pytest.mark.parametrize("make", MUCH_DATA.values(), ids=MUCH_DATA)
-def test_much_data_is_summed_up_bit_by_bit(make):
+def test_large_data_is_checksummed_in_slices(make):
     one, _ = grown(9)
     other, _ = grown(9)
     new = txn(one.last_zxid + 1, *make(one))
@@ -140,7 +140,7 @@ def test_much_data_is_summed_up_bit_by_bit(make):
     assert other.nodes[path].record.checksum == crc32(path.encode() + MUCH)
 
 
-def test_a_change_beside_long_data_does_not_sum_it_up_again():
+def test_metadata_change_reuses_data_checksum():
     tree, _ = grown(0)
     apply_txn(tree, txn(tree.last_zxid + 1, Op.SET_DATA, SetDataTxn("/data", bytes(2000), 1)))
     before = tree.digest
@@ -151,7 +151,7 @@ def test_a_change_beside_long_data_does_not_sum_it_up_again():
     assert tree.digest != before
 
 
-def test_a_new_quota_is_counted_bit_by_bit():
+def test_new_quota_is_counted_in_slices():
     tree, _ = grown()
     below = [create("/zookeeper/quota/other"), create("/zookeeper/quota/other/zookeeper_limits", b"count=9,bytes=-1")]
     for record in below:
@@ -171,7 +171,7 @@ def test_a_new_quota_is_counted_bit_by_bit():
     assert tree.nodes[stats].data == b"count=%d,bytes=3" % (there + 1)
 
 
-def test_most_transactions_are_not_long():
+def test_ordinary_transactions_are_not_sliced():
     tree, _ = grown(ephemerals=NODES_PER_SLICE)
     refused = [SubTxn(Op.ERROR, ErrorTxn(0).encode())] * MANY
     for record in (

@@ -25,7 +25,7 @@ def tree_with(count, parent="/p"):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_lists_follow_every_change_of_the_tree(seed):
+def test_cached_lists_track_tree_changes(seed):
     rng, tree = Random(seed), DataTree()
     parents = ["/", "/a", "/a/b"]
     for zxid in range(1, 2000):
@@ -44,7 +44,7 @@ def test_lists_follow_every_change_of_the_tree(seed):
     assert "/" in tree.child_lists.by_path
 
 
-def test_a_cached_list_still_needs_permission_and_has_the_current_stat():
+def test_cached_list_checks_acl_and_returns_current_stat():
     tree = tree_with(100)
     before = reads.get_children2(tree, "/p", [])
     tree.set_data("/p", b"new", 1, 9, 9)
@@ -56,7 +56,7 @@ def test_a_cached_list_still_needs_permission_and_has_the_current_stat():
 
 
 @pytest.mark.parametrize("op", [Op.GET_CHILDREN, Op.GET_CHILDREN2])
-def test_a_herd_shares_one_copy_of_a_long_list_without_slices(op):
+def test_readers_share_one_cached_list(op):
     tree = tree_with(reads.SLICE_NODES + 1)
     expected = reply(1, 5, 0, slow(tree, op, "/p"))
     herd = [Client(SimpleNamespace(output_ready=lambda client: None), "", [], 0.0) for _ in range(3)]
@@ -67,7 +67,7 @@ def test_a_herd_shares_one_copy_of_a_long_list_without_slices(op):
     assert tree.watches.count == len(herd)
 
 
-def test_the_cache_evicts_its_oldest_lists_and_skips_oversized_ones():
+def test_cache_evicts_oldest_and_skips_oversized_lists():
     cache = ChildListCache(10_000)
     for path in ("/a", "/b", "/b", "/c"):
         cache.store(path, bytes(4000))

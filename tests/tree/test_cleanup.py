@@ -13,7 +13,7 @@ def expendable(tree: DataTree, now_ms: int, unused_container_ms: int = 300_000) 
     return sorted(path for path in candidates(tree) if is_sweepable(tree, path, now_ms, unused_container_ms))
 
 
-def test_what_the_clean_up_may_take() -> None:
+def test_emptied_containers_and_expired_ttl_nodes_are_sweepable() -> None:
     server = Server()
     client = server.connect(1)
     server.write(client, Op.CREATE_CONTAINER, create("/fresh", flags=4))
@@ -40,7 +40,7 @@ def test_what_the_clean_up_may_take() -> None:
     assert expendable(server.tree, server.now_ms + 600) == ["/busy", "/used"]
 
 
-def test_nothing_else_is_expendable() -> None:
+def test_other_nodes_are_not_sweepable() -> None:
     server = Server()
     client = server.connect(1)
     server.write(client, Op.CREATE, create("/plain"))
@@ -50,7 +50,7 @@ def test_nothing_else_is_expendable() -> None:
         assert not is_sweepable(server.tree, path, TIME_MS + 10**12)
 
 
-def test_candidates_may_go_while_they_are_looked_at() -> None:
+def test_candidates_may_be_deleted_during_iteration() -> None:
     server = Server()
     client = server.connect(1)
     for name in "abc":
@@ -78,13 +78,13 @@ OLD_OWNER = -(2**63) | 5000
         (0x7F00_0000_0000_0001, "session", "session"),
     ],
 )
-def test_how_owners_are_read(owner: int, now: str, at_353: str) -> None:
+def test_ephemeral_owner_decoding(owner: int, now: str, at_353: str) -> None:
     for owners, meaning in ((Owners(), now), (Owners(emulates_353=True), at_353)):
         assert owners.is_ttl(owner) is (meaning == "ttl")
         assert owners.session_of(owner) == (owner if meaning == "session" else 0)
 
 
-def test_a_ttl_is_what_is_left_of_its_marks() -> None:
+def test_ttl_is_decoded_from_owner() -> None:
     assert is_ttl(ttl_owner(2**40 - 1))
     assert ttl_ms_of(ttl_owner(2**40 - 1)) == 2**40 - 1
     assert ttl_ms_of(OLD_OWNER) == 5000
@@ -100,7 +100,7 @@ def snapshot_of_353(*, emulates_353: bool) -> DataTree:
     return tree
 
 
-def test_ttl_nodes_of_353() -> None:
+def test_zookeeper_3_5_3_ttl_nodes_are_emulated() -> None:
     tree = snapshot_of_353(emulates_353=True)
     assert (tree.ttls, set(tree.ephemerals)) == ({"/ttl", "/forever"}, {77})
     assert stat_of(tree, "/ttl").ephemeral_owner == 0
@@ -120,7 +120,7 @@ def test_ttl_nodes_of_353() -> None:
     assert tree.ttls == {"/forever"}
 
 
-def test_without_emulation_they_are_ephemerals() -> None:
+def test_zookeeper_3_5_3_ttl_nodes_are_ephemeral_without_emulation() -> None:
     tree = snapshot_of_353(emulates_353=False)
     assert tree.ttls == set()
     assert stat_of(tree, "/ttl").ephemeral_owner == OLD_OWNER

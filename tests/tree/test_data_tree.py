@@ -43,19 +43,19 @@ def made(path: str, parent_cversion: int = -1, ephemeral: bool = False) -> Creat
 # Digests
 
 
-def test_the_digest_of_a_fresh_tree_is_javas() -> None:
+def test_empty_tree_digest_matches_java() -> None:
     tree = DataTree()
     assert tree.digest == 1371985504
     assert (tree.nodes["/"].digest, tree.nodes["/zookeeper"].digest) == (68323592, 1303661912)
 
 
-def test_the_digest_of_a_node_is_javas() -> None:
+def test_node_digest_matches_java() -> None:
     tree = DataTree()
     apply_txn(tree, txn(0x100000002, Op.CREATE, CreateTxn("/a", b"x", OPEN, False, 1)))
     assert node_digest("/a", tree.nodes["/a"]) == 613545643
 
 
-def test_digests_after_each_transaction_of_a_log_that_zookeeper_wrote() -> None:
+def test_digests_match_recorded_zookeeper_log() -> None:
     log = (Path(__file__).parent / "recorded_log.txt").read_text().split()
     tree = DataTree()
     compared = 0
@@ -69,7 +69,7 @@ def test_digests_after_each_transaction_of_a_log_that_zookeeper_wrote() -> None:
     assert tree.last_zxid == one.header.zxid
 
 
-def test_digests_can_be_left_out() -> None:
+def test_digests_can_be_disabled() -> None:
     tree = DataTree(keeps_digest=False)
     apply_txn(tree, txn(1, Op.CREATE, made("/a")))
     apply_txn(tree, txn(2, Op.DELETE, DeleteTxn("/a")))
@@ -79,7 +79,7 @@ def test_digests_can_be_left_out() -> None:
 # Owners and stats
 
 
-def test_owners() -> None:
+def test_ephemeral_owner_encoding() -> None:
     assert ttl_owner(600) == -(2**56) + 600
     assert is_ttl(ttl_owner(1))
     assert is_ttl(ttl_owner(2**40 - 1))
@@ -92,11 +92,11 @@ def test_owners() -> None:
 @pytest.mark.parametrize(
     ("stored", "children", "shown"), [(0, 0, 0), (0, 1, -1), (5, 2, 8), (2**31 - 1, 0, -2), (2**30, 1, 2**31 - 1)]
 )
-def test_client_cversion_is_a_java_int(stored: int, children: int, shown: int) -> None:
+def test_client_cversion_wraps_like_java_int(stored: int, children: int, shown: int) -> None:
     assert client_cversion(stored, children) == shown
 
 
-def test_effects_on_stats() -> None:
+def test_transactions_update_stats() -> None:
     tree = DataTree()
     apply_txn(tree, txn(1, Op.CREATE, made("/a", 1)))
     apply_txn(tree, txn(2, Op.CREATE, made("/a/b", 1, ephemeral=True)))
@@ -115,7 +115,7 @@ def test_effects_on_stats() -> None:
     assert StatPersisted.decode(persisted_stat(tree.nodes["/a/b"])).ephemeral_owner == 7
 
 
-def test_containers_and_ttl_nodes_show_no_owner() -> None:
+def test_containers_and_ttl_nodes_report_no_owner() -> None:
     tree = DataTree()
     apply_txn(tree, txn(1, Op.CREATE_CONTAINER, CreateContainerTxn("/c", b"", OPEN, 1)))
     apply_txn(tree, txn(2, Op.CREATE_TTL, CreateTtlTxn("/t", b"", OPEN, 2, 600)))
@@ -137,7 +137,7 @@ def test_config_is_written_outside_transactions() -> None:
 # Transactions
 
 
-def test_what_each_transaction_answers() -> None:
+def test_apply_result_per_transaction_type() -> None:
     tree = DataTree()
     for number, (kind, record, err) in enumerate(
         [
@@ -162,12 +162,12 @@ def test_what_each_transaction_answers() -> None:
     assert tree.sessions == {}
 
 
-def test_a_record_that_is_no_transaction() -> None:
+def test_non_transaction_record_is_rejected() -> None:
     with pytest.raises(PeerProtocolError):
         apply_txn(DataTree(), txn(1, Op.CREATE, Acl(1, "a", "b")))
 
 
-def test_closing_a_session_deletes_what_is_listed_and_then_what_is_left() -> None:
+def test_close_session_deletes_listed_then_remaining_ephemerals() -> None:
     tree = DataTree()
     apply_txn(tree, txn(1, Op.CREATE_SESSION, CreateSessionTxn(4000)))
     for zxid, path in enumerate(["/listed", "/left", "/also-left"], 2):
@@ -181,7 +181,7 @@ def test_closing_a_session_deletes_what_is_listed_and_then_what_is_left() -> Non
     assert "/left" not in (tree.nodes["/"].children or ())
 
 
-def test_last_zxid_moves_after_the_whole_transaction() -> None:
+def test_last_zxid_advances_after_whole_transaction() -> None:
     tree = DataTree()
     seen: list[int] = []
 
@@ -196,7 +196,7 @@ def test_last_zxid_moves_after_the_whole_transaction() -> None:
     assert tree.last_zxid == 3
 
 
-def test_a_session_that_no_tree_knows_may_close() -> None:
+def test_closing_unknown_session_succeeds() -> None:
     tree = DataTree()
     assert apply_txn(tree, txn(1, Op.CLOSE_SESSION, CloseSessionTxn([]), session=99)).err == 0
 
@@ -204,7 +204,7 @@ def test_a_session_that_no_tree_knows_may_close() -> None:
 # Snapshots
 
 
-def test_a_snapshot_brings_everything_back() -> None:
+def test_snapshot_round_trip_restores_all_state() -> None:
     server = Server()
     client = server.connect(5)
     server.write(client, Op.CREATE, create("/a", b"x", READ))
@@ -233,7 +233,7 @@ def test_restoring_drops_unused_acls_and_adds_missing_system_nodes() -> None:
     assert set(tree.acls.by_id) == {2, tree.nodes["/zookeeper/config"].acl}
 
 
-def test_snapshots_that_cannot_be() -> None:
+def test_inconsistent_snapshots_are_rejected() -> None:
     tree = DataTree()
     tree.clear()
     with pytest.raises(CorruptSnapshot):
@@ -242,7 +242,7 @@ def test_snapshots_that_cannot_be() -> None:
         tree.finish_restore()
 
 
-def test_deleting_takes_children_along_that_only_a_fuzzy_snapshot_can_have() -> None:
+def test_delete_removes_children_left_by_fuzzy_snapshot() -> None:
     tree = DataTree()
     apply_txn(tree, txn(1, Op.CREATE, made("/a")))
     apply_txn(tree, txn(2, Op.CREATE, made("/a/b")))
@@ -254,7 +254,7 @@ def test_deleting_takes_children_along_that_only_a_fuzzy_snapshot_can_have() -> 
     assert before != tree.digest == sum(node.digest for node in tree.nodes.values())
 
 
-def test_replay_moves_a_parents_counters_only_up() -> None:
+def test_replay_never_decreases_parent_counters() -> None:
     tree = DataTree()
     for number in (
         txn(1, Op.CREATE, made("/a", 1)),
@@ -275,7 +275,7 @@ def test_replay_moves_a_parents_counters_only_up() -> None:
     assert stat_of(tree, "/a").pzxid == 12
 
 
-def test_replay_gives_a_node_the_acl_its_snapshot_lacks() -> None:
+def test_replay_restores_acl_missing_from_snapshot() -> None:
     tree = DataTree()
     tree.clear()
     tree.restore_node("", b"", -1, bytes(60))
@@ -289,7 +289,7 @@ def test_replay_gives_a_node_the_acl_its_snapshot_lacks() -> None:
     assert len(tree.acls.by_id) == 1
 
 
-def test_nodes_are_nothing_to_the_garbage_collector() -> None:
+def test_nodes_are_not_gc_tracked() -> None:
     tree = DataTree()
     assert tree.nodes["/"].children
     assert not gc.is_tracked(tree.nodes["/"])

@@ -50,7 +50,7 @@ class Telling(Server):
     st.randoms(),
 )
 @settings(max_examples=200, deadline=None)
-def test_any_history_has_the_digests_that_were_told(
+def test_predicted_digests_match_for_any_history(
     history: list[Step | list[Step]], often: float, chance: Random
 ) -> None:
     """Applied one by one or many together, so that what is proposed stands on what is proposed, or not."""
@@ -64,7 +64,7 @@ def test_any_history_has_the_digests_that_were_told(
     assert server.compared > 0
 
 
-def test_every_kind_of_node_and_write() -> None:
+def test_predicted_digests_match_for_all_node_and_write_types() -> None:
     server = Telling()
     client = server.connect(7)
     for number in range(3):  # Each is applied at once at first, then all that follow wait for each other.
@@ -95,7 +95,7 @@ def test_every_kind_of_node_and_write() -> None:
         client = server.connect(8 + number)
 
 
-def test_a_reconfiguration_changes_no_digest() -> None:
+def test_reconfig_does_not_change_digest() -> None:
     """What lies below /zookeeper, peers change on their own."""
     server = Telling()
     client = server.connect(7)
@@ -108,7 +108,7 @@ def test_a_reconfiguration_changes_no_digest() -> None:
     assert server.tree.digest == before
 
 
-def test_ephemerals_that_a_closed_session_does_not_list() -> None:
+def test_predicted_digest_covers_unlisted_ephemerals() -> None:
     """The transaction would be too long; applying it finds them."""
     server = Telling()
     server.prep.checks.options = type(server.prep.checks.options)(txn_bytes_max=10)

@@ -53,7 +53,7 @@ class Walk:
 
 
 @given(st.lists(NAMES, unique=True, max_size=12), STEPS, st.sampled_from((1, 2, 4)))
-def test_a_walk_meets_all_that_stay_and_nothing_twice(begin: list[str], steps: list, parts: int) -> None:
+def test_iteration_yields_surviving_children_exactly_once(begin: list[str], steps: list, parts: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "PARTS", parts)
         patch.setattr(module, "_DICT_BYTES_OVERHEAD", 0)
@@ -87,7 +87,7 @@ def test_a_walk_meets_all_that_stay_and_nothing_twice(begin: list[str], steps: l
             assert walk.stayed <= set(met) <= walk.seen
 
 
-def test_a_walk_copies_no_more_than_a_part_at_a_time() -> None:
+def test_iteration_copies_one_shard_at_a_time() -> None:
     """What goes while an earlier part is walked is not met any more."""
     names = [f"n{number}" for number in range(10 * UNSHARDED_CHILDREN_MAX)]
     children = ShardedChildren(dict.fromkeys(names, b""))
@@ -98,7 +98,7 @@ def test_a_walk_copies_no_more_than_a_part_at_a_time() -> None:
     assert len([first, *walk]) < 4 * len(names) / PARTS
 
 
-def test_names_that_are_gone_take_no_room() -> None:
+def test_removed_children_release_memory() -> None:
     children = ShardedChildren[bytes]({})
     for number in range(100_000):
         children.add(f"n{number}", b"")
@@ -108,7 +108,7 @@ def test_names_that_are_gone_take_no_room() -> None:
     assert sum(part.__sizeof__() for part in children._shards) < 1_000_000
 
 
-def test_a_parent_of_very_many_is_like_any_other() -> None:
+def test_sharded_parent_supports_create_and_delete() -> None:
     tree = DataTree()
     paths = [f"/n{number}" for number in range(UNSHARDED_CHILDREN_MAX + 5)]
     for zxid, path in enumerate(paths, 1):
@@ -129,7 +129,7 @@ DATA = [None, b"", b"\xff\xff\xff\xff", b"\xff" * INLINE_MAX, b"x" * (INLINE_MAX
 
 @pytest.mark.parametrize("after", DATA)
 @pytest.mark.parametrize("before", DATA)
-def test_data_of_every_length_is_kept_through_every_change(before: bytes | None, after: bytes | None) -> None:
+def test_data_of_any_length_survives_node_changes(before: bytes | None, after: bytes | None) -> None:
     tree = DataTree()
 
     def check(data: bytes | None) -> None:

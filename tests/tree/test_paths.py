@@ -7,7 +7,7 @@ from trioquorum.tree.paths import parent_of, sequence_suffix, validate_path
     "path",
     ["/", "/a", "/a/b", "/...", "/.x", "/a/...b", "/x.", "/é中", "/\ud7ff", "/\uf900", "/\uffef", "/ ", "/a b"],
 )
-def test_legal(path: str) -> None:
+def test_valid_paths(path: str) -> None:
     assert validate_path(path)
 
 
@@ -18,17 +18,17 @@ def test_legal(path: str) -> None:
         "/\0", "/a\x01", "/a\x1f", "/a\x7f", "/a\x9f", "/\ud800", "/\ue000", "/\uf8ff", "/\ufff0", "/\uffff", "/😀",
     ],
 )  # fmt: skip
-def test_illegal(path: str | None) -> None:
+def test_invalid_paths(path: str | None) -> None:
     assert not validate_path(path)
 
 
-def test_parents() -> None:
+def test_parent_of() -> None:
     assert [parent_of(path) for path in ("/", "/a", "/a/b", "/a/b/", "//b", "/a//b")] == [
         "/", "/", "/a", "/a/b", "/", "/a/",
     ]  # fmt: skip
 
 
-def test_sequence_suffix_is_javas() -> None:
+def test_sequence_suffix_matches_java() -> None:
     numbers = [7, 0, 2147483647, -1, -2147483648]
     assert [sequence_suffix(n) for n in numbers] == [
         "0000000007", "0000000000", "2147483647", "-000000001", "-2147483648",

@@ -128,7 +128,7 @@ OTHER_ROWS: list[tuple[int, Record, int, Code]] = [
 
 
 @pytest.mark.parametrize(("op", "body", "owner", "code"), CREATE_ROWS + OTHER_ROWS)
-def test_the_first_failing_check_decides(
+def test_first_failing_check_determines_error(
     server: Server, client: Connection, op: int, body: Record, owner: int, code: Code
 ) -> None:
     for made in (create("/open"), create("/locked", acl=OPEN), create("/locked/child"), create("/eph", flags=1)):
@@ -151,7 +151,7 @@ def test_the_first_failing_check_decides(
     ],
 )
 @pytest.mark.parametrize("given", list(Perm))
-def test_each_operation_needs_its_own_permission(
+def test_each_operation_requires_its_permission(
     server: Server, client: Connection, op: int, body: Record | bytes, perm: Perm, given: Perm
 ) -> None:
     server.write(client, Op.CREATE, create("/p"))
@@ -162,7 +162,7 @@ def test_each_operation_needs_its_own_permission(
     assert failed == (OK if given is perm else Code.NOAUTH)
 
 
-def test_ttl_needs_extended_types() -> None:
+def test_ttl_requires_extended_types() -> None:
     server = Server(extended_types=False)
     client = server.connect(SESSION)
     assert code_of(server.prepare(client, Op.CREATE_TTL, create_ttl("/a", TTL, 0))) == Code.UNIMPLEMENTED
@@ -172,17 +172,17 @@ def test_ttl_needs_extended_types() -> None:
 
 @pytest.mark.parametrize("op", [Op.CREATE, Op.CREATE2, Op.CREATE_TTL, Op.DELETE, Op.SET_DATA, Op.SET_ACL, Op.MULTI])
 @pytest.mark.parametrize("body", [b"", b"\0\0\0\x05/a", b"\xff\xff\xff\xf0", b"\0\0\0\x01"])
-def test_a_body_that_does_not_decode(server: Server, client: Connection, op: int, body: bytes) -> None:
+def test_undecodable_body_is_marshalling_error(server: Server, client: Connection, op: int, body: bytes) -> None:
     txn = server.prepare(client, op, body)
     assert code_of(txn) == Code.MARSHALLINGERROR
     assert txn.header.zxid == server.zxid
 
 
-def test_a_session_without_a_timeout(server: Server) -> None:
+def test_truncated_create_session_is_marshalling_error(server: Server) -> None:
     assert code_of(server.prepare(Connection(9), Op.CREATE_SESSION, b"\0\0\1")) == Code.MARSHALLINGERROR
 
 
-def test_the_transactions_of_each_operation(server: Server, client: Connection) -> None:
+def test_each_operation_produces_expected_transaction(server: Server, client: Connection) -> None:
     def of(op: int, body: Record | bytes) -> tuple[int, Record]:
         txn = server.prepare(client, op, body)
         server.commit(txn)
@@ -206,7 +206,7 @@ def test_the_transactions_of_each_operation(server: Server, client: Connection) 
 
 
 @pytest.mark.parametrize("op", [Op.CREATE, Op.CREATE2])
-def test_a_container_asked_for_without_its_opcode_is_a_plain_node(server: Server, client: Connection, op: int) -> None:
+def test_container_flag_without_opcode_creates_plain_node(server: Server, client: Connection, op: int) -> None:
     txn = server.prepare(client, op, create("/a", flags=4))
     assert (txn.header.type, txn.record) == (op, CreateTxn("/a", b"", OPEN, False, 1))
     server.commit(txn)
@@ -216,7 +216,7 @@ def test_a_container_asked_for_without_its_opcode_is_a_plain_node(server: Server
 # Pending changes
 
 
-def test_later_requests_see_what_is_only_proposed(server: Server, client: Connection) -> None:
+def test_later_requests_see_pending_changes(server: Server, client: Connection) -> None:
     txns = [
         server.prepare(client, Op.CREATE, create("/a")),
         server.prepare(client, Op.CREATE, create("/a/s-", flags=2)),
@@ -241,7 +241,7 @@ def test_later_requests_see_what_is_only_proposed(server: Server, client: Connec
     assert stat_of(server.tree, "/a").version == 2
 
 
-def test_the_tree_takes_over_when_the_last_change_is_applied(server: Server, client: Connection) -> None:
+def test_pending_change_is_dropped_after_last_apply(server: Server, client: Connection) -> None:
     first = server.prepare(client, Op.CREATE, create("/a"))
     second = server.prepare(client, Op.SET_DATA, set_data("/a"))
     assert server.prep.checks.pending.proposed("/a")
@@ -253,7 +253,7 @@ def test_the_tree_takes_over_when_the_last_change_is_applied(server: Server, cli
     assert code_of(server.prepare(client, Op.SET_DATA, set_data("/a", version=1))) == 0
 
 
-def test_clear_forgets_what_was_proposed(server: Server, client: Connection) -> None:
+def test_clear_drops_pending_changes(server: Server, client: Connection) -> None:
     server.prepare(client, Op.CREATE, create("/e", flags=1))
     server.prep.clear()
     assert code_of(server.prepare(client, Op.CREATE, create("/e"))) == 0
@@ -261,15 +261,13 @@ def test_clear_forgets_what_was_proposed(server: Server, client: Connection) -> 
 
 
 @pytest.mark.parametrize(("current", "following"), [(-3, -2), (-2, 0), (-1, 0), (2**31 - 1, -(2**31)), (5, 6)])
-def test_versions_wrap_and_leave_out_minus_one(
-    server: Server, client: Connection, current: int, following: int
-) -> None:
+def test_versions_wrap_and_skip_minus_one(server: Server, client: Connection, current: int, following: int) -> None:
     server.write(client, Op.CREATE, create("/a"))
     server.tree.set_data("/a", b"", current, 99, 0)
     assert server.prepare(client, Op.SET_DATA, set_data("/a")).record == SetDataTxn("/a", b"", following)
 
 
-def test_the_sequence_stops_at_the_largest_int(server: Server, client: Connection) -> None:
+def test_sequence_number_stops_at_int_max(server: Server, client: Connection) -> None:
     server.write(client, Op.CREATE, create("/q"))
     node = server.tree.nodes["/q"]
     node.cversion = 2**31 - 1
@@ -283,7 +281,7 @@ def test_the_sequence_stops_at_the_largest_int(server: Server, client: Connectio
 # Sessions
 
 
-def test_closing_a_session_takes_pending_ephemerals_along(server: Server, client: Connection) -> None:
+def test_close_session_includes_pending_ephemerals(server: Server, client: Connection) -> None:
     server.write(client, Op.CREATE, create("/d"))
     for path in ("/kept", "/gone", "/d/deep"):
         server.write(client, Op.CREATE, create(path, flags=1))
@@ -311,17 +309,17 @@ def test_closing_a_session_takes_pending_ephemerals_along(server: Server, client
     assert server.tree.ephemerals == {SESSION + 1: {"/gone", "/others"}}
 
 
-def test_closing_needs_no_owner_and_no_living_session(server: Server, client: Connection) -> None:
+def test_close_session_skips_owner_and_liveness_checks(server: Server, client: Connection) -> None:
     server.tracker.expired(10**9)
     assert code_of(server.prepare(client, Op.CLOSE_SESSION, owner=LOCAL_OWNER)) == 0
     assert code_of(server.prepare(Connection(77), Op.CLOSE_SESSION, owner=NOBODY)) == 0
 
 
-def test_unknown_sessions_write_nothing(server: Server) -> None:
+def test_write_from_unknown_session_is_rejected(server: Server) -> None:
     assert code_of(server.prepare(Connection(5), Op.CREATE, create("/a"))) == Code.SESSIONEXPIRED
 
 
-def test_pending_ephemerals_are_forgotten_with_their_changes(server: Server, client: Connection) -> None:
+def test_pending_ephemerals_are_dropped_after_apply(server: Server, client: Connection) -> None:
     for _ in range(3):
         made = server.prepare(client, Op.CREATE, create("/e", flags=1))
         gone = server.prepare(client, Op.DELETE, at("/e"))
@@ -332,9 +330,7 @@ def test_pending_ephemerals_are_forgotten_with_their_changes(server: Server, cli
 
 
 @pytest.mark.parametrize("flags", [0, 1])
-def test_a_pending_ephemeral_is_forgotten_when_its_path_gets_another_owner(
-    server: Server, client: Connection, flags: int
-) -> None:
+def test_pending_ephemeral_is_dropped_when_path_changes_owner(server: Server, client: Connection, flags: int) -> None:
     other = server.connect(SESSION + 1)
     txns = [
         server.prepare(client, Op.CREATE, create("/e", flags=1)),
@@ -349,7 +345,7 @@ def test_a_pending_ephemeral_is_forgotten_when_its_path_gets_another_owner(
 # Clean-up of containers and TTL nodes
 
 
-def test_only_the_leader_deletes_containers_and_only_idle_ones(server: Server, client: Connection) -> None:
+def test_delete_container_requires_idle_container_or_ttl_node(server: Server, client: Connection) -> None:
     for op, body in (
         (Op.CREATE_CONTAINER, create("/c", flags=4)),
         (Op.CREATE_TTL, create_ttl("/t", 5, 1)),
@@ -388,7 +384,7 @@ def author(server: Server) -> Connection:
     return server.connect(1)
 
 
-def test_a_multi_sees_its_own_earlier_parts(server: Server, author: Connection) -> None:
+def test_multi_sees_its_earlier_operations(server: Server, author: Connection) -> None:
     applied = server.write(
         author,
         Op.MULTI,
@@ -415,7 +411,7 @@ def test_a_multi_sees_its_own_earlier_parts(server: Server, author: Connection) 
     assert server.tree.nodes["/a/c"].owner == CONTAINER_OWNER
 
 
-def test_a_failed_multi_tells_each_part_and_leaves_no_trace(server: Server, author: Connection) -> None:
+def test_failed_multi_reports_each_operation_and_rolls_back(server: Server, author: Connection) -> None:
     server.write(author, Op.CREATE, create("/m"))
     before = server.prep.checks.pending.get("/m")
     failed = server.prepare(
@@ -446,13 +442,13 @@ def test_a_failed_multi_tells_each_part_and_leaves_no_trace(server: Server, auth
     assert server.tree.nodes["/m"].data == b""
 
 
-def test_a_failed_multi_keeps_earlier_pending_changes(server: Server, author: Connection) -> None:
+def test_failed_multi_keeps_earlier_pending_changes(server: Server, author: Connection) -> None:
     server.prepare(author, Op.CREATE, create("/a"))
     server.prepare(author, Op.MULTI, multi((Op.DELETE, at("/a")), (Op.CHECK, at("/a"))))
     assert code_of(server.prepare(author, Op.SET_DATA, set_data("/a"))) == 0
 
 
-def test_checks_inside_a_multi(server: Server, author: Connection) -> None:
+def test_check_operations_in_multi(server: Server, author: Connection) -> None:
     server.write(author, Op.CREATE, create("/a"))
     server.write(author, Op.CREATE, create("/secret", acl=[Acl(31, "digest", "a:b")]))
     for body, code in (
@@ -467,7 +463,7 @@ def test_checks_inside_a_multi(server: Server, author: Connection) -> None:
     assert decode_record(part.type, part.data or b"")[0] == CheckVersionTxn("/a", 1)
 
 
-def test_what_fails_a_multi_as_a_whole(server: Server, author: Connection) -> None:
+def test_request_level_errors_fail_whole_multi(server: Server, author: Connection) -> None:
     bad_flags = server.prepare(author, Op.MULTI, multi((Op.CREATE, create("/a")), (Op.CREATE, create("/b", flags=9))))
     assert code_of(bad_flags) == Code.MARSHALLINGERROR
     assert code_of(server.prepare(author, Op.MULTI, multi((Op.GET_DATA, at("/a"))))) == Code.MARSHALLINGERROR
@@ -476,7 +472,7 @@ def test_what_fails_a_multi_as_a_whole(server: Server, author: Connection) -> No
     assert code_of(server.prepare(author, Op.CREATE, create("/a"))) == 0
 
 
-def test_an_empty_multi(server: Server, author: Connection) -> None:
+def test_empty_multi_succeeds(server: Server, author: Connection) -> None:
     applied = server.write(author, Op.MULTI, multi())
     assert (applied.err, applied.parts) == (0, [])
 
@@ -514,7 +510,7 @@ LONG = {
 
 
 @pytest.mark.parametrize(("op", "body"), LONG.values(), ids=LONG)
-def test_what_is_applied_meanwhile_changes_nothing(op: int, body: bytes) -> None:
+def test_sliced_prepare_is_unaffected_by_concurrent_applies(op: int, body: bytes) -> None:
     made = []
     for slowly in (False, True):
         server, owner, other = grown()
@@ -551,7 +547,7 @@ def test_what_is_applied_meanwhile_changes_nothing(op: int, body: bytes) -> None
     assert made[0][1] == (Code.OK if op == Op.CLOSE_SESSION else Code.NODEEXISTS)
 
 
-def test_very_many_changes_are_forgotten_bit_by_bit_and_say_what_the_tree_says() -> None:
+def test_lazily_dropped_pending_changes_match_tree() -> None:
     server, owner, other = grown(ephemerals=6000)
     server.write(owner, Op.CLOSE_SESSION)
     pending = server.prep.checks.pending
@@ -561,7 +557,7 @@ def test_very_many_changes_are_forgotten_bit_by_bit_and_say_what_the_tree_says()
 
 
 @pytest.mark.parametrize(("parents", "turns"), [(1, MANY // OPS_PER_SLICE), (MANY, 2 * (MANY // OPS_PER_SLICE))])
-def test_what_is_applied_while_a_session_ends_is_forgotten_at_once(parents: int, turns: int) -> None:
+def test_changes_applied_during_close_session_are_dropped_immediately(parents: int, turns: int) -> None:
     """The end of a session cannot fail, so nothing is kept back to be undone, and settled in one long step."""
     server, owner, other = grown(ephemerals=0)
     for number in range(MANY):
@@ -621,7 +617,7 @@ def multi_of_creates(count: int, acl: list[Acl], size: int = 0) -> bytes:
     return b"".join(parts) + MultiHeader(-1, True, -1).encode()
 
 
-def test_a_small_multi_that_would_become_huge_is_refused_and_leaves_nothing_pending() -> None:
+def test_multi_expanding_beyond_txn_limit_is_rejected() -> None:
     prep, tree = prepared(100_000)
     identities = [("digest", f"user{i}:hash") for i in range(99)]
     body = multi_of_creates(500, [Acl(31, "auth", "")])
@@ -637,13 +633,13 @@ def test_a_small_multi_that_would_become_huge_is_refused_and_leaves_nothing_pend
     assert one.header.type == Op.CREATE
 
 
-def test_a_multi_within_the_bound_passes() -> None:
+def test_multi_within_txn_limit_is_accepted() -> None:
     prep, _ = prepared(100_000)
     txn = prep.prepare(WriteRequest(BOUNDED_SESSION, 1, Op.MULTI, multi_of_creates(50, WORLD, 1000), [], 0), 1, 0)
     assert txn.header.type == Op.MULTI
 
 
-def test_one_acl_is_not_multiplied_without_end() -> None:
+def test_auth_acl_expansion_is_bounded() -> None:
     prep, _ = prepared(1 << 20)
     identities = [("digest", f"user{i}:hash") for i in range(99)]
     acl = [Acl(perms, "auth", "") for perms in range(1, 1000)]
@@ -659,19 +655,19 @@ def test_one_acl_is_not_multiplied_without_end() -> None:
         ([Acl(perms, "auth", "") for perms in range(1, 1000)], [("digest", f"{'x' * 4000}:hash")]),
     ],
 )
-def test_an_acl_is_not_long_without_end(acl: list[Acl], identities: list[Identity]) -> None:
+def test_acl_size_is_bounded(acl: list[Acl], identities: list[Identity]) -> None:
     with pytest.raises(RequestFailed, match="INVALIDACL"):
         fixup_acl(acl, identities)
     assert len(fixup_acl(acl[:200], identities)) == 200
 
 
-def test_who_repeats_auth_in_an_acl_is_looked_at_once() -> None:
+def test_repeated_auth_entries_are_expanded_once() -> None:
     identities = Counted([("digest", f"user{i}:hash") for i in range(99)])
     assert len(fixup_acl([Acl(31, "auth", "")] * 1000, identities)) == 99
     assert identities.walks < 5
 
 
-def test_a_long_acl_is_walked_through_once_whoever_asks() -> None:
+def test_acl_check_does_not_rescan_per_identity() -> None:
     entries = [Acl(1, "digest", f"other{i}:hash") for i in range(1000)]
     identities = [("digest", f"user{i}:hash") for i in range(99)]
     acl = CountedAcl(entries)
@@ -680,7 +676,7 @@ def test_a_long_acl_is_walked_through_once_whoever_asks() -> None:
     assert allowed((*entries, Acl(1, *identities[7])), 1, identities)
 
 
-def test_a_session_with_too_many_ephemerals_still_ends_with_all_of_them() -> None:
+def test_close_session_deletes_ephemerals_beyond_txn_limit() -> None:
     prep, tree = prepared(1000)
     for i in range(200):
         body = CreateRequest(f"/ephemeral{i}", b"", WORLD, 1).encode()

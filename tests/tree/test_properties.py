@@ -151,7 +151,7 @@ def multi_codes(txn: Txn) -> list[int]:
 
 @given(st.lists(st.one_of(open_nodes, open_nodes, closes, st.lists(open_nodes, max_size=4)), max_size=30), st.randoms())
 @settings(max_examples=100, deadline=None)
-def test_any_history_is_the_models(history: list[Step | list[Step]], chance: Random) -> None:
+def test_random_history_matches_model(history: list[Step | list[Step]], chance: Random) -> None:
     """Codes are decided while earlier requests still wait; the tree is compared when all is applied."""
     server = Server()
     clients, model = Clients(server), Model()
@@ -200,7 +200,7 @@ def walk(tree: DataTree) -> Iterator[tuple[str, bytes | None, int, bytes]]:
     st.lists(st.integers(0, 5), min_size=1, max_size=12),
 )
 @settings(max_examples=100, deadline=None)
-def test_replay_over_a_fuzzy_snapshot_leads_to_the_same_tree(
+def test_replay_over_fuzzy_snapshot_yields_same_tree(
     history: list[Step | list[Step]], start: int, pauses: list[int]
 ) -> None:
     server = Server()

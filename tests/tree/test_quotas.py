@@ -71,17 +71,17 @@ class Scene:
         (b"count=\xff,bytes= 1", {"count": -1, "bytes": -1}),
     ],
 )  # fmt: skip
-def test_the_text_of_limits(text: bytes | None, numbers: dict[str, int]) -> None:
+def test_parse_limits(text: bytes | None, numbers: dict[str, int]) -> None:
     assert parse(text) == numbers
 
 
-def test_text_that_zookeeper_writes_comes_back() -> None:
+def test_zookeeper_quota_text_round_trip() -> None:
     for text in (b"count=3,bytes=5=;byteHardLimit=7;countHardLimit=9", b"count=-1,bytes=0", b"count=1,bytes=2=;x=1"):
         assert render(parse(text)) == text
     assert render({}) == b"count=-1,bytes=-1"
 
 
-def test_stats_are_what_there_is() -> None:
+def test_stats_track_subtree_count_and_bytes() -> None:
     """The node itself is counted, what is deleted no more; another subtree is not."""
     scene = Scene()
     for path, data in (("/a", b"12"), ("/a/b", b"345"), ("/ab", b"6"), ("/other", b"7")):
@@ -104,7 +104,7 @@ def test_stats_are_what_there_is() -> None:
     assert scene.tree.quotas == {"/a"}
 
 
-def test_stats_change_outside_transactions() -> None:
+def test_stats_update_does_not_change_version_or_mzxid() -> None:
     scene = Scene()
     scene.create("/a")
     scene.quota("/a")
@@ -119,7 +119,7 @@ def test_stats_change_outside_transactions() -> None:
     assert all(node.digest == 0 for path, node in scene.tree.nodes.items() if path.startswith("/zookeeper/"))
 
 
-def test_nobody_is_told_of_new_stats() -> None:
+def test_stats_update_fires_no_watch() -> None:
     scene, ear = Scene(), Connection(9)
     scene.create("/a")
     scene.quota("/a")
@@ -128,7 +128,7 @@ def test_nobody_is_told_of_new_stats() -> None:
     assert ear.events == []
 
 
-def test_only_the_nearest_quota_counts() -> None:
+def test_only_nearest_quota_is_updated() -> None:
     """Though making or loading one counts everything below it."""
     scene = Scene()
     scene.create("/a")
@@ -140,7 +140,7 @@ def test_only_the_nearest_quota_counts() -> None:
     assert copy_of(scene.tree).nodes[f"{QUOTA}/a/zookeeper_stats"].data == b"count=3,bytes=3"
 
 
-def test_a_quota_that_is_deleted_counts_no_more() -> None:
+def test_deleted_quota_is_not_tracked() -> None:
     scene = Scene()
     scene.create("/a")
     scene.quota("/a", b"count=1,bytes=-1=;countHardLimit=1")
@@ -151,7 +151,7 @@ def test_a_quota_that_is_deleted_counts_no_more() -> None:
     assert scene.delete(f"{QUOTA}/a/zookeeper_stats") == 0
 
 
-def test_no_quota_on_the_root_nor_beside_the_tree_of_quotas() -> None:
+def test_limits_on_root_or_outside_quota_tree_are_ignored() -> None:
     scene = Scene()
     scene.create(f"{QUOTA}/zookeeper_limits", b"count=1,bytes=-1=;countHardLimit=1")
     scene.create("/zookeeper_limits", b"count=1,bytes=-1=;countHardLimit=1")
@@ -163,7 +163,7 @@ def test_no_quota_on_the_root_nor_beside_the_tree_of_quotas() -> None:
     assert copy_of(scene.tree).quotas == set()
 
 
-def test_stats_that_somebody_wrote_are_counted_on() -> None:
+def test_overwritten_stats_are_incremented_until_reload() -> None:
     """Until the tree is loaded again."""
     scene = Scene()
     scene.create("/a")
@@ -177,7 +177,7 @@ def test_stats_that_somebody_wrote_are_counted_on() -> None:
     assert copy_of(scene.tree).nodes[f"{QUOTA}/a/zookeeper_stats"].data == b"count=3,bytes=2"
 
 
-def test_limits_without_stats_are_no_quota_yet() -> None:
+def test_limits_without_stats_are_not_enforced() -> None:
     scene = Scene()
     scene.create("/a")
     scene.create(f"{QUOTA}/a")
@@ -192,7 +192,7 @@ def test_limits_without_stats_are_no_quota_yet() -> None:
 # Limits
 
 
-def test_a_hard_limit_is_kept() -> None:
+def test_hard_limit_is_enforced() -> None:
     scene = Scene()
     scene.create("/a", b"12")
     scene.quota("/a", b"count=-1,bytes=-1=;byteHardLimit=6;countHardLimit=3")
@@ -214,7 +214,7 @@ def test_a_hard_limit_is_kept() -> None:
 
 
 @pytest.mark.parametrize("enforces", [True, False])
-def test_a_limit_is_only_told_of_unless_it_is_hard_and_enforced(enforces: bool) -> None:
+def test_limit_only_warns_unless_hard_and_enforced(enforces: bool) -> None:
     scene = Scene(enforces=enforces)
     scene.create("/a")
     scene.quota("/a", b"count=1,bytes=-1=;byteHardLimit=3")
@@ -226,7 +226,7 @@ def test_a_limit_is_only_told_of_unless_it_is_hard_and_enforced(enforces: bool) 
     ]
 
 
-def test_a_hard_limit_takes_the_place_of_a_soft_one() -> None:
+def test_hard_limit_overrides_soft_limit() -> None:
     scene = Scene()
     scene.create("/a")
     scene.quota("/a", b"count=1,bytes=1=;byteHardLimit=9;countHardLimit=9")
@@ -234,7 +234,7 @@ def test_a_hard_limit_takes_the_place_of_a_soft_one() -> None:
     assert scene.told == []
 
 
-def test_a_limit_that_is_exceeded_already_forbids_every_change_of_size() -> None:
+def test_exceeded_limit_rejects_size_changes_above_limit() -> None:
     scene = Scene()
     scene.create("/a", b"123456")
     scene.quota("/a", b"count=-1,bytes=-1=;byteHardLimit=3;countHardLimit=1")
@@ -245,7 +245,7 @@ def test_a_limit_that_is_exceeded_already_forbids_every_change_of_size() -> None
     assert scene.delete("/a") == 0
 
 
-def test_zero_bytes_may_be_the_limit() -> None:
+def test_zero_byte_limit() -> None:
     scene = Scene()
     scene.create("/a")
     scene.quota("/a", b"count=-1,bytes=-1=;byteHardLimit=0")
@@ -253,7 +253,7 @@ def test_zero_bytes_may_be_the_limit() -> None:
     assert scene.create("/a/c", b"1") == Code.QUOTAEXCEEDED
 
 
-def test_quota_comes_last_among_the_checks_of_create_and_before_the_version_of_set_data() -> None:
+def test_quota_check_order_in_create_and_set_data() -> None:
     scene = Scene()
     scene.create("/a")
     scene.create("/a/e", flags=1)
@@ -264,7 +264,7 @@ def test_quota_comes_last_among_the_checks_of_create_and_before_the_version_of_s
     assert scene.set("/a", b"", version=7) == Code.BADVERSION
 
 
-def test_a_multi_sees_its_own_data() -> None:
+def test_quota_check_in_multi_uses_pending_data() -> None:
     """What counts is what it changes of its own earlier data; what it adds in several parts is not added up (§15)."""
     scene = Scene()
     scene.create("/a")
@@ -285,7 +285,7 @@ def test_a_multi_sees_its_own_data() -> None:
     assert not scene.server.prep.checks.pending.proposed("/a/b")
 
 
-def test_refusals_are_transactions() -> None:
+def test_quota_rejection_is_error_transaction() -> None:
     scene = Scene()
     scene.create("/a")
     scene.quota("/a", b"count=-1,bytes=-1=;countHardLimit=1")
@@ -309,7 +309,7 @@ STEPS = st.lists(
 
 @settings(deadline=None)
 @given(STEPS)
-def test_counting_on_is_as_good_as_counting_anew(steps: list[tuple[str, str, int]]) -> None:
+def test_incremental_stats_match_recount(steps: list[tuple[str, str, int]]) -> None:
     """As long as quotas are not nested, which zkCli refuses."""
     scene = Scene(enforces=False)
     for do, path, size in steps:
@@ -333,7 +333,7 @@ def test_counting_on_is_as_good_as_counting_anew(steps: list[tuple[str, str, int
             assert scene.stats("/a") == b"count=%d,bytes=%d" % (len(inside), size)
 
 
-def test_replay_over_a_fuzzy_snapshot_counts_once() -> None:
+def test_replay_over_fuzzy_snapshot_does_not_double_count() -> None:
     """The snapshot holds what the log does again, and a child whose parent the log deletes and makes anew."""
     scene = Scene()
     scene.create("/a")

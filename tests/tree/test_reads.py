@@ -47,14 +47,14 @@ def failure(read: object, *args: object) -> Code:
 
 
 @pytest.mark.parametrize("read", [reads.get_data, reads.get_children, reads.get_children2])
-def test_a_failed_read_leaves_no_watch(server: Server, read: object) -> None:
+def test_failed_read_sets_no_watch(server: Server, read: object) -> None:
     ear = Connection(2)
     for path, code in (("/none", Code.NONODE), ("/p", Code.NOAUTH), (None, Code.MARSHALLINGERROR)):
         assert failure(read, server.tree, path, [], ear) is code
     assert not server.tree.watches
 
 
-def test_exists_leaves_a_watch_where_nothing_is(server: Server) -> None:
+def test_exists_sets_watch_on_missing_node(server: Server) -> None:
     ear = Connection(2)
     assert failure(reads.exists, server.tree, "/none", [], ear) is Code.NONODE
     assert failure(reads.exists, server.tree, "/p", [], ear) is Code.NOAUTH
@@ -64,7 +64,7 @@ def test_exists_leaves_a_watch_where_nothing_is(server: Server) -> None:
     assert listed(server.tree.watches.data) == {ear: ["/none", "/p"]}
 
 
-def test_who_sees_which_acl(server: Server) -> None:
+def test_get_acl_redacts_digests_without_admin_permission(server: Server) -> None:
     def shown(path: str, auth: list[tuple[str, str]]) -> list[Acl] | None:
         return AclResponse.decode(reads.get_acl(server.tree, path, auth)).acl
 
@@ -74,7 +74,7 @@ def test_who_sees_which_acl(server: Server) -> None:
     assert shown("/p", [("super", "")]) == PRIVATE
 
 
-def test_counting_descendants(server: Server) -> None:
+def test_get_all_children_number(server: Server) -> None:
     def count(path: str) -> int:
         return IntResponse.decode(slow(server.tree, Op.GET_ALL_CHILDREN_NUMBER, path)).value
 
@@ -100,7 +100,7 @@ def test_ephemerals_by_prefix(server: Server) -> None:
     assert of(2, "/") == []
 
 
-def test_odd_watch_requests(server: Server) -> None:
+def test_invalid_watch_requests(server: Server) -> None:
     ear = Connection(2)
     tree = server.tree
     assert failure(reads.add_watch, tree, "/a", 2, ear) is Code.MARSHALLINGERROR
@@ -114,7 +114,7 @@ def test_odd_watch_requests(server: Server) -> None:
     assert reads.remove_watches(tree, "/nowhere", 5, ear) == b""
 
 
-def test_set_watches_tells_what_was_missed(server: Server) -> None:
+def test_set_watches_fires_missed_events(server: Server) -> None:
     client = Connection(1)
     seen = server.zxid
     server.write(client, Op.SET_DATA, set_data("/a"))
@@ -135,7 +135,7 @@ def test_set_watches_tells_what_was_missed(server: Server) -> None:
     assert listed(server.tree.watches.child) == {ear: ["/a"]}
 
 
-def test_set_watches_with_nulls(server: Server) -> None:
+def test_set_watches_stops_at_null_list(server: Server) -> None:
     """A list that is null ends the request; those before it count (as in ZooKeeper)."""
     ear = Connection(2)
     asked = SetWatches2(0, None, ["/a"], None, None, None)
@@ -146,7 +146,7 @@ def test_set_watches_with_nulls(server: Server) -> None:
     assert server.tree.watches
 
 
-def test_a_multi_read_may_tell_as_much_as_is_allowed(server: Server) -> None:
+def test_multi_read_response_size_limit(server: Server) -> None:
     part = MultiHeader(Op.GET_DATA, False, -1).encode() + PathWatchRequest("/a", False).encode()
     asked, told = 2 * part + MULTI_END, 2 * len(reads.get_data(server.tree, "/a", []))
     assert list(multi_read(server.tree, asked, 0, [], told))
@@ -154,7 +154,7 @@ def test_a_multi_read_may_tell_as_much_as_is_allowed(server: Server) -> None:
         list(multi_read(server.tree, asked, 0, [], told - 1))
 
 
-def test_a_multi_read_pauses_within_a_very_long_list() -> None:
+def test_multi_read_yields_within_long_child_list() -> None:
     tree = DataTree()
     tree.create("/list", b"", None, 0, -1, 1, 1)
     for number in range(10_000):

@@ -27,7 +27,7 @@ def readable(op: int, reply: bytes) -> object:
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.stem)
-def test_answers_are_zookeepers(recording: Path) -> None:
+def test_responses_match_zookeeper_recording(recording: Path) -> None:
     server = Server()
     clients: dict[str, Connection] = {}
     asked: dict[str, dict[int, int]] = {}

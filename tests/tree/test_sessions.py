@@ -5,7 +5,7 @@ from trioquorum.errors import Code, RequestFailed
 from trioquorum.tree.sessions import SessionIds, SessionTracker, TouchTable
 
 
-def test_ids_hold_the_server_and_the_clock() -> None:
+def test_session_ids_encode_server_id_and_time() -> None:
     ids = SessionIds(1, 1_700_000_000_000)
     first = ids.next()
     assert first >> 56 == 1
@@ -13,19 +13,19 @@ def test_ids_hold_the_server_and_the_clock() -> None:
     assert [ids.next(), ids.next()] == [first + 1, first + 2]
 
 
-def test_ids_are_signed_and_leave_out_0_and_the_mark_of_containers() -> None:
+def test_session_ids_are_signed_and_skip_reserved_values() -> None:
     assert SessionIds(255, 5).next() >> 56 == -1
     assert SessionIds(0, 0).next() == 1
     assert SessionIds(128, 0).next() == -(2**63) + 1
 
 
-def test_a_later_start_never_meets_earlier_ids() -> None:
+def test_session_ids_do_not_collide_after_restart() -> None:
     early, late = SessionIds(3, 1_700_000_000_000), SessionIds(3, 1_700_000_000_100)
     given_early = [early.next() for _ in range(1000)]
     assert late.next() > max(given_early)
 
 
-def test_sessions_expire_at_the_tick_behind_their_timeout() -> None:
+def test_sessions_expire_on_first_tick_after_timeout() -> None:
     tracker = SessionTracker(2000)
     tracker.add(1, 4000, 500)
     assert tracker.next_deadline() == 6000
@@ -35,7 +35,7 @@ def test_sessions_expire_at_the_tick_behind_their_timeout() -> None:
     assert tracker.next_deadline() is None
 
 
-def test_a_touch_moves_the_deadline() -> None:
+def test_touch_extends_deadline() -> None:
     tracker = SessionTracker(2000)
     tracker.add(1, 4000, 0)
     tracker.add(2, 4000, 0)
@@ -47,7 +47,7 @@ def test_a_touch_moves_the_deadline() -> None:
     assert tracker.next_deadline() == 52_000
 
 
-def test_adding_a_known_session_touches_it_and_keeps_its_owner() -> None:
+def test_adding_known_session_touches_it_and_keeps_owner() -> None:
     tracker = SessionTracker(2000)
     tracker.add(1, 4000, 0)
     tracker.set_owner(1, "a")
@@ -57,7 +57,7 @@ def test_adding_a_known_session_touches_it_and_keeps_its_owner() -> None:
         tracker.check(1, "b")
 
 
-def test_an_expired_or_closing_session_cannot_be_touched_or_used() -> None:
+def test_expired_or_closing_session_is_rejected() -> None:
     tracker = SessionTracker(1000)
     tracker.add(1, 1000, 0)
     tracker.add(2, 1000, 0)
@@ -70,7 +70,7 @@ def test_an_expired_or_closing_session_cannot_be_touched_or_used() -> None:
         assert failed.value.code is Code.SESSIONEXPIRED
 
 
-def test_owners() -> None:
+def test_check_from_other_owner_raises_session_moved() -> None:
     tracker = SessionTracker(1000)
     tracker.add(1, 1000, 0)
     tracker.check(1, "a")
@@ -98,7 +98,7 @@ def test_removed_sessions_are_forgotten() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(1, 9000), st.integers(0, 3000)), max_size=40))
-def test_nobody_expires_early_and_everybody_does_within_a_tick(steps: list[tuple[int, int, int]]) -> None:
+def test_sessions_expire_within_one_tick_after_timeout(steps: list[tuple[int, int, int]]) -> None:
     tracker = SessionTracker(700)
     now = 0
     due: dict[int, int] = {}
@@ -115,7 +115,7 @@ def test_nobody_expires_early_and_everybody_does_within_a_tick(steps: list[tuple
         due[session] = now + timeout
 
 
-def test_touches_are_handed_over_once() -> None:
+def test_pop_touched_returns_each_session_once() -> None:
     table = TouchTable()
     table.touch(1, 4000)
     table.touch(2, 4000)
@@ -124,7 +124,7 @@ def test_touches_are_handed_over_once() -> None:
     assert table.pop_touched() == []
 
 
-def test_time_in_which_nobody_could_be_heard_is_not_held_against_sessions() -> None:
+def test_postpone_extends_deadlines_by_stall() -> None:
     tracker = SessionTracker(1000)
     tracker.add(1, 4000, 0)
     tracker.add(2, 9000, 0)

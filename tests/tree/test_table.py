@@ -36,7 +36,7 @@ PARENTS, CHILDREN = 10, 1000
     st.sampled_from((-1, 1, ACL_IDS - 1, -ACL_IDS)),
     INTS,
 )
-def test_what_is_packed_comes_back(data: bytes | None, stat: tuple[int, ...], acl: int, digest: int) -> None:
+def test_pack_unpack_round_trip(data: bytes | None, stat: tuple[int, ...], acl: int, digest: int) -> None:
     owner, cversion = stat[7], stat[5]
     record = restored_record(data, PERSISTED.pack(*stat), Owners().session_of(owner))
     node = Node(record, acl, None, owner, cversion, digest)
@@ -57,7 +57,7 @@ def test_what_is_packed_comes_back(data: bytes | None, stat: tuple[int, ...], ac
         Node(new_record(b"", 1, 2), -1, {"/a": b""}),
     ],
 )
-def test_other_nodes_stay_as_they_are(node: Node) -> None:
+def test_unpackable_nodes_are_stored_unpacked(node: Node) -> None:
     assert pack(node) is None
     table = NodeTable(Owners(), keeps_digest=True)
     assert table.add(None, "/", Node(new_record(b"", 0, 0), -1))
@@ -75,7 +75,7 @@ def _created() -> Iterator[tuple[str, int]]:
             yield f"/p{parent}/n{child}", next(zxids)
 
 
-def test_a_million_nodes_of_a_hundred_bytes_take_250_mib() -> None:
+def test_million_small_nodes_fit_in_250_mib() -> None:
     tree = DataTree()
     tracemalloc.start()
     for path, zxid in _created():
@@ -86,7 +86,7 @@ def test_a_million_nodes_of_a_hundred_bytes_take_250_mib() -> None:
     assert used / (PARENTS * CHILDREN) * 1_000_000 < 250 << 20
 
 
-def test_changed_nodes_are_packed_again() -> None:
+def test_changed_nodes_are_repacked() -> None:
     tree = DataTree(keeps_digest=False)
     for path, zxid in _created():
         tree.create(path, b"old", None, 0, -1, zxid, zxid)
@@ -101,7 +101,7 @@ def test_changed_nodes_are_packed_again() -> None:
     assert {"/p0", "/p0/n9"} <= tree.nodes.keys()
 
 
-def test_what_lost_its_children_is_packed_too() -> None:
+def test_node_is_packed_after_losing_its_children() -> None:
     tree = DataTree()
     for zxid, path in enumerate(("/a", "/a/b", "/a/b/c"), 1):
         tree.create(path, b"", None, 0, -1, zxid, zxid)
@@ -116,7 +116,7 @@ def test_what_lost_its_children_is_packed_too() -> None:
     assert tree.nodes["/a/b"].cversion == 2
 
 
-def test_a_node_that_is_made_again_has_nothing_of_the_one_before() -> None:
+def test_recreated_node_has_fresh_stat() -> None:
     """Also if nobody asks for the digest in between."""
     tree = DataTree()
     for zxid, path in enumerate(("/a", "/a/b"), 1):
@@ -129,7 +129,7 @@ def test_a_node_that_is_made_again_has_nothing_of_the_one_before() -> None:
     assert (stat.czxid, stat.cversion, stat.num_children) == (5, 1, 1)
 
 
-def test_an_acl_whose_id_does_not_fit_into_a_packed_node() -> None:
+def test_acl_id_too_large_for_packed_node() -> None:
     """A damaged snapshot can make such ids."""
     tree = DataTree()
     tree.acls.restore(ACL_IDS - 1, [Acl(Perm.READ, "world", "anyone")])
@@ -138,7 +138,7 @@ def test_an_acl_whose_id_does_not_fit_into_a_packed_node() -> None:
     assert tree.acls.get(tree.nodes["/a"].acl) == tuple(acl)
 
 
-def test_a_change_of_a_copy_that_was_read_long_ago_counts() -> None:
+def test_change_to_evicted_node_copy_is_kept() -> None:
     tree = DataTree()
     for zxid in range(1, READ_MAX + 3):
         tree.create(f"/n{zxid}", b"", None, 0, -1, zxid, zxid)

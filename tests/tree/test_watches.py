@@ -39,7 +39,7 @@ def deleted(tables: WatchTables, path: str, zxid: int = 1) -> None:
     tables.deleted(path, path[: path.rfind("/")] or "/", zxid, OPEN_ACL, OPEN_ACL)
 
 
-def test_a_standard_watch_fires_once() -> None:
+def test_standard_watch_fires_once() -> None:
     tables, ear = WatchTables(), Ear()
     tables.add_data("/a", ear)
     tables.changed("/a", 7, OPEN_ACL)
@@ -48,7 +48,7 @@ def test_a_standard_watch_fires_once() -> None:
     assert not tables
 
 
-def test_create_tells_data_watchers_then_the_parents_child_watchers() -> None:
+def test_create_notifies_data_watchers_then_parent_child_watchers() -> None:
     tables, ear = WatchTables(), Ear()
     tables.add_child("/", ear)
     tables.add_data("/a", ear)
@@ -56,7 +56,7 @@ def test_create_tells_data_watchers_then_the_parents_child_watchers() -> None:
     assert ear.heard == [(CREATED, "/a", 1), (CHILDREN, "/", 1)]
 
 
-def test_delete_reaches_a_watcher_of_data_and_children_once() -> None:
+def test_delete_notifies_data_and_child_watcher_once() -> None:
     tables, both, child = WatchTables(), Ear(), Ear()
     tables.add_data("/a/b", both)
     tables.add_child("/a/b", both)
@@ -79,7 +79,7 @@ def test_modes_coexist() -> None:
     assert tables.data.modes("/a", ear) == Mode.PERSISTENT | Mode.RECURSIVE
 
 
-def test_a_recursive_watch_hears_of_everything_below_but_never_of_child_lists() -> None:
+def test_recursive_watch_fires_for_descendants_without_children_events() -> None:
     tables, ear = WatchTables(), Ear()
     tables.add_persistent("/a", ear, recursive=True)
     created(tables, "/a/b/c")
@@ -89,7 +89,7 @@ def test_a_recursive_watch_hears_of_everything_below_but_never_of_child_lists() 
     assert ear.heard == [(CREATED, "/a/b/c", 1), (CHANGED, "/a/b", 2), (DELETED, "/a", 3)]
 
 
-def test_a_recursive_watch_on_the_root() -> None:
+def test_recursive_watch_on_root() -> None:
     tables, ear = WatchTables(), Ear()
     tables.add_persistent("/", ear, recursive=True)
     created(tables, "/a")
@@ -106,7 +106,7 @@ def test_at_most_one_event_per_change_and_watcher() -> None:
     assert ear.heard == [(CHANGED, "/a/b", 1)]
 
 
-def test_who_may_not_read_hears_nothing_but_the_watch_is_gone() -> None:
+def test_watch_without_read_permission_is_consumed_silently() -> None:
     tables, stranger, bob = WatchTables(), Ear(), Ear([("digest", "bob:x")])
     for ear in (stranger, bob):
         tables.add_data("/a", ear)
@@ -117,7 +117,7 @@ def test_who_may_not_read_hears_nothing_but_the_watch_is_gone() -> None:
     assert not tables
 
 
-def test_watchers_are_told_in_the_order_they_registered() -> None:
+def test_watchers_are_notified_in_registration_order() -> None:
     tables = WatchTables()
     order: list[int] = []
 
@@ -182,7 +182,7 @@ PATHS = ["/", "/a", "/a/b", "/a/b/c", "/x"]
         max_size=40,
     )
 )
-def test_the_table_agrees_with_a_plain_one(steps: list[tuple[str, str, int, int]]) -> None:
+def test_watch_table_matches_model(steps: list[tuple[str, str, int, int]]) -> None:
     table = WatchTable()
     ears = [Ear() for _ in range(3)]
     plain: dict[tuple[str, int], int] = {}
@@ -217,11 +217,11 @@ def test_the_table_agrees_with_a_plain_one(steps: list[tuple[str, str, int, int]
             assert table.modes(watched, ears[w]) == held
 
 
-def test_the_kinds_are_zookeepers() -> None:
+def test_watcher_types_match_zookeeper() -> None:
     assert sorted(KINDS) == [1, 2, 3, 4, 5]
 
 
-def test_who_watches_the_same_path_shares_its_text() -> None:
+def test_watchers_of_same_path_share_string() -> None:
     """Each request brings a text of its own; a million watches must not keep a million of them."""
     table = WatchTable()
     ears = [Ear() for _ in range(20)]
@@ -230,7 +230,7 @@ def test_who_watches_the_same_path_shares_its_text() -> None:
     assert len({id(path) for paths in listed(table).values() for path in paths}) <= 2
 
 
-def test_a_change_uses_up_one_time_watches_alone() -> None:
+def test_trigger_consumes_only_one_shot_watches() -> None:
     """Among many watchers of a path, with every mix of modes, and in the order in which they came."""
     table = WatchTable()
     ears = [Ear() for _ in range(8)]
@@ -244,7 +244,7 @@ def test_a_change_uses_up_one_time_watches_alone() -> None:
     assert list(table.triggered("/a")) == ears[2:]
 
 
-def test_very_many_watches_are_given_up_a_few_at_a_time() -> None:
+def test_large_watch_sets_are_removed_in_slices() -> None:
     """Who had them is gone at once for whoever counts or lists; what is left holds up nobody, and hears nothing."""
     table, gone, stays = WatchTable(), Ear(), Ear()
     paths = [f"/n{number}" for number in range(20 * WATCHES_PER_SLICE)]
@@ -304,7 +304,7 @@ def server() -> Server:
         (lambda tree, ear: reads.set_watches(tree, SetWatches2(0, [], [], [], [], ["/p"]), ear), Mode.RECURSIVE, 0),
     ],
 )
-def test_what_registers_which_watch(server: Server, how: object, data: int, child: int) -> None:
+def test_each_read_registers_expected_watch(server: Server, how: object, data: int, child: int) -> None:
     ear = Connection(2)
     assert callable(how)
     how(server.tree, ear)
@@ -313,7 +313,7 @@ def test_what_registers_which_watch(server: Server, how: object, data: int, chil
     assert ear.events == []
 
 
-def test_exists_of_nothing_registers_in_the_data_table(server: Server) -> None:
+def test_exists_on_missing_node_registers_data_watch(server: Server) -> None:
     ear = Connection(2)
     with pytest.raises(RequestFailed):
         reads.exists(server.tree, "/none", [], ear)
@@ -343,7 +343,7 @@ WRITES: list[tuple[int, Record | bytes, list[tuple[int, str]]]] = [
 
 @pytest.mark.parametrize(("op", "body", "events"), WRITES)
 @pytest.mark.parametrize("mode", ["standard", "persistent"])
-def test_what_fires_which_watch(
+def test_each_write_fires_expected_events(
     server: Server, mode: str, op: int, body: Record | bytes, events: list[tuple[int, str]]
 ) -> None:
     """To who watches everything; each event has the zxid of its transaction."""
@@ -358,7 +358,7 @@ def test_what_fires_which_watch(
     assert ear.events == [(kind, path, server.zxid) for kind, path in events]
 
 
-def test_sessions_fire_nothing_but_for_their_ephemerals(server: Server) -> None:
+def test_session_transactions_fire_only_ephemeral_deletions(server: Server) -> None:
     ear = Connection(2)
     client = server.connect(4)
     server.write(client, Op.CREATE, create("/p/e", flags=1))
@@ -370,7 +370,7 @@ def test_sessions_fire_nothing_but_for_their_ephemerals(server: Server) -> None:
     assert ear.events == [(DELETED, "/p/e", server.zxid), (CHILDREN, "/p", server.zxid)]
 
 
-def test_a_reconfiguration_changes_the_config_node(server: Server) -> None:
+def test_reconfig_fires_config_node_watch(server: Server) -> None:
     ear = Connection(2)
     server.tree.watches.add_data("/zookeeper/config", ear)
     header = TxnHeader(1, 1, 50, 1, Op.RECONFIG)
@@ -378,7 +378,7 @@ def test_a_reconfiguration_changes_the_config_node(server: Server) -> None:
     assert ear.events == [(CHANGED, "/zookeeper/config", 50)]
 
 
-def test_the_leaders_clean_up_fires_as_a_delete(server: Server) -> None:
+def test_container_deletion_fires_delete_events(server: Server) -> None:
     ear = Connection(2)
     server.write(server.connect(3), Op.CREATE_CONTAINER, create("/p/c", flags=4))
     server.tree.watches.add_data("/p/c", ear)
@@ -391,7 +391,7 @@ def test_the_leaders_clean_up_fires_as_a_delete(server: Server) -> None:
 
 
 @pytest.mark.parametrize("shut", ["/p/n", "/p"])
-def test_events_are_for_who_may_read_the_node_of_each(server: Server, shut: str) -> None:
+def test_each_event_requires_read_permission_on_its_node(server: Server, shut: str) -> None:
     """The deleted node's ACL decides on its deletion, its parent's on the change of the child list; watches are used
     up in any case (CVE-2024-23944).
     """

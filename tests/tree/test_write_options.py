@@ -7,7 +7,7 @@ from trioquorum.tree.write_options import is_distinguished_name, is_principal
 
 
 @pytest.mark.parametrize(("_", "java"), SUBJECTS)
-def test_what_is_written_can_be_named_in_an_acl(_: str, java: str) -> None:
+def test_java_formatted_subject_is_valid_distinguished_name(_: str, java: str) -> None:
     assert is_distinguished_name(java)
 
 
@@ -19,7 +19,7 @@ def test_what_is_written_can_be_named_in_an_acl(_: str, java: str) -> None:
         *("CN=#0c0161", "CN=\\ a\\ ", "CN=ü€", "CN=\\#a", "CN=\\00", 'CN="a" ,O=b', "CN=a\nb", "UID=u,DC=x,DC=org"),
     ],
 )
-def test_names(name: str) -> None:
+def test_valid_distinguished_names(name: str) -> None:
     assert is_distinguished_name(name)
 
 
@@ -31,15 +31,15 @@ def test_names(name: str) -> None:
         *("1.2.=x", 'CN="a"b', "CN=a\\0,O=b", "TITLE=x", "E=x"),
     ],
 )
-def test_no_names(name: str) -> None:
+def test_invalid_distinguished_names(name: str) -> None:
     assert not is_distinguished_name(name)
 
 
 @pytest.mark.parametrize("name", ["CN=" + "a " * 100_000 + '"', "CN= " * 50_000 + "<", "\\" * 200_000, '"' * 200_001])
-def test_long_names_are_read_at_once(name: str) -> None:
+def test_long_invalid_name_is_rejected_quickly(name: str) -> None:
     assert not is_distinguished_name(name)
 
 
-def test_principals() -> None:
+def test_principal_validation() -> None:
     assert all(map(is_principal, ["bob", "bob@REALM", "zk/host@REALM", "a/b/c", "", "@", "bob/@R"]))
     assert not any(map(is_principal, ["a@b@c", "a/b/c@R", "a@b/c"]))

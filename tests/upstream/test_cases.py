@@ -46,7 +46,7 @@ async def attempt(client: Client, path: str, data: bytes = b"") -> bool:
     return True
 
 
-async def test_a_leader_by_forged_votes_gives_up(autojump_clock: MockClock) -> None:
+async def test_leader_elected_by_forged_votes_steps_down(autojump_clock: MockClock) -> None:
     """Peer 1 cannot reach the others, but is told that both vote for it: it leads nobody, and then follows."""
     async with open_ensemble(MemoryNetwork(), peers=3, start=False) as ensemble:
         ensemble.partition([1], [2, 3])
@@ -73,7 +73,7 @@ async def test_a_leader_by_forged_votes_gives_up(autojump_clock: MockClock) -> N
         assert ensemble.safety.leaders == {1: leader}
 
 
-async def test_a_leader_out_of_view(autojump_clock: MockClock) -> None:
+async def test_leader_outside_peer_view_does_not_disrupt_quorum(autojump_clock: MockClock) -> None:
     """Peer 1 was told of 1 and 2 alone; the leader is 3. The others are not kept from serving, and it hears of 3."""
     async with open_ensemble(MemoryNetwork(), start=False) as ensemble:
         peer = ensemble.peers[1]
@@ -93,7 +93,7 @@ async def test_a_leader_out_of_view(autojump_clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("number", [3, 20], ids=["DIFF", "SNAP"])
-async def test_the_newest_peers_lost_their_data(number: int, autojump_clock: MockClock) -> None:
+async def test_election_waits_for_data_after_newest_peer_is_wiped(number: int, autojump_clock: MockClock) -> None:
     """One has an empty disk, the other is away: nobody leads without what they had, and all get it once one comes."""
     limits = Limits(committed_log_txns_max=5, snapshot_chunk_bytes=1000)
     async with open_ensemble(MemoryNetwork(), settings=SNAPSHOTS_ONLY, limits=limits) as ensemble:
@@ -120,7 +120,7 @@ async def test_the_newest_peers_lost_their_data(number: int, autojump_clock: Moc
         assert names | {"/old"} <= set(tree.nodes)
 
 
-async def test_state_that_is_in_snapshots_alone(autojump_clock: MockClock) -> None:
+async def test_recovery_from_snapshots_without_logs(autojump_clock: MockClock) -> None:
     """Every log was removed behind a snapshot: nothing of what the snapshots hold is missing."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
@@ -142,7 +142,7 @@ async def test_state_that_is_in_snapshots_alone(autojump_clock: MockClock) -> No
 
 
 @pytest.mark.parametrize("kind", ["create", "multi"])
-async def test_the_old_connection_of_a_session_that_moved(kind: str, autojump_clock: MockClock) -> None:
+async def test_write_on_old_connection_of_moved_session_is_rejected(kind: str, autojump_clock: MockClock) -> None:
     """The session is used on another peer: a write on the connection it left does nothing and ends it."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
@@ -161,7 +161,7 @@ async def test_the_old_connection_of_a_session_that_moved(kind: str, autojump_cl
         assert "/late" not in tree.nodes
 
 
-async def test_groups_decide_by_most_of_most_of_them(autojump_clock: MockClock) -> None:
+async def test_hierarchical_quorum_needs_majority_of_groups(autojump_clock: MockClock) -> None:
     """Nine peers in three groups: four are a quorum in the right places, five are none in the wrong ones."""
     async with open_ensemble(MemoryNetwork(), peers=9, groups=(1, 1, 1, 2, 2, 2, 3, 3, 3)) as ensemble:
         await ensemble.wait_serving()
@@ -180,7 +180,7 @@ async def test_groups_decide_by_most_of_most_of_them(autojump_clock: MockClock) 
         assert {"/nine", "/four"} <= set(tree.nodes)
 
 
-async def test_the_last_zxid_of_an_abandoned_leader_is_taken_back(autojump_clock: MockClock) -> None:
+async def test_abandoned_leader_proposal_is_discarded(autojump_clock: MockClock) -> None:
     """It logged what no quorum has, everybody was restarted, the others went on, and it comes last."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         first = await ensemble.wait_serving()
@@ -208,7 +208,7 @@ async def test_the_last_zxid_of_an_abandoned_leader_is_taken_back(autojump_clock
         assert not [path for path in tree.nodes if "abandoned" in path]
 
 
-async def test_an_ephemeral_stays_deleted_though_its_deletion_was_read_in_half_a_diff(
+async def test_ephemeral_stays_deleted_after_interrupted_diff(
     autojump_clock: MockClock,
 ) -> None:
     """The follower missed the end of the session, and loses power while it takes over what it missed."""
@@ -241,7 +241,7 @@ async def test_an_ephemeral_stays_deleted_though_its_deletion_was_read_in_half_a
         assert tree.ephemerals == {} or not any(tree.ephemerals.values())
 
 
-async def test_order_within_a_session_and_none_between_sessions(autojump_clock: MockClock) -> None:
+async def test_requests_are_ordered_only_within_session(autojump_clock: MockClock) -> None:
     """Reads wait for writes of their own session that came before; other sessions are answered at once."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
@@ -269,7 +269,7 @@ async def test_order_within_a_session_and_none_between_sessions(autojump_clock: 
         assert ensemble.leader() == leader
 
 
-async def test_a_leader_loses_its_quorum_with_many_requests_in_flight(autojump_clock: MockClock) -> None:
+async def test_leader_loses_quorum_with_requests_in_flight(autojump_clock: MockClock) -> None:
     """It steps down in spite of them, every request ends, and the ensemble serves on."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
@@ -296,7 +296,7 @@ async def test_a_leader_loses_its_quorum_with_many_requests_in_flight(autojump_c
         await assert_all_equal(ensemble)
 
 
-async def test_every_queued_request_ends_when_the_leader_stops(autojump_clock: MockClock) -> None:
+async def test_queued_requests_complete_or_fail_when_leader_stops(autojump_clock: MockClock) -> None:
     """In order, with its result or with a lost connection; what succeeded is there afterwards."""
     async with open_ensemble(MemoryNetwork(), flush_latency_s=0.01) as ensemble:
         leader = await ensemble.wait_serving()
@@ -325,7 +325,7 @@ async def test_every_queued_request_ends_when_the_leader_stops(autojump_clock: M
 
 
 @pytest.mark.parametrize("way", ["written", "sent"])
-async def test_multis_while_a_snapshot_is_under_way(way: str, autojump_clock: MockClock) -> None:
+async def test_multis_during_snapshot_sync_are_atomic(way: str, autojump_clock: MockClock) -> None:
     """All or nothing of each multi, the parent's counters, and the sessions: right as soon as it is loaded."""
     network = MemoryNetwork()
     limits = Limits(committed_log_txns_max=5, snapshot_chunk_bytes=500)
@@ -379,7 +379,7 @@ async def test_multis_while_a_snapshot_is_under_way(way: str, autojump_clock: Mo
 
 
 @pytest.mark.parametrize("mode", ["DIFF", "SNAP", "replay"])
-async def test_digests_are_equal_however_a_peer_came_by_its_tree(mode: str, autojump_clock: MockClock) -> None:
+async def test_digests_match_after_any_sync_mode(mode: str, autojump_clock: MockClock) -> None:
     settings = SNAPSHOTS_ONLY if mode == "SNAP" else Settings()
     limits = Limits(committed_log_txns_max=5) if mode == "SNAP" else Limits()
     async with open_ensemble(MemoryNetwork(), settings=settings, limits=limits) as ensemble:
@@ -414,7 +414,7 @@ class FailingDisk(MemoryDisk):
             raise DiskFailed(f"{name} cannot be written: no space left")
 
 
-async def test_a_leader_that_cannot_write_its_log_leaves(autojump_clock: MockClock) -> None:
+async def test_leader_stops_on_log_write_failure(autojump_clock: MockClock) -> None:
     """It stops by itself, what it was asked meanwhile is not lost or is not answered, and the others serve on."""
     failures: list[tuple[int, str]] = []
 

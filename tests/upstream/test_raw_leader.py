@@ -77,7 +77,7 @@ def create_all(*zxids: str) -> DataTree:
     return tree_of(*map(zx, zxids))
 
 
-async def test_snapshot_then_proposals(autojump_clock: MockClock) -> None:
+async def test_snap_sync_then_proposals(autojump_clock: MockClock) -> None:
     """Each promise is on disk when the packet that gives it leaves; nothing shows before its commit and UPTODATE."""
     async with follower() as (ensemble, peer), raw_leader(ensemble, LEADER, zxid=zx("0.9")) as leader:
         raw, ack = await leader.begin(1)
@@ -124,7 +124,7 @@ async def test_diff_with_proposals_on_both_sides_of_newleader(autojump_clock: Mo
         assert contents(await on_disk(peer.disk)) == contents(peer.database.tree)
 
 
-async def test_an_observer_is_informed(autojump_clock: MockClock) -> None:
+async def test_observer_applies_informs_without_acking(autojump_clock: MockClock) -> None:
     """INFORM before and after UPTODATE is applied; an observer acknowledges NEWLEADER and no proposal."""
     observer, voter = 2, 1
     async with (
@@ -163,7 +163,7 @@ async def rejoin(ensemble: MemoryEnsemble, leader: RawLeader, epoch: int, *zxids
     return peer
 
 
-async def test_a_snapshot_ahead_of_what_is_queued_behind_it(autojump_clock: MockClock) -> None:
+async def test_power_loss_after_fuzzy_snap_sync_loses_nothing(autojump_clock: MockClock) -> None:
     """The dump already shows what the packets behind it bring. A power cut right after it was written loses nothing."""
     async with follower() as (ensemble, peer):
         cut: list[int] = []
@@ -192,9 +192,7 @@ async def test_a_snapshot_ahead_of_what_is_queued_behind_it(autojump_clock: Mock
 @pytest.mark.parametrize(
     ("torn_bytes", "had"), [(0, "0.2"), (30, "0.2"), (10_000, "1.1")], ids=["nothing of it", "a part", "all of it"]
 )
-async def test_diff_after_a_snapshot_whose_followers_were_not_logged(
-    torn_bytes: int, had: str, autojump_clock: MockClock
-) -> None:
+async def test_diff_after_snap_with_unlogged_transaction(torn_bytes: int, had: str, autojump_clock: MockClock) -> None:
     """SNAP is durable, the transaction behind it was being written when the power went: there is no gap.
 
     The next DIFF goes on where the disk ends. A record that was torn is not there; a whole one is.
@@ -216,7 +214,7 @@ async def test_diff_after_a_snapshot_whose_followers_were_not_logged(
 
 
 @pytest.mark.parametrize("leader_dies", [True, False], ids=["the link breaks", "power cut"])
-async def test_a_follower_that_gets_half_a_diff(leader_dies: bool, autojump_clock: MockClock) -> None:
+async def test_interrupted_diff_leaves_history_unchanged(leader_dies: bool, autojump_clock: MockClock) -> None:
     """What came without its commit, or without NEWLEADER, is no history: the follower stands where it stood."""
     async with follower() as (ensemble, peer):
         async with raw_leader(ensemble, LEADER, zxid=zx("0.3")) as leader:
@@ -238,7 +236,7 @@ async def test_a_follower_that_gets_half_a_diff(leader_dies: bool, autojump_cloc
 
 
 @pytest.mark.parametrize("after_s", [0.05, 0.15, 0.25, 0.35, 0.45, 0.55, 0.65])
-async def test_a_power_cut_while_a_diff_is_taken_over(after_s: float, autojump_clock: MockClock) -> None:
+async def test_current_epoch_is_persisted_only_after_diff(after_s: float, autojump_clock: MockClock) -> None:
     """currentEpoch never tells of a history that is not on disk, or the peer would win an election it must lose."""
     async with follower(flush_latency_s=0.1) as (ensemble, peer):
         acked: list[bool] = []
@@ -268,7 +266,7 @@ async def test_a_power_cut_while_a_diff_is_taken_over(after_s: float, autojump_c
             assert acked
 
 
-async def test_a_newer_configuration_is_nothing_to_who_may_not_change_its_own(autojump_clock: MockClock) -> None:
+async def test_newer_config_in_vote_is_ignored_when_reconfig_is_disabled(autojump_clock: MockClock) -> None:
     """A vote comes with one; reconfiguration is disabled, so the peer goes on with what its file says."""
     async with follower() as (ensemble, peer), raw_leader(ensemble, LEADER, zxid=1, version=zx("0.5")) as leader:
         await leader.begin(1)
@@ -276,7 +274,7 @@ async def test_a_newer_configuration_is_nothing_to_who_may_not_change_its_own(au
 
 
 @pytest.mark.parametrize("committed", [True, False])
-async def test_what_newleader_carries_counts_when_it_is_committed(committed: bool, autojump_clock: MockClock) -> None:
+async def test_newleader_config_takes_effect_when_committed(committed: bool, autojump_clock: MockClock) -> None:
     """It makes this follower an observer: that ends its role before it serves; while it is proposed, it is shown only
     after what is committed."""
     enabled = Settings(reconfig_enabled=True)

@@ -51,7 +51,7 @@ def epochs(ensemble: MemoryEnsemble) -> tuple[int, int]:
     return int(files["acceptedEpoch"]), int(files["currentEpoch"])
 
 
-async def test_a_follower_of_a_fresh_leader(autojump_clock: MockClock) -> None:
+async def test_handshake_with_fresh_leader(autojump_clock: MockClock) -> None:
     async with leader() as (ensemble, raw):
         info = await introduce(raw, FOLLOWER)
         assert (info.zxid, info.data) == (zx("1.0"), bytes.fromhex("00010000"))
@@ -66,7 +66,7 @@ async def test_a_follower_of_a_fresh_leader(autojump_clock: MockClock) -> None:
         assert epochs(ensemble) == (1, 1)
 
 
-async def test_a_follower_with_the_same_history_takes_no_snapshot(autojump_clock: MockClock) -> None:
+async def test_up_to_date_follower_gets_empty_diff(autojump_clock: MockClock) -> None:
     """The leader's accepted epoch moves when it proposes the new one, its current epoch when a quorum accepted that."""
     async with leader("1.1", "1.2", accepted=1) as (ensemble, raw):
         info = await introduce(raw, FOLLOWER, accepted_epoch=1)
@@ -78,14 +78,14 @@ async def test_a_follower_with_the_same_history_takes_no_snapshot(autojump_clock
         assert epochs(ensemble) == (2, 2)
 
 
-async def test_a_leader_behind_proposes_above_its_follower(autojump_clock: MockClock) -> None:
+async def test_new_epoch_exceeds_follower_accepted_epoch(autojump_clock: MockClock) -> None:
     async with leader("1.1", accepted=1) as (ensemble, raw):
         info = await introduce(raw, FOLLOWER, accepted_epoch=20)
         assert info.zxid == zx("21.0")
         assert epochs(ensemble) == (21, 1)
 
 
-async def test_who_comes_second_does_not_move_the_epoch(autojump_clock: MockClock) -> None:
+async def test_late_follower_does_not_raise_epoch(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, start=False) as ensemble:
         await ensemble.start(3)
         async with raw_voter(ensemble, 1), raw_voter(ensemble, 2):
@@ -94,7 +94,7 @@ async def test_who_comes_second_does_not_move_the_epoch(autojump_clock: MockCloc
             assert (await introduce(second, 2, accepted_epoch=7)).zxid == zx("5.0")
 
 
-async def test_no_quorum_accepts_the_epoch(autojump_clock: MockClock) -> None:
+async def test_leader_steps_down_without_ackepoch_quorum(autojump_clock: MockClock) -> None:
     """LEADERINFO left, nobody answered within initLimit: the epoch was promised, and is not the leader's own."""
     async with leader() as (ensemble, raw):
         began = trio.current_time()
@@ -106,7 +106,7 @@ async def test_no_quorum_accepts_the_epoch(autojump_clock: MockClock) -> None:
         await raw.hung_up()
 
 
-async def test_a_follower_that_pings_and_never_acknowledges(autojump_clock: MockClock) -> None:
+async def test_follower_that_pings_but_never_acks_is_dropped(autojump_clock: MockClock) -> None:
     """It is alive and useless: proposals wait for it, so it goes, within 2 · syncLimit + 2 pings."""
     async with leader() as (ensemble, raw):
         await introduce(raw, FOLLOWER)
@@ -137,7 +137,7 @@ async def answer_pings(raw: Raw) -> int:
         return pings
 
 
-async def test_proposals_acknowledged_before_newleader(autojump_clock: MockClock) -> None:
+async def test_leader_tolerates_proposal_acks_before_newleader_ack(autojump_clock: MockClock) -> None:
     """A third peer joins while writes go on, and acknowledges what it should keep to itself: the leader serves on."""
     async with open_ensemble(MemoryNetwork(), peers=3, start=False) as ensemble:
         await ensemble.start(2, 3)
@@ -181,7 +181,7 @@ def refused(ensemble: MemoryEnsemble) -> list[str]:
         ([QuorumPacket(P.FOLLOWERINFO, 0, LearnerInfo(FOLLOWER, 0x10000, 7).encode())], "has a newer configuration"),
     ],
 )
-async def test_who_begins_with_anything_else_is_sent_away(
+async def test_unexpected_first_packet_closes_link(
     first: list[QuorumPacket], reason: str, autojump_clock: MockClock
 ) -> None:
     async with leader() as (ensemble, raw):
@@ -192,7 +192,7 @@ async def test_who_begins_with_anything_else_is_sent_away(
         assert (await introduce(again, FOLLOWER)).zxid == zx("1.0")
 
 
-async def test_a_handshake_out_of_turn(autojump_clock: MockClock) -> None:
+async def test_out_of_order_handshake_closes_link(autojump_clock: MockClock) -> None:
     async with leader() as (ensemble, raw):
         await introduce(raw, FOLLOWER)
         await raw.send(P.ACK, zx("1.0"))
@@ -207,7 +207,7 @@ async def confirm_until_revalidated(raw) -> None:
     assert packet.type == P.REVALIDATE
 
 
-async def test_what_a_leader_does_not_know_it_passes_over(autojump_clock: MockClock) -> None:
+async def test_leader_ignores_unknown_packet_type(autojump_clock: MockClock) -> None:
     """A packet of a later version, from a follower that serves; the one behind it is heard."""
     async with leader() as (ensemble, raw):
         await introduce(raw, FOLLOWER)
@@ -220,7 +220,7 @@ async def test_what_a_leader_does_not_know_it_passes_over(autojump_clock: MockCl
         assert ensemble.leader() == LEADER
 
 
-async def test_an_observer_that_does_not_fit_its_master(autojump_clock: MockClock) -> None:
+async def test_observer_with_mismatched_epoch_is_rejected(autojump_clock: MockClock) -> None:
     """It accepted a later epoch than the master follows in; then it acknowledges what nobody sent."""
     async with open_ensemble(MemoryNetwork(), observers=1, observer_masters=[1], start=False) as ensemble:
         await ensemble.start(1, 2, 3)
@@ -259,7 +259,7 @@ def left(ensemble: MemoryEnsemble) -> list[str]:
     return [it.event.reason for it in ensemble.trace if isinstance(it.event, LearnerLeft)]
 
 
-async def test_a_follower_on_a_new_link(autojump_clock: MockClock) -> None:
+async def test_follower_reconnect_closes_old_link(autojump_clock: MockClock) -> None:
     """The old link is given up when its learner has said who it is on the new one."""
     async with leader() as (ensemble, first):
         await follow(first)
@@ -271,7 +271,7 @@ async def test_a_follower_on_a_new_link(autojump_clock: MockClock) -> None:
         assert left(ensemble) == ["the learner reconnected on a new link"]
 
 
-async def test_silent_callers_make_room_for_learners(autojump_clock: MockClock) -> None:
+async def test_oldest_pending_handshake_is_evicted(autojump_clock: MockClock) -> None:
     async with leader(limits=Limits(handshake_links_max=2)) as (ensemble, silent):
         others = [await dial(ensemble, FOLLOWER, LEADER) for _ in range(2)]
         await silent.hung_up()
@@ -280,7 +280,7 @@ async def test_silent_callers_make_room_for_learners(autojump_clock: MockClock) 
         assert ensemble.leader() == LEADER
 
 
-async def test_a_follower_that_reads_nothing(autojump_clock: MockClock) -> None:
+async def test_stalled_follower_is_dropped_on_queue_overflow(autojump_clock: MockClock) -> None:
     """It acknowledges a session and stops. More waits for it then than may: its link ends before its patience does."""
     async with leader(limits=Limits(learner_queue_bytes_max=20_000)) as (ensemble, raw):
         await follow(raw)

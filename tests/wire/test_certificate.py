@@ -60,11 +60,11 @@ def certificate(subject: bytes, *, version: bool = True) -> bytes:
 
 @pytest.mark.parametrize(("subject", "java"), SUBJECTS)
 @pytest.mark.parametrize("version", [True, False])
-def test_subjects_are_written_as_java_writes_them(subject: str, java: str, version: bool) -> None:
+def test_subject_format_matches_java(subject: str, java: str, version: bool) -> None:
     assert subject_of(certificate(bytes.fromhex(subject), version=version)) == java
 
 
-def test_damaged_certificates() -> None:
+def test_truncated_certificate_is_rejected() -> None:
     whole = certificate(bytes.fromhex(SUBJECTS[0][0]))
     for size in range(len(whole)):
         with pytest.raises(PeerProtocolError):
@@ -72,7 +72,7 @@ def test_damaged_certificates() -> None:
 
 
 @given(st.binary(max_size=100))
-def test_any_subject_is_a_name_or_refused(content: bytes) -> None:
+def test_arbitrary_subject_parses_or_raises_protocol_error(content: bytes) -> None:
     try:
         assert isinstance(subject_of(certificate(der(SEQUENCE, content))), str)
     except PeerProtocolError:
@@ -93,14 +93,14 @@ def made(*extensions: x509.ExtensionType, ends: int = 2049) -> Certificate:
 
 
 @pytest.mark.parametrize("ends", [2049, 2050])
-def test_until_when_a_certificate_is_good(ends: int) -> None:
+def test_validity_period(ends: int) -> None:
     """From 2050 on the time has another form."""
     found = made(ends=ends)
     assert dt.datetime.fromtimestamp(found.begins, dt.UTC) == dt.datetime(2020, 1, 2, 3, 4, 5, tzinfo=dt.UTC)
     assert dt.datetime.fromtimestamp(found.ends, dt.UTC) == dt.datetime(ends, 1, 2, 3, 4, 5, tzinfo=dt.UTC)
 
 
-def test_for_whom_a_certificate_is() -> None:
+def test_host_names_from_san_or_common_name() -> None:
     """The common name is a name only where no host is listed; a network is none, but is listed."""
     assert made().names == ("zk1.example.org",)
     mail = x509.SubjectAlternativeName([x509.RFC822Name("a@b.test")])
@@ -111,7 +111,7 @@ def test_for_whom_a_certificate_is() -> None:
     assert not any(made(network).names)
 
 
-def test_for_what_a_certificate_is() -> None:
+def test_extended_key_usage() -> None:
     usage = x509.ExtendedKeyUsageOID
     for purposes, expected in (
         ([], (True, True)),

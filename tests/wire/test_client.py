@@ -70,12 +70,12 @@ def multi(parts: list[tuple[int, Record]]) -> bytes:
         (-5, "d47144b5e45e45c49c3b7fdcd66257ba"),
     ],
 )
-def test_passwords_of_sessions(session: int, password: str) -> None:
+def test_session_password_matches_java(session: int, password: str) -> None:
     """Computed by Java's ``Random``."""
     assert session_password(session).hex() == password
 
 
-def test_the_first_frame_of_a_client() -> None:
+def test_decode_connect_request() -> None:
     recorded = bytes.fromhex("0000002d" + "00" * 14 + "2710" + "00" * 8 + "00000010" + "00" * 17)
     request = ConnectRequest(0, 0, 10_000, 0, bytes(16))
     assert decode_connect(recorded[4:]) == (request, False)
@@ -85,32 +85,32 @@ def test_the_first_frame_of_a_client() -> None:
 
 
 @pytest.mark.parametrize(("read_only", "tail"), [(None, b""), (False, b"\0"), (True, b"\1")])
-def test_the_answer_has_a_flag_when_the_request_had_one(read_only: bool | None, tail: bytes) -> None:
+def test_connect_response_has_read_only_flag_only_if_requested(read_only: bool | None, tail: bytes) -> None:
     response = ConnectResponse(0, 4000, 7, bytes(range(16)))
     assert encode_connect_response(response, read_only) == response.encode() + tail
 
 
-def test_a_ping_is_what_every_client_sends() -> None:
+def test_ping_encoding() -> None:
     assert frame(REQUEST_HEADER.pack(-2, Op.PING)).hex() == "00000008fffffffe0000000b"
 
 
 @given(INTS, LONGS, INTS, st.binary())
 @settings(deadline=None)
-def test_a_reply_is_a_header_and_a_body(xid: int, zxid: int, err: int, body: bytes) -> None:
+def test_reply_encoding(xid: int, zxid: int, err: int, body: bytes) -> None:
     assert reply(xid, zxid, err, body) == frame(ReplyHeader(xid, zxid, err).encode() + body)
     assert reply(xid, zxid, err) == reply(xid, zxid, err, b"")
 
 
 @given(st.sampled_from(EventType), TEXTS, LONGS)
 @settings(deadline=None)
-def test_an_event_is_a_reply_nobody_asked_for(kind: EventType, path: str, zxid: int) -> None:
+def test_watch_event_encoding(kind: EventType, path: str, zxid: int) -> None:
     whole = frame(ReplyHeader(-1, zxid, 0).encode() + WatcherEvent(kind, 3, path).encode())
     assert event_frame(kind, path, zxid) == whole
 
 
 @given(TEXTS, st.booleans(), st.binary(max_size=9), st.binary(max_size=9))
 @settings(deadline=None)
-def test_the_fast_path_of_reads_decodes_like_the_record(path: str, watch: bool, before: bytes, behind: bytes) -> None:
+def test_read_fast_path_matches_record_decoder(path: str, watch: bool, before: bytes, behind: bytes) -> None:
     body = PathWatchRequest(path, watch).encode()
     assert decode_path_watch(before + body + behind, len(before)) == (path, watch)
     for size in range(len(body)):
@@ -119,28 +119,28 @@ def test_the_fast_path_of_reads_decodes_like_the_record(path: str, watch: bool, 
 
 
 @pytest.mark.parametrize("body", ["", "0000", "ffffffff00", "fffffffb00", "7fffffff2f00", "000000012f"])
-def test_reads_without_a_path_or_a_flag_are_refused(body: str) -> None:
+def test_read_without_path_or_watch_flag_is_rejected(body: str) -> None:
     with pytest.raises(PeerProtocolError):
         decode_path_watch(bytes.fromhex(body))
 
 
-def test_the_header_struct_is_the_record() -> None:
+def test_request_header_struct_matches_record() -> None:
     assert REQUEST_HEADER.pack(5, Op.MULTI) == RequestHeader(5, Op.MULTI).encode()
 
 
 @given(st.lists(st.sampled_from(WRITES), max_size=6))
 @settings(deadline=None)
-def test_multis(parts: list[tuple[int, Record]]) -> None:
+def test_decode_multi(parts: list[tuple[int, Record]]) -> None:
     assert decode_multi(multi(parts)) == parts
     assert decode_multi(b"head" + multi(parts) + b"tail", 4) == parts
 
 
-def test_multi_reads() -> None:
+def test_decode_multi_read() -> None:
     assert decode_multi_read(multi(READS * 2)) == READS * 2
 
 
 @pytest.mark.parametrize("kind", [-12, -11, -10, -1, *(op for op in range(23)), *range(100, 108), 999])
-def test_operations_a_multi_must_not_have(kind: int) -> None:
+def test_unsupported_multi_operations_are_rejected(kind: int) -> None:
     body = multi([(kind, CreateTtlRequest("/a", b"", [], 0, 0))])
     if kind not in dict(WRITES):
         with pytest.raises(PeerProtocolError, match=f"operation {kind} "):
@@ -150,21 +150,21 @@ def test_operations_a_multi_must_not_have(kind: int) -> None:
             decode_multi_read(body)
 
 
-def test_reads_and_writes_do_not_mix() -> None:
+def test_mixed_reads_and_writes_are_rejected() -> None:
     with pytest.raises(PeerProtocolError):
         decode_multi(multi(WRITES + READS))
     with pytest.raises(PeerProtocolError):
         decode_multi_read(multi(READS + WRITES))
 
 
-def test_a_multi_without_an_end_is_refused() -> None:
+def test_truncated_multi_is_rejected() -> None:
     body = multi(WRITES)
     for size in range(len(body)):
         with pytest.raises(PeerProtocolError):
             decode_multi(body[:size])
 
 
-def test_a_recorded_multi_failure() -> None:
+def test_failed_multi_reply_matches_java() -> None:
     """Java's answer to a multi whose third part of four had a bad version."""
     results = [Applied(code, Op.ERROR) for code in (0, 0, -103, -2)]
     assert reply_body(Op.MULTI, Applied(0, Op.MULTI, parts=results))[1].hex() == (

@@ -58,7 +58,7 @@ def bytewise(stream: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize("name", CLIENT)
-def test_client_port(name: str) -> None:
+def test_client_traffic_round_trip(name: str) -> None:
     replayed = 0
     for connection, pieces in load_conversation(f"client-{name}").items():
         requests = [each[4:] for each in one_way(pieces, outgoing=True)]
@@ -87,7 +87,7 @@ def test_client_port(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", CLIENT)
-def test_client_streams_split_the_same_however_they_are_cut(name: str) -> None:
+def test_client_stream_parsing_is_independent_of_chunking(name: str) -> None:
     for pieces in load_conversation(f"client-{name}").values():
         for outgoing in (True, False):
             frames = one_way(pieces, outgoing=outgoing)
@@ -100,7 +100,7 @@ def test_client_streams_split_the_same_however_they_are_cut(name: str) -> None:
                 assert splitter.pending == b""
 
 
-def test_session_passwords_are_javas() -> None:
+def test_session_passwords_match_java() -> None:
     seen = set()
     for name in CLIENT:
         for pieces in load_conversation(f"client-{name}").values():
@@ -113,7 +113,7 @@ def test_session_passwords_are_javas() -> None:
     assert len(seen) > 20
 
 
-def test_the_read_only_flag_is_there_when_asked_for() -> None:
+def test_read_only_flag_is_present_only_if_requested() -> None:
     with_flag = Counter[bool]()
     for pieces in load_conversation("client-session-new").values():
         answers = one_way(pieces, outgoing=False)
@@ -130,7 +130,7 @@ def quorum_links(name: str) -> list[list[Piece]]:
 
 
 @pytest.mark.parametrize("name", QUORUM)
-def test_quorum_port(name: str) -> None:
+def test_quorum_traffic_round_trip(name: str) -> None:
     kinds = Counter[int]()
     for pieces in quorum_links(name):
         for piece in pieces:
@@ -143,7 +143,7 @@ def test_quorum_port(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", QUORUM)
-def test_quorum_streams_split_the_same_however_they_are_cut(name: str) -> None:
+def test_quorum_stream_parsing_is_independent_of_chunking(name: str) -> None:
     for pieces in quorum_links(name):
         for outgoing in (True, False):
             notes = [piece.note for piece in pieces if piece.outgoing is outgoing]
@@ -177,20 +177,20 @@ def split(chunks: list[bytes], snapshot_bytes: int) -> list[QuorumPacket]:
     return packets
 
 
-def test_an_observer_join_carries_a_snapshot() -> None:
+def test_observer_join_recording_contains_snapshot() -> None:
     notes = [piece.note for pieces in quorum_links("observer-join") for piece in pieces]
     assert notes.count("snapshot") == 1
 
 
 @pytest.mark.parametrize("name", QUORUM)
-def test_packets_survive_our_own_frames(name: str) -> None:
+def test_recorded_packets_round_trip_through_native_frames(name: str) -> None:
     for pieces in quorum_links(name):
         packets = [decode_jute(piece.data)[0] for piece in pieces if not piece.note]
         assert decode_packets(encode_packets(packets)) == packets
 
 
 @pytest.mark.parametrize("name", QUORUM)
-def test_election_port(name: str) -> None:
+def test_election_traffic_round_trip(name: str) -> None:
     hellos = notifications = 0
     for link, pieces in load_conversation(f"quorum-{name}").items():
         for piece in pieces if link.startswith("e") else ():
@@ -234,14 +234,14 @@ def payload_of(vector: Vector) -> bytes:
     return vector.data[before : len(vector.data) - behind]
 
 
-def test_every_kind_is_there_or_named_as_missing() -> None:
+def test_every_vector_kind_is_covered_or_exempted() -> None:
     kinds = {vector.kind for vector in VECTORS}
     assert len(kinds) + len(NOT_COVERED) == 198
     assert not kinds & NOT_COVERED.keys()
 
 
 @pytest.mark.parametrize("vector", [v for v in VECTORS if v.kind not in TRAILING], ids=ids)
-def test_values_and_bytes(vector: Vector) -> None:
+def test_vector_fields_and_bytes_match(vector: Vector) -> None:
     fields, again = dissect_record(vector.kind, payload_of(vector))
     outside = ("frameLength", "length", "crc", "txnlen", "EOR")
     assert fields == [(our_name(name), value) for name, value in vector.fields if name not in outside]
@@ -251,7 +251,7 @@ def test_values_and_bytes(vector: Vector) -> None:
 
 
 @pytest.mark.parametrize("vector", [v for v in VECTORS if v.kind in TRAILING], ids=ids)
-def test_bytes_behind_a_record_are_ignored(vector: Vector) -> None:
+def test_trailing_bytes_are_ignored(vector: Vector) -> None:
     fields, again = dissect_record(vector.kind, payload_of(vector))
     named = [(our_name(name), value) for name, value in vector.fields if name != "frameLength"]
     common = min(len(fields), len(named))
@@ -273,7 +273,7 @@ def tolerated(kind: str, payload: bytes, again: bytes) -> bool:
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=ids)
-def test_no_prefix_passes_for_the_whole(vector: Vector) -> None:
+def test_truncated_vectors_are_rejected(vector: Vector) -> None:
     payload = payload_of(vector)
     refused = 0
     for size in range(len(payload)):
@@ -287,7 +287,7 @@ def test_no_prefix_passes_for_the_whole(vector: Vector) -> None:
 
 
 @pytest.mark.parametrize("vector", [v for v in VECTORS if framing_of(v.kind) == (4, 0)], ids=ids)
-def test_a_frame_is_nothing_before_its_last_byte(vector: Vector) -> None:
+def test_frame_is_emitted_only_after_last_byte(vector: Vector) -> None:
     splitter = FrameSplitter(len(vector.data))
     for at in range(len(vector.data) - 1):
         assert splitter.feed(vector.data[at : at + 1]) == []
@@ -296,7 +296,7 @@ def test_a_frame_is_nothing_before_its_last_byte(vector: Vector) -> None:
     assert splitter.pending == b""
 
 
-def test_vectors_reach_every_operation() -> None:
+def test_vectors_cover_every_opcode() -> None:
     asked = {payload[7] for payload in map(payload_of, VECTORS) if len(payload) >= 8}
     assert asked >= {op for op in Op if 0 < op < 128}
     assert frame(b"ab") == b"\0\0\0\2ab"

@@ -38,7 +38,7 @@ VOTE = pack(">iqqq", PeerState.LEADING, 3, (7 << 32) + 9, 4)
 
 @given(NOTIFICATIONS)
 @settings(deadline=None)
-def test_notifications_there_and_back(note: Notification) -> None:
+def test_notification_round_trip(note: Notification) -> None:
     encoded = encode_notification(note)
     assert decode_notification(encoded) == note
     for size in range(len(encoded)):
@@ -48,7 +48,7 @@ def test_notifications_there_and_back(note: Notification) -> None:
 
 @given(st.builds(Hello, LONGS, TEXTS, INTS))
 @settings(deadline=None)
-def test_hellos_there_and_back(hello: Hello) -> None:
+def test_hello_round_trip(hello: Hello) -> None:
     encoded = encode_hello(hello)
     assert decode_hello(encoded) == hello
     for size in range(len(encoded)):
@@ -56,7 +56,7 @@ def test_hellos_there_and_back(hello: Hello) -> None:
             decode_hello(encoded[:size])
 
 
-def test_what_a_voter_says_about_its_links_is_behind_a_vote_in_javas_form() -> None:
+def test_connectivity_is_appended_to_java_notification() -> None:
     links = Connectivity((1, 3), 5, 1, has_quorum=True, strict=False, elected=(1, 2))
     note = Notification(PeerState.LEADING, 2, 5, 3, 1, config="server.1=a", connectivity=links)
     assert decode_notification(encode_notification(note)) == note
@@ -75,7 +75,7 @@ def test_defaults() -> None:
     assert [state.value for state in PeerState] == [0, 1, 2, 3]
 
 
-def test_frames_may_get_more_fields_later() -> None:
+def test_unknown_trailing_fields_are_ignored() -> None:
     assert decode_notification(msgspec.msgpack.encode([0, 1, 2, 3, 4, 2, None, None, "later"])).config is None
     assert decode_hello(msgspec.msgpack.encode([2, "tcp://h:1", 9, "later"])) == Hello(2, "tcp://h:1", 9)
 
@@ -95,7 +95,7 @@ def test_frames_may_get_more_fields_later() -> None:
         7,
     ],
 )
-def test_notifications_that_are_none(fields: object) -> None:
+def test_malformed_notifications(fields: object) -> None:
     with pytest.raises(PeerProtocolError):
         decode_notification(msgspec.msgpack.encode(fields))
 
@@ -103,12 +103,12 @@ def test_notifications_that_are_none(fields: object) -> None:
 @pytest.mark.parametrize(
     "frame", [b"", b"\xc1", b"\x92\x01\xa1\xff", b"\x92\x01\xc4\x01a", b"\x91\x01", b"\x91" * 100_000]
 )
-def test_hellos_that_are_none(frame: bytes) -> None:
+def test_malformed_hellos(frame: bytes) -> None:
     with pytest.raises(PeerProtocolError):
         decode_hello(frame)
 
 
-def test_a_deep_nest_behind_the_known_fields_is_refused() -> None:
+def test_deeply_nested_extra_field_is_rejected() -> None:
     nest = b"\x91" * 100_000
     with pytest.raises(PeerProtocolError):
         decode_hello(b"\x94\x01\xa1a\x01" + nest)
@@ -121,7 +121,7 @@ def test_a_deep_nest_behind_the_known_fields_is_refused() -> None:
 
 @given(NOTIFICATIONS.filter(lambda note: note.version > 1))
 @settings(deadline=None)
-def test_java_notifications_there_and_back(note: Notification) -> None:
+def test_java_notification_round_trip(note: Notification) -> None:
     encoded = encode_java_notification(note)
     assert len(encoded) == 44 + len((note.config or "").encode())
     assert decode_java_notification(encoded) == note
@@ -140,12 +140,12 @@ def test_java_notifications_there_and_back(note: Notification) -> None:
         pytest.param(VOTE + pack(">qii", 5, 3, 0), 5, 3, id="44 of a later version"),
     ],
 )
-def test_java_notifications_of_all_ages(data: bytes, peer_epoch: int, version: int) -> None:
+def test_legacy_java_notification_formats(data: bytes, peer_epoch: int, version: int) -> None:
     expected = Notification(PeerState.LEADING, 3, (7 << 32) + 9, 4, peer_epoch, version)
     assert decode_java_notification(data) == expected
 
 
-def test_a_config_is_utf8() -> None:
+def test_config_is_decoded_as_utf8() -> None:
     data = VOTE + pack(">qii", 5, 2, 6) + "é=中".encode()
     assert decode_java_notification(data).config == "é=中"
     assert decode_java_notification(data[:-1] + b"\xff").config == "é=\ufffd\ufffd"
@@ -167,7 +167,7 @@ def test_a_config_is_utf8() -> None:
         pytest.param(pack(">iqqq", -1, 3, 0, 4), id="state -1"),
     ],
 )
-def test_java_notifications_that_are_none(data: bytes) -> None:
+def test_malformed_java_notifications(data: bytes) -> None:
     with pytest.raises(PeerProtocolError):
         decode_java_notification(data)
 
@@ -178,7 +178,7 @@ ADDRESSES = ["127.0.0.1:3888", "[::1]:3889", "example.org:1"]
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_java_hellos_there_and_back(count: int) -> None:
+def test_java_hello_round_trip(count: int) -> None:
     encoded = encode_java_hello(5, ADDRESSES[:count])
     assert decode_java_hello(encoded) == (5, ADDRESSES[:count], len(encoded))
     assert decode_java_hello(encoded + b"tail") == (5, ADDRESSES[:count], len(encoded))
@@ -187,13 +187,13 @@ def test_java_hellos_there_and_back(count: int) -> None:
             decode_java_hello(encoded[:size])
 
 
-def test_one_address_is_said_the_old_way() -> None:
+def test_single_address_hello_uses_old_protocol_version() -> None:
     assert encode_java_hello(1, ["h:1"]) == pack(">qqi", -65536, 1, 3) + b"h:1"
     assert encode_java_hello(1, ["h:1", "i:2"]) == pack(">qqi", -65535, 1, 7) + b"h:1|i:2"
 
 
 @pytest.mark.parametrize("sid", [0, 1, 2**63 - 1])
-def test_a_bare_sid_is_a_hello_of_old(sid: int) -> None:
+def test_bare_sid_is_legacy_hello(sid: int) -> None:
     assert decode_java_hello(pack(">q", sid) + b"tail") == (sid, [], 8)
 
 
@@ -220,11 +220,11 @@ def hello(text: bytes, size: int | None = None, protocol: int = -65536) -> bytes
         pytest.param(hello(b"h:1|", protocol=-65535), id="an empty one of two"),
     ],
 )
-def test_java_hellos_that_are_none(data: bytes) -> None:
+def test_malformed_java_hellos(data: bytes) -> None:
     with pytest.raises(PeerProtocolError):
         decode_java_hello(data)
 
 
-def test_the_longest_address_that_is_taken() -> None:
+def test_maximum_address_length_is_accepted() -> None:
     text = b"h" * 2046 + b":1"
     assert decode_java_hello(hello(text))[1] == [text.decode()]

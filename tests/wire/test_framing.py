@@ -29,7 +29,7 @@ def feed_all(splitter: FrameSplitter, pieces: list[bytes], found: list[bytes]) -
 
 @settings(deadline=None)
 @given(PAYLOADS, st.lists(st.integers(0, 90), max_size=12), st.binary(max_size=3))
-def test_frames_come_out_however_the_stream_is_cut(payloads: list[bytes], sizes: list[int], tail: bytes) -> None:
+def test_splitting_is_independent_of_chunking(payloads: list[bytes], sizes: list[int], tail: bytes) -> None:
     stream = b"".join(map(frame, payloads)) + tail
     splitter = FrameSplitter(LIMIT)
     found = []
@@ -44,9 +44,7 @@ def test_frames_come_out_however_the_stream_is_cut(payloads: list[bytes], sizes:
 @given(
     PAYLOADS, st.lists(st.integers(0, 90), max_size=12), st.one_of(st.integers(-(2**31), -1), st.integers(LIMIT + 1))
 )
-def test_a_forbidden_length_is_refused_behind_the_frames_before_it(
-    payloads: list[bytes], sizes: list[int], length: int
-) -> None:
+def test_invalid_length_is_rejected_after_earlier_frames(payloads: list[bytes], sizes: list[int], length: int) -> None:
     length = min(length, 2**31 - 1)
     stream = b"".join(map(frame, payloads)) + length.to_bytes(4, "big", signed=True) + b"rest"
     splitter = FrameSplitter(LIMIT)
@@ -58,13 +56,13 @@ def test_a_forbidden_length_is_refused_behind_the_frames_before_it(
     assert isinstance(refusal.value, PeerProtocolError)
 
 
-def test_the_limit_itself_is_allowed() -> None:
+def test_frame_at_limit_is_accepted() -> None:
     assert FrameSplitter(0xFFFFF).feed(frame(bytes(0xFFFFF))) == [bytes(0xFFFFF)]
     with pytest.raises(FrameRefused):
         FrameSplitter(0xFFFFF).feed((0x100000).to_bytes(4, "big"))
 
 
-def test_the_limit_may_change_between_calls() -> None:
+def test_limit_may_change_between_calls() -> None:
     splitter = FrameSplitter(4)
     assert splitter.feed(frame(b"1234")) == [b"1234"]
     splitter.limit = 8
@@ -74,11 +72,11 @@ def test_the_limit_may_change_between_calls() -> None:
         splitter.feed(frame(b"12345"))
 
 
-def test_an_empty_frame_is_a_frame() -> None:
+def test_empty_frame_is_valid() -> None:
     assert FrameSplitter(0).feed(bytes(8)) == [b"", b""]
 
 
-def test_nothing_is_nothing() -> None:
+def test_empty_input_yields_no_frames() -> None:
     splitter = FrameSplitter(LIMIT)
     assert splitter.feed(b"") == []
     assert splitter.feed(b"\0\0\0") == []
@@ -86,7 +84,7 @@ def test_nothing_is_nothing() -> None:
     assert splitter.feed(b"\1a") == [b"a"]
 
 
-def test_an_announced_size_takes_no_memory() -> None:
+def test_announced_length_is_not_preallocated() -> None:
     splitter = FrameSplitter(2**31 - 1)
     tracemalloc.start()
     try:
@@ -97,7 +95,7 @@ def test_an_announced_size_takes_no_memory() -> None:
     assert peak < 10_000
 
 
-def test_a_large_frame_in_small_pieces_is_copied_a_few_times_only() -> None:
+def test_fragmented_large_frame_is_not_copied_per_chunk() -> None:
     """Were the whole buffer copied at each piece, the pieces here would move 1 GiB instead of some MiB."""
     size, piece = 1 << 20, bytes(512)
     splitter = FrameSplitter(size)
@@ -119,7 +117,7 @@ def test_a_large_frame_in_small_pieces_is_copied_a_few_times_only() -> None:
 
 
 @pytest.mark.parametrize("cut", [3, 1000, 65_536, 2 * LONG_BYTES])
-def test_long_payloads_arrive_as_short_ones_do(cut: int) -> None:
+def test_long_and_short_payloads_are_split_correctly(cut: int) -> None:
     sizes = (0, 5, LONG_BYTES - 1, LONG_BYTES, 1, 3 * LONG_BYTES + 7, 2) if cut > 3 else (5, LONG_BYTES, 2)
     payloads = [bytes([number]) * size for number, size in enumerate(sizes)]
     stream = b"".join(len(payload).to_bytes(4, "big") + payload for payload in payloads)

@@ -72,14 +72,14 @@ STRUCTURED = st.lists(st.sampled_from(WORDS), max_size=24).map(b"".join)
 
 @given(st.binary(max_size=200) | STRUCTURED)
 @settings(deadline=None, max_examples=300)
-def test_any_bytes(data: bytes) -> None:
+def test_decoders_handle_arbitrary_bytes(data: bytes) -> None:
     for decode in DECODERS:
         tolerate(decode, data)
 
 
 @given(st.lists(st.binary(max_size=40) | STRUCTURED, max_size=6))
 @settings(deadline=None)
-def test_any_stream(chunks: list[bytes]) -> None:
+def test_splitters_handle_arbitrary_streams(chunks: list[bytes]) -> None:
     frames, packets = FrameSplitter(LIMIT), JuteSplitter(LIMIT)
     for chunk in chunks:
         if not tolerate(frames.feed, chunk):
@@ -108,7 +108,7 @@ def mutated(data: bytes, chance: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_damaged_vectors(seed: int) -> None:
+def test_decoders_handle_mutated_vectors(seed: int) -> None:
     chance = random.Random(seed)
     results = [0, 0]
     for vector in load_vectors():
@@ -122,7 +122,7 @@ def test_damaged_vectors(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_damaged_frames_of_ours(seed: int) -> None:
+def test_decoders_handle_mutated_native_frames(seed: int) -> None:
     chance = random.Random(seed)
     packets = [QuorumPacket(2, (1 << 32) + at, bytes(at), [("ip", "::1")]) for at in range(9)]
     notification = encode_notification(Notification(PeerState.LEADING, 3, 1 << 40, 2, 1, 2, "server.1=a\nversion=0"))
@@ -133,7 +133,7 @@ def test_damaged_frames_of_ours(seed: int) -> None:
     assert refused > 100
 
 
-def test_what_is_decoded_is_no_larger_than_what_was_sent_allows() -> None:
+def test_decoder_memory_is_proportional_to_input() -> None:
     """The most items in the fewest bytes, for each decoder that builds lists."""
     size = 1 << 17
     texts = (size // 4).to_bytes(4, "big") + bytes(size)

@@ -73,7 +73,7 @@ def heard(translator: Translator, chunks: list[bytes]) -> list[QuorumPacket | by
 
 
 @pytest.mark.parametrize("name", QUORUM)
-def test_recorded_masters_are_understood_however_their_stream_is_cut(name: str) -> None:
+def test_recorded_leader_streams_decode_with_any_chunking(name: str) -> None:
     for pieces in quorum_links(name):
         sent = [piece for piece in pieces if not piece.outgoing]
         expected = [
@@ -86,7 +86,7 @@ def test_recorded_masters_are_understood_however_their_stream_is_cut(name: str) 
 
 
 @pytest.mark.parametrize("name", QUORUM)
-def test_recorded_learners_are_understood(name: str) -> None:
+def test_recorded_learner_streams_decode_with_any_chunking(name: str) -> None:
     for pieces in quorum_links(name):
         sent = one_way(pieces, outgoing=True)
         stream = b"".join(sent)
@@ -94,7 +94,7 @@ def test_recorded_learners_are_understood(name: str) -> None:
             assert heard(from_learner(), chunks) == [decode_jute(data)[0] for data in sent]
 
 
-def test_each_proposal_is_acknowledged_by_itself_but_not_the_history() -> None:
+def test_cumulative_ack_is_expanded_except_for_synced_history() -> None:
     master = FromMaster(BYTES_MAX)
     order = [P.DIFF, *(P.PROPOSAL, P.COMMIT) * 2, P.PROPOSAL, P.NEWLEADER, P.PROPOSAL, P.UPTODATE, P.PROPOSAL, P.COMMIT]
     zxids = [2, 1, 1, 2, 2, 3, EPOCH, 4, -1, 5, 3]
@@ -106,7 +106,7 @@ def test_each_proposal_is_acknowledged_by_itself_but_not_the_history() -> None:
     assert said(master, QuorumPacket(P.ACK, 5)) == [(P.ACK, 5)]
 
 
-def test_each_proposal_is_committed_by_itself_and_never_before_uptodate() -> None:
+def test_cumulative_commit_is_expanded_and_follows_uptodate() -> None:
     learner = from_learner()
     history = [QuorumPacket(P.DIFF, 1), QuorumPacket(P.PROPOSAL, 1), QuorumPacket(P.COMMIT, 1)]
     assert said(learner, *history) == [(P.DIFF, 1), (P.PROPOSAL, 1), (P.COMMIT, 1)]
@@ -125,7 +125,7 @@ def test_each_proposal_is_committed_by_itself_and_never_before_uptodate() -> Non
     assert said(learner, QuorumPacket(P.COMMIT, 6)) == []
 
 
-def test_what_only_our_peers_know_is_left_out() -> None:
+def test_native_extensions_are_stripped() -> None:
     touched = encode_touched([(7, 1000), (LOW_DISK_SPACE, 0)])
     (ping,) = packets_of(FromMaster(BYTES_MAX).outgoing(encode_packets([QuorumPacket(P.PING, 9, touched)])))
     assert ping == QuorumPacket(P.PING, 9, encode_touched([(7, 1000)]))
@@ -137,21 +137,21 @@ def test_what_only_our_peers_know_is_left_out() -> None:
     assert up.data is None
 
 
-def test_requests_of_sessions_that_only_the_learner_knows_are_marked() -> None:
+def test_local_session_requests_are_marked() -> None:
     request = QuorumPacket(P.REQUEST, -1, encode_request(5, 1, 1, b""), [("ip", "127.0.0.1")])
     (frame,) = from_learner(local=True).incoming(encode_jute(request))
     assert decode_packets(frame) == [QuorumPacket(P.REQUEST, 0, request.data, request.auth)]
     assert packets_of(FromMaster(BYTES_MAX).outgoing(frame)) == [request]
 
 
-def test_an_answer_about_a_session_knows_what_was_proposed_before() -> None:
+def test_revalidate_reply_carries_last_proposed_zxid() -> None:
     master = FromMaster(BYTES_MAX)
     master.incoming(encode_jute(QuorumPacket(P.PROPOSAL, EPOCH + 7, b"")))
     (frame,) = master.incoming(encode_jute(QuorumPacket(P.REVALIDATE, -1, bytes(9))))
     assert decode_packets(frame)[0].zxid == EPOCH + 7
 
 
-def test_a_learner_of_3_4_never_hears_of_a_container() -> None:
+def test_container_txn_is_not_sent_to_3_4_learner() -> None:
     header = TxnHeader(session=1, cxid=1, zxid=1, time_ms=0, type=Op.CREATE_CONTAINER)
     container = Txn(header, CreateContainerTxn("/c", b"", OPEN_ACL_LIST, 1)).encode()
     proposal = encode_packets([QuorumPacket(P.PROPOSAL, 1, container)])
@@ -166,7 +166,7 @@ def test_a_learner_of_3_4_never_hears_of_a_container() -> None:
                 learner.outgoing(proposal)
 
 
-def test_a_snapshot_passes_from_one_translator_to_the_other() -> None:
+def test_snapshot_round_trip_through_translators() -> None:
     (snapshot,) = (
         piece.data.removesuffix(SIGNATURE)
         for pieces in quorum_links("observer-join")
@@ -181,7 +181,7 @@ def test_a_snapshot_passes_from_one_translator_to_the_other() -> None:
     assert heard(master, [stream]) == [QuorumPacket(P.SNAP, 9), snapshot, new_leader]
 
 
-def test_a_large_value_is_not_copied_for_every_piece_of_a_snapshot() -> None:
+def test_large_snapshot_value_is_split_in_linear_time() -> None:
     node = encode_text("/large") + encode_buffer(bytes(16 << 20)) + bytes(68)
     snapshot = bytes(8) + encode_text("") + NULL + bytes(68) + node + encode_text("/")
     stream, cutter = snapshot + SIGNATURE, SnapshotSplitter()
@@ -190,7 +190,7 @@ def test_a_large_value_is_not_copied_for_every_piece_of_a_snapshot() -> None:
     assert time.process_time() - began < 5  # 40 s when each piece copies what is there
 
 
-def test_a_value_may_be_as_long_as_any_request() -> None:
+def test_snapshot_value_may_have_maximum_request_size() -> None:
     assert SnapshotSplitter().feed(bytes(8) + encode_text("") + REQUEST_BYTES_MAX.to_bytes(4, "big")) == bytes(8)
 
 
@@ -203,7 +203,7 @@ def test_a_value_may_be_as_long_as_any_request() -> None:
         bytes(8) + b"\x00\x00\x00\x01/\x00\x00\x00\x0aBenWasNot!",
     ],
 )
-def test_a_damaged_snapshot_is_refused(damaged: bytes) -> None:
+def test_corrupt_snapshot_is_rejected(damaged: bytes) -> None:
     with pytest.raises(PeerProtocolError):
         SnapshotSplitter().feed(damaged)
 
@@ -230,12 +230,12 @@ def load() -> dict[str, Links]:
 SCENARIOS = load()
 
 
-def test_all_were_recorded() -> None:
+def test_all_scenarios_are_recorded() -> None:
     assert len(SCENARIOS) == 23
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_every_record_gives_the_same_bytes_again(scenario: str) -> None:
+def test_recorded_messages_round_trip(scenario: str) -> None:
     replayed = 0
     for link in SCENARIOS[scenario].values():
         for kind, data in chain(*link.values()):
@@ -257,7 +257,7 @@ def test_every_record_gives_the_same_bytes_again(scenario: str) -> None:
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_links_between_leader_and_learner_are_understood_however_they_are_cut(scenario: str) -> None:
+def test_recorded_quorum_links_decode_with_any_chunking(scenario: str) -> None:
     for name, link in SCENARIOS[scenario].items():
         if not name.startswith(("l", "o")):
             continue

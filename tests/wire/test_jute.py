@@ -47,7 +47,7 @@ def test_all_records_are_tested() -> None:
 @settings(max_examples=15, deadline=None)
 @given(st.data(), st.binary(max_size=5), st.binary(max_size=5))
 @pytest.mark.parametrize("cls", RECORDS, ids=lambda cls: cls.__name__)
-def test_there_and_back(cls: type[Record], data: st.DataObject, before: bytes, behind: bytes) -> None:
+def test_record_round_trip(cls: type[Record], data: st.DataObject, before: bytes, behind: bytes) -> None:
     record = data.draw(instances(cls))
     encoded = record.encode()
     assert cls.decode(encoded) == record
@@ -72,7 +72,7 @@ def test_there_and_back(cls: type[Record], data: st.DataObject, before: bytes, b
         ("\0", "0000000100"),
     ],
 )
-def test_texts_are_written_so_that_java_can_read_them(text: str | None, encoded: str) -> None:
+def test_string_encoding_is_readable_by_java(text: str | None, encoded: str) -> None:
     assert encode_text(text).hex() == encoded
 
 
@@ -101,7 +101,7 @@ def test_texts_are_written_so_that_java_can_read_them(text: str | None, encoded:
         ("e28261", "\ufffda"),
     ],
 )
-def test_broken_texts_are_read_as_java_reads_them(raw: str, text: str) -> None:
+def test_invalid_utf8_is_decoded_like_java(raw: str, text: str) -> None:
     """The right column is what OpenJDK 17 makes of these bytes."""
     data = bytes.fromhex(raw)
     assert decode_text(len(data).to_bytes(4, "big") + data, 0) == (text, 4 + len(data))
@@ -114,7 +114,7 @@ def test_null_and_empty_are_different() -> None:
     assert [record.encode() for record in children] == [b"\xff" * 4, bytes(4), b"\0\0\0\1" + bytes(4)]
 
 
-def test_null_is_refused_where_a_text_is_needed() -> None:
+def test_null_is_rejected_for_required_string() -> None:
     with pytest.raises(PeerProtocolError, match="null"):
         txn.DeleteTxn.decode(b"\xff\xff\xff\xff")
     with pytest.raises(PeerProtocolError, match="null"):
@@ -122,19 +122,19 @@ def test_null_is_refused_where_a_text_is_needed() -> None:
     assert records.PathRequest.decode(b"\xff\xff\xff\xff").path is None
 
 
-def test_any_byte_but_zero_is_true() -> None:
+def test_nonzero_byte_decodes_as_true() -> None:
     assert records.PathWatchRequest.decode(b"\0\0\0\1/\x07").watch is True
 
 
 @pytest.mark.parametrize("length", [-2, -5, -(2**31), 6, 2**31 - 1])
 @pytest.mark.parametrize("decode", [decode_text, decode_buffer])
-def test_lengths_that_lie(length: int, decode: Callable[[bytes, int], tuple[Any, int]]) -> None:
+def test_invalid_lengths_are_rejected(length: int, decode: Callable[[bytes, int], tuple[Any, int]]) -> None:
     with pytest.raises(PeerProtocolError):
         decode(length.to_bytes(4, "big", signed=True) + b"hello", 0)
 
 
 @pytest.mark.parametrize("count", [-2, -(2**31), 9, 1 << 20, 2**31 - 1])
-def test_counts_that_lie_cost_nothing(count: int) -> None:
+def test_invalid_counts_are_rejected_without_allocation(count: int) -> None:
     data = count.to_bytes(4, "big", signed=True) + bytes(8)
     kinds = (records.ChildrenResponse, records.WhoAmIResponse, txn.MultiTxn)
     for cls in kinds:
@@ -150,7 +150,7 @@ def test_counts_that_lie_cost_nothing(count: int) -> None:
     assert peak < 20_000
 
 
-def test_a_field_of_no_jute_type_is_refused() -> None:
+def test_unsupported_field_type_is_rejected() -> None:
     class Odd(Record):
         ratio: float
 

@@ -44,7 +44,7 @@ PACKETS = st.builds(
 SNAP = QuorumPacket(PacketType.SNAP, 7)
 
 
-def test_packet_types_are_zookeepers_and_two_of_ours() -> None:
+def test_packet_type_values() -> None:
     assert " ".join(f"{kind.value}={kind.name}" for kind in PacketType) == (
         "1=REQUEST 2=PROPOSAL 3=ACK 4=COMMIT 5=PING 6=REVALIDATE 7=SYNC 8=INFORM 9=COMMITANDACTIVATE 10=NEWLEADER "
         "11=FOLLOWERINFO 12=UPTODATE 13=DIFF 14=TRUNC 15=SNAP 16=OBSERVERINFO 17=LEADERINFO 18=ACKEPOCH "
@@ -57,7 +57,7 @@ def test_packet_types_are_zookeepers_and_two_of_ours() -> None:
 
 @given(st.lists(PACKETS, max_size=5))
 @settings(deadline=None)
-def test_frames_there_and_back(packets: list[QuorumPacket]) -> None:
+def test_frame_round_trip(packets: list[QuorumPacket]) -> None:
     encoded = encode_packets(packets)
     assert decode_packets(encoded) == packets
     for size in range(len(encoded)):
@@ -65,11 +65,11 @@ def test_frames_there_and_back(packets: list[QuorumPacket]) -> None:
             decode_packets(encoded[:size])
 
 
-def test_a_frame_of_ours_is_small() -> None:
+def test_ack_frame_encoding_is_compact() -> None:
     assert encode_packets([QuorumPacket(PacketType.ACK, 1 << 32)]).hex() == "919403cf0000000100000000c0c0"
 
 
-def test_packets_may_get_more_fields_later() -> None:
+def test_unknown_trailing_fields_are_ignored() -> None:
     longer = msgspec.msgpack.encode([[PacketType.ACK, 5, None, None, {"later": [1, 2]}]])
     assert decode_packets(longer) == [QuorumPacket(PacketType.ACK, 5)]
     assert decode_packets(msgspec.msgpack.encode([[PacketType.ACK, 5]])) == [QuorumPacket(PacketType.ACK, 5)]
@@ -92,7 +92,7 @@ def test_packets_may_get_more_fields_later() -> None:
         pytest.param(b"\x91\x95\x01\x01\xc0\xc0" + b"\x91" * 100_000, id="a deep nest where it is skipped"),
     ],
 )
-def test_frames_that_are_none(frame: bytes) -> None:
+def test_malformed_frames(frame: bytes) -> None:
     with pytest.raises(PeerProtocolError):
         decode_packets(frame)
 
@@ -107,7 +107,7 @@ def test_frames_that_are_none(frame: bytes) -> None:
         b"\x91\x94\x01\x01\xc0\x91\x92\xdb\xff\xff\xff\xffa",
     ],
 )
-def test_announced_sizes_take_no_memory(frame: bytes) -> None:
+def test_announced_sizes_are_not_preallocated(frame: bytes) -> None:
     tracemalloc.start()
     try:
         with pytest.raises(PeerProtocolError):
@@ -123,7 +123,7 @@ def test_announced_sizes_take_no_memory(frame: bytes) -> None:
 
 @given(st.lists(PACKETS, max_size=5), st.lists(st.integers(0, 60), max_size=20))
 @settings(deadline=None)
-def test_java_streams_there_and_back(packets: list[QuorumPacket], sizes: list[int]) -> None:
+def test_java_stream_round_trip(packets: list[QuorumPacket], sizes: list[int]) -> None:
     stream = b"".join(map(encode_jute, packets))
     found: list[QuorumPacket] = []
     at = 0
@@ -143,7 +143,7 @@ def test_java_streams_there_and_back(packets: list[QuorumPacket], sizes: list[in
 
 @given(PACKETS)
 @settings(deadline=None)
-def test_no_prefix_of_a_packet_is_one(packet: QuorumPacket) -> None:
+def test_truncated_packet_is_not_decoded(packet: QuorumPacket) -> None:
     encoded = encode_jute(packet)
     splitter = JuteSplitter(len(encoded))
     for size in range(len(encoded)):
@@ -152,20 +152,20 @@ def test_no_prefix_of_a_packet_is_one(packet: QuorumPacket) -> None:
         assert splitter.feed(encoded[size : size + 1]) == ([packet] if size == len(encoded) - 1 else [])
 
 
-def test_a_packet_as_java_writes_it() -> None:
+def test_jute_packet_encoding_matches_java() -> None:
     assert encode_jute(QuorumPacket(PacketType.UPTODATE, -1)).hex() == "0000000c" + "ff" * 16
     with_ids = QuorumPacket(PacketType.REQUEST, -1, b"", [("ip", "::1"), ("digest", "a:b")])
     assert decode_jute(encode_jute(with_ids)) == (with_ids, 20 + 4 * 4 + 2 + 3 + 6 + 3)
 
 
-def test_null_ids_read_as_empty() -> None:
+def test_null_ids_decode_as_empty() -> None:
     data = encode_jute(QuorumPacket(PacketType.REQUEST, -1))[:-4] + b"\0\0\0\1" + b"\xff" * 8
     (packet,) = JuteSplitter(100).feed(data)
     assert packet.auth == [("", "")]
 
 
 @pytest.mark.parametrize("cut", [1, 7, 1000])
-def test_splitting_stops_in_front_of_a_snapshot(cut: int) -> None:
+def test_splitter_stops_at_snapshot(cut: int) -> None:
     diff, uptodate = QuorumPacket(PacketType.DIFF, 3), QuorumPacket(PacketType.UPTODATE, -1)
     stream = encode_jute(diff) + encode_jute(SNAP) + b"raw snapshot" + encode_jute(uptodate)
     splitter = JuteSplitter(64)
@@ -195,13 +195,13 @@ def test_splitting_stops_in_front_of_a_snapshot(cut: int) -> None:
         pytest.param("00000002 0000000000000001 ffffffff 00000001 00000030", id="text over the limit"),
     ],
 )
-def test_streams_that_lie_are_refused_at_once(stream: str) -> None:
+def test_invalid_lengths_are_rejected_immediately(stream: str) -> None:
     splitter = JuteSplitter(64)
     with pytest.raises(PeerProtocolError):
         splitter.feed(bytes.fromhex(stream))
 
 
-def test_a_packet_as_large_as_the_limit() -> None:
+def test_packet_at_limit_is_accepted() -> None:
     packet = QuorumPacket(PacketType.PROPOSAL, 1, bytes(100))
     assert JuteSplitter(120).feed(encode_jute(packet)) == [packet]
     with pytest.raises(PeerProtocolError, match="exceeds the limit of 119"):
@@ -213,36 +213,36 @@ def test_a_packet_as_large_as_the_limit() -> None:
 
 @given(LONGS, INTS, INTS, st.binary())
 @settings(deadline=None)
-def test_requests(session: int, cxid: int, op: int, body: bytes) -> None:
+def test_request_round_trip(session: int, cxid: int, op: int, body: bytes) -> None:
     assert decode_request(encode_request(session, cxid, op, body)) == (session, cxid, op, body)
 
 
 @given(st.lists(st.tuples(LONGS, INTS), max_size=5))
 @settings(deadline=None)
-def test_touched_sessions(sessions: list[tuple[int, int]]) -> None:
+def test_touched_sessions_round_trip(sessions: list[tuple[int, int]]) -> None:
     assert decode_touched(encode_touched(sessions)) == sessions
     assert len(encode_touched(iter(sessions))) == 12 * len(sessions)
 
 
 @given(LONGS, INTS, st.booleans())
 @settings(deadline=None)
-def test_revalidation(session: int, timeout_ms: int, valid: bool) -> None:
+def test_revalidate_round_trip(session: int, timeout_ms: int, valid: bool) -> None:
     assert decode_revalidate(encode_revalidate(session, timeout_ms)) == (session, timeout_ms)
     assert decode_revalidate_reply(encode_revalidate_reply(session, valid=valid)) == (session, valid)
 
 
-def test_any_byte_but_zero_revalidates() -> None:
+def test_nonzero_byte_decodes_as_valid_session() -> None:
     assert decode_revalidate_reply(bytes(8) + b"\x02") == (0, True)
 
 
 @given(INTS)
 @settings(deadline=None)
-def test_epochs_and_versions(value: int) -> None:
+def test_ack_epoch_and_leader_info_round_trip(value: int) -> None:
     assert decode_ack_epoch(encode_ack_epoch(value)) == value
     assert decode_leader_info(encode_leader_info(value)) == value
 
 
-def test_learner_infos_of_all_ages() -> None:
+def test_legacy_learner_info_formats() -> None:
     whole = LearnerInfo(3, 0x10000, 1 << 32).encode()
     assert len(whole) == 20
     found = {size: decode_learner_info((whole + b"more")[:size]) for size in range(8, 25)}
@@ -262,7 +262,7 @@ def test_learner_infos_of_all_ages() -> None:
         (decode_revalidate_reply, 9),
     ],
 )
-def test_bodies_that_are_too_short(decode: object, needed: int) -> None:
+def test_truncated_bodies_are_rejected(decode: object, needed: int) -> None:
     assert callable(decode)
     for size in range(needed):
         with pytest.raises(PeerProtocolError):
@@ -271,6 +271,6 @@ def test_bodies_that_are_too_short(decode: object, needed: int) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 11, 13, 23])
-def test_touched_sessions_come_in_twelves(size: int) -> None:
+def test_partial_touched_session_entry_is_rejected(size: int) -> None:
     with pytest.raises(PeerProtocolError):
         decode_touched(bytes(size))

@@ -20,7 +20,7 @@ def answer(user: str = "bob", password: str = "secret", nonce: str = NONCE) -> b
     return client.step(DigestServer({}, nonce).step(b""))
 
 
-def test_the_example_of_the_rfc() -> None:
+def test_rfc_2831_example() -> None:
     server = DigestServer({"chris": "secret"}, NONCE, protocol="imap", server_name="elwood.innosoft.com")
     assert server.step(b"") == (
         b'realm="elwood.innosoft.com",nonce="OA6MG9tEQGm2hh",qop="auth",charset=utf-8,algorithm=md5-sess'
@@ -36,7 +36,7 @@ def test_the_example_of_the_rfc() -> None:
 
 
 @pytest.mark.parametrize("user", USERS)
-def test_both_ends_agree(user: str) -> None:
+def test_client_and_server_complete_exchange(user: str) -> None:
     server, client = DigestServer(USERS, NONCE), DigestClient(user, USERS[user], "c")
     final = server.step(client.step(server.step(client.step(None) or b"")))
     assert server.user == user
@@ -45,7 +45,7 @@ def test_both_ends_agree(user: str) -> None:
     assert client.done
 
 
-def test_a_server_that_does_not_know_the_password() -> None:
+def test_client_rejects_invalid_rspauth() -> None:
     client = DigestClient("bob", "secret", "c")
     client.step(DigestServer(USERS, NONCE).step(b""))
     with pytest.raises(SaslFailed, match=r"authentication failed|failed to authenticate"):
@@ -54,7 +54,7 @@ def test_a_server_that_does_not_know_the_password() -> None:
 
 
 @pytest.mark.parametrize("challenge", [b"", b'realm="x"', b"nonce=", b'nonce="",realm="x"', b"rspauth=1"])
-def test_challenges_that_are_none(challenge: bytes) -> None:
+def test_malformed_challenges_are_rejected(challenge: bytes) -> None:
     with pytest.raises(SaslFailed):
         DigestClient("bob", "secret", "c").step(challenge)
 
@@ -86,7 +86,7 @@ GOOD = answer()
         (b"charset=utf-8", b'charset="utf-8'),
     ],
 )
-def test_answers_that_prove_nothing(old: bytes, new: bytes) -> None:
+def test_invalid_responses_are_rejected(old: bytes, new: bytes) -> None:
     assert old in GOOD
     server = challenged()
     with pytest.raises(SaslFailed):
@@ -94,7 +94,7 @@ def test_answers_that_prove_nothing(old: bytes, new: bytes) -> None:
     assert server.user == ""
 
 
-def test_what_may_be_left_out_or_added() -> None:
+def test_optional_and_unknown_directives_are_accepted() -> None:
     server = challenged()
     server.step(
         GOOD.replace(b"charset=utf-8", b' charset = utf-8 , , maxbuf=65536, x="a\\"b"').replace(b",qop=auth", b"")
@@ -102,7 +102,7 @@ def test_what_may_be_left_out_or_added() -> None:
     assert server.user == "bob"
 
 
-def test_an_answer_serves_once() -> None:
+def test_response_cannot_be_replayed() -> None:
     """Neither again in the same exchange nor in another one."""
     server = challenged()
     server.step(GOOD)
@@ -117,18 +117,18 @@ def test_an_answer_serves_once() -> None:
     assert first.user == ""
 
 
-def test_wrong_passwords() -> None:
+def test_wrong_credentials_are_rejected() -> None:
     for token in (answer("bob", "wrong"), answer("bob", ""), answer("eve", "secret"), answer("eve", "")):
         with pytest.raises(SaslFailed):
             challenged().step(token)
 
 
-def test_a_huge_token() -> None:
+def test_oversized_token_is_rejected() -> None:
     with pytest.raises(SaslFailed, match="exceeds the limit"):
         challenged().step(GOOD + b"," * TOKEN_BYTES_MAX)
 
 
 @given(st.binary(max_size=200) | st.text(alphabet='abn=",\\ -', max_size=200).map(str.encode))
-def test_anything_else_is_refused(token: bytes) -> None:
+def test_arbitrary_token_is_rejected(token: bytes) -> None:
     with pytest.raises(SaslFailed):
         challenged().step(token)

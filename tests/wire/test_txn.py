@@ -51,26 +51,26 @@ def header(kind: int) -> TxnHeader:
     return TxnHeader(0x0100_0000_0000_0001, 3, (4 << 32) + 5, 1_700_000_000_000, kind)
 
 
-def test_a_recorded_close_without_a_body() -> None:
+def test_recorded_close_session_without_body() -> None:
     decoded = decode_txn(CLOSE_WITHOUT_BODY)
     assert (decoded.header.type, decoded.header.zxid, decoded.record) == (Op.CLOSE_SESSION, 34, CloseSessionTxn(None))
     assert decoded.digest is None
 
 
 @pytest.mark.parametrize("digest", [TxnDigest(2, 0), DIGEST, TxnDigest(2, -1), TxnDigest(2, 2**62)])
-def test_a_close_without_a_body_may_have_a_digest(digest: TxnDigest) -> None:
+def test_close_session_without_body_may_have_digest(digest: TxnDigest) -> None:
     decoded = decode_txn(header(Op.CLOSE_SESSION).encode() + struct.pack(">iq", digest.version, digest.tree_digest))
     assert (decoded.record, decoded.digest) == (CloseSessionTxn(None), digest)
 
 
 @pytest.mark.parametrize("paths", [[], ["/abc"], ["/a", "/b"], ["/a" * 5]])
 @pytest.mark.parametrize("digest", [None, DIGEST])
-def test_a_close_with_paths(paths: list[str], digest: TxnDigest | None) -> None:
+def test_close_session_with_paths_round_trip(paths: list[str], digest: TxnDigest | None) -> None:
     written = Txn(header(Op.CLOSE_SESSION), CloseSessionTxn(paths), digest)
     assert decode_txn(written.encode()) == written
 
 
-def test_a_create_of_old_has_no_parent_cversion() -> None:
+def test_legacy_create_has_no_parent_cversion() -> None:
     old = CreateTxnV0("/a", b"x", None, True)
     decoded = decode_txn(header(Op.CREATE).encode() + old.encode())
     assert decoded.record == CreateTxn("/a", b"x", None, True, -1)
@@ -78,7 +78,7 @@ def test_a_create_of_old_has_no_parent_cversion() -> None:
 
 
 @pytest.mark.parametrize("kind", sorted(RECORD_TYPES))
-def test_a_digest_is_kept_and_left_out(kind: int) -> None:
+def test_round_trip_with_and_without_digest(kind: int) -> None:
     samples = {CreateTxn: CREATE, ErrorTxn: ErrorTxn(-101)}
     cls = RECORD_TYPES[kind]
     record = samples.get(cls) or cls.decode(bytes(40))
@@ -88,7 +88,7 @@ def test_a_digest_is_kept_and_left_out(kind: int) -> None:
         assert payload_zxid(written.encode()) == (4 << 32) + 5
 
 
-def test_half_a_digest_is_refused() -> None:
+def test_truncated_digest_is_rejected() -> None:
     payload = Txn(header(Op.CREATE), CREATE, DIGEST).encode()
     for size in range(len(payload) - 11, len(payload)):
         with pytest.raises(PeerProtocolError):
@@ -101,7 +101,7 @@ def test_unknown_types_are_refused() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 12, 19])
-def test_a_zxid_needs_its_bytes(size: int) -> None:
+def test_payload_zxid_rejects_short_payload(size: int) -> None:
     with pytest.raises(PeerProtocolError):
         payload_zxid(bytes(size))
 
@@ -125,7 +125,7 @@ RECORDS = {
 
 
 @pytest.mark.parametrize(("kind", "record"), RECORDS.values(), ids=RECORDS)
-def test_bit_by_bit_as_in_one_go(kind, record):
+def test_sliced_encoding_matches_plain_encoding(kind, record):
     assert is_long(record)
     txn = Txn(TxnHeader(1 << 60, 5, 1 << 32 | 9, 1000, kind), record)
     slices = encode_in_slices(txn)
@@ -141,7 +141,7 @@ def test_bit_by_bit_as_in_one_go(kind, record):
     assert decode_txn(encoded) == txn
 
 
-def test_what_is_usual_is_not_long():
+def test_ordinary_records_are_not_sliced():
     for record in (
         SetDataTxn("/a", bytes(1 << 20), 1),
         CloseSessionTxn([]),
@@ -177,13 +177,13 @@ def copies(make: Callable[[], object]) -> float:
 @pytest.mark.parametrize(
     "record", [CreateTxn("/a", DATA, OPEN_ACL_LIST, True, 5), SetDataTxn("/é", DATA, 6)], ids=["create", "setData"]
 )
-def test_a_transaction(record: CreateTxn | SetDataTxn) -> None:
+def test_large_txn_is_copied_once_when_encoded(record: CreateTxn | SetDataTxn) -> None:
     long = txn(9, record)
     assert decode_txn(long.encode()) == long
     assert copies(long.encode) < 1.1
 
 
-def test_the_log_and_forwarded_requests() -> None:
+def test_log_record_and_request_encoding_copy_once() -> None:
     payload = txn(9, SetDataTxn("/a", DATA, 6)).encode()
     data = HEADER + encode_records([payload, payload[:100]])
     assert parse_records(data, len(HEADER), whole=True).records == [(9, payload), (9, payload[:100])]
@@ -192,7 +192,7 @@ def test_the_log_and_forwarded_requests() -> None:
     assert copies(lambda: encode_request(1, 2, 3, DATA)) < 1.1
 
 
-def test_digests() -> None:
+def test_digest_computation_does_not_copy_data() -> None:
     tree, change = DataTree(), txn(2, SetDataTxn("/a", DATA, 1))
     apply_txn(tree, txn(1, CreateTxn("/a", b"", OPEN_ACL_LIST, False, 1)))
     foreseen = predict_digest(tree, [change])
@@ -219,7 +219,7 @@ PARTS = [
 
 
 @pytest.mark.parametrize(("kind", "record"), PARTS)
-def test_the_fast_codecs_agree_with_the_generated_ones_also_when_truncated(kind, record):
+def test_fast_codecs_match_generated_codecs(kind, record):
     def outcome(decode):
         try:
             return decode()

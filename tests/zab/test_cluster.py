@@ -9,7 +9,7 @@ from tests.zab.cluster import World
 
 
 @pytest.mark.parametrize("voters", [1, 2, 3, 5])
-def test_an_ensemble_without_faults(voters: int) -> None:
+def test_fault_free_ensemble_commits(voters: int) -> None:
     world = World(voters, 1, Random(voters))
     world.settle()
     assert len(world.committed) == 2
@@ -23,7 +23,7 @@ def test_an_ensemble_without_faults(voters: int) -> None:
     rough=st.booleans(),
     seed=st.integers(0, 1 << 32),
 )
-def test_histories_agree_whatever_happens(voters: int, observers: int, steps: int, rough: bool, seed: int) -> None:
+def test_histories_agree_under_random_faults(voters: int, observers: int, steps: int, rough: bool, seed: int) -> None:
     world = World(voters, observers, Random(seed), rough=rough)
     world.elect(world.peers)
     for _ in range(steps):

@@ -271,7 +271,7 @@ def looking(leader: int, zxid: int, round_: int = 5, epoch: int = 1) -> Notifica
     return Notification(PeerState.LOOKING, leader, zxid, round_, epoch)
 
 
-def test_it_votes_for_whom_all_will_elect_once_all_look() -> None:
+def test_parting_vote_goes_to_best_candidate_once_all_are_looking() -> None:
     farewell = PartingVote({1, 2, 4}, "version=0")
     assert farewell.on_notification(1, looking(1, 9)) == []
     assert farewell.on_notification(2, Notification(PeerState.FOLLOWING, 5, 0, 4, 1)) == []
@@ -284,14 +284,14 @@ def test_it_votes_for_whom_all_will_elect_once_all_look() -> None:
     assert farewell.sent
 
 
-def test_a_newer_epoch_beats_a_longer_log() -> None:
+def test_parting_vote_prefers_newer_epoch_to_longer_log() -> None:
     farewell = PartingVote({1, 2}, "")
     farewell.on_notification(1, looking(1, 500, epoch=1))
     (effect,) = farewell.on_notification(2, looking(2, 3, epoch=2))
     assert effect.note.leader == 2
 
 
-def test_a_leader_that_came_back_unnoticed_says_what_it_knows_now() -> None:
+def test_quickly_restarted_leader_advertises_current_zxid() -> None:
     """Its followers still say that they follow it, with the vote of the first term; others would refuse it for that."""
     world = World(QuorumConfig(members([1, 2, 3])))
     for sid in (1, 2, 3):
@@ -445,7 +445,7 @@ test_chaos = Chaos.TestCase
     histories=st.lists(st.tuples(st.integers(0, 2), st.integers(0, 3)), min_size=1, max_size=6),
     chance=st.randoms(use_true_random=False),
 )
-def test_nothing_lost_nothing_late(histories: list[tuple[int, int]], chance: random.Random) -> None:
+def test_best_history_wins_in_first_round(histories: list[tuple[int, int]], chance: random.Random) -> None:
     """Peers that start together over links that keep order follow the one with the best history, in the first round."""
     ids = range(1, len(histories) + 1)
     world = World(QuorumConfig(members(ids)))

@@ -75,14 +75,14 @@ def decided(
     return agreement
 
 
-def test_the_epoch_is_above_every_accepted_one_of_the_quorum() -> None:
+def test_new_epoch_exceeds_all_accepted_epochs_of_quorum() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3), 3)
     assert agreement.propose_epoch(1, 3) is None
     assert agreement.propose_epoch(2, 20) == 21
     assert agreement.epoch == 21
 
 
-def test_who_comes_late_does_not_push_the_epoch_up() -> None:
+def test_late_learner_does_not_raise_epoch() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3), 0)
     agreement.propose_epoch(1, 0)
     assert agreement.propose_epoch(2, 0) == 1
@@ -90,14 +90,14 @@ def test_who_comes_late_does_not_push_the_epoch_up() -> None:
     assert agreement.propose_epoch(2, 0) == 1
 
 
-def test_a_quorum_without_the_leader_decides_nothing() -> None:
+def test_epoch_decision_requires_leader() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3), 0)
     assert agreement.propose_epoch(2, 0) is None
     assert agreement.propose_epoch(3, 0) is None
     assert agreement.propose_epoch(1, 0) == 1
 
 
-def test_observers_do_not_count_but_raise_the_epoch() -> None:
+def test_observers_raise_epoch_but_do_not_count_toward_quorum() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3, observers=[4, 5]), 0)
     agreement.propose_epoch(1, 0)
     assert agreement.propose_epoch(4, 7) is None
@@ -105,14 +105,14 @@ def test_observers_do_not_count_but_raise_the_epoch() -> None:
     assert agreement.propose_epoch(2, 0) == 8
 
 
-def test_the_same_peer_counts_once() -> None:
+def test_duplicate_peer_counts_once() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3, 4, 5), 0)
     agreement.propose_epoch(1, 0)
     assert agreement.propose_epoch(2, 0) is None
     assert agreement.propose_epoch(2, 0) is None
 
 
-def test_only_an_elector_that_looks_late_and_before_the_decision_is_a_deserter() -> None:
+def test_elector_left_only_after_timeout_and_before_epoch_decision() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3), 0, electors=frozenset({1, 2}))
     assert agreement.elector_left(2, waited_ms=501, max_wait_ms=500)
     assert not agreement.elector_left(2, waited_ms=500, max_wait_ms=500)
@@ -124,7 +124,7 @@ def test_only_an_elector_that_looks_late_and_before_the_decision_is_a_deserter()
 
 
 @pytest.mark.parametrize("claimed", [-2, EPOCH_MAX, 1 << 31])
-def test_an_epoch_out_of_range_is_refused(claimed: int) -> None:
+def test_out_of_range_epoch_is_rejected(claimed: int) -> None:
     agreement = EpochAgreement(1, config(1, 2), 0)
     agreement.propose_epoch(1, 0)
     with pytest.raises(PeerProtocolError, match="out of range"):
@@ -132,13 +132,13 @@ def test_an_epoch_out_of_range_is_refused(claimed: int) -> None:
     assert agreement.propose_epoch(2, 0) == 1
 
 
-def test_the_leader_may_not_understate_its_own_epoch() -> None:
+def test_leader_cannot_understate_its_accepted_epoch() -> None:
     agreement = EpochAgreement(1, config(1), 9)
     with pytest.raises(InvariantViolation, match="above every accepted"):
         agreement.propose_epoch(1, 3)
 
 
-def test_a_pending_configuration_has_a_say_in_discovery_too() -> None:
+def test_discovery_requires_quorum_of_pending_config() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3), 0, config(1, 4, 5, version=1))
     agreement.set_leader_summary(0, 0)
     for sid in (1, 2, 3):
@@ -149,14 +149,14 @@ def test_a_pending_configuration_has_a_say_in_discovery_too() -> None:
     assert agreement.ack_epoch(5, 0, 0)
 
 
-def test_a_quorum_acknowledges_the_epoch() -> None:
+def test_ack_epoch_completes_with_quorum() -> None:
     agreement = decided()
     assert not agreement.ack_epoch(1, 4, 0x400000007)
     assert agreement.ack_epoch(2, 3, 0x300000001)
     assert agreement.ack_epoch(3, -1, 5)
 
 
-def test_the_leader_itself_must_have_acknowledged() -> None:
+def test_ack_epoch_quorum_requires_leader() -> None:
     agreement = decided()
     assert not agreement.ack_epoch(2, 4, 1)
     assert not agreement.ack_epoch(3, 4, 1)
@@ -164,7 +164,7 @@ def test_the_leader_itself_must_have_acknowledged() -> None:
 
 
 @pytest.mark.parametrize(("epoch", "zxid"), [(5, 0), (4, 0x400000008), (5, 0x400000007)])
-def test_a_more_recent_learner_is_refused(epoch: int, zxid: int) -> None:
+def test_learner_ahead_of_leader_is_rejected(epoch: int, zxid: int) -> None:
     agreement = decided()
     agreement.ack_epoch(1, 4, 0x400000007)
     with pytest.raises(PeerProtocolError, match="peer 2 is ahead"):
@@ -173,7 +173,7 @@ def test_a_more_recent_learner_is_refused(epoch: int, zxid: int) -> None:
     assert agreement.ack_epoch(2, epoch, zxid)  # the question is settled: now it is truncated like everybody
 
 
-def test_do_not_count_me() -> None:
+def test_ack_epoch_with_minus_one_is_not_counted() -> None:
     agreement = decided()
     agreement.ack_epoch(1, 4, 0x400000007)
     assert not agreement.ack_epoch(2, -1, 0x900000000)
@@ -181,20 +181,20 @@ def test_do_not_count_me() -> None:
     assert agreement.ack_epoch(3, 4, 0)
 
 
-def test_history_needs_quorums_of_both_configurations() -> None:
+def test_new_leader_ack_requires_quorums_of_both_configs() -> None:
     agreement = decided(last_seen=config(1, 4, 5, version=9))
     for sid in (1, 2, 3):
         assert not agreement.ack_new_leader(sid, 5 << 32)
     assert agreement.ack_new_leader(4, 5 << 32)
 
 
-def test_a_last_seen_configuration_that_is_not_newer_does_not_count() -> None:
+def test_stale_last_seen_config_is_ignored() -> None:
     agreement = decided(last_seen=config(7, 8, 9, version=0))
     agreement.ack_new_leader(1, 5 << 32)
     assert agreement.ack_new_leader(2, 5 << 32)
 
 
-def test_an_ack_of_another_epoch_is_not_counted() -> None:
+def test_new_leader_ack_with_wrong_zxid_is_not_counted() -> None:
     agreement = decided()
     agreement.ack_new_leader(1, 5 << 32)
     assert not agreement.ack_new_leader(2, 4 << 32)
@@ -203,14 +203,14 @@ def test_an_ack_of_another_epoch_is_not_counted() -> None:
     assert agreement.ack_new_leader(3, 4 << 32)
 
 
-def test_observers_hold_history_for_nobody() -> None:
+def test_observer_new_leader_acks_are_not_counted() -> None:
     agreement = decided(config(1, 2, 3, observers=[4, 5]))
     agreement.ack_new_leader(1, 5 << 32)
     assert not agreement.ack_new_leader(4, 5 << 32)
     assert not agreement.ack_new_leader(5, 5 << 32)
 
 
-def test_steps_come_in_order() -> None:
+def test_acks_before_epoch_decision_raise() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3), 0)
     with pytest.raises(InvariantViolation, match="after it was decided"):
         agreement.ack_epoch(1, 0, 0)
@@ -254,7 +254,7 @@ FULL, LAGS, EMPTY = (5, 0x500000009), (5, 0x500000002), (0, 0)
         (THREE, FIVE, {2: FULL, 1: FULL, 5: LAGS}, True),
     ],
 )
-def test_who_may_lead_where_disks_are_empty_or_files_changed(
+def test_leader_eligibility_with_empty_disks_or_changed_members(
     listed: QuorumConfig, under: QuorumConfig, acks: dict[int, tuple[int, int]], leads: bool
 ) -> None:
     told = [(sid, *known) for sid, known in acks.items()]
@@ -262,7 +262,7 @@ def test_who_may_lead_where_disks_are_empty_or_files_changed(
 
 
 @pytest.mark.parametrize("known", [(1, 0), (1, 1 << 32), (3, 2 << 32)])
-def test_epochs_without_a_transaction_are_no_history(known: tuple[int, int]) -> None:
+def test_epochs_without_transactions_do_not_count_as_history(known: tuple[int, int]) -> None:
     """The first leader of a new ensemble is gone before the third voter has heard of it."""
     for untouched in (True, False):
         agreement = EpochAgreement(2, THREE, 3, written_under=(THREE,))
@@ -273,7 +273,7 @@ def test_epochs_without_a_transaction_are_no_history(known: tuple[int, int]) -> 
         assert agreement.ack_epoch(1, *EMPTY) == untouched
 
 
-def test_who_is_missing_is_named() -> None:
+def test_obstacle_lists_empty_and_missing_voters() -> None:
     agreement = EpochAgreement(3, THREE, 9, written_under=(THREE,))
     agreement.set_leader_summary(*LAGS)
     agreement.propose_epoch(3, 9)

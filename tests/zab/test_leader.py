@@ -109,7 +109,7 @@ def test_script(path: Path, request: pytest.FixtureRequest) -> None:
     run_script(path, Stage().run, rewrite=request.config.getoption("--rewrite"))
 
 
-def test_a_proposal_comes_back_as_it_went_in() -> None:
+def test_committed_proposal_keeps_payload_and_context() -> None:
     leader = Leader(1, config(1), epoch=3)
     context = object()
     leader.propose(zx("3.1"), payload(zx("3.1")), context)
@@ -118,7 +118,7 @@ def test_a_proposal_comes_back_as_it_went_in() -> None:
     assert proposal.context is context
 
 
-def test_followers_count_where_any_two_of_three_decide_and_nowhere_else() -> None:
+def test_early_commit_requires_three_voter_majority_quorum() -> None:
     assert Leader(1, config(1, 2, 3, observers=(4,)), epoch=1).early_commit_allowed()
     for voters in ((1,), (1, 2), (1, 2, 3, 4), (1, 2, 3, 4, 5), (2, 3, 4)):
         assert not Leader(1, config(*voters), epoch=1).early_commit_allowed()
@@ -131,7 +131,7 @@ def test_followers_count_where_any_two_of_three_decide_and_nowhere_else() -> Non
     assert changing.early_commit_allowed()
 
 
-def test_followers_do_not_count_while_members_change() -> None:
+def test_early_commit_is_disabled_during_reconfig() -> None:
     leader = Leader(1, config(1, 2, 3), epoch=1)
     leader.propose(zx("1.1"), b"", None)
     leader.propose(zx("1.2"), b"", None, config(1, 2, 4, version=zx("1.2")))
@@ -143,7 +143,7 @@ def test_followers_do_not_count_while_members_change() -> None:
     assert leader.early_commit_allowed()
 
 
-def test_a_hierarchical_quorum_commits() -> None:
+def test_hierarchical_quorum_commits() -> None:
     groups = QuorumConfig(member(sid, group=(sid - 1) // 3) for sid in range(1, 10))
     leader = Leader(1, groups, epoch=1)
     leader.propose(zx("1.1"), b"", None)
@@ -156,7 +156,7 @@ def test_a_hierarchical_quorum_commits() -> None:
     voters=st.integers(1, 7),
     steps=st.lists(st.tuples(st.integers(1, 7), st.integers(0, 6)), max_size=60),
 )
-def test_committed_is_what_a_quorum_holds(voters: int, steps: list[tuple[int, int]]) -> None:
+def test_commits_match_quorum_acks(voters: int, steps: list[tuple[int, int]]) -> None:
     """Against the definition: sid 0 steps propose, others acknowledge some prefix of what was proposed."""
     leader = Leader(1, config(*range(1, voters + 1)), epoch=1)
     reached = dict.fromkeys(range(1, voters + 1), 0)

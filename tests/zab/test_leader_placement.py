@@ -19,17 +19,17 @@ FIVE = QuorumConfig(members([1, 2, 3, 4, 5]))
         ({}, None),
     ],
 )
-def test_a_quorum_is_there_with_the_answer_that_completes_it(times: dict[int, float], expected: float | None) -> None:
+def test_time_to_quorum_with_majority(times: dict[int, float], expected: float | None) -> None:
     assert time_to_quorum(FIVE, 1, times) == expected
 
 
-def test_groups_count_as_they_do_for_writes() -> None:
+def test_time_to_quorum_with_groups() -> None:
     config = QuorumConfig(members([1, 2, 3, 4], groups={1: 1, 2: 1, 3: 2, 4: 2}))
     assert time_to_quorum(config, 1, {2: 0.1, 3: 0.2}) is None
     assert time_to_quorum(config, 1, {2: 0.1, 3: 0.2, 4: 0.3}) == 0.3
 
 
-def test_links_are_slow_only_when_they_stay_so() -> None:
+def test_slowness_requires_consecutive_slow_ticks() -> None:
     slowness = SlowTickCounter(1.0)
     assert [slowness.record(time) for time in (0.5, 0.4, 0.5, 1.5, 0.5, None, 3.0)] == [
         False,
@@ -42,7 +42,7 @@ def test_links_are_slow_only_when_they_stay_so() -> None:
     ]
 
 
-def test_each_handover_of_late_asks_for_more_patience() -> None:
+def test_recent_handovers_raise_slowness_threshold() -> None:
     for handovers, ticks in enumerate((2, 8, 32)):
         slowness = SlowTickCounter(2.0)
         assert [slowness.record(5.0, handovers) for _ in range(ticks)] == [False] * (ticks - 1) + [True]
@@ -58,7 +58,7 @@ def test_each_handover_of_late_asks_for_more_patience() -> None:
         (1.0, {}, None),
     ],
 )
-def test_only_a_much_quicker_peer_leads_instead(own: float, others: dict[int, float], expected: int | None) -> None:
+def test_successor_must_be_much_faster(own: float, others: dict[int, float], expected: int | None) -> None:
     assert better_leader(own, others) == expected
 
 
@@ -81,11 +81,11 @@ def stalls(*ends: float, length: float = 1.0) -> Stalls:
         ((1, 100, 103, 106), 106, 1.0),
     ],
 )
-def test_stalls_recur_if_three_take_a_tenth_of_the_time(ends: tuple[float, ...], now: float, expected: float) -> None:
+def test_recurring_stall_threshold(ends: tuple[float, ...], now: float, expected: float) -> None:
     assert stalls(*ends).recurring(now) == expected
 
 
-def test_a_leader_counts_the_shortest_stall_and_a_candidate_the_longest() -> None:
+def test_stall_history_reports_recurring_and_longest_durations() -> None:
     found = stalls(1, 4)
     found.add(9, 3.0)
     assert (found.recurring(9), found.longest(9), found.longest(69), found.longest(70)) == (1.0, 3.0, 3.0, 0.0)

@@ -189,7 +189,7 @@ FITTING: dict[int, str] = {
 
 @pytest.mark.parametrize("phase", Phase, ids=lambda phase: phase.value)
 @pytest.mark.parametrize("kind", PacketType, ids=lambda kind: kind.name)
-def test_the_table_is_the_law(phase: Phase, kind: PacketType) -> None:
+def test_phase_transitions_match_table(phase: Phase, kind: PacketType) -> None:
     machine = make(observer=kind in (PacketType.INFORM, PacketType.INFORMANDACTIVATE))
     leads = LEADS_TO[phase]
     if kind == PacketType.COMMITANDACTIVATE:
@@ -207,7 +207,7 @@ def test_the_table_is_the_law(phase: Phase, kind: PacketType) -> None:
 
 
 @given(st.lists(st.sampled_from("PLFRC"), max_size=40), st.data())
-def test_a_follower_commits_what_two_logs_hold(letters: list[str], data: st.DataObject) -> None:
+def test_early_commit_requires_leader_and_local_flush(letters: list[str], data: st.DataObject) -> None:
     """Proposed, logged by the leader, flushed here, reported, committed by the leader: in any order that can be."""
     machine = serving()
     proposed = leaders_log = flushed = reported = told = 0
@@ -242,7 +242,7 @@ def serving() -> Learner:
 
 
 @given(st.lists(st.sampled_from("PCSV."), max_size=40), st.data())
-def test_a_batch_means_what_its_packets_mean(letters: list[str], data: st.DataObject) -> None:
+def test_batching_does_not_change_effects(letters: list[str], data: st.DataObject) -> None:
     """However a stream is cut into batches: the same log, the same commits, and each answer after the same commits."""
     stream: list[QuorumPacket] = []
     proposed = committed = 0
@@ -281,7 +281,7 @@ def _meaning(batches: list[list[Effect]]) -> tuple[list[bytes], list[bytes], lis
     return logged, committed, answers
 
 
-def test_a_batch_becomes_few_effects() -> None:
+def test_batch_effects_are_merged() -> None:
     batch = [packet(f"PROPOSAL:2.{counter}") for counter in range(1, 101)]
     batch[60:60] = [packet("COMMIT:2.50")]
     batch.append(packet("COMMIT:2.99"))
@@ -292,13 +292,13 @@ def test_a_batch_becomes_few_effects() -> None:
     assert len(commit.records) == 99
 
 
-def test_only_what_was_proposed_is_acknowledged() -> None:
+def test_acknowledging_unproposed_zxid_raises() -> None:
     machine = serving()
     machine.receive_batch([packet("PROPOSAL:2.1")])
     with pytest.raises(InvariantViolation, match="only what was proposed"):
         machine.acknowledge(zx("2.2"))
 
 
-def test_a_snapshot_that_nobody_announced() -> None:
+def test_unannounced_snapshot_raises() -> None:
     with pytest.raises(InvariantViolation, match="announced"):
         make().snapshot_loaded()

@@ -24,7 +24,7 @@ def test_only_voters_count() -> None:
     assert quorum.contains_quorum(iter([1, 4, 3]))
 
 
-def test_nobody_is_no_quorum() -> None:
+def test_empty_set_is_not_quorum() -> None:
     assert not QuorumConfig([]).contains_quorum([])
     assert not config(1).contains_quorum([])
 
@@ -40,7 +40,7 @@ def grouped(**weights: int) -> QuorumConfig:
     return QuorumConfig(member(sid, group=(sid - 1) // 3, weight=weights.get(f"w{sid}", 1)) for sid in range(1, 10))
 
 
-def test_hierarchical_needs_most_of_most_groups() -> None:
+def test_hierarchical_quorum_needs_majority_in_majority_of_groups() -> None:
     quorum = grouped()
     assert quorum.hierarchical
     assert quorum.contains_quorum([1, 2, 4, 5])
@@ -48,7 +48,7 @@ def test_hierarchical_needs_most_of_most_groups() -> None:
     assert not quorum.contains_quorum([1, 2, 3])
 
 
-def test_a_group_without_weight_is_no_group() -> None:
+def test_zero_weight_group_is_ignored() -> None:
     quorum = grouped(w7=0, w8=0, w9=0)
     assert quorum.weight(7) == 0
     assert quorum.weight(99) == 0
@@ -56,13 +56,13 @@ def test_a_group_without_weight_is_no_group() -> None:
     assert quorum.contains_quorum([1, 2, 5, 6])
 
 
-def test_weights_decide_within_a_group() -> None:
+def test_weights_apply_within_group() -> None:
     quorum = grouped(w1=3)
     assert quorum.contains_quorum([1, 4, 5])
     assert not quorum.contains_quorum([2, 3, 4, 5])  # 2 of 5 is not more than half
 
 
-def test_an_observer_has_no_say_in_its_group() -> None:
+def test_observer_has_no_weight_in_group() -> None:
     quorum = QuorumConfig([*members(1, 2, 3, group=0), member(4, group=0, role="observer")])
     assert quorum.contains_quorum([1, 2])
     assert not quorum.contains_quorum([1, 4])
@@ -70,7 +70,7 @@ def test_an_observer_has_no_say_in_its_group() -> None:
 
 
 @given(st.data())
-def test_two_quorums_always_meet(data: st.DataObject) -> None:
+def test_any_two_quorums_intersect(data: st.DataObject) -> None:
     groups = data.draw(st.lists(st.integers(0, 2), min_size=1, max_size=7))
     weights = data.draw(st.lists(st.integers(0, 3), min_size=len(groups), max_size=len(groups)))
     flat = data.draw(st.booleans())
@@ -86,17 +86,17 @@ def test_two_quorums_always_meet(data: st.DataObject) -> None:
         assert all(quorum.contains_quorum({*some, other}) for other in sids)
 
 
-def test_a_voter_without_a_group_among_grouped_is_refused() -> None:
+def test_ungrouped_voter_in_hierarchical_config_is_rejected() -> None:
     with pytest.raises(ConfigError, match="peer 2 has no group"):
         QuorumConfig([member(1, group=0), member(2)])
 
 
-def test_an_id_is_used_once() -> None:
+def test_duplicate_id_is_rejected() -> None:
     with pytest.raises(ConfigError, match="peer 3 is listed twice"):
         QuorumConfig(members(3, 3))
 
 
-def test_text_is_zookeepers() -> None:
+def test_config_text_matches_zookeeper_format() -> None:
     quorum = QuorumConfig(
         [
             Member(2, "tcp://127.0.0.1:2882", "tcp://127.0.0.1:3882", "tcp://127.0.0.1:2182", role="observer"),
@@ -112,7 +112,7 @@ def test_text_is_zookeepers() -> None:
     )
 
 
-def test_text_of_groups() -> None:
+def test_config_text_includes_groups_and_weights() -> None:
     lines = QuorumConfig([member(1, group=1), member(3, group=2, weight=4), member(2, group=1)]).text().splitlines()
     assert lines == [
         "server.1=memory://quorum1|memory://election1:participant",
@@ -127,7 +127,7 @@ def test_text_of_groups() -> None:
     ]
 
 
-def test_equal_by_version_or_by_members() -> None:
+def test_configs_are_equal_by_version_or_members() -> None:
     assert config(1, 2, version=7) == config(1, 2, 3, version=7)
     assert config(1, 2, version=7) == config(2, 1, version=8)
     assert config(1, 2, version=7) != config(1, 2, observers=[3], version=8)

@@ -167,14 +167,14 @@ def members(draw: st.DrawFn) -> list[Member]:
 
 
 @given(members(), st.integers(0, 2**63 - 1))
-def test_what_is_written_is_read(listed_members: list[Member], version: int) -> None:
+def test_config_text_round_trip(listed_members: list[Member], version: int) -> None:
     written = QuorumConfig(listed_members, version)
     read = parse_config(written.text())
     assert (read.members, read.version, read.text()) == (written.members, version, written.text())
 
 
 @given(st.text(max_size=200) | st.text(alphabet="server.group=weightvion0123:|;,\n@/", max_size=200))
-def test_anything_else_is_refused(text: str) -> None:
+def test_arbitrary_text_round_trips_or_raises_config_error(text: str) -> None:
     try:
         found = parse_config(text)
     except ConfigError:
@@ -182,7 +182,7 @@ def test_anything_else_is_refused(text: str) -> None:
     assert parse_config(found.text()).members == found.members
 
 
-def test_upstreams_text_is_read() -> None:
+def test_zookeeper_config_text_is_parsed() -> None:
     text = (
         "server.1=127.0.0.1:24111:24121:participant;127.0.0.1:24101\n"
         "server.4=127.0.0.1:24114:24124:observer;24104\nversion=10000000a"
@@ -201,7 +201,7 @@ def test_upstreams_text_is_read() -> None:
         ("ws://h:1|ws://h:2:participant;ws://h:3;tls://a:4", "ws://h:3", "tls://a:4"),
     ],
 )
-def test_clients_by_tls(line: str, client: str | None, secure: str) -> None:
+def test_parse_secure_client_address(line: str, client: str | None, secure: str) -> None:
     member = parse_member(1, line)
     assert (member.client, member.secure_client) == (client, secure)
 
@@ -209,12 +209,12 @@ def test_clients_by_tls(line: str, client: str | None, secure: str) -> None:
 @pytest.mark.parametrize(
     "line", ["h:1:2;", "h:1:2;3;", "h:1:2;;", "h:1:2;3;4;5", "h:1:2;tls://a:3", "h:1:2;3;tcp://a:4"]
 )
-def test_no_clients(line: str) -> None:
+def test_invalid_client_address_is_rejected(line: str) -> None:
     with pytest.raises(ConfigError):
         parse_member(1, line)
 
 
-def test_a_client_address_on_loopback_is_that_of_its_own_machine() -> None:
+def test_loopback_client_address_conflicts_only_on_same_host() -> None:
     """Strimzi's way to scale: the whole list, in which a proxy in front of each server speaks to its clients."""
     lines = [f"server.{n}=10.0.0.{n}:2888:3888:participant;127.0.0.1:12181" for n in (1, 2, 3)]
     old = parse_config("\n".join(lines[:2]))
@@ -239,7 +239,7 @@ def test_a_client_address_on_loopback_is_that_of_its_own_machine() -> None:
     new=st.sets(st.integers(1, 6), min_size=1),
     acks=st.lists(st.tuples(st.integers(1, 6), st.integers(0, 4)), max_size=40),
 )
-def test_committed_has_the_quorums_of_its_time(old: set[int], new: set[int], acks: list[tuple[int, int]]) -> None:
+def test_commit_requires_quorums_of_active_configs(old: set[int], new: set[int], acks: list[tuple[int, int]]) -> None:
     """Against the definition: 1 needs the old, 2 (the change) both, the rest the new alone (quorum-protocol §19.3)."""
     leader = Leader(1, config(*old), epoch=1)
     proposed = config(*new, version=zx("1.2"))
@@ -263,7 +263,7 @@ def test_committed_has_the_quorums_of_its_time(old: set[int], new: set[int], ack
         assert committed == held
 
 
-def test_an_oracle_may_decide_from_the_first_proposal_behind_a_change_on() -> None:
+def test_oracle_applies_only_after_reconfig_is_activated() -> None:
     leader = Leader(1, config(1, 2, 3), epoch=1)
     leader.propose(zx("1.1"), b"", None, config(1, 2, version=zx("1.1")))
     assert not leader.oracle_may_decide
@@ -277,7 +277,7 @@ def test_an_oracle_may_decide_from_the_first_proposal_behind_a_change_on() -> No
     assert [proposal.zxid for proposal in leader.commit_alone()] == [zx("1.2")]
 
 
-def test_nobody_joins_while_a_decided_change_is_written_down() -> None:
+def test_learner_cannot_join_between_reconfig_commit_and_activation() -> None:
     """It would be sent less than a quorum has, and cut that off."""
     leader = Leader(1, config(1, 2, 3), epoch=1)
     leader.propose(zx("1.1"), b"", None, config(1, 2, 3, version=zx("1.1")))

@@ -51,14 +51,12 @@ def test_script(path: Path, request: pytest.FixtureRequest) -> None:
     ("log", "snapshot", "factor", "usable"),
     [(33, 100, 0.33, True), (34, 100, 0.33, False), (10**9, 0, 0.33, True), (10**9, 100, 0.0, True), (0, 9, -1, False)],
 )
-def test_the_log_is_read_when_it_is_small_against_the_snapshot(
-    log: int, snapshot: int, factor: float, usable: bool
-) -> None:
+def test_log_is_used_when_small_relative_to_snapshot(log: int, snapshot: int, factor: float, usable: bool) -> None:
     assert log_size_usable(log, snapshot, factor) is usable
 
 
 @given(st.data())
-def test_a_plan_leads_to_the_leaders_history(data: st.DataObject) -> None:
+def test_sync_plan_reproduces_leader_history(data: st.DataObject) -> None:
     """Whatever prefix plus own tail a learner has, following the plan gives exactly the leader's transactions."""
     sizes = data.draw(st.lists(st.integers(0, 5), min_size=1, max_size=5))
     history = [(epoch << 32) + counter for epoch, size in enumerate(sizes, 1) for counter in range(1, size + 1)]
@@ -95,7 +93,7 @@ def test_a_plan_leads_to_the_leaders_history(data: st.DataObject) -> None:
 # How many learners are brought up to date together.
 
 
-def test_so_many_begin_and_whom_a_quorum_needs_always_does() -> None:
+def test_sync_throttle_limits_only_non_essential_syncs() -> None:
     throttle = SyncThrottle(2)
     assert [throttle.begin(essential=False) for _ in range(3)] == [True, True, False]
     assert throttle.begin(essential=True)

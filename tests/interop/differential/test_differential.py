@@ -35,13 +35,13 @@ def differs(pair: Pair, seed: int, peers: int) -> object:
 
 
 @pytest.mark.parametrize("first", range(0, 60, 10))
-def test_standalone_servers_answer_alike(standalone: Pair, first: int) -> None:
+def test_standalone_responses_match_zookeeper(standalone: Pair, first: int) -> None:
     for seed in range(first, first + 10):
         difference = differs(standalone, seed, 1)
         assert difference is None, f"seed {seed}: {difference}"
 
 
-def test_ensembles_answer_alike(ensembles: Pair) -> None:
+def test_ensemble_responses_match_zookeeper(ensembles: Pair) -> None:
     """Clients of all three peers, one step after the other."""
     for seed in range(10):
         difference = differs(ensembles, seed, 3)

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.realtime, pytest.mark.interop]
 # What a run needs of the machine, and what it makes of logs; no namespaces here.
 
 
-async def test_a_connection_that_the_other_end_has_reset_is_shut_down_without_complaint() -> None:
+async def test_shutdown_tolerates_reset_connection() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         async with await trio.open_tcp_stream("127.0.0.1", server.getsockname()[1]) as stream:
             accepted, _ = server.accept()
@@ -37,7 +37,7 @@ async def test_a_connection_that_the_other_end_has_reset_is_shut_down_without_co
         shut_down(stream)
 
 
-def test_a_multi_that_zookeeper_marked_as_failed_is_what_was_proposed() -> None:
+def test_failed_multi_is_normalized_to_proposed_form() -> None:
     header = TxnHeader(1, 2, 3, 4, Op.MULTI)
     path = b"\0\0\0\2/a"
     failed = SubTxn(Op.ERROR, b"\xff\xff\xff\x92")
@@ -68,7 +68,7 @@ def _namespaces() -> None:
 @pytest.mark.namespaces
 @pytest.mark.slow
 @pytest.mark.usefixtures("_namespaces")
-async def test_nothing_is_lost_or_wrong_whatever_happens(tmp_path: Path) -> None:
+async def test_invariants_hold_under_all_faults(tmp_path: Path) -> None:
     report = await play(tmp_path, SEED, SECONDS)
     # It was worth something: every kind of fault, and calls of every outcome.
     assert len(report.faults) == len(KINDS)
@@ -81,7 +81,7 @@ async def test_nothing_is_lost_or_wrong_whatever_happens(tmp_path: Path) -> None
 # Writes go on while one part of an ensemble of real peers is sick, and ``status`` names that part.
 
 
-def test_a_pause_may_begin_before_the_sickness_or_outlast_it() -> None:
+def test_longest_pause_handles_window_boundaries() -> None:
     assert longest_pause([9, 13, 12, 17, 18], 10, 20) == 4
     assert longest_pause([1, 9, 16, 19], 10, 20) == 7
     assert longest_pause([11, 25], 10, 20) == 9
@@ -89,7 +89,7 @@ def test_a_pause_may_begin_before_the_sickness_or_outlast_it() -> None:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_writes_go_on_in_virtual_time(case: str) -> None:
+def test_writes_continue_under_simulated_gray_failure(case: str) -> None:
     outcome = virtual.measure(case, 10.0)
     assert outcome.late_writes > 0
     assert outcome.lost == []
@@ -100,7 +100,7 @@ def test_writes_go_on_in_virtual_time(case: str) -> None:
 @pytest.mark.parametrize(
     ("case", "named"), [("hub", "cannot reach peer"), ("leader-disk", "its disk has not responded")]
 )
-async def test_writes_go_on_and_the_sick_part_is_named(tmp_path: Path, case: str, named: str) -> None:
+async def test_writes_continue_and_gray_failure_is_reported(tmp_path: Path, case: str, named: str) -> None:
     if (reason := missing_for_sickness()) is not None:
         pytest.skip(reason)
 

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.long, pytest.mark.realtime]
 SLOW_MACHINE = {"sync_limit_ticks": 30, "connect_timeout_ms": 5000}
 
 
-def test_build_is_the_expected_one():
+def test_build_type_matches_expected():
     assert BUILD.endswith("+compiled") == (os.environ.get("TRIOQUORUM_EXPECT_COMPILED") == "1")
 
 
@@ -31,7 +31,7 @@ def test_kazoo_fixture_keeps_its_session_across_a_crash(zookeeper, zookeeper_cli
     assert zookeeper_client.retry(zookeeper_client.get, "/mine")[0] == b"1"
 
 
-def test_session_fixture_is_a_chroot(zookeeper_session, zookeeper_client):
+def test_session_fixture_uses_chroot(zookeeper_session, zookeeper_client):
     zookeeper_client.create("/a", b"x" * 900_000)
     assert zookeeper_session.tree() == {"/a": b"x" * 900_000}
 
@@ -66,7 +66,7 @@ def test_async_client(zookeeper, library):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
-def test_port_of_another_listener_is_refused(host):
+def test_start_fails_if_port_is_in_use(host):
     with socket.create_server((host, 0)) as other, pytest.raises((OSError, ServerFailed)):
         ZooKeeper(port=other.getsockname()[1]).start()
 
@@ -90,7 +90,7 @@ def test_server_survives_connections_reset_before_accept(zookeeper, zookeeper_cl
         assert client.create("/a") == "/a"
 
 
-def test_select_poll_handles_more_sockets_than_one_call_takes(monkeypatch):
+def test_select_poll_handles_more_sockets_than_select_limit(monkeypatch):
     monkeypatch.setattr(portable, "SELECT_SOCKETS_MAX", 2)
     poll = portable.SelectPoll()
     with ExitStack() as stack:
