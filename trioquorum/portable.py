@@ -589,7 +589,7 @@ def use_utf8_output() -> None:
 _INPUT_POLL_S: Final = 0.02
 
 
-async def read_input_pipe() -> AsyncGenerator[bytes, None]:
+async def read_input_pipe() -> AsyncGenerator[bytes, None]:  # noqa: ASYNC900  (it holds nothing to clean up)
     """Yield the data that arrives on standard input, which must be a pipe, until its end."""
     if sys.platform == "win32":
         # A thread that blocks in a read would also block every other use of the handle, such as loading a DLL.
@@ -597,7 +597,7 @@ async def read_input_pipe() -> AsyncGenerator[bytes, None]:
             while True:
                 available = _winapi.PeekNamedPipe(msvcrt.get_osfhandle(0))[0]
                 if available:
-                    yield os.read(0, available)
+                    yield os.read(0, available)  # noqa: ASYNC119  (suppress() has no cleanup)
                 await trio.sleep(_INPUT_POLL_S)
     else:
         os.set_blocking(0, False)

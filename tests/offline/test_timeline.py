@@ -111,7 +111,7 @@ class Ensemble(RandomWrites):
         """Send a snapshot while transactions continue, and then those transactions."""
         zxid, sent = self.tree.last_zxid, len(self.txns)
 
-        async def chunks():
+        async def chunks():  # noqa: ASYNC900
             for chunk in body_chunks(self.tree, 64):
                 yield chunk
                 if self.rng.random() < 0.2:

@@ -177,7 +177,7 @@ async def test_a_freed_tree_is_loaded_again_if_its_replacement_is_refused(autoju
         db = ensemble.peers[1].database
         before = db.tree.digest, db.last_zxid
 
-        async def garbage():
+        async def garbage():  # noqa: ASYNC900
             yield b"\xff" * 100
 
         with pytest.raises((PeerProtocolError, RoleEnded)):

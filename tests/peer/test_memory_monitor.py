@@ -175,7 +175,8 @@ def test_encoding_a_proposal_without_memory_raises_instead_of_crashing():
 async def test_a_real_server_under_an_rlimit_survives_being_filled_twice(tmp_path):
     [port] = free_ports(1)
     serve = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", tmp_path, "--client", f"tcp://127.0.0.1:{port}"]
-    with subprocess.Popen(["prlimit", f"--data={256 * MIB}", *serve], stderr=subprocess.DEVNULL) as server:
+    limited = ["prlimit", f"--data={256 * MIB}", *serve]
+    with subprocess.Popen(limited, stderr=subprocess.DEVNULL) as server:  # noqa: ASYNC220
         try:
             async with connect_tcp(f"127.0.0.1:{port}", connect_timeout_ms=60_000) as client:
                 for _ in range(2):

@@ -91,7 +91,7 @@ def test_only_a_client_that_has_seen_undone_writes_loses_its_session(how, restar
 
 @pytest.mark.parametrize("peers", [1, 3])
 async def test_restore_into_a_running_ensemble_expires_a_client_that_has_seen_more(autojump_clock, peers):
-    async def pieces(chunks):
+    async def pieces(chunks):  # noqa: ASYNC900
         for chunk in chunks:
             yield chunk
 

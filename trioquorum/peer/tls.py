@@ -186,7 +186,10 @@ class _Accepted:
         return None if self._nowait is None else self._nowait.send_nowait(frame)
 
     async def send_rest(self) -> None:
-        await (trio.lowlevel.checkpoint() if self._nowait is None else self._nowait.send_rest())
+        if self._nowait is None:
+            await trio.lowlevel.checkpoint()
+        else:
+            await self._nowait.send_rest()
 
     async def receive(self) -> bytes:
         return await (await self._open()).receive()

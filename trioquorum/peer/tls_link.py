@@ -72,7 +72,10 @@ class TlsLink:
 
     async def send_rest(self) -> None:
         """Send the remainder of a partially sent frame, if any."""
-        await (trio.lowlevel.checkpoint() if self._polled is None else self._polled.send_rest())
+        if self._polled is None:
+            await trio.lowlevel.checkpoint()
+        else:
+            await self._polled.send_rest()
         self._has_rest = False
 
     async def peek(self, count: int) -> bytes:

@@ -199,7 +199,7 @@ def test_peer_process_can_be_paused_resumed_and_stopped_while_paused(tmp_path):
             wait_for(lambda: get(live))
             peers._pause_or_resume(1, go=False)
         finally:
-            await peers.stop_all()
+            await peers.stop_all()  # noqa: ASYNC102  (nothing cancels this task)
         assert peers.exit_code(1) == 0
 
     trio.run(main)
