@@ -1,14 +1,24 @@
 """Seeds Trio's scheduler for every test, and prints the command that reproduces a failure.
 
 Trio shuffles the tasks that are ready to run. The seed of that shuffle is derived from ``--randomly-seed`` and the test
-id, so a test on the mock clock takes the same steps whether it runs alone or among others.
+id, so a test on the mock clock takes the same steps whether it runs alone or among others. CI uses a fixed seed,
+so that its verdict depends only on the commit; ``ops/nightly`` and a developer's runs draw fresh ones.
 """
 
+import os
 import random
 import shlex
 
 import pytest
 import trio._core._run as scheduler
+
+CI_SEED = 1
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config):
+    if os.environ.get("CI") and seed_of(config) == "default":
+        config.option.randomly_seed = CI_SEED
 
 
 def seed_of(config):
