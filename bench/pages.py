@@ -20,7 +20,7 @@ from bench.report import number, spread, table
 from bench.results import Lines
 from bench.servers import HOST, Trioquorum
 from bench.workload import Workload
-from trioquorum.admin.feed import FEED_PROTOCOL, AnyAsk, AskHistory, AskTrace, Dropped, encode, frames_of
+from trioquorum.admin.feed import FEED_PROTOCOL, AnyRequest, AskHistory, AskTrace, Dropped, decode_frames, encode
 
 WORKLOAD: Final = Workload(mix={"set": 1}, clients=16, depth=64)
 SETTLE_S: Final = 3.0
@@ -72,7 +72,7 @@ class Page:
             stack.pop_all()
         self.sock.setblocking(False)
 
-    def _ask(self, ask: AnyAsk) -> None:
+    def _ask(self, ask: AnyRequest) -> None:
         self.sock.sendall(self._connection.send(BytesMessage(data=encode(ask))))
 
     def _receive(self) -> list[Event]:
@@ -105,7 +105,7 @@ class Page:
             if isinstance(event, BytesMessage):
                 self._message += event.data
                 if event.message_finished:
-                    for frame in frames_of(bytes(self._message)):
+                    for frame in decode_frames(bytes(self._message)):
                         self.frames[type(frame).__name__] += 1
                         if isinstance(frame, Dropped):
                             self.dropped += frame.frames

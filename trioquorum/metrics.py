@@ -39,7 +39,7 @@ class Metrics:
         self._clock = clock
         self.started = clock()
         self.refusals = ActiveRefusals(clock)
-        self.led_since: float | None = None
+        self.leader_since: float | None = None
         """When this peer became the leader; ``None`` if it is not the leader."""
         self.sync_received_bytes = 0
         """The progress of a long synchronization with the leader; 0 if there is none."""
@@ -68,7 +68,7 @@ class Metrics:
         """Return the milliseconds elapsed since ``moment``, a reading of the clock."""
         return int((self._clock() - moment) * 1000)
 
-    def hanging_flush_ms(self) -> int:
+    def stalled_flush_ms(self) -> int:
         """Return the duration so far of a slow flush that is still in progress; 0 if there is none."""
         return 0 if self._flush_since is None else self.ms_since(self._flush_since)
 
@@ -81,7 +81,7 @@ class Metrics:
 
     def _state_changed(self, event: StateChanged) -> None:
         now = self._clock()
-        self.led_since, self.sync_received_bytes = None, 0
+        self.leader_since, self.sync_received_bytes = None, 0
         if event.new == "looking":
             self._counters["looking_count"] += 1
             self._electing_since = now if self._electing_since is None else self._electing_since
@@ -93,7 +93,7 @@ class Metrics:
     def _established(self, event: Established) -> None:
         now = self._clock()
         if event.role == "leader":
-            self.led_since = now
+            self.leader_since = now
         elif self._syncing_since is not None:
             self._summaries[f"{event.role}_sync_time"].add((now - self._syncing_since) * 1000)
         if self._electing_since is not None:
@@ -172,7 +172,7 @@ class Summary(msgspec.Struct, gc=False):
         }
 
 
-def flat(numbers: Mapping[str, object]) -> dict[str, object]:
+def flatten(numbers: Mapping[str, object]) -> dict[str, object]:
     """Expand each summary into its fields under ZooKeeper's names; a nested dict holds one summary per peer."""
     found: dict[str, object] = {}
     for name, value in numbers.items():

@@ -178,7 +178,7 @@ class ByteLink(Link, Protocol):
 class GatheringLink(Link, Protocol):
     """A link that can send several frames with one gathering write."""
 
-    async def send_together(self, frames: Iterable[bytes]) -> None:
+    async def send_batch(self, frames: Iterable[bytes]) -> None:
         """Send all ``frames``, in order.
 
         Raises:
@@ -186,7 +186,7 @@ class GatheringLink(Link, Protocol):
         """
 
 
-Take = Callable[[bytes], bool]
+FrameHandler = Callable[[bytes], bool]
 """A non-blocking frame handler; it returns false to stop delivery until its caller resumes it."""
 
 
@@ -194,7 +194,7 @@ Take = Callable[[bytes], bool]
 class PolledLink(Link, Protocol):
     """A link whose frames the poller can dispatch directly, without an event loop iteration per frame."""
 
-    async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
+    async def deliver(self, take: FrameHandler, flush: Callable[[], None]) -> None:
         """Pass each frame to ``take`` until it returns false, and call ``flush`` after each batch of frames.
 
         Exceptions from either callback propagate. After cancellation neither is called again, and no frame is lost.
@@ -204,7 +204,7 @@ class PolledLink(Link, Protocol):
         """
 
 
-async def deliver(link: Link, take: Take, flush: Callable[[], None]) -> None:
+async def deliver(link: Link, take: FrameHandler, flush: Callable[[], None]) -> None:
     """Like ``PolledLink.deliver``, but for any link."""
     if isinstance(link, PolledLink):
         await link.deliver(take, flush)
@@ -287,18 +287,18 @@ class Transports:
 
     def extended(self, **given: Transport) -> "Transports":
         """Return a copy of the registry in which the given transports override their schemes."""
-        return _Derived(self, lambda transport: transport, given)
+        return _DerivedTransports(self, lambda transport: transport, given)
 
     def wrapped(self, wrap: Callable[[Transport], Transport]) -> "Transports":
         """Return a copy of the registry that passes each transport through ``wrap`` on first use."""
-        return _Derived(self, wrap, {})
+        return _DerivedTransports(self, wrap, {})
 
     def on_all_addresses(self) -> "Transports":
         """Return a copy of the registry whose listeners bind the wildcard address, on the requested port."""
         return self.wrapped(_WildcardTransport)
 
 
-class _Derived(Transports):
+class _DerivedTransports(Transports):
     def __init__(self, inner: Transports, wrap: Callable[[Transport], Transport], given: dict[str, Transport]) -> None:
         super().__init__(**given)
         self._inner = inner

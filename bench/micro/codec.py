@@ -7,7 +7,7 @@ from pathlib import Path
 from bench import wire as client
 from bench.micro.timing import BATCH, Micro
 from trioquorum.framing import FrameSplitter
-from trioquorum.pipeline.reads import BODY_AT
+from trioquorum.pipeline.reads import BODY_OFFSET
 from trioquorum.wire.client import decode_path_watch, reply
 from trioquorum.wire.quorum import PacketType, QuorumPacket, decode_packets, encode_packets
 from trioquorum.wire.records import CreateRequest, Op, SetDataRequest
@@ -31,7 +31,7 @@ def micros(folder: Path) -> Iterable[Micro]:
     frame = encode_packets(packets)
     yield Micro("split a frame off, getData", partial(splitter.feed, gets), BATCH)
     yield Micro("split a frame off, setData", partial(splitter.feed, sets), BATCH)
-    yield Micro("decode getData", partial(decode_path_watch, get, BODY_AT))
+    yield Micro("decode getData", partial(decode_path_watch, get, BODY_OFFSET))
     yield Micro("decode setData", partial(SetDataRequest.decode, client.set_body(PATH, VALUE)))
     yield Micro("decode create", partial(CreateRequest.decode, client.create_body(PATH, VALUE)))
     yield Micro("encode a reply of 172 bytes", partial(reply, 1, 1 << 32, 0, bytes(172)))

@@ -8,8 +8,8 @@ import trio
 from anyio.abc import ByteStream
 from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_stream
 
-from trioquorum.admin.controls import CONTROL_PROTOCOL, AnyOrder
-from trioquorum.admin.feed import AnyFrame, EnsembleState, Past, Snapshot, encode, frames_of
+from trioquorum.admin.controls import CONTROL_PROTOCOL, AnyControlCommand
+from trioquorum.admin.feed import AnyFrame, EnsembleState, Past, Snapshot, decode_frames, encode
 from trioquorum.framing import FrameSplitter
 from trioquorum.monitor.feed_reader import FeedReader, open_feed
 
@@ -47,11 +47,11 @@ class Controls:
         while True:
             message = await self._connection.get_message()
             assert isinstance(message, bytes)
-            (frame,) = frames_of(message)
+            (frame,) = decode_frames(message)
             if not isinstance(frame, Past):
                 return frame
 
-    async def order(self, order: AnyOrder) -> None:
+    async def order(self, order: AnyControlCommand) -> None:
         await self._connection.send_message(encode(order))
 
     async def state(self) -> EnsembleState:

@@ -293,11 +293,13 @@ class Deployment:
         for login in ("", f", digest viewer:{canary('viewer')}", f", wrong intruder:{canary('intruder')}"):
             for path in {"/", *port._open_paths, *port._paths, *(f"/commands/{name}" for name in names)}:
                 self.request("GET", path, login)
-            for path in {*port._orders, *port._uploads} - {"/commands/handover"}:  # The command line does that one.
+            for path in {*port._post_handlers, *port._uploads} - {
+                "/commands/handover"
+            }:  # The command line does that one.
                 self.request("POST", path, login)
 
     async def converse(self, path, subprotocol):
-        asks = [kind(on=True) if kind is feed.AskTrace else kind() for kind in get_args(feed.AnyAsk)]
+        asks = [kind(on=True) if kind is feed.AskTrace else kind() for kind in get_args(feed.AnyRequest)]
         query = {"path": "/app", "below": True, "at": "0s", "logins": [f"viewer:{canary('viewer')}"]}
         conversations = {
             "/feed": [[feed.encode(ask) for ask in asks]],

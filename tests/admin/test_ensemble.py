@@ -19,7 +19,7 @@ from trioquorum.admin.feed import (
     Problem,
     Sample,
     Snapshot,
-    event_of,
+    convert_event,
 )
 from trioquorum.client import Client, WatchEvent, connect
 from trioquorum.config import PeerSpec
@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(120)]
 @asynccontextmanager
 async def running(tmp_path: Path, peers: int = 3) -> AsyncIterator[tuple[tuple[PeerSpec, ...], str]]:
     """The peers of a serving ensemble, and the URL of the page with the controls."""
-    specs = ensemble.lay_out(peers, 0)
+    specs = ensemble.assign_ports(peers, 0)
     urls, served = list[str](), trio.Event()
 
     def serving(url: str) -> None:
@@ -65,7 +65,7 @@ async def role_of(specs: tuple[PeerSpec, ...], role: str) -> int:
 
 
 def events_in(frames: list[EventFrame]) -> list[Event]:
-    return [event for frame in frames if (event := event_of(frame.fact)) is not None]
+    return [event for frame in frames if (event := convert_event(frame.fact)) is not None]
 
 
 async def test_feed_reports_election_after_leader_is_killed(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ async def test_feed_reports_election_after_leader_is_killed(tmp_path: Path) -> N
             await hand.until(state_of(leader, "ended"))
 
             def established(frame: AnyFrame) -> bool:
-                return isinstance(frame, EventFrame) and isinstance(event_of(frame.fact), Established)
+                return isinstance(frame, EventFrame) and isinstance(convert_event(frame.fact), Established)
 
             again = await seen(feed, established)
             assert isinstance(again, EventFrame)

@@ -33,9 +33,9 @@ from trioquorum.admin.feed import (
     RecordingHead,
     Snapshot,
     Tasks,
+    convert_event,
+    convert_frame,
     encode,
-    event_of,
-    frame_of,
 )
 from trioquorum.events import Audited, Committed, Elected, Established, Proposed
 from trioquorum.simulator.campaign import Choice
@@ -49,7 +49,7 @@ LOOKING = kinds.StateChanged(old="starting", new="looking", reason="the peer sta
 
 
 def facts(found: Any) -> list[object]:
-    return [event_of(frame.fact) for frame in found if isinstance(frame, EventFrame)]
+    return [convert_event(frame.fact) for frame in found if isinstance(frame, EventFrame)]
 
 
 async def test_feed_sends_snapshot_then_events(tmp_path: Path) -> None:
@@ -89,7 +89,7 @@ async def test_history_keeps_session_events_only_while_subscribed(tmp_path: Path
             (history,) = await frames(page)
             assert isinstance(history, History)
             assert (history.last, history.complete, history.samples) == (True, True, [])
-            assert facts(map(frame_of, history.events)) == [VOTE, CREATED]
+            assert facts(map(convert_frame, history.events)) == [VOTE, CREATED]
             await page.send_message(encode(AskHistory()))
             (no,) = await frames(page)
             assert isinstance(no, Problem)
@@ -285,7 +285,7 @@ async def test_election_history_survives_restart(tmp_path: Path) -> None:
             (past,) = await frames(page)
             assert isinstance(past, Past)
             assert (past.peer, past.last) == (1, True)
-            assert facts(map(frame_of, past.events)) == [VOTE, elected]
+            assert facts(map(convert_frame, past.events)) == [VOTE, elected]
         nursery.cancel_scope.cancel()
 
 
@@ -295,7 +295,7 @@ async def test_samples_are_collected_without_subscribers(tmp_path: Path, autojum
         scene = Scene(tmp_path, nursery)
         nursery.start_soon(scene.admin.sampler.run)
         await trio.sleep(700.5)
-        parts = [frame_of(msgspec.msgpack.decode(part)) for part in scene.admin.hub.history(0)]
+        parts = [convert_frame(msgspec.msgpack.decode(part)) for part in scene.admin.hub.history(0)]
         samples = [sample for part in parts if isinstance(part, History) for sample in part.samples]
         assert 595 <= len(samples) <= 601  # One a second, for ten minutes.
         nursery.cancel_scope.cancel()
@@ -334,11 +334,11 @@ def test_recording_contains_all_trace_events() -> None:
     head, frames = parts(file.getvalue(), len(lines))
     assert (head.recording, head.kind, head.title) == (1, "simulation", "seed 7")
     assert [member.id for member in head.members[:3]] == [1, 2, 3]
-    events = [frame_of(frame.frame) for frame in frames]
+    events = [convert_frame(frame.frame) for frame in frames]
     times = [event.wall_ms for event in events if isinstance(event, EventFrame)]
     assert len(times) == len(lines)
     assert times == sorted(times)
-    found = {type(event_of(event.fact)) for event in events if isinstance(event, EventFrame)}
+    found = {type(convert_event(event.fact)) for event in events if isinstance(event, EventFrame)}
     assert found >= {Elected, Established, Proposed, Committed}
     strikes = [frame.frame["fact"]["event"] for frame in frames if frame.peer == 0]
     assert set(strikes) <= {"struck"}

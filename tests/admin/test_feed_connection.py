@@ -4,7 +4,7 @@ import pytest
 
 from tests.admin.test_commands import server
 from trioquorum.admin.feed import Problem
-from trioquorum.admin.feed_connection import NOT_NAMED, PATHS_MAX, clients_of
+from trioquorum.admin.feed_connection import CLIENTS_HIDDEN_REASON, PATHS_MAX, list_clients
 from trioquorum.client import connect_tcp
 from trioquorum.server.client_ports import ClientPorts
 
@@ -26,13 +26,13 @@ def shared(monkeypatch):
 
 
 async def test_client_list_includes_addresses_and_ephemerals(tmp_path, shared):
-    assert clients_of(None, "").clients == []
+    assert list_clients(None, "").clients == []
     async with server(tmp_path) as (hosts, _), connect_tcp(hosts) as one, connect_tcp(hosts) as other:
         await one.create("/one", ephemeral=True)
         for at in range(PATHS_MAX + 1):
             await other.create(f"/other-{at}", ephemeral=True)
-        told = clients_of(shared[-1], "127.0.0.1")
+        told = list_clients(shared[-1], "127.0.0.1")
         assert [(each.ephemerals, each.paths) for each in told.clients] == [(1, ["/one"]), (PATHS_MAX + 1, [])]
         assert all(each.address.startswith("127.0.0.1:") for each in told.clients)
         assert told.left_out == 0
-        assert clients_of(shared[-1], "10.0.0.1") == Problem(what="clients", reason=NOT_NAMED)
+        assert list_clients(shared[-1], "10.0.0.1") == Problem(what="clients", reason=CLIENTS_HIDDEN_REASON)

@@ -13,11 +13,11 @@ from trioquorum.admin import access, port as static
 from trioquorum.admin.feed_connection import task_tree
 from trioquorum.admin.http import Head, Refused
 from trioquorum.admin.metrics_text import prometheus
-from trioquorum.admin.settings import AdminSettings, settings_of
+from trioquorum.admin.settings import AdminSettings, build_admin_settings
 from trioquorum.config import STANDALONE_CLIENT, standalone
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
-from trioquorum.metrics import Summary, flat
+from trioquorum.metrics import Summary, flatten
 
 UPGRADE = ("Upgrade: websocket", "Connection: Upgrade", "Sec-WebSocket-Version: 13")
 KEY = "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA=="
@@ -283,17 +283,17 @@ def test_per_peer_summaries_are_labelled() -> None:
     lines = [line for line in prometheus(numbers, {}).body.decode().splitlines() if not line.startswith("# HELP")]
     told = [f'ack_latency_{part}{{key="{peer}"}} {peer}' for peer in (2, 3) for part in ("count", "sum")]
     assert lines == ["# TYPE ack_latency summary", *told]
-    assert flat(numbers)["cnt_3_ack_latency"] == 3
+    assert flatten(numbers)["cnt_3_ack_latency"] == 3
 
 
 def test_admin_settings_defaults_and_validation(tmp_path: Path) -> None:
     peer = config(tmp_path)
-    told = settings_of(peer)
+    told = build_admin_settings(peer)
     assert told is not None
     assert (told.host, told.port, told.token) == ("127.0.0.1", 8081, "")
     assert told.origins == {f"http://127.0.0.1:{port}" for port in (8081, 8082, 8083)}
-    assert settings_of(standalone(tmp_path, STANDALONE_CLIENT)) is None
-    other = settings_of(peer, url="http://[::1]:9", token=TOKEN, origins=("http://x:80",))
+    assert build_admin_settings(standalone(tmp_path, STANDALONE_CLIENT)) is None
+    other = build_admin_settings(peer, url="http://[::1]:9", token=TOKEN, origins=("http://x:80",))
     assert other == AdminSettings(
         host="::1", port=9, token=TOKEN, origins=told.origins | {"http://x"}, hosts=frozenset({"127.0.0.1", "::1"})
     )
@@ -301,12 +301,12 @@ def test_admin_settings_defaults_and_validation(tmp_path: Path) -> None:
         ("https://zk.example.org/", "https://zk.example.org"),
         ("https://[::1]:9443", "https://[::1]:9443"),
     ):
-        behind = settings_of(peer, origins=(page,))
+        behind = build_admin_settings(peer, origins=(page,))
         assert behind is not None
         assert origin in behind.origins
         assert behind.hosts == {"127.0.0.1", origin.removeprefix("https://").removesuffix(":9443").strip("[]")}
     with pytest.raises(ConfigError, match="needs a token"):
-        settings_of(peer, url="http://0.0.0.0:8081")
+        build_admin_settings(peer, url="http://0.0.0.0:8081")
     for url in (
         "https://127.0.0.1:1",
         "http://127.0.0.1",
@@ -315,9 +315,9 @@ def test_admin_settings_defaults_and_validation(tmp_path: Path) -> None:
         "http://127.0.0.1:x",
     ):
         with pytest.raises(ConfigError, match="is not a valid admin URL"):
-            settings_of(peer, url=url)
+            build_admin_settings(peer, url=url)
     with pytest.raises(ConfigError, match="must be 8 to 256"):
-        settings_of(peer, token="short")
+        build_admin_settings(peer, token="short")
 
 
 def test_zoo_cfg_admin_port_exposes_only_metrics_remotely(tmp_path: Path) -> None:
@@ -326,7 +326,7 @@ def test_zoo_cfg_admin_port_exposes_only_metrics_remotely(tmp_path: Path) -> Non
     )
     server, (warning,) = load_zoo_cfg(tmp_path / "zoo.cfg")
     assert "remote clients get only metrics there" in warning
-    port = settings_of(server)
+    port = build_admin_settings(server)
     assert port is not None
     assert (port.host, port.port, port.others_get_numbers) == ("0.0.0.0", 8080, True)
     ruok, stats, dump = (Head(method="GET", path=f"/commands/{name}", headers={}) for name in ("ruok", "mntr", "dump"))
@@ -339,7 +339,7 @@ def test_zoo_cfg_admin_port_exposes_only_metrics_remotely(tmp_path: Path) -> Non
         for head in (dump, msgspec.structs.replace(ruok, method="POST"), msgspec.structs.replace(ruok, path="/client")):
             with pytest.raises(Refused, match="more needs --admin-token-file"):
                 access.check_remote_access(head, port, ip)
-    with_token = settings_of(server, token=TOKEN)
+    with_token = build_admin_settings(server, token=TOKEN)
     assert with_token is not None
     assert (with_token.host, with_token.others_get_numbers) == ("0.0.0.0", False)
     access.check_remote_access(dump, with_token, "10.0.0.7")

@@ -11,11 +11,11 @@ from typer.testing import CliRunner
 from tests.admin.test_commands import Administered
 from tests.kit.processes import wait_until
 from trioquorum.admin.state import PeerState
-from trioquorum.admin.top import KEPT, SLOW_KEPT, TRIMMED, RequestSampler
+from trioquorum.admin.top import KEYS_KEPT, SLOW_REQUESTS_MAX, TRIM_THRESHOLD, RequestSampler
 from trioquorum.cli import app
 from trioquorum.config import standalone
 from trioquorum.events import Proposed
-from trioquorum.monitor.admin_client import merged
+from trioquorum.monitor.admin_client import merge_loads
 from trioquorum.wire.client import REQUEST_HEADER
 from trioquorum.wire.fields import encode_text
 from trioquorum.wire.records import Op
@@ -80,12 +80,12 @@ def looking(tmp_path: Path) -> tuple[RequestSampler, list[float]]:
 def test_counters_are_bounded_and_keep_busiest_paths(tmp_path: Path) -> None:
     found, _ = looking(tmp_path)
     caller: Any = Caller()
-    for number in range(3 * TRIMMED):
+    for number in range(3 * TRIM_THRESHOLD):
         found.asked(caller, Op.SET_DATA, request(Op.SET_DATA, f"/n{number}"))
         if number % 10 == 0:
             found.asked(caller, Op.SET_DATA, request(Op.SET_DATA, "/busy"))
-    assert len(found.present.writes) <= TRIMMED + 1
-    assert found.present.writes.most_common(1) == [("/busy", 3 * TRIMMED // 10)]
+    assert len(found.present.writes) <= TRIM_THRESHOLD + 1
+    assert found.present.writes.most_common(1) == [("/busy", 3 * TRIM_THRESHOLD // 10)]
 
 
 def test_high_request_rate_is_sampled(tmp_path: Path) -> None:
@@ -106,10 +106,10 @@ def test_slowest_requests_are_kept_for_a_minute_with_timings(tmp_path: Path) -> 
     caller: Any = Caller()
     found.read(Proposed(first_zxid=5, last_zxid=9))
     found.answered(caller, Op.SET_DATA, request(Op.SET_DATA, "/slow"), 7, 99.0, 102.0)
-    for number in range(5 * SLOW_KEPT):
+    for number in range(5 * SLOW_REQUESTS_MAX):
         found.answered(caller, Op.SET_DATA, request(Op.SET_DATA, "/quick"), 0, 100.0, 100.1 + number / 10_000)
     found.drop_old()
-    assert len(found.slow) == SLOW_KEPT
+    assert len(found.slow) == SLOW_REQUESTS_MAX
     slowest = found.slow[0]
     assert (slowest.path, slowest.ms, slowest.proposed_ms) == ("/slow", 3000.0, 1000.0)
     now[0] += 61.0
@@ -126,9 +126,9 @@ def test_malformed_requests_are_counted(tmp_path: Path) -> None:
     for op in (Op.GET_DATA, Op.MULTI, Op.MULTI_READ, 99):
         found.asked(caller, op, REQUEST_HEADER.pack(1, op) + b"\x7f\xff")
     assert found.present.requests[caller] == 4
-    assert KEPT < TRIMMED
+    assert KEYS_KEPT < TRIM_THRESHOLD
 
 
 def test_unreachable_peers_are_reported() -> None:
-    found = merged([{"url": "http://a", "error": "gone"}])
+    found = merge_loads([{"url": "http://a", "error": "gone"}])
     assert (found.clients, found.problems) == ([], ["http://a: gone"])

@@ -23,8 +23,8 @@ from trioquorum.admin.feed import (
     RecordingHead,
     Sample,
     Snapshot,
+    convert_frame,
     encode,
-    frame_of,
 )
 from trioquorum.events import Elected, Established, Event, PeerStarted, StateChanged
 from trioquorum.simulator.nemesis import FaultInjected
@@ -173,7 +173,7 @@ def test_saved_recording_contains_feed_frames_in_order(opened: Watched, tmp_path
     data = (tmp_path / "live.rec").read_bytes()
     head, recorded = whole(data)
     assert (head.recording, head.kind, [each.id for each in head.members]) == (1, "live", [1, 2, 3])
-    frames: list[AnyFrame | None] = [frame_of(each.frame) for each in recorded]
+    frames: list[AnyFrame | None] = [convert_frame(each.frame) for each in recorded]
     kinds = [type(frame) for frame in frames]
     assert set(kinds) == {Snapshot, EventFrame, Sample}
     times = [each.frame["wall_ms"] for each in recorded]

@@ -13,7 +13,7 @@ import pytest
 from playwright.sync_api import WebSocketRoute, expect
 
 from tests.browser.conftest import WITHIN_MS, RunningEnsemble, Started, Watched
-from trioquorum.admin.feed import EventFrame, frames_of
+from trioquorum.admin.feed import EventFrame, decode_frames
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
@@ -221,7 +221,7 @@ class Leaky:
 
         def passed(message: str | bytes) -> None:
             assert isinstance(message, bytes)
-            events = {frame.fact["event"] for frame in frames_of(message) if isinstance(frame, EventFrame)}
+            events = {frame.fact["event"] for frame in decode_frames(message) if isinstance(frame, EventFrame)}
             if self.leaks and events:
                 self.lost |= events
             else:

@@ -13,7 +13,7 @@ from playwright.sync_api import Page, expect
 from tests.browser.conftest import RunningEnsemble, Watched
 from tests.monitor.test_explaining import STORY, at, begins, changes, elected, hears, looks, serves
 from trioquorum.events import Event, PeerStopped, StateChanged
-from trioquorum.monitor.explaining import PeerEvent, elections_of, explain
+from trioquorum.monitor.explaining import PeerEvent, explain, group_elections
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
@@ -47,7 +47,7 @@ def in_the_page(page: Page, story: Sequence[PeerEvent]) -> list[dict[str, Any]]:
 
 
 def test_election_explanation_matches_cli(opened: Watched) -> None:
-    (theirs,) = elections_of(STORY)
+    (theirs,) = group_elections(STORY)
     (ours,) = in_the_page(opened.page, STORY)
     lead, *lines = explain(theirs)
     assert ours["summary"].lower().removesuffix(".") == lead

@@ -15,7 +15,15 @@ from typer.testing import CliRunner
 from trioquorum import Server
 from trioquorum.cli import app
 from trioquorum.client import Client, connect_tcp, undo
-from trioquorum.client.undo import ChangedMeanwhile, Plan, Step, Wanted, carry_out, make_plan, read_subtree
+from trioquorum.client.undo import (
+    ConcurrentModification,
+    Plan,
+    Step,
+    TargetZnode,
+    execute_plan,
+    make_plan,
+    read_subtree,
+)
 from trioquorum.wire.records import Acl
 
 pytestmark = pytest.mark.realtime
@@ -174,8 +182,8 @@ def test_undo_skips_and_reports_ephemerals(server: tuple[str, Path]) -> None:
     trio.run(live)
 
 
-def wanted(path: str, data: bytes) -> Wanted:
-    return Wanted(path=path, data=data, acl=OPEN)
+def wanted(path: str, data: bytes) -> TargetZnode:
+    return TargetZnode(path=path, data=data, acl=OPEN)
 
 
 @pytest.mark.parametrize("anew", [False, True])
@@ -191,8 +199,8 @@ def test_undo_does_not_overwrite_concurrent_change(server: tuple[str, Path], *, 
                 await client.create("/race/a", b"theirs")
             else:
                 await client.set("/race/a", b"theirs")
-            with pytest.raises(ChangedMeanwhile) as refused:
-                await carry_out(client, plan)
+            with pytest.raises(ConcurrentModification) as refused:
+                await execute_plan(client, plan)
             assert refused.value.path == "/race/a"
             assert (await client.get("/race"))[0] == b"now", "nothing of the transaction was done"
             await client.delete("/race", recursive=True)
@@ -240,11 +248,11 @@ def test_multi_transaction_undo_resumes_after_interruption(server: tuple[str, Pa
                     scope.cancel()
 
             with scope:
-                await carry_out(client, plan, note)
+                await execute_plan(client, plan, note)
             assert done == [1, 2]
             rest = make_plan(then, await read_subtree(client, "/much"))
             assert 0 < len(rest.steps) < len(plan.steps)
-            await carry_out(client, rest)
+            await execute_plan(client, rest)
             assert make_plan(then, await read_subtree(client, "/much")) == Plan(steps=[], left={})
 
     trio.run(live)

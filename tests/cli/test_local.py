@@ -59,7 +59,7 @@ def peer_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_default_layout_ports() -> None:
-    specs = ensemble.lay_out(2, 2181)
+    specs = ensemble.assign_ports(2, 2181)
     assert [(s.id, str(s.client), str(s.quorum), str(s.election)) for s in specs] == [
         (1, "tcp://127.0.0.1:2181", "tcp://127.0.0.1:2881", "tcp://127.0.0.1:3881"),
         (2, "tcp://127.0.0.1:2182", "tcp://127.0.0.1:2882", "tcp://127.0.0.1:3882"),
@@ -67,7 +67,7 @@ def test_default_layout_ports() -> None:
 
 
 def test_allocated_ports_are_distinct(tmp_path: Path) -> None:
-    specs = ensemble.lay_out(5, 0)
+    specs = ensemble.assign_ports(5, 0)
     file = tmp_path / "peers.toml"
     file.write_text(ensemble.peers_toml(specs))
     assert load_peers_toml(file, 3).peers == specs, "the loader refuses an address that is used twice"
@@ -76,13 +76,13 @@ def test_allocated_ports_are_distinct(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("count", "base_port"), [(0, 0), (-1, 0), (255, 0), (3, -1), (3, 65000), (3, 70000)])
 def test_invalid_layout_is_rejected(count: int, base_port: int) -> None:
     with pytest.raises(ConfigError, match="choose 1 to"):
-        ensemble.lay_out(count, base_port)
+        ensemble.assign_ports(count, base_port)
 
 
 @pytest.mark.usefixtures("peer_script")
 async def test_ensemble_stops_peers_in_order_when_cancelled(tmp_path: Path) -> None:
     served, said = trio.Event(), list[str]()
-    specs = ensemble.lay_out(3, 0)
+    specs = ensemble.assign_ports(3, 0)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ensemble.run, specs, tmp_path / "data", "info", said.append, lambda _: served.set())
         with trio.fail_after(20):
@@ -101,14 +101,14 @@ async def test_peer_startup_failure_stops_ensemble(tmp_path: Path) -> None:
     said: list[str] = []
     served = trio.Event()
     with trio.fail_after(20):
-        code = await ensemble.run(ensemble.lay_out(3, 0), data, "info", said.append, lambda _: served.set())
+        code = await ensemble.run(ensemble.assign_ports(3, 0), data, "info", said.append, lambda _: served.set())
     assert (code, served.is_set()) == (14, False)
     assert said == ["peer 2 exited with code 14; last log line: cannot go on"]
 
 
 @pytest.mark.usefixtures("peer_script")
 async def test_peer_exit_after_startup_keeps_others_running(tmp_path: Path) -> None:
-    specs = ensemble.lay_out(2, 0)
+    specs = ensemble.assign_ports(2, 0)
     said: list[str] = []
     served = trio.Event()
     codes: list[int] = []

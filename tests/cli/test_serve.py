@@ -123,7 +123,7 @@ async def test_shutdown_timeout_forces_exit(
     monkeypatch.setattr(os, "_exit", leave)
     start_s = trio.current_time()
     with pytest.RaisesGroup(Left) as caught:
-        await lifecycle.until_signalled(stuck)
+        await lifecycle.run_until_signalled(stuck)
     code, end_s = caught.value.exceptions[0].args
     assert (code, end_s - start_s) == (1, lifecycle.STOP_TIMEOUT_S)
     assert capsys.readouterr().err == "trioquorum: did not stop in time; exiting anyway\n"

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from trioquorum.simulator.campaign import Choice, campaign, seeds_from
+from trioquorum.simulator.campaign import Choice, campaign, seed_range
 from trioquorum.simulator.simulation import Report
 
 SIGNALLED_WHILE_IT_LOADS = """
@@ -56,5 +56,5 @@ def test_interrupted_campaign_returns_partial_summary(jobs: int) -> None:
         del report
         raise KeyboardInterrupt
 
-    summary = campaign(seeds_from(3, 100), Choice(safety_s=1.0, kinds=()), jobs=jobs, done=interrupt)
+    summary = campaign(seed_range(3, 100), Choice(safety_s=1.0, kinds=()), jobs=jobs, done=interrupt)
     assert (summary.seeds, summary.interrupted) == (1, True)

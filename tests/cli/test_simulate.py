@@ -21,7 +21,7 @@ from trioquorum.cli import app
 from trioquorum.client import Client, connect_tcp
 from trioquorum.errors import LinkClosed
 from trioquorum.invariants import InvariantViolation
-from trioquorum.monitor.feed_reader import open_feed, tasks_of
+from trioquorum.monitor.feed_reader import fetch_tasks, open_feed
 from trioquorum.simulator.live import WRITTEN
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.workloads.register import Register
@@ -238,7 +238,7 @@ async def test_live_simulation_serves_clients_and_accepts_faults(tmp_path: Path)
 @pytest.mark.slow
 async def test_live_peer_shows_only_its_own_tasks(tmp_path: Path) -> None:
     async with live(tmp_path, "--peers", "2", "--load", "0") as run:
-        tree = await tasks_of(await admin_of(run.page, 2), "")
+        tree = await fetch_tasks(await admin_of(run.page, 2), "")
         assert isinstance(tree, TaskInfo)
         assert tree.name == "peer2"
         assert names(tree).count("log writer") == 1

@@ -140,9 +140,9 @@ def test_missing_chroot_is_reported(place):
 
 
 def test_control_characters_are_escaped():
-    assert znodes.readable("a\n\tb\x1b[31m\u202e".encode()) == "a\n\tb\\x1b[31m\\u202e"
-    assert znodes.readable(b"\xff\x00abc" + bytes(12)).splitlines() == [
+    assert znodes.format_value("a\n\tb\x1b[31m\u202e".encode()) == "a\n\tb\\x1b[31m\\u202e"
+    assert znodes.format_value(b"\xff\x00abc" + bytes(12)).splitlines() == [
         "00000000  ff 00 61 62 63 00 00 00 00 00 00 00 00 00 00 00  ..abc...........",
         "00000010  00                                               .",
     ]
-    assert znodes.shortened(b"\x1b" * 300) == "\\x1b" * 15 + "… (300 bytes)"
+    assert znodes.format_brief(b"\x1b" * 300) == "\\x1b" * 15 + "… (300 bytes)"

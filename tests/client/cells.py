@@ -20,7 +20,7 @@ from functools import partial
 import anyio
 
 from trioquorum.client import RequestFailed, blocking, connect_tcp, connector, recipes
-from trioquorum.client.threads import result_of
+from trioquorum.client.threads import run_without_suspending
 
 BACKENDS = ("trio", "asyncio", "threads")
 POLL_S = 0.05
@@ -48,7 +48,7 @@ class Api:
 
     def work(self, function):
         """Adapt an async function to be the work of a ``run`` call."""
-        return (lambda *args: result_of(function(*args))) if self.backend == "threads" else function
+        return (lambda *args: run_without_suspending(function(*args))) if self.backend == "threads" else function
 
     async def in_thread(self, function):
         """Run blocking code the way a program on this backend would."""
@@ -61,7 +61,7 @@ def run_on(backend, hosts, main, **options):
     """Run ``main(api)`` with a new client."""
     if backend == "threads":
         with blocking.Client(hosts, **options) as client:
-            return result_of(main(Api(backend, client)))
+            return run_without_suspending(main(Api(backend, client)))
 
     async def with_client():
         async with connect_tcp(hosts, **options) as client:
@@ -285,7 +285,7 @@ class Program:
             paths = [f"/{each}/{name}" for each in BACKENDS for name in (*EXCLUSIVE, "double_barrier", "timed_lease")]
         if api.backend == "threads":
             for path in paths:
-                threading.Thread(target=result_of, args=(self.cell(api, path),), daemon=True).start()
+                threading.Thread(target=run_without_suspending, args=(self.cell(api, path),), daemon=True).start()
             await self.until(api, "exit")
             return
         if api.backend == "asyncio":

@@ -12,7 +12,7 @@ from hypothesis import given, strategies as st
 
 from tests.client.kit import PASSWORD, SESSION, Server, play, reply_frame, stat
 from trioquorum.client import Client, connect
-from trioquorum.client.core import REQUEST_BYTES_MAX, Core, Fired, Request, State, StateChanged, nothing
+from trioquorum.client.core import REQUEST_BYTES_MAX, Core, Request, State, StateChanged, WatchFired, nothing
 from trioquorum.client.transaction import decode_results
 from trioquorum.client.watches import SET_WATCHES_BYTES_MAX, Table, Watches, WatchEvent
 from trioquorum.errors import Code, LocalProtocolError, PeerProtocolError, RequestFailed, TransactionFailed
@@ -65,8 +65,8 @@ def read(path: str, watcher: Any = None, op: Op = Op.GET_DATA) -> Request[None]:
     return Request(op, b"", nothing, None if watcher is None else (table, path, watcher))
 
 
-def fired(kind: EventType | None, path: str, *watchers: Any) -> Fired:
-    return Fired(WatchEvent(kind, path), [*watchers])
+def fired(kind: EventType | None, path: str, *watchers: Any) -> WatchFired:
+    return WatchFired(WatchEvent(kind, path), [*watchers])
 
 
 def submitted(core: Core, *requests: Request[Any]) -> None:
@@ -588,4 +588,4 @@ def test_parsing_is_independent_of_chunk_boundaries(sizes: list[int]) -> None:
 
     whole = effects([])
     assert effects(sizes) == whole
-    assert sum(isinstance(effect, Fired) for effect in whole) == 10
+    assert sum(isinstance(effect, WatchFired) for effect in whole) == 10

@@ -41,13 +41,13 @@ def test_a_lost_hold_stays_lost_when_the_lease_is_renewed():
     lease = Lease(lambda: now)
     lease.on_connected(1, 10.0, now, writable=True)
     lease.holds[hold := Hold(lease)] = None
-    assert not hold.why_lost()
+    assert not hold.loss_reason()
     now = 11.0
-    assert "did not confirm" in hold.why_lost()
+    assert "did not confirm" in hold.loss_reason()
     lease.on_connected(1, 10.0, now, writable=True)
     lease.on_commit(now)
     assert lease.expires_at > now
-    assert hold.why_lost()
+    assert hold.loss_reason()
 
 
 def simulated(scene, **settings):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from trioquorum.config import ServerConfig
-from trioquorum.config.zookeeper.entries import GUARDS, KNOWN, parse_like_zookeeper
+from trioquorum.config.zookeeper.entries import GUARDS, KNOWN_KEYS, parse_like_zookeeper
 from trioquorum.config.zookeeper.keys import KEYS
 from trioquorum.config.zookeeper.properties import Entry, integer, parse_bool
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg, setting_sources_in_zoo_cfg
@@ -264,7 +264,7 @@ def test_out_of_range_and_alternative_values_are_normalized(tmp_path: Path, line
 
 def test_every_boolean_and_integer_key_has_parse_rule() -> None:
     assert [key for key, each in KEYS.items() if each.parse in (parse_bool, integer) and not each.reading] == []
-    assert KEYS.keys() - KNOWN == set()
+    assert KEYS.keys() - KNOWN_KEYS == set()
 
 
 def test_tls_options_of_the_jvm_are_not_skipped_silently(load: Load) -> None:

@@ -227,17 +227,17 @@ def test_observer_masters_are_tried_in_shuffled_round_robin(tmp_path: Path) -> N
     orders = set()
     for seed in range(20):
         masters = ObserverMasters(server, random.Random(seed))
-        order = [sid for sid, _ in masters.one_pass(voters(1, 2, 3, 4, 5), leader=0)]
+        order = [sid for sid, _ in masters.candidates(voters(1, 2, 3, 4, 5), leader=0)]
         assert sorted(order) == [1, 2, 3, 4, 5]
         orders.add(tuple(order))
-        taken, address = next(masters.one_pass(voters(1, 2, 3, 4, 5), leader=0))
+        taken, address = next(masters.candidates(voters(1, 2, 3, 4, 5), leader=0))
         assert (taken, address) == (order[0], Address("tcp", "h", 30 + taken))
-        assert [sid for sid, _ in masters.one_pass(voters(1, 2, 3, 4, 5), leader=0)] == [*order[1:], taken]
-        assert {sid for sid, _ in masters.one_pass(voters(1, 2, 3), leader=3)} == {1, 2}
+        assert [sid for sid, _ in masters.candidates(voters(1, 2, 3, 4, 5), leader=0)] == [*order[1:], taken]
+        assert {sid for sid, _ in masters.candidates(voters(1, 2, 3), leader=3)} == {1, 2}
     assert len(orders) > 10
-    assert masters.any_of(voters(1), leader=2)
-    assert not masters.any_of(voters(1), leader=1)
-    assert not ObserverMasters(load(tmp_path, THREE), random.Random(0)).any_of(voters(1, 3), leader=1)
+    assert masters.has_any(voters(1), leader=2)
+    assert not masters.has_any(voters(1), leader=1)
+    assert not ObserverMasters(load(tmp_path, THREE), random.Random(0)).has_any(voters(1, 3), leader=1)
 
 
 @pytest.mark.parametrize(("ports", "joined"), [((9, 9), ("new", 9)), ((9, 8), None), ((9, None), None)])
@@ -252,11 +252,11 @@ def test_observer_master_addresses_follow_membership(
     )
     masters = ObserverMasters(load(tmp_path, text), random.Random(1))
     members = voters(1, 3, host="new")
-    found = dict(masters.one_pass(members, leader=0))
+    found = dict(masters.candidates(members, leader=0))
     assert (found[1].host, found[1].port) == ("new", 9)
     assert 2 not in found
     assert (found[3].host, found[3].port) == joined if joined else 3 not in found
-    assert masters.any_of(members, leader=1) == (joined is not None)
+    assert masters.has_any(members, leader=1) == (joined is not None)
 
 
 def test_emulate_353_ttl_nodes_rejects_ids_above_127(tmp_path: Path) -> None:

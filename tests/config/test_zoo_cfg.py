@@ -9,9 +9,9 @@ from kazoo.client import KazooClient
 
 from tests.kit.processes import Ensemble, wait_until
 from trioquorum import config
-from trioquorum.admin.settings import settings_of
+from trioquorum.admin.settings import build_admin_settings
 from trioquorum.config.zookeeper.properties import read_properties
-from trioquorum.config.zookeeper.zoo_cfg import dynamic_file_of, load_zoo_cfg
+from trioquorum.config.zookeeper.zoo_cfg import find_dynamic_file, load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.limits import REQUEST_BYTES_MAX, Limits, Throttles
 from trioquorum.transport import Address
@@ -479,7 +479,7 @@ def test_standalone_server_has_admin_port(tmp_path: Path) -> None:
     file.write_text(f"dataDir={tmp_path}\nclientPort=2181\nadmin.serverPort=9\n")
     server, warnings = load_zoo_cfg(file)
     assert warnings == []
-    port = settings_of(server)
+    port = build_admin_settings(server)
     assert port is not None
     assert (port.host, port.port) == ("127.0.0.1", 9)
 
@@ -532,7 +532,7 @@ def test_dynamic_file_is_versioned_and_referenced_from_zoo_cfg(tmp_path: Path) -
     for name in ("zoo.cfg.dynamic", "zoo.cfg.dynamic.100000000"):
         file = laid_out(tmp_path, name)
         file.chmod(0o640)
-        dynamic = dynamic_file_of(file)
+        dynamic = find_dynamic_file(file)
         assert dynamic is not None
         changed = MEMBERS + "server.3=c:2888:3888:observer;0.0.0.0:2181\nversion=20000000a\n"
         assert dynamic.write(parse_config(changed)) == tmp_path / "zoo.cfg.dynamic.20000000a"
@@ -552,7 +552,7 @@ def test_dynamic_config_line_is_updated_in_any_syntax(key: str, tmp_path: Path) 
     (tmp_path / "members").write_text(MEMBERS)
     file = tmp_path / "zoo.cfg"
     file.write_text(f"{key}{tmp_path / 'members'}\ndataDir={tmp_path}\n", encoding="utf-8")
-    dynamic = dynamic_file_of(file)
+    dynamic = find_dynamic_file(file)
     assert dynamic is not None
     newest = dynamic.write(parse_config(MEMBERS + "version=a\n"))
     assert file.read_text(encoding="utf-8") == f"{key}{newest}\ndataDir={tmp_path}\n"

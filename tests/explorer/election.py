@@ -15,7 +15,7 @@ from tests.explorer.search import Model, require
 from tests.zab.kit import show, zx
 from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.election import PeerState
-from trioquorum.wire.zxid import epoch_of
+from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab import election as effects
 from trioquorum.zab.election import Election, Vote
 from trioquorum.zab.handshake import EpochAgreement
@@ -72,7 +72,7 @@ class Voter:
 
     @property
     def history(self):
-        return epoch_of(self.zxid), self.zxid
+        return zxid_epoch(self.zxid), self.zxid
 
     def __str__(self):
         machine = self.machine
@@ -81,10 +81,10 @@ class Voter:
 
     def look(self, strict=False):
         self.machine.end_role()
-        self.perform(self.machine.start_round(self.zxid, epoch_of(self.zxid), strict=strict))
+        self.perform(self.machine.start_round(self.zxid, zxid_epoch(self.zxid), strict=strict))
 
     def keep_leading(self, followers):
-        self.machine.settled(PeerState.LEADING, Vote(self.sid, self.zxid, 0, epoch_of(self.zxid)))
+        self.machine.settled(PeerState.LEADING, Vote(self.sid, self.zxid, 0, zxid_epoch(self.zxid)))
         self.machine.set_followers(followers)
 
     def receive(self, sender, note):

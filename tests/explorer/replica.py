@@ -17,7 +17,7 @@ from trioquorum.wire.quorum import (
 )
 from trioquorum.wire.records import ReconfigRequest
 from trioquorum.wire.txn import is_reconfig
-from trioquorum.wire.zxid import epoch_of, first_of
+from trioquorum.wire.zxid import epoch_start_zxid, zxid_epoch
 from trioquorum.zab import handshake, learner_effects as effects
 from trioquorum.zab.handshake import EpochAgreement, Handover
 from trioquorum.zab.history_transfer import HistoryTransfer
@@ -131,7 +131,7 @@ class Replica:
         """Lose the unflushed records, and restart."""
         self.log, self.epoch_start = Constant(self.log[: self.flushed]), 0
         self.leave()
-        self.current = max(self.current, epoch_of(self.last_zxid))
+        self.current = max(self.current, zxid_epoch(self.last_zxid))
         if self.last_seen.version > self.last_zxid:
             self.last_seen = self.committed
 
@@ -209,7 +209,7 @@ class Following:
             self.handshake(peer, self.machine, frame, crash_after)
         except PeerProtocolError:
             kind, zxid, _ = frame[0]
-            if kind != P.LEADERINFO or epoch_of(zxid) >= peer.accepted:
+            if kind != P.LEADERINFO or zxid_epoch(zxid) >= peer.accepted:
                 raise
             raise RoleOver from None  # A lower epoch is the only thing that a learner may refuse from a correct leader.
         except RoleOver:
@@ -348,7 +348,7 @@ class Leading:
     def receive(self, peer, sid, frame):
         ((kind, zxid, data),) = frame
         if kind == P.FOLLOWERINFO:
-            self.on_learner(peer, sid, epoch_of(zxid), decode_learner_info(data).config_version)
+            self.on_learner(peer, sid, zxid_epoch(zxid), decode_learner_info(data).config_version)
         elif kind == P.ACKEPOCH:
             self.on_promise(peer, sid, decode_ack_epoch(data), zxid)
         elif kind == P.ACK and self.learners[sid] == "syncing":
@@ -409,7 +409,7 @@ class Leading:
             peer.set_epochs(self.epoch, peer.current)
         if self.epoch is None:
             return
-        self.send(peer, self.at("connected"), packet(P.LEADERINFO, first_of(self.epoch)))
+        self.send(peer, self.at("connected"), packet(P.LEADERINFO, epoch_start_zxid(self.epoch)))
         self.learners |= dict.fromkeys(self.at("connected"), "promising")
         if self.machine is None and agreement.ack_epoch(peer.sid, peer.epoch, peer.last_zxid):
             peer.set_epochs(peer.accepted, self.epoch)
@@ -423,7 +423,7 @@ class Leading:
                 self.barriers.pop(sid, None)
                 self.synchronize(peer, sid, self.log_ends.pop(sid))
         if not self.serving and any(
-            agreement.ack_new_leader(sid, first_of(self.epoch)) for sid in (peer.sid, *self.at("synced"))
+            agreement.ack_new_leader(sid, epoch_start_zxid(self.epoch)) for sid in (peer.sid, *self.at("synced"))
         ):
             self.establish(peer)
         if self.serving:
@@ -435,7 +435,9 @@ class Leading:
         plan, frame = peer.history_for(zxid, peer.log[: self.applied], self.snapshots)
         outstanding = self.machine.start_forwarding(sid, plan.current, participant=True)
         frame += [packet(P.PROPOSAL, proposal.zxid, proposal.payload) for proposal in outstanding]
-        self.send(peer, [sid], *frame, packet(P.NEWLEADER, first_of(self.epoch), peer.last_seen.text().encode()))
+        self.send(
+            peer, [sid], *frame, packet(P.NEWLEADER, epoch_start_zxid(self.epoch), peer.last_seen.text().encode())
+        )
         self.learners[sid] = "syncing"
 
     def establish(self, peer):
@@ -445,7 +447,7 @@ class Leading:
             if ends:
                 raise RoleOver
         self.agreement = None
-        peer.epoch_start = first_of(self.epoch)
+        peer.epoch_start = epoch_start_zxid(self.epoch)
         peer.outputs += [("established", self.epoch, peer.log), ("delivered", peer.log)]
 
     # Broadcast

@@ -16,7 +16,7 @@ from tests.explorer.replica import Leading, Replica, configuration, packet
 from tests.explorer.search import Model, Violation, parse_action, require
 from tests.zab.kit import show
 from trioquorum.wire.quorum import PacketType as P
-from trioquorum.wire.zxid import counter_of, epoch_of, first_of
+from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
 from trioquorum.zab import history_transfer
 
 BUDGETS = ("terms", "writes", "syncs", "heartbeats", "crashes", "rejoins", "lost_disks", "transfers", "handovers")
@@ -397,7 +397,7 @@ class World:
         self.call(source, "leave")
         peer = self.peer(source)
         _, history = peer.history_for(self.peer(sid).last_zxid, peer.log, self.model.bounds.snapshots)
-        start = first_of(peer.current)
+        start = epoch_start_zxid(peer.current)
         frame = packet(P.LEADERINFO, start), *history, packet(P.NEWLEADER, start, peer.last_seen.text().encode())
         self.call(sid, "fetch_history", source, peer.current, frame, steps, interruption)
 
@@ -428,7 +428,7 @@ class World:
         self.leaders = tuple(sorted((*self.leaders, (epoch, sid))))
 
     def on_established(self, sid, epoch, log):
-        lost = [show(record[0]) for record in self.history if epoch_of(record[0]) < epoch and record not in log]
+        lost = [show(record[0]) for record in self.history if zxid_epoch(record[0]) < epoch and record not in log]
         require(not lost, f"{sid} leads epoch {epoch} without delivered writes {lost}")
         self.established = max(self.established, epoch)
 
@@ -438,7 +438,7 @@ class World:
             raise Violation(f"{sid} delivers a history that contradicts what was delivered before")
         for at in range(len(history), len(log)):
             zxid, previous = log[at][0], log[at - 1][0] if at else 0
-            in_order = zxid == previous + 1 or (epoch_of(zxid) > epoch_of(previous) and counter_of(zxid) == 1)
+            in_order = zxid == previous + 1 or (zxid_epoch(zxid) > zxid_epoch(previous) and zxid_counter(zxid) == 1)
             require(in_order, f"{sid} delivers {show(zxid)} after {show(previous)}")
             self.history = tuple(log)
 

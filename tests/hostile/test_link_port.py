@@ -25,7 +25,7 @@ from tests.kit.raw_clients import (
 from trioquorum.errors import LinkClosed
 from trioquorum.framing import FrameSplitter
 from trioquorum.limits import Limits
-from trioquorum.server.stream_clients import ip_of
+from trioquorum.server.stream_clients import remote_ip
 from trioquorum.transport import Address, Link, Transports
 from trioquorum.wire.records import Op
 from trioquorum_transports.memory import MemoryNetwork
@@ -205,4 +205,4 @@ async def test_websocket_clients_have_ip_identity_and_count_toward_limit() -> No
     [("ws://10.1.2.3:4", "10.1.2.3"), ("wss://[::1]:5", "::1"), ("memory://client", ""), ("ws://host:6", ""), ("", "")],
 )
 def test_ip_is_parsed_from_link_name(remote: str, ip: str) -> None:
-    assert ip_of(remote) == ip
+    assert remote_ip(remote) == ip

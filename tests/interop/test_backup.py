@@ -17,7 +17,7 @@ from tests.kit.processes import Ensemble, four_letter, free_ports, mode, tree_of
 from tests.kit.zookeepers import Zookeeper
 from trioquorum.backup import archive
 from trioquorum.backup.directory import load_directory
-from trioquorum.wire.zxid import counter_of
+from trioquorum.wire.zxid import zxid_counter
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
@@ -70,7 +70,7 @@ def test_backups_under_load_match_log(fresh: Ensemble, tmp_path: Path) -> None:
             _, tree = archive.read(tmp_path / str(number))
             zxid = int(manifest["zxid"], 16)
             again = trio.run(replayed, logs, zxid)
-            if not counter_of(zxid):
+            if not zxid_counter(zxid):
                 again.last_zxid = zxid  # the start of an epoch is in no log
             assert told(tree) == told(again), f"backup {number} is not what the log of peer {i} says"
 

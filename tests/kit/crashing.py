@@ -111,10 +111,10 @@ class CrashingDisk(RealDisk):
         if _doing.get() == "purge":
             _orders.reached("purge.next")
 
-    def _put_in_place(self, temporary: Path, name: str) -> None:
+    def _rename_into_place(self, temporary: Path, name: str) -> None:
         before, after = _EPOCH_FILES.get(name, (f"{_doing.get()}.unnamed", f"{_doing.get()}.named"))
         _orders.reached(before)
-        super()._put_in_place(temporary, name)
+        super()._rename_into_place(temporary, name)
         _orders.reached(after)
 
 

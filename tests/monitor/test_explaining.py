@@ -14,7 +14,7 @@ from trioquorum.events import (
     VoteChanged,
     VoteHeard,
 )
-from trioquorum.monitor.explaining import PeerEvent, elections_of, explain, summary
+from trioquorum.monitor.explaining import PeerEvent, explain, group_elections, summary
 
 
 def looks(reason: str = "the leader is gone") -> Event:
@@ -66,7 +66,7 @@ STORY = at(
 
 
 def test_explanation_matches_golden_file() -> None:
-    (election,) = elections_of(STORY)
+    (election,) = group_elections(STORY)
     assert election.over
     assert election.peers == [1, 2]
     told = "".join(f"{line}\n" for line in explain(election))
@@ -76,7 +76,7 @@ def test_explanation_matches_golden_file() -> None:
 def test_vote_comparison_is_explained() -> None:
     def why(leader: int, zxid: int, epoch: int) -> str:
         told = at((0, 1, looks()), (1, 1, begins(5, 7)), (2, 1, hears(2, leader, zxid, epoch=epoch)))
-        (election,) = elections_of(told)
+        (election,) = group_elections(told)
         return list(explain(election))[-1].partition("counted, ")[2]
 
     assert why(1, 3, 2) == "and better: epoch 2 is after 1"
@@ -90,7 +90,7 @@ def test_vote_comparison_is_explained() -> None:
 def test_separate_elections_are_distinguished() -> None:
     later = [PeerEvent(wall_ms=it.wall_ms + 60_000, peer=it.peer, event=it.event) for it in STORY]
     alone = at((200_000, 1, looks("no quorum")), (200_001, 1, begins(1)), (200_300, 1, hears(3, 3)))
-    found = elections_of([*STORY, *later, *alone])
+    found = group_elections([*STORY, *later, *alone])
     assert [(it.began_ms, it.over, it.peers) for it in found] == [
         (1000, True, [1, 2]),
         (61000, True, [1, 2]),
@@ -101,7 +101,7 @@ def test_separate_elections_are_distinguished() -> None:
 
 def test_handover_is_not_reported_as_failed_election() -> None:
     told = at((0, 1, looks("leader 2 has transferred leadership to peer 3")), (60, 1, serves("follower")))
-    (election,) = elections_of(told)
+    (election,) = group_elections(told)
     assert summary(election) == "peer 2 took the leadership over; epoch 2 began after 60 ms"
 
 
@@ -111,7 +111,7 @@ def test_repeated_lines_are_collapsed() -> None:
         (1, 1, begins(1)),
         *((10 * n, 1, hears(2, 2, outcome="ignored: older round")) for n in range(1, 9)),
     )
-    (election,) = elections_of(told)
+    (election,) = group_elections(told)
     assert sum("older round" in line for line in explain(election)) == 2
     assert list(explain(election))[-1].strip() == "(and again)"
 
@@ -119,7 +119,7 @@ def test_repeated_lines_are_collapsed() -> None:
 def test_peer_restart_starts_new_election() -> None:
     started = PeerStarted(peer=2, last_zxid=5, accepted_epoch=1, current_epoch=1)
     told = at((0, 2, looks()), (1, 2, begins(2)), (5000, 2, started), (5001, 2, looks()), (5002, 2, begins(2)))
-    found = elections_of(told)
+    found = group_elections(told)
     assert [it.began_ms for it in found] == [0, 5001]
 
 
@@ -133,7 +133,7 @@ def test_immediate_leader_failure_starts_new_election() -> None:
         (1550, 3, serves("leader", 3)),
         (1552, 1, serves("follower", 3)),
     )
-    found = elections_of([*STORY, *again])
+    found = group_elections([*STORY, *again])
     assert [(it.began_ms, it.over, it.peers) for it in found] == [(1000, True, [1, 2]), (1500, True, [1, 3])]
     assert "peer 2 was elected" in summary(found[0])
     assert "peer 3 was elected" in summary(found[1])
@@ -141,9 +141,9 @@ def test_immediate_leader_failure_starts_new_election() -> None:
 
 def test_late_peer_joins_same_election() -> None:
     late = at((2000, 3, looks()), (2001, 3, begins(3)), (2050, 3, serves("follower")))
-    (election,) = elections_of([*STORY, *late])
+    (election,) = group_elections([*STORY, *late])
     assert election.peers == [1, 2, 3]
 
 
 def test_unrelated_events_yield_no_election() -> None:
-    assert elections_of(at((0, 1, serves("follower")), (9, 1, Committed(zxid=1)))) == []
+    assert group_elections(at((0, 1, serves("follower")), (9, 1, Committed(zxid=1)))) == []

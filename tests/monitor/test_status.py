@@ -19,13 +19,13 @@ from trioquorum import cli
 from trioquorum.cli import monitor
 from trioquorum.config import PeerSpec, quorum_config
 from trioquorum.monitor.status import (
-    ANSWER_BYTES_MAX,
+    RESPONSE_BYTES_MAX,
     EnsembleStatus,
     PeerStatus,
     Target,
     ensemble_status,
-    four_letter_answer,
-    targets_of,
+    peer_targets,
+    query_four_letter_word,
 )
 from trioquorum.transport import Address
 
@@ -190,7 +190,7 @@ def leading(zxid: int, synced: int) -> Answers:
 async def test_quorum_is_computed_over_all_members(answers: list[Answers | None], quorum: bool) -> None:
     async with peers(*answers) as clients:
         specs = [spec(i, client) for i, client in enumerate(clients, 1)]
-        assert (await ensemble_status(targets_of(specs), quorum_config(specs))).quorum == quorum
+        assert (await ensemble_status(peer_targets(specs), quorum_config(specs))).quorum == quorum
 
 
 async def test_non_serving_peer_is_listed_once() -> None:
@@ -253,7 +253,7 @@ async def test_shared_loopback_address_is_attributed_to_one_member(role: str) ->
         specs = [spec(sid, addresses[0]) for sid in (1, 2, 3)]
         said = leading(0x100000007, 2) if role == "leader" else serving(role, 0x100000007)
         own |= dict(said) | conf(2, quorum_config(specs, 0x100000001).text())
-        for targets, ensemble in (([Target(client=addresses[0])], None), (targets_of(specs), quorum_config(specs))):
+        for targets, ensemble in (([Target(client=addresses[0])], None), (peer_targets(specs), quorum_config(specs))):
             found = await ensemble_status(targets, ensemble)
             assert [(peer.id, peer.role, peer.member) for peer in found.peers] == [(2, role, "participant")]
             assert found.quorum
@@ -377,14 +377,14 @@ def spec(peer: int, client: Address | None, *, group: int | None = None, weight:
 async def test_quorum_uses_weights() -> None:
     async with peers(serving("leader", 1), LOOKING, LOOKING) as clients:
         specs = [spec(i, client, group=1, weight=3 if i == 1 else 1) for i, client in enumerate(clients, 1)]
-        assert (await ensemble_status(targets_of(specs), quorum_config(specs))).quorum
+        assert (await ensemble_status(peer_targets(specs), quorum_config(specs))).quorum
         specs = [spec(i, client) for i, client in enumerate(clients, 1)]
-        assert not (await ensemble_status(targets_of(specs), quorum_config(specs))).quorum
+        assert not (await ensemble_status(peer_targets(specs), quorum_config(specs))).quorum
 
 
 async def test_peer_without_tcp_client_port_is_unknown() -> None:
     specs = [spec(1, None), spec(2, Address("ws", "127.0.0.1", 1))]
-    found = await ensemble_status(targets_of(specs), quorum_config(specs))
+    found = await ensemble_status(peer_targets(specs), quorum_config(specs))
     assert [(p.id, p.role, p.problem) for p in found.peers] == [
         (1, "unknown", "no client port to query"),
         (2, "unknown", "no client port to query"),
@@ -404,15 +404,15 @@ async def test_tls_only_peer_is_queried_over_tls(tmp_path: Path) -> None:
             nursery.start_soon(partial(trio.serve_listeners, handler, [listener]))
             port = listener.transport_listener.socket.getsockname()[1]
             peer = msgspec.structs.replace(spec(1, None), secure_client=Address("tls", "127.0.0.1", port))
-            assert (await ensemble_status(targets_of([peer]))).quorum == (verify is ssl.CERT_NONE)
+            assert (await ensemble_status(peer_targets([peer]))).quorum == (verify is ssl.CERT_NONE)
             known = ca.client(ca.issue("client.pem"))
-            assert (await ensemble_status(targets_of([peer]), tls=known)).quorum
-            assert not (await ensemble_status(targets_of([peer]), tls=ssl.create_default_context())).quorum
+            assert (await ensemble_status(peer_targets([peer]), tls=known)).quorum
+            assert not (await ensemble_status(peer_targets([peer]), tls=ssl.create_default_context())).quorum
         nursery.cancel_scope.cancel()
 
 
 def test_wildcard_client_address_uses_quorum_host() -> None:
-    assert targets_of([spec(1, Address("tcp", "0.0.0.0", 2181))])[0].client == Address("tcp", "h", 2181)
+    assert peer_targets([spec(1, Address("tcp", "0.0.0.0", 2181))])[0].client == Address("tcp", "h", 2181)
 
 
 async def ask_one(handler: Callable[[trio.SocketStream], Awaitable[object]], timeout_s: float) -> str | None:
@@ -420,7 +420,7 @@ async def ask_one(handler: Callable[[trio.SocketStream], Awaitable[object]], tim
         listeners = await nursery.start(partial(trio.serve_tcp, handler, 0, host="127.0.0.1"))
         (await open_stream_to_socket_listener(listeners[0])).socket.close()
         port = listeners[0].socket.getsockname()[1]
-        answer = await four_letter_answer(Address("tcp", "127.0.0.1", port), "ruok", timeout_s)
+        answer = await query_four_letter_word(Address("tcp", "127.0.0.1", port), "ruok", timeout_s)
         nursery.cancel_scope.cancel()
     return answer
 
@@ -442,7 +442,7 @@ async def test_endless_response_is_truncated() -> None:
 
     answer = await ask_one(talk, 10)
     assert answer is not None
-    assert ANSWER_BYTES_MAX <= len(answer) < 2 * ANSWER_BYTES_MAX
+    assert RESPONSE_BYTES_MAX <= len(answer) < 2 * RESPONSE_BYTES_MAX
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from trioquorum.storage.log_format import encode_records, header
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.node import both_versions, data_version
+from trioquorum.tree.node import data_and_acl_versions, data_version
 from trioquorum.tree.paths import SYSTEM
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import Acl, Op
@@ -70,7 +70,7 @@ class RandomWrites:
             return Op.DELETE, DeleteTxn(path)
         if rng.random() < 0.3:
             acl = [Acl(rng.randrange(1, 32), "digest", "ann:x")]
-            return Op.SET_ACL, SetAclTxn(path, acl, both_versions(node)[1] + 1)
+            return Op.SET_ACL, SetAclTxn(path, acl, data_and_acl_versions(node)[1] + 1)
         return Op.SET_DATA, SetDataTxn(path, data, data_version(node) + 1)
 
     def _multi(self, session: int) -> tuple[int, Record]:

@@ -19,10 +19,10 @@ from trioquorum.backup.directory import load_directory
 from trioquorum.cli import app
 from trioquorum.errors import CorruptSnapshot
 from trioquorum.offline import snapshots
-from trioquorum.offline.folders import files_of
+from trioquorum.offline.folders import expand_paths
 from trioquorum.offline.logs import FileReport, verify
 from trioquorum.storage.log_format import HEADER, encode_records
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, zxid_of
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
@@ -300,8 +300,8 @@ def laid_out(directory: Directory, folder: Path) -> None:
 def agree(directory: Directory, outcome: Outcome, reports: list[FileReport], name: str) -> None:
     """Verification looks at all logs; a server only at those behind its snapshot, so it may miss an older one's."""
     problems = [report.problem for report in reports if report.problem]
-    read = zxid_of(name, LOG) or 0
-    newest = max(found for each in directory.files if (found := zxid_of(each, SNAPSHOT)) is not None)
+    read = parse_file_zxid(name, LOG) or 0
+    newest = max(found for each in directory.files if (found := parse_file_zxid(each, SNAPSHOT)) is not None)
     if outcome.what == "refused":
         assert problems, outcome.message
     elif read > newest or newest == 0:
@@ -327,12 +327,12 @@ async def test_log_verify_agrees_with_recovery(name: str, tmp_path: Path) -> Non
     directory = await DIRECTORIES[name]()
     laid_out(directory, tmp_path)
     for file in directory.fragile:
-        if zxid_of(file, LOG) is None:
+        if parse_file_zxid(file, LOG) is None:
             continue
         for data in damaged(directory.files[file], PLACES):
             (tmp_path / file).write_bytes(data)
             outcome = await directory.outcome(file, data)
-            agree(directory, outcome, await verify(files_of([tmp_path], LOG)), file)
+            agree(directory, outcome, await verify(expand_paths([tmp_path], LOG)), file)
         (tmp_path / file).write_bytes(directory.files[file])
 
 
@@ -340,7 +340,7 @@ async def test_log_verify_agrees_with_recovery(name: str, tmp_path: Path) -> Non
 @directories
 async def test_snapshot_verify_agrees_with_recovery(name: str, tmp_path: Path) -> None:
     directory = await DIRECTORIES[name]()
-    newest = max((found, each) for each in directory.files if (found := zxid_of(each, SNAPSHOT)) is not None)[1]
+    newest = max((found, each) for each in directory.files if (found := parse_file_zxid(each, SNAPSHOT)) is not None)[1]
     data = directory.files[newest]
     for each in damaged(data, PLACES):
         (tmp_path / newest).write_bytes(each)
@@ -357,7 +357,7 @@ def test_verify_exits_10_and_names_corrupt_file(kind: str, tmp_path: Path) -> No
     laid_out(directory, tmp_path)
     runner = CliRunner()
     for file, data in directory.files.items():
-        if zxid_of(file, kind) is None:
+        if parse_file_zxid(file, kind) is None:
             continue
         codes = set()
         for each in damaged(data, 5):

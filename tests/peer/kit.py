@@ -131,7 +131,7 @@ class Ensemble(Net):
     async def _run(self, sid: int, *, task_status: trio.TaskStatus[None]) -> None:
         machine = Election(sid, self.config)
         self.elections[sid] = elections = Elections(
-            machine, partial(self.mesh, sid), Events(self.events[sid].append), takes_config=self._take_config
+            machine, partial(self.mesh, sid), Events(self.events[sid].append), on_config=self._take_config
         )
         self.meshes[sid] = elections.mesh
         self._again[sid], again = trio.open_memory_channel[None](1)

@@ -9,9 +9,9 @@ from trioquorum.config import ServerConfig
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
 from trioquorum.peer.context import open_disks
-from trioquorum.storage.epochs import ACCEPTED
-from trioquorum.storage.provenance import MARKER as INITIALIZE
-from trioquorum.storage.set_aside import FRESH, RESYNC_MARKER as RESYNC
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
+from trioquorum.storage.provenance import INITIALIZE_MARKER as INITIALIZE
+from trioquorum.storage.set_aside import RESYNC_MARKER as RESYNC, RESYNC_SUFFIX
 
 
 def config(data, logs):
@@ -32,13 +32,13 @@ def test_configured_data_and_log_dirs_are_opened_and_locked(tmp_path, log_folder
 
 def test_interrupted_resync_is_resumed(tmp_path):
     """With an empty folder this peer would have forgotten what it promised."""
-    fresh = tmp_path / f"{DATA_FOLDER}{FRESH}"
+    fresh = tmp_path / f"{DATA_FOLDER}{RESYNC_SUFFIX}"
     fresh.mkdir()
-    for name, text in ((ACCEPTED, "7"), (RESYNC, "")):
+    for name, text in ((ACCEPTED_EPOCH_FILE, "7"), (RESYNC, "")):
         (fresh / name).write_text(text)
     with ExitStack() as stack:
         open_disks(config(tmp_path, tmp_path), stack)
-    assert (tmp_path / DATA_FOLDER / ACCEPTED).read_text() == "7"
+    assert (tmp_path / DATA_FOLDER / ACCEPTED_EPOCH_FILE).read_text() == "7"
     assert (tmp_path / DATA_FOLDER / RESYNC).exists()
 
 

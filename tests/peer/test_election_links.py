@@ -29,7 +29,7 @@ from trioquorum.events import (
 )
 from trioquorum.limits import Limits
 from trioquorum.peer.election_links import ElectionMesh, Refusals, listen
-from trioquorum.peer.java import QUIET_AFTER, YOUNG_LINK_S
+from trioquorum.peer.java import LOGGED_DIALS_MAX, STABLE_LINK_AGE_S
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
 from trioquorum.transport import Address, Link, Transports
@@ -226,13 +226,13 @@ async def test_any_received_frame_resets_liveness_check(autojump_clock: MockCloc
         link = await dial(net, "p2", 1, hello(2))
         for _ in range(5):
             for _ in range(SILENT_RESENDS_MAX):
-                await trio.sleep(YOUNG_LINK_S)
-                net.meshes[1].send_again(2, note(1))
+                await trio.sleep(STABLE_LINK_AGE_S)
+                net.meshes[1].resend(2, note(1))
             await link.send(b"no notification")
         await trio.testing.wait_all_tasks_blocked()
         assert net.seen(1, LinkDown) == []
         for _ in range(SILENT_RESENDS_MAX + 1):
-            net.meshes[1].send_again(2, note(1))
+            net.meshes[1].resend(2, note(1))
         await trio.testing.wait_all_tasks_blocked()
         assert [event.reason for event in net.seen(1, LinkDown)] == ["no reply after 2 resends"]
         await link.aclose()
@@ -241,9 +241,9 @@ async def test_any_received_frame_resets_liveness_check(autojump_clock: MockCloc
 async def test_silent_link_is_kept_during_grace_period(autojump_clock: MockClock) -> None:
     async with running(1, 2, start=(1,)) as net:
         link = await dial(net, "p2", 1, hello(2))
-        await trio.sleep(YOUNG_LINK_S - 0.01)
+        await trio.sleep(STABLE_LINK_AGE_S - 0.01)
         for _ in range(10):
-            net.meshes[1].send_again(2, note(1))
+            net.meshes[1].resend(2, note(1))
             await trio.testing.wait_all_tasks_blocked()
         assert net.seen(1, LinkDown) == []
         await link.aclose()
@@ -257,7 +257,7 @@ async def test_resend_to_absent_peer_keeps_backoff(nursery: trio.Nursery, autoju
     mesh = ElectionMesh(1, there, address(1), transports, Limits(), Events(), 5000, random.Random(1))
     await nursery.start(mesh.run)
     for _ in range(600):
-        mesh.send_again(2, note(1))
+        mesh.resend(2, note(1))
         await trio.sleep(0.1)
     assert len(dials) < 2 * 60 / (net.limits.redial_ms_max / 1000) + 10
     nursery.cancel_scope.cancel()
@@ -279,7 +279,7 @@ async def test_callback_request_replaces_old_link(autojump_clock: MockClock) -> 
     async with running(1, 2) as net:
         net.meshes[2].send(1, note(2, 1))
         await net.meshes[1].receive()
-        await trio.sleep(YOUNG_LINK_S)
+        await trio.sleep(STABLE_LINK_AGE_S)
         net.votes[2] = note(2, 2)
         # As after a power failure of 1: 2 has not heard of its link's end.
         await assert_closed(await dial(net, "p1", 2, hello(1)))
@@ -493,7 +493,7 @@ async def test_unlisted_peer_holds_slot_until_link_closes(autojump_clock: MockCl
         assert await mesh.receive() == (8, note(8))
         # Who is gone gets nothing.
         mesh.send(7, note(1))
-        mesh.send_again(7, note(1))
+        mesh.resend(7, note(1))
         assert net.linked(1) == {2, 8}
         await second.aclose()
 
@@ -708,7 +708,7 @@ async def test_rejected_unlisted_peer_reports_denial(autojump_clock: MockClock) 
     assert (denied.peer, denied.address) == (1, str(address(1)))
     # Links that end without a word are not news each time.
     ups, downs = (sum(isinstance(event, kind) for event in seen) for kind in (LinkUp, LinkDown))
-    assert ups == downs == QUIET_AFTER
+    assert ups == downs == LOGGED_DIALS_MAX
 
 
 @pytest.mark.realtime

@@ -28,7 +28,7 @@ from trioquorum.events import (
 )
 from trioquorum.limits import Limits
 from trioquorum.peer.leadership import Leadership
-from trioquorum.storage.epochs import ACCEPTED
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
 from trioquorum.testing.network import node_name as node
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
@@ -667,7 +667,7 @@ async def test_peer_with_abandoned_higher_accepted_epoch_rejoins(ahead: int, aut
         await it.ensemble.wait_serving()
         await it.write(1)
         await it.ensemble.stop(1)
-        it.ensemble.peers[1].disk.files[ACCEPTED] = bytearray(b"%d" % (1 + ahead))
+        it.ensemble.peers[1].disk.files[ACCEPTED_EPOCH_FILE] = bytearray(b"%d" % (1 + ahead))
         await it.ensemble.start(1)
         await it.ensemble.wait_serving(within_s=5)
         assert await it.write(1) < 0.1

@@ -18,7 +18,7 @@ from trioquorum.client import connect_tcp
 from trioquorum.events import Events, LearnerLeft
 from trioquorum.limits import Limits
 from trioquorum.peer.election_links import ElectionMesh
-from trioquorum.peer.java import CLAIMED_MAX, PeerDialects
+from trioquorum.peer.java import CLAIMED_IDS_MAX, PeerDialects
 from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.testing import open_ensemble, server_line
 from trioquorum.transport import Address, Transports
@@ -239,13 +239,13 @@ def test_notification_formats_differ_in_first_byte() -> None:
 
 def test_dialect_table_is_bounded():
     dialects = PeerDialects()
-    for sid in range(10 * CLAIMED_MAX):
+    for sid in range(10 * CLAIMED_IDS_MAX):
         dialects.record(sid, java=sid % 2 == 0)
-        dialects.greeted(sid)
-    known = [sid for sid in range(10 * CLAIMED_MAX) if dialects.speaks_java(sid)]
-    assert len(known) <= CLAIMED_MAX
-    assert len([sid for sid in range(10 * CLAIMED_MAX) if not dialects.is_java(sid)]) <= CLAIMED_MAX
-    assert len([sid for sid in range(10 * CLAIMED_MAX) if dialects.needs_native_hello(sid)]) <= CLAIMED_MAX
+        dialects.record_native_hello(sid)
+    known = [sid for sid in range(10 * CLAIMED_IDS_MAX) if dialects.speaks_java(sid)]
+    assert len(known) <= CLAIMED_IDS_MAX
+    assert len([sid for sid in range(10 * CLAIMED_IDS_MAX) if not dialects.is_java(sid)]) <= CLAIMED_IDS_MAX
+    assert len([sid for sid in range(10 * CLAIMED_IDS_MAX) if dialects.needs_native_hello(sid)]) <= CLAIMED_IDS_MAX
     dialects.record(3, java=True)
     assert dialects.speaks_java(3)
 

@@ -14,7 +14,7 @@ from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.settings import Settings
 from trioquorum.events import Event, Events, MembershipChanged, MembershipProposed, OwnNameIsLoopback, PortBlocked
 from trioquorum.limits import Limits
-from trioquorum.peer.members import Members, warn_of_loopback
+from trioquorum.peer.members import Members, warn_if_loopback
 from trioquorum.server.client_ports import bind_client_ports
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -192,6 +192,6 @@ async def test_own_name_resolving_to_loopback_warns(
 ) -> None:
     Hosts(**hosts)
     seen: list[object] = []
-    await warn_of_loopback(config_of(tmp_path, "zk1", "zk2", "zk3", everywhere=everywhere), Events(seen.append))
+    await warn_if_loopback(config_of(tmp_path, "zk1", "zk2", "zk3", everywhere=everywhere), Events(seen.append))
     assert [type(event) for event in seen] == [OwnNameIsLoopback] * told
     assert not told or seen[0].address == "127.0.1.1"  # type: ignore[attr-defined]

@@ -24,7 +24,7 @@ from trioquorum.events import Events
 from trioquorum.peer import sasl
 from trioquorum.peer.sasl import PeerAuthenticator
 from trioquorum.peer.tls import PeerTls, secured
-from trioquorum.peer.websocket_auth import LinkSecurity, check_use, transports_of
+from trioquorum.peer.websocket_auth import LinkSecurity, configure_transports, security_warnings
 from trioquorum.transport import Address, ByteLink, Link, Transports
 
 pytestmark = pytest.mark.realtime
@@ -53,7 +53,7 @@ def at(*schemes: str) -> list[PeerSpec]:
 )
 def test_ineffective_security_options_are_rejected(security: LinkSecurity, schemes: list[str], options: str) -> None:
     with pytest.raises(ConfigError, match=f"no effect of {options}: .*, or remove the options"):
-        list(check_use(security, at(*schemes)))
+        list(security_warnings(security, at(*schemes)))
 
 
 @pytest.mark.parametrize(
@@ -70,18 +70,18 @@ def test_ineffective_security_options_are_rejected(security: LinkSecurity, schem
     ],
 )
 def test_unprotected_transport_warns(security: LinkSecurity, schemes: list[str], open_by: list[str]) -> None:
-    told = list(check_use(security, at(*schemes)))
+    told = list(security_warnings(security, at(*schemes)))
     assert len(told) == len(open_by)
     assert all(part in line for part, line in zip(open_by, told, strict=True))
 
 
 async def reached(accepting: LinkSecurity, dialling: LinkSecurity, at: str, by: str) -> bool:
     """Whether a frame arrives at who listens for ``at``, when it is called by the scheme ``by``."""
-    listener = await transports_of(accepting)[at].listen(Address(at, "127.0.0.1"), frame_bytes_max=100)
+    listener = await configure_transports(accepting)[at].listen(Address(at, "127.0.0.1"), frame_bytes_max=100)
     address = Address(by, "127.0.0.1", listener.address.port)
     try:
         with trio.fail_after(10):
-            link = await transports_of(dialling)[by].connect(address, frame_bytes_max=100)
+            link = await configure_transports(dialling)[by].connect(address, frame_bytes_max=100)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.send, b"a vote")
                 accepted = await listener.accept()

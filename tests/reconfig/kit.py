@@ -7,7 +7,7 @@ from trioquorum.client import Client
 from trioquorum.config import Settings
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.simulator.convergence import on_disk
-from trioquorum.storage.epochs import COMMITTED, NEXT
+from trioquorum.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 from trioquorum.storage.log_format import encode_records, header
 from trioquorum.storage.snapshot_files import LOG, file_name
 from trioquorum.testing import MemoryEnsemble
@@ -15,7 +15,7 @@ from trioquorum.tree.acl import digest_id
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import SetDataTxn, Txn, TxnHeader
-from trioquorum.wire.zxid import counter_of
+from trioquorum.wire.zxid import zxid_counter
 from trioquorum.zab.reconfig import parse_config
 
 PASSWORD = b"super:secret"
@@ -41,7 +41,10 @@ def voters(ensemble: MemoryEnsemble, peer: int) -> set[int]:
 def stored(ensemble: MemoryEnsemble, peer: int) -> tuple[set[int] | None, set[int] | None]:
     """The voters on the disk of ``peer``: committed and proposed."""
     files = ensemble.peers[peer].disk.files
-    found = [set(parse_config(files[name].decode()).voters) if name in files else None for name in (COMMITTED, NEXT)]
+    found = [
+        set(parse_config(files[name].decode()).voters) if name in files else None
+        for name in (MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE)
+    ]
     return found[0], found[1]
 
 
@@ -75,12 +78,12 @@ async def leave_pending(ensemble: MemoryEnsemble, lines: Iterable[str], *peers: 
     """What a crash between a proposal and its commit leaves at these peers, which are stopped: noted and logged."""
     ends = {(await on_disk(ensemble.peers[peer].disk)).last_zxid for peer in peers}
     # One that led may have a snapshot from the start of its epoch, before any transaction.
-    (end,) = {zxid if counter_of(zxid) else 0 for zxid in ends}
+    (end,) = {zxid if zxid_counter(zxid) else 0 for zxid in ends}
     version = end + 1 if end else FIRST_ZXID
     text = "\n".join([*lines, f"version={version:x}"]).encode()
     txn = Txn(TxnHeader(0, 0, version, 0, Op.RECONFIG), SetDataTxn(CONFIG, text, -1))
     ensemble.safety.proposed_unseen(version)
     for peer in peers:
         files = ensemble.peers[peer].disk.files
-        files[NEXT] = bytearray(text)
+        files[NEXT_MEMBERSHIP_FILE] = bytearray(text)
         files[file_name(LOG, version)] = bytearray(header(end) + encode_records([txn.encode()]))

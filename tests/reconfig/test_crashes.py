@@ -19,7 +19,7 @@ from trioquorum.events import (
     StateChanged,
     SyncReceived,
 )
-from trioquorum.storage.epochs import NEXT
+from trioquorum.storage.epochs import NEXT_MEMBERSHIP_FILE
 from trioquorum.testing import MemoryEnsemble, open_ensemble, server_line
 from trioquorum.testing.network import CLIENT_PORT
 from trioquorum.transport import Address
@@ -121,10 +121,12 @@ async def test_unlogged_pending_config_is_discarded(autojump_clock: MockClock) -
         await ensemble.wait_serving()
         await ensemble.stop()
         for peer in (1, 2, 3):
-            ensemble.peers[peer].disk.files[NEXT] = bytearray(f"{server_line(9)}\nversion=100000777".encode())
+            ensemble.peers[peer].disk.files[NEXT_MEMBERSHIP_FILE] = bytearray(
+                f"{server_line(9)}\nversion=100000777".encode()
+            )
         await ensemble.start()
         await ensemble.wait_serving()
-        assert {NEXT in ensemble.peers[peer].disk.files for peer in (1, 2, 3)} == {False}
+        assert {NEXT_MEMBERSHIP_FILE in ensemble.peers[peer].disk.files for peer in (1, 2, 3)} == {False}
         assert voters(ensemble, 1) == {1, 2, 3}
 
 
@@ -134,10 +136,10 @@ async def test_stale_pending_config_is_removed(autojump_clock: MockClock) -> Non
         await ensemble.stop()
         stale = f"{server_line(1)}\nversion=7".encode()
         for peer in (1, 2, 3):
-            ensemble.peers[peer].disk.files[NEXT] = bytearray(stale)
+            ensemble.peers[peer].disk.files[NEXT_MEMBERSHIP_FILE] = bytearray(stale)
         await ensemble.start()
         await ensemble.wait_serving()
-        assert {NEXT in ensemble.peers[peer].disk.files for peer in (1, 2, 3)} == {False}
+        assert {NEXT_MEMBERSHIP_FILE in ensemble.peers[peer].disk.files for peer in (1, 2, 3)} == {False}
         assert voters(ensemble, 1) == {1, 2, 3}
 
 

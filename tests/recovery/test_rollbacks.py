@@ -17,7 +17,7 @@ from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing.seeded import run
-from trioquorum.zab.gaps import GAPS_MAX, Gap, decode_gaps, encode_gaps, fork_of, undoes, with_gap
+from trioquorum.zab.gaps import GAPS_MAX, Gap, decode_gaps, encode_gaps, fork_zxid, undoes, with_gap
 
 LONG_SESSIONS = Settings(max_session_timeout_ms=600_000)
 
@@ -227,7 +227,7 @@ E2, E3 = 2 << 32, 3 << 32
     ],
 )
 def test_gap(gap, seen, undone, fork):
-    assert (undoes([gap], seen), fork_of([gap], seen)) == (undone, fork)
+    assert (undoes([gap], seen), fork_zxid([gap], seen)) == (undone, fork)
 
 
 def test_gaps_are_bounded_and_survive_encoding():

@@ -223,7 +223,7 @@ async def test_slowly_generated_response_is_not_truncated(monkeypatch: pytest.Mo
         yield "the end\n"
 
     async with running(client_stuck_ms=500) as server:
-        monkeypatch.setitem(words._SERVING, "dirs", slow)
+        monkeypatch.setitem(words._SERVING_COMMANDS, "dirs", slow)
         assert await server.word("dirs") == "the beginning\nthe end\n"
 
 
@@ -233,7 +233,7 @@ async def test_failing_word_does_not_affect_server(monkeypatch: pytest.MonkeyPat
         raise ValueError("no such thing")
 
     async with running() as server:
-        monkeypatch.setitem(words._SERVING, "dirs", broken)
+        monkeypatch.setitem(words._SERVING_COMMANDS, "dirs", broken)
         assert await server.word("dirs") == "the beginning\n\ndirs could not be answered; see the server's log.\n"
         assert await server.word("ruok") == "imok"
         failed = [event for event in server.seen if isinstance(event, WordFailed)]

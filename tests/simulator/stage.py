@@ -1,7 +1,7 @@
 """A checker, with peers that are nothing but what a test says of them: packets, events, disks."""
 
 from trioquorum.events import Established, Event, PeerStarted, PhaseChanged, Proposed, StateChanged
-from trioquorum.storage.epochs import ACCEPTED
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
 from trioquorum.testing import Safety
 from trioquorum.testing.network import OBSERVER_MASTER_PORT, QUORUM_PORT
 from trioquorum.wire.quorum import PacketType as P, QuorumPacket, encode_ack_epoch, encode_packets
@@ -31,7 +31,7 @@ class Disk:
         return self.logged
 
     def epoch(self, name: str) -> int | None:
-        return self.accepted if name == ACCEPTED else self.current
+        return self.accepted if name == ACCEPTED_EPOCH_FILE else self.current
 
     def membership(self) -> int:
         return self.noted

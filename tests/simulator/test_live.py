@@ -5,17 +5,17 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from trioquorum.admin.controls import AnyOrder, Heal, Kill, Partition, Pause, Restart, Resume
+from trioquorum.admin.controls import AnyControlCommand, Heal, Kill, Partition, Pause, Restart, Resume
 from trioquorum.client import Client
 from trioquorum.errors import ConfigError, RequestFailed
 from trioquorum.events import Event, VoteHeard
-from trioquorum.local.ensemble import lay_out
+from trioquorum.local.ensemble import assign_ports
 from trioquorum.simulator import live as watched
 from trioquorum.simulator.live import WatchedPeers
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
 from trioquorum.testing.network import new_network
 
-SPECS = lay_out(3, 2181)
+SPECS = assign_ports(3, 2181)
 
 Scene = Callable[[MemoryEnsemble, WatchedPeers], Awaitable[None]]
 
@@ -180,7 +180,7 @@ def test_repartition_does_not_release_held_frames() -> None:
         (Partition(groups=[[1], [1, 2]]), "a peer can be on only one side of a partition"),
     ],
 )
-def test_invalid_commands_are_rejected(order: AnyOrder, why: str) -> None:
+def test_invalid_commands_are_rejected(order: AnyControlCommand, why: str) -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         del ensemble
         await peers.execute(Kill(peer=2))

@@ -146,7 +146,7 @@ async def test_file_oracle_reads_first_character(text: str, yes: bool, tmp_path:
 
 
 async def test_missing_oracle_file_denies(tmp_path: Path) -> None:
-    assert not await Oracle(file_oracle(tmp_path / "none")).lets_lead_alone()
+    assert not await Oracle(file_oracle(tmp_path / "none")).may_lead_alone()
 
 
 async def test_oracle_timeout_denies(autojump_clock: MockClock) -> None:
@@ -155,5 +155,5 @@ async def test_oracle_timeout_denies(autojump_clock: MockClock) -> None:
         return True
 
     began = trio.current_time()
-    assert not await Oracle(hangs).lets_lead_alone()
+    assert not await Oracle(hangs).may_lead_alone()
     assert trio.current_time() - began == pytest.approx(ORACLE_TIMEOUT_S)

@@ -12,9 +12,9 @@ from trioquorum.errors import ConfigError
 from trioquorum.limits import Limits, Throttles
 from trioquorum.simulator import plan as options
 from trioquorum.simulator.campaign import Choice, shrink
-from trioquorum.simulator.plan import DISK, KINDS, Plan, draw, kinds_of
+from trioquorum.simulator.plan import DISK, KINDS, Plan, draw, parse_fault_kinds
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.provenance import MARKER
+from trioquorum.storage.provenance import INITIALIZE_MARKER
 from trioquorum.storage.snapshot_files import LOG
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk, folders
 
@@ -65,12 +65,12 @@ def test_plan_json_round_trip() -> None:
     [("all", KINDS), ("none", ()), ("disk", ("void_promise", *DISK, "hung_disk")), ("crash, cut", ("cut", "crash"))],
 )
 def test_parse_fault_kinds(text: str, kinds: tuple[str, ...]) -> None:
-    assert kinds_of(text) == kinds
+    assert parse_fault_kinds(text) == kinds
 
 
 def test_unknown_fault_error_lists_choices() -> None:
     with pytest.raises(ConfigError, match="'meteor'; choose from all, none, network"):
-        kinds_of("disk,meteor")
+        parse_fault_kinds("disk,meteor")
 
 
 def busy(faults: int) -> Plan:
@@ -87,7 +87,7 @@ def test_shrink_finds_minimal_faults_and_workloads() -> None:
     found = shrink(plan, fails)
     assert found.faults == (2, 9)
     assert found.workloads == ("b",)
-    assert fails(plan.keeping(found.faults, found.workloads))
+    assert fails(plan.restricted_to(found.faults, found.workloads))
 
 
 def test_shrink_respects_run_limit() -> None:
@@ -126,9 +126,9 @@ def test_plain_plan_has_no_random_options() -> None:
 
 
 async def test_log_and_data_directories_are_separate() -> None:
-    disk = MemoryDisk({"log.1": b"1", "snapshot.0": b"", "acceptedEpoch": b"1", MARKER: b""})
+    disk = MemoryDisk({"log.1": b"1", "snapshot.0": b"", "acceptedEpoch": b"1", INITIALIZE_MARKER: b""})
     rest, log = folders(disk)
-    assert await log.list() == [MARKER, "log.1"]
+    assert await log.list() == [INITIALIZE_MARKER, "log.1"]
     assert await rest.list() == ["acceptedEpoch", "snapshot.0"]
     await log.remove("log.1")
     assert "log.1" not in disk.files

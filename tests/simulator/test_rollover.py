@@ -11,7 +11,7 @@ from tests.simulator.kit import Writers, assert_all_equal, events_of
 from trioquorum.config import ServerConfig
 from trioquorum.events import Established
 from trioquorum.limits import Limits
-from trioquorum.storage.epochs import ACCEPTED, CURRENT
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing import MemoryEnsemble, MemoryPeer, open_ensemble
@@ -30,7 +30,7 @@ def disk_at(epoch: int, counter: int) -> MemoryDisk:
     return MemoryDisk(
         {
             f"snapshot.{zxid:x}": b"".join(snapshot_chunks(tree, zxid, 1 << 16)),
-            ACCEPTED: b"%d" % epoch,
+            ACCEPTED_EPOCH_FILE: b"%d" % epoch,
             CURRENT: b"%d" % epoch,
         }
     )
@@ -99,7 +99,7 @@ async def test_standalone_server_starts_new_epoch_on_zxid_rollover(autojump_cloc
             assert min(zxid for zxid in writers.acked.values() if zxid >> 32 == 6) == (6 << 32) + 1
             assert [it.event.epoch for it in events_of(server, Established)] == [5, 6]
             await server.crash()
-            assert [bytes(alone.disk.files[name]) for name in (ACCEPTED, CURRENT)] == [b"6", b"6"]
+            assert [bytes(alone.disk.files[name]) for name in (ACCEPTED_EPOCH_FILE, CURRENT)] == [b"6", b"6"]
             await server.start()
             await server.wait_until(lambda: alone.established is not None)
             assert [it.event.epoch for it in events_of(server, Established)] == [5, 6, 6]

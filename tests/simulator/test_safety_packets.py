@@ -589,9 +589,9 @@ def test_detects_learner_applying_uncommitted_during_sync() -> None:
     stage.hear(LATE, P.NEWLEADER, START)
     stage.disk(LEADER).logged = stage.disk(FOLLOWER).logged = START | 1
     stage.hear(LATE, P.COMMIT, START | 1)
-    stage.safety._links.took_over(LATE, 0)
+    stage.safety._links.check_applied_at_new_leader(LATE, 0)
     with pytest.raises(InvariantViolation, match="a learner applies only commits"):
-        stage.safety._links.took_over(LATE, START | 1)
+        stage.safety._links.check_applied_at_new_leader(LATE, START | 1)
 
 
 def test_ack_counts_even_if_disk_is_lost_before_commit() -> None:

@@ -19,7 +19,7 @@ from trioquorum.errors import RequestFailed
 from trioquorum.events import Established, Event, Events, PeerStopped, PhaseChanged, StateChanged
 from trioquorum.limits import Limits
 from trioquorum.peer.run import DATA_FOLDER, serve
-from trioquorum.simulator.convergence import on_disk
+from trioquorum.simulator.convergence import recover_tree
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk
 from trioquorum.testing import MemoryEnsemble, open_ensemble
@@ -185,7 +185,7 @@ async def test_acknowledged_writes_are_on_quorum_after_stop(autojump_clock: Mock
             await trio.sleep(0.5)
             await ensemble.stop()
         assert len(acked) > 300
-        trees = [await on_disk(peer.disk) for peer in ensemble.peers.values()]
+        trees = [await recover_tree(peer.disk) for peer in ensemble.peers.values()]
         for path in acked:
             assert sum(path in tree.nodes for tree in trees) >= 2, path
 

@@ -17,7 +17,7 @@ from trioquorum.client import Client
 from trioquorum.errors import DiskFailed, DiskFull, RequestFailed, StorageError
 from trioquorum.events import SlowFlush, SyncReceived, TornTailCut
 from trioquorum.limits import Limits
-from trioquorum.simulator.convergence import on_disk
+from trioquorum.simulator.convergence import recover_tree
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import PreparedDisk
 from trioquorum.storage.epochs import Epochs
@@ -570,7 +570,7 @@ async def power_cuts(seed: int) -> Counter[str]:
         writers.check(await assert_all_equal(ensemble))
         for peer in ensemble.peers.values():
             assert isinstance(peer.disk, SimDisk)
-            assert peer.disk.logged_zxid() == (await on_disk(peer.disk)).last_zxid
+            assert peer.disk.logged_zxid() == (await recover_tree(peer.disk)).last_zxid
     assert len(writers.acked) > 50
     return counts
 

@@ -10,9 +10,9 @@ from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.config import ServerConfig, Settings
 from trioquorum.errors import DiskFailed, StorageError
 from trioquorum.events import DataUntrusted, Elected, Established, SyncReceived
-from trioquorum.storage.epochs import ACCEPTED, CURRENT
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.provenance import MARKER
+from trioquorum.storage.provenance import INITIALIZE_MARKER
 from trioquorum.testing import MemoryEnsemble, MemoryPeer, open_ensemble
 from trioquorum.testing.peer import Life
 from trioquorum.transport import Address
@@ -31,10 +31,10 @@ async def test_uninitialized_ensemble_never_elects(autojump_clock: MockClock) ->
 async def test_initialize_marker_bootstraps_ensemble(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=CAREFUL, start=False) as ensemble:
         for peer in ensemble.peers.values():
-            peer.disk = MemoryDisk({MARKER: b""})
+            peer.disk = MemoryDisk({INITIALIZE_MARKER: b""})
         await ensemble.start()
         await ensemble.wait_serving()
-        assert all(MARKER not in peer.disk.files for peer in ensemble.peers.values())
+        assert all(INITIALIZE_MARKER not in peer.disk.files for peer in ensemble.peers.values())
         await assert_all_equal(ensemble)
 
 
@@ -42,7 +42,7 @@ async def test_wiped_and_lagging_voters_do_not_form_quorum(autojump_clock: MockC
     """A write is on 1 and 2, then 2 loses its disk: 2 and 3 together know nothing of it (ZOOKEEPER-3056)."""
     async with open_ensemble(MemoryNetwork(), settings=CAREFUL, start=False) as ensemble:
         for peer in ensemble.peers.values():
-            peer.disk = MemoryDisk({MARKER: b""})
+            peer.disk = MemoryDisk({INITIALIZE_MARKER: b""})
         await ensemble.start(1, 2)
         await ensemble.wait_serving(1, 2)
         async with ensemble.client(1, 2) as client:
@@ -74,7 +74,7 @@ class Unwritable(MemoryDisk):
         await super().flush(name, size)
 
 
-@pytest.mark.parametrize("file", [ACCEPTED, CURRENT])
+@pytest.mark.parametrize("file", [ACCEPTED_EPOCH_FILE, CURRENT])
 @pytest.mark.parametrize("victim", [1, 3])
 async def test_peer_with_unwritable_epoch_never_serves(file: str, victim: int, autojump_clock: MockClock) -> None:
     """Upstream's EpochWriteFailureTest; 3 would lead, 1 follow. Its epoch stays what it was, on disk too."""
@@ -86,14 +86,14 @@ async def test_peer_with_unwritable_epoch_never_serves(file: str, victim: int, a
             await ensemble.start()
             await ensemble.wait_serving()
             await ensemble.stop()
-            before = {name: bytes(disk.files[name]) for name in (ACCEPTED, CURRENT)}
+            before = {name: bytes(disk.files[name]) for name in (ACCEPTED_EPOCH_FILE, CURRENT)}
             ensemble.trace.clear()
             disk.broken = file
             await ensemble.start()
             await trio.sleep(60)
     assert events_of(ensemble, Established, victim) == []
     assert disk.files[file] == before[file]
-    assert int(disk.files[CURRENT]) <= int(disk.files[ACCEPTED])
+    assert int(disk.files[CURRENT]) <= int(disk.files[ACCEPTED_EPOCH_FILE])
 
 
 async def test_standalone_server_rejects_untrusted_empty_data_dir(autojump_clock: MockClock) -> None:

@@ -18,9 +18,9 @@ from trioquorum.storage.compression import (
     SNAPPY_BLOCK_BYTES,
     SNAPPY_BLOCK_BYTES_MAX,
     Method,
-    method_of,
+    file_suffix,
+    method_from_name,
     packer,
-    suffix_of,
     unpacker,
 )
 from trioquorum.storage.database import Database
@@ -42,7 +42,7 @@ def packed(parts: list[bytes], method: Method) -> bytes:
 
 
 def unpacked(data: bytes, method: Method, step: int = 4096) -> bytes:
-    unpacking = unpacker(f"snapshot.1{suffix_of(method)}")
+    unpacking = unpacker(f"snapshot.1{file_suffix(method)}")
     pieces = [piece for at in range(0, len(data), step) for piece in unpacking.unpack(data[at : at + step])]
     unpacking.finish()
     assert all(len(piece) <= max(PIECE_MAX, step) for piece in pieces)
@@ -112,8 +112,8 @@ async def test_compressed_snapshot_round_trip(method: Method) -> None:
     heard, disk = Heard(), MemoryDisk()
     assert await write_snapshot(disk, tree, heard.events, 5000, method) == 399
     (name,) = disk.files
-    assert name == f"snapshot.18f{suffix_of(method)}"
-    assert method_of(name) == method
+    assert name == f"snapshot.18f{file_suffix(method)}"
+    assert method_from_name(name) == method
     assert [event.size_bytes for event in heard.of(SnapshotTaken)] == [len(disk.files[name])]
     loaded = await load_newest(disk, heard.events)
     assert loaded is not None
@@ -128,14 +128,14 @@ async def test_snapshot_replaces_same_zxid_with_other_compression() -> None:
     disk = MemoryDisk()
     for method in ("", "gz", "snappy", ""):
         await write_snapshot(disk, DataTree(), Heard().events, 5000, method)
-        assert list(disk.files) == [f"snapshot.0{suffix_of(method)}"]
+        assert list(disk.files) == [f"snapshot.0{file_suffix(method)}"]
 
 
 @methods
 async def test_database_uses_configured_compression(method: Method) -> None:
     disk = MemoryDisk()
     db = await Database.load(disk, disk, Limits(), Heard().events, slow_flush_ms=1000, compression=method)
-    assert list(disk.files) == [f"snapshot.0{suffix_of(method)}"]
+    assert list(disk.files) == [f"snapshot.0{file_suffix(method)}"]
     async with trio.open_nursery() as nursery:
         await nursery.start(db.log_writer.run)
         payload = create(1, "/a")
@@ -144,7 +144,7 @@ async def test_database_uses_configured_compression(method: Method) -> None:
         db.apply(decode_txn(payload))
         await db.take_snapshot()
         nursery.cancel_scope.cancel()
-    assert f"snapshot.1{suffix_of(method)}" in disk.files
+    assert f"snapshot.1{file_suffix(method)}" in disk.files
     again = await Database.load(disk, disk, Limits(), Heard().events, slow_flush_ms=1000)
     assert content(again.tree) == content(db.tree)
 

@@ -17,14 +17,14 @@ from trioquorum.errors import CorruptLog, DiskFailed, PeerProtocolError, RoleEnd
 from trioquorum.events import DatabaseLoaded, DigestMismatch, LogTruncated, LogUnusable, SnapshotTaken
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
-from trioquorum.metrics import Metrics, flat
+from trioquorum.metrics import Metrics, flatten
 from trioquorum.storage.applier import CommittedLog
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk
-from trioquorum.storage.epochs import ACCEPTED
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.set_aside import FRESH, RESYNC_MARKER, finish_set_aside, set_aside
+from trioquorum.storage.set_aside import RESYNC_MARKER, RESYNC_SUFFIX, finish_set_aside, set_aside
 from trioquorum.storage.snapshot_format import body_chunks, snapshot_chunks
 from trioquorum.tree.apply import NODES_PER_SLICE, apply_txn
 from trioquorum.tree.data_tree import DataTree
@@ -115,7 +115,7 @@ async def test_snapshot_and_log_load_times_are_reported_separately(autojump_cloc
     assert event.log_txns == 1
     assert 1000 <= event.snapshot_ms < 10_000 <= event.duration_ms
     metrics.read(event)
-    told = flat(metrics.values())
+    told = flatten(metrics.values())
     assert told["sum_startup_snap_load_time"] == event.snapshot_ms
     assert told["sum_dbinittime"] == event.duration_ms
     assert told["sum_startup_txns_load_time"] == event.duration_ms - event.snapshot_ms
@@ -759,7 +759,7 @@ LINUX = pytest.mark.skipif(sys.platform != "linux", reason="/proc tells which fi
 def test_set_aside_keeps_only_accepted_epoch(tmp_path, log_folder, moves):
     data, logs = tmp_path / "data", tmp_path / log_folder
     data.mkdir()
-    (data / ACCEPTED).write_text("7")
+    (data / ACCEPTED_EPOCH_FILE).write_text("7")
     for number in (1, 2):
         logs.mkdir(exist_ok=True)
         (data / "snapshot.0").write_text(f"snapshot {number}")
@@ -768,13 +768,13 @@ def test_set_aside_keeps_only_accepted_epoch(tmp_path, log_folder, moves):
         assert moved == [tmp_path / f"{name}.aside-{number}" for name in moves]
         assert (moved[0] / "snapshot.0").read_text() == f"snapshot {number}"
         assert (moved[-1] / "log.1").read_text() == f"log {number}"
-        assert sorted(file.name for file in data.iterdir()) == [ACCEPTED, RESYNC_MARKER]
-        assert (data / ACCEPTED).read_text() == "7"
+        assert sorted(file.name for file in data.iterdir()) == [ACCEPTED_EPOCH_FILE, RESYNC_MARKER]
+        assert (data / ACCEPTED_EPOCH_FILE).read_text() == "7"
 
 
 def filled(folder):
     """Folders of snapshots and of logs, on disks of their own."""
-    for file, text in (("data/snapshot.0", "all"), (f"data/{ACCEPTED}", "7"), ("other/logs/log.1", "more")):
+    for file, text in (("data/snapshot.0", "all"), (f"data/{ACCEPTED_EPOCH_FILE}", "7"), ("other/logs/log.1", "more")):
         (folder / file).parent.mkdir(parents=True, exist_ok=True)
         (folder / file).write_text(text)
     return folder / "data", folder / "other" / "logs"
@@ -811,8 +811,8 @@ def test_set_aside_flushes_accepted_epoch_before_rename(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "rename", move)
     with OnDisk(tmp_path) as disk:
         set_aside(data, logs)
-    assert before[0][f"data{FRESH}/{ACCEPTED}"] == b"7"
-    assert f"data{FRESH}/{RESYNC_MARKER}" in before[0]
+    assert before[0][f"data{RESYNC_SUFFIX}/{ACCEPTED_EPOCH_FILE}"] == b"7"
+    assert f"data{RESYNC_SUFFIX}/{RESYNC_MARKER}" in before[0]
 
 
 class Killed(BaseException):
@@ -825,7 +825,7 @@ def test_interrupted_set_aside_keeps_accepted_epoch(tmp_path, monkeypatch, again
     rename = os.rename
 
     def move(source, target, **more):
-        if str(source).endswith(FRESH):
+        if str(source).endswith(RESYNC_SUFFIX):
             raise Killed
         rename(source, target, **more)
 
@@ -838,8 +838,8 @@ def test_interrupted_set_aside_keeps_accepted_epoch(tmp_path, monkeypatch, again
         set_aside(data, logs)
     else:
         finish_set_aside(data)
-    assert sorted(file.name for file in data.iterdir()) == [ACCEPTED, RESYNC_MARKER]
-    assert (data / ACCEPTED).read_text() == "7"
+    assert sorted(file.name for file in data.iterdir()) == [ACCEPTED_EPOCH_FILE, RESYNC_MARKER]
+    assert (data / ACCEPTED_EPOCH_FILE).read_text() == "7"
     assert (tmp_path / "data.aside-1" / "snapshot.0").read_text() == "all"
 
 
@@ -847,20 +847,20 @@ def test_interrupted_set_aside_keeps_accepted_epoch(tmp_path, monkeypatch, again
 def test_finish_set_aside_is_durable(tmp_path):
     data, logs = filled(tmp_path)
     set_aside(data, logs)
-    data.rename(data.with_name(data.name + FRESH))
+    data.rename(data.with_name(data.name + RESYNC_SUFFIX))
     with OnDisk(tmp_path) as disk:
         finish_set_aside(data)
-    assert (data / ACCEPTED).read_text() == "7"
+    assert (data / ACCEPTED_EPOCH_FILE).read_text() == "7"
     assert disk.left() == disk.there()
 
 
 def test_set_aside_discards_incomplete_staging_directory(tmp_path):
     data, logs = filled(tmp_path)
-    fresh = shutil.copytree(data, data.with_name(data.name + FRESH))
-    (fresh / ACCEPTED).write_text("6")
+    fresh = shutil.copytree(data, data.with_name(data.name + RESYNC_SUFFIX))
+    (fresh / ACCEPTED_EPOCH_FILE).write_text("6")
     set_aside(data, logs)
-    assert sorted(file.name for file in data.iterdir()) == [ACCEPTED, RESYNC_MARKER]
-    assert (data / ACCEPTED).read_text() == "7"
+    assert sorted(file.name for file in data.iterdir()) == [ACCEPTED_EPOCH_FILE, RESYNC_MARKER]
+    assert (data / ACCEPTED_EPOCH_FILE).read_text() == "7"
 
 
 def test_set_aside_rejects_directory_in_use(tmp_path):
@@ -884,7 +884,7 @@ async def test_fast_forward_finishes_sliced_transaction():
     async with trio.open_nursery() as nursery:
         await nursery.start(db.log_writer.run)
         db.append([(1, long.encode()), (2, create(2, "/last"))])
-        assert db.applier.start_long(long)
+        assert db.applier.start_sliced(long)
         assert db.applier.apply_slice() is None
         await db.log_writer.drained()
         nursery.cancel_scope.cancel()

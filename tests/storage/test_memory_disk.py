@@ -2,7 +2,7 @@
 
 from tests.storage.kit import create
 from trioquorum.events import Events
-from trioquorum.storage.epochs import ACCEPTED, CURRENT, Epochs
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT, Epochs
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.txn_log import TxnLog
 
@@ -50,8 +50,8 @@ async def test_snapshot_counts_only_when_complete() -> None:
 
 async def test_epoch_reads_epoch_files() -> None:
     disk = MemoryDisk()
-    assert disk.epoch(ACCEPTED) is None
+    assert disk.epoch(ACCEPTED_EPOCH_FILE) is None
     epochs = await Epochs.load(disk, 0)
     await epochs.set_accepted(7)
     await epochs.set_current(6)
-    assert (disk.epoch(ACCEPTED), disk.epoch(CURRENT)) == (7, 6)
+    assert (disk.epoch(ACCEPTED_EPOCH_FILE), disk.epoch(CURRENT)) == (7, 6)

@@ -13,7 +13,7 @@ from trioquorum.limits import Limits
 from trioquorum.storage.database import Database
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.provenance import MARKER, ORIGIN, Origin, Trust, move_initialize_marker
+from trioquorum.storage.provenance import INITIALIZE_MARKER, ORIGIN_FILE, Origin, Trust, move_initialize_marker
 from trioquorum.storage.snapshot_format import body_chunks
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.zab.quorum import Member, QuorumConfig
@@ -75,7 +75,7 @@ async def test_ensemble_data_without_origin_file_has_empty_origin(autojump_clock
 @pytest.mark.parametrize("text", [b"", b"{}", b"[]", b'{"epoch": 1, "committed": "x"}', b"\xff"])
 async def test_corrupt_origin_file_is_rejected(text: bytes, autojump_clock: MockClock) -> None:
     with pytest.raises(StorageError, match="origin cannot be read"):
-        await Origin.load(MemoryDisk({ORIGIN: text}), 1, 0)
+        await Origin.load(MemoryDisk({ORIGIN_FILE: text}), 1, 0)
 
 
 # What a start makes of data that is not there (quorum-protocol §21, trap 8).
@@ -114,7 +114,7 @@ async def test_untrusted_empty_directory_may_not_vote() -> None:
 
 
 async def test_initialize_marker_is_consumed() -> None:
-    snapshots, logs = MemoryDisk(), MemoryDisk({MARKER: b""})
+    snapshots, logs = MemoryDisk(), MemoryDisk({INITIALIZE_MARKER: b""})
     db = await load(snapshots, CAREFUL, logs)
     assert db.vote_zxid == 0
     assert list(logs.files) == []
@@ -128,18 +128,18 @@ async def test_initialize_marker_survives_failed_first_snapshot() -> None:
         async def flush(self, name: str, size: int) -> None:
             raise DiskFailed(name)
 
-    logs = MemoryDisk({MARKER: b""})
+    logs = MemoryDisk({INITIALIZE_MARKER: b""})
     with pytest.raises(DiskFailed):
         await load(Failing(), CAREFUL, logs)
     assert (await load(MemoryDisk(), CAREFUL, logs)).vote_zxid == 0
 
 
 async def test_initialize_marker_is_removed_when_data_exists() -> None:
-    disk = MemoryDisk({MARKER: b"", **log(E1 + 1)})
+    disk = MemoryDisk({INITIALIZE_MARKER: b"", **log(E1 + 1)})
     with pytest.raises(StorageError, match="there is a log but no snapshot"):
         await load(disk, CAREFUL)
     await load(disk, UPGRADE)
-    assert MARKER not in disk.files
+    assert INITIALIZE_MARKER not in disk.files
 
 
 async def test_leader_snapshot_makes_database_trusted() -> None:
@@ -201,7 +201,7 @@ def test_initialize_marker_is_moved_into_log_dir(tmp_path: Path) -> None:
     folder.mkdir()
     move_initialize_marker(tmp_path, folder)
     assert list(folder.iterdir()) == []
-    (tmp_path / MARKER).touch()
+    (tmp_path / INITIALIZE_MARKER).touch()
     move_initialize_marker(tmp_path, folder)
-    assert [path.name for path in folder.iterdir()] == [MARKER]
-    assert not (tmp_path / MARKER).exists()
+    assert [path.name for path in folder.iterdir()] == [INITIALIZE_MARKER]
+    assert not (tmp_path / INITIALIZE_MARKER).exists()

@@ -14,9 +14,9 @@ from trioquorum.takeover.checks import (
     Member,
     Server,
     in_the_way,
-    members_of,
+    list_members,
+    parse_four_letter_responses,
     read_file,
-    read_words,
     remarks,
     replacement_order,
 )
@@ -149,7 +149,7 @@ async def test_pending_reconfig_blocks_takeover(tmp_path: Path) -> None:
 async def test_members_without_client_port_use_configured_port(tmp_path: Path) -> None:
     path = file(tmp_path)
     path.write_text(path.read_text().replace(";2181", "") + "\nclientPort=2182\n")
-    members = members_of([await read_file(path)])
+    members = list_members([await read_file(path)])
     assert [str(each.client) for each in members] == ["tcp://h1:2182", "tcp://h2:2182", "tcp://h3:2182"]
 
 
@@ -158,7 +158,7 @@ async def test_tls_only_members_are_queried_over_tls(tmp_path: Path) -> None:
     text = path.read_text().replace(";2181", "")
     path.write_text(f"{text}\nsecureClientPort=2281\nssl.clientAuth=none\nssl.keyStore.location={tmp_path}/none\n")
     found = await read_file(path)
-    assert [str(each.client) for each in members_of([found])] == ["tls://h1:2281", "tls://h2:2281", "tls://h3:2281"]
+    assert [str(each.client) for each in list_members([found])] == ["tls://h1:2281", "tls://h2:2281", "tls://h3:2281"]
     # Its key is missing, which would show only when the old server is stopped.
     [reason] = in_the_way(three(), ENSEMBLE, [found], "trioquorum")
     assert f"{tmp_path}/none: cannot be read" in reason
@@ -206,9 +206,11 @@ def test_observers_are_replaced_first_and_leader_last() -> None:
 def test_four_letter_responses_identify_implementation() -> None:
     words = "Zookeeper version: {}, built on 2026-01-01\nZxid: 0x10\nMode: follower\n"
     found = server(1)
-    read_words(found, words.format("3.9.0-trioquorum-0.1"), "zk_synced_followers\t2.0\n")
+    parse_four_letter_responses(found, words.format("3.9.0-trioquorum-0.1"), "zk_synced_followers\t2.0\n")
     assert (found.kind, found.runs, found.zxid, found.synced) == ("trioquorum", "trioquorum", 16, 2)
-    read_words(found, words.format("3.8.0-6401e4ad"), "mntr is not executed because it is not in the whitelist.\n")
+    parse_four_letter_responses(
+        found, words.format("3.8.0-6401e4ad"), "mntr is not executed because it is not in the whitelist.\n"
+    )
     assert (found.kind, found.runs, found.synced) == ("ZooKeeper", "ZooKeeper 3.8.0", None)
 
 

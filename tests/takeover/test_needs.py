@@ -39,12 +39,12 @@ def test_data_that_the_configuration_cannot_serve_is_a_problem(scheme, id_, size
     tree = DataTree()
     tree.create("/plain", b"", OPEN_ACL_LIST, 0, -1, 1, 0)
     tree.create("/digest", b"", [Acl(Perm.ALL, "digest", "masked:x"), Acl(Perm.ALL, "ip", "10.0.0.1")], 0, -1, 2, 0)
-    assert list(needs.unmet_needs(needs.DataNeeds.of_tree(tree), PLAIN)) == []
+    assert list(needs.unmet_requirements(needs.DataRequirements.from_tree(tree), PLAIN)) == []
     tree.create("/plain/special", bytes(size), [Acl(Perm.ALL, scheme, id_)], 0, -1, 3, 0)
-    found = needs.DataNeeds.of_tree(tree)
-    (line,) = needs.unmet_needs(found, PLAIN)
+    found = needs.DataRequirements.from_tree(tree)
+    (line,) = needs.unmet_requirements(found, PLAIN)
     assert problem in line
-    assert list(needs.unmet_needs(found, structs.replace(PLAIN, **solution))) == []
+    assert list(needs.unmet_requirements(found, structs.replace(PLAIN, **solution))) == []
 
 
 @pytest.mark.parametrize("live", [None, False, True])

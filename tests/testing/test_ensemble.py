@@ -17,7 +17,7 @@ from trioquorum.errors import Code, ConnectFailed, RequestFailed, TransactionFai
 from trioquorum.events import Elected, Established, Event, LearnerLeft, LearnerSyncing, StateChanged, SyncReceived
 from trioquorum.limits import Limits
 from trioquorum.simulator.checkers.trees import contents
-from trioquorum.simulator.convergence import on_disk
+from trioquorum.simulator.convergence import recover_tree
 from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.testing import MemoryEnsemble, ServerFailed, ZooKeeper, open_ensemble
 from trioquorum.testing.peer import MemoryPeer
@@ -252,7 +252,7 @@ async def test_uncommitted_write_is_discarded_on_rejoin(mode: str, autojump_cloc
             ensemble.partition([leader], followers)
             with pytest.raises(RequestFailed):
                 await client.create("/lost")
-            assert "/lost" in (await on_disk(ensemble.peers[leader].disk)).nodes
+            assert "/lost" in (await recover_tree(ensemble.peers[leader].disk)).nodes
             await ensemble.wait_serving(*followers)
             if mode == "SNAP":
                 await other.create("/after")
@@ -306,7 +306,9 @@ async def test_crash_during_snapshot_sync(victim: str, autojump_clock: MockClock
         down = leader if victim == "leader" else behind
         await ensemble.crash(down)
         assert events_of(ensemble, SyncReceived, behind) == []
-        assert len((await on_disk(ensemble.peers[behind].disk)).nodes) < 100, "nothing of a part of a snapshot is used"
+        assert len((await recover_tree(ensemble.peers[behind].disk)).nodes) < 100, (
+            "nothing of a part of a snapshot is used"
+        )
         await ensemble.wait_serving()
         await ensemble.start(down)
         await ensemble.wait_serving()
@@ -326,7 +328,7 @@ async def test_follower_persists_history_before_new_leader_commits(autojump_cloc
                 await client.create("/only-here")
             await ensemble.crash(follower, other)
         await ensemble.wait_until(lambda: ensemble.peers[leader].state == "looking")
-        assert "/only-here" not in (await on_disk(ensemble.peers[follower].disk)).nodes
+        assert "/only-here" not in (await recover_tree(ensemble.peers[follower].disk)).nodes
 
         def crash_both(peer: int, event: Event) -> None:
             if isinstance(event, Established) and event.role == "leader":
@@ -337,7 +339,7 @@ async def test_follower_persists_history_before_new_leader_commits(autojump_cloc
         await ensemble.start(follower)
         await ensemble.wait_until(lambda: not ensemble.running())
         assert ensemble.safety.leaders == {1: leader, 2: leader}
-        assert "/only-here" in (await on_disk(ensemble.peers[follower].disk)).nodes
+        assert "/only-here" in (await recover_tree(ensemble.peers[follower].disk)).nodes
 
 
 async def test_epochs_are_persisted_before_serving(autojump_clock: MockClock) -> None:
@@ -574,7 +576,7 @@ async def test_restarted_ensemble_keeps_data(autojump_clock: MockClock) -> None:
                 await client.create(f"/{number}")
         before = contents(await assert_all_equal(ensemble))
         await ensemble.stop()
-        assert [contents(await on_disk(peer.disk))["nodes"] for peer in ensemble.peers.values()] == [
+        assert [contents(await recover_tree(peer.disk))["nodes"] for peer in ensemble.peers.values()] == [
             before["nodes"]
         ] * 3
         await ensemble.start()

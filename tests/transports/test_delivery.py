@@ -15,7 +15,7 @@ from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.peer.tls_link import TlsLink
 from trioquorum.server.tls_handshake import tls_handshake
 from trioquorum.transport import Address, Link, PolledLink, Transport, deliver
-from trioquorum_transports.framed_socket import FRAMES_AT_ONCE
+from trioquorum_transports.framed_socket import FRAMES_PER_ROUND
 from trioquorum_transports.memory import MemoryTransport
 from trioquorum_transports.tcp import TcpLink, TcpTransport
 from trioquorum_transports.websocket import WebSocketTransport
@@ -243,7 +243,7 @@ async def test_flooding_link_does_not_starve_others() -> None:
                 await deliver(calm, take_call, lambda: None)
             nursery.cancel_scope.cancel()
     assert at > 0
-    assert seen.index("call") - at <= 2 * FRAMES_AT_ONCE
+    assert seen.index("call") - at <= 2 * FRAMES_PER_ROUND
 
 
 async def test_cancellation_stops_delivery_mid_burst() -> None:

@@ -9,7 +9,7 @@ import trustme
 
 from tests.kit.processes import Ensemble, four_letter, wait_until
 from trioquorum.errors import ConfigError
-from trioquorum.peer.websocket_auth import LinkSecurity, transports_of
+from trioquorum.peer.websocket_auth import LinkSecurity, configure_transports
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -137,5 +137,5 @@ def test_unusable_certificate_files_are_reported(tmp_path: Path) -> None:
         LinkSecurity(key=key),
     ):
         with pytest.raises(ConfigError, match=r"\.pem: "):
-            transports_of(security)
-    assert transports_of(LinkSecurity(authority=certificate))["tcp"] is not None
+            configure_transports(security)
+    assert configure_transports(LinkSecurity(authority=certificate))["tcp"] is not None

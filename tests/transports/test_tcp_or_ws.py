@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from trioquorum.errors import ConnectFailed, LinkClosed
-from trioquorum.peer.websocket_auth import LinkSecurity, transports_of
+from trioquorum.peer.websocket_auth import LinkSecurity, configure_transports
 from trioquorum.transport import Address, Link, Listener
 from trioquorum_transports.tcp import TcpTransport
 from trioquorum_transports.tcp_or_ws import EitherTransport
@@ -85,7 +85,7 @@ async def next_is_gone(listener: Listener) -> bool:
 
 
 async def test_websocket_connection_requires_token() -> None:
-    either = transports_of(LinkSecurity(token="a secret"))["tcp+ws"]
+    either = configure_transports(LinkSecurity(token="a secret"))["tcp+ws"]
     listener = await either.listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
     with pytest.raises(ConnectFailed, match="401"):
         await WebSocketTransport().connect(by("ws", listener), frame_bytes_max=FRAME_BYTES_MAX)

@@ -133,8 +133,8 @@ def test_acl_id_missing_from_snapshot_stays_reserved() -> None:
     acls = AclCache()
     acls.restore(3, [Acl(1, "world", "anyone")])
     acls.restore(4, [Acl(2, "world", "anyone")])
-    acls.restore_use(3)
-    acls.restore_use(9)
+    acls.restore_reference(3)
+    acls.restore_reference(9)
     acls.drop_unused()
     assert set(acls.by_id) == {3}
     assert acls.acquire([Acl(4, "world", "anyone")]) == 10

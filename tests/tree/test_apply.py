@@ -7,7 +7,7 @@ import pytest
 from trioquorum.tree.apply import NODES_PER_SLICE, LongTxn, apply_txn, is_long
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import parent_of
-from trioquorum.wire.long_txn import BYTES_AT_ONCE
+from trioquorum.wire.long_txn import BYTES_PER_SLICE
 from trioquorum.wire.records import OPEN_ACL_LIST, EventType, Op
 from trioquorum.wire.txn import (
     CloseSessionTxn,
@@ -63,7 +63,7 @@ def multi(*records):
     return Op.MULTI, MultiTxn([SubTxn(kind, record.encode()) for kind, record in records])
 
 
-MUCH = bytes(range(256)) * (BYTES_AT_ONCE // 100)
+MUCH = bytes(range(256)) * (BYTES_PER_SLICE // 100)
 
 LONG = {
     "a session with its ephemerals": lambda tree: (
@@ -133,7 +133,7 @@ def test_large_data_is_checksummed_in_slices(make):
     while not long.apply_slice():
         assert not other.whole
         count += 1
-    assert count > len(MUCH) // BYTES_AT_ONCE
+    assert count > len(MUCH) // BYTES_PER_SLICE
     assert long.applied == expected
     assert other.digest == one.digest
     path = "/much" if "/much" in other.nodes else "/data"

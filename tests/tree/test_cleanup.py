@@ -5,7 +5,7 @@ import pytest
 from tests.tree.kit import TIME_MS, Connection, Server, at, create, create_ttl, set_data, stat_of
 from trioquorum.tree.cleanup import candidates, is_sweepable
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.node import PERSISTED, Owners, is_ttl, ttl_ms_of, ttl_owner
+from trioquorum.tree.node import PERSISTED, Owners, decode_ttl_ms, is_ttl, ttl_owner
 from trioquorum.wire.records import CONTAINER_OWNER, Op
 
 
@@ -81,13 +81,13 @@ OLD_OWNER = -(2**63) | 5000
 def test_ephemeral_owner_decoding(owner: int, now: str, at_353: str) -> None:
     for owners, meaning in ((Owners(), now), (Owners(emulates_353=True), at_353)):
         assert owners.is_ttl(owner) is (meaning == "ttl")
-        assert owners.session_of(owner) == (owner if meaning == "session" else 0)
+        assert owners.owner_session(owner) == (owner if meaning == "session" else 0)
 
 
 def test_ttl_is_decoded_from_owner() -> None:
     assert is_ttl(ttl_owner(2**40 - 1))
-    assert ttl_ms_of(ttl_owner(2**40 - 1)) == 2**40 - 1
-    assert ttl_ms_of(OLD_OWNER) == 5000
+    assert decode_ttl_ms(ttl_owner(2**40 - 1)) == 2**40 - 1
+    assert decode_ttl_ms(OLD_OWNER) == 5000
 
 
 def snapshot_of_353(*, emulates_353: bool) -> DataTree:

@@ -8,7 +8,7 @@ from trioquorum.errors import Code, CorruptSnapshot, PeerProtocolError
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import node_digest
-from trioquorum.tree.node import Owners, client_cversion, is_ttl, persisted_stat, ttl_ms_of, ttl_owner
+from trioquorum.tree.node import Owners, client_cversion, decode_ttl_ms, is_ttl, persisted_stat, ttl_owner
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import CONTAINER_OWNER, Acl, Op, StatPersisted
 from trioquorum.wire.txn import (
@@ -83,10 +83,10 @@ def test_ephemeral_owner_encoding() -> None:
     assert ttl_owner(600) == -(2**56) + 600
     assert is_ttl(ttl_owner(1))
     assert is_ttl(ttl_owner(2**40 - 1))
-    assert ttl_ms_of(ttl_owner(2**40 - 1)) == 2**40 - 1
+    assert decode_ttl_ms(ttl_owner(2**40 - 1)) == 2**40 - 1
     for owner in (0, CONTAINER_OWNER, 5, -5, 0xFE << 56, -(2**56) + 2**40):
         assert not is_ttl(owner)
-    assert [Owners().session_of(o) for o in (0, CONTAINER_OWNER, ttl_owner(9), 5, -5)] == [0, 0, 0, 5, -5]
+    assert [Owners().owner_session(o) for o in (0, CONTAINER_OWNER, ttl_owner(9), 5, -5)] == [0, 0, 0, 5, -5]
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from trioquorum.tree.node import (
     DataAndStat,
     ShardedChildren,
     data_length,
-    walked,
+    iter_children,
 )
 from trioquorum.tree.reads import get_data
 from trioquorum.wire.fields import encode_buffer
@@ -49,7 +49,7 @@ class Walk:
         self.seen = set(there)
         self.stayed = set(there)
         self.met: list[str] = []
-        self.steps: Iterator[str] = walked(children)
+        self.steps: Iterator[str] = iter_children(children)
 
 
 @given(st.lists(NAMES, unique=True, max_size=12), STEPS, st.sampled_from((1, 2, 4)))
@@ -91,7 +91,7 @@ def test_iteration_copies_one_shard_at_a_time() -> None:
     """What goes while an earlier part is walked is not met any more."""
     names = [f"n{number}" for number in range(10 * UNSHARDED_CHILDREN_MAX)]
     children = ShardedChildren(dict.fromkeys(names, b""))
-    walk = walked(children)
+    walk = iter_children(children)
     first = next(walk)
     for name in names:
         children.remove(name)

@@ -21,7 +21,7 @@ from trioquorum.tree.node import (
     restored_record,
     unpack,
 )
-from trioquorum.tree.table import DIRTY_MAX, READ_MAX, NodeTable
+from trioquorum.tree.table import DIRTY_MAX, READ_CACHE_MAX, NodeTable
 from trioquorum.wire.records import CONTAINER_OWNER, Acl, Perm
 
 LONGS = st.sampled_from((0, 1, 2, 1 << 40, -1))
@@ -38,7 +38,7 @@ PARENTS, CHILDREN = 10, 1000
 )
 def test_pack_unpack_round_trip(data: bytes | None, stat: tuple[int, ...], acl: int, digest: int) -> None:
     owner, cversion = stat[7], stat[5]
-    record = restored_record(data, PERSISTED.pack(*stat), Owners().session_of(owner))
+    record = restored_record(data, PERSISTED.pack(*stat), Owners().owner_session(owner))
     node = Node(record, acl, None, owner, cversion, digest)
     leaf = pack(node)
     assert leaf is not None
@@ -140,10 +140,10 @@ def test_acl_id_too_large_for_packed_node() -> None:
 
 def test_change_to_evicted_node_copy_is_kept() -> None:
     tree = DataTree()
-    for zxid in range(1, READ_MAX + 3):
+    for zxid in range(1, READ_CACHE_MAX + 3):
         tree.create(f"/n{zxid}", b"", None, 0, -1, zxid, zxid)
     early = tree.nodes["/n1"]
-    for zxid in range(2, READ_MAX + 3):
+    for zxid in range(2, READ_CACHE_MAX + 3):
         assert tree.nodes[f"/n{zxid}"].data == b""
     late = tree.nodes["/n1"]
     assert late is not early
@@ -152,5 +152,5 @@ def test_change_to_evicted_node_copy_is_kept() -> None:
     assert tree.nodes["/n1"] is early
     assert tree.digest
     assert tree.nodes["/n1"].cversion == 7
-    tree.delete("/n1", READ_MAX + 3)
+    tree.delete("/n1", READ_CACHE_MAX + 3)
     assert tree.nodes.get("/n1") is None

@@ -164,7 +164,7 @@ def test_counts_and_listings() -> None:
     table.add("/a", one, Mode.PERSISTENT)
     table.add("/a", two)
     assert (table.count, table.watchers(), len(table.by_path)) == (3, 2, 2)
-    assert (table.all_at("/b"), table.all_at("/a"), table.first_at("/a")) == ([one], [one, two], one)
+    assert (table.all_watchers("/b"), table.all_watchers("/a"), table.first_watcher("/a")) == ([one], [one, two], one)
     assert listed(table) == {one: ["/a", "/b"], two: ["/a"]}
 
 

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import given, strategies as st
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certificate, read_certificate, subject_of
+from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certificate, read_certificate, read_subject
 
 SUBJECTS = [
     (
@@ -61,20 +61,20 @@ def certificate(subject: bytes, *, version: bool = True) -> bytes:
 @pytest.mark.parametrize(("subject", "java"), SUBJECTS)
 @pytest.mark.parametrize("version", [True, False])
 def test_subject_format_matches_java(subject: str, java: str, version: bool) -> None:
-    assert subject_of(certificate(bytes.fromhex(subject), version=version)) == java
+    assert read_subject(certificate(bytes.fromhex(subject), version=version)) == java
 
 
 def test_truncated_certificate_is_rejected() -> None:
     whole = certificate(bytes.fromhex(SUBJECTS[0][0]))
     for size in range(len(whole)):
         with pytest.raises(PeerProtocolError):
-            subject_of(whole[:size])
+            read_subject(whole[:size])
 
 
 @given(st.binary(max_size=100))
 def test_arbitrary_subject_parses_or_raises_protocol_error(content: bytes) -> None:
     try:
-        assert isinstance(subject_of(certificate(der(SEQUENCE, content))), str)
+        assert isinstance(read_subject(certificate(der(SEQUENCE, content))), str)
     except PeerProtocolError:
         pass
 
@@ -120,4 +120,4 @@ def test_extended_key_usage() -> None:
         ([usage.ANY_EXTENDED_KEY_USAGE], (True, True)),
     ):
         found = made(*([x509.ExtendedKeyUsage(purposes)] if purposes else []))
-        assert (found.is_for(SERVER_AUTH_OID), found.is_for(CLIENT_AUTH_OID)) == expected
+        assert (found.allows_purpose(SERVER_AUTH_OID), found.allows_purpose(CLIENT_AUTH_OID)) == expected

@@ -158,7 +158,7 @@ def test_container_txn_is_not_sent_to_3_4_learner() -> None:
     for info_bytes, knows in ((20, True), (12, False)):
         learner = from_learner()
         learner.incoming(encode_jute(QuorumPacket(P.FOLLOWERINFO, 0, bytes(info_bytes))))
-        assert learner.knows_containers is knows
+        assert learner.supports_containers is knows
         if knows:
             assert packets_of(learner.outgoing(proposal))[0].data == container
         else:

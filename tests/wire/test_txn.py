@@ -12,7 +12,7 @@ from trioquorum.storage.log_format import HEADER, encode_records, parse_records
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest_ahead import predict_digest
-from trioquorum.wire.long_txn import BYTES_AT_ONCE, PARTS_AT_ONCE, encode_in_slices, is_long
+from trioquorum.wire.long_txn import BYTES_PER_SLICE, PARTS_PER_SLICE, encode_in_slices, is_long
 from trioquorum.wire.quorum import decode_request, encode_request
 from trioquorum.wire.records import OPEN_ACL_LIST, Acl, Op
 from trioquorum.wire.txn import (
@@ -109,8 +109,8 @@ def test_payload_zxid_rejects_short_payload(size: int) -> None:
 # ----------------------------------------------------------------------------------------------------------------------
 # Long transactions have the same bytes whether they are encoded bit by bit or in one go.
 
-MUCH = bytes(range(251)) * (2 * BYTES_AT_ONCE // 250)
-MANY = 2 * PARTS_AT_ONCE + 7
+MUCH = bytes(range(251)) * (2 * BYTES_PER_SLICE // 250)
+MANY = 2 * PARTS_PER_SLICE + 7
 ACL = [Acl(31, "digest", "näme:x")]
 RECORDS = {
     "create": (Op.CREATE2, CreateTxn("/größe", MUCH, OPEN_ACL_LIST, False, 7)),
@@ -146,7 +146,7 @@ def test_ordinary_records_are_not_sliced():
         SetDataTxn("/a", bytes(1 << 20), 1),
         CloseSessionTxn([]),
         CloseSessionTxn(None),
-        MultiTxn([SubTxn(Op.DELETE, DeleteTxn("/a").encode())] * PARTS_AT_ONCE),
+        MultiTxn([SubTxn(Op.DELETE, DeleteTxn("/a").encode())] * PARTS_PER_SLICE),
         DeleteTxn("/a"),
     ):
         assert not is_long(record)

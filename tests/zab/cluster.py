@@ -16,7 +16,7 @@ from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
 from trioquorum.zab.learner_effects import Effect, Phase
-from trioquorum.zab.sync_plan import DiskRecords, SyncView, plan_sync, wants_disk
+from trioquorum.zab.sync_plan import DiskRecords, SyncView, plan_sync, should_read_log
 
 MEMORY_LOG = 3
 ACTIONS = ("effects", "receive", "pump", "flush", "propose", "elect", "join", "crash", "restart")
@@ -224,7 +224,7 @@ class Leading:
         applied = [(payload_zxid(record), record) for record in self._records()[: self.applied]]
         last = max(self.peer.begun, applied[-1][0] if applied else 0)
         view = SyncView(last_processed=last, committed=applied[max(0, len(applied) - memory) :])
-        wanted = wants_disk(handler.peer_zxid, view)
+        wanted = should_read_log(handler.peer_zxid, view)
         plan = plan_sync(handler.peer_zxid, view, DiskRecords(applied[-disk:]) if wanted and disk else None)
         packets = [QuorumPacket(PacketType[plan.mode], plan.zxid)]
         if plan.mode == "SNAP":

@@ -19,7 +19,7 @@ from trioquorum.wire.quorum import (
 from trioquorum.wire.txn import payload_zxid
 from trioquorum.zab import learner_effects as effects
 from trioquorum.zab.learner import Learner
-from trioquorum.zab.learner_effects import STEPS, Effect, Phase
+from trioquorum.zab.learner_effects import TRANSITIONS, Effect, Phase
 
 CARRIERS = (PacketType.PROPOSAL, PacketType.INFORM)
 ACTIVATES = (PacketType.COMMITANDACTIVATE, PacketType.INFORMANDACTIVATE)
@@ -197,7 +197,7 @@ def test_phase_transitions_match_table(phase: Phase, kind: PacketType) -> None:
     machine.receive_batch([packet(text) for text in leads])
     assert machine.phase is phase
     fitting = packet(FITTING.get(kind, f"{kind.name}:2.0"))
-    following = STEPS.get((phase, kind))
+    following = TRANSITIONS.get((phase, kind))
     if following is None:
         with pytest.raises(PeerProtocolError, match=f"packet of type {int(kind)} while {phase.value}"):
             machine.receive_batch([fitting])

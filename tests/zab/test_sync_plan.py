@@ -8,7 +8,15 @@ from hypothesis import given, strategies as st
 
 from tests.scripts.runner import Command, run_script, scripts
 from tests.zab.kit import payload, show, show_all, zx
-from trioquorum.zab.sync_plan import DiskRecords, Record, SyncThrottle, SyncView, log_size_usable, plan_sync, wants_disk
+from trioquorum.zab.sync_plan import (
+    DiskRecords,
+    Record,
+    SyncThrottle,
+    SyncView,
+    log_size_usable,
+    plan_sync,
+    should_read_log,
+)
 
 
 def records(text: str) -> list[Record]:
@@ -32,7 +40,7 @@ def stage() -> Callable[[Command], str]:
             disk = records(command.options["T"]) if "T" in command.options else None
             return ""
         peer = zx(command.words[0])
-        wanted = wants_disk(peer, view)
+        wanted = should_read_log(peer, view)
         plan = plan_sync(peer, view, DiskRecords(disk) if wanted and disk is not None else None)
         assert all(data == payload(zxid) for zxid, data in plan.proposals)
         source = " (disk)" if wanted and disk is not None else ""
@@ -79,7 +87,7 @@ def test_sync_plan_reproduces_leader_history(data: st.DataObject) -> None:
         peer = mine[-1]
 
     view = SyncView(last_processed=last_processed, committed=committed)
-    plan = plan_sync(peer, view, disk if wants_disk(peer, view) else None)
+    plan = plan_sync(peer, view, disk if should_read_log(peer, view) else None)
     if plan.mode == "SNAP":
         assert plan.zxid == plan.current == last_processed
         assert not plan.proposals

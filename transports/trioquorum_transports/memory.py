@@ -17,7 +17,7 @@ import trio
 
 from trioquorum.errors import ConnectFailed, LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.invariants import broken, invariant
-from trioquorum.transport import Address, Take
+from trioquorum.transport import Address, FrameHandler
 from trioquorum_transports.memory_pipes import Path, ScopedSleeper, Seam, Sleeper, Tap, Wire
 
 BACKLOG: Final = 128  # links waiting to be accepted; further connection attempts block
@@ -76,7 +76,7 @@ class MemoryNetwork:
             path.bytes_per_s = math.inf if bytes_per_s is None else bytes_per_s
         if bytes_per_s is None:
             for wire in self._wires:
-                if wire.joins(a, b):
+                if wire.connects(a, b):
                     wire.skip_transmission()
 
     def break_at(
@@ -160,7 +160,7 @@ class MemoryNetwork:
                 wire.reset(f"{node} went down")
 
     def _between(self, a: str, b: str) -> list[Wire]:
-        return [wire for wire in self._wires if wire.joins(a, b)]
+        return [wire for wire in self._wires if wire.connects(a, b)]
 
     def _path(self, source: str, target: str) -> Path:
         return self._paths.setdefault((source, target), Path())
@@ -277,7 +277,7 @@ class MemoryLink:
             await inbox.receiver.wait(inbox.deliver_due())
         return self._pop_frame()
 
-    async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
+    async def deliver(self, take: FrameHandler, flush: Callable[[], None]) -> None:
         """Pass every frame to ``take`` until it returns false, and call ``flush`` after each batch."""
         while True:
             frame = await self.receive()
@@ -317,7 +317,7 @@ class MemoryLink:
         if not self._closed:
             self._closed = True
             self._outbox.put(None)
-            self._wire.end_closed()
+            self._wire.record_end_closed()
 
     def _reason(self) -> str:
         return f"{self._remote}: {'closed at this end' if self._closed else self._inbox.ended}"

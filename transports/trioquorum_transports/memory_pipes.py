@@ -100,20 +100,20 @@ class Pipe:
         self.stalled = False
         self._path = path
         self._close_reason = "closed by the other end"
-        self._flight: deque[tuple[float, bytes | None]] = deque()  # arrival time and frame; None is a close
+        self._in_flight: deque[tuple[float, bytes | None]] = deque()  # arrival time and frame; None is a close
         self._bytes = 0  # in flight and arrived
 
     def has_capacity(self, size: int) -> bool:
         """Return whether the buffer has capacity for a frame of ``size`` bytes."""
-        frames = len(self._flight) + len(self.arrived)
+        frames = len(self._in_flight) + len(self.arrived)
         return frames == 0 or (frames < BUFFER_FRAMES_MAX and self._bytes + size <= BUFFER_BYTES_MAX)
 
     def put(self, frame: bytes | None) -> None:
         """Send a frame, or ``None`` for a close. It never overtakes earlier frames, whatever its latency."""
         due = self._path.arrival_s(len(frame or b""))
-        self._flight.append((due, frame))
+        self._in_flight.append((due, frame))
         self._bytes += len(frame or b"")
-        if len(self._flight) > 1 or not self.receiver.waiting or self._path.cut or self.stalled:
+        if len(self._in_flight) > 1 or not self.receiver.waiting or self._path.cut or self.stalled:
             return  # The receiver already has an earlier deadline, or is woken later.
         if due > trio.current_time():
             self.receiver.wake_at(due)
@@ -130,7 +130,7 @@ class Pipe:
         path = self._path
         return path.seam(frame) if path.seam is not None and port in path.stream_ports else 0
 
-    def put_start(self, frame: bytes, port: int, kept: int = 0) -> None:
+    def put_truncated(self, frame: bytes, port: int, kept: int = 0) -> None:
         """Break the link during ``frame``. On a stream port a prefix still arrives.
 
         The prefix is ``kept`` bytes long, or of random length if ``kept`` is 0.
@@ -153,14 +153,14 @@ class Pipe:
 
     def deliver_due(self) -> float:
         """Move due frames to ``arrived``. Return the next arrival time, or ``inf`` if none is scheduled."""
-        if not self._flight or self._path.cut or self.stalled:
+        if not self._in_flight or self._path.cut or self.stalled:
             return math.inf
         now = trio.current_time()
-        while self._flight:
-            due, frame = self._flight[0]
+        while self._in_flight:
+            due, frame = self._in_flight[0]
             if due > now:
                 return due
-            self._flight.popleft()
+            self._in_flight.popleft()
             if frame is None:
                 self.ended = self.ended or self._close_reason
             else:
@@ -172,12 +172,12 @@ class Pipe:
         path = self._path
         path.free_at_s = 0.0
         latest = trio.current_time() + path.delay_s + path.jitter_s
-        self._flight = deque((min(due, latest), frame) for due, frame in self._flight)
+        self._in_flight = deque((min(due, latest), frame) for due, frame in self._in_flight)
 
     def end(self, reason: str) -> None:
         """End this direction. Received frames stay readable, and frames in flight are lost."""
         self.deliver_due()
-        self._flight.clear()
+        self._in_flight.clear()
         self.ended = self.ended or reason
 
     def wake(self) -> None:
@@ -210,7 +210,7 @@ class Wire:
         self._open_ends = 2
         wires[self] = None
 
-    def joins(self, a: str, b: str) -> bool:
+    def connects(self, a: str, b: str) -> bool:
         """Return whether this link connects ``a`` and ``b``, in either direction."""
         return self.nodes in {(a, b), (b, a)}
 
@@ -247,11 +247,11 @@ class Wire:
             pipe.put(frame)
             return
         # The sender sees the break immediately, the receiver after the earlier frames.
-        pipe.put_start(frame, self.port, seam)
+        pipe.put_truncated(frame, self.port, seam)
         (self.back if pipe is self.there else self.there).end("the link broke")
         self.wake()
 
-    def end_closed(self) -> None:
+    def record_end_closed(self) -> None:
         """Record that one of the two ends was closed."""
         self._open_ends -= 1
         if not self._open_ends:

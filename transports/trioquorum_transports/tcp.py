@@ -19,10 +19,10 @@ BACKLOG: Final = 1024  # connections the kernel holds until they are accepted
 ACCEPT_BACKOFF_S: Final = 0.1  # delay after an accept that failed for lack of descriptors or memory
 ATTEMPT_S: Final = 2.0  # connect timeout per address, if a name has several
 
-_ADDRESS_NOT_HERE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
+_ADDRESS_UNAVAILABLE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 _OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 # accept(2): no connection is pending, or the pending one was aborted; the listening socket is still usable.
-_NO_CONNECTION: Final = frozenset(
+_TRANSIENT_ACCEPT_ERRORS: Final = frozenset(
     {
         *(*WOULD_BLOCK, errno.ECONNABORTED, errno.EPERM, errno.EPROTO, errno.ENOPROTOOPT, errno.EOPNOTSUPP),
         *(errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ETIMEDOUT),
@@ -60,7 +60,7 @@ class TcpListener:
             if self._closed:
                 raise LinkClosed(f"{self._address}: the listener was closed")
             try:
-                found = self._accept_now()
+                found = self._accept_nowait()
             except OSError as error:
                 if error.errno not in _OUT_OF_RESOURCES:
                     raise LinkClosed(f"{self._address}: {error.strerror}") from error
@@ -74,13 +74,13 @@ class TcpListener:
                 continue
             await trio.sleep(ACCEPT_BACKOFF_S)
 
-    def _accept_now(self) -> tuple[socket.socket, tuple[Any, ...]] | None:
+    def _accept_nowait(self) -> tuple[socket.socket, tuple[Any, ...]] | None:
         """Accept a pending connection on any of the sockets without blocking; ``None`` if there is none."""
         for listening in self._sockets:
             try:
                 return accept_connection(listening)
             except OSError as error:
-                if error.errno not in _NO_CONNECTION:
+                if error.errno not in _TRANSIENT_ACCEPT_ERRORS:
                     raise
         return None
 
@@ -128,7 +128,7 @@ async def listening_sockets(address: Address) -> list[socket.socket]:
                     listening.append(_listen(family, (name[0], port, *name[2:])))
                 except OSError as error:
                     # A name may resolve to an address family that is disabled here (::1 for localhost).
-                    if error.errno not in _ADDRESS_NOT_HERE:
+                    if error.errno not in _ADDRESS_UNAVAILABLE:
                         raise
                     not_here = error
                 else:

@@ -17,7 +17,7 @@ from trioquorum.invariants import invariant
 from trioquorum.polling.dispatch import PolledSockets, Ready
 from trioquorum.polling.poller import polled_sockets, run
 from trioquorum.portable import POLLIN
-from trioquorum.transport import Take
+from trioquorum.transport import FrameHandler
 from trioquorum_transports.framed_socket import BURST_BYTES, FRAME_COST_BYTES, HEADER, RECEIVE_BYTES, FramedSocket
 
 PEEK_PAUSE_S: Final = 0.005
@@ -89,7 +89,7 @@ class TcpLink:
                 try:
                     await trio.lowlevel.wait_writable(framed.socket)
                 except trio.ClosedResourceError:
-                    raise LinkClosed(framed.send_ended) from None
+                    raise LinkClosed(framed.send_close_reason) from None
 
     async def _send_last(self, header: bytes, frame: memoryview, sent: int) -> None:
         framed, total = self._framed, len(header) + len(frame)
@@ -105,15 +105,15 @@ class TcpLink:
                 if sent == total:
                     return
         except trio.ClosedResourceError:
-            raise LinkClosed(framed.send_ended) from None
+            raise LinkClosed(framed.send_close_reason) from None
         finally:
             framed.sending = False
-            if 0 < sent < total and not framed.send_ended:
-                self._break("a frame was cancelled half-way")
+            if 0 < sent < total and not framed.send_close_reason:
+                self._abort("a frame was cancelled half-way")
 
-    def _break(self, reason: str) -> None:
+    def _abort(self, reason: str) -> None:
         """Shut down the socket after a partial frame, so that the next frame is not read as its remainder."""
-        self._framed.send_ended = f"{self.remote}: {reason}"
+        self._framed.send_close_reason = f"{self.remote}: {reason}"
         with contextlib.suppress(OSError):
             self._framed.socket.shutdown(socket.SHUT_RDWR)
 
@@ -134,8 +134,8 @@ class TcpLink:
             if framed.frames:
                 self._receive_credit -= FRAME_COST_BYTES
                 return framed.frames.popleft()
-            if framed.receive_ended:
-                raise LinkClosed(framed.receive_ended)
+            if framed.receive_close_reason:
+                raise LinkClosed(framed.receive_close_reason)
             if framed.violation:
                 self._close(framed.violation)
                 raise PeerProtocolError(f"{self.remote}: {framed.violation}")
@@ -147,7 +147,7 @@ class TcpLink:
                     await trio.lowlevel.wait_readable(framed.socket)
                 self._receive_credit = BURST_BYTES
 
-    async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
+    async def deliver(self, take: FrameHandler, flush: Callable[[], None]) -> None:
         """Pass every frame to ``take`` until it returns false, and call ``flush`` after each batch.
 
         Raises:
@@ -155,7 +155,7 @@ class TcpLink:
             PeerProtocolError: the remote end announced an oversized frame; the link is closed.
         """
         framed = self._framed
-        while framed.frames or framed.violation or framed.receive_ended:
+        while framed.frames or framed.violation or framed.receive_close_reason:
             frame = await self.receive()
             try:
                 keep_going = take(frame)
@@ -179,7 +179,7 @@ class TcpLink:
             finally:
                 self._polled = None
         if framed.socket.fileno() < 0:
-            raise LinkClosed(framed.receive_ended)
+            raise LinkClosed(framed.receive_close_reason)
 
     # Unframed access: ``ByteLink``
 
@@ -207,18 +207,18 @@ class TcpLink:
         framed = self._framed
         while True:
             await trio.lowlevel.checkpoint()
-            if framed.receive_ended:
-                raise LinkClosed(framed.receive_ended)
+            if framed.receive_close_reason:
+                raise LinkClosed(framed.receive_close_reason)
             try:
                 if found := framed.socket.recv(bytes_max, flags):
                     return found
-                framed.receive_ended = f"{self.remote}: closed by the other end"
+                framed.receive_close_reason = f"{self.remote}: closed by the other end"
             except BlockingIOError:
                 # If the link is closed meanwhile, the next iteration raises.
                 with contextlib.suppress(trio.ClosedResourceError):
                     await trio.lowlevel.wait_readable(framed.socket)
             except OSError as error:
-                framed.receive_ended = f"{self.remote}: {error.strerror}"
+                framed.receive_close_reason = f"{self.remote}: {error.strerror}"
 
     async def write(self, data: bytes) -> None:
         """Send unframed bytes. Cancellation after a partial send breaks the link for both ends.
@@ -242,15 +242,15 @@ class TcpLink:
         """
         return self._framed.write_nowait(data)
 
-    async def deliver_bytes(self, take: Take, flush: Callable[[], None]) -> None:
+    async def deliver_bytes(self, take: FrameHandler, flush: Callable[[], None]) -> None:
         """Pass unframed bytes to ``take`` as they arrive until it returns false, and call ``flush`` after each batch.
 
         Raises:
             LinkClosed: the link is broken, or was closed by either end.
         """
         framed = self._framed
-        if framed.receive_ended:
-            raise LinkClosed(framed.receive_ended)
+        if framed.receive_close_reason:
+            raise LinkClosed(framed.receive_close_reason)
         await self._poll(flush, lambda polled: partial(framed.deliver_chunk, polled, take))
 
     async def aclose(self) -> None:
@@ -261,7 +261,7 @@ class TcpLink:
     def _close(self, reason: str) -> None:
         framed = self._framed
         if framed.socket.fileno() >= 0:
-            framed.send_ended = framed.receive_ended = f"{self.remote}: {reason}"
+            framed.send_close_reason = framed.receive_close_reason = f"{self.remote}: {reason}"
             framed.frames.clear()
             if self._polled is not None:
                 self._polled.remove(framed.socket.fileno())

@@ -22,7 +22,7 @@ DETECTION_TIMEOUT_S: Final = 0.5
 _GET: Final = b"G"
 
 
-class EitherListener(WebSocketListener):
+class TcpOrWebSocketListener(WebSocketListener):
     """A listener that detects TCP or WebSocket from the first byte of each connection, concurrently."""
 
     async def _handshake(self, accepted: trio.SocketStream) -> None:
@@ -35,9 +35,9 @@ class EitherListener(WebSocketListener):
         if by_websocket:
             await super()._handshake(accepted)
         else:
-            await self._hand_over(accepted.socket)
+            await self._queue_tcp_link(accepted.socket)
 
-    async def _hand_over(self, accepted: trio.socket.SocketType) -> None:
+    async def _queue_tcp_link(self, accepted: trio.socket.SocketType) -> None:
         """Queue a connection for ``accept`` as a plain TCP link."""
         try:
             name = accepted.getpeername()
@@ -76,14 +76,14 @@ class EitherTransport:
         self._websocket = websocket or WebSocketTransport()
         self._tcp = TcpTransport()
 
-    async def listen(self, address: Address, *, frame_bytes_max: int) -> EitherListener:
+    async def listen(self, address: Address, *, frame_bytes_max: int) -> TcpOrWebSocketListener:
         """Bind every local address of the host.
 
         Raises:
             OSError: no address can be bound, one is in use or not permitted, or the name does not resolve.
         """
         listening, bound = await bind(address)
-        return EitherListener(self._websocket, listening, bound, frame_bytes_max)
+        return TcpOrWebSocketListener(self._websocket, listening, bound, frame_bytes_max)
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> Link:
         """Connect by TCP. The caller sets the timeout with a cancel scope.

@@ -31,7 +31,7 @@ RESOURCE: Final = "/trioquorum"
 SUBPROTOCOL: Final = "trioquorum.frames"
 """The WebSocket subprotocol that both ends must offer."""
 
-HANDSHAKE_S: Final = 5.0  # handshake timeout for an accepted connection
+HANDSHAKE_TIMEOUT_S: Final = 5.0  # handshake timeout for an accepted connection
 HANDSHAKES_MAX: Final = 64  # connections in their handshake or waiting for ``accept``; more are rejected
 ACCEPT_BACKOFF_S: Final = 0.1  # delay after an accept that failed for lack of descriptors or memory
 RECEIVE_BYTES: Final = 64 << 10  # one read from the socket
@@ -93,7 +93,7 @@ class WebSocketLink:
         try:
             message = await self._connection.get_message()
         except ConnectionClosed as ended:
-            if not self._is_our_refusal(ended):
+            if not self._is_local_size_rejection(ended):
                 raise LinkClosed(self._close_reason(ended)) from None
             wrong = f"a frame over {self._frame_bytes_max} bytes"
         else:
@@ -110,7 +110,7 @@ class WebSocketLink:
         await self._reader.aclose()
         await trio.lowlevel.checkpoint()
 
-    def _is_our_refusal(self, ended: ConnectionClosed) -> bool:
+    def _is_local_size_rejection(self, ended: ConnectionClosed) -> bool:
         """Return whether this end closed with "too big". The remote end uses the same code for its own limit."""
         reason = ended.reason
         return reason is not None and reason.code == _TOO_BIG and f" {self._frame_bytes_max} " in f"{reason.reason} "
@@ -216,7 +216,7 @@ class WebSocketListener:
         try:
             name = accepted.socket.getpeername()
             await trio.lowlevel.checkpoint()
-            with trio.move_on_after(HANDSHAKE_S):
+            with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
                 await reader.opened.wait()
             remote = str(Address(self._address.scheme.rpartition("+")[2], name[0], name[1]))
             if reader.connection is None:

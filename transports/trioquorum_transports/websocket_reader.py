@@ -18,25 +18,25 @@ class WatchedStream(trio.abc.Stream):
 
     def __init__(self, below: Stream) -> None:
         self.ended = trio.Event()
-        self._below = below
+        self._inner = below
         self._socket = (below if isinstance(below, trio.SocketStream) else below.transport_stream).socket
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         whole = False
         try:
-            await self._below.send_all(data)
+            await self._inner.send_all(data)
             whole = True
         finally:
             if not whole:
                 self.abort()
 
     async def wait_send_all_might_not_block(self) -> None:
-        await self._below.wait_send_all_might_not_block()
+        await self._inner.wait_send_all_might_not_block()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         data: bytes | bytearray = b""
         try:
-            data = await self._below.receive_some(max_bytes)
+            data = await self._inner.receive_some(max_bytes)
         except trio.BrokenResourceError:
             self.ended.set()
             raise
@@ -46,7 +46,7 @@ class WatchedStream(trio.abc.Stream):
 
     async def aclose(self) -> None:
         self.ended.set()
-        await self._below.aclose()
+        await self._inner.aclose()
 
     def abort(self) -> None:
         """Close the socket immediately, without a TLS close_notify. Tasks waiting on it are woken."""
@@ -95,7 +95,7 @@ class Reader:
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._end_with_the_stream, nursery.cancel_scope, name="WebSocket close")
+                    nursery.start_soon(self._cancel_on_stream_end, nursery.cancel_scope, name="WebSocket close")
                     self.connection = await wrap(nursery)
                     self.opened.set()
                     await self._over.wait()
@@ -105,7 +105,7 @@ class Reader:
         except* Exception as errors:  # noqa: BLE001  # A library error or bad input ends only this link.
             self.failure = _first_line(errors)
 
-    async def _end_with_the_stream(self, scope: trio.CancelScope) -> None:
+    async def _cancel_on_stream_end(self, scope: trio.CancelScope) -> None:
         """Cancel the handshake when the stream ends; trio-websocket would keep waiting."""
         await self._stream.ended.wait()
         if not self.opened.is_set():

@@ -17,7 +17,7 @@ from trioquorum.framing import FrameSplitter
 from trioquorum.transport import Address, Link, Transports
 
 SCHEME: Final = "admin"
-PLACE: Final = Address(SCHEME, "inside")
+IN_PROCESS_ADDRESS: Final = Address(SCHEME, "inside")
 """The in-process address on which the peer listens in addition to its configured client addresses."""
 
 
@@ -26,12 +26,12 @@ class InProcessListener:
 
     def __init__(self, gone: Callable[["InProcessListener"], None]) -> None:
         self._offers, self._links = trio.open_memory_channel[Link](0)
-        self._gone = gone
+        self._on_close = gone
 
     @property
     def address(self) -> Address:
         """The listener's fixed in-process address."""
-        return PLACE
+        return IN_PROCESS_ADDRESS
 
     async def offer(self, link: Link) -> None:
         """Wait until the peer accepts ``link``.
@@ -59,7 +59,7 @@ class InProcessListener:
         """Stop accepting. Idempotent."""
         self._offers.close()
         self._links.close()
-        self._gone(self)
+        self._on_close(self)
         await trio.lowlevel.checkpoint()
 
 

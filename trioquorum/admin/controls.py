@@ -1,6 +1,6 @@
 """Fault injection from the web page into a local or simulated ensemble: kill, pause, restart and partition peers.
 
-Only ``trioquorum ensemble`` and the simulator serve these controls, at ``/ensemble``. A page sends an ``Order``;
+Only ``trioquorum ensemble`` and the simulator serve these controls, at ``/ensemble``. A page sends an ``ControlCommand``;
 ``ControlledPeers`` executes orders one at a time and publishes the peers' state; ``Controls`` is the admin port in
 front of it. ``local/ensemble.py`` implements the orders for processes, ``simulator/live.py`` for in-memory peers.
 """
@@ -20,8 +20,8 @@ from trio_websocket import WebSocketConnection
 
 from trioquorum.admin import websockets
 from trioquorum.admin.event_file import past_frames, read_past
-from trioquorum.admin.feed import EnsembleState, EventFrame, PeerProcess, Problem, encode, message_of
-from trioquorum.admin.http import Answer, Head, json_answer
+from trioquorum.admin.feed import EnsembleState, EventFrame, PeerProcess, Problem, encode, pack_frames
+from trioquorum.admin.http import Answer, Head, json_response
 from trioquorum.admin.port import AdminPort, Endpoint
 from trioquorum.admin.settings import AdminLimits, AdminSettings
 from trioquorum.config import PeerSpec
@@ -106,7 +106,7 @@ class ControlledPeers(ABC):
         self.changed.set()
         self.changed = trio.Event()
 
-    async def execute(self, order: AnyOrder) -> None:
+    async def execute(self, order: AnyControlCommand) -> None:
         """Execute an order, and publish the resulting state.
 
         Raises:
@@ -147,47 +147,47 @@ class ControlledPeers(ABC):
         await self._partition(groups, before)
 
 
-class Order(msgspec.Struct, frozen=True, kw_only=True, tag_field="do", forbid_unknown_fields=True):
+class ControlCommand(msgspec.Struct, frozen=True, kw_only=True, tag_field="do", forbid_unknown_fields=True):
     """A control command that a page sends to ``/ensemble``, as one msgpack map per message."""
 
 
-class Kill(Order, frozen=True, tag="kill"):
+class Kill(ControlCommand, frozen=True, tag="kill"):
     """Kill a peer with SIGKILL; for an in-memory peer, simulate a power failure."""
 
     peer: int
 
 
-class Pause(Order, frozen=True, tag="pause"):
+class Pause(ControlCommand, frozen=True, tag="pause"):
     """Pause a peer (SIGSTOP)."""
 
     peer: int
 
 
-class Resume(Order, frozen=True, tag="resume"):
+class Resume(ControlCommand, frozen=True, tag="resume"):
     """Resume a paused peer (SIGCONT)."""
 
     peer: int
 
 
-class Restart(Order, frozen=True, tag="restart"):
+class Restart(ControlCommand, frozen=True, tag="restart"):
     """Start a peer; if it is running, kill it first."""
 
     peer: int
 
 
-class Partition(Order, frozen=True, tag="partition"):
+class Partition(ControlCommand, frozen=True, tag="partition"):
     """Block traffic between the groups, replacing any earlier partition. Ungrouped peers keep all links."""
 
     groups: list[list[int]]
 
 
-class Heal(Order, frozen=True, tag="heal"):
+class Heal(ControlCommand, frozen=True, tag="heal"):
     """End the partition."""
 
 
-AnyOrder = Kill | Pause | Resume | Restart | Partition | Heal
+AnyControlCommand = Kill | Pause | Resume | Restart | Partition | Heal
 
-_orders: Final[msgspec.msgpack.Decoder[AnyOrder]] = msgspec.msgpack.Decoder(AnyOrder)
+_orders: Final[msgspec.msgpack.Decoder[AnyControlCommand]] = msgspec.msgpack.Decoder(AnyControlCommand)
 
 
 def check_groups(groups: list[list[int]], known: Collection[int]) -> None:
@@ -247,18 +247,18 @@ class Controls:
         del head
         await trio.lowlevel.checkpoint()
         peers = [{"id": peer.id, "admin": peer.admin} for peer in self._peers.state().peers]
-        return json_answer({"self": None, "controls": True, "token": bool(self._settings.token), "peers": peers})
+        return json_response({"self": None, "controls": True, "token": bool(self._settings.token), "peers": peers})
 
     async def _ruok(self, head: Head) -> Answer:
         """Handle ``/commands/ruok``, which a page uses to test its token, as on a peer's admin port."""
         del head
         await trio.lowlevel.checkpoint()
-        return json_answer({"command": "ruok", "error": None})
+        return json_response({"command": "ruok", "error": None})
 
     async def _serve_page(self, connection: WebSocketConnection, remote: str) -> None:
         del remote
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._receive_orders, connection, nursery.cancel_scope, name="orders")
+            nursery.start_soon(self._receive_commands, connection, nursery.cancel_scope, name="orders")
             await self._send_past(connection)
             while True:
                 changed = self._peers.changed
@@ -277,12 +277,12 @@ class Controls:
         for state in list(self._peers.states):
             await self._send(connection, encode(state))
 
-    async def _receive_orders(self, connection: WebSocketConnection, scope: trio.CancelScope) -> None:
+    async def _receive_commands(self, connection: WebSocketConnection, scope: trio.CancelScope) -> None:
         execute = partial(self._execute, connection)
         await websockets.read_each(connection, self._settings.limits, "order", _orders.decode, execute)
         scope.cancel(reason="the page left")
 
-    async def _execute(self, connection: WebSocketConnection, order: AnyOrder) -> None:
+    async def _execute(self, connection: WebSocketConnection, order: AnyControlCommand) -> None:
         try:
             await self._peers.execute(order)
         except (ConfigError, OSError) as error:
@@ -290,4 +290,4 @@ class Controls:
             await self._send(connection, encode(Problem(what=str(what), reason=str(error))))
 
     async def _send(self, connection: WebSocketConnection, frame: bytes) -> bool:
-        return await websockets.send(connection, message_of([frame]), self._settings.limits)
+        return await websockets.send(connection, pack_frames([frame]), self._settings.limits)

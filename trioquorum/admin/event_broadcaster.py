@@ -20,7 +20,7 @@ import msgspec
 import trio
 
 from trioquorum import events as kinds
-from trioquorum.admin.feed import EVENT_KINDS, US_PER_S, Dropped, EventFrame, History, Sample, encode, message_of
+from trioquorum.admin.feed import EVENT_KINDS, US_PER_S, Dropped, EventFrame, History, Sample, encode, pack_frames
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.events import Event
 
@@ -33,12 +33,12 @@ class Hub:
         self.wall_ms = wall_ms
         self.started_wall_ms = wall_ms()
         self.next_seq = 0
-        self._began = trio.current_time()
+        self._started_at = trio.current_time()
         self._dropped = 0
         self._pages: dict[Page, None] = {}
         self._tracing: dict[Page, None] = {}
         self._elections = Ring(limits.election_events_max, limits.election_bytes_max)
-        self._others = Ring(limits.other_events_max, limits.other_bytes_max, limits.kept_s)
+        self._other_events = Ring(limits.other_events_max, limits.other_bytes_max, limits.kept_s)
         self._samples = Ring(limits.samples_max, limits.samples_bytes_max, limits.kept_s)
 
     @property
@@ -54,11 +54,11 @@ class Hub:
     @property
     def oldest_seq(self) -> int:
         """The oldest sequence number from which the history is complete."""
-        return max(self._elections.lost_seq, self._others.lost_seq) + 1
+        return max(self._elections.lost_seq, self._other_events.lost_seq) + 1
 
     def mono_us(self) -> int:
         """Return the microseconds since the feed started."""
-        return int((trio.current_time() - self._began) * US_PER_S)
+        return int((trio.current_time() - self._started_at) * US_PER_S)
 
     def read(self, event: Event) -> None:
         """Retain and broadcast one event, if the feed carries its kind."""
@@ -68,7 +68,7 @@ class Hub:
         if wanted is FeedPolicy.TRACED:
             self.read_traced(event)
         elif wanted is not FeedPolicy.WATCHED or self._pages:
-            self._record(event, self._elections if wanted is FeedPolicy.ELECTION else self._others)
+            self._record(event, self._elections if wanted is FeedPolicy.ELECTION else self._other_events)
 
     def _record(self, event: Event, ring: Ring) -> None:
         seq, self.next_seq = self.next_seq, self.next_seq + 1
@@ -119,10 +119,10 @@ class Hub:
     def history(self, since_seq: int) -> Iterator[bytes]:
         """Return encoded ``History`` frames from event ``since_seq`` on, as retained at the time of the call."""
         now = trio.current_time()
-        self._others.forget(now)
+        self._other_events.forget(now)
         self._samples.forget(now)
         complete = since_seq >= self.oldest_seq
-        rings = (self._elections, self._others)
+        rings = (self._elections, self._other_events)
         events = sorted((item for ring in rings for item in ring.since(since_seq)), key=lambda item: item.seq)
         return _chunks(events, self._samples.all(), complete=complete)
 
@@ -141,7 +141,7 @@ class Ring:
     def __init__(self, items_max: int, bytes_max: int, kept_s: float | None = None) -> None:
         self._items_max = items_max
         self._bytes_max = bytes_max
-        self._kept_s = kept_s
+        self._retention_s = kept_s
         self._items: deque[RetainedFrame] = deque()
         self._bytes = 0
         self.lost_seq = -1
@@ -165,8 +165,8 @@ class Ring:
 
     def forget(self, now: float) -> None:
         """Evict the frames that are older than ``kept_s``."""
-        if self._kept_s is not None:
-            while self._items and self._items[0].at_s < now - self._kept_s:
+        if self._retention_s is not None:
+            while self._items and self._items[0].at_s < now - self._retention_s:
                 self._drop()
 
     def _drop(self) -> None:
@@ -198,7 +198,7 @@ class FeedPolicy(Enum):
     TRACED = "while a page asks for it"
 
 
-ELECTIONS: Final = frozenset(
+ELECTION_EVENTS: Final = frozenset(
     (
         kinds.PeerStarted,
         kinds.PeerStopped,
@@ -220,7 +220,7 @@ ELECTIONS: Final = frozenset(
 """Election events, which are retained regardless of their age."""
 _BY_LEVEL: Final = {"trace": FeedPolicy.TRACED, "debug": FeedPolicy.WATCHED}
 _POLICIES: Final = {kind: _BY_LEVEL.get(kind.level, FeedPolicy.ALWAYS) for kind in EVENT_KINDS} | dict.fromkeys(
-    ELECTIONS, FeedPolicy.ELECTION
+    ELECTION_EVENTS, FeedPolicy.ELECTION
 )
 
 TRACED: Final = frozenset(kind for kind, wanted in _POLICIES.items() if wanted is FeedPolicy.TRACED)
@@ -263,7 +263,7 @@ class Page:
                 message.append(encode(Dropped(frames=self._missing, total=self.dropped)))
                 self._missing = 0
             self.waiting = trio.Event()
-        return message_of(message) if message else b""
+        return pack_frames(message) if message else b""
 
 
 def _chunks(events: list[RetainedFrame], samples: list[RetainedFrame], *, complete: bool) -> Iterator[bytes]:

@@ -32,7 +32,7 @@ ARRAY_16: Final = b"\xdc"
 FEED_PROTOCOL: Final = "trioquorum.feed"
 """The WebSocket subprotocol of the feed."""
 
-NOBODY: Final = -1
+NO_PEER: Final = -1
 """The peer id that means none or unknown."""
 
 
@@ -333,7 +333,7 @@ class AskTrace(Ask, frozen=True, tag="trace"):
     on: bool
 
 
-AnyAsk = AskClients | AskHistory | AskPast | AskTasks | AskSnapshot | AskTrace
+AnyRequest = AskClients | AskHistory | AskPast | AskTasks | AskSnapshot | AskTrace
 
 
 EVENT_KINDS: Final[tuple[type[Event], ...]] = tuple(
@@ -345,30 +345,30 @@ EVENT_KINDS: Final[tuple[type[Event], ...]] = tuple(
 
 _TAGS: Final = {kind.__struct_config__.tag: kind for kind in EVENT_KINDS}
 _encoder: Final = msgspec.msgpack.Encoder()
-_ASKS: Final = frozenset(kind.__struct_config__.tag for kind in get_args(AnyAsk))
+_REQUEST_TAGS: Final = frozenset(kind.__struct_config__.tag for kind in get_args(AnyRequest))
 WHAT_CHARS_MAX: Final = 64
-_asks: Final[msgspec.msgpack.Decoder[AnyAsk]] = msgspec.msgpack.Decoder(AnyAsk)
+_request_decoder: Final[msgspec.msgpack.Decoder[AnyRequest]] = msgspec.msgpack.Decoder(AnyRequest)
 
 encode: Final = _encoder.encode
 """Encode a frame, request, order or recorded object as msgpack."""
 
 
-def message_of(frames: Sequence[bytes]) -> bytes:
+def pack_frames(frames: Sequence[bytes]) -> bytes:
     """Combine at most 65535 encoded frames into one message."""
     return ARRAY_16 + len(frames).to_bytes(2, "big") + b"".join(frames)
 
 
-def frames_of(message: bytes) -> list[AnyFrame]:
+def decode_frames(message: bytes) -> list[AnyFrame]:
     """Decode the frames of a message, skipping unknown kinds.
 
     Raises:
         msgspec.DecodeError: the message is malformed.
     """
-    found = (frame_of(each) for each in msgspec.msgpack.decode(message, type=list[Any]))
+    found = (convert_frame(each) for each in msgspec.msgpack.decode(message, type=list[Any]))
     return [frame for frame in found if frame is not None]
 
 
-def frame_of(found: Any) -> AnyFrame | None:
+def convert_frame(found: Any) -> AnyFrame | None:
     """Convert a decoded map to a frame; ``None`` if its kind is unknown."""
     try:
         frame: AnyFrame = msgspec.convert(found, AnyFrame)
@@ -377,23 +377,23 @@ def frame_of(found: Any) -> AnyFrame | None:
     return frame
 
 
-def decode_ask(data: bytes) -> AnyAsk | Problem:
+def decode_request(data: bytes) -> AnyRequest | Problem:
     """Decode a request from a page. For an unknown kind of request, return the ``Problem`` to send back.
 
     Raises:
         msgspec.DecodeError: the request is malformed.
     """
     try:
-        return _asks.decode(data)
+        return _request_decoder.decode(data)
     except msgspec.ValidationError:
         said = msgspec.msgpack.decode(data)
         what = said.get("ask") if isinstance(said, dict) else None
-        if not isinstance(what, str) or what in _ASKS:
+        if not isinstance(what, str) or what in _REQUEST_TAGS:
             raise
         return Problem(what=what[:WHAT_CHARS_MAX], reason="this peer does not support this request")
 
 
-def event_of(fact: Any) -> Event | None:
+def convert_event(fact: Any) -> Event | None:
     """Convert the ``fact`` of an ``EventFrame`` to an event; ``None`` if its kind is unknown."""
     kind = _TAGS.get(fact.get("event")) if isinstance(fact, dict) else None
     if kind is None:

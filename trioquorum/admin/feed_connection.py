@@ -24,7 +24,7 @@ from trioquorum.admin.feed import (
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.admin.state import PeerState
 from trioquorum.server.admission import ClientSide
-from trioquorum.server.four_letter import names_clients
+from trioquorum.server.four_letter import may_list_clients
 from trioquorum.tree.acl import identity_names
 
 
@@ -43,7 +43,7 @@ class PageTask:
         self._connection = connection
         self._past = past
         self._clients = clients
-        self._past_asked = False
+        self._past_requested = False
         self._hub = hub
         self._state = state
         self._limits = limits
@@ -76,7 +76,7 @@ class PageTask:
             since, self._history_since = self._history_since, None
             if since is not None and not await self._send(self._hub.history(since)):
                 return
-            asked, self._past_asked = self._past_asked, False
+            asked, self._past_requested = self._past_requested, False
             if asked and not await self._send(past_frames(self._state.peer, await self._past.before())):
                 return
             message = page.next_message()
@@ -88,18 +88,18 @@ class PageTask:
     async def _send(self, frames: Iterator[bytes]) -> bool:
         """Send a response that is too large for the page's queue; return false if the page has disconnected."""
         for frame in frames:
-            if not await websockets.send(self._connection, feed.message_of([frame]), self._limits):
+            if not await websockets.send(self._connection, feed.pack_frames([frame]), self._limits):
                 return False
         await trio.lowlevel.checkpoint()
         return True
 
     async def _read(self, page: Page, scope: trio.CancelScope) -> None:
         await websockets.read_each(
-            self._connection, self._limits, "question", feed.decode_ask, partial(self._answer, page)
+            self._connection, self._limits, "question", feed.decode_request, partial(self._handle_request, page)
         )
         scope.cancel(reason="the page left")
 
-    async def _answer(self, page: Page, ask: feed.AnyAsk | feed.Problem) -> None:
+    async def _handle_request(self, page: Page, ask: feed.AnyRequest | feed.Problem) -> None:
         await trio.lowlevel.checkpoint()
         match ask:
             case feed.AskSnapshot():
@@ -116,17 +116,17 @@ class PageTask:
             case feed.Problem():
                 page.queue(feed.encode(ask))
             case feed.AskPast():
-                self._past_asked = True
+                self._past_requested = True
                 page.waiting.set()
             case feed.AskHistory():
-                self._ask_history(page, ask.since_seq)
+                self._request_history(page, ask.since_seq)
 
     def _send_tasks(self, page: Page) -> None:
         tree = task_tree(self._limits.tasks_max, self._limits.task_depth_max)
         if tree is not None:
             page.queue(feed.encode(feed.Tasks(wall_ms=self._hub.wall_ms(), mono_us=self._hub.mono_us(), tasks=tree)))
 
-    def _ask_history(self, page: Page, since_seq: int) -> None:
+    def _request_history(self, page: Page, since_seq: int) -> None:
         now = trio.current_time()
         if self._history_since is not None or now - self._history_at < self._limits.history_pause_s:
             page.queue(feed.encode(feed.Problem(what="history", reason="requested too often")))
@@ -146,20 +146,20 @@ PATHS_MAX: Final = 20
 PATH_BYTES_MAX: Final = 100 << 10
 """The maximum total size of the listed paths."""
 
-NOT_NAMED: Final = (
+CLIENTS_HIDDEN_REASON: Final = (
     "clients are named on the server's own machine, to callers with the token, or where four_letter_words "
     "(4lw.commands.whitelist) is set"
 )
 
 
-def clients_of(shared: ClientSide | None, ip: str) -> Clients | Problem:
+def list_clients(shared: ClientSide | None, ip: str) -> Clients | Problem:
     """List the clients for a page at ``ip``, under the access rule of ``cons``. ``ip`` is empty if the page has the
     token.
     """
     if shared is None or shared.service is None:
         return Clients(clients=[], left_out=0)
-    if not names_clients(shared.config, ip):
-        return Problem(what="clients", reason=NOT_NAMED)
+    if not may_list_clients(shared.config, ip):
+        return Problem(what="clients", reason=CLIENTS_HIDDEN_REASON)
     owned, bytes_left = shared.service.tree.ephemerals, PATH_BYTES_MAX
     found = [client for client in shared.clients() if client.session and not client.closing]
     infos, watches = [], shared.service.tree.watches
@@ -203,16 +203,16 @@ def task_tree(tasks_max: int, depth_max: int) -> TaskInfo | None:
 
 class _Walk:
     def __init__(self, tasks_max: int) -> None:
-        self._left = tasks_max
+        self._remaining = tasks_max
 
     def task(self, task: trio.lowlevel.Task, depth_left: int) -> TaskInfo:
-        self._left -= 1
+        self._remaining -= 1
         left_out = 0
         nurseries: list[list[TaskInfo]] = []
         for nursery in task.child_nurseries:
             infos: list[TaskInfo] = []
             for child in sorted(nursery.child_tasks, key=lambda child: child.name):
-                if self._left <= 0 or depth_left <= 1:
+                if self._remaining <= 0 or depth_left <= 1:
                     left_out += 1
                 else:
                     infos.append(self.task(child, depth_left - 1))

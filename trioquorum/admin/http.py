@@ -230,7 +230,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     """Called after the response has been sent, or sending has failed."""
 
 
-def json_answer(value: Any, status: int = 200, headers: tuple[tuple[str, str], ...] = ()) -> Answer:
+def json_response(value: Any, status: int = 200, headers: tuple[tuple[str, str], ...] = ()) -> Answer:
     """Build a non-cacheable JSON response."""
     body = json.dumps(value, indent=2).encode() + b"\n"
     return Answer(status=status, body=body, type=JSON, headers=(*headers, ("Cache-Control", "no-store")))

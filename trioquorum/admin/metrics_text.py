@@ -68,13 +68,13 @@ def prometheus(numbers: Mapping[str, object], own: Mapping[str, float]) -> Answe
         if isinstance(value, Summary):
             summaries += _summary(name, value, numbers)
         elif isinstance(value, dict):
-            by_peer += _head(name, "summary") if value else []
+            by_peer += _header_lines(name, "summary") if value else []
             for peer, each in value.items():
                 label = f'{{key="{peer}"}}'
                 by_peer += [f"{name}_count{label} {each.count}", f"{name}_sum{label} {int(each.sum)}"]
         elif isinstance(value, int | float) and not QUANTILE.fullmatch(name):
             rises = name not in GAUGES and COUNTERS.fullmatch(name) is not None
-            lines += [*_head(name, "counter" if rises else "gauge"), f"{name} {value}"]
+            lines += [*_header_lines(name, "counter" if rises else "gauge"), f"{name} {value}"]
     lines += summaries + by_peer
     before = ""
     for name, value in own.items():
@@ -87,7 +87,7 @@ def prometheus(numbers: Mapping[str, object], own: Mapping[str, float]) -> Answe
 
 
 def _summary(name: str, summary: Summary, numbers: Mapping[str, object]) -> list[str]:
-    lines = _head(name, "summary")
+    lines = _header_lines(name, "summary")
     for label, share in QUANTILES.items():
         if f"{label}_{name}" in numbers:
             lines.append(f'{name}{{quantile="{share}"}} {numbers[f"{label}_{name}"]}')
@@ -97,7 +97,7 @@ def _summary(name: str, summary: Summary, numbers: Mapping[str, object]) -> list
     return lines
 
 
-def _head(name: str, kind: str) -> list[str]:
+def _header_lines(name: str, kind: str) -> list[str]:
     said = [f"# HELP {name} {HELP[name]}"] if name in HELP else []
     return [*said, f"# TYPE {name} {kind}"]
 

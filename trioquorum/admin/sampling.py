@@ -15,7 +15,7 @@ import trio
 
 from trioquorum.admin.event_broadcaster import Hub
 from trioquorum.admin.feed import (
-    NOBODY,
+    NO_PEER,
     MemberInfo,
     Sample,
 )
@@ -25,7 +25,7 @@ from trioquorum.events import Committed, Event, MemberSeen, Proposed
 from trioquorum.metrics import Summary
 from trioquorum.pipeline.stats import ServerStats
 from trioquorum.transport import WILDCARD_HOSTS, Address
-from trioquorum.wire.zxid import counter_of, epoch_of
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 
 PROBES: Final = 5
 """The number of sleeps per sampling period; each measures the event loop lag."""
@@ -56,7 +56,7 @@ class Sampler:
 
     async def run(self) -> None:
         """Sample until cancelled."""
-        self._zxid, self._flushes = self._state.zxid, self._flushes_now()
+        self._zxid, self._flushes = self._state.zxid, self._flush_summary()
         busy = False
         try:
             while True:
@@ -92,7 +92,7 @@ class Sampler:
                 self._time_commits(on=False)
         return worst_s
 
-    def _flushes_now(self) -> Summary:
+    def _flush_summary(self) -> Summary:
         database = self._state.database
         if database is None:
             return Summary()
@@ -116,14 +116,14 @@ class Sampler:
             leader=state.leader,
             epoch=state.epoch,
             zxid=zxid,
-            txns=_between(before, zxid),
+            txns=_count_txns(before, zxid),
             commit_ms_p50=p50,
             commit_ms_p99=p99,
             fsyncs=fsyncs,
             fsync_ms=fsync_ms,
             fsync_ms_last=fsync_ms_last,
-            unflushed_txns=_between(flushed, logged),
-            unapplied_txns=_between(zxid, logged),
+            unflushed_txns=_count_txns(flushed, logged),
+            unapplied_txns=_count_txns(zxid, logged),
             sessions=state.sessions,
             watches=state.watches(),
             znodes=state.znodes,
@@ -140,7 +140,7 @@ class Sampler:
 
     def _fsyncs(self) -> tuple[int, float | None, float | None]:
         """Return the number of flushes since the last sample, and their mean and last duration in milliseconds."""
-        before, now = self._flushes, self._flushes_now()
+        before, now = self._flushes, self._flush_summary()
         self._flushes = now
         count = now.count - before.count
         if count <= 0 or self._state.database is None:
@@ -192,11 +192,11 @@ def percentile(latencies: list[tuple[float, int]], share: float) -> float | None
     return None
 
 
-def _between(before: int, after: int) -> int:
+def _count_txns(before: int, after: int) -> int:
     """Count the transactions between two zxids. If the epoch changed, count only those of the new epoch."""
     if after <= before:
         return 0
-    return after - before if epoch_of(after) == epoch_of(before) else counter_of(after)
+    return after - before if zxid_epoch(after) == zxid_epoch(before) else zxid_counter(after)
 
 
 PROBE_INTERVAL_S: Final = 2.0
@@ -230,9 +230,9 @@ class MemberProbe:
                     client = Address.parse(member.client)
                     # Members behind proxies may share one loopback address; from here it reaches this peer.
                     if client.host in WILDCARD_HOSTS or member.client != own:
-                        nursery.start_soon(self._ask, member, client, name="member probe")
+                        nursery.start_soon(self._probe_member, member, client, name="member probe")
 
-    async def _ask(self, member: MemberInfo, client: Address) -> None:
+    async def _probe_member(self, member: MemberInfo, client: Address) -> None:
         await trio.lowlevel.checkpoint()
         if client.scheme != "tcp":
             return
@@ -246,7 +246,7 @@ class MemberProbe:
 
     def _read(self, member: int, srvr: str) -> MemberSeen:
         said = read_srvr(srvr)
-        leads = member if said.role == "leader" else NOBODY
-        same_epoch = said.role and self._state.serving and epoch_of(said.zxid) == self._state.epoch
-        leader = self._state.leader if same_epoch and leads == NOBODY else leads
+        leads = member if said.role == "leader" else NO_PEER
+        same_epoch = said.role and self._state.serving and zxid_epoch(said.zxid) == self._state.epoch
+        leader = self._state.leader if same_epoch and leads == NO_PEER else leads
         return MemberSeen(member=member, runs=said.program, role=said.role, leader=leader, zxid=said.zxid)

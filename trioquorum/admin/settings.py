@@ -82,7 +82,7 @@ class AdminSettings(msgspec.Struct, frozen=True, kw_only=True):
         wrap_secrets(self)
 
 
-def settings_of(
+def build_admin_settings(
     config: ServerConfig,
     *,
     url: str | None = None,
@@ -110,7 +110,7 @@ def settings_of(
         raise ConfigError(
             f"{url}: an admin port that others can reach needs a token; specify --admin-token-file, or use 127.0.0.1"
         )
-    known = {origin_of(spec.admin) for spec in config.peers if spec.admin is not None}
+    known = {parse_origin(spec.admin) for spec in config.peers if spec.admin is not None}
     named = {page_origin(each) for each in origins}
     # A proxy may forward its own name in the Host header.
     proxies = {each for each in named if each.startswith("https:")}
@@ -139,7 +139,7 @@ def read_token(file: Path | None) -> str:
     return token
 
 
-def origin_of(url: str) -> str:
+def parse_origin(url: str) -> str:
     """Return the origin of ``url``, as a browser sends it in the Origin header.
 
     Raises:
@@ -151,13 +151,13 @@ def origin_of(url: str) -> str:
 
 
 def page_origin(url: str) -> str:
-    """Return the origin of ``url`` like ``origin_of``, but also accept default ports and https:// (a TLS proxy).
+    """Return the origin of ``url`` like ``parse_origin``, but also accept default ports and https:// (a TLS proxy).
 
     Raises:
         ConfigError: ``url`` is neither an http:// nor an https:// address.
     """
     if not url.startswith("https://"):
-        return origin_of(f"{url.removesuffix('/')}:80" if re.fullmatch(r"http://[^/:]+/?", url) else url)
+        return parse_origin(f"{url.removesuffix('/')}:80" if re.fullmatch(r"http://[^/:]+/?", url) else url)
     name = url.removeprefix("https://").removesuffix("/").removesuffix(":443")
     host, port = _parse(f"http://{name}" if re.search(r":\d+$", name) else f"http://{name}:443")
     shown = f"[{host}]" if ":" in host else host

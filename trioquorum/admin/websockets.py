@@ -22,8 +22,8 @@ KEY_CHARS: Final = 24
 GOING_AWAY: Final = 1001
 NOT_BINARY: Final = 1003
 MALFORMED: Final = 1007
-TOO_MANY: Final = 1008
-RATE_S: Final = 1.0
+POLICY_VIOLATION: Final = 1008
+RATE_WINDOW_S: Final = 1.0
 TOO_BIG: Final = 1009
 TRY_LATER: Final = 1013
 
@@ -36,7 +36,7 @@ class ReplayedStream(trio.abc.Stream):
 
     def __init__(self, read: bytes, below: trio.abc.Stream) -> None:
         self._read = read
-        self._below = below
+        self._inner = below
         self._torn = False
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
@@ -46,7 +46,7 @@ class ReplayedStream(trio.abc.Stream):
             size = len(self._read) if max_bytes is None else max_bytes
             data, self._read = self._read[:size], self._read[size:]
             return data
-        return await self._below.receive_some(max_bytes)
+        return await self._inner.receive_some(max_bytes)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Send ``data`` on the underlying stream.
@@ -58,16 +58,16 @@ class ReplayedStream(trio.abc.Stream):
             await trio.lowlevel.checkpoint()
             raise trio.BrokenResourceError("an earlier send was interrupted")
         self._torn = True
-        await self._below.send_all(data)
+        await self._inner.send_all(data)
         self._torn = False
 
     async def wait_send_all_might_not_block(self) -> None:
         """Delegate to the underlying stream."""
-        await self._below.wait_send_all_might_not_block()
+        await self._inner.wait_send_all_might_not_block()
 
     async def aclose(self) -> None:
         """Close the underlying stream."""
-        await self._below.aclose()
+        await self._inner.aclose()
 
 
 def check_handshake(head: Head, subprotocol: str) -> None:
@@ -171,13 +171,13 @@ async def read_each(
     """
     since, count = trio.current_time(), 0
     while (message := await receive(connection)) is not None:
-        if (now := trio.current_time()) - since >= RATE_S:
+        if (now := trio.current_time()) - since >= RATE_WINDOW_S:
             since, count = now, 0
         count += 1
         if isinstance(message, str):
             code, reason = NOT_BINARY, "messages are binary"
         elif count > limits.asks_per_s_max:
-            code, reason = TOO_MANY, f"too many {what}s"
+            code, reason = POLICY_VIOLATION, f"too many {what}s"
         else:
             try:
                 found = decode(message)

@@ -20,15 +20,15 @@ from trioquorum.backup.directory import load_directory
 from trioquorum.config import ServerConfig
 from trioquorum.errors import ConfigError, ConnectFailed, CorruptSnapshot, LinkClosed, PeerProtocolError
 from trioquorum.events import Events
-from trioquorum.monitor.status import Target, ensemble_status, membership_of, targets_of
-from trioquorum.offline.folders import files_in
+from trioquorum.monitor.status import Target, ensemble_status, fetch_membership, peer_targets
+from trioquorum.offline.folders import resolve_data_dir
 from trioquorum.peer.sasl import PeerAuthenticator
 from trioquorum.peer.tls import PeerTls, secured
 from trioquorum.process.clocks import fresh_nonce, fresh_random, wall_clock_ms
 from trioquorum.storage.snapshot_format import SnapshotParser
 from trioquorum.transport import Address, ByteLink, Link, Transports
 from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.data_tree import DataTree, NewTree
+from trioquorum.tree.data_tree import DataTree, TreeFactory
 from trioquorum.wire.quorum import decode_packets, encode_packets
 from trioquorum.wire.txn import decode_txn
 from trioquorum.zab import learner_effects as effects
@@ -47,7 +47,7 @@ from trioquorum.zab.quorum import QuorumConfig
 BACKUP_OBSERVER_IDS: Final = range(1 << 32, (1 << 32) + (1 << 16))
 """Above every valid member id. Chosen at random, because two clients with the same id would disconnect each other."""
 
-CONNECT_LIMIT_S: Final = 5.0
+CONNECT_TIMEOUT_S: Final = 5.0
 RETRY_S: Final = 0.25
 PARSE_BYTES: Final = 32 << 10
 TXNS_PER_CHECKPOINT: Final = 128
@@ -74,7 +74,7 @@ async def copy_tree(
     patience_s: float,
     silence_s: float,
     received: Callable[[int], object] = lambda _: None,
-    new_tree: NewTree = DataTree,
+    new_tree: TreeFactory = DataTree,
     proofs: PeerAuthenticator | None = None,
 ) -> Copy:
     """Copy the tree from whichever of the quorum ``addresses`` leads; only a leader listens on that port.
@@ -109,10 +109,10 @@ async def _copy_from(
     frame_bytes_max: int,
     silence_s: float,
     received: Callable[[int], object],
-    new_tree: NewTree,
+    new_tree: TreeFactory,
     proofs: PeerAuthenticator | None,
 ) -> Copy:
-    with trio.move_on_after(CONNECT_LIMIT_S) as limit:
+    with trio.move_on_after(CONNECT_TIMEOUT_S) as limit:
         link = await transports[address.scheme].connect(address, frame_bytes_max=frame_bytes_max)
     if limit.cancelled_caught:
         raise ConnectFailed("no response")
@@ -135,14 +135,14 @@ class BackupObserver:
         guest_id: int,
         silence_s: float,
         received: Callable[[int], object] = lambda _: None,
-        new_tree: NewTree = DataTree,
+        new_tree: TreeFactory = DataTree,
     ) -> None:
         # A current epoch of −1 means "do not count me"; a last zxid of −1 requests a snapshot.
         self._machine = Learner(
             guest_id, observer=True, accepted_epoch=0, current_epoch=-1, last_zxid=-1, config_version=0
         )
         self._link = link
-        self._silence_s = silence_s
+        self._idle_timeout_s = silence_s
         self._received = received
         self._tree = new_tree()
         self._txns = 0
@@ -164,9 +164,9 @@ class BackupObserver:
         return Copy(tree=self._tree, epoch=machine.epoch, source=source, txns=self._txns)
 
     async def _receive(self) -> bytes:
-        with trio.move_on_after(self._silence_s):
+        with trio.move_on_after(self._idle_timeout_s):
             return await self._link.receive()
-        raise LinkClosed(f"no data received for {self._silence_s:.0f} s")
+        raise LinkClosed(f"no data received for {self._idle_timeout_s:.0f} s")
 
     async def _execute(self, effect: effects.Effect) -> None:
         """Execute a learner effect, ignoring those that concern the disk, the membership and clients."""
@@ -259,12 +259,12 @@ async def _addresses(server: ServerConfig | None, targets: Sequence[Target], pat
     Without a file, peers in an election are polled for up to ``patience_s`` until one reports the configuration.
     """
     configs: list[QuorumConfig] = []
-    asked = targets or targets_of(server.peers if server is not None else ())
-    live = await membership_of(asked)
+    asked = targets or peer_targets(server.peers if server is not None else ())
+    live = await fetch_membership(asked)
     give_up_at = trio.current_time() + patience_s
-    while live is None and server is None and trio.current_time() < give_up_at and await _some_peer(asked):
+    while live is None and server is None and trio.current_time() < give_up_at and await _any_peer_responds(asked):
         await trio.sleep(RETRY_S)
-        live = await membership_of(asked)
+        live = await fetch_membership(asked)
     if live is not None:
         configs.append(live)
     if server is not None and server.peers:
@@ -278,7 +278,7 @@ async def _addresses(server: ServerConfig | None, targets: Sequence[Target], pat
     return list(dict.fromkeys(found))
 
 
-async def _some_peer(targets: Sequence[Target]) -> bool:
+async def _any_peer_responds(targets: Sequence[Target]) -> bool:
     """Return True if a peer responds that could report the configuration after an election."""
     return any(peer.role not in SILENT_ROLES for peer in (await ensemble_status(targets)).peers)
 
@@ -294,7 +294,7 @@ async def back_up_directory(folder: Path, data_dir: Path, log_dir: Path | None =
     loaded = await load_directory(data_dir, log_dir)
     await trio.lowlevel.checkpoint()
     cluster_id = loaded.origin.born if loaded.origin.rolled_back else None
-    source = str(files_in(data_dir))
+    source = str(resolve_data_dir(data_dir))
     return archive.write(
         folder, loaded.tree, source=source, epoch=loaded.current, now_ms=wall_clock_ms(), cluster_id=cluster_id
     )

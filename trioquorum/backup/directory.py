@@ -10,20 +10,20 @@ import msgspec
 from trioquorum.errors import CorruptLog, CorruptSnapshot, StorageError
 from trioquorum.events import Event, Events
 from trioquorum.limits import Limits
-from trioquorum.offline.folders import Overlay, files_in
+from trioquorum.offline.folders import Overlay, resolve_data_dir
 from trioquorum.storage.database import Database
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.provenance import Origin
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.data_tree import DataTree
 
-TRIES: Final = 3
+LOAD_ATTEMPTS: Final = 3
 """Load attempts: a running server may remove a file while it is being read."""
 
 _SLOW_FLUSH_MS: Final = 1000  # nothing is flushed
 
 
-class Loaded(msgspec.Struct, kw_only=True):
+class LoadedDirectory(msgspec.Struct, kw_only=True):
     """A loaded data directory. ``events`` are those that a server would log while loading it.
 
     If the epoch files are missing, ``accepted`` and ``current`` are the values that a server would derive.
@@ -43,7 +43,7 @@ class Loaded(msgspec.Struct, kw_only=True):
         return self.tree.last_zxid
 
 
-async def load_directory(data_dir: Path, log_dir: Path | None = None, *, salvage: bool = False) -> Loaded:
+async def load_directory(data_dir: Path, log_dir: Path | None = None, *, salvage: bool = False) -> LoadedDirectory:
     """Load the newest snapshot and replay the log as ``trioquorum serve`` would, without writing anything.
 
     A server may be running on the directory. The result is then a consistent prefix of its history.
@@ -54,9 +54,9 @@ async def load_directory(data_dir: Path, log_dir: Path | None = None, *, salvage
     Raises:
         StorageError, CorruptLog, CorruptSnapshot: a server would not start from the directory, or it has no data.
     """
-    for left in reversed(range(TRIES)):
+    for left in reversed(range(LOAD_ATTEMPTS)):
         try:
-            return await _load(files_in(data_dir), files_in(log_dir or data_dir), salvage=salvage)
+            return await _load(resolve_data_dir(data_dir), resolve_data_dir(log_dir or data_dir), salvage=salvage)
         except (CorruptLog, CorruptSnapshot):
             raise
         except StorageError:
@@ -65,7 +65,7 @@ async def load_directory(data_dir: Path, log_dir: Path | None = None, *, salvage
     raise AssertionError("unreachable: the last attempt returns or raises")
 
 
-async def _load(folder: Path, log_folder: Path, *, salvage: bool) -> Loaded:
+async def _load(folder: Path, log_folder: Path, *, salvage: bool) -> LoadedDirectory:
     for each in (folder, log_folder):
         if not each.is_dir():
             raise StorageError(f"{each}: no such directory")
@@ -91,6 +91,6 @@ async def _load(folder: Path, log_folder: Path, *, salvage: bool) -> Loaded:
         else:
             db.tree.last_zxid, loss = db.snapshot_end, f"{torn}, so transactions in between may be applied in part"
     epochs = await Epochs.load(disk, db.last_zxid)
-    return Loaded(
+    return LoadedDirectory(
         tree=db.tree, accepted=epochs.accepted, current=epochs.current, events=emitted, origin=db.origin, loss=loss
     )

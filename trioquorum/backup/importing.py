@@ -14,22 +14,22 @@ import msgspec
 import trio
 
 from trioquorum.backup import archive
-from trioquorum.backup.archive import Counts, counts_of
-from trioquorum.backup.directory import Loaded, load_directory
+from trioquorum.backup.archive import Counts, compute_counts
+from trioquorum.backup.directory import LoadedDirectory, load_directory
 from trioquorum.backup.restoring import MY_ID, require_no_data
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import DatabaseLoaded, DigestMismatch, Event, SnapshotSkipped, TornTailCut
 from trioquorum.offline import snapshots
-from trioquorum.offline.folders import files_in
+from trioquorum.offline.folders import resolve_data_dir
 from trioquorum.offline.logs import FileReport, verify
 from trioquorum.portable import flush_file
-from trioquorum.storage.completeness import COMPLETE, encode_complete
-from trioquorum.storage.epochs import ACCEPTED, CURRENT
-from trioquorum.storage.provenance import IMPORTED_CLUSTER_ID, ORIGIN, encode_origin
+from trioquorum.storage.completeness import COMPLETE_FILE, encode_complete
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
+from trioquorum.storage.provenance import IMPORTED_CLUSTER_ID, ORIGIN_FILE, encode_origin
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.paths import CONFIG
-from trioquorum.wire.zxid import epoch_of, hexadecimal
+from trioquorum.wire.zxid import hexadecimal, zxid_epoch
 
 COPY_BYTES: Final = 1 << 20
 CONFIGS: Final = ("*.cfg", "*.cfg.dynamic*", "*.cfg.bak")
@@ -88,7 +88,7 @@ def size_of(data_dir: Path, log_dir: Path | None = None) -> int:
 
 def _files(data_dir: Path, log_dir: Path | None) -> list[Path]:
     found = []
-    for folder, kind in ((files_in(data_dir), SNAPSHOT), (files_in(log_dir or data_dir), LOG)):
+    for folder, kind in ((resolve_data_dir(data_dir), SNAPSHOT), (resolve_data_dir(log_dir or data_dir), LOG)):
         if not folder.is_dir():
             raise StorageError(f"{folder}: no such directory")
         found += [folder / name for _, name in sorted_by_zxid((file.name for file in folder.iterdir()), kind)]
@@ -105,18 +105,18 @@ async def inspect(data_dir: Path, log_dir: Path | None = None, done: Done = lamb
     """
     files = _files(data_dir, log_dir)
     if not files:
-        raise StorageError(f"{files_in(data_dir)}: no snapshot or log found; specify the data directory")
+        raise StorageError(f"{resolve_data_dir(data_dir)}: no snapshot or log found; specify the data directory")
     logs = await verify([file for file in files if file.name.startswith(LOG)], done)
     report = Report(
-        data_dir=str(files_in(data_dir)),
-        log_dir=str(files_in(log_dir or data_dir)),
+        data_dir=str(resolve_data_dir(data_dir)),
+        log_dir=str(resolve_data_dir(log_dir or data_dir)),
         snapshots=[_snapshot(file, done) for file in files if file.name.startswith(SNAPSHOT)],
         logs=logs,
         first_zxid=hexadecimal(next((each.first_zxid for each in logs if each.records), 0)),
         last_zxid=hexadecimal(max((each.last_zxid for each in logs), default=0)),
         txns=sum(each.records for each in logs),
-        accepted_epoch=_text(files_in(data_dir) / ACCEPTED),
-        current_epoch=_text(files_in(data_dir) / CURRENT),
+        accepted_epoch=_text(resolve_data_dir(data_dir) / ACCEPTED_EPOCH_FILE),
+        current_epoch=_text(resolve_data_dir(data_dir) / CURRENT),
         my_id=_text(data_dir / MY_ID),
         config_files=sorted({str(file) for pattern in CONFIGS for file in data_dir.glob(pattern)}),
     )
@@ -144,9 +144,13 @@ def _text(file: Path) -> str | None:
     return file.read_bytes()[:TEXT_BYTES_MAX].decode(errors="replace").strip() if file.is_file() else None
 
 
-def _describe(report: Report, loaded: Loaded) -> None:
+def _describe(report: Report, loaded: LoadedDirectory) -> None:
     tree = loaded.tree
-    report.zxid, report.digest, report.counts = hexadecimal(tree.last_zxid), hexadecimal(tree.digest), counts_of(tree)
+    report.zxid, report.digest, report.counts = (
+        hexadecimal(tree.last_zxid),
+        hexadecimal(tree.digest),
+        compute_counts(tree),
+    )
     report.membership = (tree.nodes[CONFIG].data or b"").decode(errors="replace")
     report.cluster_id, report.loss = loaded.origin.born or None, loaded.loss
     report.lost_ephemerals = sum(
@@ -161,7 +165,7 @@ def _describe(report: Report, loaded: Loaded) -> None:
     if report.lost_ephemerals:
         report.notes.append(f"{report.lost_ephemerals} ephemerals belong to no session: remove them by hand")
     for name, found, taken in (
-        (ACCEPTED, report.accepted_epoch, loaded.accepted),
+        (ACCEPTED_EPOCH_FILE, report.accepted_epoch, loaded.accepted),
         (CURRENT, report.current_epoch, loaded.current),
     ):
         if found != str(taken):
@@ -193,9 +197,9 @@ async def take_over(report: Report, data_dir: Path, target: Path, done: Done = l
         raise StorageError(report.refused)
     require_no_data(target)
     sources = _files(Path(report.data_dir), Path(report.log_dir))
-    sources += [file for name in (ACCEPTED, CURRENT) if (file := Path(report.data_dir) / name).is_file()]
+    sources += [file for name in (ACCEPTED_EPOCH_FILE, CURRENT) if (file := Path(report.data_dir) / name).is_file()]
     target.mkdir(parents=True, exist_ok=True)
-    with archive.put_in_place(target / DATA_FOLDER) as partial:
+    with archive.atomic_directory(target / DATA_FOLDER) as partial:
         for file in sources:
             _copy(file, partial / file.name, done)
         loaded = await load_directory(partial)
@@ -210,18 +214,18 @@ async def take_over(report: Report, data_dir: Path, target: Path, done: Done = l
     await trio.lowlevel.checkpoint()
 
 
-def _write_provenance(folder: Path, loaded: Loaded, report: Report) -> None:
+def _write_provenance(folder: Path, loaded: LoadedDirectory, report: Report) -> None:
     """Mark imported data as an ensemble's history, so that empty servers cannot replace it with theirs.
 
     The tail of the log may never have been committed, so only the snapshot's transactions count as such.
     """
-    standalone = loaded.zxid and not epoch_of(loaded.zxid)
+    standalone = loaded.zxid and not zxid_epoch(loaded.zxid)
     if not standalone:  # A server recognises standalone data by itself.
         committed = int(report.from_snapshot or "0", 16)
         cluster_id = report.cluster_id or IMPORTED_CLUSTER_ID
-        origin = encode_origin(epoch_of(loaded.zxid), committed, cluster_id, rolled_back=False)
-        archive.write_durably(folder / ORIGIN, origin)
-    archive.write_durably(folder / COMPLETE, encode_complete(loaded.zxid, report.loss))
+        origin = encode_origin(zxid_epoch(loaded.zxid), committed, cluster_id, rolled_back=False)
+        archive.write_durably(folder / ORIGIN_FILE, origin)
+    archive.write_durably(folder / COMPLETE_FILE, encode_complete(loaded.zxid, report.loss))
 
 
 def _copy(source: Path, target: Path, done: Done) -> None:

@@ -22,21 +22,21 @@ import msgspec
 import trio
 
 from trioquorum.backup import archive
-from trioquorum.backup.archive import Counts, Manifest, counts_of, flush, require_different
-from trioquorum.backup.directory import Loaded, load_directory
+from trioquorum.backup.archive import Counts, Manifest, compute_counts, flush, require_different
+from trioquorum.backup.directory import LoadedDirectory, load_directory
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import ConfigError, CorruptSnapshot, StorageError
-from trioquorum.offline.folders import files_in
+from trioquorum.offline.folders import resolve_data_dir
 from trioquorum.offline.snapshots import load
 from trioquorum.portable import shell_quote
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.storage.disk import RealDisk
-from trioquorum.storage.epochs import ACCEPTED, COMMITTED, CURRENT
-from trioquorum.storage.provenance import ORIGIN, RESTORED_CLUSTER_IDS, encode_origin
-from trioquorum.storage.set_aside import RECOVERED, finish_set_aside, move_aside
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name, zxid_of
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT, MEMBERSHIP_FILE
+from trioquorum.storage.provenance import ORIGIN_FILE, RESTORED_CLUSTER_IDS, encode_origin
+from trioquorum.storage.set_aside import RECOVERED_SUFFIX, finish_set_aside, move_aside
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name, parse_file_zxid
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.wire.zxid import epoch_of
+from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.handshake import EPOCH_MAX
 from trioquorum.zab.reconfig import parse_config
 
@@ -67,7 +67,7 @@ def restore(
     """
     archive.require_different(data_dirs)
     manifest, tree = archive.read(backup, done)
-    current = max(manifest.epoch, epoch_of(tree.last_zxid), 1)
+    current = max(manifest.epoch, zxid_epoch(tree.last_zxid), 1)
     if epoch and not current <= epoch <= EPOCH_MAX:
         raise ConfigError(f"--epoch {epoch}: choose {current} to {EPOCH_MAX}")
     cluster_id = manifest.cluster_id
@@ -97,7 +97,7 @@ def _epoch_ahead(current: int, manifest: Manifest) -> int:
 
 def _has_origin(data_dir: Path, origin: bytes) -> bool:
     """Return True if the same restore has already filled ``data_dir``. A server rewrites the file when it starts."""
-    file = data_dir / DATA_FOLDER / ORIGIN
+    file = data_dir / DATA_FOLDER / ORIGIN_FILE
     return file.is_file() and file.read_bytes() == origin
 
 
@@ -116,17 +116,17 @@ def require_no_data(data_dir: Path) -> None:
             f"`mv {shell_quote(str(folder))} {shell_quote(f'{folder}.old')}`, or choose a different path"
         )
     for file in data_dir.iterdir() if data_dir.is_dir() else ():
-        if any(zxid_of(file.name, prefix) is not None for prefix in (LOG, SNAPSHOT)):
+        if any(parse_file_zxid(file.name, prefix) is not None for prefix in (LOG, SNAPSHOT)):
             raise StorageError(f"{data_dir}: is not empty, it contains {file.name}; specify an unused data directory")
 
 
 def fill(folder: Path, tree: DataTree, origin: bytes, *, accepted: int, current: int) -> None:
     """Atomically create ``folder`` with a snapshot of ``tree``, the ``origin`` file and the epochs."""
-    with archive.put_in_place(folder) as partial:
+    with archive.atomic_directory(folder) as partial:
         archive.write_snapshot(partial / file_name(SNAPSHOT, tree.last_zxid), tree)
-        archive.write_durably(partial / ACCEPTED, b"%d" % accepted)
+        archive.write_durably(partial / ACCEPTED_EPOCH_FILE, b"%d" % accepted)
         archive.write_durably(partial / CURRENT, b"%d" % current)
-        archive.write_durably(partial / ORIGIN, origin)
+        archive.write_durably(partial / ORIGIN_FILE, origin)
 
 
 def compare(file: Path, tree: DataTree, done: Callable[[int], object]) -> None:
@@ -146,10 +146,10 @@ def compare(file: Path, tree: DataTree, done: Callable[[int], object]) -> None:
 # is. The new ensemble starts ``EPOCHS_AHEAD`` epochs after the highest one seen here, so that a lost peer that returns
 # has an older epoch.
 
-KEPT: Final = ".before-recovery"
+PRE_RECOVERY_SUFFIX: Final = ".before-recovery"
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class SurvivingData(msgspec.Struct, frozen=True, kw_only=True):
     """Summary of one surviving peer's data. ``voters`` come from its dynamic configuration, if it has one."""
 
     data_dir: Path
@@ -166,9 +166,9 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """A recovery plan: every peer gets the history of ``chosen`` and starts at ``epoch``."""
 
-    found: tuple[Found, ...]
+    found: tuple[SurvivingData, ...]
     empty: tuple[Path, ...]
-    chosen: Found
+    chosen: SurvivingData
     epoch: int
 
 
@@ -200,21 +200,21 @@ async def plan_recovery(data_dirs: Sequence[Path], log_dir: Path | None = None) 
     if not found:
         raise StorageError(f"{data_dirs[0]}: {DATA_FOLDER} not found; specify the data directory of a surviving peer")
     # The currentEpoch of an incomplete replica says nothing about what it still holds.
-    chosen = max(found, key=lambda each: (epoch_of(each.zxid) if each.loss else each.current_epoch, each.zxid))
+    chosen = max(found, key=lambda each: (zxid_epoch(each.zxid) if each.loss else each.current_epoch, each.zxid))
     epoch = min(max(each.accepted_epoch for each in found) + EPOCHS_AHEAD, EPOCH_MAX - 1)
     return Plan(found=tuple(found), empty=tuple(empty), chosen=chosen, epoch=epoch)
 
 
-def _find_data(data_dir: Path, log_dir: Path | None, loaded: Loaded) -> Found:
-    file = files_in(data_dir) / COMMITTED
+def _find_data(data_dir: Path, log_dir: Path | None, loaded: LoadedDirectory) -> SurvivingData:
+    file = resolve_data_dir(data_dir) / MEMBERSHIP_FILE
     voters = parse_config(file.read_text()).voters if file.is_file() else ()
-    return Found(
+    return SurvivingData(
         data_dir=data_dir,
         log_dir=log_dir,
         zxid=loaded.zxid,
         current_epoch=loaded.current,
         accepted_epoch=loaded.accepted,
-        counts=counts_of(loaded.tree),
+        counts=compute_counts(loaded.tree),
         voters=tuple(sorted(voters)),
         loss=loaded.loss,
     )
@@ -234,7 +234,7 @@ async def recover(plan: Plan) -> list[Path]:
     kept = []
     for data_dir in (*(each.data_dir for each in plan.found), *plan.empty):
         # Written in full before the old data is moved; ``finish_set_aside`` completes the swap after a crash.
-        folder, recovered = data_dir / DATA_FOLDER, data_dir / (DATA_FOLDER + RECOVERED)
+        folder, recovered = data_dir / DATA_FOLDER, data_dir / (DATA_FOLDER + RECOVERED_SUFFIX)
         shutil.rmtree(recovered, ignore_errors=True)
         fill(recovered, tree, origin, accepted=plan.epoch, current=plan.epoch)
         compare(recovered / file_name(SNAPSHOT, tree.last_zxid), tree, lambda _: None)
@@ -250,6 +250,6 @@ def _move_aside(folder: Path) -> list[Path]:
     if not folder.is_dir():
         return []
     RealDisk(folder).close()  # Raises if a server has started meanwhile.
-    kept = move_aside(folder, KEPT)
+    kept = move_aside(folder, PRE_RECOVERY_SUFFIX)
     flush(folder.parent)
     return [kept]

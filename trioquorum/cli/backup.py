@@ -13,8 +13,8 @@ from trioquorum.cli.shared import (
     DryRun,
     JsonOption,
     LogDir,
+    byte_counter,
     counted,
-    counting,
     print_json,
     progress,
     reporting_errors,
@@ -66,9 +66,9 @@ def backup(
     here.
     """
     from trioquorum.admin.settings import read_token
-    from trioquorum.backup.archive import name_by_time, remove_old
+    from trioquorum.backup.archive import remove_old, timestamped_name
     from trioquorum.backup.create import back_up_directory, back_up_ensemble
-    from trioquorum.peer.websocket_auth import LinkSecurity, transports_of
+    from trioquorum.peer.websocket_auth import LinkSecurity, configure_transports
     from trioquorum.process.clocks import wall_clock_ms
 
     with reporting_errors():
@@ -86,14 +86,14 @@ def backup(
         )
         backups_dir = folder
         if keep is not None:
-            folder = backups_dir / name_by_time(wall_clock_ms())
-        with preserve_ownership(backups_dir), counting("copying") as received:
+            folder = backups_dir / timestamped_name(wall_clock_ms())
+        with preserve_ownership(backups_dir), byte_counter("copying") as received:
             if data_dir is not None:
                 manifest = trio.run(back_up_directory, folder, data_dir, log_dir)
             else:
                 targets = [] if hosts is None else options.targets()
                 work = partial(back_up_ensemble, patience_s=patience_s, received=received)
-                manifest = trio.run(work, folder, server, targets, transports_of(links))
+                manifest = trio.run(work, folder, server, targets, configure_transports(links))
         if keep is not None:
             remove_old(backups_dir, keep)
     if as_json:

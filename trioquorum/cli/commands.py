@@ -58,7 +58,7 @@ for _work, _past_work in (
     (znodes.follow, None),
 ):
     app.command(_work.__name__.rstrip("_"))(
-        as_command(_work) if _past_work is None else past.or_past(_work, _past_work)
+        as_command(_work) if _past_work is None else past.with_at_option(_work, _past_work)
     )
 app.command("acl")(as_command(znodes.acl))
 app.command()(znodes.digest)

@@ -12,7 +12,7 @@ import msgspec
 import trio
 import typer
 
-from trioquorum.cli.shared import ClientCertificate, ServerCaOption, hosts_of, tls_from_options
+from trioquorum.cli.shared import ClientCertificate, ServerCaOption, parse_hosts, tls_from_options
 from trioquorum.client import Client, connect_tcp
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.servers import split_hosts
@@ -133,12 +133,12 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             if not addresses:
                 advice = "; --tls-authority connects with TLS" if file.secure_clients else ""
                 raise ConfigError(f"{self.label}: no server has a plain client port{advice}")
-            return _joined(addresses)
+            return _join_addresses(addresses)
         if not self.admin:
             return DEFAULT_HOSTS
         from trioquorum.monitor.discovery import find_client_ports
 
-        return _joined(find_client_ports(*self.admin_ports()))
+        return _join_addresses(find_client_ports(*self.admin_ports()))
 
     def targets(self) -> list[Target]:
         """Return the client ports to send four-letter words to."""
@@ -147,7 +147,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         hosts = self.connect_string()
         if "://" not in hosts:
             hosts = ",".join(each.partition("/")[0] for each in hosts.split(","))
-        return hosts_of(hosts, tls=self.tls_authority is not None or self.tls_certificate is not None)
+        return parse_hosts(hosts, tls=self.tls_authority is not None or self.tls_certificate is not None)
 
     def probe_tls(self) -> ssl.SSLContext | None:
         """Return the TLS context for four-letter words. It verifies servers only if a CA is given."""
@@ -160,16 +160,16 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             ConfigError: an option or file is invalid.
             ConnectFailed: no admin port of the named ensemble is known.
         """
-        from trioquorum.admin.settings import origin_of, read_token
+        from trioquorum.admin.settings import parse_origin, read_token
         from trioquorum.monitor.discovery import find_admin_ports
 
         token = read_token(self.admin_token_file)
         if self.admin and self.peers is not None:
             raise ConfigError("--peers and --admin both specify the admin ports; use only one")
         if self.admin:
-            return [origin_of(url) for url in self.admin], token
+            return [parse_origin(url) for url in self.admin], token
         file = self.file()
-        listed = [] if file is None else [origin_of(url) for url in file.admins]
+        listed = [] if file is None else [parse_origin(url) for url in file.admins]
         if listed and file is not None and not file.admins_guessed:
             return listed, token
         if urls := trio.run(find_admin_ports, self.targets(), self.probe_tls()) or listed:
@@ -241,7 +241,7 @@ def _is_file(text: str) -> bool:
     return looks_like_file or os.path.isfile(text)  # noqa: PTH113  (unlike Path, it never raises)
 
 
-def _joined(addresses: list[Address]) -> str:
+def _join_addresses(addresses: list[Address]) -> str:
     return ",".join(dict.fromkeys(str(each).partition("://")[2] for each in addresses))
 
 
@@ -260,16 +260,16 @@ def with_connection(work: Callable[..., None], without: Collection[str] = ()) ->
         work(take_connection_options(given), **given)
 
     added = [each for name, each in CONNECTION_PARAMETERS.items() if name not in without]
-    return command_of(work, run, signature_of(work, *added))
+    return build_command(work, run, command_signature(work, *added))
 
 
-def signature_of(work: Callable[..., object], *more: inspect.Parameter) -> inspect.Signature:
+def command_signature(work: Callable[..., object], *more: inspect.Parameter) -> inspect.Signature:
     """Return the signature of ``work`` without its first parameter, extended by the options in ``more``."""
     _, *own = inspect.signature(work, eval_str=True).parameters.values()
     return inspect.Signature([each.replace(kind=inspect.Parameter.KEYWORD_ONLY) for each in (*own, *more)])
 
 
-def command_of(
+def build_command(
     work: Callable[..., object], run: Callable[..., None], signature: inspect.Signature
 ) -> Callable[..., None]:
     """Wrap ``run`` as a Typer command with the name and help text of ``work`` and the given signature."""

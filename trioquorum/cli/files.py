@@ -40,9 +40,9 @@ def dump_log(
     from trioquorum.offline.logs import DumpFilter, dump
 
     with reporting_errors():
-        from trioquorum.offline.folders import files_of
+        from trioquorum.offline.folders import expand_paths
 
-        files = files_of(paths, LOG)
+        files = expand_paths(paths, LOG)
         wanted = DumpFilter(first=first, last=last, session=session, path=path)
         with progress("reading", files, printing=True) as read:
             trio.run(partial(dump, files, wanted, print_json, read))
@@ -51,11 +51,11 @@ def dump_log(
 @log_app.command("verify")
 def verify_log(paths: Paths, as_json: AsJson = False) -> None:
     """Verify the checksums and order of all log records, and check for gaps. Exits with 10 on a problem."""
-    from trioquorum.offline.folders import files_of
+    from trioquorum.offline.folders import expand_paths
     from trioquorum.offline.logs import verify
 
     with reporting_errors():
-        files = files_of(paths, LOG)
+        files = expand_paths(paths, LOG)
         with progress("checking", files) as read:
             reports = trio.run(verify, files, read)
     for report in reports:
@@ -81,9 +81,13 @@ def truncate_log(
     to: Annotated[int, typer.Option(parser=zxid, metavar="ZXID", help="The last transaction to keep.")],
 ) -> None:
     """Remove all transactions after a zxid, and the snapshots that contain them. A copy of the old data is kept."""
-    from trioquorum.offline.logs import size_of, truncate
+    from trioquorum.offline.logs import bytes_to_copy, truncate
 
-    with reporting_errors(), preserve_ownership(data_dir), progress("copying", total_bytes=size_of(data_dir)) as copied:
+    with (
+        reporting_errors(),
+        preserve_ownership(data_dir),
+        progress("copying", total_bytes=bytes_to_copy(data_dir)) as copied,
+    ):
         kept = trio.run(truncate, data_dir, to, copied)
     typer.echo(f"{data_dir} ends at {to:#x} now; the old data is in {kept}")
 
@@ -110,11 +114,11 @@ def dump_snapshot(
 
     --from and --to compare the zxid of the last change to a znode's data or children.
     """
-    from trioquorum.offline.folders import files_of
+    from trioquorum.offline.folders import expand_paths
     from trioquorum.offline.snapshots import DumpFilter, dump, load
 
     with reporting_errors():
-        file = files_of(paths, SNAPSHOT)[-1]
+        file = expand_paths(paths, SNAPSHOT)[-1]
         with progress("reading", [file]) as read:
             tree = load(file, read)
         for line in dump(tree, DumpFilter(first=first, last=last, session=session, path=path)):
@@ -125,11 +129,11 @@ def dump_snapshot(
 def verify_snapshot(paths: Paths, as_json: AsJson = False) -> None:
     """Verify the structure, checksums and digest of snapshots. Exits with 10 if one is corrupt."""
     from trioquorum.errors import CorruptSnapshot
-    from trioquorum.offline.folders import files_of
+    from trioquorum.offline.folders import expand_paths
     from trioquorum.offline.snapshots import load
 
     with reporting_errors():
-        files = files_of(paths, SNAPSHOT)
+        files = expand_paths(paths, SNAPSHOT)
     damaged = False
     with progress("checking", files) as read:
         for file in files:
@@ -156,11 +160,11 @@ def diff_snapshots(
     second: Annotated[Path, typer.Argument(help="The snapshot to compare it with.")],
 ) -> None:
     """Print the differences between two snapshots as JSON, one per line. Exits with 1 if they differ."""
-    from trioquorum.offline.folders import files_of
+    from trioquorum.offline.folders import expand_paths
     from trioquorum.offline.snapshots import diff, load
 
     with reporting_errors():
-        files = [files_of([path], SNAPSHOT)[-1] for path in (first, second)]
+        files = [expand_paths([path], SNAPSHOT)[-1] for path in (first, second)]
         with progress("reading", files) as read:
             trees = [load(file, read) for file in files]
     differ = False
@@ -177,11 +181,11 @@ def stats_of_snapshot(paths: Paths, as_json: AsJson = False) -> None:
 
     For a data directory, use its newest snapshot.
     """
-    from trioquorum.offline.folders import files_of
+    from trioquorum.offline.folders import expand_paths
     from trioquorum.offline.snapshots import load, stats
 
     with reporting_errors():
-        file = files_of(paths, SNAPSHOT)[-1]
+        file = expand_paths(paths, SNAPSHOT)[-1]
         with progress("reading", [file]) as read:
             found = stats(file, load(file, read))
     if as_json:

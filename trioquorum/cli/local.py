@@ -24,7 +24,7 @@ from trioquorum.cli.shared import BASE_PORT, LogLevel, fail
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
 from trioquorum.portable import resolve_command, shell_quote
-from trioquorum.process.lifecycle import STOP_TIMEOUT_S, Exit, notice, until_signalled
+from trioquorum.process.lifecycle import STOP_TIMEOUT_S, Exit, notice, run_until_signalled
 
 if TYPE_CHECKING:
     from trioquorum.testing.zookeeper import ZooKeeper
@@ -42,10 +42,10 @@ def ensemble(
     log_level: Annotated[LogLevel, typer.Option(help="The peers' minimum log level.")] = LogLevel.INFO,
 ) -> None:
     """Run a local ensemble on loopback, one process per peer, until Ctrl-C."""
-    from trioquorum.local.ensemble import lay_out, page_port
+    from trioquorum.local.ensemble import assign_ports, page_port
 
     try:
-        specs = lay_out(peers, base_port)
+        specs = assign_ports(peers, base_port)
         with tempfile.TemporaryDirectory(prefix="trioquorum-") as scratch:
             code = trio.run(_watch_ensemble, specs, data_dir or Path(scratch), str(log_level), page_port(base_port))
         if code == Exit.PORT:
@@ -67,7 +67,7 @@ async def _watch_ensemble(specs: tuple[PeerSpec, ...], data_dir: Path, log_level
         code = await local.run(specs, data_dir, log_level, notice, on_serving, page_port)
 
     notice(f"starting {len(specs)} peer{'s' if len(specs) > 1 else ''}; data and logs are in {data_dir}")
-    await until_signalled(run, STOP_TIMEOUT_S + local.STOP_TIMEOUT_S * len(specs))
+    await run_until_signalled(run, STOP_TIMEOUT_S + local.STOP_TIMEOUT_S * len(specs))
     return code
 
 

@@ -37,12 +37,12 @@ REFRESH_S: Final = 0.25
 EVENTS_SHOWN: Final = 12
 INDENT: Final = "  "
 
-STATUS_NAMES: Final = ("id", "address", "runs", "role", "member", "epoch", "zxid", "lag", "sessions")
-WATCH_NAMES: Final = (
+STATUS_COLUMNS: Final = ("id", "address", "runs", "role", "member", "epoch", "zxid", "lag", "sessions")
+WATCH_COLUMNS: Final = (
     "peer", "role", "leader", "epoch", "zxid", "txn/s", "commit ms", "fsync ms", "queued", "sessions", "watches",
     "loop lag ms",
 )  # fmt: skip
-WATCH_SPARE: Final = ("watches", "loop lag ms", "queued", "leader", "sessions", "epoch")
+WATCH_OPTIONAL_COLUMNS: Final = ("watches", "loop lag ms", "queued", "leader", "sessions", "epoch")
 """Columns that are dropped, in this order, on a narrow terminal."""
 
 LAG_SHOWN: Final = 1000
@@ -70,7 +70,7 @@ def status(
         typer.echo(msgspec.json.format(msgspec.json.encode(found)).decode())
     else:
         _print_table(found)
-    raise typer.Exit(1 if not found.quorum else DEGRADED if strict and _troubled(found) else 0)
+    raise typer.Exit(1 if not found.quorum else DEGRADED if strict and _count_unhealthy(found) else 0)
 
 
 def explain(
@@ -80,7 +80,7 @@ def explain(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one election per line.")] = False,
 ) -> None:
     """Explain recent elections: each vote, and why it changed or was ignored."""
-    from trioquorum.monitor.explaining import elections_of, explain as explain_election, summary
+    from trioquorum.monitor.explaining import explain as explain_election, group_elections, summary
     from trioquorum.monitor.feed_reader import histories
 
     with reporting_errors():
@@ -91,7 +91,7 @@ def explain(
                 typer.echo(f"trioquorum: {history.problem}", err=True)
         if all(history.problem is not None for history in found):
             raise ConnectFailed(f"no peer answered; {ENABLE_ADMIN}")
-    elections = elections_of(event for history in found for event in history.events)
+    elections = group_elections(event for history in found for event in history.events)
     if not elections:
         typer.echo("No election since these peers started.", err=as_json)
     for election in elections[-last:]:
@@ -164,13 +164,13 @@ def _print_table(found: EnsembleStatus) -> None:
         for peer in found.peers
     ]
     shown = console()
-    shown.print(FittingTable(STATUS_NAMES, lines, spare=("runs", "member", "epoch", "sessions")))
-    if found.quorum and (troubled := _troubled(found)):
+    shown.print(FittingTable(STATUS_COLUMNS, lines, spare=("runs", "member", "epoch", "sessions")))
+    if found.quorum and (troubled := _count_unhealthy(found)):
         shown.print(f"degraded: {troubled} of {len(found.peers)} servers with a problem", style="yellow")
     shown.print("quorum: yes" if found.quorum else "quorum: no", style="green" if found.quorum else "bold red")
 
 
-def _troubled(found: EnsembleStatus) -> int:
+def _count_unhealthy(found: EnsembleStatus) -> int:
     """Return the number of peers that have a problem or are read-only."""
     return sum(bool(peer.problem) or peer.role == "read-only" for peer in found.peers)
 
@@ -188,12 +188,12 @@ def _colour(peer: PeerStatus) -> str:
 
 
 async def _all_tasks(urls: list[str], token: str) -> "dict[str, TaskInfo | str]":
-    from trioquorum.monitor.feed_reader import tasks_of
+    from trioquorum.monitor.feed_reader import fetch_tasks
 
     found: dict[str, TaskInfo | str] = {}
     await trio.lowlevel.checkpoint()
     for url in urls:
-        found[url] = await tasks_of(url, token)
+        found[url] = await fetch_tasks(url, token)
     return found
 
 
@@ -220,21 +220,21 @@ class Row(msgspec.Struct):
 
 def _describe_event(fact: "dict[str, Any]") -> str:
     """Format an event as ``explain`` does, or as ``name=value`` pairs if it is not an election event."""
-    from trioquorum.admin.feed import event_of
-    from trioquorum.monitor.explaining import sentence
+    from trioquorum.admin.feed import convert_event
+    from trioquorum.monitor.explaining import describe_election_event
 
-    event = event_of(fact)
-    words = "" if event is None else sentence(event)
-    fields = (f"{name}={_shown(name, value)}" for name, value in fact.items() if name != "event")
+    event = convert_event(fact)
+    words = "" if event is None else describe_election_event(event)
+    fields = (f"{name}={_format_field(name, value)}" for name, value in fact.items() if name != "event")
     return words or " ".join([str(fact.get("event")), *fields])
 
 
-def _shown(name: str, value: object) -> object:
+def _format_field(name: str, value: object) -> object:
     """Format zxids and session ids in hexadecimal; return other values unchanged."""
     return f"{value:#x}" if name.endswith(("zxid", "session")) and isinstance(value, int) and value >= 0 else value
 
 
-class Board:
+class Dashboard:
     """The state of the ``watch`` view: one row per peer and the most recent events."""
 
     def __init__(self, urls: list[str]) -> None:
@@ -263,7 +263,9 @@ class Board:
         from rich.console import Group
         from rich.text import Text
 
-        table = FittingTable(WATCH_NAMES, [_line(url, row) for url, row in self.rows.items()], spare=WATCH_SPARE)
+        table = FittingTable(
+            WATCH_COLUMNS, [_line(url, row) for url, row in self.rows.items()], spare=WATCH_OPTIONAL_COLUMNS
+        )
         return Group(table, *(Text(line) for line in self.events))
 
 
@@ -271,10 +273,10 @@ def _line(url: str, row: Row) -> Line:
     snapshot, sample = row.snapshot, row.sample
     if snapshot is None or row.problem:
         name = url.removeprefix("http://") if snapshot is None else snapshot.peer
-        return Line(cells=(name, *[None] * (len(WATCH_NAMES) - 1)), problem=row.problem, style="red")
+        return Line(cells=(name, *[None] * (len(WATCH_COLUMNS) - 1)), problem=row.problem, style="red")
     if sample is None:
         known = (snapshot.peer, snapshot.role, None, snapshot.epoch, f"{snapshot.zxid:#x}")
-        return Line(cells=(*known, *[None] * (len(WATCH_NAMES) - len(known))))
+        return Line(cells=(*known, *[None] * (len(WATCH_COLUMNS) - len(known))))
     return Line(
         cells=(
             snapshot.peer,
@@ -299,7 +301,7 @@ async def _watch(urls: list[str], token: str) -> None:
 
     from trioquorum.monitor.feed_reader import follow
 
-    board = Board(urls)
+    board = Dashboard(urls)
     with Live(board.render(), auto_refresh=False) as live:
         async with trio.open_nursery() as nursery:
             for url in urls:
@@ -315,7 +317,7 @@ PAUSE_S: Final = 1.0
 ROWS: Final = 10
 CLIENTS: Final = ("client", "peer", "requests/s", "bytes/s", "watches", "identity")
 PATHS: Final = ("path", "writes/s", "reads/s")
-SLOW: Final = ("ms", "queued", "quorum", "disk", "request", "path", "client", "peer", "ago")
+SLOW_COLUMNS: Final = ("ms", "queued", "quorum", "disk", "request", "path", "client", "peer", "ago")
 
 
 class By(StrEnum):
@@ -396,7 +398,7 @@ def load_tables(found: EnsembleLoad, rows: int) -> "Group":
         Text(),
         FittingTable(PATHS, paths, with_problems=False),
         Text(),
-        FittingTable(SLOW, slowest, spare=("ago", "peer", "client", "disk"), with_problems=False),
+        FittingTable(SLOW_COLUMNS, slowest, spare=("ago", "peer", "client", "disk"), with_problems=False),
         *(Text(printable(problem), style="red") for problem in found.problems),
     )
 

@@ -20,11 +20,11 @@ import trio
 import typer
 
 from trioquorum.cli import znodes
-from trioquorum.cli.connection import ENABLE_ADMIN, ConnectionOptions, command_of, take_connection_options
+from trioquorum.cli.connection import ENABLE_ADMIN, ConnectionOptions, build_command, take_connection_options
 from trioquorum.cli.shared import counted, print_json
 from trioquorum.client import Client
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
-from trioquorum.client.walk import ask_all
+from trioquorum.client.walk import call_for_each
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import ConfigError, ConnectFailed
 from trioquorum.monitor.admin_client import NotAllowed, fetch_tree, stream_changes
@@ -87,12 +87,12 @@ class PastSource:
         Raises:
             ConfigError, StorageError, ConnectFailed: the query is invalid, or no source can run it.
         """
-        query = self._prepared(query)
+        query = self._prepare_query(query)
 
         def deliver(entry: Json) -> None:
             for burst in entry.get("bursts", ()):
-                burst["paths"] = [self._inside(path) for path in burst["paths"]]
-            on_object(entry | {"path": self._inside(entry["path"])} if "path" in entry else entry)
+                burst["paths"] = [self._strip_chroot(path) for path in burst["paths"]]
+            on_object(entry | {"path": self._strip_chroot(entry["path"])} if "path" in entry else entry)
 
         self._verify_named_source()
         if self._data_dir is not None:
@@ -103,11 +103,11 @@ class PastSource:
 
     def tree(self, path: str, at: str, depth: int | None) -> tuple[list[Json], Json]:
         """Return the znodes of a subtree at the moment ``at``, and the trailer."""
-        query = self._prepared(HistoryQuery(want="tree", path=path, at=at, depth=depth))
+        query = self._prepare_query(HistoryQuery(want="tree", path=path, at=at, depth=depth))
         self._verify_named_source()
         if self._data_dir is not None:
-            return trio.run(self._tree_in_files, query)
-        return self._tree_of_peers(query, "")
+            return trio.run(self._read_tree_from_files, query)
+        return self._fetch_tree_from_peers(query, "")
 
     async def verified_tree(self, client: Client, path: str, at: str) -> tuple[list[Json], Json]:
         """Return a whole subtree like ``tree``, after proving that it is the past of ``client``'s ensemble.
@@ -115,16 +115,16 @@ class PastSource:
         Raises:
             ConfigError: there is no such proof.
         """
-        query = self._prepared(HistoryQuery(want="tree", path=path, at=at))
+        query = self._prepare_query(HistoryQuery(want="tree", path=path, at=at))
         await client.sync()
         await client.exists("/zookeeper")  # The reply to a read carries the server's last zxid.
         if self._data_dir is None:
             proof = f"{client.session}:{client.session_timeout_ms}:{client.last_zxid}"
-            return await trio.to_thread.run_sync(self._tree_of_peers, query, proof, abandon_on_cancel=True)
+            return await trio.to_thread.run_sync(self._fetch_tree_from_peers, query, proof, abandon_on_cancel=True)
         files = Files(self._data_dir, self._log_dir)
         if (zxid := await _logged_session(client, files)) is not None:
-            return await self._tree_in_files(msgspec.structs.replace(query, committed=zxid))
-        nodes, trailer = await self._tree_in_files(query)
+            return await self._read_tree_from_files(msgspec.structs.replace(query, committed=zxid))
+        nodes, trailer = await self._read_tree_from_files(query)
         if not await self._has_witness(client, files, int(trailer["needs"], 16)):
             raise ConfigError(
                 f"cannot verify that {self._data_dir} has the history of {self.options.label} up to that time: it "
@@ -135,7 +135,7 @@ class PastSource:
     async def _has_witness(self, client: Client, files: Files, first: int) -> bool:
         """Return whether a live znode shows a write that the files logged at or after the zxid ``first``."""
         witnesses = [each for each in await find_witnesses(files, first) if each.path.startswith(f"{self._chroot}/")]
-        stats = await ask_all(client.exists, [self._inside(each.path) for each in witnesses])
+        stats = await call_for_each(client.exists, [self._strip_chroot(each.path) for each in witnesses])
         return any(
             stat is not None and (each.zxid, each.time_ms) in ((stat.czxid, stat.ctime), (stat.mzxid, stat.mtime))
             for each, stat in zip(witnesses, stats, strict=True)
@@ -155,7 +155,7 @@ class PastSource:
                 if self._data_dir is None:
                     query = HistoryQuery(want="tree", path="/zookeeper", at="now", depth=0)
                     proof = f"{client.session}:{client.session_timeout_ms}:0"
-                    await trio.to_thread.run_sync(self._tree_of_peers, query, proof, abandon_on_cancel=True)
+                    await trio.to_thread.run_sync(self._fetch_tree_from_peers, query, proof, abandon_on_cancel=True)
                     return
                 files = Files(self._data_dir, self._log_dir)
                 recent = min((zxid for zxid, _ in files.logs()[-2:]), default=0)
@@ -170,12 +170,12 @@ class PastSource:
         except ConnectFailed:
             warn(f"{options.label} does not respond, so it is not verified that this is its past")
 
-    def _prepared(self, query: HistoryQuery) -> HistoryQuery:
+    def _prepare_query(self, query: HistoryQuery) -> HistoryQuery:
         """Validate ``query`` and apply the chroot. A server checks for future moments by its own clock."""
         query.check(wall_clock_ms(), allow_future=self._data_dir is None)
         return msgspec.structs.replace(query, path=f"{self._chroot}{query.path}".rstrip("/") or "/")
 
-    def _inside(self, path: str) -> str:
+    def _strip_chroot(self, path: str) -> str:
         return path[len(self._chroot) :] or "/"
 
     def _admin(self) -> tuple[list[str], str, str]:
@@ -195,15 +195,15 @@ class PastSource:
                 "server's files instead"
             ) from None
 
-    def _tree_of_peers(self, query: HistoryQuery, proof: str) -> tuple[list[Json], Json]:
+    def _fetch_tree_from_peers(self, query: HistoryQuery, proof: str) -> tuple[list[Json], Json]:
         with self._explaining_failures():
             nodes, trailer = fetch_tree(*self._admin(), _parameters(query) | ({"session": proof} if proof else {}))
-        return [node | {"path": self._inside(node["path"])} for node in nodes], trailer
+        return [node | {"path": self._strip_chroot(node["path"])} for node in nodes], trailer
 
-    async def _tree_in_files(self, query: HistoryQuery) -> tuple[list[Json], Json]:
+    async def _read_tree_from_files(self, query: HistoryQuery) -> tuple[list[Json], Json]:
         found: list[Json] = []
         await self._read_files(query, found.append)
-        return [node | {"path": self._inside(node["path"])} for node in found[:-1]], found[-1]
+        return [node | {"path": self._strip_chroot(node["path"])} for node in found[:-1]], found[-1]
 
     async def _read_files(
         self, query: HistoryQuery, on_object: Callable[[Json], object], *, follow: bool = False
@@ -290,7 +290,7 @@ def reporting_history_errors(options: ConnectionOptions, path: str) -> Iterator[
     """Turn a failed history query or request into a one-line message and an exit code."""
     with znodes.reporting_request_errors(options, path):
         try:
-            with znodes.ungrouped():
+            with znodes.unwrap_exception_group():
                 yield
         except NoSource as error:
             znodes.exit_with(znodes.ClientExit.NO_SERVER, str(error))
@@ -298,7 +298,7 @@ def reporting_history_errors(options: ConnectionOptions, path: str) -> Iterator[
             znodes.exit_with(znodes.ClientExit.NOT_ALLOWED, f"{error}; --auth-file gives your identity")
 
 
-def data_of(node: Json) -> bytes | None:
+def decode_node_data(node: Json) -> bytes | None:
     """Return the value of a znode that is described as JSON."""
     if "data_hex" in node:
         return bytes.fromhex(node["data_hex"])
@@ -312,7 +312,7 @@ Fetch = Callable[[str, int | None], list[Json]]
 """Returns the past znodes at a path, down to a depth."""
 
 
-def or_past(work: znodes.Work, past_work: Callable[..., None]) -> Callable[..., None]:
+def with_at_option(work: znodes.Work, past_work: Callable[..., None]) -> Callable[..., None]:
     """Make a command that runs ``work`` on the live tree, or with ``--at`` runs ``past_work`` on a past one."""
     present = znodes.as_command(work)
 
@@ -331,7 +331,7 @@ def or_past(work: znodes.Work, past_work: Callable[..., None]) -> Callable[..., 
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
         for name, annotation in (("at", At), ("data_dir", DataDir), ("log_dir", DataLogDir))
     ]
-    return command_of(work, run, signature.replace(parameters=[*signature.parameters.values(), *added]))
+    return build_command(work, run, signature.replace(parameters=[*signature.parameters.values(), *added]))
 
 
 def _fetch(source: PastSource, at: str, path: str, depth: int | None) -> list[Json]:
@@ -368,7 +368,7 @@ def get(fetch: Fetch, path: str, as_json: bool) -> None:
     (node,) = fetch(path, 0)
     if as_json:
         print_json(node)
-    elif data := data_of(node):
+    elif data := decode_node_data(node):
         znodes.print_data(data)
 
 
@@ -388,7 +388,7 @@ def tree(fetch: Fetch, path: str, depth: int | None, data: bool, as_json: bool) 
         if as_json:
             print_json(node)
         else:
-            znodes.print_tree_line(path, node["path"], data_of(node) if data else None)
+            znodes.print_tree_line(path, node["path"], decode_node_data(node) if data else None)
 
 
 def _stat(node: Json) -> Stat:

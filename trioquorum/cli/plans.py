@@ -14,7 +14,7 @@ from trioquorum.cli.history import print_difference
 from trioquorum.cli.past import warn
 from trioquorum.cli.shared import counted, print_json
 from trioquorum.client import Client
-from trioquorum.client.undo import Caller, ChangedMeanwhile, Overwritten, Plan, Step, StepFailed, carry_out
+from trioquorum.client.undo import Caller, ConcurrentModification, Overwritten, Plan, Step, StepFailed, execute_plan
 from trioquorum.errors import RequestFailed
 from trioquorum.offline.history import describe_difference
 from trioquorum.offline.json_format import Json, describe_acl
@@ -40,7 +40,7 @@ NoSequences = Annotated[
 ]
 
 
-async def caller_of(client: Client, options: ConnectionOptions) -> Caller:
+async def identify_caller(client: Client, options: ConnectionOptions) -> Caller:
     """Return the client's identities, and the narrowest one that a temporary ACL entry can name."""
     digests = [("digest", digest_id(secret)) for scheme, secret in options.identities() if scheme == "digest"]
     if digests:
@@ -101,7 +101,7 @@ class PlanRunner:
         too_large: list[str] = []
         try:
             try:
-                too_large = await carry_out(client, self._plan, on_done)
+                too_large = await execute_plan(client, self._plan, on_done)
             finally:
                 applied = [step for steps in self._transactions[: self.done] for step in steps]
                 self._list([step for step in applied if step.path not in too_large], done=True)
@@ -175,16 +175,16 @@ def _visible(steps: list[Step]) -> list[Step]:
 
 
 def _explain(error: RequestFailed) -> tuple[znodes.ClientExit, str]:
-    if isinstance(error, ChangedMeanwhile):
+    if isinstance(error, ConcurrentModification):
         return znodes.ClientExit.OTHER_VERSION, f"{error.path} was changed meanwhile"
     if isinstance(error, Overwritten):
         return (
             znodes.ClientExit.OTHER_VERSION,
             f"{error.path} was deleted and created again meanwhile, and is overwritten",
         )
-    return znodes.explained(error.code, error.path if isinstance(error, StepFailed) else "the subtree")
+    return znodes.explain_error(error.code, error.path if isinstance(error, StepFailed) else "the subtree")
 
 
-def exit_code_of(error: RequestFailed) -> int:
+def exit_code_for(error: RequestFailed) -> int:
     """Return the exit code for an error that ``PlanRunner.execute`` has reported."""
     return _explain(error)[0]

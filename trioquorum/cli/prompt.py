@@ -21,7 +21,7 @@ from typer.core import TyperGroup
 from typer.main import get_command
 
 from trioquorum.cli import members, quotas, subtrees, znodes
-from trioquorum.cli.connection import ConnectionOptions, command_of, signature_of
+from trioquorum.cli.connection import ConnectionOptions, build_command, command_signature
 from trioquorum.cli.znodes import CommandContext, Work, paths, reporting_request_errors
 from trioquorum.client import Client
 from trioquorum.errors import TrioquorumError, leaves
@@ -64,9 +64,9 @@ class Prompt:
             context_settings=HELP_OPTIONS,
         )
         for name, work in COMMANDS.items():
-            self._app.command(name)(command_of(work, partial(self._run_command, work), signature_of(work)))
+            self._app.command(name)(build_command(work, partial(self._run_command, work), command_signature(work)))
         self._commands: Any = get_command(self._app)
-        self._found: list[str] = []
+        self._matches: list[str] = []
 
     async def _keep_client(self, *, task_status: trio.TaskStatus[Client]) -> None:
         async with self._options.client() as client:
@@ -137,13 +137,13 @@ class Prompt:
         if state == 0:
             import readline
 
-            self._found = self.completions(readline.get_line_buffer()[: readline.get_begidx()].split(), text)
-        return self._found[state] if state < len(self._found) else None
+            self._matches = self.completions(readline.get_line_buffer()[: readline.get_begidx()].split(), text)
+        return self._matches[state] if state < len(self._matches) else None
 
     def completions(self, before: Sequence[str], text: str) -> list[str]:
         """Return the commands, options or znode paths that start with ``text`` and may follow the words ``before``."""
         if not before or before == ["help"]:
-            return [f"{name} " for name in (*COMMANDS, *WORDS) if name.startswith(text)]
+            return [f"{name} " for name in (*COMMANDS, *BUILTIN_COMMANDS) if name.startswith(text)]
         if text.startswith("-"):
             command = self._commands.commands.get(before[0])
             options = [] if command is None else [name for option in command.params for name in option.opts]
@@ -204,7 +204,7 @@ def _first_sentence(text: str) -> str:
     return re.split(r"(?<=\.)\s", " ".join(text.split()), maxsplit=1)[0]
 
 
-WORDS: Final = ("quit", "exit", "help")
+BUILTIN_COMMANDS: Final = ("quit", "exit", "help")
 
 
 async def login(
@@ -257,7 +257,7 @@ def _prompt(**given: Any) -> None:
             session.close_session()
 
 
-prompt: Final = command_of(_prompt, _prompt, inspect.signature(ConnectionOptions))
+prompt: Final = build_command(_prompt, _prompt, inspect.signature(ConnectionOptions))
 
 
 def _reader(complete: Callable[[str, int], str | None]) -> Callable[[str], str]:

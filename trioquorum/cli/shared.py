@@ -63,7 +63,7 @@ def client_address(text: str) -> Address:
     return Address.parse(f"tcp://{text}" if has_port else f"tcp://{text}:{DEFAULT_CLIENT_PORT}")
 
 
-def hosts_of(text: str, *, tls: bool = False) -> list[Target]:
+def parse_hosts(text: str, *, tls: bool = False) -> list[Target]:
     """Parse comma-separated client addresses. With ``tls``, treat all of them as TLS ports.
 
     Raises:
@@ -166,7 +166,7 @@ def progress(
 
 
 @contextmanager
-def counting(what: str) -> Iterator[Callable[[int], object]]:
+def byte_counter(what: str) -> Iterator[Callable[[int], object]]:
     """Show a byte counter for work of unknown size, if standard error is a terminal."""
     if not sys.stderr.isatty():
         yield lambda _: None

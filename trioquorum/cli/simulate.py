@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from trioquorum.simulator.simulation import Report
 
 FRESH_SEEDS: Final = 1 << 40
-NOTHING: Final = "-"
+EMPTY_LIST: Final = "-"
 
 LIVE_PEERS: Final = 3
-FOR_LIVE: Final = ("load", "base_port")
-FOR_BOTH: Final = ("live", "seed", "peers")
+LIVE_ONLY_OPTIONS: Final = ("load", "base_port")
+COMMON_OPTIONS: Final = ("live", "seed", "peers")
 """Options that only ``--live`` takes, and options that both modes take. Others are rejected instead of ignored."""
 
 Keep = Annotated[
@@ -79,13 +79,13 @@ def simulate(
     """Simulate ensembles under faults. A seed reproduces a run exactly. Exits with 1 if a run violates an invariant."""
     from trioquorum.errors import ConfigError
     from trioquorum.simulator.campaign import Choice, Summary
-    from trioquorum.simulator.plan import kinds_of
+    from trioquorum.simulator.plan import parse_fault_kinds
     from trioquorum.simulator.workloads import ALL_WORKLOADS
     from trioquorum.testing.seeded import check_trio
 
     first = secrets.randbelow(FRESH_SEEDS) if seed is None else seed
     try:
-        _check_together(ctx, live=live)
+        _check_mode_options(ctx, live=live)
         check_trio()
         if live:
             _live(first, peers or LIVE_PEERS, load, base_port)
@@ -94,7 +94,7 @@ def simulate(
         choice = Choice(
             peers=peers,
             safety_s=None if minutes is None else minutes * 60,
-            kinds=kinds_of(faults),
+            kinds=parse_fault_kinds(faults),
             workloads=None if workloads is None else _names(workloads, ALL_WORKLOADS),
             keep=None if keep is None else _numbers(keep),
         )
@@ -115,7 +115,7 @@ def simulate(
     raise typer.Exit(INTERRUPTED if summary.interrupted else 0)
 
 
-def _check_together(ctx: typer.Context, *, live: bool) -> None:
+def _check_mode_options(ctx: typer.Context, *, live: bool) -> None:
     """Reject options that do not apply to the selected mode.
 
     Raises:
@@ -127,11 +127,11 @@ def _check_together(ctx: typer.Context, *, live: bool) -> None:
         source = ctx.get_parameter_source(option.name or "")
         if source is None or source.name != "COMMANDLINE":
             continue
-        if live and option.name not in (*FOR_BOTH, *FOR_LIVE):
+        if live and option.name not in (*COMMON_OPTIONS, *LIVE_ONLY_OPTIONS):
             raise ConfigError(
                 f"{option.opts[0]} cannot be combined with --live, which runs until Ctrl-C; remove one of them"
             )
-        if not live and option.name in FOR_LIVE:
+        if not live and option.name in LIVE_ONLY_OPTIONS:
             raise ConfigError(f"{option.opts[0]} requires --live; add --live, or remove the option")
 
 
@@ -141,12 +141,12 @@ def _live(seed: int, peers: int, load: float, base_port: int) -> NoReturn:
     Raises:
         ConfigError: the port range is invalid.
     """
-    from trioquorum.local.ensemble import lay_out, page_port
-    from trioquorum.process.lifecycle import notice, print_error, until_signalled
+    from trioquorum.local.ensemble import assign_ports, page_port
+    from trioquorum.process.lifecycle import notice, print_error, run_until_signalled
     from trioquorum.simulator import live
     from trioquorum.testing.seeded import run_in_real_time
 
-    specs = lay_out(peers, base_port)
+    specs = assign_ports(peers, base_port)
     notice(f"simulating {counted(peers, 'peer')} in this process, seed {seed}; their data is discarded on exit")
 
     def serving(page: str) -> None:
@@ -155,7 +155,7 @@ def _live(seed: int, peers: int, load: float, base_port: int) -> NoReturn:
 
     work = partial(live.run, specs, seed, load, notice, serving, page_port(base_port))
     try:
-        run_in_real_time(until_signalled, work)
+        run_in_real_time(run_until_signalled, work)
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
         raise typer.Exit(print_error(error)) from None
     raise typer.Exit
@@ -196,7 +196,7 @@ def _run(plan: "Plan", *, trace: bool, record: Path | None) -> "Report":
 def _campaign(
     first: int, seeds: int, choice: "Choice", jobs: int | None, limit_minutes: float | None, *, breed: bool
 ) -> "Summary":
-    from trioquorum.simulator.campaign import campaign, seeds_from
+    from trioquorum.simulator.campaign import campaign, seed_range
     from trioquorum.simulator.coverage_guided import PlanPool
 
     pool = PlanPool(first, seeds, choice.plan)
@@ -211,7 +211,7 @@ def _campaign(
                 progress.print(f"seed {report.plan.seed}, {report.failure.phase}: {report.failure.what}")
 
         limit_s = None if limit_minutes is None else limit_minutes * 60
-        return campaign(pool if breed else seeds_from(first, seeds), choice, jobs=jobs, limit_s=limit_s, done=done)
+        return campaign(pool if breed else seed_range(first, seeds), choice, jobs=jobs, limit_s=limit_s, done=done)
 
 
 def _progress() -> "Progress":
@@ -245,7 +245,7 @@ def _shrink(report: "Report") -> "Shrunk":
 def _save(report: "Report", shrunk: "Shrunk | None", file: Path) -> None:
     import msgspec
 
-    plan = report.plan if shrunk is None else report.plan.keeping(shrunk.faults, shrunk.workloads)
+    plan = report.plan if shrunk is None else report.plan.restricted_to(shrunk.faults, shrunk.workloads)
     file.write_bytes(msgspec.json.format(msgspec.json.encode(plan)) + b"\n")
     typer.echo(f"written: {file}")
 
@@ -292,7 +292,7 @@ def _explain(report: "Report", choice: "Choice", shrunk: "Shrunk | None", *, tra
     if shrunk is not None:
         from trioquorum.simulator.simulation import simulate as run_plan
 
-        smaller = run_plan(plan.keeping(shrunk.faults, shrunk.workloads))
+        smaller = run_plan(plan.restricted_to(shrunk.faults, shrunk.workloads))
         report = smaller if smaller.failure is not None else report
     assert report.failure is not None
     if not traced or shrunk is not None:
@@ -320,15 +320,15 @@ def _command(seed: int, choice: "Choice", shrunk: "Shrunk | None" = None) -> str
         words.append(f"--faults {','.join(choice.kinds) or 'none'}")
     workloads = choice.workloads if shrunk is None else shrunk.workloads
     if workloads is not None:
-        words.append(f"--workloads {_listed(workloads)}")
+        words.append(f"--workloads {_format_list(workloads)}")
     keep = choice.keep if shrunk is None else shrunk.faults
     if keep is not None:
-        words.append(f"--keep {_listed(keep)}")
+        words.append(f"--keep {_format_list(keep)}")
     return " ".join([*words, "--trace"])
 
 
-def _listed(items: Collection[object]) -> str:
-    return ",".join(map(str, items)) or NOTHING
+def _format_list(items: Collection[object]) -> str:
+    return ",".join(map(str, items)) or EMPTY_LIST
 
 
 def source() -> str:
@@ -365,7 +365,7 @@ def _read_plan(file: Path) -> "Plan":
 def _names(text: str, known: Collection[str]) -> tuple[str, ...]:
     from trioquorum.errors import ConfigError
 
-    names = () if text == NOTHING else tuple(name.strip() for name in text.split(","))
+    names = () if text == EMPTY_LIST else tuple(name.strip() for name in text.split(","))
     for name in names:
         if name not in known:
             raise ConfigError(f"unknown workload {name!r}; choose from {', '.join(known)}")
@@ -376,6 +376,6 @@ def _numbers(text: str) -> tuple[int, ...]:
     from trioquorum.errors import ConfigError
 
     try:
-        return () if text == NOTHING else tuple(int(number) for number in text.split(","))
+        return () if text == EMPTY_LIST else tuple(int(number) for number in text.split(","))
     except ValueError:
         raise ConfigError(f"--keep takes fault numbers like 0,3,7, not {text!r}") from None

@@ -12,10 +12,10 @@ import typer
 from trioquorum.cli import backup, znodes
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.past import warn
-from trioquorum.cli.plans import ListAll, NoSequences, PlanRunner, caller_of, exit_code_of
+from trioquorum.cli.plans import ListAll, NoSequences, PlanRunner, exit_code_for, identify_caller
 from trioquorum.cli.shared import DryRun, counted
 from trioquorum.client.export_format import decode_export, encode_export
-from trioquorum.client.undo import SYSTEM, Wanted, make_plan, read_subtree, read_znodes, with_parent
+from trioquorum.client.undo import SYSTEM, TargetZnode, make_plan, read_subtree, read_znodes, with_parent
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.offline.json_format import is_below
 from trioquorum.tree.paths import parent_of
@@ -110,7 +110,7 @@ def _read_export(source: Path) -> bytes | None:
 async def _import_znodes(
     options: ConnectionOptions,
     top: str,
-    wanted: dict[str, Wanted],
+    wanted: dict[str, TargetZnode],
     new_runner: Callable[..., PlanRunner],
     overwrite: bool,
     dry_run: bool,
@@ -132,7 +132,7 @@ async def _import_znodes(
     for path in kept:
         wanted[path] = msgspec.structs.replace(wanted[path], data=found[path].data, acl=None)
     wanted, found = await with_parent(client, top, wanted, found)
-    plan = make_plan(wanted, found, await caller_of(client, options), sequences=sequences)
+    plan = make_plan(wanted, found, await identify_caller(client, options), sequences=sequences)
     plan.left.update(dict.fromkeys(kept, "it exists with other data or another ACL; --overwrite replaces them"))
     runner = new_runner(plan)
     runner.say(f"Importing to {top} {'would' if dry_run else 'will'} {runner.totals() or 'change nothing'}.")
@@ -142,6 +142,6 @@ async def _import_znodes(
     try:
         failed = await runner.execute(client, None)
     except RequestFailed as error:
-        raise typer.Exit(exit_code_of(error)) from None
+        raise typer.Exit(exit_code_for(error)) from None
     if failed:
         raise typer.Exit(znodes.ClientExit.REFUSED)

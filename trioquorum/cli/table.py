@@ -36,7 +36,7 @@ class FittingTable:
         self._with_problems = with_problems
         self._names = names
         self._lines = lines
-        self._spare = spare
+        self._optional_columns = spare
 
     def __rich_console__(self, console: "Console", options: "ConsoleOptions") -> "Iterator[RenderableType]":
         """Render the table (rich's console protocol)."""
@@ -44,7 +44,7 @@ class FittingTable:
         from rich.table import Column, Table
         from rich.text import Text
 
-        kept, beside = self._fitting(options.max_width)
+        kept, beside = self._fit_columns(options.max_width)
         names = [self._names[at] for at in kept]
         if beside:
             names.append(PROBLEM)
@@ -60,7 +60,7 @@ class FittingTable:
                         Text(f"{_name(line, self._names)}: {line.problem}", style=line.style or ""), (0, 0, 0, 1)
                     )
 
-    def _fitting(self, width: int) -> tuple[list[int], bool]:
+    def _fit_columns(self, width: int) -> tuple[list[int], bool]:
         """Return the indexes of the columns that fit, and whether the problem column fits too."""
         widths = [
             max(len(name), *(len(_text(line.cells[at])) for line in self._lines), 0)
@@ -70,7 +70,7 @@ class FittingTable:
         problems = max(len(PROBLEM), *(len(line.problem or "") for line in self._lines), 0)
         if sum(widths) + GAP * len(kept) + problems <= width:
             return kept, self._with_problems
-        for name in self._spare:
+        for name in self._optional_columns:
             if sum(widths[at] for at in kept) + GAP * (len(kept) - 1) <= width:
                 break
             kept.remove(self._names.index(name))

@@ -14,9 +14,9 @@ from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.errors import ConfigError
 from trioquorum.process.lifecycle import Exit
 from trioquorum.takeover.checks import Kind, Login, read_file
-from trioquorum.takeover.rolling_replace import Move, Steps, Stuck, View
+from trioquorum.takeover.rolling_replace import Migration, Steps, Stuck, View
 
-NAMES: Final = ("id", "address", "runs", "role", "zxid")
+COLUMNS: Final = ("id", "address", "runs", "role", "zxid")
 REPLACE_TIMEOUT_S: Final = 600
 
 
@@ -55,7 +55,9 @@ def takeover(
         options = ConnectionOptions(auth_file=auth_file)
         login = Login(sasl=options.sasl(), identities=tuple(options.identities()))
         try:
-            trio.run(_move, files, overrides or (), to, steps, patience_s, only or (), go and not dry_run, tls, login)
+            trio.run(
+                _migrate, files, overrides or (), to, steps, patience_s, only or (), go and not dry_run, tls, login
+            )
         except Stuck as error:
             typer.echo(f"trioquorum: {error}", err=True)
             typer.echo(
@@ -74,7 +76,7 @@ def _steps(to: Kind, stop: str | None, start: str | None) -> Steps:
     return Steps(stop=f"systemctl stop {old}", start=f"systemctl start {new}", runs=False)
 
 
-async def _move(
+async def _migrate(
     paths: Sequence[Path],
     overrides: Sequence[str],
     to: Kind,
@@ -85,7 +87,7 @@ async def _move(
     tls: ssl.SSLContext | None,
     login: Login,
 ) -> None:
-    move = Move([await read_file(path, overrides) for path in paths], to, typer.echo, patience_s, tls, login)
+    move = Migration([await read_file(path, overrides) for path in paths], to, typer.echo, patience_s, tls, login)
     view = await move.view()
     known = [each.member.id for each in view.servers]
     if unknown := set(only) - set(known):
@@ -117,7 +119,7 @@ def _print(view: View, to: Kind) -> None:
         )
         for each in view.servers
     ]
-    console().print(FittingTable(NAMES, lines))
+    console().print(FittingTable(COLUMNS, lines))
     for line in view.remarks:
         typer.echo(f"note: {line}")
     for line in view.in_the_way:

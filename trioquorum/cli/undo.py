@@ -13,17 +13,17 @@ from trioquorum.cli.past import (
     DataDir,
     DataLogDir,
     PastSource,
-    data_of,
+    decode_node_data,
     random_session_timeout_ms,
     reporting_history_errors,
     resolve_moment,
     warn,
 )
-from trioquorum.cli.plans import ListAll, NoSequences, PlanRunner, caller_of, exit_code_of
+from trioquorum.cli.plans import ListAll, NoSequences, PlanRunner, exit_code_for, identify_caller
 from trioquorum.cli.shared import DryRun, counted
 from trioquorum.client import Client
 from trioquorum.client.export_format import parse_acl_entry
-from trioquorum.client.undo import SYSTEM, Overwritten, Wanted, make_plan, next_sequence, read_subtree, with_parent
+from trioquorum.client.undo import SYSTEM, Overwritten, TargetZnode, make_plan, next_sequence, read_subtree, with_parent
 from trioquorum.errors import ConfigError, RequestFailed
 from trioquorum.monitor.admin_client import NotAllowed
 from trioquorum.offline.json_format import Json, is_below
@@ -84,7 +84,9 @@ async def _undo(
         warn(note)
     if trailer["hidden"]:
         raise NotAllowed(f"at that time, {path} had {counted(trailer['hidden'], 'znode')} hidden from you")
-    wanted = {each["path"]: _wanted(each) for each in nodes if not is_below(client.chroot + each["path"], SYSTEM)}
+    wanted = {
+        each["path"]: _desired_state(each) for each in nodes if not is_below(client.chroot + each["path"], SYSTEM)
+    }
     zxid, time_ms = trailer["at"]["zxid"], trailer["at"]["time_ms"]
     moment = f"{zxid}, {format_time(time_ms, local=True)}" if time_ms else zxid
 
@@ -96,7 +98,7 @@ async def _undo(
     if wanted and not found and (top := await _topmost_missing(client, path)) != path:
         raise ConfigError(f"{top} no longer exists either; `{command(top, zxid)}` restores it")
     wanted, found = await with_parent(client, path, wanted, found)
-    caller = await caller_of(client, source.options)
+    caller = await identify_caller(client, source.options)
     plan = await trio.to_thread.run_sync(partial(make_plan, wanted, found, caller, sequences=sequences))
     runner = PlanRunner(plan, as_json=as_json, everything=everything)
     if plan.steps:
@@ -113,7 +115,7 @@ async def _undo(
             warn(f"`{source.command('get', error.path, '--at', hexadecimal(error.zxid))}` shows what it held")
         if runner.done:
             warn(take_back)
-        raise typer.Exit(exit_code_of(error)) from None
+        raise typer.Exit(exit_code_for(error)) from None
     skipped = len({*plan.left, *failed})
     apart = f", except for {counted(skipped, 'skipped znode')}" if skipped else ""
     runner.say(f"{path} is as it was at {moment}{apart}.{f' {take_back}' if plan.steps else ''}")
@@ -128,11 +130,11 @@ async def _topmost_missing(client: Client, path: str) -> str:
     return path
 
 
-def _wanted(node: Json) -> Wanted:
+def _desired_state(node: Json) -> TargetZnode:
     usable = node["acl"] is not None and not node.get("acl_masked")
-    return Wanted(
+    return TargetZnode(
         path=node["path"],
-        data=data_of(node),
+        data=decode_node_data(node),
         acl=[parse_acl_entry(entry) for entry in node["acl"]] if usable else None,
         kind=node["kind"],
         ttl_ms=node.get("ttl_ms"),

@@ -27,8 +27,8 @@ import typer
 from trioquorum.cli.connection import (
     CONNECTION_PARAMETERS,
     ConnectionOptions,
-    command_of,
-    signature_of,
+    build_command,
+    command_signature,
     take_connection_options,
 )
 from trioquorum.cli.shared import DryRun, counted, print_json, reporting_errors
@@ -36,7 +36,7 @@ from trioquorum.client import Client, connect_tcp
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.export_format import parse_acl_entry
 from trioquorum.client.recipes import Node, TreeCache
-from trioquorum.client.walk import ask_all, remove_tree, walk
+from trioquorum.client.walk import call_for_each, remove_tree, walk
 from trioquorum.errors import (
     Code,
     ConfigError,
@@ -95,7 +95,7 @@ ROW: Final = 16
 BRIEF: Final = 60
 """Maximum number of characters of a value shown next to its path."""
 
-_KEPT: Final = re.compile(r"[\n\t]")
+_ALLOWED_WHITESPACE: Final = re.compile(r"[\n\t]")
 
 
 def print_text(text: str, *, err: bool = False) -> None:
@@ -107,19 +107,19 @@ def print_text(text: str, *, err: bool = False) -> None:
 def print_data(data: bytes) -> None:
     """Print a value: raw bytes to a pipe, text or a hex dump to a terminal."""
     if sys.stdout.isatty():
-        typer.echo(readable(data))
+        typer.echo(format_value(data))
     else:
         typer.echo(data, nl=False)
 
 
-def readable(data: bytes) -> str:
+def format_value(data: bytes) -> str:
     """Format a value as escaped text, or as a hex dump if it is binary."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
         text = "\0"
     if "\0" not in text:
-        return UNSAFE.sub(lambda found: found[0] if _KEPT.match(found[0]) else printable(found[0]), text)
+        return UNSAFE.sub(lambda found: found[0] if _ALLOWED_WHITESPACE.match(found[0]) else printable(found[0]), text)
     return "\n".join(_row(data, at) for at in range(0, len(data), ROW))
 
 
@@ -128,7 +128,7 @@ def _row(data: bytes, at: int) -> str:
     return f"{at:08x}  {row.hex(' '):{3 * ROW}} {''.join(chr(b) if 32 <= b < 127 else '.' for b in row)}"
 
 
-def shortened(data: bytes) -> str:
+def format_brief(data: bytes) -> str:
     """Format a value on one line, truncated and followed by its size if it is long."""
     text = printable(data[: 4 * BRIEF].decode(errors="backslashreplace"))
     return text if len(text) <= BRIEF and len(data) <= 4 * BRIEF else f"{text[:BRIEF]}… ({counted(len(data), 'byte')})"
@@ -154,8 +154,8 @@ def describe_stat(stat: Stat) -> dict[str, Any]:
 def stat_lines(stat: Stat) -> list[tuple[str, str]]:
     """Return a stat as human-readable (label, text) pairs."""
     lines = [
-        ("created", f"{_moment(stat.ctime)}, zxid {hexadecimal(stat.czxid)}"),
-        ("changed", f"{_moment(stat.mtime)}, zxid {hexadecimal(stat.mzxid)}"),
+        ("created", f"{_format_time(stat.ctime)}, zxid {hexadecimal(stat.czxid)}"),
+        ("changed", f"{_format_time(stat.mtime)}, zxid {hexadecimal(stat.mzxid)}"),
         ("version", f"{stat.version} (children {stat.cversion}, ACL {stat.aversion})"),
         ("data", counted(stat.data_length, "byte")),
         ("children", f"{stat.num_children}, last change zxid {hexadecimal(stat.pzxid)}"),
@@ -163,7 +163,7 @@ def stat_lines(stat: Stat) -> list[tuple[str, str]]:
     return [*lines, ("ephemeral", f"session {hexadecimal(stat.ephemeral_owner)}")] if stat.ephemeral_owner else lines
 
 
-def _moment(ms: int) -> str:
+def _format_time(ms: int) -> str:
     try:
         return f"{datetime.fromtimestamp(ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
     except (OverflowError, ValueError, OSError):
@@ -216,7 +216,7 @@ def as_command(work: Work) -> Callable[..., None]:
         with reporting_request_errors(options, given.get("path")):
             run_with_client(options, partial(work, **given))
 
-    return command_of(work, run, signature_of(work, *CONNECTION_PARAMETERS.values()))
+    return build_command(work, run, command_signature(work, *CONNECTION_PARAMETERS.values()))
 
 
 def run_with_client(
@@ -245,7 +245,7 @@ def run_with_client(
 
 
 @contextmanager
-def ungrouped() -> Iterator[None]:
+def unwrap_exception_group() -> Iterator[None]:
     """Raise the first cause of an exception group: nurseries wrap request errors and Ctrl-C in one."""
     try:
         yield
@@ -261,14 +261,14 @@ def reporting_request_errors(options: ConnectionOptions, path: str | None = None
     """
     with reporting_errors():
         try:
-            with ungrouped():
+            with unwrap_exception_group():
                 yield
         except ConnectFailed as error:
             exit_with(ClientExit.NO_SERVER, f"no server answers at {options.label}: {error}")
         except ParentMissing:
             exit_with(ClientExit.NO_ZNODE, f"the parent of {path} does not exist; --parents creates it")
         except RequestFailed as error:
-            code, line = explained(error.code, path or "it")
+            code, line = explain_error(error.code, path or "it")
             chroot = options.chroot
             exit_with(code, f"{line} below {chroot}" if chroot and code is ClientExit.NO_ZNODE else line)
         except LocalProtocolError as error:
@@ -287,7 +287,7 @@ def exit_with(code: int, line: str) -> NoReturn:
     raise typer.Exit(code) from None
 
 
-def explained(code: Code, path: str) -> tuple[ClientExit, str]:
+def explain_error(code: Code, path: str) -> tuple[ClientExit, str]:
     """Return the exit code for an error code, and a message that says what to do about it."""
     match code:
         case Code.NONODE:
@@ -453,7 +453,7 @@ async def tree(
     paths = sorted(await walk(context.client, path, depth=depth), key=lambda each: each.split("/"))
     if not paths:
         await context.client.get_children(path)  # raises NONODE
-    values = await ask_all(context.client.get, paths) if data or as_json else [None] * len(paths)
+    values = await call_for_each(context.client.get, paths) if data or as_json else [None] * len(paths)
     for each, value in zip(paths, values, strict=True):
         if as_json:
             if value is not None:
@@ -466,7 +466,7 @@ def print_tree_line(top: str, path: str, data: bytes | None) -> None:
     """Print the indented line for ``path`` in the tree rooted at ``top``."""
     level = 0 if path == top else path.count("/") - top.rstrip("/").count("/")
     name = path.rpartition("/")[2] if level else path
-    print_text("  " * level + name + (f"  {shortened(data)}" if data else ""))
+    print_text("  " * level + name + (f"  {format_brief(data)}" if data else ""))
 
 
 async def follow(context: CommandContext, path: ZnodePath = "/", as_json: AsJson = False) -> None:
@@ -498,7 +498,7 @@ def _print_change(what: str, path: str, node: Node | None, *, as_json: bool) -> 
         fields: dict[str, Any] = {"change": what, "path": path}
         print_json(fields if node is None else fields | describe_data(node.data) | describe_stat(node.stat))
     else:
-        print_text(f"{what} {path}" + (f"  {shortened(node.data)}" if node is not None and node.data else ""))
+        print_text(f"{what} {path}" + (f"  {format_brief(node.data)}" if node is not None and node.data else ""))
     sys.stdout.flush()
 
 

@@ -84,12 +84,12 @@ class Group:
             except asyncio.CancelledError as cancelled:
                 interruption = cancelled
         if self._errors:
-            _raise(self._errors)
+            _raise_errors(self._errors)
         if interruption is not None:
             raise interruption
 
 
-class Beside:
+class BackgroundRunner:
     """The asyncio implementation of ``tasks.beside``. The block may be entered in one task and exited in another.
 
     On exit it waits for ``main``. If that wait is cancelled, ``main`` continues in the background.
@@ -139,14 +139,14 @@ class Beside:
         if self._interrupted and user is not None:
             user.uncancel()
         if self._failure is not None:
-            _raise([self._failure] if error is None or _is_cancelled(error) else [error, self._failure])
+            _raise_errors([self._failure] if error is None or _is_cancelled(error) else [error, self._failure])
 
 
 def _is_cancelled(error: BaseException) -> bool:
     return isinstance(error, asyncio.CancelledError)
 
 
-def _raise(errors: list[BaseException]) -> None:
+def _raise_errors(errors: list[BaseException]) -> None:
     if len(errors) > 1:
         group = BaseExceptionGroup("several tasks failed", errors)
         raise common_reason(group) or group

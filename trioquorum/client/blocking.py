@@ -51,9 +51,9 @@ from trioquorum.client.threads import (
     blocking_context,
     current_place as current_place,
     in_thread,
-    result_of,
+    run_without_suspending,
 )
-from trioquorum.client.transaction import Found, Reads as AsyncReads, Result, Transaction as AsyncTransaction
+from trioquorum.client.transaction import ReadResult, Reads as AsyncReads, Result, Transaction as AsyncTransaction
 from trioquorum.client.watches import Watcher
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import Op
@@ -67,7 +67,7 @@ FORK_RELOAD_S: Final = 2.0
 """How long the first read of a cache in a forked child waits for the reload, before it gets the inherited copy."""
 
 
-def _plain(
+def _wrap_client_method(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Client, P], T]:
     """Wrap an async method that needs one reply; with ``parents`` or ``recursive`` it runs as a task."""
@@ -76,7 +76,7 @@ def _plain(
         args, options = self._as_callbacks(args), dict(zip(options, self._as_callbacks(options.values()), strict=True))
         if options.get("parents") or options.get("recursive"):
             return self._shared.run(partial(method, self._client, *args, **options))
-        return result_of(method(self._direct, *args, **options))
+        return run_without_suspending(method(self._direct_client, *args, **options))
 
     return cast("Callable[Concatenate[Client, P], T]", update_wrapper(call, method))
 
@@ -160,7 +160,7 @@ class Client:
         return self._view(self._shared.running().client)
 
     @property
-    def _direct(self) -> AsyncClient:
+    def _direct_client(self) -> AsyncClient:
         running = self._shared.running()
         return self._view(running.client).through(cast("Session", running.direct))
 
@@ -168,14 +168,14 @@ class Client:
         """Wrap the functions among ``values``, which are watchers, to run in the callback thread."""
         return tuple(self._shared.running().callbacks.wrap(each) if callable(each) else each for each in values)
 
-    def _seen_as(self, view: Callable[[AsyncClient], AsyncClient]) -> Client:
+    def _with_view(self, view: Callable[[AsyncClient], AsyncClient]) -> Client:
         other = object.__new__(type(self))
         other._shared, other._view = self._shared, view
         return other
 
     def below(self, path: str) -> Client:
         """Return a client of the same session with ``path`` as its chroot; ``ensure("/")`` creates that znode."""
-        return self._seen_as(lambda client: self._view(client).below(path))
+        return self._with_view(lambda client: self._view(client).below(path))
 
     def this_session(self) -> Client:
         """Return a client that is bound to the current session: once that ends, its calls raise SESSIONEXPIRED."""
@@ -186,29 +186,29 @@ class Client:
                 raise RequestFailed(Code.SESSIONEXPIRED, "", "its session was closed, or belongs to the parent process")
             return bound
 
-        return self._seen_as(view)
+        return self._with_view(view)
 
-    create = _plain(AsyncClient.create)
-    create2 = _plain(AsyncClient.create2)
+    create = _wrap_client_method(AsyncClient.create)
+    create2 = _wrap_client_method(AsyncClient.create2)
     ensure = _task(AsyncClient.ensure)
-    delete = _plain(AsyncClient.delete)
-    set = _plain(AsyncClient.set)
-    set_acl = _plain(AsyncClient.set_acl)
-    exists = _plain(AsyncClient.exists)
-    get = _plain(AsyncClient.get)
-    get_children = _plain(AsyncClient.get_children)
-    get_children2 = _plain(AsyncClient.get_children2)
-    get_all_children_number = _plain(AsyncClient.get_all_children_number)
-    get_ephemerals = _plain(AsyncClient.get_ephemerals)
-    get_acl = _plain(AsyncClient.get_acl)
-    get_config = _plain(AsyncClient.get_config)
-    sync = _plain(AsyncClient.sync)
+    delete = _wrap_client_method(AsyncClient.delete)
+    set = _wrap_client_method(AsyncClient.set)
+    set_acl = _wrap_client_method(AsyncClient.set_acl)
+    exists = _wrap_client_method(AsyncClient.exists)
+    get = _wrap_client_method(AsyncClient.get)
+    get_children = _wrap_client_method(AsyncClient.get_children)
+    get_children2 = _wrap_client_method(AsyncClient.get_children2)
+    get_all_children_number = _wrap_client_method(AsyncClient.get_all_children_number)
+    get_ephemerals = _wrap_client_method(AsyncClient.get_ephemerals)
+    get_acl = _wrap_client_method(AsyncClient.get_acl)
+    get_config = _wrap_client_method(AsyncClient.get_config)
+    sync = _wrap_client_method(AsyncClient.sync)
     add_watch = _task(AsyncClient.add_watch)
     remove_watch = _task(AsyncClient.remove_watch)
-    remove_watches = _plain(AsyncClient.remove_watches)
-    reconfig = _plain(AsyncClient.reconfig)
-    add_auth = _plain(AsyncClient.add_auth)
-    who_am_i = _plain(AsyncClient.who_am_i)
+    remove_watches = _wrap_client_method(AsyncClient.remove_watches)
+    reconfig = _wrap_client_method(AsyncClient.reconfig)
+    add_auth = _wrap_client_method(AsyncClient.add_auth)
+    who_am_i = _wrap_client_method(AsyncClient.who_am_i)
 
     def forget(self, path: str, watcher: Watcher) -> None:
         """Stop notifying ``watcher``, which was given as ``watch=`` for ``path``; other watchers are kept."""
@@ -221,16 +221,16 @@ class Client:
         Raises:
             RequestFailed: as for every request.
         """
-        return result_of(self._direct.call(op, body, decode))
+        return run_without_suspending(self._direct_client.call(op, body, decode))
 
     def transaction(self) -> Transaction:
         """Start a transaction: several writes that succeed or fail together."""
-        client = self._direct
-        return Transaction(client._commit, client._chroot, client._note_owner)
+        client = self._direct_client
+        return Transaction(client._commit, client._chroot, client._record_ephemeral)
 
     def reads(self) -> Reads:
         """Start a batch of reads that is sent as one request."""
-        client = self._direct
+        client = self._direct_client
         return Reads(client._fetch, client._chroot)
 
     def set_hosts(self, hosts: str) -> None:
@@ -318,19 +318,19 @@ class Transaction(AsyncTransaction):
             TransactionFailed: the transaction was rolled back; the error says which operation failed and why.
             RequestFailed: as for every request.
         """
-        return result_of(super().commit())
+        return run_without_suspending(super().commit())
 
 
 class Reads(AsyncReads):
     """Collects reads that ``fetch`` sends as one request."""
 
-    def fetch(self) -> list[Found]:  # type: ignore[override]
+    def fetch(self) -> list[ReadResult]:  # type: ignore[override]
         """Execute all reads; return one result each, which is an error code if that read failed.
 
         Raises:
             RequestFailed: as for every request; UNIMPLEMENTED by servers before 3.6.
         """
-        return result_of(super().fetch())
+        return run_without_suspending(super().fetch())
 
 
 # The recipes of ``trioquorum.client.recipes``, under the same names.
@@ -351,24 +351,26 @@ class _Recipe(Generic[R]):
     def _create_in(self, thread: ClientThread) -> R:
         return thread.call(partial(self._create, self._client._view(thread.client)))
 
-    def _recipe_in(self, thread: ClientThread) -> R:
+    def _recipe_for_thread(self, thread: ClientThread) -> R:
         created = self._created
         if created is None or created[0] is not thread:
             self._created = created = thread, self._create_in(thread)
         return created[1]
 
 
-def _waits(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+def _wrap_recipe_method(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Any, P], T]:
     """Wrap an async method of a recipe."""
 
     def call(self: _Recipe[Any], /, *args: Any, **options: Any) -> T:
         thread = self._shared.running()
-        return thread.run(partial(method, self._recipe_in(thread), *args, **options))
+        return thread.run(partial(method, self._recipe_for_thread(thread), *args, **options))
 
     return cast("Callable[Concatenate[Any, P], T]", update_wrapper(call, method))
 
 
-def _holds(
+def _wrap_context_manager(
     method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[Any]],
     convert: Callable[[Any], T],
     *,
@@ -379,7 +381,7 @@ def _holds(
     @contextmanager
     def block(self: _Recipe[Any], /, *args: Any, **options: Any) -> Iterator[T]:
         thread = self._shared.running()
-        make = partial(method, self._recipe_in(thread), *args, **options)
+        make = partial(method, self._recipe_for_thread(thread), *args, **options)
         with blocking_context(thread, make, convert, is_job=is_job) as value:
             yield value
 
@@ -410,8 +412,8 @@ class Lock(_Recipe[recipes.Lock]):
     def __init__(self, client: Client, path: str, *, names: Names = "kazoo") -> None:
         super().__init__(client, lambda it: recipes.Lock(it, path, names=names))
 
-    held = _holds(recipes.Lock.held, Holding)
-    contenders = _waits(recipes.Lock.contenders)
+    held = _wrap_context_manager(recipes.Lock.held, Holding)
+    contenders = _wrap_recipe_method(recipes.Lock.contenders)
 
 
 class MultiLock(_Recipe[recipes.MultiLock]):
@@ -421,7 +423,7 @@ class MultiLock(_Recipe[recipes.MultiLock]):
         listed = tuple(paths)
         super().__init__(client, lambda it: recipes.MultiLock(it, listed, names=names))
 
-    held = _holds(recipes.MultiLock.held, _holdings)
+    held = _wrap_context_manager(recipes.MultiLock.held, _holdings)
 
 
 class ReadWriteLock(_Recipe[recipes.ReadWriteLock]):
@@ -430,9 +432,9 @@ class ReadWriteLock(_Recipe[recipes.ReadWriteLock]):
     def __init__(self, client: Client, path: str, *, names: Names = "kazoo") -> None:
         super().__init__(client, lambda it: recipes.ReadWriteLock(it, path, names=names))
 
-    reading = _holds(recipes.ReadWriteLock.reading, Holding)
-    writing = _holds(recipes.ReadWriteLock.writing, Holding)
-    contenders = _waits(recipes.ReadWriteLock.contenders)
+    reading = _wrap_context_manager(recipes.ReadWriteLock.reading, Holding)
+    writing = _wrap_context_manager(recipes.ReadWriteLock.writing, Holding)
+    contenders = _wrap_recipe_method(recipes.ReadWriteLock.contenders)
 
 
 class Semaphore(_Recipe[recipes.Semaphore]):
@@ -441,20 +443,20 @@ class Semaphore(_Recipe[recipes.Semaphore]):
     def __init__(self, client: Client, path: str, leases: int, *, names: Names = "kazoo") -> None:
         super().__init__(client, lambda it: recipes.Semaphore(it, path, leases, names=names))
 
-    held = _holds(recipes.Semaphore.held, Holding)
-    holders = _waits(recipes.Semaphore.holders)
+    held = _wrap_context_manager(recipes.Semaphore.held, Holding)
+    holders = _wrap_recipe_method(recipes.Semaphore.holders)
 
 
-class _Started(Generic[L]):
+class _BackgroundRecipe(Generic[L]):
     """A recipe that runs in the background of one process, until ``close`` or the end of a ``with`` block."""
 
     def __init__(self, thread: ClientThread, real: L) -> None:
         self._thread = thread
-        self._real = real
+        self._async_recipe = real
         self._closed = False
 
     def _current(self) -> L:
-        return self._real
+        return self._async_recipe
 
     def changed(self, timeout: float | None = None) -> bool:
         """Wait up to ``timeout`` seconds for a change; return whether there was one since this last returned True.
@@ -468,29 +470,29 @@ class _Started(Generic[L]):
     def close(self) -> None:
         """Stop the recipe and remove its watch or znode. Idempotent."""
         self._closed = True
-        self._thread.on_close.discard(self._real._stop)
-        if self._thread.call_soon(self._real._stop):
+        self._thread.on_close.discard(self._async_recipe._stop)
+        if self._thread.call_soon(self._async_recipe._stop):
             with suppress(RequestFailed):  # The client is closed, or this thread has lost a lock.
-                self._thread.run(self._real.close)
+                self._thread.run(self._async_recipe.close)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        task = self._real._task
+        task = self._async_recipe._task
         failure = None if task is None or self._thread.closing else task.failure
         self.close()
         if kind is None and failure is not None:
             raise failure
 
 
-class Candidacy(_Started[recipes.Candidacy]):
+class Candidacy(_BackgroundRecipe[recipes.Candidacy]):
     """A candidate in an election, as returned by ``Election.start`` and ``Election.standing``."""
 
     @property
     def place(self) -> recipes.Place | None:
         """The place with the fencing token while this candidate leads, and None otherwise."""
-        return None if self._closed or self._thread.closing else self._real.place
+        return None if self._closed or self._thread.closing else self._async_recipe.place
 
     @property
     def leads(self) -> bool:
@@ -509,7 +511,7 @@ class Candidacy(_Started[recipes.Candidacy]):
         def call(*args: P.args, **kwargs: P.kwargs) -> T | None:
             if not self.leads:
                 return None
-            with blocking_context(self._thread, self._real._if_leading, lambda place: place) as place:
+            with blocking_context(self._thread, self._async_recipe._if_leading, lambda place: place) as place:
                 return None if place is None else function(*args, **kwargs)
 
         return call
@@ -522,9 +524,9 @@ class Election(_Recipe[recipes.Election]):
         super().__init__(client, lambda it: recipes.Election(it, path, names=names))
         self._candidacy: Candidacy | None = None
 
-    leading = _holds(recipes.Election.leading, Holding)
-    candidates = _waits(recipes.Election.candidates)
-    leader = _waits(recipes.Election.leader)
+    leading = _wrap_context_manager(recipes.Election.leading, Holding)
+    candidates = _wrap_recipe_method(recipes.Election.candidates)
+    leader = _wrap_recipe_method(recipes.Election.leader)
 
     def run(self, work: Callable[[Holding], T], name: bytes = b"") -> T:
         """Run ``work`` as the leader, in a separate thread, and return its result.
@@ -532,19 +534,19 @@ class Election(_Recipe[recipes.Election]):
         It should return soon after its holding is ``lost``. It is then started again when this candidate leads again.
         """
         thread = self._shared.running()
-        return thread.run(partial(self._recipe_in(thread).run, in_thread(thread, work, Holding), name))
+        return thread.run(partial(self._recipe_for_thread(thread).run, in_thread(thread, work, Holding), name))
 
     @contextmanager
     def standing(self, name: bytes = b"") -> Iterator[Candidacy]:
         """Be a candidate during the block, across sessions; the ``Candidacy`` says whether it leads."""
-        with self._stand(name) as candidacy:
+        with self._start_candidacy(name) as candidacy:
             yield candidacy
 
     def start(self, name: bytes = b"") -> Candidacy:
         """Be a candidate until ``close``, across sessions. A forked child becomes one only by calling this itself."""
         known = self._candidacy
-        if known is None or known._thread is not self._shared.running() or not known._real._running:
-            self._candidacy = known = self._stand(name)
+        if known is None or known._thread is not self._shared.running() or not known._async_recipe._running:
+            self._candidacy = known = self._start_candidacy(name)
         return known
 
     def close(self) -> None:
@@ -552,7 +554,7 @@ class Election(_Recipe[recipes.Election]):
         if self._candidacy is not None:
             self._candidacy.close()
 
-    def _stand(self, name: bytes) -> Candidacy:
+    def _start_candidacy(self, name: bytes) -> Candidacy:
         thread = self._shared.running()
         election = self._create_in(thread)
 
@@ -570,8 +572,8 @@ class Members(_Recipe[recipes.Members]):
     def __init__(self, client: Client, path: str) -> None:
         super().__init__(client, lambda it: recipes.Members(it, path))
 
-    joined = _holds(recipes.Members.joined, lambda _: None)
-    present = _waits(recipes.Members.present)
+    joined = _wrap_context_manager(recipes.Members.joined, lambda _: None)
+    present = _wrap_recipe_method(recipes.Members.present)
 
 
 class Partition(_Recipe[recipes.Partition]):
@@ -589,7 +591,7 @@ class Partition(_Recipe[recipes.Partition]):
         """
         thread = self._shared.running()
         adapted = in_thread(thread, work, lambda item: Holding(recipes.current_place(), item))
-        thread.run(partial(self._recipe_in(thread).run, adapted))
+        thread.run(partial(self._recipe_for_thread(thread).run, adapted))
 
 
 class Queue(_Recipe[recipes.Queue]):
@@ -600,10 +602,10 @@ class Queue(_Recipe[recipes.Queue]):
         self._stopping = False
         self._running: tuple[ClientThread, recipes.Queue] | None = None
 
-    put = _waits(recipes.Queue.put)
-    put_all = _waits(recipes.Queue.put_all)
-    size = _waits(recipes.Queue.size)
-    taken = _holds(recipes.Queue.taken, _entry, is_job=True)
+    put = _wrap_recipe_method(recipes.Queue.put)
+    put_all = _wrap_recipe_method(recipes.Queue.put_all)
+    size = _wrap_recipe_method(recipes.Queue.size)
+    taken = _wrap_context_manager(recipes.Queue.taken, _entry, is_job=True)
 
     def run(self, work: Callable[[bytes], object]) -> None:
         """Run ``work(data)`` for one entry after another, in a separate thread, until ``stop`` is called.
@@ -637,20 +639,20 @@ class Queue(_Recipe[recipes.Queue]):
             running[0].call_soon(lambda: running[1].stop() if self._stopping else None)
 
 
-class Tree(_Started[recipes.TreeCache]):
+class Tree(_BackgroundRecipe[recipes.TreeCache]):
     """A running cache, as returned by ``start`` and ``kept``. In a forked child it follows the tree again."""
 
     def __init__(self, recipe: _Recipe[recipes.TreeCache], *, wait: bool) -> None:
         thread = recipe._shared.running()
         super().__init__(thread, recipe._create_in(thread))
         self._recipe = recipe
-        thread.run(partial(self._real.start, wait=wait))
+        thread.run(partial(self._async_recipe.start, wait=wait))
 
     def _current(self) -> recipes.TreeCache:
         if self._thread.pid != os.getpid() and not self._closed:
             with suppress(RequestFailed):  # The client is closed, so the inherited copy stays, and is not fresh.
                 self._restart_after_fork()
-        return self._real
+        return self._async_recipe
 
     def _restart_after_fork(self) -> None:
         shared = self._recipe._shared
@@ -659,11 +661,11 @@ class Tree(_Started[recipes.TreeCache]):
                 return
             thread = shared.running(wait=False)
             real = self._recipe._create_in(thread)
-            real._inherit(self._real)
+            real._inherit(self._async_recipe)
             thread.run(partial(real.start, wait=False))
             assert real._task is not None
             _wait_for(thread, real._task.ready.wait, FORK_RELOAD_S)
-            self._real, self._thread = real, thread
+            self._async_recipe, self._thread = real, thread
 
     @property
     def nodes(self) -> Mapping[str, recipes.Node]:
@@ -693,12 +695,12 @@ class Tree(_Started[recipes.TreeCache]):
 class TreeCache(_Recipe[recipes.TreeCache]):
     """A local copy of a znode and all its descendants. ``on_change`` is called in the callback thread."""
 
-    _kind = recipes.TreeCache
+    _recipe_class = recipes.TreeCache
 
     def __init__(self, client: Client, path: str, *, on_change: OnChange | None = None) -> None:
         if on_change is not None:
             require_sync(on_change, "on_change")
-        super().__init__(client, lambda it: self._kind(it, path))
+        super().__init__(client, lambda it: self._recipe_class(it, path))
         self._on_change = on_change
         self._tree: Tree | None = None
 
@@ -728,13 +730,13 @@ class TreeCache(_Recipe[recipes.TreeCache]):
 class ChildrenCache(TreeCache):
     """A local copy of a znode and its direct children; otherwise like ``TreeCache``."""
 
-    _kind = recipes.ChildrenCache
+    _recipe_class = recipes.ChildrenCache
 
 
 class NodeCache(TreeCache):
     """A local copy of one znode; otherwise like ``TreeCache``."""
 
-    _kind = recipes.NodeCache
+    _recipe_class = recipes.NodeCache
 
 
 class KeptCounter(Generic[Number]):
@@ -775,7 +777,7 @@ class Counter(_Recipe[recipes.Counter[Number]]):
 
     def _run(self, call: Callable[[recipes.Counter[Number]], Awaitable[T]]) -> T:
         thread = self._shared.running()
-        return thread.run(partial(call, self._recipe_in(thread)))
+        return thread.run(partial(call, self._recipe_for_thread(thread)))
 
     def value(self) -> Number:
         """Read the current value."""
@@ -797,7 +799,7 @@ class Counter(_Recipe[recipes.Counter[Number]]):
     def kept(self) -> Iterator[KeptCounter[Number]]:
         """Keep a local copy of the value up to date during the block."""
         with NodeCache(self._client, self._path).kept() as tree:
-            yield KeptCounter(tree, self._recipe_in(self._shared.running()))
+            yield KeptCounter(tree, self._recipe_for_thread(self._shared.running()))
 
 
 class TimedLease(_Recipe[recipes.TimedLease]):
@@ -806,10 +808,10 @@ class TimedLease(_Recipe[recipes.TimedLease]):
     def __init__(self, client: Client, path: str) -> None:
         super().__init__(client, lambda it: recipes.TimedLease(it, path))
 
-    take = _waits(recipes.TimedLease.take)
-    acquire = _waits(recipes.TimedLease.acquire)
-    give_up = _waits(recipes.TimedLease.give_up)
-    holder = _waits(recipes.TimedLease.holder)
+    take = _wrap_recipe_method(recipes.TimedLease.take)
+    acquire = _wrap_recipe_method(recipes.TimedLease.acquire)
+    give_up = _wrap_recipe_method(recipes.TimedLease.give_up)
+    holder = _wrap_recipe_method(recipes.TimedLease.holder)
 
 
 class Barrier(_Recipe[recipes.Barrier]):
@@ -818,13 +820,13 @@ class Barrier(_Recipe[recipes.Barrier]):
     def __init__(self, client: Client, path: str) -> None:
         super().__init__(client, lambda it: recipes.Barrier(it, path))
 
-    close = _waits(recipes.Barrier.close)
-    open = _waits(recipes.Barrier.open)
+    close = _wrap_recipe_method(recipes.Barrier.close)
+    open = _wrap_recipe_method(recipes.Barrier.open)
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait up to ``timeout`` seconds until the barrier is open; return whether it is."""
         thread = self._shared.running()
-        return _wait_for(thread, self._recipe_in(thread).wait, timeout)
+        return _wait_for(thread, self._recipe_for_thread(thread).wait, timeout)
 
 
 class DoubleBarrier(_Recipe[recipes.DoubleBarrier]):
@@ -833,4 +835,4 @@ class DoubleBarrier(_Recipe[recipes.DoubleBarrier]):
     def __init__(self, client: Client, path: str, count: int) -> None:
         super().__init__(client, lambda it: recipes.DoubleBarrier(it, path, count))
 
-    together = _holds(recipes.DoubleBarrier.together, Holding)
+    together = _wrap_context_manager(recipes.DoubleBarrier.together, Holding)

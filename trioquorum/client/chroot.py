@@ -7,7 +7,7 @@ import msgspec
 from trioquorum.client.watches import Watcher, WatchEvent
 from trioquorum.errors import Code, RequestFailed
 
-WHOLE: Final = "/"
+ROOT_PATH: Final = "/"
 
 
 class Chroot(msgspec.Struct, frozen=True):
@@ -27,12 +27,12 @@ class Chroot(msgspec.Struct, frozen=True):
             _check_segments(path, numbered=numbered)
         if not self.path:
             return path
-        return self.path if path == WHOLE and not numbered else self.path + path
+        return self.path if path == ROOT_PATH and not numbered else self.path + path
 
     def inside(self, path: str) -> str:
         """Return the client-side path of a server-side path; one outside the chroot is returned unchanged."""
         if path == self.path:
-            return WHOLE
+            return ROOT_PATH
         return path[len(self.path) :] if path.startswith(f"{self.path}/") else path
 
     def wrap_watcher(self, watcher: Watcher) -> Watcher:
@@ -41,7 +41,7 @@ class Chroot(msgspec.Struct, frozen=True):
 
 
 def _check_segments(path: str, *, numbered: bool) -> None:
-    if path != WHOLE and not {"", ".", ".."}.isdisjoint(path.split("/")[1 : -1 if numbered else None]):
+    if path != ROOT_PATH and not {"", ".", ".."}.isdisjoint(path.split("/")[1 : -1 if numbered else None]):
         raise RequestFailed(Code.BADARGUMENTS, path, "a path cannot contain //, /./ or /../, or end with /")
 
 
@@ -56,4 +56,4 @@ class ChrootWatcher(msgspec.Struct, frozen=True):
         return self.watcher(WatchEvent(event.type, self.chroot.inside(event.path)))
 
 
-WHOLE_TREE: Final = Chroot()
+NO_CHROOT: Final = Chroot()

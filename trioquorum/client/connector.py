@@ -45,14 +45,14 @@ async def follow_members(session: Session) -> None:
     while True:
         changed = anyio.Event()
         try:
-            config, _ = await client.retry(client.get_config, partial(_set, changed))
+            config, _ = await client.retry(client.get_config, partial(_set_event, changed))
         except RequestFailed:
             return  # The list is missing or unreadable, or the session has ended.
         use_members(session, listed(config))
         await changed.wait()
 
 
-def _set(changed: anyio.Event, _: object) -> None:
+def _set_event(changed: anyio.Event, _: object) -> None:
     changed.set()
 
 
@@ -92,7 +92,7 @@ class Connection(AbstractAsyncContextManager[Client]):
         self._session = session
         self._chroot = chroot
         self._timeout_s = connect_timeout_ms / 1000
-        self._follow = follow
+        self._follow_members = follow
 
     async def __aenter__(self) -> Client:
         self._block = self._opened(alone=False)
@@ -119,7 +119,7 @@ class Connection(AbstractAsyncContextManager[Client]):
         session = self._session()
         async with beside(session.run, session.leave, session.on_cancelled, alone=alone):
             await (session.wait_connected(self._timeout_s) if self._wait else session.started.wait())
-            if self._follow:
+            if self._follow_members:
                 session.go_on(partial(follow_members, session))
             yield session, Client(session, self._chroot)
 

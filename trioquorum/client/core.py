@@ -49,7 +49,7 @@ class Core:
     """The protocol state of one session, over any number of successive connections.
 
     A connection starts with ``hello``. The response grants or expires the session (``_connect_response``), a SASL
-    exchange may follow (``_sasl_answer``), and then every frame is a reply or an event (``_frame``). The driver calls
+    exchange may follow (``_on_sasl_reply``), and then every frame is a reply or an event (``_on_frame``). The driver calls
     ``connection_lost`` when the connection ends.
 
     ``timeout_ms`` is first the requested session timeout, and later the negotiated one. With ``read_only`` a read-only
@@ -75,13 +75,13 @@ class Core:
         self.password = _NO_PASSWORD
         self.timeout_ms = timeout_ms
         self.last_zxid = self.pongs = 0
-        self._timeout_ms_asked = timeout_ms
+        self._requested_timeout_ms = timeout_ms
         self._xid = 0
         self._pending: deque[Request[Any]] = deque()
         self._auths: deque[Request[Any] | None] = deque()  # None: resent after a reconnect, no task waits
         self._credentials: list[bytes] = []
         self._watches = Watches()
-        self._granted = State.CONNECTED
+        self._granted_state = State.CONNECTED
         self._handshaking = False
         self._splitter = FrameSplitter(self._reply_bytes_max)
         self._output: list[bytes] = []
@@ -91,7 +91,7 @@ class Core:
         self._handshaking = True
         self._exchange = None
         self._splitter = FrameSplitter(self._reply_bytes_max)
-        asked = ConnectRequest(0, self.last_zxid, self._timeout_ms_asked, self.session, self.password)
+        asked = ConnectRequest(0, self.last_zxid, self._requested_timeout_ms, self.session, self.password)
         return frame(asked.encode() + (b"\1" if self._read_only else b"\0"))
 
     def submit(self, request: Request[Any]) -> None:
@@ -157,9 +157,9 @@ class Core:
             if self._handshaking:
                 yield from self._connect_response(payload)
             elif self._exchange is not None:
-                yield from self._sasl_answer(self._exchange, payload)
+                yield from self._on_sasl_reply(self._exchange, payload)
             else:
-                yield from self._frame(payload)
+                yield from self._on_frame(payload)
 
     def _connect_response(self, payload: bytes) -> Iterator[Effect]:
         answer, end = ConnectResponse.decode_from(payload, 0)
@@ -170,7 +170,7 @@ class Core:
         self.timeout_ms = answer.timeout_ms
         self.session = answer.session
         self.password = answer.password or _NO_PASSWORD
-        self._granted = State.CONNECTED_READ_ONLY if payload[end:] == b"\1" else State.CONNECTED
+        self._granted_state = State.CONNECTED_READ_ONLY if payload[end:] == b"\1" else State.CONNECTED
         if self._login is None:
             yield self._on_connected()
         else:
@@ -181,7 +181,7 @@ class Core:
         self._xid = self._xid + 1 if self._xid < _XID_MAX else 1
         self._emit(self._xid, Op.SASL, SaslToken(token).encode())
 
-    def _sasl_answer(self, exchange: DigestClient, payload: bytes) -> Iterator[Effect]:
+    def _on_sasl_reply(self, exchange: DigestClient, payload: bytes) -> Iterator[Effect]:
         """Process the server's next SASL token. A server without SASL support counts as an authentication failure."""
         if len(payload) < _REPLY_HEADER.size:
             raise PeerProtocolError(f"truncated reply of {len(payload)} bytes")
@@ -201,19 +201,19 @@ class Core:
 
     def _on_connected(self) -> StateChanged:
         """Enter the connected state, and resend credentials and watches on the new connection."""
-        self.state = self._granted
+        self.state = self._granted_state
         # Credentials first: a re-registered watch is delivered only to clients that may read the znode.
         for credentials in self._credentials:
             self._auths.append(None)
             self._emit(Xid.AUTH, Op.AUTH, credentials)
         registrations = list(self._watches.registrations(self.last_zxid))
-        self._registering = len(registrations)
+        self._set_watches_in_flight = len(registrations)
         for watches in registrations:
             op = Op.SET_WATCHES2 if isinstance(watches, SetWatches2) else Op.SET_WATCHES
             self._emit(Xid.SET_WATCHES, op, watches.encode())
         return StateChanged(self.state)
 
-    def _frame(self, payload: bytes) -> Iterator[Effect]:
+    def _on_frame(self, payload: bytes) -> Iterator[Effect]:
         if len(payload) < _REPLY_HEADER.size:
             raise PeerProtocolError(f"truncated reply of {len(payload)} bytes")
         xid, zxid, err = _REPLY_HEADER.unpack_from(payload)
@@ -228,10 +228,10 @@ class Core:
             # Its zxid is not recorded: more events of the same transaction may follow.
             yield self._notification(WatcherEvent.decode_from(payload, _REPLY_HEADER.size)[0], zxid)
         elif xid == Xid.AUTH:
-            yield from self._auth_answer(err)
+            yield from self._on_auth_reply(err)
         elif xid == Xid.SET_WATCHES:
-            self._registering -= 1
-            if not self._registering:  # Until the last batch is answered, older events may still follow.
+            self._set_watches_in_flight -= 1
+            if not self._set_watches_in_flight:  # Until the last batch is answered, older events may still follow.
                 self.last_zxid = max(self.last_zxid, zxid)
         elif xid == Xid.PING:
             self.pongs += 1
@@ -250,10 +250,10 @@ class Core:
         # Only after decoding: if the body is malformed, the request must fail with the connection.
         self._pending.popleft()
         if request.watch is not None:
-            self._keep_watch(request, request.watch, err)
+            self._update_watches(request, request.watch, err)
         return request
 
-    def _keep_watch(self, request: Request[Any], watch: tuple[Table, str, Watcher], err: int) -> None:
+    def _update_watches(self, request: Request[Any], watch: tuple[Table, str, Watcher], err: int) -> None:
         """Mirror the server's watch table after a reply. A removal applies even if no task waits for the reply."""
         table, path, watcher = watch
         if request.op is Op.REMOVE_WATCHES:
@@ -277,7 +277,7 @@ class Core:
         asked = (each for each in self._pending if each.op is not Op.REMOVE_WATCHES and not each.abandoned)
         return self._watches.has(table, path) or any(each.watch and each.watch[:2] == (table, path) for each in asked)
 
-    def _auth_answer(self, err: int) -> Iterator[Effect]:
+    def _on_auth_reply(self, err: int) -> Iterator[Effect]:
         if not self._auths:
             raise PeerProtocolError("auth reply without a request")
         request = self._auths[0]
@@ -289,19 +289,19 @@ class Core:
             request.result = None
             yield request
 
-    def _notification(self, event: WatcherEvent, zxid: int) -> Fired:
+    def _notification(self, event: WatcherEvent, zxid: int) -> WatchFired:
         try:
             kind = EventType(event.type)
         except ValueError:
             raise PeerProtocolError(f"unknown event type {event.type}") from None
         path = event.path or ""
-        return Fired(WatchEvent(kind, path), self._watches.trigger(kind, path), zxid)
+        return WatchFired(WatchEvent(kind, path), self._watches.trigger(kind, path), zxid)
 
     def connection_lost(self) -> list[Effect]:
         """Handle the loss of the connection: requests in flight fail with CONNECTIONLOSS and an unknown outcome."""
         self._output.clear()
         effects = self._fail_all(Code.CONNECTIONLOSS)
-        if self._granted is State.CONNECTED_READ_ONLY and (self.state.connected or self._exchange is not None):
+        if self._granted_state is State.CONNECTED_READ_ONLY and (self.state.connected or self._exchange is not None):
             # No other server knows a read-only session; it would report the session as expired.
             self.session, self.password = 0, _NO_PASSWORD
         if self.state.connected:
@@ -319,14 +319,14 @@ class Core:
         effects = [*self._fail_all(lost), StateChanged(state)]
         if state is not State.CLOSED:
             persistent_watches = self._watches.persistent()
-            effects += [Fired(WatchEvent(None, path), watchers) for path, watchers in self._watches.pop_all()]
+            effects += [WatchFired(WatchEvent(None, path), watchers) for path, watchers in self._watches.pop_all()]
             self._watches = persistent_watches  # for the next session
         return effects
 
     def successor(self) -> Core:
         """Return the ``Core`` of the next session after expiry, with the same credentials and persistent watches."""
         core = Core(
-            self._timeout_ms_asked,
+            self._requested_timeout_ms,
             read_only=self._read_only,
             login=self._login,
             request_bytes_max=self._request_bytes_max,
@@ -346,7 +346,7 @@ class Core:
 
     def expire(self, now: float) -> list[Request[Any]]:
         """Fail and return the requests whose deadline has passed (REQUESTTIMEOUT); their replies are still expected."""
-        late = [request for request in self._waited_for() if request.deadline <= now]
+        late = [request for request in self._awaited_requests() if request.deadline <= now]
         for request in late:
             request.error = Code.REQUESTTIMEOUT
             request.abandoned = True
@@ -354,9 +354,9 @@ class Core:
 
     def next_deadline(self) -> float | None:
         """Return the earliest deadline among the requests that a task waits for."""
-        return min((request.deadline for request in self._waited_for()), default=None)
+        return min((request.deadline for request in self._awaited_requests()), default=None)
 
-    def _waited_for(self) -> Iterator[Request[Any]]:
+    def _awaited_requests(self) -> Iterator[Request[Any]]:
         for request in (*self._pending, *self._auths):
             if request is not None and not request.abandoned:
                 yield request
@@ -396,7 +396,7 @@ def nothing(data: bytes, at: int) -> tuple[None, int]:
     return None, at
 
 
-def no_wake(*_: object) -> None:
+def noop_wake(*_: object) -> None:
     """Do nothing: the default ``wake`` of a request."""
 
 
@@ -426,19 +426,19 @@ class Request(Generic[T]):
         self.error: Code | None = None
         self.abandoned = False
         self.deadline = 0.0
-        self.wake: Callable[[], object] = no_wake
+        self.wake: Callable[[], object] = noop_wake
 
     def outcome(self) -> T:
         """Return the result of a completed request, or raise ``RequestFailed``."""
         if self.error is not None:
-            raise RequestFailed(self.error, path_of(self.op, self.body), getattr(self, "reason", ""))
+            raise RequestFailed(self.error, request_path(self.op, self.body), getattr(self, "reason", ""))
         return self.result
 
 
 _PATHLESS: Final = frozenset((Op.AUTH, Op.CLOSE_SESSION, Op.MULTI, Op.MULTI_READ, Op.RECONFIG, Op.SASL, Op.WHO_AM_I))
 
 
-def path_of(op: int, body: bytes) -> str:
+def request_path(op: int, body: bytes) -> str:
     """Return the server-side path of a request; empty if it has none or several."""
     if op in _PATHLESS:
         return ""
@@ -452,7 +452,7 @@ class StateChanged(msgspec.Struct, frozen=True):
     state: State
 
 
-class Fired(msgspec.Struct, frozen=True):
+class WatchFired(msgspec.Struct, frozen=True):
     """Effect: call ``watchers``, if any, with ``event``. ``zxid`` is that of the change, or −1 if unknown."""
 
     event: WatchEvent
@@ -460,4 +460,4 @@ class Fired(msgspec.Struct, frozen=True):
     zxid: int = -1
 
 
-Effect = Request[Any] | Fired | StateChanged
+Effect = Request[Any] | WatchFired | StateChanged

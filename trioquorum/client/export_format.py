@@ -19,17 +19,17 @@ from typing import Final, Literal
 
 import msgspec
 
-from trioquorum.client.undo import Found, Wanted, next_sequence
+from trioquorum.client.undo import CurrentZnode, TargetZnode, next_sequence
 from trioquorum.errors import ConfigError
 from trioquorum.wire.records import Acl, Perm
 
-_LETTERS: Final = {"r": Perm.READ, "w": Perm.WRITE, "c": Perm.CREATE, "d": Perm.DELETE, "a": Perm.ADMIN}
+_PERMS_BY_LETTER: Final = {"r": Perm.READ, "w": Perm.WRITE, "c": Perm.CREATE, "d": Perm.DELETE, "a": Perm.ADMIN}
 _ACL_ENTRY: Final = re.compile(r"([^:]+):(.*):([rwcda]*)", re.DOTALL)
 _RELATIVE_PATH: Final = re.compile(r"(/(?!\.\.?(/|\Z))[^/\x00-\x1f\x7f-\x9f]+)*")
 _BINARY: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
-def encode_export(top: str, nodes: Mapping[str, Found]) -> Iterator[str]:
+def encode_export(top: str, nodes: Mapping[str, CurrentZnode]) -> Iterator[str]:
     """Yield the lines of the file for ``nodes``, which are ``top`` and its descendants, parents first."""
     children = Counter(path.rpartition("/")[0] or "/" for path in nodes if path != top)
     yield f'{{"format": "znodes", "version": 1, "top": {json.dumps(top)}, "znodes": [\n'
@@ -54,7 +54,7 @@ def _encode_data(data: bytes | None) -> dict[str, str]:
     )
 
 
-def decode_export(data: bytes, target: str | None = None) -> tuple[str, dict[str, Wanted]]:
+def decode_export(data: bytes, target: str | None = None) -> tuple[str, dict[str, TargetZnode]]:
     """Parse a file. Return its ``top``, or ``target`` if given, and the znodes placed there, parents first.
 
     Raises:
@@ -69,7 +69,7 @@ def decode_export(data: bytes, target: str | None = None) -> tuple[str, dict[str
         raise ConfigError(f"{top!r} is not a znode path; expected a value like /app/name")
     if not file.znodes:
         raise ConfigError("the file has no znodes")
-    nodes: dict[str, Wanted] = {}
+    nodes: dict[str, TargetZnode] = {}
     for number, entry in enumerate(file.znodes, 1):
         path = top.rstrip("/") + entry.path or "/"
         try:
@@ -79,24 +79,26 @@ def decode_export(data: bytes, target: str | None = None) -> tuple[str, dict[str
                 raise ConfigError("duplicate path")
             if entry.path and (path.rpartition("/")[0] or "/") not in nodes:
                 raise ConfigError("its parent must come before it")
-            nodes[path] = _wanted(path, entry)
+            nodes[path] = _decode_entry(path, entry)
         except ConfigError as error:
             raise ConfigError(f"znode {number} of the file, {entry.path!r}: {error}") from None
     return top, nodes
 
 
-def _wanted(path: str, entry: "_Entry") -> Wanted:
+def _decode_entry(path: str, entry: "_Entry") -> TargetZnode:
     if entry.text is not None and entry.base64 is not None:
         raise ConfigError('it has both "text" and "base64"')
     if not entry.acl:
         raise ConfigError("its ACL is empty")
     data = entry.base64 if entry.text is None else entry.text.encode()
-    return Wanted(path=path, data=data, acl=[parse_acl_entry(each) for each in entry.acl], sequence=entry.sequence)
+    return TargetZnode(path=path, data=data, acl=[parse_acl_entry(each) for each in entry.acl], sequence=entry.sequence)
 
 
 def format_acl_entry(entry: Acl) -> str:
     """Format an ACL entry as ``scheme:id:perms``, with zkCli's permission letters."""
-    return f"{entry.scheme}:{entry.id}:{''.join(letter for letter, bit in _LETTERS.items() if entry.perms & bit)}"
+    return (
+        f"{entry.scheme}:{entry.id}:{''.join(letter for letter, bit in _PERMS_BY_LETTER.items() if entry.perms & bit)}"
+    )
 
 
 def parse_acl_entry(text: str) -> Acl:
@@ -107,8 +109,8 @@ def parse_acl_entry(text: str) -> Acl:
     """
     found = _ACL_ENTRY.fullmatch(text)
     if found is None:
-        raise ConfigError(f"{text}: expected an ACL like world:anyone:r; the letters are {''.join(_LETTERS)}")
-    return Acl(sum(_LETTERS[letter] for letter in set(found[3])), found[1], found[2])
+        raise ConfigError(f"{text}: expected an ACL like world:anyone:r; the letters are {''.join(_PERMS_BY_LETTER)}")
+    return Acl(sum(_PERMS_BY_LETTER[letter] for letter in set(found[3])), found[1], found[2])
 
 
 class _Entry(msgspec.Struct):

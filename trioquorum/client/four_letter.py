@@ -10,7 +10,7 @@ import msgspec
 from anyio.abc import ByteStream
 
 QUERY_TIMEOUT_S: Final = 2.0
-ANSWER_BYTES_MAX: Final = 1 << 20
+RESPONSE_BYTES_MAX: Final = 1 << 20
 
 _VERSION: Final = re.compile(r"Zookeeper version: (\d+)\.(\d+)\.(\d+)(?:-trioquorum-([\w.-]+))?")
 _LINE: Final = re.compile(r"^(Zxid|Mode): (.*?)\r?$", re.MULTILINE)
@@ -24,7 +24,7 @@ async def four_letter_word(
     word: str,
     *,
     timeout_s: float = QUERY_TIMEOUT_S,
-    bytes_max: int = ANSWER_BYTES_MAX,
+    bytes_max: int = RESPONSE_BYTES_MAX,
     tls: ssl.SSLContext | None = None,
     on_tls_error: Callable[[ssl.SSLError], object] = lambda _: None,
 ) -> str | None:

@@ -23,11 +23,11 @@ from typing import Final
 LEASE_SHARE: Final = 0.95
 """Share of the session timeout that a lease lasts; the rest is for clock drift and for the holder to stop."""
 
-REPORT_LAG_SHARE: Final = 0.25
+REPORT_LAG_FRACTION: Final = 0.25
 """Share of the session timeout within which a follower reports session activity to the leader."""
 
-RENEWAL_SHARE: Final = 0.13
-"""Share of the session timeout between lease renewals; two intervals just exceed ``REPORT_LAG_SHARE``."""
+RENEWAL_FRACTION: Final = 0.13
+"""Share of the session timeout between lease renewals; two intervals just exceed ``REPORT_LAG_FRACTION``."""
 
 SAMPLES_PER_TIMEOUT: Final = 32
 
@@ -75,7 +75,7 @@ class Lease:
         """Extend the lease after a write that was sent at ``sent_at`` has been committed."""
         self.written_at = sent_at
         samples = self._samples
-        while samples and samples[0][1] <= sent_at - self.timeout_s * REPORT_LAG_SHARE:
+        while samples and samples[0][1] <= sent_at - self.timeout_s * REPORT_LAG_FRACTION:
             self._confirmable_at = samples.popleft()[0]
         expires_at = self._confirmable_at + self.timeout_s * LEASE_SHARE
         if expires_at > self.expires_at:
@@ -102,7 +102,7 @@ LEASE_EXPIRED: Final = "the quorum did not confirm the session in time, so it ma
 
 
 class Hold:
-    """The claim of running code on an ephemeral znode. ``why_lost`` may be called from any thread."""
+    """The claim of running code on an ephemeral znode. ``loss_reason`` may be called from any thread."""
 
     def __init__(self, lease: Lease) -> None:
         self.lease = lease
@@ -113,7 +113,7 @@ class Hold:
         self.orphaned: Callable[[], bool] = lambda: False
         """Returns whether the holder has ended without releasing the hold."""
 
-    def why_lost(self) -> str:
+    def loss_reason(self) -> str:
         """Return why the hold is lost, or an empty string. Reads the clock, so it is right even after a pause."""
         if self.lease.pid != os.getpid():
             return "it belongs to the parent of this forked process"

@@ -124,14 +124,14 @@ def beside(
     which case the block may never be exited.
     """
     if on_trio():
-        return _beside_on_trio(main, leave)
-    from trioquorum.client.asyncio_tasks import Beside
+        return _run_in_background_on_trio(main, leave)
+    from trioquorum.client.asyncio_tasks import BackgroundRunner
 
-    return Beside(main, leave, on_cancelled, alone=alone)
+    return BackgroundRunner(main, leave, on_cancelled, alone=alone)
 
 
 @asynccontextmanager
-async def _beside_on_trio(
+async def _run_in_background_on_trio(
     main: Callable[[], Coroutine[Any, Any, None]], leave: Callable[[], object]
 ) -> AsyncIterator[None]:
     async def shielded() -> None:

@@ -7,7 +7,7 @@ from typing import Final, Self
 
 import msgspec
 
-from trioquorum.client.chroot import WHOLE_TREE, Chroot
+from trioquorum.client.chroot import NO_CHROOT, Chroot
 from trioquorum.errors import Code, PeerProtocolError, RequestFailed, TransactionFailed
 from trioquorum.wire.records import (
     Acl,
@@ -48,11 +48,11 @@ class Transaction:
     def __init__(
         self,
         send: Callable[[bytes], Awaitable[list[Result | Code]]],
-        chroot: Chroot = WHOLE_TREE,
+        chroot: Chroot = NO_CHROOT,
         note: Callable[[Kind], object] = lambda _: None,
     ) -> None:
         self._send = send
-        self._note = note
+        self._record_ephemeral = note
         self._chroot = chroot
         self._parts: list[bytes] = []
         self._paths: list[str] = []
@@ -79,26 +79,26 @@ class Transaction:
     ) -> Self:
         """Add a create."""
         kind = Kind(ephemeral, sequence, container, ttl_ms)
-        self._note(kind)
-        full = self._full(path, numbered=sequence)
+        self._record_ephemeral(kind)
+        full = self._server_path(path, numbered=sequence)
         return self._add(full, *create_request(full, data, acl, kind))
 
     def delete(self, path: str, version: int = -1) -> Self:
         """Add a delete."""
-        full = self._full(path)
+        full = self._server_path(path)
         return self._add(full, Op.DELETE, PathVersionRequest(full, version).encode())
 
     def set(self, path: str, data: bytes | None, version: int = -1) -> Self:
         """Add a setData."""
-        full = self._full(path)
+        full = self._server_path(path)
         return self._add(full, Op.SET_DATA, SetDataRequest(full, data, version).encode())
 
     def check(self, path: str, version: int) -> Self:
         """Add a version check: the transaction fails unless ``path`` has ``version``."""
-        full = self._full(path)
+        full = self._server_path(path)
         return self._add(full, Op.CHECK, PathVersionRequest(full, version).encode())
 
-    def _full(self, path: str, *, numbered: bool = False) -> str:
+    def _server_path(self, path: str, *, numbered: bool = False) -> str:
         """Return the server-side path. Without a chroot the server validates it and names the failing operation."""
         return self._chroot.full(path, numbered=numbered) if self._chroot.path else path
 
@@ -158,7 +158,7 @@ def create_request(
     return Op.CREATE_CONTAINER if kind.container else plain, CreateRequest(path, data, open_to, flags).encode()
 
 
-def code_of(error: int) -> Code:
+def error_code(error: int) -> Code:
     """Convert an error number to a ``Code``; an unknown number becomes SYSTEMERROR."""
     return Code(error) if error in _CODES else Code.SYSTEMERROR
 
@@ -176,7 +176,7 @@ def decode_results(data: bytes, at: int) -> tuple[list[Result | Code], int]:
             return results, at
         if header.type == Op.ERROR:
             error, at = IntResponse.decode_from(data, at)
-            results.append(code_of(error.value))
+            results.append(error_code(error.value))
         elif header.type == Op.CREATE:
             created, at = PathResponse.decode_from(data, at)
             results.append(created.path)
@@ -197,17 +197,17 @@ _CODES = frozenset(int(code) for code in Code)
 
 # multiRead: several reads in one request, from one consistent state (client-protocol §7).
 
-Found = tuple[bytes | None, Stat] | list[str] | Code
+ReadResult = tuple[bytes | None, Stat] | list[str] | Code
 """The result of one read: data and Stat, the names of the children, or an error code."""
 
 
-def decode_found(data: bytes, at: int) -> tuple[list[Found], int]:
+def decode_read_results(data: bytes, at: int) -> tuple[list[ReadResult], int]:
     """Decode the reply to a multiRead.
 
     Raises:
         PeerProtocolError: the reply is truncated or has an unexpected result type.
     """
-    found: list[Found] = []
+    found: list[ReadResult] = []
     while True:
         header, at = MultiHeader.decode_from(data, at)
         if header.done:
@@ -220,7 +220,7 @@ def decode_found(data: bytes, at: int) -> tuple[list[Found], int]:
             found.append(names.children or [])
         elif header.type == Op.ERROR:
             error, at = IntResponse.decode_from(data, at)
-            found.append(code_of(error.value))
+            found.append(error_code(error.value))
         else:
             raise PeerProtocolError(f"unexpected multiRead result of type {header.type}")
 
@@ -228,7 +228,7 @@ def decode_found(data: bytes, at: int) -> tuple[list[Found], int]:
 class Reads:
     """Collects reads that ``fetch`` sends as one request; created by ``Client.reads``."""
 
-    def __init__(self, send: Callable[[bytes], Awaitable[list[Found]]], chroot: Chroot) -> None:
+    def __init__(self, send: Callable[[bytes], Awaitable[list[ReadResult]]], chroot: Chroot) -> None:
         self._send = send
         self._chroot = chroot
         self._parts: list[bytes] = []
@@ -245,7 +245,7 @@ class Reads:
         self._parts += (MultiHeader(op, False, -1).encode(), PathWatchRequest(self._chroot.full(path), False).encode())
         return self
 
-    async def fetch(self) -> list[Found]:
+    async def fetch(self) -> list[ReadResult]:
         """Execute all reads; return one result each, which is an error code if that read failed.
 
         Raises:

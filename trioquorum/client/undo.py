@@ -26,7 +26,7 @@ import anyio.lowlevel
 import msgspec
 
 from trioquorum.client.transaction import Result
-from trioquorum.client.walk import ask_all, join, walk
+from trioquorum.client.walk import call_for_each, join, walk
 from trioquorum.errors import Code, ConfigError, RequestFailed, TransactionFailed
 from trioquorum.wire.records import Acl, Perm, Stat
 
@@ -55,7 +55,7 @@ TOP_UP_MAX: Final = 100_000
 
 PLACEHOLDER: Final = "trioquorum-sequence-placeholder"
 
-CHANGED: Final = frozenset((Code.BADVERSION, Code.NONODE, Code.NODEEXISTS, Code.NOTEMPTY))
+CONFLICT_CODES: Final = frozenset((Code.BADVERSION, Code.NONODE, Code.NODEEXISTS, Code.NOTEMPTY))
 """The errors that a concurrent change causes."""
 
 _SEQUENCE_SUFFIX: Final = re.compile(r"\d{10}\Z", re.ASCII)
@@ -64,7 +64,7 @@ _ANYONE: Final = ("world", "anyone")
 Kind = Literal["persistent", "container", "ttl", "ephemeral"]
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+class TargetZnode(msgspec.Struct, frozen=True, kw_only=True):
     """The target state of a znode. ``sequence`` is its next sequence number; it and ``acl`` are None if unknown."""
 
     path: str
@@ -75,7 +75,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     sequence: int | None = None
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class CurrentZnode(msgspec.Struct, frozen=True, kw_only=True):
     """The current state of a znode."""
 
     path: str
@@ -112,8 +112,8 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
     do: Literal["create", "set", "acl", "delete", "sequence"]
     path: str
-    wanted: Wanted | None = None
-    found: Found | None = None
+    wanted: TargetZnode | None = None
+    found: CurrentZnode | None = None
     count: int = 0
     aversion: int = 0
     auxiliary: bool = False
@@ -164,7 +164,7 @@ def next_sequence(cversion: int, children: int) -> int:
     return (cversion + children) % (1 << 32) // 2
 
 
-async def read_subtree(client: "Client", top: str) -> dict[str, Found]:
+async def read_subtree(client: "Client", top: str) -> dict[str, CurrentZnode]:
     """Read ``top`` and its descendants, parents first, without the servers' own znodes.
 
     Raises:
@@ -173,25 +173,25 @@ async def read_subtree(client: "Client", top: str) -> dict[str, Found]:
     return await read_znodes(client, await walk(client, top, without=lambda path: client.chroot + path == SYSTEM))
 
 
-async def read_znodes(client: "Client", paths: Sequence[str]) -> dict[str, Found]:
+async def read_znodes(client: "Client", paths: Sequence[str]) -> dict[str, CurrentZnode]:
     """Read the data, stat and ACL of those ``paths`` that exist."""
-    values = await ask_all(client.get, paths)
-    acls = await ask_all(client.get_acl, paths)
+    values = await call_for_each(client.get, paths)
+    acls = await call_for_each(client.get_acl, paths)
     return {
-        path: Found(path=path, data=value[0], stat=value[1], acl=acl[0])
+        path: CurrentZnode(path=path, data=value[0], stat=value[1], acl=acl[0])
         for path, value, acl in zip(paths, values, acls, strict=True)
         if value is not None and acl is not None
     }
 
 
 async def with_parent(
-    client: "Client", top: str, wanted: Mapping[str, Wanted], found: Mapping[str, Found]
-) -> tuple[dict[str, Wanted], dict[str, Found]]:
+    client: "Client", top: str, wanted: Mapping[str, TargetZnode], found: Mapping[str, CurrentZnode]
+) -> tuple[dict[str, TargetZnode], dict[str, CurrentZnode]]:
     """If the sequential znode ``top`` is to be created, add its parent unchanged, so that its counter is advanced."""
     parent = _parent(top)
     if top in wanted and top not in found and _SEQUENCE_SUFFIX.search(top) and (stat := await client.exists(parent)):
-        wanted = {parent: Wanted(path=parent, data=None, acl=None), **wanted}
-        found = {parent: Found(path=parent, data=None, stat=stat, acl=[]), **found}
+        wanted = {parent: TargetZnode(path=parent, data=None, acl=None), **wanted}
+        found = {parent: CurrentZnode(path=parent, data=None, stat=stat, acl=[]), **found}
     return dict(wanted), dict(found)
 
 
@@ -199,8 +199,8 @@ async def with_parent(
 
 
 def make_plan(
-    wanted: Mapping[str, Wanted],
-    found: Mapping[str, Found],
+    wanted: Mapping[str, TargetZnode],
+    found: Mapping[str, CurrentZnode],
     caller: Caller = Caller(),  # noqa: B008  (frozen)
     *,
     sequences: bool = True,
@@ -232,7 +232,9 @@ def make_plan(
     return plan
 
 
-def _restorable(wanted: Mapping[str, Wanted], found: Mapping[str, Found], plan: Plan) -> dict[str, Wanted]:
+def _restorable(
+    wanted: Mapping[str, TargetZnode], found: Mapping[str, CurrentZnode], plan: Plan
+) -> dict[str, TargetZnode]:
     """Return the wanted znodes that can be restored, and record the others in ``plan``."""
     restorable = {}
     for path, node in wanted.items():
@@ -253,7 +255,7 @@ def _restorable(wanted: Mapping[str, Wanted], found: Mapping[str, Found], plan: 
     return restorable
 
 
-def _deletes(wanted: Mapping[str, Wanted], found: Mapping[str, Found], plan: Plan) -> list[Step]:
+def _deletes(wanted: Mapping[str, TargetZnode], found: Mapping[str, CurrentZnode], plan: Plan) -> list[Step]:
     """Return the deletions, children first. Ephemerals and their ancestors stay, and are recorded in ``plan``."""
     steps: list[Step] = []
     kept: set[str] = set()
@@ -271,7 +273,7 @@ def _deletes(wanted: Mapping[str, Wanted], found: Mapping[str, Found], plan: Pla
     return steps
 
 
-def _sequence_skips(wanted: Mapping[str, Wanted], found: Mapping[str, Found], plan: Plan) -> dict[str, int]:
+def _sequence_skips(wanted: Mapping[str, TargetZnode], found: Mapping[str, CurrentZnode], plan: Plan) -> dict[str, int]:
     """Return by how much each parent's sequence counter must be advanced before its children are created."""
     created = Counter(_parent(path) for path in wanted if path not in found)
     after_children: dict[str, int] = {}
@@ -312,7 +314,9 @@ def _sequence_steps(path: str, count: int) -> list[Step]:
     return [Step(do="sequence", path=path, count=min(size, count - done)) for done in range(0, count, size)]
 
 
-def _steps_for(node: Wanted, there: Found | None, needs: int, caller: Caller) -> tuple[list[Step], list[Step]]:
+def _steps_for(
+    node: TargetZnode, there: CurrentZnode | None, needs: int, caller: Caller
+) -> tuple[list[Step], list[Step]]:
     """Return the steps for one znode, and its final ACL step. ``needs`` are the permissions its children require."""
     path, acl, replace = node.path, node.acl or [], msgspec.structs.replace
     if there is None:
@@ -353,7 +357,7 @@ def _parent(path: str) -> str:
 # Executing
 
 
-class ChangedMeanwhile(RequestFailed):
+class ConcurrentModification(RequestFailed):
     """Another client changed ``path`` after the plan was made. The current transaction was not applied."""
 
     def __init__(self, path: str) -> None:
@@ -378,7 +382,7 @@ class StepFailed(RequestFailed):
         self.path = path
 
 
-async def carry_out(client: "Client", plan: Plan, done: Callable[[int], object] = lambda _: None) -> list[str]:
+async def execute_plan(client: "Client", plan: Plan, done: Callable[[int], object] = lambda _: None) -> list[str]:
     """Execute the plan, and call ``done`` with the number of finished transactions after each one.
 
     Return the paths whose values were too large for the servers. They are skipped. After an error, the earlier
@@ -407,7 +411,9 @@ async def carry_out(client: "Client", plan: Plan, done: Callable[[int], object] 
                 too_large.append(steps[0])
         except RequestFailed as error:
             path = owners[error.at if isinstance(error, TransactionFailed) else 0].path
-            raise ChangedMeanwhile(path) if error.code in CHANGED else StepFailed(error.code, path) from None
+            raise (
+                ConcurrentModification(path) if error.code in CONFLICT_CODES else StepFailed(error.code, path)
+            ) from None
         done(number)
         for step, result in zip(owners, results, strict=False):
             if step.found and isinstance(result, Stat) and result.czxid != step.found.stat.czxid:
@@ -422,9 +428,9 @@ async def carry_out(client: "Client", plan: Plan, done: Callable[[int], object] 
 async def _check(client: "Client", steps: Sequence[Step]) -> None:
     """Verify that every znode is still the one that the plan saw, not a new one with the same name and version."""
     known = [step for step in steps if step.found is not None]
-    for step, stat in zip(known, await ask_all(client.exists, [step.path for step in known]), strict=True):
+    for step, stat in zip(known, await call_for_each(client.exists, [step.path for step in known]), strict=True):
         if stat is None or step.found is None or stat.czxid != step.found.stat.czxid:
-            raise ChangedMeanwhile(step.path)
+            raise ConcurrentModification(step.path)
 
 
 async def _set_large(client: "Client", step: Step) -> Stat | None:

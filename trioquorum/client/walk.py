@@ -30,7 +30,7 @@ def join(parent: str, name: str) -> str:
     return f"{parent.rstrip('/')}/{name}"
 
 
-async def ask_all(call: Callable[[str], Awaitable[T]], paths: Sequence[str]) -> list[T | None]:
+async def call_for_each(call: Callable[[str], Awaitable[T]], paths: Sequence[str]) -> list[T | None]:
     """Run ``call`` on every path, with many requests in flight. The result is ``None`` for a missing znode."""
     found: list[T | None] = [None] * len(paths)
 
@@ -58,7 +58,7 @@ async def walk(
     await anyio.lowlevel.checkpoint()
     level, found = [top], []
     while level:
-        children = await ask_all(client.get_children, level)
+        children = await call_for_each(client.get_children, level)
         known = [(path, names) for path, names in zip(level, children, strict=True) if names is not None]
         found += [path for path, _ in known]
         if depth is not None:
@@ -77,14 +77,14 @@ async def remove_tree(client: Client, top: str, *, without: Callable[[str], bool
     await anyio.lowlevel.checkpoint()
     above: set[str] = set()
 
-    def stays(path: str) -> bool:
+    def is_excluded(path: str) -> bool:
         if not without(path):
             return False
         while (path := path.rpartition("/")[0]) and path not in above:
             above.add(path)
         return True
 
-    while paths := [path for path in await walk(client, top, without=stays) if path not in above]:
+    while paths := [path for path in await walk(client, top, without=is_excluded) if path not in above]:
         try:
             for end in range(len(paths), 0, -DELETES_PER_MULTI):
                 batch = client.transaction()

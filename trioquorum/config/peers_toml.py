@@ -43,7 +43,7 @@ class Tables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 TABLES: Final = tuple(name for name in Tables.__struct_fields__ if name != "ensemble")
 
 
-def tables_of(
+def parse_tables(
     given: Mapping[str, Any], settings: Mapping[str, Any] | None = None, limits: Mapping[str, Any] | None = None
 ) -> Tables:
     """Build ``Tables`` from a mapping with the ``[ensemble]`` keys at top level and the other tables nested.

@@ -42,7 +42,7 @@ class Value(msgspec.Struct, frozen=True, kw_only=True):
 
 def effective_values(config: ServerConfig, places: Mapping[str, str]) -> Iterator[Value]:
     """Yield every setting under its ``peers.toml`` name, with secrets masked. ``places`` maps names to source lines."""
-    for name, value in _flat(config):
+    for name, value in _flatten(config):
         shown = MASK if _is_secret(value) else _format_value(value)
         yield Value(name=name, value=shown, source=places.get(name, DEFAULT))
 
@@ -63,7 +63,7 @@ def setting_sources_in_toml(path: Path) -> dict[str, str]:
     return found
 
 
-def _flat(config: ServerConfig) -> Iterator[tuple[str, Any]]:
+def _flatten(config: ServerConfig) -> Iterator[tuple[str, Any]]:
     for field in config.__struct_fields__:
         value = getattr(config, field)
         if isinstance(value, msgspec.Struct):
@@ -84,7 +84,7 @@ def _format_value(value: Any) -> str:
 
 # Warnings: ineffective security settings, world-readable secrets
 
-_OTHERS: Final = stat.S_IROTH | stat.S_IXOTH
+_WORLD_ACCESS_BITS: Final = stat.S_IROTH | stat.S_IXOTH
 
 
 def config_warnings(config: ServerConfig, file: Path | None = None, secrets: Iterable[Path] = ()) -> Iterator[str]:
@@ -107,7 +107,11 @@ def config_warnings(config: ServerConfig, file: Path | None = None, secrets: Ite
     yield from _warn_unauthenticated_peers(config)
     yield from _warn_ineffective(config)
     for folder in dict.fromkeys((config.data_dir, config.data_log_dir)):
-        if permission_bits(folder) & _OTHERS == permission_bits(folder / DATA_FOLDER) & _OTHERS == _OTHERS:
+        if (
+            permission_bits(folder) & _WORLD_ACCESS_BITS
+            == permission_bits(folder / DATA_FOLDER) & _WORLD_ACCESS_BITS
+            == _WORLD_ACCESS_BITS
+        ):
             what = "can be read by every user of this machine, and holds all znodes"
             yield f"{folder} {what}; chmod 700 {quote(str(folder))}"
     keys = [config.auth.kerberos_keytab]
@@ -130,7 +134,7 @@ def _warn_standalone_data(config: ServerConfig) -> Iterator[str]:
 
 def _holds_secrets(file: Path, config: ServerConfig) -> bool:
     """Return whether ``file`` itself contains passwords or digests. A ``zoo.cfg`` keeps SASL users in a JAAS file."""
-    names = [name for name, value in _flat(config) if _is_secret(value)]
+    names = [name for name, value in _flatten(config) if _is_secret(value)]
     if not all("sasl" in name for name in names):
         return True
     return bool(names) and has_tables(read_java_text(file)[0])

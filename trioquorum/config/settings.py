@@ -12,7 +12,7 @@ FOUR_LETTER_WORDS: Final = frozenset(
 )
 """Every four-letter word of ZooKeeper (config §5)."""
 
-OPEN_WORDS: Final = FOUR_LETTER_WORDS - {"cons", "crst", "dump", "srst", "stmk", "wchc", "wchp"}
+UNRESTRICTED_WORDS: Final = FOUR_LETTER_WORDS - {"cons", "crst", "dump", "srst", "stmk", "wchc", "wchp"}
 """Words allowed for remote clients by default: they are read-only and reveal no sessions, clients or znodes."""
 
 MAY_BE_ZERO: Final = frozenset(
@@ -63,7 +63,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     max_session_timeout_ms: int = 0
     """The maximum negotiated session timeout; 0 means 20 ticks."""
 
-    four_letter_words: frozenset[str] = OPEN_WORDS
+    four_letter_words: frozenset[str] = UNRESTRICTED_WORDS
     """The allowed four-letter words. By default, local clients may use all words and remote clients only these."""
 
     leader_serves: bool = True

@@ -1,6 +1,6 @@
 """``trioquorum ensemble``: an ensemble on loopback, with one process per peer, for experiments.
 
-``lay_out`` chooses the ports. ``run`` starts the peers (``local/peer_process.py``), serves the control page, and
+``assign_ports`` chooses the ports. ``run`` starts the peers (``local/peer_process.py``), serves the control page, and
 finally stops the peers. ``PeerProcesses`` executes the page's commands with signals, and partitions by writing a line
 to each peer's standard input.
 """
@@ -19,10 +19,10 @@ import trio
 
 from trioquorum.admin.controls import ControlledPeers, Controls, partitioned_from
 from trioquorum.admin.event_file import PAST_FILE
-from trioquorum.admin.settings import AdminSettings, origin_of
+from trioquorum.admin.settings import AdminSettings, parse_origin
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
-from trioquorum.monitor.status import ensemble_status, targets_of
+from trioquorum.monitor.status import ensemble_status, peer_targets
 from trioquorum.portable import own_process_group, request_shutdown, set_paused
 from trioquorum.process.lifecycle import start_python, wait_or_kill
 from trioquorum.transport import LOOPBACK, Address
@@ -54,7 +54,7 @@ class PeerProcesses(ControlledPeers):
         self._file = file
         self._data_dir = data_dir
         self._log_level = log_level
-        self._say = say
+        self._report = say
         self.origins: Sequence[str] = ()
         self._processes: dict[int, trio.Process] = {}
         self._killed: set[trio.Process] = set()
@@ -83,7 +83,7 @@ class PeerProcesses(ControlledPeers):
         """Return the exit code of ``peer``; ``None`` if it is running or was never started."""
         return self._processes[peer].returncode if peer in self._processes else None
 
-    async def wait_ended(self) -> int:
+    async def wait_all_exited(self) -> int:
         """Wait until every peer has exited on its own, and return the first non-zero exit code, or 0.
 
         Peers that were killed from the control page do not count as exited, because they may be restarted.
@@ -101,7 +101,7 @@ class PeerProcesses(ControlledPeers):
             code = await process.wait()
             if process not in self._killed:
                 self._code = self._code or code
-                self._say(await self.describe_end(peer))
+                self._report(await self.describe_exit(peer))
             self._publish_state()
             if len(self.ended()) == len(self._specs) and self._killed.isdisjoint(self._processes.values()):
                 self._all_exited.set()
@@ -109,7 +109,7 @@ class PeerProcesses(ControlledPeers):
                 await self.changed.wait()
             self._killed.discard(process)
 
-    async def describe_end(self, peer: int) -> str:
+    async def describe_exit(self, peer: int) -> str:
         """Describe a peer's exit: its exit code and its last log line."""
         text = await trio.Path(self._log_file(peer)).read_text(encoding="utf-8", errors="replace")
         lines = text.splitlines()
@@ -224,14 +224,14 @@ ELECTION_PORT_OFFSET: Final = 1700
 ADMIN_PORT_OFFSET: Final = 5900
 """Offset of the peers' admin ports; the control page uses the port just below them."""
 
-PORTS_EACH: Final = 4
+PORTS_PER_PEER: Final = 4
 PEERS_MAX: Final = 254
 START_TIMEOUT_S: Final = 30.0
 
 _POLL_S: Final = 0.1
 
 
-def lay_out(count: int, base_port: int) -> tuple[PeerSpec, ...]:
+def assign_ports(count: int, base_port: int) -> tuple[PeerSpec, ...]:
     """Assign ports to peers 1 to ``count``: client ports from ``base_port`` up, or free ports if it is 0.
 
     The quorum ports are 700 higher, the election ports 1700, and the admin ports 5900.
@@ -247,8 +247,8 @@ def lay_out(count: int, base_port: int) -> tuple[PeerSpec, ...]:
         offsets = (0, QUORUM_PORT_OFFSET, ELECTION_PORT_OFFSET, ADMIN_PORT_OFFSET)
         ports = [base_port + offset + i for i in range(count) for offset in offsets]
     else:
-        ports = free_ports(PORTS_EACH * count)
-    return tuple(_spec(i + 1, ports[PORTS_EACH * i : PORTS_EACH * (i + 1)]) for i in range(count))
+        ports = free_ports(PORTS_PER_PEER * count)
+    return tuple(_spec(i + 1, ports[PORTS_PER_PEER * i : PORTS_PER_PEER * (i + 1)]) for i in range(count))
 
 
 def _spec(peer: int, ports: Sequence[int]) -> PeerSpec:
@@ -291,7 +291,7 @@ async def run(
     file = data_dir / "peers.toml"
     await trio.Path(file).write_text(peers_toml(peers), encoding="utf-8")
     processes = PeerProcesses(peers, file, data_dir, log_level, say)
-    known = frozenset(origin_of(spec.admin) for spec in peers if spec.admin is not None)
+    known = frozenset(parse_origin(spec.admin) for spec in peers if spec.admin is not None)
     controls = Controls(AdminSettings(host=LOOPBACK, port=page_port, origins=known), processes)
     code = 1
     async with trio.open_nursery() as nursery:
@@ -299,10 +299,10 @@ async def run(
         processes.origins = (url,)
         try:
             await processes.start_all()
-            code = await _until_serving(peers, processes, data_dir, say)
+            code = await _wait_until_serving(peers, processes, data_dir, say)
             if not code:
                 serving(url)
-                code = await processes.wait_ended()
+                code = await processes.wait_all_exited()
         finally:
             with trio.move_on_after(STOP_TIMEOUT_S * (len(peers) + 1), shield=True):
                 await processes.stop_all()
@@ -310,16 +310,16 @@ async def run(
     return code
 
 
-async def _until_serving(
+async def _wait_until_serving(
     peers: Sequence[PeerSpec], processes: PeerProcesses, data_dir: Path, say: Callable[[str], None]
 ) -> int:
     """Return 0 once every peer is serving, the exit code of a peer that exits first, or 1 on timeout."""
     with trio.move_on_after(START_TIMEOUT_S):
         while True:
             for peer in processes.ended():
-                say(await processes.describe_end(peer))
+                say(await processes.describe_exit(peer))
                 return processes.exit_code(peer) or 1
-            status = await ensemble_status(targets_of(peers))
+            status = await ensemble_status(peer_targets(peers))
             if status.quorum and all(peer.problem is None for peer in status.peers):
                 return 0
             await trio.sleep(_POLL_S)

@@ -42,12 +42,12 @@ def _request_json(
     """Return the status and JSON body of a short response, or status 0 and an ``error`` if the request failed."""
     try:
         with _request(url, path, authorization, timeout_s, body) as answer:
-            return answer.status, _decode_answer(answer.read())
+            return answer.status, _decode_response(answer.read())
     except (OSError, HTTPException, ValueError) as error:
         return 0, {"error": str(error) or type(error).__name__}
 
 
-def _decode_answer(body: bytes) -> dict[str, Any]:
+def _decode_response(body: bytes) -> dict[str, Any]:
     """Decode a JSON response. Any other body, such as a plain-text rejection, becomes the ``error`` field."""
     try:
         return msgspec.json.decode(body, type=dict[str, Any])
@@ -67,7 +67,7 @@ def _bearer(token: str) -> str:
 # Load statistics, merged across peers.
 
 TOP_TIMEOUT_S: Final = 10.0
-SHOWN: Final = 50
+ROWS_MAX: Final = 50
 
 
 class EnsembleLoad(msgspec.Struct, kw_only=True):
@@ -95,10 +95,10 @@ async def fetch_load(urls: Sequence[str], token: str, by: str = "requests") -> E
     async with trio.open_nursery() as nursery:
         for url in urls:
             nursery.start_soon(ask, url)
-    return merged([answers[url] | {"url": url} for url in urls], by)
+    return merge_loads([answers[url] | {"url": url} for url in urls], by)
 
 
-def merged(answers: Sequence[dict[str, Any]], by: str = "requests") -> EnsembleLoad:
+def merge_loads(answers: Sequence[dict[str, Any]], by: str = "requests") -> EnsembleLoad:
     """Merge the ``/commands/top`` responses of several peers."""
     successful = [answer for answer in answers if not answer.get("error")]
     key = "watches" if by == "watches" else f"{by}_per_s"
@@ -112,9 +112,9 @@ def merged(answers: Sequence[dict[str, Any]], by: str = "requests") -> EnsembleL
     slowest = [{"peer": answer["peer"]} | slow for answer in successful for slow in answer["slowest"]]
     return EnsembleLoad(
         requests_per_s=round(sum(answer["requests_per_s"] for answer in successful), 1),
-        clients=sorted(clients, key=lambda each: -each[key])[:SHOWN],
-        paths=sorted(paths.values(), key=lambda each: -each["writes_per_s"] - each["reads_per_s"])[:SHOWN],
-        slowest=sorted(slowest, key=lambda each: -each["ms"])[:SHOWN],
+        clients=sorted(clients, key=lambda each: -each[key])[:ROWS_MAX],
+        paths=sorted(paths.values(), key=lambda each: -each["writes_per_s"] - each["reads_per_s"])[:ROWS_MAX],
+        slowest=sorted(slowest, key=lambda each: -each["ms"])[:ROWS_MAX],
         problems=[f"{answer['url']}: {answer['error']}" for answer in answers if answer.get("error")],
     )
 
@@ -158,7 +158,7 @@ SESSIONS_MAX: Final = 400
 """Maximum number of sessions per request, to bound the URL length."""
 
 BUFFERED_MAX: Final = 1000
-KNOWN_MAX: Final = 100_000
+CACHED_SESSIONS_MAX: Final = 100_000
 
 REFUSED: Final = range(400, 500)
 NOT_ALLOWED: Final = (401, 403)
@@ -199,11 +199,11 @@ class _SessionResolver:
         """Look up the unknown sessions, and deliver the buffered objects."""
         if self._unknown:
             query = urlencode({"sessions": ",".join(self._unknown)}, safe=",")
-            if len(self._known) > KNOWN_MAX:
+            if len(self._known) > CACHED_SESSIONS_MAX:
                 self._known.clear()
             self._known |= {session: {} for session in self._unknown}
             self._unknown.clear()
-            for reply in self._ask_all(f"/commands/clients?{query}").values():
+            for reply in self._query_all(f"/commands/clients?{query}").values():
                 self._known |= reply["clients"]
         waiting, self._waiting = self._waiting, []
         for entry in waiting:
@@ -211,7 +211,7 @@ class _SessionResolver:
                 burst |= self._known.get(burst["session"] or "", {})
             self._on_object(entry | self._known.get(entry.get("session") or "", {}))
 
-    def _ask_all(self, path: str) -> dict[str, dict[str, Any]]:
+    def _query_all(self, path: str) -> dict[str, dict[str, Any]]:
         """Send a GET to all peers, and return the successful responses that arrive in time."""
         urls = [url for url in self._urls if self._backoff_until.get(url, 0) <= wall_clock_ms()]
         replies = _get_all(urls, path, self._authorization)
@@ -330,7 +330,7 @@ def _stream_response(url: str, path: str, authorization: str, on_object: Callabl
     try:
         with _request(url, path, authorization, HISTORY_TIMEOUT_S) as answer:
             if answer.status != 200:
-                reply = _decode_answer(answer.read())
+                reply = _decode_response(answer.read())
                 raise _error_for(answer.status, f"{url}: {reply.get('error') or reply}")
             ended = False
             for line in answer:

@@ -17,10 +17,10 @@ from trioquorum.config import PeerSpec, read_peers
 from trioquorum.config.peers_toml import has_tables
 from trioquorum.config.text_file import read_java_text
 from trioquorum.config.zookeeper.entries import read_entries
-from trioquorum.config.zookeeper.servers import address, admin_port, peers_of
+from trioquorum.config.zookeeper.servers import address, admin_port, parse_servers
 from trioquorum.errors import ConnectFailed
 from trioquorum.monitor.admin_client import get_json
-from trioquorum.monitor.status import Target, four_letter_answer, member_targets, membership_of, targets_of
+from trioquorum.monitor.status import Target, fetch_membership, member_targets, peer_targets, query_four_letter_word
 from trioquorum.transport import LOOPBACK, LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
 
 TIMEOUT_S: Final = 2.0
@@ -54,18 +54,21 @@ def read_ensemble_file(path: Path) -> EnsembleFile:
     """
     if is_peers_toml(path):
         peers = read_peers(path)
-        return _of_peers(peers, [spec.admin for spec in peers if spec.admin is not None])
+        return _from_peers(peers, [spec.admin for spec in peers if spec.admin is not None])
     found = {key: entry for key, entry in read_entries(path, (), [], None).items() if entry.value}
-    peers = peers_of(found, path)
+    peers = parse_servers(found, path)
     admin, _ = admin_port(found, [])
 
-    def port_of(key: str, host: str, scheme: str) -> Address | None:
+    def configured_address(key: str, host: str, scheme: str) -> Address | None:
         return address(host, found[key].value, found[key], scheme) if key in found else None
 
     if not peers:
         bound = found["clientPortAddress"].value if "clientPortAddress" in found else LOOPBACK
         host = LOOPBACK if bound in WILDCARD_HOSTS else bound
-        plain, secure = port_of("clientPort", host, "tcp"), port_of("secureClientPort", host, "tls")
+        plain, secure = (
+            configured_address("clientPort", host, "tcp"),
+            configured_address("secureClientPort", host, "tls"),
+        )
         return EnsembleFile(
             peers=(),
             targets=[Target(client=plain or secure)],
@@ -77,18 +80,18 @@ def read_ensemble_file(path: Path) -> EnsembleFile:
     peers = tuple(
         msgspec.structs.replace(
             spec,
-            client=spec.client or port_of("clientPort", spec.quorum.host, "tcp"),
-            secure_client=spec.secure_client or port_of("secureClientPort", spec.quorum.host, "tls"),
+            client=spec.client or configured_address("clientPort", spec.quorum.host, "tcp"),
+            secure_client=spec.secure_client or configured_address("secureClientPort", spec.quorum.host, "tls"),
         )
         for spec in peers
     )
-    admins = [] if admin is None else [_on_host(admin, spec.quorum.host) for spec in peers]
+    admins = [] if admin is None else [_replace_host(admin, spec.quorum.host) for spec in peers]
     if admin is not None and "dataDir" in found and Path(found["dataDir"].value, "myid").exists():
         admins.insert(0, admin)  # This is the server's own machine, where a loopback address is right.
-    return msgspec.structs.replace(_of_peers(peers, list(dict.fromkeys(admins))), admins_guessed=True)
+    return msgspec.structs.replace(_from_peers(peers, list(dict.fromkeys(admins))), admins_guessed=True)
 
 
-def _of_peers(peers: tuple[PeerSpec, ...], admins: list[str]) -> EnsembleFile:
+def _from_peers(peers: tuple[PeerSpec, ...], admins: list[str]) -> EnsembleFile:
     def ports(name: str, scheme: str) -> list[Address]:
         return [
             msgspec.structs.replace(each, host=spec.quorum.host) if each.host in WILDCARD_HOSTS else each
@@ -98,21 +101,21 @@ def _of_peers(peers: tuple[PeerSpec, ...], admins: list[str]) -> EnsembleFile:
 
     return EnsembleFile(
         peers=peers,
-        targets=targets_of(peers),
+        targets=peer_targets(peers),
         clients=ports("client", "tcp"),
         secure_clients=ports("secure_client", "tls") + ports("client", "tls"),
         admins=admins,
     )
 
 
-def _on_host(url: str, host: str) -> str:
+def _replace_host(url: str, host: str) -> str:
     host = LOOPBACK if host in WILDCARD_HOSTS else host
     return f"http://{f'[{host}]' if ':' in host else host}:{urlsplit(url).port}"
 
 
 async def with_members(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> list[Address]:
     """Return the client addresses of ``targets``, and of the other members that they report."""
-    config = await membership_of(targets, tls)
+    config = await fetch_membership(targets, tls)
     members = [] if config is None else member_targets(config)
     given = [each.client for each in targets if each.client is not None]
     remote = not any(each.host in LOOPBACK_HOSTS for each in given)
@@ -128,7 +131,7 @@ async def find_admin_ports(targets: Sequence[Target], tls: ssl.SSLContext | None
 
     async def find(client: Address) -> None:
         for word in ("envi", "conf"):
-            lines = (await four_letter_answer(client, word, tls=tls) or "").splitlines()
+            lines = (await query_four_letter_word(client, word, tls=tls) or "").splitlines()
             fields = dict(line.split("=", 1) for line in lines if "=" in line)
             if "adminUrl" in fields:
                 await verify(client, fields["adminUrl"], fields.get("adminInstance", ""))
@@ -137,7 +140,10 @@ async def find_admin_ports(targets: Sequence[Target], tls: ssl.SSLContext | None
 
     async def verify(client: Address, advertised: str, instance: str) -> None:
         try:
-            candidates = [_on_host(advertised, client.host), _on_host(advertised, urlsplit(advertised).hostname or "")]
+            candidates = [
+                _replace_host(advertised, client.host),
+                _replace_host(advertised, urlsplit(advertised).hostname or ""),
+            ]
         except ValueError:
             return
         for url in dict.fromkeys(candidates):

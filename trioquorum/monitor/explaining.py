@@ -21,7 +21,7 @@ UNTRUSTED_ZXID: Final = -1
 REPEATS_MIN: Final = 3
 """From this many identical consecutive lines on, the repetitions are collapsed."""
 
-_EXPLAINED: Final = (
+_ELECTION_EVENTS: Final = (
     kinds.PeerStarted,
     kinds.StateChanged,
     kinds.RoundStarted,
@@ -60,9 +60,9 @@ class Election(msgspec.Struct, frozen=True, kw_only=True):
         return sorted({it.peer for it in self.events if isinstance(it.event, kinds.RoundStarted)})
 
 
-def elections_of(events: Iterable[PeerEvent]) -> list[Election]:
+def group_elections(events: Iterable[PeerEvent]) -> list[Election]:
     """Group events into elections, oldest first."""
-    relevant = sorted((it for it in events if isinstance(it.event, _EXPLAINED)), key=lambda it: it.wall_ms)
+    relevant = sorted((it for it in events if isinstance(it.event, _ELECTION_EVENTS)), key=lambda it: it.wall_ms)
     found: list[Election] = []
     current: list[PeerEvent] = []
     looking: set[int] = set()
@@ -104,7 +104,7 @@ def explain(election: Election, names: Sequence[int] = ()) -> Iterator[str]:
     votes: dict[int, kinds.RoundStarted | kinds.VoteChanged] = {}
     last = ("", 0, 0)
     for it in election.events:
-        text = sentence(it.event, votes.get(it.peer))
+        text = describe_election_event(it.event, votes.get(it.peer))
         if isinstance(it.event, kinds.RoundStarted | kinds.VoteChanged):
             votes[it.peer] = it.event
         if not text:
@@ -137,7 +137,7 @@ def summary(election: Election) -> str:
     leader = next((it for it in elected if it.peer == won.leader), last)
     assert isinstance(leader.event, kinds.Elected)
     text += f" by {_peers(leader.event.voters)} after {_duration(leader.wall_ms - election.began_ms)}"
-    if (awaited := _awaited(election, leader.wall_ms, leader.event.voters)) is not None:
+    if (awaited := _late_voter(election, leader.wall_ms, leader.event.voters)) is not None:
         text += f", as there was no quorum without peer {awaited}"
     if leader.peer == won.leader and (why := _reason(election, won)):
         text += f", because {why}"
@@ -164,7 +164,7 @@ def _reason(election: Election, won: kinds.Elected) -> str:
     return _advantage(winner, max(candidates.values(), key=lambda vote: (vote.peer_epoch, vote.zxid, vote.leader)))
 
 
-def _awaited(election: Election, elected_ms: int, voters: Iterable[int]) -> int | None:
+def _late_voter(election: Election, elected_ms: int, voters: Iterable[int]) -> int | None:
     """Return the voter whose late arrival completed the quorum of a slow election, if there is one."""
     begins: dict[int, int] = {}
     for it in election.events:
@@ -183,7 +183,7 @@ def _duration(ms: int) -> str:
     return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
 
 
-def sentence(event: Event, mine: "kinds.RoundStarted | kinds.VoteChanged | None" = None) -> str:
+def describe_election_event(event: Event, mine: "kinds.RoundStarted | kinds.VoteChanged | None" = None) -> str:
     """Describe an election event, or return an empty string for other events. ``mine`` is the peer's current vote."""
     match event:
         case kinds.PeerStarted():
@@ -197,7 +197,7 @@ def sentence(event: Event, mine: "kinds.RoundStarted | kinds.VoteChanged | None"
         case kinds.RoundStarted():
             return f"round {event.round} begins; votes for {_candidate(event)}"
         case kinds.VoteChanged():
-            return f"votes for {_candidate(event)} from now on: {_why_changed(event, mine)}"
+            return f"votes for {_candidate(event)} from now on: {_vote_change_reason(event, mine)}"
         case kinds.VoteHeard():
             return _vote_received(event, mine)
         case kinds.Elected():
@@ -212,10 +212,10 @@ def sentence(event: Event, mine: "kinds.RoundStarted | kinds.VoteChanged | None"
             if event.role == "leader":
                 return f"leads in epoch {event.epoch}, and serves"
             return f"serves as {event.role} of peer {event.leader} in epoch {event.epoch}, at {_zxid(event.zxid)}{fed}"
-    return _of_links(event)
+    return _describe_link_event(event)
 
 
-def _of_links(event: Event) -> str:
+def _describe_link_event(event: Event) -> str:
     match event:
         case kinds.LinkUp():
             return f"{event.kind} link with peer {event.peer}"
@@ -250,7 +250,7 @@ def _vote_received(event: kinds.VoteHeard, mine: "kinds.RoundStarted | kinds.Vot
     return f"{text}, and better: {better}" if better else f"{text}, but no better: {_advantage(mine, event)}"
 
 
-def _why_changed(event: kinds.VoteChanged, before: "kinds.RoundStarted | kinds.VoteChanged | None") -> str:
+def _vote_change_reason(event: kinds.VoteChanged, before: "kinds.RoundStarted | kinds.VoteChanged | None") -> str:
     if event.because != "better vote" or before is None:
         return event.because
     return f"{event.because}, {_advantage(event, before) or 'according to the votes received'}"

@@ -11,26 +11,26 @@ from trio_websocket import ConnectionClosed, ConnectionRejected, HandshakeError,
 
 from trioquorum.admin.feed import (
     FEED_PROTOCOL,
-    AnyAsk,
     AnyFrame,
+    AnyRequest,
     AskHistory,
     EventFrame,
     History,
     Sample,
     Snapshot,
     TaskInfo,
+    convert_event,
+    convert_frame,
+    decode_frames,
     encode,
-    event_of,
-    frame_of,
-    frames_of,
 )
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError, first_cause
 from trioquorum.monitor.explaining import PeerEvent
 from trioquorum.refusals import ActiveRefusal
 
 MESSAGE_BYTES_MAX: Final = 8 << 20
-CONNECT_S: Final = 5.0
-HISTORY_S: Final = 30.0
+CONNECT_TIMEOUT_S: Final = 5.0
+HISTORY_TIMEOUT_S: Final = 30.0
 CLOSE_TIMEOUT_S: Final = 1.0
 HTTP_PORT: Final = 80
 
@@ -42,7 +42,7 @@ class FeedReader:
         self.url = url
         self._connection = connection
 
-    async def ask(self, question: AnyAsk) -> None:
+    async def ask(self, question: AnyRequest) -> None:
         """Send a request.
 
         Raises:
@@ -65,7 +65,7 @@ class FeedReader:
         except ConnectionClosed as ended:
             raise LinkClosed(f"{self.url}: {_close_reason(ended)}") from None
         try:
-            return frames_of(message.encode() if isinstance(message, str) else message)
+            return decode_frames(message.encode() if isinstance(message, str) else message)
         except msgspec.DecodeError:
             raise PeerProtocolError(f"{self.url}: the response is not an event stream") from None
 
@@ -75,17 +75,17 @@ class FeedReader:
         Raises:
             LinkClosed: the connection is closed.
             PeerProtocolError: a message cannot be decoded.
-            trio.TooSlowError: the response took longer than ``HISTORY_S``.
+            trio.TooSlowError: the response took longer than ``HISTORY_TIMEOUT_S``.
         """
         await self.ask(AskHistory(since_seq=since_seq))
         kept: list[AnyFrame | None] = []
-        with trio.fail_after(HISTORY_S):
+        with trio.fail_after(HISTORY_TIMEOUT_S):
             await trio.lowlevel.checkpoint()
             over = False
             while not over:
                 for frame in await self.receive():
                     if isinstance(frame, History):
-                        kept += [frame_of(each) for each in (*frame.events, *frame.samples)]
+                        kept += [convert_frame(each) for each in (*frame.events, *frame.samples)]
                         over = frame.last
         events = [frame for frame in kept if isinstance(frame, EventFrame)]
         return events, [frame for frame in kept if isinstance(frame, Sample)]
@@ -123,7 +123,7 @@ async def open_feed(url: str, token: str = "") -> AsyncIterator[FeedReader]:
 async def _dial(url: str) -> trio.SocketStream:
     parts = urlsplit(url)
     try:
-        with trio.fail_after(CONNECT_S):
+        with trio.fail_after(CONNECT_TIMEOUT_S):
             return await trio.open_tcp_stream(parts.hostname or "", parts.port or HTTP_PORT)
     except (OSError, trio.TooSlowError) as error:
         raise ConnectFailed(f"{url}: {str(error) or type(error).__name__}") from None
@@ -131,7 +131,7 @@ async def _dial(url: str) -> trio.SocketStream:
 
 async def _handshake(nursery: trio.Nursery, stream: trio.SocketStream, url: str, token: str) -> WebSocketConnection:
     try:
-        with trio.fail_after(CONNECT_S):
+        with trio.fail_after(CONNECT_TIMEOUT_S):
             return await wrap_client_stream(
                 nursery,
                 stream,
@@ -180,11 +180,11 @@ async def histories(urls: Sequence[str], token: str) -> list[PeerHistory]:
     found = [PeerHistory(url=url) for url in urls]
     async with trio.open_nursery() as nursery:
         for history in found:
-            nursery.start_soon(_ask, history, token)
+            nursery.start_soon(_fetch_history, history, token)
     return found
 
 
-async def _ask(history: PeerHistory, token: str) -> None:
+async def _fetch_history(history: PeerHistory, token: str) -> None:
     try:
         with trio.fail_after(REQUEST_TIMEOUT_S):
             async with open_feed(history.url, token) as feed:
@@ -197,7 +197,7 @@ async def _ask(history: PeerHistory, token: str) -> None:
         history.events = [
             PeerEvent(wall_ms=frame.wall_ms, peer=history.peer, event=event)
             for frame in events
-            if (event := event_of(frame.fact)) is not None
+            if (event := convert_event(frame.fact)) is not None
         ]
     await trio.lowlevel.checkpoint()
 
@@ -222,7 +222,7 @@ async def follow(url: str, token: str, on_frame: Callable[[str, AnyFrame | str],
         await trio.sleep(RECONNECT_S)
 
 
-async def tasks_of(url: str, token: str) -> TaskInfo | str:
+async def fetch_tasks(url: str, token: str) -> TaskInfo | str:
     """Return the task tree of a peer, or an error message."""
     try:
         with trio.fail_after(REQUEST_TIMEOUT_S):

@@ -14,12 +14,12 @@ from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
 from trioquorum.refusals import ActiveRefusal, parse_refusals
 from trioquorum.transport import WILDCARD_HOSTS, Address
-from trioquorum.wire.zxid import counter_of, epoch_of
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import parse_config
 
-ASK_TIMEOUT_S = 2.0
-ANSWER_BYTES_MAX = 1 << 20
+QUERY_TIMEOUT_S = 2.0
+RESPONSE_BYTES_MAX = 1 << 20
 _WORDS = ("srvr", "mntr", "conf")
 
 HANGING_FLUSH_MS: Final = 2000
@@ -83,7 +83,7 @@ class _Links(msgspec.Struct, frozen=True, kw_only=True):
     stalling: bool
 
 
-def targets_of(peers: Iterable[PeerSpec]) -> list[Target]:
+def peer_targets(peers: Iterable[PeerSpec]) -> list[Target]:
     """Return the targets to query for the peers of a ``peers.toml``."""
     found = [Target(client=reachable(spec.client, spec.secure_client, spec.quorum), id=spec.id) for spec in peers]
     shared = _shared(found)
@@ -116,18 +116,18 @@ async def ensemble_status(
     The live configuration defines the quorum if all its members could be queried. Otherwise ``ensemble`` does, and
     without that a quorum is a majority of the queried peers that are not observers.
     """
-    peers, configs, unlisted, links = await _ask_all(targets, tls)
+    peers, configs, unlisted, links = await _query_all(targets, tls)
     live = max(configs, key=lambda config: config.version, default=None)
     if live is not None:
         members = member_targets(live)
         _identify(peers, members)
         known = {peer.id for peer in peers}
-        more, _, others, by_others = await _ask_all([it for it in members if it.id not in known], tls)
+        more, _, others, by_others = await _query_all([it for it in members if it.id not in known], tls)
         peers += more
         links |= by_others
         unlisted |= others
         for peer in peers:
-            peer.member = _membership_of(peer, live)
+            peer.member = _describe_membership(peer, live)
         if live.members.keys() <= {peer.id for peer in peers}:
             ensemble = live
     if ensemble is not None and not ensemble.members.keys() <= {peer.id for peer in peers}:
@@ -141,21 +141,21 @@ async def ensemble_status(
     return EnsembleStatus(quorum=quorum, peers=peers)
 
 
-async def membership_of(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> QuorumConfig | None:
+async def fetch_membership(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> QuorumConfig | None:
     """Return the newest configuration that any target reports, or ``None``."""
-    _, configs, _, _ = await _ask_all(targets, tls)
+    _, configs, _, _ = await _query_all(targets, tls)
     return max(configs, key=lambda config: config.version, default=None)
 
 
-async def _ask_all(
+async def _query_all(
     targets: Sequence[Target], tls: ssl.SSLContext | None = None
 ) -> tuple[list[PeerStatus], list[QuorumConfig], set[int], dict[int, _Links]]:
     """Query the targets. Return their statuses, their configurations, the unlisted learners and the link probes."""
     answers: dict[tuple[int, str], str | None] = {}
     tls_problems: dict[int, str] = {}
 
-    async def ask_one(index: int, address: Address, word: str) -> None:
-        answers[index, word] = await four_letter_answer(
+    async def query_one(index: int, address: Address, word: str) -> None:
+        answers[index, word] = await query_four_letter_word(
             address, word, tls=tls, on_tls_problem=partial(tls_problems.setdefault, index)
         )
 
@@ -163,7 +163,7 @@ async def _ask_all(
         for index, target in enumerate(targets):
             if target.client is not None:
                 for word in _WORDS:
-                    nursery.start_soon(ask_one, index, target.client, word)
+                    nursery.start_soon(query_one, index, target.client, word)
     peers, configs, unlisted, links = [], [], set(), {}
     for index, target in enumerate(targets):
         srvr, mntr, conf = (answers.get((index, word)) for word in _WORDS)
@@ -218,15 +218,15 @@ def _add_link_problems(peers: Sequence[PeerStatus], links: Mapping[int, _Links])
         if peer.id is not None and peer.id in serving:
             own = steady[peer.id]
             if cut := own.unreached & serving:
-                found.append(f"cannot reach peer {_listed(cut)}")
+                found.append(f"cannot reach peer {_format_ids(cut)}")
             if slow := own.slow & serving:
-                found.append(f"slow link to peer {_listed(slow)}: a round trip takes {own.slow_ms} ms")
+                found.append(f"slow link to peer {_format_ids(slow)}: a round trip takes {own.slow_ms} ms")
         elif peer.problem == _LOOKING and (by := [sid for sid in steady if peer.id in steady[sid].unreached]):
-            found.append(f"peer {_listed(by)} cannot reach it")
+            found.append(f"peer {_format_ids(by)} cannot reach it")
         peer.problem = "; ".join([*found, *map(str, peer.refusals)]) or None
 
 
-def _listed(ids: Iterable[int]) -> str:
+def _format_ids(ids: Iterable[int]) -> str:
     return ", ".join(map(str, sorted(ids)))
 
 
@@ -251,17 +251,17 @@ def _identify(peers: Iterable[PeerStatus], members: Iterable[Target]) -> None:
             peer.id = ids.get(peer.address)
 
 
-def _membership_of(peer: PeerStatus, config: QuorumConfig) -> str | None:
+def _describe_membership(peer: PeerStatus, config: QuorumConfig) -> str | None:
     if peer.id is None:
         return None
     member = config.members.get(peer.id)
     return "no" if member is None else member.role
 
 
-async def four_letter_answer(
+async def query_four_letter_word(
     address: Address,
     word: str,
-    timeout_s: float = ASK_TIMEOUT_S,
+    timeout_s: float = QUERY_TIMEOUT_S,
     tls: ssl.SSLContext | None = None,
     on_tls_problem: Callable[[str], object] = lambda _: None,
 ) -> str | None:
@@ -276,7 +276,7 @@ async def four_letter_answer(
         address.port,
         word,
         timeout_s=timeout_s,
-        bytes_max=ANSWER_BYTES_MAX,
+        bytes_max=RESPONSE_BYTES_MAX,
         tls=tls,
         on_tls_error=lambda error: on_tls_problem(_describe_tls_error(error)),
     )
@@ -306,7 +306,7 @@ def _status(target: Target, srvr: str | None, mntr: str | None) -> PeerStatus:
     else:
         status.role, status.runs = parsed.role, parsed.program or None
         if parsed.zxid >= 0:
-            status.zxid, status.epoch = f"{parsed.zxid:#x}", epoch_of(parsed.zxid)
+            status.zxid, status.epoch = f"{parsed.zxid:#x}", zxid_epoch(parsed.zxid)
         numbers = read_mntr(mntr or "")
         status.sessions = numbers.get("global_sessions")
         if "synced_followers" in numbers:
@@ -361,10 +361,10 @@ def _compare_peers(peers: Sequence[PeerStatus]) -> None:
             continue
         if peer is not leader and peer.role in ("leader", "standalone"):
             peer.problem = f"is a {peer.role} beside the leader of epoch {leader.epoch}"
-        if peer.role in _LEARNER_ROLES and all_follow and not counter_of(latest):
+        if peer.role in _LEARNER_ROLES and all_follow and not zxid_counter(latest):
             peer.epoch = leader.epoch
-        same_epoch = epoch_of(zxid) == epoch_of(latest)
-        peer.lag = max(0, latest - zxid if same_epoch else counter_of(latest) if zxid < latest else 0)
+        same_epoch = zxid_epoch(zxid) == zxid_epoch(latest)
+        peer.lag = max(0, latest - zxid if same_epoch else zxid_counter(latest) if zxid < latest else 0)
 
 
 def _has_quorum(peers: Sequence[PeerStatus], ensemble: QuorumConfig | None) -> bool:

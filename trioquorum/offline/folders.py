@@ -14,21 +14,21 @@ import trio
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import DiskFailed, StorageError
 from trioquorum.storage.disk import LOCK_FILE, AppendFile, AtomicFile
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, zxid_of
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 
 
-def files_in(data_dir: Path) -> Path:
+def resolve_data_dir(data_dir: Path) -> Path:
     """Return the directory that holds the data files. ``data_dir`` may be given with or without ``version-2``."""
     return data_dir / DATA_FOLDER if (data_dir / DATA_FOLDER).is_dir() else data_dir
 
 
-def existing(data_dir: Path) -> Path:
+def require_data_dir(data_dir: Path) -> Path:
     """Return the directory that holds the data files, which must exist.
 
     Raises:
         StorageError: no such directory.
     """
-    folder = files_in(data_dir)
+    folder = resolve_data_dir(data_dir)
     if not folder.is_dir():
         raise StorageError(f"{folder}: no such directory")
     return folder
@@ -158,7 +158,7 @@ class Overlay(Folder):
         return sum(file.stat().st_size for file in self.path.iterdir() if file.is_file())
 
 
-def files_of(paths: list[Path], prefix: str) -> list[Path]:
+def expand_paths(paths: list[Path], prefix: str) -> list[Path]:
     """Expand ``paths`` to files: a file stands for itself, a data directory for its files of one kind, oldest first.
 
     ``prefix`` is ``LOG`` or ``SNAPSHOT``. A data directory may be given without ``version-2``.
@@ -173,8 +173,8 @@ def files_of(paths: list[Path], prefix: str) -> list[Path]:
             continue
         if not path.is_dir():
             raise StorageError(f"{path}: no such file or directory")
-        folder = files_in(path)
-        inside = [(zxid, file) for file in folder.iterdir() if (zxid := zxid_of(file.name, prefix)) is not None]
+        folder = resolve_data_dir(path)
+        inside = [(zxid, file) for file in folder.iterdir() if (zxid := parse_file_zxid(file.name, prefix)) is not None]
         if not inside:
             kind = {LOG: "log", SNAPSHOT: "snapshot"}[prefix]
             raise StorageError(f"{folder}: no {kind} found; specify the file or the data directory")

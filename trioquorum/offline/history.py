@@ -23,12 +23,12 @@ from trioquorum.offline.timeline import HistoryUnavailable
 from trioquorum.tree.acl import AclList, Identity, allowed
 from trioquorum.tree.paths import validate_path
 from trioquorum.wire.records import Perm
-from trioquorum.wire.zxid import epoch_of, hexadecimal
+from trioquorum.wire.zxid import hexadecimal, zxid_epoch
 
 COUNT: Final = 1000
 """The default number of changes to return."""
 
-HELD_BYTES_MAX: Final = 64 << 20
+BUFFERED_BYTES_MAX: Final = 64 << 20
 """Memory limit for the changes that are buffered until the newest one is found. The oldest are dropped first."""
 
 DIFF_LINES_MAX: Final = 2000
@@ -171,7 +171,7 @@ async def _caveats(replay: Replay, query: HistoryQuery, first: int, last: int | 
 async def _unconfirmed(replay: Replay) -> list[str]:
     if await replay.timeline.is_confirmed(replay.zxid):
         return []
-    return [UNCONFIRMED.format(hexadecimal((await replay.timeline.end_of(epoch_of(replay.zxid))).committed))]
+    return [UNCONFIRMED.format(hexadecimal((await replay.timeline.epoch_end(zxid_epoch(replay.zxid))).committed))]
 
 
 async def _recursive_delete(files: Files, query: HistoryQuery, changes: list[Change]) -> list[Burst]:
@@ -188,7 +188,7 @@ async def _recursive_delete(files: Files, query: HistoryQuery, changes: list[Cha
 
 async def _tree(files: Files, query: HistoryQuery, now_ms: int, on_object: Callable[[Json], object]) -> None:
     moment = _moment(query.at or "now", files, now_ms)
-    zxid = await _zxid_of(moment, files)
+    zxid = await _resolve_zxid(moment, files)
     committed = query.committed
     if committed is not None and zxid > committed and moment.zxid is not None:
         raise HistoryUnavailable(
@@ -213,7 +213,7 @@ async def _tree(files: Files, query: HistoryQuery, now_ms: int, on_object: Calla
     shown, hidden = Subtree(query.path, query.depth), 0
     for path in sorted(filter(shown.covers, replay.tree.nodes), key=lambda each: each.split("/")):
         if replay.may_read(path):
-            acl = replay.acl_of(path)
+            acl = replay.known_acl(path)
             entry = describe_node(path, replay.tree.nodes[path], acl)
             on_object(entry if _may_see_hashes(query.reader, acl) else mask_acls(entry))
         else:
@@ -232,10 +232,10 @@ def _position(zxid: int, time_ms: int) -> Json:
 
 def _moment(text: str, files: Files, now_ms: int) -> Moment:
     newest = max((zxid for zxid, _ in (*files.snapshots(), *files.logs())), default=0)
-    return parse_moment(text, now_ms, epoch_of(newest))
+    return parse_moment(text, now_ms, zxid_epoch(newest))
 
 
-async def _zxid_of(moment: Moment, files: Files) -> int:
+async def _resolve_zxid(moment: Moment, files: Files) -> int:
     """Return the zxid of the last logged transaction at or before ``moment``."""
     return await zxid_at(files, moment.time_ms) if moment.zxid is None else moment.zxid
 
@@ -248,7 +248,7 @@ async def _range(files: Files, query: HistoryQuery, now_ms: int) -> tuple[int, i
         first = moment.zxid if moment.zxid is not None else await zxid_at(files, moment.time_ms - 1) + 1
     if query.last:
         moment = _moment(query.last, files, now_ms)
-        last = await _zxid_of(moment, files)
+        last = await _resolve_zxid(moment, files)
         if moment.zxid is None:  # Stop just before the next record, so that a gap around that time is noticed.
             following = await HistoryStart.first(files, after=last + 1)
             last = None if following is None else following.zxid - 1
@@ -256,7 +256,7 @@ async def _range(files: Files, query: HistoryQuery, now_ms: int) -> tuple[int, i
 
 
 class _NewestChanges:
-    """A buffer of the newest ``count`` changes (0: all), within ``HELD_BYTES_MAX``."""
+    """A buffer of the newest ``count`` changes (0: all), within ``BUFFERED_BYTES_MAX``."""
 
     def __init__(self, count: int) -> None:
         self.left_out = 0
@@ -268,7 +268,7 @@ class _NewestChanges:
         size = len(change.path) + sum(len(each.data or b"") for each in (change.after, change.before) if each)
         self._kept.append((change, size))
         self._bytes += size
-        while len(self._kept) > 1 and (self._bytes > HELD_BYTES_MAX or 0 < self._count < len(self._kept)):
+        while len(self._kept) > 1 and (self._bytes > BUFFERED_BYTES_MAX or 0 < self._count < len(self._kept)):
             self._bytes -= self._kept.popleft()[1]
             self.left_out += 1
 

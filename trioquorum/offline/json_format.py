@@ -3,7 +3,7 @@
 import re
 from typing import Any, Final
 
-from trioquorum.tree.node import STAT, Node, is_ttl, ttl_ms_of
+from trioquorum.tree.node import STAT, Node, decode_ttl_ms, is_ttl
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import CONTAINER_OWNER, Acl, Op
 from trioquorum.wire.txn import MultiTxn, Txn, decode_record
@@ -27,7 +27,7 @@ def describe_txn(txn: Txn) -> Json:
         "time_ms": header.time_ms,
         "session": hexadecimal(header.session),
         "cxid": header.cxid,
-        "type": name_of(header.type),
+        "type": txn_type_name(header.type),
     }
     fields |= _describe(txn.record)
     if txn.digest is not None:
@@ -35,7 +35,7 @@ def describe_txn(txn: Txn) -> Json:
     return fields
 
 
-def paths_of(txn: Txn) -> list[str]:
+def txn_paths(txn: Txn) -> list[str]:
     """Return every path that a transaction touches."""
     return list(_paths(txn.record))
 
@@ -53,7 +53,7 @@ def _paths(record: Record) -> list[str]:
     return [path] if isinstance(path, str) else list(getattr(record, "paths", None) or [])
 
 
-def name_of(kind: int) -> str:
+def txn_type_name(kind: int) -> str:
     """Return the name of a transaction type."""
     return Op(kind).name.lower() if kind in set(Op) else str(kind)
 
@@ -63,7 +63,7 @@ def _describe(record: Record) -> Json:
         parts = []
         for part in record.txns or []:
             inner, _ = decode_record(part.type, part.data or b"")
-            parts.append({"type": name_of(part.type)} | _describe(inner))
+            parts.append({"type": txn_type_name(part.type)} | _describe(inner))
         return {"parts": parts}
     fields: Json = {}
     for name in record.__struct_fields__:
@@ -131,5 +131,5 @@ def describe_kind(owner: int) -> Json:
     if owner == CONTAINER_OWNER:
         return {"kind": "container"}
     if is_ttl(owner):
-        return {"kind": "ttl", "ttl_ms": ttl_ms_of(owner)}
+        return {"kind": "ttl", "ttl_ms": decode_ttl_ms(owner)}
     return {"kind": "ephemeral", "session": hexadecimal(owner)}

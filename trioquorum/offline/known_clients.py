@@ -25,7 +25,7 @@ class KnownClients:
     def __init__(self, file: Path, sessions: Container[str] | None = None) -> None:
         self._file = file
         self._sessions = sessions
-        self._inode = self._at = 0
+        self._inode = self._offset = 0
         self._by_session: dict[str, _Client] = {}
         self.refresh()
 
@@ -33,12 +33,12 @@ class KnownClients:
         """Read the lines that were appended since the last call."""
         with suppress(OSError), self._file.open("rb") as opened:
             if (inode := os.fstat(opened.fileno()).st_ino) != self._inode:  # The file was compacted.
-                self._inode, self._at = inode, 0
-            opened.seek(self._at)
+                self._inode, self._offset = inode, 0
+            opened.seek(self._offset)
             for line in opened:
                 if not line.endswith(b"\n"):
                     break  # The line is still being written.
-                self._at += len(line)
+                self._offset += len(line)
                 self._add(line)
 
     def _add(self, line: bytes) -> None:

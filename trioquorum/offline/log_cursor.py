@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from trioquorum.errors import CorruptLog, StorageError
-from trioquorum.offline.folders import Folder, existing
+from trioquorum.offline.folders import Folder, require_data_dir
 from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, skip_records
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.storage.txn_log import FileReader, Record
@@ -17,7 +17,7 @@ from trioquorum.wire.txn import HEADER_BYTES
 
 SKIPPED_BYTES: Final = 256 << 10
 
-_TIME_AT: Final = slice(20, 28)
+_TIME_FIELD: Final = slice(20, 28)
 
 
 class Files:
@@ -29,20 +29,20 @@ class Files:
         Raises:
             StorageError: a directory does not exist, or both are empty.
         """
-        self.snapshot_dir, self.log_dir = (existing(each) for each in (data_dir, log_dir or data_dir))
+        self.snapshot_dir, self.log_dir = (require_data_dir(each) for each in (data_dir, log_dir or data_dir))
         if not self.snapshots() and not self.logs():
             raise StorageError(f"{self.snapshot_dir}: no snapshot or log found; specify the data directory")
 
     def snapshots(self) -> list[tuple[int, Path]]:
         """Return the zxid and path of every snapshot, oldest first."""
-        return _found(self.snapshot_dir, SNAPSHOT)
+        return _list_by_zxid(self.snapshot_dir, SNAPSHOT)
 
     def logs(self) -> list[tuple[int, Path]]:
         """Return the first zxid and path of every log, oldest first."""
-        return _found(self.log_dir, LOG)
+        return _list_by_zxid(self.log_dir, LOG)
 
 
-def _found(folder: Path, prefix: str) -> list[tuple[int, Path]]:
+def _list_by_zxid(folder: Path, prefix: str) -> list[tuple[int, Path]]:
     return [(zxid, folder / name) for zxid, name in sorted_by_zxid([each.name for each in folder.iterdir()], prefix)]
 
 
@@ -58,7 +58,7 @@ class LogCursor:
         self._note = note
         logs = files.logs()
         self._file = max((each for each in logs if each[0] <= zxid + 1), default=logs[0] if logs else None)
-        self._at = len(HEADER)
+        self._offset = len(HEADER)
         self._reader: FileReader | None = None
 
     async def next_batch(self) -> list[Record]:
@@ -73,7 +73,7 @@ class LogCursor:
             # Records may have been appended to this file before the server rolled the log.
             if self._file is not None and (batch := await self._read(self._file[1])):
                 return batch
-            self._file, self._at, self._reader = later[0], len(HEADER), None
+            self._file, self._offset, self._reader = later[0], len(HEADER), None
 
     async def skip(self, needle: bytes, zxid: int, last: int) -> tuple[int, int]:
         """Skip the records after ``zxid``, up to ``last``, that lack ``needle``. Return the last zxid and its time.
@@ -93,20 +93,20 @@ class LogCursor:
                 break
             header_at = last_at + RECORD_OVERHEAD_BYTES - 1
             time_ms = time_of(data[header_at : header_at + HEADER_BYTES])
-            reader.at = self._at = reader.at + size
+            reader.at = self._offset = reader.at + size
             if found >= 0:
                 break
         return zxid, time_ms
 
-    def put_back(self, records: Sequence[Record]) -> None:
+    def rewind(self, records: Sequence[Record]) -> None:
         """Rewind so that ``records`` are read from the file again: uncommitted records may be replaced meanwhile."""
-        self._at -= sum(len(payload) + RECORD_OVERHEAD_BYTES for _, payload in records)
+        self._offset -= sum(len(payload) + RECORD_OVERHEAD_BYTES for _, payload in records)
         self._reader = None
 
     async def _read(self, file: Path) -> list[Record]:
         if self._reader is None:
             self._reader = FileReader(Folder(file.parent), file.name)  # type: ignore[arg-type]  # it reads only
-            self._reader.at = self._at
+            self._reader.at = self._offset
         reader = self._reader
         await trio.lowlevel.checkpoint()
         try:
@@ -117,7 +117,7 @@ class LogCursor:
         except (CorruptLog, OSError) as error:
             self._note(str(error).partition("; restore")[0])
             return []
-        self.before, self._at = reader.before, reader.at
+        self.before, self._offset = reader.before, reader.at
         if not batch:
             self._reader = None
         return batch
@@ -125,7 +125,7 @@ class LogCursor:
 
 def time_of(payload: bytes) -> int:
     """Return a transaction's timestamp, by its leader's clock, without decoding the record."""
-    return int.from_bytes(payload[_TIME_AT], "big", signed=True)
+    return int.from_bytes(payload[_TIME_FIELD], "big", signed=True)
 
 
 def written_ms(file: Path) -> int:

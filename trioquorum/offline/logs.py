@@ -13,13 +13,20 @@ import trio
 from trioquorum.config import Settings
 from trioquorum.errors import CorruptLog, CorruptSnapshot, PeerProtocolError, StorageError
 from trioquorum.events import Event, Events, FilesPurged
-from trioquorum.offline.folders import Folder, existing, files_in
-from trioquorum.offline.json_format import Json, describe_txn, is_below, is_same_session, paths_of
+from trioquorum.offline.folders import Folder, require_data_dir, resolve_data_dir
+from trioquorum.offline.json_format import Json, describe_txn, is_below, is_same_session, txn_paths
 from trioquorum.offline.snapshots import last_zxid_in
-from trioquorum.storage.completeness import COMPLETE, encode_complete
+from trioquorum.storage.completeness import COMPLETE_FILE, encode_complete
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, Stop
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, compact, purge as purge_folders, sorted_by_zxid, zxid_of
+from trioquorum.storage.snapshot_files import (
+    LOG,
+    SNAPSHOT,
+    compact,
+    parse_file_zxid,
+    purge as purge_folders,
+    sorted_by_zxid,
+)
 from trioquorum.storage.txn_log import FileReader, TxnLog, follows
 from trioquorum.wire.txn import Txn, decode_txn
 
@@ -52,7 +59,7 @@ class Records:
     def __init__(self, file: Path) -> None:
         self.reader = FileReader(Folder(file.parent), file.name)  # type: ignore[arg-type]  # it reads only
         self._file = file
-        self._at = len(HEADER)
+        self._offset = len(HEADER)
 
     async def next_records(self) -> list[LogRecord]:
         """Return the next records, or an empty list at the end of the file.
@@ -62,8 +69,8 @@ class Records:
         """
         places = []
         for zxid, payload in await self.reader.next_batch():
-            places.append(LogRecord(self._file, self._at, zxid, payload))
-            self._at += len(payload) + RECORD_OVERHEAD_BYTES
+            places.append(LogRecord(self._file, self._offset, zxid, payload))
+            self._offset += len(payload) + RECORD_OVERHEAD_BYTES
         return places
 
 
@@ -93,11 +100,11 @@ async def _verify(file: Path, last: int, earlier: Sequence[Path], *, is_last: bo
     try:
         while batch := await reader.next_batch():
             if not report.records:
-                report.problem = _missing(file, last, reader.before, batch[0][0], earlier)
+                report.problem = _describe_gap(file, last, reader.before, batch[0][0], earlier)
             for zxid, payload in batch:
                 decode_txn(payload)
                 # Java logs some transactions twice, which does no harm (see LogReader).
-                if last and zxid > last and not follows(zxid, last) and not _bridged(file, last, zxid):
+                if last and zxid > last and not follows(zxid, last) and not _is_gap_covered(file, last, zxid):
                     report.problem = report.problem or f"{zxid:#x} comes after {last:#x}"
                 last = max(last, zxid)
             report.first_zxid = report.first_zxid or batch[0][0]
@@ -112,26 +119,26 @@ async def _verify(file: Path, last: int, earlier: Sequence[Path], *, is_last: bo
     return report
 
 
-def _missing(file: Path, last: int, before: int, first: int, earlier: Sequence[Path]) -> str:
+def _describe_gap(file: Path, last: int, before: int, first: int, earlier: Sequence[Path]) -> str:
     """Describe the gap before a log file, or return an empty string if there is none.
 
     ``first`` is the file's first zxid and ``before`` its predecessor according to the header. ``last`` is the last zxid
     of the ``earlier`` files, or 0 if there are none.
     """
     if last:
-        if last >= before or _bridged(file, max(last, before), first):
+        if last >= before or _is_gap_covered(file, max(last, before), first):
             return ""
         return f"it follows {before:#x}, but the file before it ends at {last:#x}"
     beside = {other.name for other in file.parent.iterdir()} - {other.name for other in earlier}
-    begins = zxid_of(file.name, LOG) or 0
+    begins = parse_file_zxid(file.name, LOG) or 0
     # Without snapshots in the same directory, as with a separate log directory, a gap cannot be detected.
     older = any(zxid < begins for zxid, _ in sorted_by_zxid(beside, LOG))
-    if older or not sorted_by_zxid(beside, SNAPSHOT) or _bridged(file, before, first):
+    if older or not sorted_by_zxid(beside, SNAPSHOT) or _is_gap_covered(file, before, first):
         return ""
     return f"it begins with {first:#x} and follows {max(before, first - 1):#x}, but no snapshot leads there"
 
 
-def _bridged(file: Path, last: int, zxid: int) -> bool:
+def _is_gap_covered(file: Path, last: int, zxid: int) -> bool:
     """Return whether a snapshot next to ``file``, received from a leader, covers the gap from ``last`` to ``zxid``."""
     taken = sorted_by_zxid([other.name for other in file.parent.iterdir()], SNAPSHOT)
     return any(found >= last and (found >= zxid or follows(zxid, found)) for found, _ in taken)
@@ -176,7 +183,7 @@ async def purge(data_dir: Path, log_dir: Path | None, keep: int, *, dry_run: boo
         StorageError: no such directory.
     """
     kind = _DryRunFolder if dry_run else _Folder
-    snapshots, logs = (kind(existing(each)) for each in (data_dir, log_dir or data_dir))
+    snapshots, logs = (kind(require_data_dir(each)) for each in (data_dir, log_dir or data_dir))
     removed: list[str] = []
 
     def read(event: Event) -> None:
@@ -194,12 +201,12 @@ async def purge(data_dir: Path, log_dir: Path | None, keep: int, *, dry_run: boo
 
 # Truncating the log of a stopped server.
 
-KEPT: Final = "before-truncate"
+PRE_TRUNCATE_NAME: Final = "before-truncate"
 
 
-def size_of(data_dir: Path) -> int:
+def bytes_to_copy(data_dir: Path) -> int:
     """Return the number of bytes that ``truncate`` copies."""
-    folder = files_in(data_dir)
+    folder = resolve_data_dir(data_dir)
     return sum(file.stat().st_size for file in folder.iterdir()) if folder.is_dir() else 0
 
 
@@ -212,13 +219,13 @@ async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = 
         StorageError: a server is running there, no snapshot is old enough, or the copy already exists.
         CorruptLog, DiskFailed: the truncation failed; the copy is intact.
     """
-    folder = files_in(data_dir)
-    kept = folder.with_name(f"{folder.name}.{KEPT}-{zxid:x}")
+    folder = resolve_data_dir(data_dir)
+    kept = folder.with_name(f"{folder.name}.{PRE_TRUNCATE_NAME}-{zxid:x}")
     if kept.exists():
         raise StorageError(f"{kept} already exists; move it away")
     with closing(RealDisk(folder)) as disk:
         names = await disk.list()
-        reached = _reached(folder, names, zxid)
+        reached = _snapshot_end_zxids(folder, names, zxid)
         if not any(end <= zxid for end in reached.values()):
             oldest = min(reached.values(), default=None)
             raise StorageError(
@@ -238,7 +245,9 @@ async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = 
         log = TxnLog(disk, Events())
         try:
             # A server must not vouch for what it may have acknowledged. If all voters are truncated, they still serve.
-            await disk.write_atomic(COMPLETE, encode_complete(0, f"the log was truncated to {zxid:#x} by an operator"))
+            await disk.write_atomic(
+                COMPLETE_FILE, encode_complete(0, f"the log was truncated to {zxid:#x} by an operator")
+            )
             await log.truncate(zxid)
             for name, end in reached.items():
                 if end > zxid:
@@ -250,7 +259,7 @@ async def truncate(data_dir: Path, zxid: int, copied: Callable[[int], object] = 
     return kept
 
 
-def _reached(folder: Path, names: Sequence[str], zxid: int) -> dict[str, int]:
+def _snapshot_end_zxids(folder: Path, names: Sequence[str], zxid: int) -> dict[str, int]:
     """Return the highest zxid whose effects each snapshot may contain. For one named after ``zxid``, use its name.
 
     A fuzzy snapshot is named after the zxid at which it started. It may contain later changes, which no replay would
@@ -276,7 +285,7 @@ class DumpFilter(msgspec.Struct, frozen=True, kw_only=True):
     session: int | None = None
     path: str | None = None
 
-    def wants(self, txn: Txn) -> bool:
+    def matches(self, txn: Txn) -> bool:
         """Return whether ``txn`` matches the filter."""
         header = txn.header
         if self.first is not None and header.zxid < self.first:
@@ -285,7 +294,7 @@ class DumpFilter(msgspec.Struct, frozen=True, kw_only=True):
             return False
         if self.session is not None and not is_same_session(header.session, self.session):
             return False
-        return self.path is None or any(is_below(path, self.path) for path in paths_of(txn))
+        return self.path is None or any(is_below(path, self.path) for path in txn_paths(txn))
 
 
 async def dump(
@@ -302,15 +311,15 @@ async def dump(
         records = Records(file)
         while places := await records.next_records():
             for place in places:
-                txn = _decoded(place)
-                if wanted.wants(txn):
+                txn = _decode_record(place)
+                if wanted.matches(txn):
                     report({"file": file.name, "offset": place.at} | describe_txn(txn))
             read(places[-1].at - at)
             at = places[-1].at
         read(file.stat().st_size - at)
 
 
-def _decoded(place: LogRecord) -> Txn:
+def _decode_record(place: LogRecord) -> Txn:
     try:
         return decode_txn(place.payload)
     except PeerProtocolError as error:

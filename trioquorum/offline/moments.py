@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import msgspec
 
 from trioquorum.errors import ConfigError
-from trioquorum.wire.zxid import epoch_of, hexadecimal
+from trioquorum.wire.zxid import hexadecimal, zxid_epoch
 
 ZXID_MAX: Final = (1 << 63) - 1
 
@@ -119,7 +119,7 @@ def _parse_number(text: str, epoch: int) -> Moment | None:
     if found[3] or number > ZXID_MAX or (text.startswith("0") and number):
         raise ValueError(text)
     if number in _UNIX_MS:
-        if epoch_of(number) > epoch:
+        if zxid_epoch(number) > epoch:
             return Moment(time_ms=number)
         raise ConfigError(f"{text} may be a zxid or a time; use {hexadecimal(number)} or @{number / 1000:.3f}")
     if re.fullmatch(r"20\d\d(0[1-9]|1[0-2])[0-3]\d", text):
@@ -235,12 +235,12 @@ def _zone(name: str) -> tzinfo | None:
         return timezone(int(f"{offset[1]}1") * timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0)))
     if upper in _ZONES:
         return timezone(timedelta(hours=_ZONES[upper][0]))
-    if "/" in name and (place := _place(name)) is not None:
+    if "/" in name and (place := _load_zone(name)) is not None:
         return place
     raise ConfigError(f"the time zone {name!r} is unknown or ambiguous; use an offset like +02:00")
 
 
-def _place(name: str) -> ZoneInfo | None:
+def _load_zone(name: str) -> ZoneInfo | None:
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):
@@ -257,7 +257,7 @@ def _timestamp(wall: datetime, zone: tzinfo | None, name: str) -> int:
     found = {int(wall.replace(tzinfo=zone, fold=fold).timestamp()) for fold in (0, 1)}
     if zone is None and upper != "LOCAL":
         found = {each for each in found if time.localtime(each).tm_zone == upper}
-    elif upper in _ZONES and (place := _place(_ZONES[upper][1])) is not None:
+    elif upper in _ZONES and (place := _load_zone(_ZONES[upper][1])) is not None:
         found &= {int(wall.replace(tzinfo=place, fold=fold).timestamp()) for fold in (0, 1)}
     if len(found) != 1:
         raise ConfigError(f"{wall} {name} is ambiguous because of daylight saving time; use an offset like +02:00")

@@ -24,17 +24,17 @@ import msgspec
 import trio
 
 from trioquorum.errors import CorruptSnapshot, PeerProtocolError
-from trioquorum.offline.json_format import is_below, name_of
+from trioquorum.offline.json_format import is_below, txn_type_name
 from trioquorum.offline.log_cursor import Files, HistoryStart, LogCursor, time_of, written_ms
 from trioquorum.offline.moments import ZXID_MAX, format_time
-from trioquorum.offline.snapshots import unpacked
+from trioquorum.offline.snapshots import read_decompressed
 from trioquorum.offline.timeline import Gap, HistoryUnavailable, Timeline
 from trioquorum.storage.snapshot_format import SnapshotParser
 from trioquorum.storage.txn_log import Record, follows
 from trioquorum.tree.acl import AclList, Identity, allowed
 from trioquorum.tree.apply import apply_part
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.node import STAT, Node, both_versions, data_version, mzxid_of, pzxid_of
+from trioquorum.tree.node import STAT, Node, data_and_acl_versions, data_version, mzxid_of, pzxid_of
 from trioquorum.tree.paths import QUOTA, ROOT, parent_of
 from trioquorum.wire.jute import Record as TxnRecord
 from trioquorum.wire.records import Op, Perm
@@ -53,7 +53,7 @@ from trioquorum.wire.txn import (
     decode_record,
     decode_txn,
 )
-from trioquorum.wire.zxid import counter_of, epoch_of, hexadecimal
+from trioquorum.wire.zxid import hexadecimal, zxid_counter, zxid_epoch
 
 OLDER_CVERSION: Final = -2
 """A parent cversion that is lower than any real one, so that a create leaves the parent's counter unchanged."""
@@ -65,7 +65,7 @@ CLOCK_SKEW_MS: Final = 2000
 FIRST_ZXIDS: Final = (1, 0x1_0000_0001)
 """The first zxid in the log of a server that started empty: standalone, and in an ensemble."""
 
-_TYPE_AT: Final = slice(28, 32)
+_TYPE_FIELD: Final = slice(28, 32)
 _CLOSE_SESSION: Final = int(Op.CLOSE_SESSION).to_bytes(4, "big", signed=True)
 _CREATES: Final = (CreateTxn, CreateContainerTxn, CreateTtlTxn)
 
@@ -150,7 +150,7 @@ class Replay:
         """Return whether the oldest log starts from an empty tree, and not from imported or restored data."""
         begins = next((zxid for zxid, _ in self._files.logs()), 0)
         older = [taken for taken, _ in self._files.snapshots() if taken < begins]
-        return begins in FIRST_ZXIDS and not any(map(counter_of, older))
+        return begins in FIRST_ZXIDS and not any(map(zxid_counter, older))
 
     async def begin_at(self, zxid: int, *, until_next: bool = False) -> None:
         """Reconstruct the exact tree as of ``zxid``.
@@ -198,16 +198,16 @@ class Replay:
         """After ``apply_until(zxid)``, return the gap that keeps the tree from being that of ``zxid``, if any."""
         if self.gaps:
             return self.gaps[-1]
-        end = await self.timeline.end_of(epoch_of(self.zxid))
+        end = await self.timeline.epoch_end(zxid_epoch(self.zxid))
         if end.broken and self.zxid > end.committed:  # a snapshot from a leader that may never have been established
             return Gap(after=end.committed, before=end.resumes, before_ms=end.resumes_ms, uncommitted=True)
         return None if self.zxid == zxid and not until_next else await self.gap_after()
 
     async def gap_after(self) -> Gap | None:
         """After ``apply_until``, return the gap that follows the last applied transaction, if there is one."""
-        end = await self.timeline.end_of(epoch_of(self.zxid))
+        end = await self.timeline.epoch_end(zxid_epoch(self.zxid))
         if self.next_record is None:
-            later = [taken for taken, _ in self._files.snapshots() if taken > self.zxid and counter_of(taken)]
+            later = [taken for taken, _ in self._files.snapshots() if taken > self.zxid and zxid_counter(taken)]
             if not (
                 end.broken
                 or later
@@ -219,7 +219,7 @@ class Replay:
             return self._gap_before(end.resumes or (later[0] if later else 0), end.resumes_ms)
         following, payload = self.next_record
         assert self._cursor is not None
-        if await self._continues(self.zxid, following, self._cursor.before):
+        if await self._is_contiguous(self.zxid, following, self._cursor.before):
             return None
         return self._gap_before(following, time_of(payload))
 
@@ -241,7 +241,7 @@ class Replay:
         while (batch := await cursor.next_batch()) and time_of(batch[0][1]) <= until_ms:
             for zxid, payload in batch:
                 if zxid > self.zxid and self._needle in payload:
-                    for record, path in self._touched(payload):
+                    for record, path in self._subtree_operations(payload):
                         node = self.tree.nodes.get(path)
                         if path not in replaced and not _precedes(node, record):
                             return True
@@ -249,11 +249,11 @@ class Replay:
                             replaced.add(path)
         return False
 
-    def _touched(self, payload: bytes) -> list[tuple[TxnRecord, str]]:
+    def _subtree_operations(self, payload: bytes) -> list[tuple[TxnRecord, str]]:
         """Return the operations of a transaction that change the subtree, with their paths."""
         found: list[tuple[TxnRecord, str]] = []
         with suppress(PeerProtocolError):
-            for _, record in operations_of(decode_txn(payload)):
+            for _, record in txn_operations(decode_txn(payload)):
                 if isinstance(record, CloseSessionTxn):
                     found += [(DeleteTxn(path), path) for path in record.paths or ()]
                 elif isinstance(record, (*_CREATES, DeleteTxn, SetAclTxn, SetDataTxn)):
@@ -268,11 +268,11 @@ class Replay:
         except (CorruptSnapshot, OSError):
             return [], None
         zxids = [z for node in tree.nodes.values() for z in (STAT.unpack(node.stat)[0], mzxid_of(node), pzxid_of(node))]
-        return zxids, None if digest is None or counter_of(digest.zxid) else digest.digest
+        return zxids, None if digest is None or zxid_counter(digest.zxid) else digest.digest
 
     def _parse(self, file: Path, tree: DataTree) -> SnapshotParser:
         parser = SnapshotParser(tree, wanted=self._loaded.needs)
-        for piece in unpacked(file):
+        for piece in read_decompressed(file):
             parser.feed(piece)
         parser.finish()
         return parser
@@ -310,7 +310,7 @@ class Replay:
         self.next_record = None
         while True:
             if self._contiguous and not self.tree.ephemerals:  # a closeSession deletes ephemerals without naming them
-                last = min(limit, await self.timeline.usable_until(epoch_of(self.zxid)))
+                last = min(limit, await self.timeline.usable_until(zxid_epoch(self.zxid)))
                 zxid, time_ms = await self._cursor.skip(self._needle, self.zxid, last)
                 if time_ms:
                     self.zxid, self.time_ms = zxid, time_ms
@@ -321,7 +321,7 @@ class Replay:
             at = len(batch) if batch[-1][0] <= limit else next(i for i, each in enumerate(batch) if each[0] > limit)
             await self._apply_batch(await self._committed(batch[:at]), self._cursor.before)
             if rest := batch[at:]:
-                self._cursor.put_back(rest)
+                self._cursor.rewind(rest)
                 if await self._committed(rest[:1]):
                     self.next_record = rest[0]
                 await self._bridge(limit, rest[0][0] - 1)
@@ -331,12 +331,12 @@ class Replay:
         """Return ``batch`` without the records that may never have been committed."""
         if not batch:
             return batch
-        epochs = range(epoch_of(batch[0][0]), epoch_of(batch[-1][0]) + 1)
+        epochs = range(zxid_epoch(batch[0][0]), zxid_epoch(batch[-1][0]) + 1)
         if len(epochs) == 1 and batch[-1][0] <= await self.timeline.usable_until(epochs[0]):
             return batch
-        limits = {epoch: await self.timeline.usable_until(epoch) for epoch in {epoch_of(zxid) for zxid, _ in batch}}
-        self._dropped = max([self._dropped, *(zxid for zxid, _ in batch if zxid > limits[epoch_of(zxid)])])
-        return [record for record in batch if record[0] <= limits[epoch_of(record[0])]]
+        limits = {epoch: await self.timeline.usable_until(epoch) for epoch in {zxid_epoch(zxid) for zxid, _ in batch}}
+        self._dropped = max([self._dropped, *(zxid for zxid, _ in batch if zxid > limits[zxid_epoch(zxid)])])
+        return [record for record in batch if record[0] <= limits[zxid_epoch(record[0])]]
 
     async def _apply_batch(self, batch: list[Record], before: int) -> None:
         """Apply ``batch``, skipping duplicates and bridging gaps. ``before`` is from the header of its file."""
@@ -349,24 +349,24 @@ class Replay:
                 if zxid == self.zxid:
                     self.time_ms = time_of(payload)
                 continue
-            if self._contiguous and not await self._continues(self.zxid, zxid, before):
+            if self._contiguous and not await self._is_contiguous(self.zxid, zxid, before):
                 await self._bridge(zxid - 1, following=record)
             self._apply_run([record])
 
-    async def _continues(self, last: int, zxid: int, before: int) -> bool:
+    async def _is_contiguous(self, last: int, zxid: int, before: int) -> bool:
         """Return whether no transaction is missing between ``last`` and ``zxid``."""
         if zxid == last + 1:
             return True
-        if not follows(zxid, last) or (last < before and counter_of(before)):
+        if not follows(zxid, last) or (last < before and zxid_counter(before)):
             return False
-        end = await self.timeline.end_of(epoch_of(last))
+        end = await self.timeline.epoch_end(zxid_epoch(last))
         return not end.broken and end.resumes in (0, zxid)
 
     def _apply_run(self, run: list[Record]) -> None:
         needle = self._needle
         closing = bool(self.tree.ephemerals)
         for zxid, payload in run:
-            if needle in payload or (closing and payload[_TYPE_AT] == _CLOSE_SESSION):
+            if needle in payload or (closing and payload[_TYPE_FIELD] == _CLOSE_SESSION):
                 try:
                     self._apply(decode_txn(payload))
                 except PeerProtocolError as error:
@@ -384,10 +384,10 @@ class Replay:
         last = self.zxid
         gap = self._gap_before(*((0, 0) if following is None else (following[0], time_of(following[1]))))
         for taken, file in reversed(self._files.snapshots()):
-            if not last < taken <= min(until, bound) or taken > await self.timeline.usable_until(epoch_of(taken)):
+            if not last < taken <= min(until, bound) or taken > await self.timeline.usable_until(zxid_epoch(taken)):
                 continue
-            missing = following or counter_of(taken) or self._dropped > last
-            if not missing and not (await self.timeline.end_of(epoch_of(last))).broken:
+            missing = following or zxid_counter(taken) or self._dropped > last
+            if not missing and not (await self.timeline.epoch_end(zxid_epoch(last))).broken:
                 continue  # This server's own snapshot at the start of an epoch.
             old = self.tree
             if self._load(taken, file):
@@ -443,7 +443,7 @@ class Replay:
     # Applying one transaction
 
     def _apply(self, txn: Txn) -> None:
-        for kind, record in operations_of(txn):
+        for kind, record in txn_operations(txn):
             self._apply_part(txn.header, kind, record)
 
     def _apply_part(self, header: TxnHeader, kind: int, record: TxnRecord) -> None:
@@ -478,7 +478,7 @@ class Replay:
             what = "acl" if acl else "changed"
             version = record.version if isinstance(record, SetAclTxn | SetDataTxn) else 0
             known = self._is_known(path, node, header.zxid) and (
-                version <= 0 or both_versions(node)[acl] == version - 1 or header.type == Op.RECONFIG
+                version <= 0 or data_and_acl_versions(node)[acl] == version - 1 or header.type == Op.RECONFIG
             )
         apply_part(tree, header, kind, record)
         if what != "changed":
@@ -488,7 +488,7 @@ class Replay:
                 zxid=header.zxid,
                 time_ms=header.time_ms,
                 session=header.session,
-                request=name_of(header.type),
+                request=txn_type_name(header.type),
                 path=path,
                 what=what,
                 before=before if known else None,
@@ -518,18 +518,18 @@ class Replay:
         if node is None:
             return None
         return Version(
-            node.data, data_version(node), self._acl(tree, path, node, zxid), both_versions(node)[1], node.owner
+            node.data, data_version(node), self._acl(tree, path, node, zxid), data_and_acl_versions(node)[1], node.owner
         )
 
     def _acl(self, tree: DataTree, path: str, node: Node, zxid: int) -> AclList | None:
         """Return a znode's ACL at ``zxid``, or None if uncertain: a snapshot does not record when an ACL changed."""
-        if path in self._placeholders or (both_versions(node)[1] and zxid < self.exact_from):
+        if path in self._placeholders or (data_and_acl_versions(node)[1] and zxid < self.exact_from):
             return None
         with suppress(CorruptSnapshot):
             return tree.acls.get(node.acl)
         return None
 
-    def acl_of(self, path: str) -> AclList | None:
+    def known_acl(self, path: str) -> AclList | None:
         """Return the ACL of an existing znode, or None if it is uncertain."""
         return self._acl(self.tree, path, self.tree.nodes[path], self.zxid)
 
@@ -600,7 +600,7 @@ def _new_tree() -> DataTree:
     return DataTree(keeps_digest=False)
 
 
-def operations_of(txn: Txn) -> list[tuple[int, TxnRecord]]:
+def txn_operations(txn: Txn) -> list[tuple[int, TxnRecord]]:
     """Return the type and record of each operation of a transaction; a failed multi has none."""
     if not isinstance(txn.record, MultiTxn):
         return [(txn.header.type, txn.record)]
@@ -614,4 +614,4 @@ def _precedes(node: Node | None, record: TxnRecord) -> bool:
     """Return whether ``node`` can be the state of a znode before ``record`` was applied to it."""
     if node is None or isinstance(record, _CREATES):
         return node is None and isinstance(record, _CREATES)
-    return not isinstance(record, SetAclTxn) or both_versions(node)[1] < record.version
+    return not isinstance(record, SetAclTxn) or data_and_acl_versions(node)[1] < record.version

@@ -10,14 +10,14 @@ import msgspec
 from trioquorum.errors import CorruptSnapshot
 from trioquorum.offline.json_format import Json, describe_node, is_below, is_same_session
 from trioquorum.storage.compression import unpacker
-from trioquorum.storage.snapshot_files import SNAPSHOT, zxid_of
+from trioquorum.storage.snapshot_files import SNAPSHOT, parse_file_zxid
 from trioquorum.storage.snapshot_format import SnapshotDigest, SnapshotParser
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node, data_length, mzxid_of, pzxid_of
 from trioquorum.wire.zxid import hexadecimal
 
 READ_BYTES: Final = 256 << 10
-LARGEST: Final = 10
+TOP_COUNT: Final = 10
 
 
 class Stats(msgspec.Struct, kw_only=True):
@@ -68,10 +68,10 @@ def _load(file: Path, read: Callable[[int], object]) -> tuple[DataTree, Snapshot
     tree = DataTree()
     try:
         parser = SnapshotParser(tree)
-        for chunk in unpacked(file, read):
+        for chunk in read_decompressed(file, read):
             parser.feed(chunk)
         parser.finish()
-        tree.last_zxid = zxid_of(file.name, SNAPSHOT) or 0
+        tree.last_zxid = parse_file_zxid(file.name, SNAPSHOT) or 0
         stored = parser.digest
         if stored is not None and stored.zxid == tree.last_zxid and stored.digest != tree.digest:
             raise CorruptSnapshot(f"digest mismatch: stored {stored.digest:#x}, computed {tree.digest:#x}")
@@ -80,7 +80,7 @@ def _load(file: Path, read: Callable[[int], object]) -> tuple[DataTree, Snapshot
     return tree, stored
 
 
-def unpacked(file: Path, read: Callable[[int], object] = lambda _: None) -> Iterator[bytes]:
+def read_decompressed(file: Path, read: Callable[[int], object] = lambda _: None) -> Iterator[bytes]:
     """Yield the decompressed contents of a snapshot in chunks. ``read`` is called with the bytes processed.
 
     Raises:
@@ -107,13 +107,13 @@ class DumpFilter(msgspec.Struct, frozen=True, kw_only=True):
     session: int | None = None
     path: str | None = None
 
-    def wants_session(self, session: int) -> bool:
+    def matches_session(self, session: int) -> bool:
         """Return whether ``session`` matches the filter."""
         if self.session is not None and not is_same_session(session, self.session):
             return False
         return (self.first, self.last, self.path) == (None, None, None)
 
-    def wants(self, path: str, node: Node) -> bool:
+    def matches(self, path: str, node: Node) -> bool:
         """Return whether ``node`` matches the filter."""
         if self.path is not None and not is_below(path, self.path):
             return False
@@ -126,11 +126,11 @@ class DumpFilter(msgspec.Struct, frozen=True, kw_only=True):
 def dump(tree: DataTree, wanted: DumpFilter) -> Iterator[Json]:
     """Yield the matching sessions, then the matching znodes, parents first."""
     for session, timeout_ms in sorted(tree.sessions.items()):
-        if wanted.wants_session(session):
+        if wanted.matches_session(session):
             yield {"session": hexadecimal(session), "timeout_ms": timeout_ms}
     for path in sorted(tree.nodes):
         node = tree.nodes[path]
-        if wanted.wants(path, node):
+        if wanted.matches(path, node):
             yield describe_node(path, node, tree.acls.get(node.acl))
 
 
@@ -158,8 +158,8 @@ def stats(file: Path, tree: DataTree) -> Stats:
         acls=len(tree.acls.by_id),
         depth=max(path.count("/") if path != "/" else 0 for path in tree.nodes),
         digest=hexadecimal(tree.digest),
-        largest=Counter(sizes).most_common(LARGEST),
-        widest=Counter(widths).most_common(LARGEST),
+        largest=Counter(sizes).most_common(TOP_COUNT),
+        widest=Counter(widths).most_common(TOP_COUNT),
         top={path: (count, top_bytes[path]) for path, count in sorted(tops.items())},
     )
 
@@ -167,7 +167,7 @@ def stats(file: Path, tree: DataTree) -> Stats:
 def diff(old: DataTree, new: DataTree) -> Iterator[Json]:
     """Yield the znodes that were added, removed or changed, in path order, then the sessions that differ."""
     for path in sorted({*old.nodes, *new.nodes}):
-        before, after = (_described(tree, path) for tree in (old, new))
+        before, after = (_describe_path(tree, path) for tree in (old, new))
         if before is None:
             yield {"path": path, "only_in": "second"}
         elif after is None:
@@ -179,6 +179,6 @@ def diff(old: DataTree, new: DataTree) -> Iterator[Json]:
         yield {"session": hexadecimal(session), "only_in": "first" if session in old.sessions else "second"}
 
 
-def _described(tree: DataTree, path: str) -> Json | None:
+def _describe_path(tree: DataTree, path: str) -> Json | None:
     node = tree.nodes.get(path)
     return None if node is None else describe_node(path, node, tree.acls.get(node.acl))

@@ -23,7 +23,7 @@ from trioquorum.offline.log_cursor import Files, LogCursor, time_of
 from trioquorum.offline.moments import ZXID_MAX, format_time
 from trioquorum.storage.txn_log import Record
 from trioquorum.wire.txn import decode_txn
-from trioquorum.wire.zxid import counter_of, epoch_of, hexadecimal
+from trioquorum.wire.zxid import hexadecimal, zxid_counter, zxid_epoch
 
 
 class Timeline:
@@ -47,26 +47,26 @@ class Timeline:
         if committed is None or self.committed is None:
             newest = max((taken for taken, _ in self._files.snapshots()), default=0)
             self._ends = {epoch: end for epoch, end in self._ends.items() if end.resumes or newest <= end.last}
-        elif epoch_of(committed) != epoch_of(self.committed):
+        elif zxid_epoch(committed) != zxid_epoch(self.committed):
             self._ends.clear()  # Joining a leader may have truncated the log.
         self.committed = committed
 
     def is_ahead_of(self, zxid: int) -> bool:
         """Return whether the server has committed a transaction after ``zxid``."""
-        return self.committed is not None and self.committed > zxid and counter_of(self.committed) > 0
+        return self.committed is not None and self.committed > zxid and zxid_counter(self.committed) > 0
 
     async def usable_until(self, epoch: int) -> int:
         """Return the highest zxid of ``epoch`` that may be applied."""
-        end = await self.end_of(epoch)
+        end = await self.epoch_end(epoch)
         return end.committed if end.broken else ZXID_MAX
 
     async def is_confirmed(self, zxid: int) -> bool:
         """Return whether the transaction ``zxid`` is proven committed. The tail of a stopped peer's log is not."""
-        return not counter_of(zxid) or zxid <= (await self.end_of(epoch_of(zxid))).committed
+        return not zxid_counter(zxid) or zxid <= (await self.epoch_end(zxid_epoch(zxid))).committed
 
-    async def end_of(self, epoch: int) -> "EpochEnd":
+    async def epoch_end(self, epoch: int) -> "EpochEnd":
         """Return how the records of ``epoch`` end. This reads only the epoch's last log file."""
-        if self.committed is not None and epoch >= epoch_of(self.committed):
+        if self.committed is not None and epoch >= zxid_epoch(self.committed):
             return EpochEnd(committed=self.committed, last=self.committed)
         if epoch not in self._ends:
             self._ends[epoch] = await self._find_end(epoch)
@@ -74,8 +74,8 @@ class Timeline:
 
     async def _find_end(self, epoch: int) -> "EpochEnd":
         snapshots = self._files.snapshots()
-        inside = [taken for taken, _ in snapshots if epoch_of(taken) == epoch]
-        starts = [first for first, _ in self._files.logs() if epoch_of(first) == epoch]
+        inside = [taken for taken, _ in snapshots if zxid_epoch(taken) == epoch]
+        starts = [first for first, _ in self._files.logs() if zxid_epoch(first) == epoch]
         scan = await self._scan(epoch, max([epoch << 32, *inside, *starts]))
         last = max([scan.last_zxid, epoch << 32, *inside])
         resumes = ZXID_MAX if scan.following is None else scan.following[0]
@@ -86,7 +86,7 @@ class Timeline:
             if not epoch or self.committed is not None or between:
                 return EpochEnd(committed=ZXID_MAX, last=last)
             return EpochEnd(committed=inside[-1] if inside else epoch << 32, last=last)
-        committed = last if not epoch else await self._proven(epoch, inside, between)
+        committed = last if not epoch else await self._last_proven_zxid(epoch, inside, between)
         return EpochEnd(
             committed=min(committed, last),
             last=last,
@@ -100,22 +100,22 @@ class Timeline:
         if scan.following is None:
             if scan.damaged and self.committed is not None:
                 return False
-        elif scan.damaged or counter_of(scan.following[0]) != 1:
+        elif scan.damaged or zxid_counter(scan.following[0]) != 1:
             return False
         elif scan.before == last and last:
             return True  # A snapshot transfer would have put its own zxid into the header of the next file.
-        elif scan.before > last and (counter_of(scan.before) or scan.before not in dict(between)):
+        elif scan.before > last and (zxid_counter(scan.before) or scan.before not in dict(between)):
             return False
         # A snapshot at the start of an epoch may be this server's own. Then it holds the tree that the log ends in.
         for taken, file in between:
-            if counter_of(taken):
+            if zxid_counter(taken):
                 return False
             zxids, digest = self._inspect(file)
             if not ((digest is not None and digest == scan.digest) if last else zxids and not any(zxids)):
                 return False
         return True
 
-    async def _proven(self, epoch: int, inside: list[int], between: list[tuple[int, Path]]) -> int:
+    async def _last_proven_zxid(self, epoch: int, inside: list[int], between: list[tuple[int, Path]]) -> int:
         """Return the last zxid of ``epoch`` that snapshots prove committed, given that its records end at a gap."""
         proven = epoch << 32
         for taken in reversed(inside):
@@ -124,8 +124,8 @@ class Timeline:
                 break
         # Only the snapshot that the log continues from is known to come from an established leader.
         for taken, file in between[-1:]:
-            if taken <= await self.usable_until(epoch_of(taken)):
-                proven = max([proven, *(zxid for zxid in self._inspect(file)[0] if epoch_of(zxid) == epoch)])
+            if taken <= await self.usable_until(zxid_epoch(taken)):
+                proven = max([proven, *(zxid for zxid in self._inspect(file)[0] if zxid_epoch(zxid) == epoch)])
         return proven
 
     async def _scan(self, epoch: int, first: int, *, only_first: bool = False) -> "_Scan":
@@ -137,14 +137,16 @@ class Timeline:
 
         cursor = LogCursor(self._files, first - 1, note_damage)
         while batch := await cursor.next_batch():
-            own = batch if epoch_of(batch[-1][0]) <= epoch else [each for each in batch if epoch_of(each[0]) <= epoch]
+            own = (
+                batch if zxid_epoch(batch[-1][0]) <= epoch else [each for each in batch if zxid_epoch(each[0]) <= epoch]
+            )
             if own and own[-1][0] >= scan.last_zxid:
                 scan.last_zxid, scan.last_payload, scan.damaged = own[-1][0], own[-1][1], False
             if only_first and batch[-1][0] >= first:
                 scan.has_first = any(zxid == first for zxid, _ in batch)
                 break
             if len(own) < len(batch):
-                scan.following = next(each for each in batch if epoch_of(each[0]) > epoch)
+                scan.following = next(each for each in batch if zxid_epoch(each[0]) > epoch)
                 scan.before = cursor.before
                 break
         return scan

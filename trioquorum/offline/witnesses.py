@@ -7,7 +7,7 @@ import msgspec
 
 from trioquorum.errors import PeerProtocolError
 from trioquorum.offline.log_cursor import Files, LogCursor
-from trioquorum.offline.replay import operations_of
+from trioquorum.offline.replay import txn_operations
 from trioquorum.wire.txn import CreateSessionTxn, CreateTxn, SetDataTxn, decode_txn
 
 RECORDS_MAX: Final = 100_000
@@ -46,7 +46,7 @@ async def find_witnesses(files: Files, first: int) -> list[Witness]:
             count += 1
             with suppress(PeerProtocolError):
                 txn = decode_txn(payload)
-                for _, record in operations_of(txn):
+                for _, record in txn_operations(txn):
                     if isinstance(record, CreateTxn | SetDataTxn) and record.path:
                         found[record.path, type(record)] = Witness(record.path, txn.header.zxid, txn.header.time_ms)
     return sorted(found.values(), key=lambda each: each.zxid)[-WITNESSES_MAX:]

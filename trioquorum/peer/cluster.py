@@ -25,13 +25,13 @@ from anyio.abc import ByteStream
 
 from trioquorum.client import Client, Connection, State, blocking
 from trioquorum.client.callbacks import require_sync
-from trioquorum.client.chroot import WHOLE_TREE
+from trioquorum.client.chroot import NO_CHROOT
 from trioquorum.client.green_threads import refuse_green_threads
 from trioquorum.client.servers import Server
 from trioquorum.client.session import Session
 from trioquorum.client.threads import SharedClient
 from trioquorum.config import PeerSpec, ServerConfig, check
-from trioquorum.config.peers_toml import tables_of
+from trioquorum.config.peers_toml import parse_tables
 from trioquorum.errors import ConfigError, ConnectFailed, StorageError, first_cause
 from trioquorum.events import Events
 from trioquorum.peer.embedded import serve_with_handover
@@ -183,7 +183,7 @@ class Cluster:
         )
         try:
             await call(host.start)
-            async with Connection(session, WHOLE_TREE, REQUEST_TIMEOUT_MS, follow=False, wait=wait) as client:
+            async with Connection(session, NO_CHROOT, REQUEST_TIMEOUT_MS, follow=False, wait=wait) as client:
                 yield client
         finally:
             await call(host.stop)  # noqa: ASYNC102 - shielded; the handover has a timeout
@@ -358,7 +358,7 @@ def _configuration(
         client_addresses=(Address("tcp", LOOPBACK, 0),),
         data_dir=folder,
         data_log_dir=folder,
-        **tables_of(settings, defaults).fields(),
+        **parse_tables(settings, defaults).fields(),
     )
     check(config, "settings")
     return config

@@ -51,7 +51,14 @@ from trioquorum.events import (
 )
 from trioquorum.limits import Limits
 from trioquorum.peer.frame_queue import OVERFLOW_REASON, FrameQueue
-from trioquorum.peer.java import QUIET_AFTER, MeshPeer, PeerDialects, request_call_back, wrap_inbound, wrap_outbound
+from trioquorum.peer.java import (
+    LOGGED_DIALS_MAX,
+    MeshPeer,
+    PeerDialects,
+    request_call_back,
+    wrap_inbound,
+    wrap_outbound,
+)
 from trioquorum.transport import (
     WILDCARD_HOSTS,
     Address,
@@ -70,7 +77,7 @@ from trioquorum.wire.election import (
     encode_hello,
     encode_notification,
 )
-from trioquorum.zab.link_tiebreak import Verdict, is_dead, judge_incoming, keeps_dialled
+from trioquorum.zab.link_tiebreak import Verdict, classify_inbound, is_dead, should_keep_outbound
 from trioquorum.zab.reconfig import SID_MAX
 
 KIND: Final = "election"
@@ -120,7 +127,7 @@ class ElectionMesh:
         self._hello = self._build_hello()
         self._peers = {sid: MeshPeer(sid, address) for sid, address in addresses.items() if sid != my_id}
         self._inbox: deque[tuple[int, Notification]] = deque(maxlen=limits.election_inbox_max)
-        self._arrived = trio.lowlevel.ParkingLot()
+        self._inbox_waiters = trio.lowlevel.ParkingLot()
         self._announced: set[trio.CancelScope] = set()  # links whose LinkUp event was emitted
         self._handshakes: dict[trio.CancelScope, None] = {}
         self._nursery: trio.Nursery | None = None
@@ -151,7 +158,7 @@ class ElectionMesh:
     def _add(self, peer: MeshPeer) -> None:
         self._peers[peer.sid] = peer
         if self._nursery is not None:
-            self._nursery.start_soon(self._keep_dialling, peer, name=f"election link to {peer.sid}")
+            self._nursery.start_soon(self._dial_loop, peer, name=f"election link to {peer.sid}")
 
     def _remove(self, peer: MeshPeer, reason: str) -> None:
         del self._peers[peer.sid]
@@ -170,7 +177,7 @@ class ElectionMesh:
         if peer is not None:
             peer.waiting = None
 
-    def send_again(self, sid: int, note: Notification) -> None:
+    def resend(self, sid: int, note: Notification) -> None:
         """Resend ``note`` to a peer whose reply is overdue, replacing the link if it appears dead."""
         peer = self._peers.get(sid)
         if peer is not None:
@@ -197,7 +204,7 @@ class ElectionMesh:
         """Return the next (sender, notification). If the inbox overflows, the oldest entries are dropped."""
         await trio.lowlevel.checkpoint()
         while not self._inbox:
-            await self._arrived.park()
+            await self._inbox_waiters.park()
         return self._inbox.popleft()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -211,7 +218,7 @@ class ElectionMesh:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             for peer in self._peers.values():
-                nursery.start_soon(self._keep_dialling, peer, name=f"election link to {peer.sid}")
+                nursery.start_soon(self._dial_loop, peer, name=f"election link to {peer.sid}")
             task_status.started()
             try:
                 while True:
@@ -244,17 +251,17 @@ class ElectionMesh:
 
     # -- outbound links --------------------------------------------------------------------------------------------
 
-    async def _keep_dialling(self, peer: MeshPeer) -> None:
+    async def _dial_loop(self, peer: MeshPeer) -> None:
         with peer.dial_scope:
             while True:
-                while not peer.wants_link:
+                while not peer.should_dial:
                     await peer.changed.park()
                 peer.dial_now = False
                 peer.failures += 1
                 await self._dial(peer)
                 with trio.move_on_after(self._pause_s(peer.failures)):
                     await trio.lowlevel.checkpoint()
-                    while not (peer.dial_now and peer.wants_link):
+                    while not (peer.dial_now and peer.should_dial):
                         await peer.changed.park()
 
     def _pause_s(self, failures: int) -> float:
@@ -279,7 +286,7 @@ class ElectionMesh:
             await trio.lowlevel.checkpoint()
             return  # Normal: the peer may be down for days.
         async with aclosing(link):
-            if keeps_dialled(self._my_id, peer.sid):
+            if should_keep_outbound(self._my_id, peer.sid):
                 await self._serve(peer, wrap_outbound(link, self.dialects, peer), self._hello)
             else:
                 await self._request_call_back(peer, link)
@@ -293,13 +300,13 @@ class ElectionMesh:
             try:
                 await request_call_back(link, self.dialects, peer, self._hello)
             except CallRefused as error:
-                self._denied(peer, str(error))
+                self._log_denial(peer, str(error))
             except (LinkClosed, PeerProtocolError):
                 return
 
-    def _denied(self, peer: MeshPeer, reason: str) -> None:
+    def _log_denial(self, peer: MeshPeer, reason: str) -> None:
         """Log that an outbound link was explicitly refused by either end."""
-        peer.unanswered_dials = QUIET_AFTER - 1
+        peer.unanswered_dials = LOGGED_DIALS_MAX - 1
         self._refusals.denied(peer.sid, str(peer.address), reason)
 
     # -- inbound links ---------------------------------------------------------------------------------------------
@@ -314,17 +321,17 @@ class ElectionMesh:
             if hello is None:
                 return
             if hello.sid in self._peers:
-                self._refusals.claims(hello.sid, str(self._named_address(hello) or host_of(link.remote)))
+                self._refusals.claims(hello.sid, str(self._advertised_address(hello) or strip_port(link.remote)))
             peer = self._peers.get(hello.sid) or self._admit(hello)
             young = peer is not None and peer.link_is_young
-            verdict = judge_incoming(self._my_id, hello.sid, self._peers, link_is_young=young)
+            verdict = classify_inbound(self._my_id, hello.sid, self._peers, link_is_young=young)
             if peer is None:
                 self._refuse(link, f"peer {hello.sid}: {verdict.value}")
             elif verdict is Verdict.KEEP:
                 await self._serve(peer, link)
             elif verdict is Verdict.CALL_BACK:
                 peer.end_link("the other end has lost the link")
-                peer.call(self._named_address(hello))
+                peer.call(self._advertised_address(hello))
 
     def _admit(self, hello: Hello) -> MeshPeer | None:
         """Admit an unlisted peer, evicting the oldest disconnected one if the limit is reached."""
@@ -336,14 +343,14 @@ class ElectionMesh:
             if idle is None:
                 return None
             self._remove(idle, "evicted for another unlisted peer")
-        address = self._named_address(hello)
+        address = self._advertised_address(hello)
         if address is None:
             return None
         guest = MeshPeer(hello.sid, address, guest=True)
         self._add(guest)
         return guest
 
-    def _named_address(self, hello: Hello) -> Address | None:
+    def _advertised_address(self, hello: Hello) -> Address | None:
         """Return the listen address that an inbound peer advertises, if it can be dialled."""
         try:
             address = Address.parse(hello.address)
@@ -374,7 +381,7 @@ class ElectionMesh:
         peer.end_link("replaced by a newer link")
         with trio.CancelScope() as scope:
             peer.link_up(scope)
-            if hello is None or peer.unanswered_dials < QUIET_AFTER:
+            if hello is None or peer.unanswered_dials < LOGGED_DIALS_MAX:
                 self._announce_link(peer, link)
             self._on_link_up(peer.sid)
             reason = "shutting down"
@@ -404,7 +411,7 @@ class ElectionMesh:
                 await work()
             except (LinkClosed, PeerProtocolError) as error:
                 if isinstance(error, CallRefused):
-                    self._denied(peer, str(error))
+                    self._log_denial(peer, str(error))
                 reasons.append(str(error))
                 nursery.cancel_scope.cancel(reason="the link ended")
 
@@ -439,7 +446,7 @@ class ElectionMesh:
                 self._events.emit(FrameDropped(kind=KIND, peer=peer.sid, reason=str(error)))
                 continue
             self._inbox.append((peer.sid, note))
-            self._arrived.unpark_all()
+            self._inbox_waiters.unpark_all()
 
 
 def _ignore(sid: int) -> None:
@@ -479,7 +486,7 @@ class Refusals:
         """Log that an inbound link from ``address`` was rejected."""
         # Link errors start with the remote address, whose port differs each time.
         reason = reason.removeprefix(f"{address}: ")
-        if self._rate_limiter.is_due(host_of(address), reason):
+        if self._rate_limiter.is_due(strip_port(address), reason):
             self._events.emit(LinkRefused(kind=self._kind, address=address, reason=reason))
 
     def denied(self, peer: int, address: str, reason: str) -> None:
@@ -500,7 +507,7 @@ class Refusals:
             self._events.emit(IdClaimedTwice(peer=peer, addresses=tuple(sorted(set(others)))))
 
 
-def host_of(address: str) -> str:
+def strip_port(address: str) -> str:
     """Return ``address`` without its port, which differs for each inbound connection."""
     scheme, mark, rest = address.partition("://")
     host, colon, port = rest.rpartition(":")
@@ -562,7 +569,7 @@ class LinkOutbox:
         gathering = link if isinstance(link, GatheringLink) else None
         queue = self._queue
         try:
-            with self._unless_full():
+            with self._cancel_on_overflow():
                 while True:
                     if nowait is not None:
                         await nowait.send_rest()
@@ -570,7 +577,7 @@ class LinkOutbox:
                         if gathering is None:
                             await send(link, queue.pop())
                         else:
-                            await gathering.send_together(queue.pop_batch(SEND_BATCH_BYTES))
+                            await gathering.send_batch(queue.pop_batch(SEND_BATCH_BYTES))
                     queue.filled = trio.Event()
                     queue.send_nowait = None if nowait is None else nowait.send_nowait
                     await queue.filled.wait()
@@ -578,7 +585,7 @@ class LinkOutbox:
             queue.send_nowait = None
 
     @contextmanager
-    def _unless_full(self) -> Iterator[None]:
+    def _cancel_on_overflow(self) -> Iterator[None]:
         """Cancel the enclosed block, which drains or blocks the queue, as soon as the queue overflows.
 
         Raises:

@@ -12,7 +12,7 @@ import trio
 
 from trioquorum.client.green_threads import refuse_green_threads
 from trioquorum.config import STANDALONE_CLIENT, ServerConfig, check
-from trioquorum.config.peers_toml import tables_of
+from trioquorum.config.peers_toml import parse_tables
 from trioquorum.events import Events
 from trioquorum.peer.run import Surroundings, serve as serve_peer
 from trioquorum.process.program_log import log_events
@@ -143,7 +143,7 @@ def _configuration(source: Source, client: str, settings: Mapping[str, Any] | No
         return source
     folder = Path(source)
     address = Address.parse(client if "://" in client else f"tcp://{client}")
-    fields = tables_of(settings or {}).fields()
+    fields = parse_tables(settings or {}).fields()
     config = ServerConfig(
         my_id=0, peers=(), client_addresses=(address,), data_dir=folder, data_log_dir=folder, **fields
     )

@@ -132,7 +132,7 @@ class HandoverDriver:
         Each replies after a test write to its disks, so a follower with a hung disk stays silent. After half a tick the
         replies so far may be ``enough``; slow disks get a whole tick.
         """
-        asked = [each for each in self._port.handlers.values() if each.ask_to_lead()]
+        asked = [each for each in self._port.handlers.values() if each.send_handover_query()]
         began = trio.current_time()
         await trio.lowlevel.checkpoint()
         while True:

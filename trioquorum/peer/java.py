@@ -6,7 +6,7 @@ only native frames.
 
 - Election links (quorum-protocol §3): ``peer/election_links.py`` wraps each with ``wrap_inbound`` or ``wrap_outbound``.
   If a peer does not understand the initial message, the next dial tries the other dialect.
-- Links between leader and learner (§2): ``to_master`` uses the master's dialect from the election, ``from_learner`` the
+- Links between leader and learner (§2): ``wrap_master_link`` uses the master's dialect from the election, ``from_learner`` the
   learner's first bytes. ``JavaLink`` then translates with ``wire/java.py``.
 
 A Java server must never be sent data that it cannot read or would misread: ``java_packet_bytes_max`` and the
@@ -45,11 +45,11 @@ from trioquorum.wire.election import (
 from trioquorum.wire.java import CONTAINERS_UNSUPPORTED, FromLearner, FromMaster, Translator
 from trioquorum.wire.quorum import PacketType, decode_request
 from trioquorum.wire.records import Op
-from trioquorum.zab.link_tiebreak import keeps_dialled
+from trioquorum.zab.link_tiebreak import should_keep_outbound
 
 # Per-peer state of the election mesh
 
-YOUNG_LINK_S: Final = 1.0
+STABLE_LINK_AGE_S: Final = 1.0
 """A link that lasted this long was healthy: it is redialled at once when it closes, and an inbound connection from the
 same peer means that it is dead. A younger link may have crossed that connection.
 """
@@ -58,7 +58,7 @@ UNANSWERED_DIALS_MAX: Final = 8
 """Consecutive unanswered dials before a warning; a peer that is starting or stopping causes a few."""
 
 
-QUIET_AFTER: Final = 3
+LOGGED_DIALS_MAX: Final = 3
 """After this many unanswered dials, an outbound link is logged only once data arrives on it."""
 
 
@@ -82,14 +82,14 @@ class MeshPeer:
         self.end_reason = ""
 
     @property
-    def wants_link(self) -> bool:
+    def should_dial(self) -> bool:
         """Whether to dial: there is no link, and a frame is queued or a dial was requested."""
         return self.scope is None and (self.dial_now or self.waiting is not None)
 
     @property
     def link_is_young(self) -> bool:
-        """Whether the link came up less than ``YOUNG_LINK_S`` ago."""
-        return self.scope is not None and trio.current_time() - self.up_since < YOUNG_LINK_S
+        """Whether the link came up less than ``STABLE_LINK_AGE_S`` ago."""
+        return self.scope is not None and trio.current_time() - self.up_since < STABLE_LINK_AGE_S
 
     def count_unanswered_dial(self) -> bool:
         """Count a finished outbound link, and return whether too many in a row received no data."""
@@ -136,7 +136,7 @@ class MeshPeer:
         if self.scope is not scope:
             return self.end_reason
         self.scope = None
-        if trio.current_time() - self.up_since >= YOUNG_LINK_S:
+        if trio.current_time() - self.up_since >= STABLE_LINK_AGE_S:
             self.failures = 0
         self.changed.unpark_all()
         return reason
@@ -147,7 +147,7 @@ class MeshPeer:
 CALL_BACK_S: Final = 0.1
 """Time within which a peer that understood a call-back request dials back."""
 
-CLAIMED_MAX: Final = 1000
+CLAIMED_IDS_MAX: Final = 1000
 """Limit on remembered ids. An inbound connection may claim any id, so all are forgotten when it is exceeded."""
 
 
@@ -155,12 +155,12 @@ class PeerDialects:
     """The last observed dialect of each peer; a server may be replaced by one of the other kind under the same id.
 
     An election link starts in the Java dialect, which ZooKeeper and all but the earliest trioquorum versions
-    understand. Those versions close the link at once; they are remembered and greeted natively. ``proofs``
+    understand. Those versions close the link at once; they are remembered and greeted natively. ``authenticator``
     authenticates peers of either kind.
     """
 
-    def __init__(self, proofs: PeerAuthenticator | None = None) -> None:
-        self.proofs = proofs or PeerAuthenticator(None, str, votes=True)
+    def __init__(self, authenticator: PeerAuthenticator | None = None) -> None:
+        self.authenticator = authenticator or PeerAuthenticator(None, str, votes=True)
         self._java: set[int] = set()
         self._native: set[int] = set()
         self._native_hello: set[int] = set()
@@ -168,7 +168,7 @@ class PeerDialects:
     def record(self, sid: int, *, java: bool) -> None:
         """Record the dialect of a vote received from ``sid``."""
         known, other = (self._java, self._native) if java else (self._native, self._java)
-        _remember(known, sid)
+        _add_bounded(known, sid)
         other.discard(sid)
 
     def is_java(self, sid: int) -> bool:
@@ -183,17 +183,17 @@ class PeerDialects:
         """Return whether ``sid`` needs the native initial message."""
         return sid in self._native_hello
 
-    def greeted(self, sid: int) -> None:
+    def record_native_hello(self, sid: int) -> None:
         """Record that ``sid`` sent a native initial message, as the earliest versions do."""
-        _remember(self._native_hello, sid)
+        _add_bounded(self._native_hello, sid)
 
     def switch_hello(self, sid: int) -> None:
         """Switch the initial message for ``sid`` to the other dialect, after it was not understood."""
         self._native_hello ^= {sid}
 
 
-def _remember(known: set[int], sid: int) -> None:
-    if len(known) >= CLAIMED_MAX:
+def _add_bounded(known: set[int], sid: int) -> None:
+    if len(known) >= CLAIMED_IDS_MAX:
         known.clear()
     known.add(sid)
 
@@ -204,10 +204,10 @@ def _remember(known: set[int], sid: int) -> None:
 # from a native one. Votes that we send in the Java dialect end with a marker that Java ignores. A peer that recognizes
 # it replies natively, and from then on so do we.
 
-MARK: Final = b"trioquorum"
+NATIVE_MARKER: Final = b"trioquorum"
 """The marker after a Java-format vote and its connectivity report, which identifies a trioquorum sender."""
 
-_NEGATIVE: Final = b"\xff\xff\xff\xff"  # the start of Java's negative election protocol version
+_JAVA_VERSION_PREFIX: Final = b"\xff\xff\xff\xff"  # the start of Java's negative election protocol version
 _BARE_SID: Final = b"\0\0\0\0"  # ZooKeeper up to 3.4 sends only its id
 _SID_BYTES: Final = 8
 _HEAD_BYTES: Final = 20
@@ -300,12 +300,12 @@ class _ElectionLink:
                 address = Address.parse(hello.address)
                 host = f"[{address.host}]" if ":" in address.host else address.host
                 await self._link.write(encode_java_hello(hello.sid, [f"{host}:{address.port}"]))
-                await self._dialects.proofs.prove(self._link)
+                await self._dialects.authenticator.prove(self._link)
                 self._introduced.set()
                 return
         elif self._java:
             note = decode_notification(frame)
-            frame = encode_java_notification(note) + encode_connectivity(note) + MARK
+            frame = encode_java_notification(note) + encode_connectivity(note) + NATIVE_MARKER
         await self._link.send(frame)
 
     async def receive(self) -> bytes:
@@ -321,36 +321,40 @@ class _ElectionLink:
             raise
         self._dialect_known = True
         # Native votes are MessagePack arrays, whose first byte is above 0x80; Java votes start with a small integer.
-        self._java = frame[:1] == b"\0" and not frame.endswith(MARK)
+        self._java = frame[:1] == b"\0" and not frame.endswith(NATIVE_MARKER)
         self._dialects.record(self._sid, java=self._java)
         if frame[:1] != b"\0":
             return frame
         try:
             note = decode_java_notification(frame)
-            return encode_notification(note if self._java else with_connectivity(note, frame.removesuffix(MARK)))
+            return encode_notification(
+                note if self._java else with_connectivity(note, frame.removesuffix(NATIVE_MARKER))
+            )
         except PeerProtocolError:
             await trio.lowlevel.checkpoint()
             return frame  # The reader reports the malformed frame and continues.
 
     async def _introduction(self) -> bytes:
-        first = await self._link.peek(len(_NEGATIVE))
-        if first not in (_NEGATIVE, _BARE_SID):
-            if self._dialects.proofs.demands:
+        first = await self._link.peek(len(_JAVA_VERSION_PREFIX))
+        if first not in (_JAVA_VERSION_PREFIX, _BARE_SID):
+            if self._dialects.authenticator.auth_required:
                 raise PeerProtocolError("the peer did not authenticate")
             frame = await self._link.receive()
             self._sid = decode_hello(frame).sid
             self._java = False
             self._dialect_known = True
-            self._dialects.greeted(self._sid)
+            self._dialects.record_native_hello(self._sid)
             return frame
         head = await read_exactly(self._link, _SID_BYTES if first == _BARE_SID else _HEAD_BYTES)
-        size = int.from_bytes(head[_SID_BYTES + 8 :], "big") if first == _NEGATIVE else 0
+        size = int.from_bytes(head[_SID_BYTES + 8 :], "big") if first == _JAVA_VERSION_PREFIX else 0
         if size > _ADDRESS_BYTES_MAX:
             raise PeerProtocolError(f"address in the initial message too long: {size} bytes")
         sid, addresses, _ = decode_java_hello(head + await read_exactly(self._link, size))
-        proofs = self._dialects.proofs
-        if proofs.demands or keeps_dialled(sid, self._my_id):  # Other links are closed and dialled back.
-            await proofs.check(self._link, election=True)
+        authenticator = self._dialects.authenticator
+        if authenticator.auth_required or should_keep_outbound(
+            sid, self._my_id
+        ):  # Other links are closed and dialled back.
+            await authenticator.check(self._link, election=True)
         self._sid = sid
         self._dialect_known = True
         return encode_hello(Hello(sid, f"tcp://{addresses[0]}" if addresses else ""))
@@ -363,7 +367,9 @@ class _ElectionLink:
 # Links between a leader and a learner whose other end is a ZooKeeper server (quorum-protocol §2).
 
 READ_BYTES: Final = 64 << 10
-_INTRODUCTIONS: Final = tuple(int(kind).to_bytes(4) for kind in (PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO))
+_LEARNER_INFO_PREFIXES: Final = tuple(
+    int(kind).to_bytes(4) for kind in (PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO)
+)
 
 
 class JavaLink:
@@ -380,15 +386,15 @@ class JavaLink:
         return self._link.remote
 
     @property
-    def knows_containers(self) -> bool:
+    def supports_containers(self) -> bool:
         """Whether the other end, if it is a learner, supports container and TTL znodes."""
-        return not isinstance(self._translator, FromLearner) or self._translator.knows_containers
+        return not isinstance(self._translator, FromLearner) or self._translator.supports_containers
 
     async def send(self, frame: bytes) -> None:
         """Send a native frame as Java packets."""
-        await self.send_together((frame,))
+        await self.send_batch((frame,))
 
-    async def send_together(self, frames: Iterable[bytes]) -> None:
+    async def send_batch(self, frames: Iterable[bytes]) -> None:
         """Send several frames in one write; Java packets are small and numerous (one per commit)."""
         await self._link.write(b"".join(map(self._translator.outgoing, frames)))
 
@@ -404,7 +410,7 @@ class JavaLink:
         await self._link.aclose()
 
 
-async def to_master(link: Link, dialects: PeerDialects, sid: int, packet_bytes_max: int) -> Link:
+async def wrap_master_link(link: Link, dialects: PeerDialects, sid: int, packet_bytes_max: int) -> Link:
     """Authenticate a learner's link to master ``sid``, and wrap it if the master's votes were in the Java dialect.
 
     Raises:
@@ -413,7 +419,7 @@ async def to_master(link: Link, dialects: PeerDialects, sid: int, packet_bytes_m
     await trio.lowlevel.checkpoint()
     if not isinstance(link, ByteLink):
         return link
-    await dialects.proofs.prove(link)
+    await dialects.authenticator.prove(link)
     return JavaLink(link, FromMaster(packet_bytes_max)) if dialects.is_java(sid) else link
 
 
@@ -430,8 +436,8 @@ async def from_learner(
     await trio.lowlevel.checkpoint()
     if not isinstance(link, ByteLink):
         return link
-    await dialects.proofs.check(link)
-    if await link.peek(len(_INTRODUCTIONS[0])) in _INTRODUCTIONS:
+    await dialects.authenticator.check(link)
+    if await link.peek(len(_LEARNER_INFO_PREFIXES[0])) in _LEARNER_INFO_PREFIXES:
         return JavaLink(link, FromLearner(packet_bytes_max, _LocalSessionFilter(service).has))
     return link
 
@@ -442,7 +448,7 @@ def refuse_without_container_support(link: Link, tree: DataTree) -> None:
     Raises:
         PeerProtocolError: the learner does not support znodes that the tree contains.
     """
-    if isinstance(link, JavaLink) and not link.knows_containers and (tree.containers or tree.ttls):
+    if isinstance(link, JavaLink) and not link.supports_containers and (tree.containers or tree.ttls):
         raise PeerProtocolError(CONTAINERS_UNSUPPORTED)
 
 

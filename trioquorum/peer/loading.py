@@ -15,7 +15,7 @@ from trioquorum.peer.context import Surroundings, peer_dialects, peer_transports
 from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.peer.members import Members
 from trioquorum.storage.disk import Disk
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, zxid_of
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 from trioquorum.wire.election import Connectivity, Notification, PeerState
 from trioquorum.zab.election import UNTRUSTED_ZXID
 
@@ -27,7 +27,7 @@ async def announce_loading(config: ServerConfig, members: Members, env: Surround
     """Announce this voter's data to the others until cancelled, if it has any."""
     await trio.sleep(ANNOUNCE_AFTER_S)
     names = [name for disk in disks for name in await disk.list()]
-    has_data = any(zxid_of(name, prefix) for name in names for prefix in (LOG, SNAPSHOT))
+    has_data = any(parse_file_zxid(name, prefix) for name in names for prefix in (LOG, SNAPSHOT))
     if not (config.peers and config.my_id in members.committed.voters and has_data):
         return
     # The report is that of an incomplete replica (``handshake.shows_data``), which receives no votes.

@@ -157,7 +157,7 @@ class Members:
         """Return True if ``sid`` is a voter in the committed configuration or a former one."""
         return any(sid in config.voters for config in (self.committed, *self.former))
 
-    def _known(self) -> dict[int, Member]:
+    def _known_members(self) -> dict[int, Member]:
         """Return the members of all configurations; the committed entry takes precedence, then the proposed one.
 
         Servers removed from the operator's list may still lead until the remaining ones form a quorum without them.
@@ -171,8 +171,12 @@ class Members:
 
     def election_addresses(self) -> dict[int, Address]:
         """Return the election addresses of all other peers."""
-        members = self._known()
-        return {sid: self._named(sid, member.election) for sid, member in members.items() if sid != self._my_id}
+        members = self._known_members()
+        return {
+            sid: self._parse_named_address(sid, member.election)
+            for sid, member in members.items()
+            if sid != self._my_id
+        }
 
     def my_election_address(self) -> Address:
         """Return this peer's election listen address. A non-member uses the one in its configuration file."""
@@ -186,7 +190,7 @@ class Members:
         member = self.committed.members.get(self._my_id) or self.last_seen.members.get(self._my_id)
         return None if member is None else _listen_address(written, Address.parse(member.quorum))
 
-    def _named(self, sid: int, address: str) -> Address:
+    def _parse_named_address(self, sid: int, address: str) -> Address:
         """Parse the ``address`` of ``sid``, replacing a wildcard host with the one from the configuration file."""
         listed = Address.parse(address)
         written = next((spec.quorum.host for spec in self._written.peers if spec.id == sid), listed.host)
@@ -208,8 +212,8 @@ class Members:
 
     def quorum_address(self, sid: int) -> Address | None:
         """Return the address at which learners reach ``sid`` when it leads, or None if it is not a member."""
-        member = self._known().get(sid)
-        return None if member is None else self._named(sid, member.quorum)
+        member = self._known_members().get(sid)
+        return None if member is None else self._parse_named_address(sid, member.quorum)
 
     # Propagating changes
 
@@ -249,7 +253,7 @@ class Members:
         known = self.last_seen.version
         with trio.CancelScope(shield=True):  # The election and the ports must match the disk.
             await self._stored.propose(config)
-        self._proposed(known)
+        self._report_proposal(known)
 
     async def adopt(self, config: QuorumConfig) -> None:
         """Durably adopt an established leader's last seen configuration.
@@ -260,12 +264,12 @@ class Members:
         known = self.last_seen.version
         with trio.CancelScope(shield=True):
             await self._stored.adopt(config)
-        self._proposed(known)
+        self._report_proposal(known)
 
-    def _proposed(self, known: int) -> None:
+    def _report_proposal(self, known: int) -> None:
         if self.last_seen.version != known:
             if self.pending:
-                self._events.emit(_event_of(MembershipProposed, self.last_seen))
+                self._events.emit(_membership_event(MembershipProposed, self.last_seen))
             self._propagate()
 
     async def activate(self, config: QuorumConfig, leader: int, designated: int | None) -> bool:
@@ -284,7 +288,7 @@ class Members:
             newer = await self._stored.activate(config)
         if not newer:
             return False
-        self._events.emit(_event_of(MembershipChanged, config))
+        self._events.emit(_membership_event(MembershipChanged, config))
         self._propagate()
         means = outcome(self._my_id, leader, old, config, designated)
         self._next_leader = means.next_leader
@@ -298,7 +302,7 @@ class Members:
         self.epoch_is_over = True
 
     @property
-    def knows_next_leader(self) -> bool:
+    def has_next_leader(self) -> bool:
         """True if a designated leader makes the next election unnecessary."""
         return self._next_leader is not None
 
@@ -394,7 +398,7 @@ def _listen_address(written: Address, address: Address) -> Address:
     return msgspec.structs.replace(address, host=written.host, others=())
 
 
-def _event_of(
+def _membership_event(
     kind: type[MembershipProposed] | type[MembershipChanged], config: QuorumConfig
 ) -> MembershipProposed | MembershipChanged:
     return kind(version=config.version, voters=tuple(sorted(config.voters)), observers=tuple(sorted(config.observers)))
@@ -429,7 +433,7 @@ async def check_loopback_name(config: ServerConfig) -> OwnNameIsLoopback | None:
     return None
 
 
-async def warn_of_loopback(config: ServerConfig, events: Events) -> None:
+async def warn_if_loopback(config: ServerConfig, events: Events) -> None:
     """Emit the loopback warning, if it applies."""
     found = await check_loopback_name(config)
     if found is not None:

@@ -23,7 +23,7 @@ from trioquorum.tree.growth import GrowthGuard
 POLL_S: Final = 1.0
 RESERVE_BYTES: Final = 256 << 20
 """Memory kept free below the limit, but at least an eighth and at most a quarter of the limit."""
-STEPS: Final = 100
+MEASUREMENT_STEPS: Final = 100
 """The tree may grow by one such part of the limit between two measurements."""
 SHRUNK_FRACTION: Final = 0.9
 
@@ -63,7 +63,7 @@ class MemoryMonitor:
         limit = usage.limit_bytes
         full = bool(limit) and self._is_nearly_full(usage)
         self._guard.closed = full
-        self._guard.allowance_bytes = 0 if full else limit // STEPS if limit else sys.maxsize >> 2
+        self._guard.allowance_bytes = 0 if full else limit // MEASUREMENT_STEPS if limit else sys.maxsize >> 2
         stats.memory_used_bytes, stats.memory_limit_bytes = usage.used_bytes, limit
         if full and not stats.memory_nearly_full:
             self._events.emit(MemoryNearlyFull(used_bytes=usage.used_bytes, limit_bytes=limit, limited_by=usage.source))
@@ -84,7 +84,7 @@ class MemoryMonitor:
             return tree_bytes > SHRUNK_FRACTION * self._full_tree_bytes or used > self._full_used_bytes
         if used < limit - reserve:
             return False
-        if tree_bytes < self._full_tree_bytes and used <= self._full_used_bytes + limit // STEPS:
+        if tree_bytes < self._full_tree_bytes and used <= self._full_used_bytes + limit // MEASUREMENT_STEPS:
             return False  # The tree is reusing memory that deletes have freed.
         self._full_tree_bytes, self._full_used_bytes = tree_bytes, used
         return True

@@ -21,11 +21,11 @@ class ReconfigDriver:
     def __init__(self, context: PeerContext, port: LearnerPort) -> None:
         self._context = context
         self._port = port
-        self._woken = trio.Event()
+        self._wakeup = trio.Event()
 
     def wake(self) -> None:
         """Signal that a reconfiguration was proposed or decided."""
-        self._woken.set()
+        self._wakeup.set()
 
     async def run(self, service: LeaderService) -> None:
         """Persist and activate reconfigurations until cancelled.
@@ -36,8 +36,8 @@ class ReconfigDriver:
         machine = service.machine
         members = self._context.members
         while True:
-            await self._woken.wait()
-            self._woken = trio.Event()
+            await self._wakeup.wait()
+            self._wakeup = trio.Event()
             if machine.last_seen.version > members.last_seen.version:
                 await members.propose(machine.last_seen)
             if machine.decided is not None:

@@ -49,7 +49,7 @@ class PeerAuthenticator:
         self._votes = votes
 
     @property
-    def demands(self) -> bool:
+    def auth_required(self) -> bool:
         """Whether inbound election links must authenticate."""
         return self._settings is not None and self._settings.required and self._votes
 
@@ -89,8 +89,8 @@ class PeerAuthenticator:
         await trio.lowlevel.checkpoint()
         if settings is None:
             return
-        required = self.demands if election else settings.required
-        if not await self._starts_sasl(link, may_be_silent=election and not required):
+        required = self.auth_required if election else settings.required
+        if not await self._detect_sasl(link, may_be_silent=election and not required):
             if required:
                 raise PeerProtocolError("the peer did not authenticate, but SASL is required")
             return
@@ -112,7 +112,7 @@ class PeerAuthenticator:
                 return
         raise PeerProtocolError("too many rounds of SASL")
 
-    async def _starts_sasl(self, link: ByteLink, *, may_be_silent: bool) -> bool:
+    async def _detect_sasl(self, link: ByteLink, *, may_be_silent: bool) -> bool:
         if not may_be_silent:
             return await link.peek(len(MAGIC)) == MAGIC
         with trio.move_on_after(SASL_DETECT_TIMEOUT_S):

@@ -25,7 +25,17 @@ from trioquorum.peer.tls_link import TlsLink
 from trioquorum.server.tls import Certificates, client_context, verify_host_name
 from trioquorum.server.tls_handshake import HandshakeFailed, tls_handshake
 from trioquorum.server.tls_session import TlsSession
-from trioquorum.transport import Address, ByteLink, Link, Listener, NowaitLink, Take, Transport, Transports, deliver
+from trioquorum.transport import (
+    Address,
+    ByteLink,
+    FrameHandler,
+    Link,
+    Listener,
+    NowaitLink,
+    Transport,
+    Transports,
+    deliver,
+)
 from trioquorum.wire.certificate import read_certificate
 
 NAMES_CHARS_MAX: Final = 200
@@ -44,9 +54,9 @@ class PeerTls:
 
     def __init__(self, settings: PeerTlsSettings, events: Events) -> None:
         self.settings = settings
-        self._accepting = Certificates(settings.for_callers(), events, shown_to="peers")
+        self._server_certificates = Certificates(settings.for_callers(), events, shown_to="peers")
         one = not settings.calls_key_file
-        self._dialling = Certificates(
+        self._client_certificates = Certificates(
             settings.for_calls(), events, client_context, shown_to="" if one else "called peers"
         )
 
@@ -60,7 +70,7 @@ class PeerTls:
         with trio.move_on_after(self.settings.detection_timeout_ms / 1000):
             first = await link.peek(len(_HANDSHAKE))
         if first == _HANDSHAKE:
-            return await self._handshake(link, frame_bytes_max, self._accepting.context(), dialled=False)
+            return await self._handshake(link, frame_bytes_max, self._server_certificates.context(), dialled=False)
         if self.settings.port_unification:
             return link
         await link.aclose()
@@ -72,7 +82,7 @@ class PeerTls:
         Raises:
             LinkClosed: the handshake failed.
         """
-        return await self._handshake(link, frame_bytes_max, self._dialling.context(), dialled=True)
+        return await self._handshake(link, frame_bytes_max, self._client_certificates.context(), dialled=True)
 
     async def _handshake(
         self, link: ByteLink, frame_bytes_max: int, context: ssl.SSLContext, *, dialled: bool
@@ -139,35 +149,35 @@ class _TlsListener:
 
     async def accept(self) -> Link:
         link = await self._inner.accept()
-        return _Accepted(link, self._tls, self._frame_bytes_max) if isinstance(link, ByteLink) else link
+        return _AcceptedLink(link, self._tls, self._frame_bytes_max) if isinstance(link, ByteLink) else link
 
     async def aclose(self) -> None:
         await self._inner.aclose()
 
 
-class _Accepted:
+class _AcceptedLink:
     """An accepted ``ByteLink`` that detects TLS and runs the handshake on first use."""
 
     def __init__(self, link: ByteLink, tls: PeerTls, frame_bytes_max: int) -> None:
         self._link = link
         self._tls = tls
         self._frame_bytes_max = frame_bytes_max
-        self._known = False
+        self._detected = False
         self._nowait: NowaitLink | None = None
-        self._turn = trio.Lock()
+        self._open_lock = trio.Lock()
 
     @property
     def remote(self) -> str:
         return self._link.remote
 
     async def _open(self) -> ByteLink:
-        if self._known:
+        if self._detected:
             return self._link
-        async with self._turn:
-            if not self._known:
+        async with self._open_lock:
+            if not self._detected:
                 self._link = await self._tls.accepted(self._link, self._frame_bytes_max)
                 self._nowait = self._link if isinstance(self._link, NowaitLink) else None
-                self._known = True
+                self._detected = True
         return self._link
 
     async def peek(self, count: int) -> bytes:
@@ -194,7 +204,7 @@ class _Accepted:
     async def receive(self) -> bytes:
         return await (await self._open()).receive()
 
-    async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
+    async def deliver(self, take: FrameHandler, flush: Callable[[], None]) -> None:
         await deliver(await self._open(), take, flush)
 
     async def aclose(self) -> None:

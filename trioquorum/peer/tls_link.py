@@ -10,9 +10,9 @@ import trio
 
 from trioquorum.errors import CallRefused, FrameRefused, LinkClosed, LocalProtocolError
 from trioquorum.framing import FrameSplitter
-from trioquorum.server.tls_handshake import is_refusal, reason_of
+from trioquorum.server.tls_handshake import describe_tls_error, is_refusal
 from trioquorum.server.tls_session import TlsSession
-from trioquorum.transport import ByteLink, Take
+from trioquorum.transport import ByteLink, FrameHandler
 
 READ_BYTES: Final = 64 << 10
 
@@ -30,7 +30,7 @@ class TlsLink:
         self._frames: deque[bytes] = deque()
         self._oversized: FrameRefused | None = None
         self._plaintext = session.decrypt(b"")  # not yet split into frames, or read as bytes
-        self._has_rest = False
+        self._has_unsent = False
         self._closed = False
         self._delivering = False
 
@@ -55,19 +55,19 @@ class TlsLink:
         except ssl.SSLError as error:
             raise self._link_closed(self._session.error or error) from None
         await self._link.write(records)
-        self._has_rest = False
+        self._has_unsent = False
 
     def send_nowait(self, frame: bytes) -> int | None:
         """Encrypt and send one frame without blocking; see ``NowaitLink.send_nowait``."""
         size = len(frame)
-        if self._polled is None or self._has_rest or self._closed or size > self._frame_bytes_max:
+        if self._polled is None or self._has_unsent or self._closed or size > self._frame_bytes_max:
             return None
         try:
             records = self._session.encrypt(size.to_bytes(4) + frame)
         except ssl.SSLError:
             return None
         left = self._polled.write_nowait(records)
-        self._has_rest = left > 0
+        self._has_unsent = left > 0
         return left
 
     async def send_rest(self) -> None:
@@ -76,7 +76,7 @@ class TlsLink:
             await trio.lowlevel.checkpoint()
         else:
             await self._polled.send_rest()
-        self._has_rest = False
+        self._has_unsent = False
 
     async def peek(self, count: int) -> bytes:
         """Return the next ``count`` bytes without consuming them."""
@@ -112,7 +112,7 @@ class TlsLink:
             self._frames.extend(refused.frames)
             self._oversized = refused
 
-    async def deliver(self, take: Take, flush: Callable[[], None]) -> None:
+    async def deliver(self, take: FrameHandler, flush: Callable[[], None]) -> None:
         """Pass every frame to ``take`` until it returns false, and call ``flush`` after each batch."""
         self._delivering = True
         while self._delivering:
@@ -123,9 +123,9 @@ class TlsLink:
                 finally:
                     flush()
             else:
-                await self._polled.deliver_bytes(partial(self._take_records, take), flush)
+                await self._polled.deliver_bytes(partial(self._deliver_records, take), flush)
 
-    def _take_records(self, take: Take, records: bytes) -> bool:
+    def _deliver_records(self, take: FrameHandler, records: bytes) -> bool:
         """Deliver the frames that ``records`` complete. Return false if ``deliver`` has to end or raise."""
         self._split(self._session.decrypt(records))
         frames = self._frames
@@ -140,7 +140,7 @@ class TlsLink:
         if error is None:
             return LinkClosed(f"{self.remote}: closed by the other end")
         return (CallRefused if self._dialled and is_refusal(error) else LinkClosed)(
-            f"{self.remote}: {reason_of(error)}"
+            f"{self.remote}: {describe_tls_error(error)}"
         )
 
     async def aclose(self) -> None:
@@ -161,5 +161,5 @@ class PolledByteLink(Protocol):
     async def send_rest(self) -> None:
         """Send the bytes that ``write_nowait`` has left."""
 
-    async def deliver_bytes(self, take: Take, flush: Callable[[], None]) -> None:
+    async def deliver_bytes(self, take: FrameHandler, flush: Callable[[], None]) -> None:
         """Pass received bytes to ``take`` until it returns false, and call ``flush`` after each batch."""

@@ -17,9 +17,9 @@ from trioquorum.errors import ConfigError
 from trioquorum.transport import ENTRY_POINT_GROUP, Transports
 
 SCHEMES: Final = ("ws", "wss")
-_WITH_TLS: Final = ("wss",)
-_WITH_TOKEN: Final = ("wss", "ws", "tcp+ws")
-EITHER_SCHEME: Final = "tcp+ws"
+_TLS_SCHEMES: Final = ("wss",)
+_TOKEN_SCHEMES: Final = ("wss", "ws", "tcp+ws")
+TCP_OR_WS_SCHEME: Final = "tcp+ws"
 """The scheme that accepts both TCP and WebSocket. Its WebSocket side wraps the ``ws`` transport and its token."""
 
 
@@ -40,7 +40,7 @@ class LinkSecurity(msgspec.Struct, frozen=True, kw_only=True):
         wrap_secrets(self)
 
 
-def transports_of(security: LinkSecurity) -> Transports:
+def configure_transports(security: LinkSecurity) -> Transports:
     """Return the installed transports, with the WebSocket ones configured from ``security``.
 
     Raises:
@@ -56,13 +56,13 @@ def transports_of(security: LinkSecurity) -> Transports:
         name: point.load()(token=security.token, server_tls=server_tls, client_tls=client_tls)
         for name, point in found.items()
     }
-    either = next(iter(entry_points(group=ENTRY_POINT_GROUP, name=EITHER_SCHEME)), None)
+    either = next(iter(entry_points(group=ENTRY_POINT_GROUP, name=TCP_OR_WS_SCHEME)), None)
     if either is not None and "ws" in given:
-        given[EITHER_SCHEME] = either.load()(given["ws"])
+        given[TCP_OR_WS_SCHEME] = either.load()(given["ws"])
     return Transports(**given)
 
 
-def check_use(security: LinkSecurity, peers: Iterable[PeerSpec]) -> Iterator[str]:
+def security_warnings(security: LinkSecurity, peers: Iterable[PeerSpec]) -> Iterator[str]:
     """Yield a warning for each way in which ``security`` leaves links between ``peers`` unprotected.
 
     Raises:
@@ -70,9 +70,9 @@ def check_use(security: LinkSecurity, peers: Iterable[PeerSpec]) -> Iterator[str
     """
     used = {address.scheme for spec in peers for address in (spec.quorum, spec.election)}
     given = {
-        "--link-token-file": (security.token, _WITH_TOKEN),
-        "--link-authority": (security.authority, _WITH_TLS),
-        "--link-certificate": (security.certificate, _WITH_TLS),
+        "--link-token-file": (security.token, _TOKEN_SCHEMES),
+        "--link-authority": (security.authority, _TLS_SCHEMES),
+        "--link-certificate": (security.certificate, _TLS_SCHEMES),
     }
     given = {option: (value, schemes) for option, (value, schemes) in given.items() if value}
     idle = [option for option, (_, schemes) in given.items() if used.isdisjoint(schemes)]
@@ -89,7 +89,7 @@ def check_use(security: LinkSecurity, peers: Iterable[PeerSpec]) -> Iterator[str
             "any connection to the peer ports is accepted as a peer, with full access to the data: a certificate "
             "alone authenticates no peer; add --link-authority or --link-token-file"
         )
-    if EITHER_SCHEME in used and security.token:
+    if TCP_OR_WS_SCHEME in used and security.token:
         yield (
             "--link-token-file guards the WebSocket side of tcp+ws:// alone: any TCP caller at such a port is "
             "accepted as a peer, with full access to the data; write ws:// where all can use it"
@@ -105,10 +105,10 @@ def _server_tls(security: LinkSecurity) -> ssl.SSLContext | None:
     if security.certificate is None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    _load_own(context, security)
+    _load_certificate(context, security)
     if security.authority is not None:
         context.verify_mode = ssl.CERT_REQUIRED
-        _load_authority(context, security.authority)
+        _load_ca(context, security.authority)
     return context
 
 
@@ -118,13 +118,13 @@ def _client_tls(security: LinkSecurity) -> ssl.SSLContext:
     if security.authority is None:
         context.load_default_certs()
     else:
-        _load_authority(context, security.authority)
+        _load_ca(context, security.authority)
     if security.certificate is not None:
-        _load_own(context, security)
+        _load_certificate(context, security)
     return context
 
 
-def _load_own(context: ssl.SSLContext, security: LinkSecurity) -> None:
+def _load_certificate(context: ssl.SSLContext, security: LinkSecurity) -> None:
     assert security.certificate is not None
     try:
         context.load_cert_chain(security.certificate, security.key)
@@ -132,7 +132,7 @@ def _load_own(context: ssl.SSLContext, security: LinkSecurity) -> None:
         raise ConfigError(f"{security.certificate}: certificate or key cannot be used: {error}") from None
 
 
-def _load_authority(context: ssl.SSLContext, file: Path) -> None:
+def _load_ca(context: ssl.SSLContext, file: Path) -> None:
     try:
         context.load_verify_locations(file)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA need not be a root, as with [peer_tls]

@@ -22,7 +22,7 @@ from trioquorum.wire.records import (
 )
 
 _CREATES: Final = frozenset((Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL))
-_NAMES: Final[Mapping[int, str]] = {
+_OPERATION_NAMES: Final[Mapping[int, str]] = {
     **dict.fromkeys(_CREATES, "create"),
     Op.DELETE: "delete",
     Op.DELETE_CONTAINER: "delete",
@@ -49,7 +49,7 @@ class Audit:
         """Log the deletion of the ephemeral znodes of a closed or expired session."""
         for path in paths:
             self._emit(
-                session=_hexadecimal(session),
+                session=_format_session_id(session),
                 user=self._server_user,
                 operation="ephemeralZNodeDeletionOnSessionCloseOrExpire",
                 znode=path,
@@ -58,13 +58,13 @@ class Audit:
 
     def applied(self, client: Client, op: int, payload: bytes, applied: Applied) -> None:
         """Log a client's write, successful or not. ``payload`` is the request, including its header."""
-        if op not in _NAMES:
+        if op not in _OPERATION_NAMES:
             return
         try:
             if applied.parts is not None:
                 self._multi(client, payload, applied.parts)
             else:
-                self._one(client, op, _request(op, payload), applied)
+                self._audit_operation(client, op, _request(op, payload), applied)
         except PeerProtocolError:  # the write failed because the request is malformed
             self._write(client, op, None, failed=True)
 
@@ -74,9 +74,9 @@ class Audit:
             return
         for part, (op, request) in zip(parts, decode_multi(payload, REQUEST_HEADER.size), strict=False):
             if op != Op.CHECK:
-                self._one(client, op, request, part)
+                self._audit_operation(client, op, request, part)
 
-    def _one(self, client: Client, op: int, request: Record | None, applied: Applied) -> None:
+    def _audit_operation(self, client: Client, op: int, request: Record | None, applied: Applied) -> None:
         path = applied.path or getattr(request, "path", None)
         kind = acl = None
         if isinstance(request, CreateRequest | CreateTtlRequest) and request.flags in list(CreateFlag):
@@ -96,10 +96,10 @@ class Audit:
         acl: str | None = None,
     ) -> None:
         self._emit(
-            session=_hexadecimal(client.session),
+            session=_format_session_id(client.session),
             user=",".join(filter(None, (_user(scheme, who) for scheme, who in client.auth))),
             ip=client.address.rpartition(":")[0],
-            operation=_NAMES[op],
+            operation=_OPERATION_NAMES[op],
             znode=path,
             znode_type=kind,
             acl=acl,
@@ -130,5 +130,5 @@ def _acl_text(acl: Acl) -> str:
     return f"{acl.scheme}:{acl.id}:{letters}"
 
 
-def _hexadecimal(session: int) -> str:
+def _format_session_id(session: int) -> str:
     return f"{session & (1 << 64) - 1:#x}"

@@ -38,7 +38,7 @@ retry forever.
 
 REASON_CHARS_MAX: Final = 300
 
-BODY_AT: Final = REQUEST_HEADER.size
+BODY_OFFSET: Final = REQUEST_HEADER.size
 AUTH_OPS: Final = frozenset({Op.AUTH, Op.SASL})
 """The opcodes of authentication requests."""
 
@@ -60,11 +60,11 @@ class Authentication:
         Kerberos may keep its replay cache in ``data_dir``.
         """
         self.required = settings.required_schemes
-        self.schemes: dict[str, Scheme] = {"ip": _by_address, "ensemble": _ensemble(settings.ensemble_names)}
+        self.schemes: dict[str, Scheme] = {"ip": _ip_scheme, "ensemble": _ensemble_scheme(settings.ensemble_names)}
         if settings.digest_enabled:
             self.schemes["digest"] = _digest(DIGEST_ALGORITHMS[settings.digest_algorithm], super_digest)
         if x509:
-            self.schemes["x509"] = _by_certificate
+            self.schemes["x509"] = _x509_scheme
         self._settings = settings
         self._nonce = nonce
         self._begin_kerberos = acceptor(settings, data_dir) if settings.kerberos_keytab else None
@@ -110,7 +110,7 @@ class Authentication:
         The connection is closed for an unknown scheme, for invalid credentials, and if ``IDENTITIES_MAX`` or
         ``IDENTITY_BYTES_MAX`` is exceeded.
         """
-        request, _ = AuthRequest.decode_from(payload, BODY_AT)
+        request, _ = AuthRequest.decode_from(payload, BODY_OFFSET)
         scheme = self.schemes.get(request.scheme or "")
         try:
             if scheme is None:
@@ -125,7 +125,7 @@ class Authentication:
 
     def _sasl(self, client: Client, xid: int, payload: bytes) -> None:
         """Handle the next token of a SASL exchange."""
-        request, _ = SaslToken.decode_from(payload, BODY_AT)
+        request, _ = SaslToken.decode_from(payload, BODY_OFFSET)
         answer = None
         try:
             if client.sasl is None:
@@ -221,7 +221,7 @@ def _add(client: Client, proved: Sequence[Identity]) -> None:
     client.auth = [*client.auth, *fresh]
 
 
-def _by_address(credentials: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
+def _ip_scheme(credentials: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
     """The ``ip`` scheme: adds nothing, because the connection already has its address as an identity."""
     del credentials, known
     return ()
@@ -243,7 +243,7 @@ def _digest(algorithm: str, super_digest: str) -> Scheme:
     return prove
 
 
-def _by_certificate(credentials: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
+def _x509_scheme(credentials: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:
     """The ``x509`` scheme: succeeds only if the client presented a certificate in the TLS handshake."""
     del credentials
     if not any(scheme == "x509" for scheme, _ in known):
@@ -251,7 +251,7 @@ def _by_certificate(credentials: bytes | None, known: Sequence[Identity]) -> Seq
     return ()
 
 
-def _ensemble(names: frozenset[str]) -> Scheme:
+def _ensemble_scheme(names: frozenset[str]) -> Scheme:
     """Return the ``ensemble`` scheme, which adds no identity and rejects clients that expect a different ensemble."""
 
     def prove(credentials: bytes | None, known: Sequence[Identity]) -> Sequence[Identity]:

@@ -9,7 +9,7 @@ from trioquorum.metrics import Summary
 from trioquorum.pipeline.stats import Traffic
 from trioquorum.wire.client import event_frame
 
-NOTHING: Final[deque[Any]] = deque(maxlen=0)
+EMPTY_QUEUE: Final[deque[Any]] = deque(maxlen=0)
 """Immutable placeholder for an empty queue. Most clients are idle, and an empty deque takes 600 bytes."""
 
 
@@ -65,7 +65,7 @@ class Client:
         self.timeout_ms = 0
         self.password = b""
         self.read_only: bool | None = None
-        self.waiting: deque[tuple[int, int, bytes, float]] = NOTHING
+        self.waiting: deque[tuple[int, int, bytes, float]] = EMPTY_QUEUE
         # The session's owner as seen by the leader: this peer's id or LOCAL_SESSION; None without a session.
         self.owner: object = None
         self.outbox: list[bytes] = []
@@ -77,7 +77,7 @@ class Client:
         self.login_skipped = False  # An auth request was still in the throttle when the connection closed.
         self.before: Traffic | None = None
         self.begin_counting()
-        self.forget_last()
+        self.reset_last_request()
 
     def begin_counting(self) -> None:
         """Reset the packet and latency counters. ``before`` may keep the old values."""
@@ -87,7 +87,7 @@ class Client:
         self.updates = Summary()
         self.reads = Summary()
 
-    def forget_last(self) -> None:
+    def reset_last_request(self) -> None:
         """Reset the record of the last request (``crst``)."""
         self.last_op: int | None = None
         self.last_xid = -1
@@ -163,8 +163,8 @@ class SaslServer(Protocol):
         """Return the challenge for a client's token. Raises ``SaslFailed``."""
 
 
-def queue_of(client: Client) -> deque[tuple[int, int, bytes, float]]:
+def ensure_queue(client: Client) -> deque[tuple[int, int, bytes, float]]:
     """Return the client's ``waiting`` queue for appending, allocating it on first use."""
-    if client.waiting is NOTHING:
+    if client.waiting is EMPTY_QUEUE:
         client.waiting = deque()
     return client.waiting

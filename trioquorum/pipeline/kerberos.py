@@ -15,7 +15,7 @@ from trioquorum.config.security import AuthSettings
 from trioquorum.errors import ConfigError
 from trioquorum.wire.sasl import SaslFailed
 
-NO_LAYER: Final = b"\x01\x00\x00\x00"
+NO_SECURITY_LAYER: Final = b"\x01\x00\x00\x00"
 """The offer of no security layer: only authentication is protected, so the maximum buffer size is 0."""
 
 REPLAY_CACHE: Final = "kerberos.rcache2"
@@ -95,10 +95,10 @@ class GssServer:
                 return answer or b""
         if not self._offered:
             self._offered = True
-            offer: bytes = context.wrap(NO_LAYER, False).message
+            offer: bytes = context.wrap(NO_SECURITY_LAYER, False).message
             return offer
         chosen = context.unwrap(token).message
-        if chosen[:1] != NO_LAYER[:1]:
+        if chosen[:1] != NO_SECURITY_LAYER[:1]:
             raise SaslFailed("the client chose a security layer that was not offered")
         self.user = self._name(str(context.initiator_name))
         return None

@@ -1,6 +1,6 @@
 """Requests that a peer handles without the leader: reads, watches, pings (client-protocol §5), and eager ACL checks.
 
-``ANSWERS`` maps an opcode to a handler that decodes the request and calls ``tree/reads.py``. ``pipeline/service.py``
+``READ_HANDLERS`` maps an opcode to a handler that decodes the request and calls ``tree/reads.py``. ``pipeline/service.py``
 runs it once the session's earlier writes are answered. A handler raises ``NeedsSlicing`` for an expensive request,
 which ``pipeline/slices.py`` then answers in slices.
 """
@@ -16,7 +16,7 @@ from trioquorum.tree.acl import AclRules, check_acl, fixup_acl
 from trioquorum.tree.child_lists import SharedList
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import NodeRecord, data_length
-from trioquorum.tree.paths import ROOT, SPECIAL, parent_of, roughly_valid
+from trioquorum.tree.paths import ROOT, SPECIAL, is_well_formed, parent_of
 from trioquorum.tree.reads import SLICE_NODES
 from trioquorum.wire.client import decode_path_watch
 from trioquorum.wire.fields import decode_text, encode_text
@@ -34,14 +34,14 @@ from trioquorum.wire.records import (
     WhoAmIResponse,
 )
 
-BODY_AT: Final = 8
+BODY_OFFSET: Final = 8
 """Offset of a request's body, after the xid and opcode."""
 
 MULTI_READ_BYTES: Final = 1 << 20
 CHILD_BYTES: Final = 32
-"""Size estimates used by ``answer_bytes``: one multiRead reply, and one child name."""
+"""Size estimates used by ``estimate_reply_bytes``: one multiRead reply, and one child name."""
 
-_MAY_BE_LARGE: Final = frozenset(map(int, (Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2)))
+_LARGE_REPLY_OPS: Final = frozenset(map(int, (Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2)))
 
 SHARED_BYTES_MIN: Final = 8 << 10
 """From this size on, a child list is sent from the cache instead of being copied into each reply."""
@@ -51,23 +51,23 @@ Answer = Callable[[DataTree, Client, bytes], ReplyBody]
 
 
 def _exists(tree: DataTree, client: Client, payload: bytes) -> bytes:
-    path, watch = decode_path_watch(payload, BODY_AT)
+    path, watch = decode_path_watch(payload, BODY_OFFSET)
     return reads.exists(tree, path, client.auth, client if watch else None)
 
 
 def _get_data(tree: DataTree, client: Client, payload: bytes) -> NodeRecord:
-    path, watch = decode_path_watch(payload, BODY_AT)
+    path, watch = decode_path_watch(payload, BODY_OFFSET)
     return reads.get_record(tree, path, client.auth, client if watch else None)
 
 
 def _get_children(tree: DataTree, client: Client, payload: bytes) -> ReplyBody:
-    path, watch = decode_path_watch(payload, BODY_AT)
+    path, watch = decode_path_watch(payload, BODY_OFFSET)
     names = reads.get_children(tree, path, client.auth, client if watch else None, SLICE_NODES)
     return names if len(names) < SHARED_BYTES_MIN else SharedList(names, b"")
 
 
 def _get_children2(tree: DataTree, client: Client, payload: bytes) -> ReplyBody:
-    path, watch = decode_path_watch(payload, BODY_AT)
+    path, watch = decode_path_watch(payload, BODY_OFFSET)
     names = reads.get_children(tree, path, client.auth, client if watch else None, SLICE_NODES)
     stat = tree.nodes[path or ROOT].stat
     return names + stat if len(names) < SHARED_BYTES_MIN else SharedList(names, stat)
@@ -76,37 +76,37 @@ def _get_children2(tree: DataTree, client: Client, payload: bytes) -> ReplyBody:
 def path_of(payload: bytes) -> str | None:
     """Return the path at the start of a request's body, or ``None`` if it is malformed."""
     try:
-        return decode_text(payload, BODY_AT)[0]
+        return decode_text(payload, BODY_OFFSET)[0]
     except PeerProtocolError:
         return None
 
 
 def decode_path(payload: bytes) -> str | None:
     """Decode a request whose body is only a path."""
-    return PathRequest.decode_from(payload, BODY_AT)[0].path
+    return PathRequest.decode_from(payload, BODY_OFFSET)[0].path
 
 
 def _get_acl(tree: DataTree, client: Client, payload: bytes) -> bytes:
     return reads.get_acl(tree, decode_path(payload), client.auth)
 
 
-def _in_slices(tree: DataTree, client: Client, payload: bytes) -> bytes:
-    """Defer the request to ``SlowAnswers``."""
+def _defer_to_slices(tree: DataTree, client: Client, payload: bytes) -> bytes:
+    """Defer the request to ``SlicedReplies``."""
     raise NeedsSlicing
 
 
 def _add_watch(tree: DataTree, client: Client, payload: bytes) -> bytes:
-    request, _ = PathTypeRequest.decode_from(payload, BODY_AT)
+    request, _ = PathTypeRequest.decode_from(payload, BODY_OFFSET)
     return reads.add_watch(tree, request.path, request.type, client)
 
 
 def _check_watches(tree: DataTree, client: Client, payload: bytes) -> bytes:
-    request, _ = PathTypeRequest.decode_from(payload, BODY_AT)
+    request, _ = PathTypeRequest.decode_from(payload, BODY_OFFSET)
     return reads.check_watches(tree, request.path, request.type, client)
 
 
 def _remove_watches(tree: DataTree, client: Client, payload: bytes) -> bytes:
-    request, _ = PathTypeRequest.decode_from(payload, BODY_AT)
+    request, _ = PathTypeRequest.decode_from(payload, BODY_OFFSET)
     return reads.remove_watches(tree, request.path, request.type, client)
 
 
@@ -128,27 +128,27 @@ def _ping(tree: DataTree, client: Client, payload: bytes) -> bytes:
     return b""
 
 
-def answer_bytes(tree: DataTree, op: int, payload: bytes) -> int:
+def estimate_reply_bytes(tree: DataTree, op: int, payload: bytes) -> int:
     """Estimate the size of the reply to a queued read."""
     if op == Op.MULTI_READ:
         return MULTI_READ_BYTES
-    node = tree.nodes.get(path_of(payload) or "") if op in _MAY_BE_LARGE else None
+    node = tree.nodes.get(path_of(payload) or "") if op in _LARGE_REPLY_OPS else None
     if node is None:
         return 0
     return data_length(node) if op == Op.GET_DATA else CHILD_BYTES * len(node.children or ())
 
 
-ANSWERS: dict[int, Answer] = {
+READ_HANDLERS: dict[int, Answer] = {
     Op.EXISTS: _exists,
     Op.GET_DATA: _get_data,
     Op.GET_ACL: _get_acl,
     Op.GET_CHILDREN: _get_children,
     Op.GET_CHILDREN2: _get_children2,
-    Op.GET_ALL_CHILDREN_NUMBER: _in_slices,
-    Op.GET_EPHEMERALS: _in_slices,
-    Op.MULTI_READ: _in_slices,
-    Op.SET_WATCHES: _in_slices,
-    Op.SET_WATCHES2: _in_slices,
+    Op.GET_ALL_CHILDREN_NUMBER: _defer_to_slices,
+    Op.GET_EPHEMERALS: _defer_to_slices,
+    Op.MULTI_READ: _defer_to_slices,
+    Op.SET_WATCHES: _defer_to_slices,
+    Op.SET_WATCHES2: _defer_to_slices,
     Op.ADD_WATCH: _add_watch,
     Op.CHECK_WATCHES: _check_watches,
     Op.REMOVE_WATCHES: _remove_watches,
@@ -161,7 +161,7 @@ ANSWERS: dict[int, Answer] = {
 
 # Eager ACL checks: reject a forbidden write on the client's own server (``enableEagerACLCheck``, client-protocol §12).
 
-_NEEDED: Final[dict[int, Perm]] = {
+_REQUIRED_PERMS: Final[dict[int, Perm]] = {
     Op.CREATE: Perm.CREATE,
     Op.CREATE2: Perm.CREATE,
     Op.DELETE: Perm.DELETE,
@@ -173,10 +173,10 @@ _NEEDED: Final[dict[int, Perm]] = {
 def refusal(tree: DataTree, client: Client, op: int, payload: bytes, rules: AclRules) -> Code:
     """Check a write against the local tree. Return NOAUTH or INVALIDACL, or OK if the leader must decide."""
     try:
-        path = _checked(client, op, payload, rules)
+        path = _acl_path(client, op, payload, rules)
         node = None if path is None else tree.nodes.get(path)
         if node is not None:
-            check_acl(tree.acls.get(node.acl), _NEEDED[op], client.auth)
+            check_acl(tree.acls.get(node.acl), _REQUIRED_PERMS[op], client.auth)
     except RequestFailed as failure:
         return failure.code
     except (PeerProtocolError, struct_error):
@@ -184,24 +184,24 @@ def refusal(tree: DataTree, client: Client, op: int, payload: bytes, rules: AclR
     return Code.OK
 
 
-def _checked(client: Client, op: int, payload: bytes, rules: AclRules) -> str | None:
+def _acl_path(client: Client, op: int, payload: bytes, rules: AclRules) -> str | None:
     """Return the path whose ACL governs a write, or ``None`` if there is nothing to check."""
     if op in (Op.CREATE, Op.CREATE2):
-        create, _ = CreateRequest.decode_from(payload, BODY_AT)
+        create, _ = CreateRequest.decode_from(payload, BODY_OFFSET)
         path = _parent(create.path)
         if path is not None:
             fixup_acl(create.acl, client.auth, rules)
         return path
     if op == Op.DELETE:
-        return _parent(PathVersionRequest.decode_from(payload, BODY_AT)[0].path)
+        return _parent(PathVersionRequest.decode_from(payload, BODY_OFFSET)[0].path)
     if op == Op.SET_DATA:
-        return SetDataRequest.decode_from(payload, BODY_AT)[0].path
+        return SetDataRequest.decode_from(payload, BODY_OFFSET)[0].path
     if op == Op.SET_ACL:
-        set_acl, _ = SetAclRequest.decode_from(payload, BODY_AT)
+        set_acl, _ = SetAclRequest.decode_from(payload, BODY_OFFSET)
         fixup_acl(set_acl.acl, client.auth, rules)
         return set_acl.path
     return None
 
 
 def _parent(path: Text) -> str | None:
-    return parent_of(path) if path is not None and roughly_valid(path) and path not in SPECIAL else None
+    return parent_of(path) if path is not None and is_well_formed(path) and path not in SPECIAL else None

@@ -193,7 +193,7 @@ def new_epoll() -> "Epoll":
 
 
 @asynccontextmanager
-async def wake_ups(epoll: "Epoll | TrioPoll | SimulatedPoll") -> AsyncIterator[Callable[[], Awaitable[None]]]:
+async def readiness_waiter(epoll: "Epoll | TrioPoll | SimulatedPoll") -> AsyncIterator[Callable[[], Awaitable[None]]]:
     """Yield an async function that waits until a descriptor in ``epoll`` is ready."""
     if isinstance(epoll, TrioPoll):
         async with epoll.waiting():

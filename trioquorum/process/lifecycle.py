@@ -1,6 +1,6 @@
 """Process lifecycle: run until a signal arrives, then exit with a code and a one-line explanation.
 
-``until_signalled`` is the root task of every server, and ``print_error`` reports how it failed. ``start_python`` starts
+``run_until_signalled`` is the root task of every server, and ``print_error`` reports how it failed. ``start_python`` starts
 every child process of a server or of ``trioquorum ensemble``.
 """
 
@@ -155,7 +155,7 @@ def tune_gc() -> None:
     gc.set_threshold(*GC_THRESHOLDS)
 
 
-async def until_signalled(
+async def run_until_signalled(
     run: Callable[[], Awaitable[object]],
     stop_timeout_s: float = STOP_TIMEOUT_S,
     shutdown_hook: Callable[[], Awaitable[object]] | None = None,

@@ -14,7 +14,7 @@ from trioquorum.portable import blocks_read, send_unix_datagram
 from trioquorum.process.build import describe_build
 from trioquorum.transport import WILDCARD_HOSTS, Address
 
-VARIABLE = "NOTIFY_SOCKET"
+SOCKET_VARIABLE = "NOTIFY_SOCKET"
 
 EXTEND_INTERVAL_S: Final = 5.0
 EXTENSION_S: Final = 60
@@ -33,13 +33,13 @@ class ServiceManager:
 
     def __init__(self, address: str) -> None:
         # A leading @ denotes an abstract socket, whose address starts with a zero byte.
-        self._to = f"\0{address[1:]}" if address.startswith("@") else address
+        self._address = f"\0{address[1:]}" if address.startswith("@") else address
         self._started = trio.Event()
 
     @classmethod
     def of_this_process(cls) -> "ServiceManager | None":
         """Return the service manager named by ``NOTIFY_SOCKET``, or ``None`` if the variable is not set."""
-        address = os.environ.pop(VARIABLE, "")  # Child processes must not inherit it.
+        address = os.environ.pop(SOCKET_VARIABLE, "")  # Child processes must not inherit it.
         return cls(address) if address else None
 
     def read(self, event: Event) -> None:
@@ -76,7 +76,7 @@ class ServiceManager:
 
     def _send(self, message: str) -> None:
         with suppress(OSError):  # The service manager is gone or busy; keep serving.
-            send_unix_datagram(self._to, message.encode())
+            send_unix_datagram(self._address, message.encode())
 
 
 def _resource_usage() -> tuple[float, int]:

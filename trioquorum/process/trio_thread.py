@@ -72,7 +72,7 @@ class TrioThread(Generic[StartedT]):
         try:
             trio.run(run)
         except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001 - raised where the thread was started
-            failure = innermost(error)
+            failure = unwrap_group(error)
         if not started.done():
             started.set_exception(failure or ThreadEnded(f"{self.name} was stopped while it started"))
             failure = None
@@ -241,7 +241,7 @@ class ThreadTask(Generic[T]):
             pass
 
 
-def innermost(error: BaseException) -> BaseException:
+def unwrap_group(error: BaseException) -> BaseException:
     """Unwrap exception groups that contain a single exception."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]

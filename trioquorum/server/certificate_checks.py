@@ -24,7 +24,7 @@ from trioquorum.server.tls import (
 from trioquorum.transport import WILDCARD_HOSTS
 from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certificate
 
-SOON_S: Final = 14 * 86400
+EXPIRY_WARNING_S: Final = 14 * 86400
 NAMES_CHARS_MAX: Final = 200
 DNS_TIMEOUT_S: Final = 3.0
 """Timeout for resolving the host names of one certificate."""
@@ -39,7 +39,7 @@ class Finding(NamedTuple):
     already: bool = True
 
 
-class _Use(NamedTuple):
+class _CertificateUsage(NamedTuple):
     """The required purposes and host names of one certificate; ``others`` names who verifies it."""
 
     settings: TlsSettings
@@ -58,9 +58,9 @@ async def inspect_certificates(config: ServerConfig, now: float, links: Path | N
     of_links = (
         []
         if links is None
-        else [_Use(TlsSettings(key_file=str(links)), "other peers", (SERVER_AUTH_OID, CLIENT_AUTH_OID))]
+        else [_CertificateUsage(TlsSettings(key_file=str(links)), "other peers", (SERVER_AUTH_OID, CLIENT_AUTH_OID))]
     )
-    for use in (*_uses(config), *of_links):
+    for use in (*_certificate_usages(config), *of_links):
         try:
             own = own_certificate(use.settings)
         except ConfigError:
@@ -71,9 +71,9 @@ async def inspect_certificates(config: ServerConfig, now: float, links: Path | N
             found.append(Finding(f"{file} expired on {ends}, so {use.others} refuse it; renew it"))
         elif own.begins > now:
             found.append(Finding(f"{file} is not valid yet, so {use.others} refuse it; is this machine's clock right?"))
-        elif own.ends <= now + SOON_S:
+        elif own.ends <= now + EXPIRY_WARNING_S:
             found.append(Finding(f"{file} expires on {ends}; renew it before {use.others} refuse it", already=False))
-        if lacking := " and ".join(_PURPOSES[each] for each in use.purposes if not own.is_for(each)):
+        if lacking := " and ".join(_PURPOSES[each] for each in use.purposes if not own.allows_purpose(each)):
             found.append(Finding(f"{file} is not for {lacking} (extendedKeyUsage), so {use.others} refuse it"))
         for host in use.hosts:
             if not await _may_match_host(own, host):
@@ -86,10 +86,10 @@ async def inspect_certificates(config: ServerConfig, now: float, links: Path | N
                 )
     for settings in filter(None, (config.tls, config.peer_tls)):
         found += [Finding(text, already=False) for text in unusable_suites(settings)]
-    return found + [Finding(text) for text in dict.fromkeys(_ambiguous_authorities(config))]
+    return found + [Finding(text) for text in dict.fromkeys(_ambiguous_cas(config))]
 
 
-def _ambiguous_authorities(config: ServerConfig) -> Iterator[str]:
+def _ambiguous_cas(config: ServerConfig) -> Iterator[str]:
     """Warn about CAs with the same name and different keys, as during a key rotation, that OpenSSL cannot tell apart.
 
     Java tries each of them. OpenSSL picks one by the key identifiers, or else the first.
@@ -116,16 +116,18 @@ def _ambiguous_authorities(config: ServerConfig) -> Iterator[str]:
                 )
 
 
-def _uses(config: ServerConfig) -> Iterator[_Use]:
+def _certificate_usages(config: ServerConfig) -> Iterator[_CertificateUsage]:
     if config.tls is not None:
-        yield _Use(config.tls, "clients", (SERVER_AUTH_OID,))
+        yield _CertificateUsage(config.tls, "clients", (SERVER_AUTH_OID,))
     peers, me = config.peer_tls, config.me
     if peers is not None and me is not None:
         one = not peers.calls_key_file
         hosts = tuple({me.quorum.host, me.election.host} - WILDCARD_HOSTS) if peers.hostname_verification else ()
-        yield _Use(peers, "other peers", (SERVER_AUTH_OID, CLIENT_AUTH_OID) if one else (SERVER_AUTH_OID,), hosts)
+        yield _CertificateUsage(
+            peers, "other peers", (SERVER_AUTH_OID, CLIENT_AUTH_OID) if one else (SERVER_AUTH_OID,), hosts
+        )
         if not one:
-            yield _Use(peers.for_calls(), "other peers", (CLIENT_AUTH_OID,))
+            yield _CertificateUsage(peers.for_calls(), "other peers", (CLIENT_AUTH_OID,))
 
 
 def unusable_files(config: ServerConfig) -> Iterator[str]:

@@ -56,7 +56,7 @@ def apply_cipher_suites(context: ssl.SSLContext, settings: TlsSettings) -> None:
         with private_file(_FFDHE2048) as path:
             context.load_dh_params(path)
     if suites and not suites >= _TLS13_SUITES:
-        context.sslobject_class = _rejecting(_TLS13_SUITES - suites)
+        context.sslobject_class = _restricted_ssl_class(_TLS13_SUITES - suites)
 
 
 def unusable_suites(settings: TlsSettings) -> Iterator[str]:
@@ -68,7 +68,7 @@ def unusable_suites(settings: TlsSettings) -> Iterator[str]:
             yield f"tls.cipher_suites: {suite} is not supported"
 
 
-def _rejecting(forbidden: frozenset[str]) -> type[ssl.SSLObject]:
+def _restricted_ssl_class(forbidden: frozenset[str]) -> type[ssl.SSLObject]:
     """Return an ``SSLObject`` class whose handshake fails if it has negotiated one of the ``forbidden`` suites."""
 
     class RestrictedSslObject(ssl.SSLObject):

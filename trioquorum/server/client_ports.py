@@ -48,7 +48,7 @@ class ClientPorts:
         self.io_workers = IoWorkerPool(count, shared.limits.client_stuck_ms, shared.events)
         self._certificates = certificates
         self._events = shared.events
-        self._wanted = self._servable(addresses)
+        self._configured_addresses = self._servable(addresses)
         self._transports = transports
         self._shared = shared
         self._settings = settings
@@ -72,7 +72,7 @@ class ClientPorts:
         Raises:
             OSError: an address cannot be bound; ``filename`` holds the address.
         """
-        for address in self._wanted:
+        for address in self._configured_addresses:
             if address in self._bound:
                 continue
             try:
@@ -91,8 +91,8 @@ class ClientPorts:
     def set_addresses(self, addresses: Sequence[Address]) -> None:
         """Change the client addresses. Clients connected to a removed address are disconnected."""
         servable = self._servable(addresses)
-        if servable != self._wanted:
-            self._wanted = servable
+        if servable != self._configured_addresses:
+            self._configured_addresses = servable
             self._changed.set()
 
     def _servable(self, addresses: Sequence[Address]) -> tuple[Address, ...]:
@@ -114,7 +114,7 @@ class ClientPorts:
 
     async def _serve(self, service: Service | None) -> None:
         while True:
-            if tuple(self._bound) != self._wanted:
+            if tuple(self._bound) != self._configured_addresses:
                 await self._rebind()
             self._changed = trio.Event()
             async with trio.open_nursery() as nursery:
@@ -148,7 +148,7 @@ class ClientPorts:
 
     async def _rebind(self) -> None:
         """Close removed listeners, then bind new ones, retrying while an address is still in use."""
-        for address in [address for address in self._bound if address not in self._wanted]:
+        for address in [address for address in self._bound if address not in self._configured_addresses]:
             await _close(self._bound.pop(address))
         while True:
             try:
@@ -157,7 +157,7 @@ class ClientPorts:
                 reason = error.strerror or str(error)
                 self._events.emit(PortBlocked(kind="client", address=str(error.filename), reason=reason))
             else:
-                self._bound = {address: self._bound[address] for address in self._wanted}
+                self._bound = {address: self._bound[address] for address in self._configured_addresses}
                 return
             await trio.sleep(REBIND_RETRY_S)
 

@@ -18,8 +18,8 @@ from typing import Final
 import trio
 
 from trioquorum.config.server import DATA_FOLDER
-from trioquorum.config.settings import FOUR_LETTER_WORDS, OPEN_WORDS, Settings
-from trioquorum.metrics import flat
+from trioquorum.config.settings import FOUR_LETTER_WORDS, UNRESTRICTED_WORDS, Settings
+from trioquorum.metrics import flatten
 from trioquorum.pipeline.connection_state import Client
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
@@ -46,7 +46,7 @@ from trioquorum.zab.reconfig import SID_MAX
 NOT_ALLOWED: Final = "{} is not executed because it is not in the whitelist.\n"
 """ZooKeeper's exact message, which programs match."""
 
-HOW_TO_ALLOW: Final = (
+WHITELIST_HINT: Final = (
     "It reveals sessions, clients or znodes, or resets counters: send it from the server's own machine, "
     "or list it in four_letter_words (peers.toml) or 4lw.commands.whitelist (zoo.cfg).\n"
 )
@@ -60,23 +60,23 @@ def refusal(settings: Settings, word: str, ip: str) -> str:
     """
     if word in settings.four_letter_words or _is_local_default(settings, ip):
         return ""
-    listed = settings.four_letter_words != OPEN_WORDS
-    return NOT_ALLOWED.format(word) + ("" if listed else HOW_TO_ALLOW)
+    listed = settings.four_letter_words != UNRESTRICTED_WORDS
+    return NOT_ALLOWED.format(word) + ("" if listed else WHITELIST_HINT)
 
 
-def names_clients(settings: Settings, ip: str) -> bool:
+def may_list_clients(settings: Settings, ip: str) -> bool:
     """Return whether ``stat`` may list the connected clients for a request from ``ip``."""
-    return settings.four_letter_words != OPEN_WORDS or _is_local_default(settings, ip)
+    return settings.four_letter_words != UNRESTRICTED_WORDS or _is_local_default(settings, ip)
 
 
 def _is_local_default(settings: Settings, ip: str) -> bool:
     """Return whether no whitelist is configured and the request comes from this machine."""
-    return settings.four_letter_words == OPEN_WORDS and (not ip or is_local(ip))
+    return settings.four_letter_words == UNRESTRICTED_WORDS and (not ip or is_local(ip))
 
 
 # Request counts by type, and latency quantiles, under ZooKeeper's metric names.
 
-_NAMES: Final[Mapping[str, tuple[Op, ...]]] = {
+_OPS_BY_NAME: Final[Mapping[str, tuple[Op, ...]]] = {
     "add_watch": (Op.ADD_WATCH,),
     "check": (Op.CHECK,),
     "check_watches": (Op.CHECK_WATCHES,),
@@ -105,7 +105,7 @@ _QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p95": 0.95, "p99": 0.99, "p999": 0
 
 def operations(stats: ServerStats) -> dict[str, object]:
     """Return the ``op_count_*`` metrics: requests of this peer's clients, including those forwarded to the leader."""
-    counts = {name: sum(stats.ops[op & OPS_MASK] for op in ops) for name, ops in _NAMES.items()}
+    counts = {name: sum(stats.ops[op & OPS_MASK] for op in ops) for name, ops in _OPS_BY_NAME.items()}
     counts["create_session"] = stats.session_requests - stats.session_renewals
     counts["total"] = sum(counts.values())
     return {f"op_count_{name}": count for name, count in counts.items()}
@@ -116,13 +116,13 @@ def quantiles(stats: ServerStats, traffic: Traffic) -> dict[str, object]:
     waited = traffic.reads.count
     at_once = traffic.at_once / (traffic.at_once + waited) if waited else 1.0
     return (
-        _named("readlatency", stats.recent_reads, at_once)
-        | _named("updatelatency", stats.recent_updates)
-        | _named("quorum_ack_latency", stats.recent_quorum_acks)
+        _quantile_metrics("readlatency", stats.recent_reads, at_once)
+        | _quantile_metrics("updatelatency", stats.recent_updates)
+        | _quantile_metrics("quorum_ack_latency", stats.recent_quorum_acks)
     )
 
 
-def _named(name: str, recent: Sequence[float], at_once: float = 0.0) -> dict[str, object]:
+def _quantile_metrics(name: str, recent: Sequence[float], at_once: float = 0.0) -> dict[str, object]:
     """Return the quantile metrics of ``recent``. ``at_once`` is the fraction of all samples that are 0."""
     found = sorted(recent)
     values: dict[str, object] = {}
@@ -137,7 +137,7 @@ def _named(name: str, recent: Sequence[float], at_once: float = 0.0) -> dict[str
 VERSION: Final = f"3.9.0-trioquorum-{BUILD.replace('+', '-')}, built on {build_date()}"
 """Programs parse this string: letters, digits, dots and dashes, then a date."""
 
-AT_ONCE: Final = 500
+CONNECTIONS_PER_SLICE: Final = 500
 """The number of connections summed between two yield points."""
 
 _OPEN_FILES: Final = "/proc/self/fd"
@@ -154,7 +154,7 @@ def all_traffic(shared: ClientSide) -> Generator[str, None, Traffic]:
     found, clients = total([shared.stats.gone]), shared.clients()
     for index, client in enumerate(clients, 1):
         found.add(client.traffic)
-        if not index % AT_ONCE:
+        if not index % CONNECTIONS_PER_SLICE:
             yield ""
     return found
 
@@ -173,10 +173,10 @@ def server(shared: ClientSide, service: Service) -> Iterator[str]:
     yield _version(service) + _state(shared, service, traffic)
 
 
-def statistics(shared: ClientSide, service: Service, *, names_clients: bool) -> Iterator[str]:
-    """``stat``: the output of ``srvr``, plus the connections if ``names_clients`` is set."""
+def statistics(shared: ClientSide, service: Service, *, may_list_clients: bool) -> Iterator[str]:
+    """``stat``: the output of ``srvr``, plus the connections if ``may_list_clients`` is set."""
     yield f"{_version(service)}Clients:\n"
-    if names_clients:
+    if may_list_clients:
         for client in shared.clients():
             yield f"{brief(client)})\n"
     traffic = yield from all_traffic(shared)
@@ -220,13 +220,13 @@ def _state(shared: ClientSide, service: Service, traffic: Traffic) -> str:
 def monitor(shared: ClientSide, service: Service) -> Iterator[str]:
     """``mntr``: the metrics of a serving peer under ZooKeeper's names. Only measured values are included."""
     found = yield from metrics(shared, service, service.db)
-    yield "".join(f"zk_{name}\t{value}\n" for name, value in flat(found).items())
+    yield "".join(f"zk_{name}\t{value}\n" for name, value in flatten(found).items())
 
 
 def metrics(
     shared: ClientSide, service: Service | None, db: Database | None
 ) -> Generator[str, None, dict[str, object]]:
-    """Collect the metrics under ZooKeeper's names, with yield points. ``flat`` expands the summaries.
+    """Collect the metrics under ZooKeeper's names, with yield points. ``flatten`` expands the summaries.
 
     Many metrics, such as free disk space and the election count, also apply to a peer that is not serving. Such a peer
     has no ``service``, and no ``db`` until its data is loaded.
@@ -247,7 +247,7 @@ def _states(service: Service) -> dict[str, object]:
 
 
 def _gauges(shared: ClientSide, service: Service) -> dict[str, object]:
-    tree, led_since = service.tree, shared.metrics.led_since
+    tree, leader_since = service.tree, shared.metrics.leader_since
     values: dict[str, object] = {
         "outstanding_requests": service.in_flight.requests,
         "znode_count": node_count(tree),
@@ -260,8 +260,8 @@ def _gauges(shared: ClientSide, service: Service) -> dict[str, object]:
     }
     if service.mode in ("leader", "follower", "observer"):
         values["quorum_size"] = len(shared.membership().voters)
-    if led_since is not None:
-        values["leader_uptime"] = shared.metrics.ms_since(led_since)
+    if leader_since is not None:
+        values["leader_uptime"] = shared.metrics.ms_since(leader_since)
     return values | service.monitor()
 
 
@@ -552,7 +552,7 @@ def reset_connections(shared: ClientSide, service: Service) -> Iterator[str]:
         shared.stats.gone.add(client.traffic)
         client.before = None
         client.begin_counting()
-        client.forget_last()
+        client.reset_last_request()
         yield ""
     yield "Connection stats reset.\n"
 
@@ -605,7 +605,7 @@ def _sessions(shared: ClientSide, service: Service) -> Iterator[str]:
 
 
 def _session_sets(shared: ClientSide, deadlines: Mapping[int, list[int]]) -> Iterator[str]:
-    return _sets(shared, "Session", deadlines)
+    return _format_expiry_buckets(shared, "Session", deadlines)
 
 
 def _connections(shared: ClientSide) -> Iterator[str]:
@@ -617,10 +617,10 @@ def _connections(shared: ClientSide) -> Iterator[str]:
         line = f"ip: /{client.address} sessionId: {hexadecimal(client.session)}"
         sets.setdefault(int(last_s * 1000) + timeout_after_ms, []).append(line)
         yield ""
-    yield from _sets(shared, "Connections", sets)
+    yield from _format_expiry_buckets(shared, "Connections", sets)
 
 
-def _sets(shared: ClientSide, what: str, sets: Mapping[int, Sequence[str | int]]) -> Iterator[str]:
+def _format_expiry_buckets(shared: ClientSide, what: str, sets: Mapping[int, Sequence[str | int]]) -> Iterator[str]:
     """Format expiry buckets. The keys of ``sets`` are deadlines on the monotonic clock, in milliseconds."""
     wall_ms, clock_ms = shared.wall_ms(), int(shared.clock() * 1000)
     yield f"{what} Sets ({len(sets)})/({sum(map(len, sets.values()))}):\n"
@@ -648,7 +648,7 @@ def by_session(shared: ClientSide, service: Service) -> Iterator[str]:
     """``wchc``: the data watches grouped by session."""
     del shared
     for watcher, paths in service.tree.watches.data.walk():
-        yield f"{_holder(watcher)}\n"
+        yield f"{_watcher_session(watcher)}\n"
         for path in paths:
             yield f"\t{printable(path)}\n"
     yield "\n"
@@ -660,16 +660,16 @@ def by_path(shared: ClientSide, service: Service) -> Iterator[str]:
     table = service.tree.watches.data
     for watcher, paths in table.walk():
         for path in paths:
-            if table.first_at(path) is watcher:
+            if table.first_watcher(path) is watcher:
                 yield f"{printable(path)}\n"
-                for holder in table.all_at(path):
-                    yield f"\t{_holder(holder)}\n"
+                for holder in table.all_watchers(path):
+                    yield f"\t{_watcher_session(holder)}\n"
             else:
                 yield ""
     yield "\n"
 
 
-def _holder(watcher: Watcher) -> str:
+def _watcher_session(watcher: Watcher) -> str:
     return hexadecimal(watcher.session) if isinstance(watcher, Client) else "0x0"
 
 
@@ -697,22 +697,22 @@ def answer(shared: ClientSide, word: str, service: Service | None, *, ip: str = 
         if len(mask) >= _MASK_BYTES:
             shared.trace_mask = int.from_bytes(mask[:_MASK_BYTES], "big", signed=True)
             yield _trace_mask(shared)
-    elif word in _ALWAYS:
-        yield _ALWAYS[word](shared)
+    elif word in _ALWAYS_AVAILABLE_COMMANDS:
+        yield _ALWAYS_AVAILABLE_COMMANDS[word](shared)
     elif service is None:
-        yield NOT_SERVING + _why_not_serving(shared, word)
+        yield NOT_SERVING + _not_serving_details(shared, word)
     elif word == "stat":
-        yield from statistics(shared, service, names_clients=names_clients(shared.config, ip))
+        yield from statistics(shared, service, may_list_clients=may_list_clients(shared.config, ip))
     else:
-        yield from _SERVING[word](shared, service)
+        yield from _SERVING_COMMANDS[word](shared, service)
 
 
-def _why_not_serving(shared: ClientSide, word: str) -> str:
+def _not_serving_details(shared: ClientSide, word: str) -> str:
     """Return the lines after ZooKeeper's "not serving": refusals, a hung flush, or the progress of a sync."""
     if word != "mntr":
         return shared.metrics.refusals.lines() if word in ("srvr", "conf") else ""
     values = {
-        "pending_flush_ms": shared.metrics.hanging_flush_ms(),
+        "pending_flush_ms": shared.metrics.stalled_flush_ms(),
         "sync_received_bytes": shared.metrics.sync_received_bytes,
     }
     return "".join(f"zk_{name}\t{value}\n" for name, value in values.items() if value)
@@ -728,14 +728,14 @@ def _trace_mask(shared: ClientSide) -> str:
     return str(shared.trace_mask)
 
 
-_ALWAYS: Final[Mapping[str, Callable[[ClientSide], str]]] = {
+_ALWAYS_AVAILABLE_COMMANDS: Final[Mapping[str, Callable[[ClientSide], str]]] = {
     "ruok": _imok,
     "gtmk": _trace_mask,
     "envi": environment,
 }
 """Words that are answered even while the peer is not serving."""
 
-_SERVING: Final[Mapping[str, Callable[[ClientSide, Service], Iterable[str]]]] = {
+_SERVING_COMMANDS: Final[Mapping[str, Callable[[ClientSide, Service], Iterable[str]]]] = {
     "conf": configuration,
     "cons": connections,
     "crst": reset_connections,

@@ -188,7 +188,7 @@ class _Fields:
         self.at += struct.calcsize(f">{form}")
         return int(value)
 
-    def counted(self, form: str) -> bytes:
+    def length_prefixed(self, form: str) -> bytes:
         """Read a length-prefixed byte string."""
         size = self.number(form)
         self.at += size
@@ -221,16 +221,16 @@ def _jks_entries(data: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
     version, count = fields.number("I"), fields.number("I")
     for _ in range(count):
         kind = fields.number("I")
-        fields.counted("H")  # alias
+        fields.length_prefixed("H")  # alias
         fields.number("Q")  # creation time
         if kind not in (_PRIVATE_KEY, _CERTIFICATE):
             raise ValueError(f"unsupported entry type {kind}")
-        key = fields.counted("I") if kind == _PRIVATE_KEY else b""
+        key = fields.length_prefixed("I") if kind == _PRIVATE_KEY else b""
         chain = []
         for _ in range(fields.number("I") if key else 1):
             if version > 1:
-                fields.counted("H")  # "X.509"
-            chain.append(fields.counted("I"))
+                fields.length_prefixed("H")  # "X.509"
+            chain.append(fields.length_prefixed("I"))
         yield key, chain
 
 

@@ -117,7 +117,7 @@ class ServedSockets:
 
 ACCEPTS_PER_WAKE_UP: Final = 64
 RESERVED_FILES: Final = 64  # descriptors reserved for logs, snapshots and peer links
-_GONE = frozenset({*WOULD_BLOCK, errno.EINTR, errno.ECONNABORTED, errno.EPROTO})
+_TRANSIENT_ACCEPT_ERRORS = frozenset({*WOULD_BLOCK, errno.EINTR, errno.ECONNABORTED, errno.EPROTO})
 
 
 Offload = Callable[[socket.socket, str, str], bool]
@@ -160,7 +160,7 @@ class Port(ServedSockets):
             try:
                 sock, address = accept_connection(self._listener)
             except OSError as error:
-                if error.errno not in _GONE:
+                if error.errno not in _TRANSIENT_ACCEPT_ERRORS:
                     # Out of descriptors or memory: let the backlog wait until the next sweep.
                     self._shared.events.emit(ClientRefused(address="?", reason=os.strerror(error.errno or 0)))
                     self._set_accept_mask(0)

@@ -21,10 +21,10 @@ from trioquorum.transport import Address, Link, Listener
 
 CHUNK_BYTES: Final = 256 << 10
 NO_IP: Final = ""
-STUCK: Final = "stopped reading its final replies; some are lost"
+STUCK_REASON: Final = "stopped reading its final replies; some are lost"
 
 
-def ip_of(remote: str) -> str:
+def remote_ip(remote: str) -> str:
     """Return the IP address in a link's ``remote``, or ``NO_IP`` if the transport has no IP addresses."""
     try:
         return str(ip_address(Address.parse(remote).host))
@@ -63,7 +63,7 @@ class LinkClients:
         self._clients: dict[int, LinkClient] = {}
 
     @contextmanager
-    def _counted(self) -> Iterator[None]:
+    def _registered(self) -> Iterator[None]:
         """Register these connections for four-letter words for the duration of the block."""
         self._shared.connections.append(self._clients)
         try:
@@ -89,7 +89,7 @@ class LinkClients:
                 await self._read(client, link)
                 nursery.cancel_scope.cancel(reason="the client left")
             if client.scope.deadline <= trio.current_time():
-                self._shared.admission.log_disconnect(client.address, STUCK, client.ip)
+                self._shared.admission.log_disconnect(client.address, STUCK_REASON, client.ip)
         finally:
             del self._clients[id(client)]
             self._shared.admission.release(client.ip)
@@ -139,7 +139,7 @@ class LinkClients:
                 for at in range(0, len(data), CHUNK_BYTES):
                     await link.send(data[at : at + CHUNK_BYTES])
                     if client.closing:
-                        client.scope.deadline = self._stuck_at()
+                        client.scope.deadline = self._drain_deadline()
             except LinkClosed:
                 break
             client.outbox_bytes = sum(map(len, client.outbox))
@@ -159,9 +159,9 @@ class LinkClients:
         assert isinstance(client, LinkClient)
         client.writable.set()
         if client.closing and client.scope.deadline == math.inf:
-            client.scope.deadline = self._stuck_at()
+            client.scope.deadline = self._drain_deadline()
 
-    def _stuck_at(self) -> float:
+    def _drain_deadline(self) -> float:
         """Return the deadline for a closing connection to read more of its final replies."""
         return trio.current_time() + self._limits.client_stuck_ms / 1000
 
@@ -198,12 +198,12 @@ class LinkPort(LinkClients):
 
     async def run(self) -> None:
         """Serve until cancelled or the listener is closed."""
-        with self._counted():
+        with self._registered():
             async with trio.open_nursery() as nursery:
                 try:
                     while True:
                         link = await self._listener.accept()
-                        ip = ip_of(link.remote)
+                        ip = remote_ip(link.remote)
                         if self._shared.admission.admit(link.remote, ip):
                             nursery.start_soon(self._serve, link, self._new_client(link.remote, ip), name="client")
                         else:

@@ -174,28 +174,28 @@ class Certificates:
     ) -> None:
         """``shown_to`` names the audience of the certificate in the log; if empty, the certificate is not logged."""
         self.settings = settings
-        self._shown_to = shown_to
+        self._presented_to = shown_to
         self._events = events
         files = settings.key_file, settings.key_password_file, settings.trust_file, settings.trust_password_file
         self._files = [name for name in files if name]
         self._signature = _signature(self._files)
-        self._make = make
+        self._make_context = make
         self._context = make(settings)
         self._report_certificate()
 
     def _report_certificate(self) -> None:
-        if self._shown_to:
+        if self._presented_to:
             with suppress(ConfigError):  # OpenSSL accepted the certificate, so it is used even if we cannot parse it.
                 own = own_certificate(self.settings)
                 ends = datetime.fromtimestamp(own.ends, UTC).isoformat()
-                self._events.emit(CertificateUsed(shown_to=self._shown_to, subject=own.subject, ends=ends))
+                self._events.emit(CertificateUsed(shown_to=self._presented_to, subject=own.subject, ends=ends))
 
     def context(self) -> ssl.SSLContext:
         """Return the context for the next handshake, reloading it first if its files have changed."""
         if self.settings.reload and (signature := _signature(self._files)) != self._signature:
             self._signature = signature
             try:
-                self._context = self._make(self.settings)
+                self._context = self._make_context(self.settings)
             except ConfigError as error:
                 self._events.emit(CertificatesKept(reason=str(error)))
             else:
@@ -245,7 +245,7 @@ async def verify_host_name(certificate: Certificate, host: str) -> bool:
             return True
     if _ip(host) is None or all("*" not in name for name in names):
         return False
-    back = await _name_of(host)
+    back = await _reverse_dns_name(host)
     return _matches(names, back) and not ips.isdisjoint(await _ips(back))
 
 
@@ -277,7 +277,7 @@ async def _ips(host: str) -> set[_Ip]:
     return {ip_address(str(name[0]).partition("%")[0]) for _, name in found}
 
 
-async def _name_of(ip: str) -> str:
+async def _reverse_dns_name(ip: str) -> str:
     """Return the reverse DNS name of ``ip``, or an empty string."""
     try:
         return await reverse_lookup(ip)

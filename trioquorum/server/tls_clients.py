@@ -27,7 +27,7 @@ from trioquorum.server.admission import ClientSide
 from trioquorum.server.tls import Certificates, verify_host_name
 from trioquorum.server.tls_handshake import HandshakeFailed, tls_handshake
 from trioquorum.server.tls_session import CLIENT_PIECE_BYTES, TlsSession, TlsSocket
-from trioquorum.wire.certificate import read_certificate, subject_of
+from trioquorum.wire.certificate import read_certificate, read_subject
 
 STEPS_PER_TURN: Final = 4
 """Handshake steps per turn of the event loop. A step takes about a millisecond, and a handshake has two."""
@@ -44,7 +44,7 @@ class TlsAcceptor:
         self._shared = shared
         self._certificates = certificates
         self._serving = serving
-        self._plain_too = plain_too
+        self._allow_plaintext = plain_too
         self._handshakes = 0
         self._steps = trio.CapacityLimiter(STEPS_PER_TURN)
         self._budget_used_until = -math.inf
@@ -54,7 +54,7 @@ class TlsAcceptor:
         if 0 < self._shared.limits.tls_handshakes_max <= self._handshakes:
             self._close(sock, ip)
             self._shared.admission.report_refused(name, "too many handshakes at once", ip)
-        elif not self._plain_too and not self._may_start(name):
+        elif not self._allow_plaintext and not self._may_start(name):
             self._close(sock, ip)
         else:
             self._handshakes += 1
@@ -79,9 +79,9 @@ class TlsAcceptor:
     async def _run(self, sock: socket.socket, name: str, ip: str, port: "TlsPort") -> None:
         serve = None
         try:
-            if self._plain_too and await self._is_plain(sock):
+            if self._allow_plaintext and await self._is_plain(sock):
                 serve = partial(port.serve_plain, sock, name, ip)
-            elif not self._plain_too or self._may_start(name):
+            elif not self._allow_plaintext or self._may_start(name):
                 session, subject = await self._authenticate(sock, ip)
                 serve = partial(port.serve_tls, TlsSocket(sock, session), name, ip, subject)
         except PeerProtocolError as failure:
@@ -121,7 +121,7 @@ class TlsAcceptor:
             verifies_name = self._certificates.settings.client_hostname_verification
             if verifies_name and not await verify_host_name(read_certificate(certificate), ip):
                 raise PeerProtocolError("the client's certificate does not match its address")
-            return session, subject_of(certificate)
+            return session, read_subject(certificate)
         raise PeerProtocolError("TLS handshake timed out")
 
     @asynccontextmanager

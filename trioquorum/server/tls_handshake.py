@@ -14,7 +14,7 @@ import trio
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.server.tls_session import TlsSession
 
-ALERT_S: Final = 0.5
+ALERT_LINGER_S: Final = 0.5
 """Time for the remote end to read the alert. Closing with unread data resets the connection and discards the alert."""
 
 
@@ -59,11 +59,11 @@ async def tls_handshake(
                 return
             data = await stream.read(session.piece_bytes)
     except LinkClosed:
-        raise HandshakeFailed(_OTHERS["UNEXPECTED_EOF_WHILE_READING"]) from None
+        raise HandshakeFailed(_OTHER_REASONS["UNEXPECTED_EOF_WHILE_READING"]) from None
     except ssl.SSLError as error:
-        failure = HandshakeFailed(reason_of(error), refused=is_refusal(error))
+        failure = HandshakeFailed(describe_tls_error(error), refused=is_refusal(error))
     if alert := session.take_output():
-        with trio.move_on_after(ALERT_S), suppress(LinkClosed):
+        with trio.move_on_after(ALERT_LINGER_S), suppress(LinkClosed):
             await stream.write(alert)
             while True:
                 await stream.read(session.piece_bytes)
@@ -75,7 +75,7 @@ def is_refusal(error: ssl.SSLError) -> bool:
     return isinstance(error, ssl.SSLCertVerificationError) or _alert(error) is not None
 
 
-def reason_of(error: ssl.SSLError) -> str:
+def describe_tls_error(error: ssl.SSLError) -> str:
     """Describe a TLS error. In the result, "it" refers to the remote end."""
     if isinstance(error, ssl.SSLCertVerificationError):
         hint = _HINTS.get(error.verify_code, "")
@@ -83,7 +83,7 @@ def reason_of(error: ssl.SSLError) -> str:
     if alert := _alert(error):
         return f"it refuses this server's certificate{_ALERTS[alert]}" if alert in _ALERTS else f"it sends {alert}"
     reason = str(getattr(error, "reason", None) or error)
-    return _OTHERS.get(reason, reason)
+    return _OTHER_REASONS.get(reason, reason)
 
 
 def _alert(error: ssl.SSLError) -> str | None:
@@ -115,7 +115,7 @@ _ALERTS: Final = {
     "UNSUPPORTED_CERTIFICATE": ", whose extendedKeyUsage is for the other end of a connection",
 }
 
-_OTHERS: Final = {
+_OTHER_REASONS: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it presented no certificate, but one is required",
     "UNEXPECTED_EOF_WHILE_READING": "it closed the connection without a TLS alert; see its log",
     "WRONG_VERSION_NUMBER": "it does not speak TLS",

@@ -41,7 +41,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
             seed, tuple(WORKLOADS), peers=self.peers, safety_s=self.safety_s, kinds=self.kinds, plain=self.plain
         )
         faults = range(len(drawn.faults)) if self.keep is None else self.keep
-        return drawn.keeping(faults, drawn.workloads if self.workloads is None else self.workloads)
+        return drawn.restricted_to(faults, drawn.workloads if self.workloads is None else self.workloads)
 
 
 class Summary(msgspec.Struct, kw_only=True):
@@ -111,19 +111,19 @@ def campaign(
 def _reports(seeds: Iterator[int | Plan], choice: Choice, jobs: int) -> Generator[Report]:
     if jobs == 1:
         for seed in seeds:
-            yield _one(seed, choice)
+            yield _simulate_one(seed, choice)
         return
     # Spawned, not forked: a run must not depend on what this process has done before.
     with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
         try:
-            yield from _from_pool(pool, seeds, choice, jobs * QUEUED_PER_JOB)
+            yield from _pool_reports(pool, seeds, choice, jobs * QUEUED_PER_JOB)
         except (KeyboardInterrupt, GeneratorExit):  # do not wait for the runs in progress
             for process in active_children():
                 process.kill()
             raise
 
 
-def _from_pool(
+def _pool_reports(
     pool: ProcessPoolExecutor, seeds: Iterator[int | Plan], choice: Choice, queued_max: int
 ) -> Iterator[Report]:
     running: set[Future[Report]] = set()
@@ -134,17 +134,17 @@ def _from_pool(
             more = following is not None
             if following is not None:
                 with signal_blocked(signal.SIGINT):  # New workers must not receive the terminal's Ctrl-C.
-                    running.add(pool.submit(_one, following, choice))
+                    running.add(pool.submit(_simulate_one, following, choice))
         ended, running = wait(running, return_when=FIRST_COMPLETED)
         for future in ended:
             yield future.result()
 
 
-def _one(run: int | Plan, choice: Choice) -> Report:
+def _simulate_one(run: int | Plan, choice: Choice) -> Report:
     return simulate(run if isinstance(run, Plan) else choice.plan(run))
 
 
-def seeds_from(first: int, count: int) -> Sequence[int]:
+def seed_range(first: int, count: int) -> Sequence[int]:
     """Return ``count`` consecutive seeds, starting at ``first``."""
     return range(first, first + count)
 
@@ -171,20 +171,20 @@ def shrink(plan: Plan, fails: Callable[[Plan], bool], *, runs_max: int = RUNS_MA
     """
     runs = 0
 
-    def still(faults: Sequence[int], workloads: Sequence[str]) -> bool:
+    def still_fails(faults: Sequence[int], workloads: Sequence[str]) -> bool:
         nonlocal runs
         if runs >= runs_max:
             return False
         runs += 1
-        return fails(plan.keeping(faults, workloads))
+        return fails(plan.restricted_to(faults, workloads))
 
     workloads = list(plan.workloads)
-    faults = _smallest(range(len(plan.faults)), lambda kept: still(kept, workloads))
-    workloads = _smallest(workloads, lambda kept: still(faults, kept))
+    faults = _minimize(range(len(plan.faults)), lambda kept: still_fails(kept, workloads))
+    workloads = _minimize(workloads, lambda kept: still_fails(faults, kept))
     return Shrunk(tuple(faults), tuple(workloads), runs)
 
 
-def _smallest(items: Sequence[T], fails: Callable[[list[T]], bool]) -> list[T]:
+def _minimize(items: Sequence[T], fails: Callable[[list[T]], bool]) -> list[T]:
     kept = list(items)
     size = max(len(kept) // 2, 1)
     while kept:

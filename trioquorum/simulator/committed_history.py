@@ -17,7 +17,7 @@ from trioquorum.storage.txn_log import FileReader
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import Acl, EventType, Op
 from trioquorum.wire.txn import Txn, decode_txn
-from trioquorum.wire.zxid import epoch_of, first_of
+from trioquorum.wire.zxid import epoch_start_zxid, zxid_epoch
 
 NEVER: Final = 1 << 63
 """A value greater than every zxid."""
@@ -54,7 +54,7 @@ class CommittedHistory:
             changes = self.model.apply(txn)
             for change, acls in zip(changes, self.model.acls, strict=True):
                 self._index(zxid, change, *acls)
-            self._note(txn)
+            self._record_txn(txn)
 
     @property
     def last_zxid(self) -> int:
@@ -98,7 +98,7 @@ class CommittedHistory:
         if kind != EventType.NODE_DATA_CHANGED:
             _append(self._children, parent(path), zxid, EventType.NODE_CHILDREN_CHANGED)
 
-    def _note(self, txn: Txn) -> None:
+    def _record_txn(self, txn: Txn) -> None:
         header = txn.header
         lifetime = self.lifetimes.get(header.session)
         if header.type == Op.CREATE_SESSION:
@@ -172,6 +172,6 @@ def committed(told: Iterable[int]) -> Iterator[int]:
     """Yield every committed zxid, given those that were reported: an epoch has no gaps up to its last commit."""
     last: dict[int, int] = {}
     for zxid in told:
-        last[epoch_of(zxid)] = max(zxid, last.get(epoch_of(zxid), 0))
+        last[zxid_epoch(zxid)] = max(zxid, last.get(zxid_epoch(zxid), 0))
     for epoch in sorted(last):
-        yield from range(first_of(epoch) + 1, last[epoch] + 1)
+        yield from range(epoch_start_zxid(epoch) + 1, last[epoch] + 1)

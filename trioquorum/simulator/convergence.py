@@ -20,19 +20,19 @@ from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.peer import MemoryPeer
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG
-from trioquorum.wire.zxid import counter_of
+from trioquorum.wire.zxid import zxid_counter
 
-DISKS_S: Final = 300.0
+FLUSH_TIMEOUT_S: Final = 300.0
 """Timeout for a flush that started while disks were slow, and for the flushes queued after it."""
 
-REST_S: Final = 1.0
+DISK_SETTLE_S: Final = 1.0
 """Time allowed for disk writes to finish after everything has been applied."""
 
 SESSIONS_MAX: Final = 5
 """Maximum number of sessions that are opened and closed to bring every peer to the same zxid."""
 
 
-async def on_disk(disk: MemoryDisk, *, keeps_digest: bool = True) -> DataTree:
+async def recover_tree(disk: MemoryDisk, *, keeps_digest: bool = True) -> DataTree:
     """Return the tree that a peer would recover from a copy of ``disk``."""
     copy = MemoryDisk({name: bytes(data) for name, data in disk.files.items()})
     return (await _load(copy, keeps_digest=keeps_digest)).tree
@@ -77,20 +77,20 @@ async def converged_tree(ensemble: MemoryEnsemble) -> DataTree:
                 # A local session alone creates no transaction.
                 await client.transaction().check("/", -1).commit()
         goal = max(peer.database.last_zxid for peer in peers)
-        if not counter_of(goal):
+        if not zxid_counter(goal):
             continue  # A new epoch has just begun: followers reach its zxid only with a write.
-        await ensemble.wait_until(partial(_reached, peers, goal))
-        with trio.fail_after(DISKS_S):
+        await ensemble.wait_until(partial(_all_applied, peers, goal))
+        with trio.fail_after(FLUSH_TIMEOUT_S):
             await _flushed(peers)
-        await trio.sleep(REST_S)
+        await trio.sleep(DISK_SETTLE_S)
         # The last transaction of a full epoch triggers a new epoch, which only its leader has begun and which is not on
         # any disk yet.
         zxids = {peer.database.last_zxid for peer in peers}
-        if len(zxids) == 1 and counter_of(zxids.pop()):
+        if len(zxids) == 1 and zxid_counter(zxids.pop()):
             break
     found = {f"peer_{peer.id}": peer.database.tree for peer in peers}
     for peer in peers:
-        found[f"disk_{peer.id}"] = await on_disk(peer.disk, keeps_digest=peer.database.tree.keeps_digest)
+        found[f"disk_{peer.id}"] = await recover_tree(peer.disk, keeps_digest=peer.database.tree.keeps_digest)
     trees.check_equal(found)
     for peer in peers:
         await _check_snapshots(peer)
@@ -99,7 +99,7 @@ async def converged_tree(ensemble: MemoryEnsemble) -> DataTree:
     return peers[0].database.tree
 
 
-def _reached(peers: Sequence[MemoryPeer], zxid: int) -> bool:
+def _all_applied(peers: Sequence[MemoryPeer], zxid: int) -> bool:
     return all(peer.database.last_zxid >= zxid for peer in peers)
 
 

@@ -13,7 +13,7 @@ import msgspec
 from trioquorum.events import Event, StateChanged
 from trioquorum.simulator.plan import Plan
 
-Reached = frozenset[str]
+CoveragePoints = frozenset[str]
 
 FRESH_SHARE: Final = 0.4
 """Fraction of plans that are drawn fresh instead of mutated; otherwise all would descend from a few."""
@@ -26,7 +26,7 @@ class Coverage:
 
     def __init__(self) -> None:
         self._states: dict[int, str] = {}
-        self._own: dict[int, type[Event]] = {}
+        self._last_by_peer: dict[int, type[Event]] = {}
         self._last: tuple[int, type[Event]] = (0, Event)
         self._found: set[tuple[type[Event], type[Event], bool, str]] = set()
 
@@ -36,16 +36,16 @@ class Coverage:
         if isinstance(event, StateChanged):
             self._states[peer] = event.new
         state = self._states.get(peer, "starting")
-        before = self._own.get(peer, Event)
+        before = self._last_by_peer.get(peer, Event)
         self._found.add((before, kind, True, state))
         other, last = self._last
         if other != peer:
             self._found.add((last, kind, False, state))
-        self._own[peer] = kind
+        self._last_by_peer[peer] = kind
         self._last = peer, kind
 
     @property
-    def reached(self) -> Reached:
+    def reached(self) -> CoveragePoints:
         """The covered event pairs, as readable names."""
         return frozenset(
             f"{before.__name__} {'then' if same else 'elsewhere, then'} {kind.__name__} while {state}"
@@ -74,7 +74,7 @@ class PlanPool:
             else:
                 yield fresh
 
-    def learn(self, plan: Plan, reached: Reached) -> bool:
+    def learn(self, plan: Plan, reached: CoveragePoints) -> bool:
         """Record the coverage of a run; if any of it is new, keep ``plan`` as a parent and return True."""
         new = not reached <= self.reached
         self.reached |= reached

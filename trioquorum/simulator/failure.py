@@ -11,7 +11,7 @@ from trioquorum.errors import first_cause, name_cause
 
 PACKAGE: Final = Path(__file__).parents[1]
 _CHECKER_PATHS: Final = (PACKAGE / "testing", PACKAGE / "simulator", PACKAGE / "invariants.py")
-_MOMENT: Final = re.compile(r"\b(?:asked|lost|told)_at=(\d+\.\d+)")
+_TIMESTAMP: Final = re.compile(r"\b(?:asked|lost|told)_at=(\d+\.\d+)")
 _ZXID: Final = re.compile(r"\b(?:zxid|changed|seen|told|committed)=(\d{9,})")
 
 
@@ -56,5 +56,5 @@ def first_zxid_in(what: str) -> int | None:
 
 def moment(what: str) -> float | None:
     """Return the first virtual time named in a failure message, or None."""
-    found = _MOMENT.search(what)
+    found = _TIMESTAMP.search(what)
     return None if found is None else float(found[1])

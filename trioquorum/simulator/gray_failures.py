@@ -91,13 +91,21 @@ def gray_failure(nemesis: Nemesis, failure: GrayFailure) -> Iterator[None]:
 
 # The monitor that runs in every simulation
 
-PLAIN: Final = frozenset(
+PLAIN_FAULTS: Final = frozenset(
     ("cut", "one_way", "partition", "half_sick", "hung_disk", "crash", "crash_all", "crash_at", "stop", "vanish")
     + ("pause", "stand_still", "dead_links", "hand_over", "clock_jump", "slow_reader", *CLIENTS)
 )
 """Faults under which each link and disk either works or is dead. Progress is not required during other faults."""
 
-LINGERING: Final = ("slow_disk", "narrow_link", "full_disk", "flipped_bit", "lost_file", "empty_disk", "at_moment")
+LINGERING_FAULTS: Final = (
+    "slow_disk",
+    "narrow_link",
+    "full_disk",
+    "flipped_bit",
+    "lost_file",
+    "empty_disk",
+    "at_moment",
+)
 """Faults with long aftereffects: a flush or a frame is still in flight, or a voter has no data to vote with."""
 
 LINGER_S: Final = 30.0
@@ -107,7 +115,7 @@ CHECK_INTERVAL_S: Final = 0.1
 RESENDS: Final = 3
 """A vote is resent twice before its link counts as dead."""
 
-SPARE_S: Final = 2.0
+MARGIN_S: Final = 2.0
 
 
 class ProgressMonitor:
@@ -117,8 +125,8 @@ class ProgressMonitor:
         plan = nemesis.plan
         self._nemesis = nemesis
         # The bound is promised for trioquorum voters with a fixed membership (guarantees.md, Availability).
-        simple = not (plan.java or plan.reconfigures or plan.relists or "oracle_path" in plan.settings)
-        self._applies = simple and plan.peers > 1
+        simple = not (plan.java or plan.reconfigures or plan.edits_server_lists or "oracle_path" in plan.settings)
+        self._enabled = simple and plan.peers > 1
         self._next_check = 0.0
         self._stalled_since: float | None = None
         self._applied = -1
@@ -132,14 +140,14 @@ class ProgressMonitor:
         del peer
         now = trio.current_time()
         injected = isinstance(event, FaultInjected) and event.fault not in CLIENTS
-        if self._applies and self._nemesis.first_fault_at <= now and (injected or now >= self._next_check):
+        if self._enabled and self._nemesis.first_fault_at <= now and (injected or now >= self._next_check):
             self._next_check = now + CHECK_INTERVAL_S
             self._check_progress(now)
         if injected:
             self._stalled_since = None
 
     def _check_progress(self, now: float) -> None:
-        hub = None if self._writes() else self._hub(now)
+        hub = None if self._is_committing() else self._find_hub(now)
         if hub is None:
             self._stalled_since = None
         elif self._stalled_since is None:
@@ -148,7 +156,7 @@ class ProgressMonitor:
             peers = self._nemesis.ensemble.peers
             config, since = peers[hub].config, round(self._stalled_since, 3)
             waits_ms = (config.sync_limit_ticks + config.init_limit_ticks) * config.tick_time_ms
-            within_s = (waits_ms + RESENDS * config.election_resend_ms_max) / 1000 + SPARE_S
+            within_s = (waits_ms + RESENDS * config.election_resend_ms_max) / 1000 + MARGIN_S
             states = {it.id: it.state for it in peers.values()}
             invariant(now - since <= within_s, RULE, peer=hub, asked_at=since, within_s=within_s, states=states)
 
@@ -163,16 +171,16 @@ class ProgressMonitor:
         linked = [it for it in others if it == peer or network.connected(node(peer), node(it))]
         return self._nemesis.ensemble.peers[peer].configs[0].contains_quorum(linked)
 
-    def _hub(self, now: float) -> int | None:
+    def _find_hub(self, now: float) -> int | None:
         """Return a healthy voter that reaches a healthy quorum; None if there is none or other faults obscure it."""
         nemesis = self._nemesis
-        lingers = any(now < nemesis.ended_at.get(kind, -LINGER_S) + LINGER_S for kind in LINGERING)
-        if lingers or nemesis.damaged or any(fault.kind not in PLAIN for fault in nemesis.lasting):
+        lingers = any(now < nemesis.ended_at.get(kind, -LINGER_S) + LINGER_S for kind in LINGERING_FAULTS)
+        if lingers or nemesis.damaged or any(fault.kind not in PLAIN_FAULTS for fault in nemesis.lasting):
             return None
         well = self._healthy_peers()
         return next((it for it in well if it <= nemesis.plan.peers and self._has_quorum(it, well)), None)
 
-    def _writes(self) -> bool:
+    def _is_committing(self) -> bool:
         """Whether a leader is followed by a quorum with working disks, and commits its proposals."""
         ensemble = self._nemesis.ensemble
         leader = ensemble.leader()
@@ -250,7 +258,7 @@ async def _leave_behind(nemesis: Nemesis, peer: int, leader: int, lasts_s: float
         await _write(nemesis, min(set(others) - {leader}), [], lasts_s / 4)
 
 
-HARMLESS: Final = frozenset(("crash", "crash_all", "crash_at", "stop", "clock_jump", "slow_reader", *CLIENTS))
+HARMLESS_FAULTS: Final = frozenset(("crash", "crash_all", "crash_at", "stop", "clock_jump", "slow_reader", *CLIENTS))
 """After other faults a leader may have tried or made a handover, and then waits longer before the next one."""
 
 PAUSE_S: Final = 1.0
@@ -272,7 +280,7 @@ async def check_slow_leader_hands_over(nemesis: Nemesis) -> None:
     slowdown = random.Random(f"slow leader/{plan.seed}").choice((_slow_links, _slow_disk, _pause_repeatedly))
     slow_s = PAUSE_S if slowdown is _pause_repeatedly else 2 * delay_limit(tick_s)
     clear = 4 * IMPROVEMENT_FACTOR * (plan.delay_s + plan.flush_s) <= slow_s <= (config.sync_limit_ticks - 1) * tick_s
-    harmless = not plan.reconfigures and all(fault.kind in HARMLESS for fault in plan.faults)
+    harmless = not plan.reconfigures and all(fault.kind in HARMLESS_FAULTS for fault in plan.faults)
     if not (clear and harmless and members.contains_quorum(others)):
         return
     nemesis.tell("slow leader", f"{slowdown.__name__.strip('_')}: peer {leader}, {slow_s:g} s")

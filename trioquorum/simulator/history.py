@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from trioquorum.client import State
-from trioquorum.client.core import Core, Effect, Fired, Request, StateChanged
+from trioquorum.client.core import Core, Effect, Request, StateChanged, WatchFired
 from trioquorum.client.watches import PERSISTENT_TABLES, Table
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.invariants import invariant
@@ -29,7 +29,7 @@ CALLS_MAX: Final = 250_000
 
 _HEADROOM: Final = 10_000
 
-LOST_S: Final = 5.0
+ISOLATION_WINDOW_S: Final = 5.0
 """A request sent this shortly before its client was isolated may have got no reply."""
 
 
@@ -103,7 +103,7 @@ class SessionRecord:
     """The record of one session, and the client ``Observer`` that fills it.
 
     ``calls`` are in request order. ``seen`` is in arrival order: completed calls, watch events and state changes.
-    ``distrust`` lists protocol violations by servers. ``resumes_elsewhere``: when the connection breaks, another
+    ``protocol_errors`` lists protocol violations by servers. ``resumes_elsewhere``: when the connection breaks, another
     process resumes the session by its id and password, and restarts the xids at 1. ``proved``: the client has
     authenticated. ``forgets``: it may drop a persistent watch while it is disconnected.
     """
@@ -114,7 +114,7 @@ class SessionRecord:
         self.timeout_ms = 0
         self.calls: list[Call] = []
         self.seen: list[Call | EventReceived | StateChange] = []
-        self.distrust: list[str] = []
+        self.protocol_errors: list[str] = []
         self.resumes_elsewhere = False
         self.proved = False
         self.forgets = False
@@ -137,7 +137,7 @@ class SessionRecord:
 
     def distrusted(self, error: PeerProtocolError) -> None:
         """Record a protocol violation by the server, which ends the connection."""
-        self.distrust.append(str(error))
+        self.protocol_errors.append(str(error))
 
     def saw(self, core: Core, effect: Effect) -> None:
         """Record the end of a call, a watch event or a state change."""
@@ -152,7 +152,7 @@ class SessionRecord:
                     call.result = getattr(effect, "result", None)
                     call.error = None if hasattr(effect, "result") else effect.error
                 self.seen.append(call)
-        elif isinstance(effect, Fired):
+        elif isinstance(effect, WatchFired):
             if effect.event.type is not None:
                 self.seen.append(EventReceived(effect.event.type, effect.event.path, effect.zxid, position, now))
         elif isinstance(effect, StateChanged):
@@ -161,11 +161,11 @@ class SessionRecord:
             elif effect.state is State.CONNECTING and self.resumes_elsewhere:
                 self.resumes_elsewhere = False
                 core._xid = 0
-            lasting = _lasting(core) if self.forgets else None
+            lasting = _persistent_watches(core) if self.forgets else None
             self.seen.append(StateChange(effect.state, position, now, core._watches.one_time(), lasting))
 
 
-def _lasting(core: Core) -> frozenset[tuple[str, bool]]:
+def _persistent_watches(core: Core) -> frozenset[tuple[str, bool]]:
     return frozenset(
         (path, table is Table.RECURSIVE) for table in PERSISTENT_TABLES for path in core._watches._tables[table]
     )
@@ -179,8 +179,8 @@ class History:
         self.calls = 0
         self._clock = clock
         self._position = 0
-        self._apart: dict[str, list[tuple[float, float]]] = {}
-        self._broken: dict[str, list[float]] = {}
+        self._isolations: dict[str, list[tuple[float, float]]] = {}
+        self._disconnect_times: dict[str, list[float]] = {}
 
     def session(self, client: str) -> SessionRecord:
         """Create the record, which is also the observer, for a new session of ``client``."""
@@ -206,25 +206,27 @@ class History:
 
     def part(self, client: str) -> None:
         """Record that the workload has deliberately isolated this client, until ``rejoin``."""
-        self._apart.setdefault(client, []).append((self._clock(), math.inf))
+        self._isolations.setdefault(client, []).append((self._clock(), math.inf))
 
     def rejoin(self, client: str) -> None:
         """Record the end of the isolation that ``part`` began."""
-        if parted := self._apart.get(client):
+        if parted := self._isolations.get(client):
             parted[-1] = (parted[-1][0], self._clock())
 
-    def was_apart(self, client: str, at_s: float) -> bool:
+    def was_isolated(self, client: str, at_s: float) -> bool:
         """Whether a call made at ``at_s`` may have been lost because its client was isolated then or soon after."""
-        return any(began - LOST_S <= at_s <= ended for began, ended in self._apart.get(client, ()))
+        return any(began - ISOLATION_WINDOW_S <= at_s <= ended for began, ended in self._isolations.get(client, ()))
 
-    def breaks(self, client: str) -> None:
+    def record_disconnect(self, client: str) -> None:
         """Record that the workload deliberately breaks this client's connections now."""
-        self._broken.setdefault(client, []).append(self._clock())
+        self._disconnect_times.setdefault(client, []).append(self._clock())
 
     def parted(self, client: str, at_s: float) -> bool:
         """Whether a connection that ended at ``at_s`` was broken or isolated by the workload itself."""
-        own = any(0.0 <= at_s - broken <= LOST_S for broken in self._broken.get(client, ()))
-        return own or any(began <= at_s <= ended + LOST_S for began, ended in self._apart.get(client, ()))
+        own = any(0.0 <= at_s - broken <= ISOLATION_WINDOW_S for broken in self._disconnect_times.get(client, ()))
+        return own or any(
+            began <= at_s <= ended + ISOLATION_WINDOW_S for began, ended in self._isolations.get(client, ())
+        )
 
     @property
     def full(self) -> bool:

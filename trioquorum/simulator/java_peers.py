@@ -8,8 +8,8 @@ import msgspec
 import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError
-from trioquorum.peer.java import MARK
-from trioquorum.simulator.workloads.reconfig import MOVED
+from trioquorum.peer.java import NATIVE_MARKER
+from trioquorum.simulator.workloads.reconfig import ALTERNATE_PORTS
 from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT
 from trioquorum.transport import Address, Link, Listener, Transport, Transports
@@ -50,43 +50,43 @@ class JavaDialect:
     """
 
     def __init__(self, rng: Random, *, learns: bool) -> None:
-        self._learns = learns
-        self._over = rng.random() < 0.5  # Once true, packets pass unchanged.
+        self._is_learner = learns
+        self._passthrough = rng.random() < 0.5  # Once true, packets pass unchanged.
         self._history = History()
         self._acks = 0  # of NEWLEADER and UPTODATE
         self._last = 0
 
     def heard(self, data: bytes) -> None:
         """Observe bytes received from the other end."""
-        if self._learns and not self._over:
+        if self._is_learner and not self._passthrough:
             self._history.read(data)
 
     def outgoing(self, data: bytes) -> bytes:
         """Return the bytes to send instead of ``data``, which holds whole packets or part of a snapshot."""
-        if self._over:
+        if self._passthrough:
             return data
         packets = JuteSplitter(PACKET_BYTES_MAX).feed(data)
-        return self._from_learner(data, packets) if self._learns else self._from_leader(data, packets)
+        return self._from_learner(data, packets) if self._is_learner else self._from_leader(data, packets)
 
     def _from_leader(self, data: bytes, packets: list[QuorumPacket]) -> bytes:
         for at, packet in enumerate(packets):
             if packet.type == PacketType.SNAP:
-                self._over = True  # Snapshot bytes follow, not packets.
+                self._passthrough = True  # Snapshot bytes follow, not packets.
             elif packet.type in (PacketType.PROPOSAL, PacketType.NEWLEADER):
                 self._last = packet.zxid
             elif packet.type == PacketType.UPTODATE:
-                self._over = True
+                self._passthrough = True
                 ping = QuorumPacket(PacketType.PING, self._last)
                 return b"".join(map(encode_jute, [ping, *packets[:at], *packets[at + 1 :], packet]))
         return data
 
     def _from_learner(self, data: bytes, packets: list[QuorumPacket]) -> bytes:
         if any(packet.type == PacketType.OBSERVERINFO for packet in packets):
-            self._over = True  # Observers acknowledge no transactions.
+            self._passthrough = True  # Observers acknowledge no transactions.
         self._acks += sum(packet.type == PacketType.ACK and not packet.zxid & COUNTER_MASK for packet in packets)
         if self._acks < 2:
             return data
-        self._over = True
+        self._passthrough = True
         return data + b"".join(encode_jute(QuorumPacket(PacketType.ACK, zxid)) for zxid in self._history.zxids)
 
 
@@ -99,8 +99,8 @@ class JavaDialect:
 
 LENGTH_BYTES: Final = 4
 PIECE_BYTES_MAX: Final = 64 << 10
-ELECTION_PORTS: Final = frozenset((ELECTION_PORT, *MOVED["election"]))
-_JAVA_GREETS: Final = (b"\xff\xff\xff\xff", b"\0\0\0\0")
+ELECTION_PORTS: Final = frozenset((ELECTION_PORT, *ALTERNATE_PORTS["election"]))
+_JAVA_HANDSHAKES: Final = (b"\xff\xff\xff\xff", b"\0\0\0\0")
 
 
 class Stream:
@@ -126,17 +126,17 @@ class Stream:
         self._rng = rng
         self._java = java
         self._dialled = dialled
-        self._greets = greets
+        self._has_handshake = greets
         self._dialect = dialect
         self._unread = b""
-        self._greeted = False
+        self._handshake_done = False
 
     @property
     def remote(self) -> str:
         """The address of the other end."""
         return self._link.remote
 
-    async def _more(self) -> None:
+    async def _receive_more(self) -> None:
         data = await self._link.receive()
         if self._dialect is not None:
             self._dialect.heard(data)
@@ -146,8 +146,8 @@ class Stream:
         """Return the next ``count`` bytes without consuming them. A Java end closes on a trioquorum handshake."""
         await trio.lowlevel.checkpoint()
         while len(self._unread) < count:
-            await self._more()
-        if self._java and self._greets and self._unread[:count] not in _JAVA_GREETS:
+            await self._receive_more()
+        if self._java and self._has_handshake and self._unread[:count] not in _JAVA_HANDSHAKES:
             raise LinkClosed("unexpected first packet on a link to a Java peer")
         return self._unread[:count]
 
@@ -155,7 +155,7 @@ class Stream:
         """Return the available bytes, at least one and at most ``bytes_max``."""
         await trio.lowlevel.checkpoint()
         while not self._unread:
-            await self._more()
+            await self._receive_more()
         data, self._unread = self._unread[:bytes_max], self._unread[bytes_max:]
         return data
 
@@ -166,32 +166,34 @@ class Stream:
             data = self._dialect.outgoing(data)
         at = 0
         while at < len(data):
-            size = self._rng.choice((4, 100, PIECE_BYTES_MAX)) if self._java and self._greeted else PIECE_BYTES_MAX
+            size = (
+                self._rng.choice((4, 100, PIECE_BYTES_MAX)) if self._java and self._handshake_done else PIECE_BYTES_MAX
+            )
             await self._link.send(data[at : at + size])
             at += size
-        self._greeted = True
+        self._handshake_done = True
 
     async def send(self, frame: bytes) -> None:
         """Send one length-prefixed frame."""
         if self._java:
-            if self._greets and self._dialled and not self._greeted:
+            if self._has_handshake and self._dialled and not self._handshake_done:
                 raise LinkClosed("a Java peer only sends its own handshake")
-            frame = frame.removesuffix(MARK)
+            frame = frame.removesuffix(NATIVE_MARKER)
         await self.write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)
 
     async def receive(self) -> bytes:
         """Receive one length-prefixed frame."""
         await trio.lowlevel.checkpoint()
         while len(self._unread) < LENGTH_BYTES:
-            await self._more()
+            await self._receive_more()
         size = int.from_bytes(self._unread[:LENGTH_BYTES], "big")
         if size > self._frame_bytes_max:
             await self.aclose()
             raise PeerProtocolError(f"frame of {size} bytes exceeds the limit of {self._frame_bytes_max}")
         while len(self._unread) < LENGTH_BYTES + size:
-            await self._more()
+            await self._receive_more()
         frame, self._unread = self._unread[LENGTH_BYTES:][:size], self._unread[LENGTH_BYTES + size :]
-        return frame.removesuffix(MARK) if self._java else frame
+        return frame.removesuffix(NATIVE_MARKER) if self._java else frame
 
     async def aclose(self) -> None:
         """Close both directions."""
@@ -212,15 +214,17 @@ class MixedTransport:
         listener = await self._inner.listen(_in_memory(address), frame_bytes_max=frame_bytes_max)
         if address.port == CLIENT_PORT:
             return listener
-        return _Accepting(listener, lambda link: self._of_kind(link, address.port, frame_bytes_max, dialled=False))
+        return _MixedListener(
+            listener, lambda link: self._wrap_link(link, address.port, frame_bytes_max, dialled=False)
+        )
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> Link:
         """Connect to ``address``, ignoring its scheme: Java identifies itself by host and port only."""
         address = _in_memory(address)
         link = await self._inner.connect(address, frame_bytes_max=frame_bytes_max)
-        return self._of_kind(link, address.port, frame_bytes_max, dialled=True)
+        return self._wrap_link(link, address.port, frame_bytes_max, dialled=True)
 
-    def _of_kind(self, link: Link, port: int, frame_bytes_max: int, *, dialled: bool) -> Link:
+    def _wrap_link(self, link: Link, port: int, frame_bytes_max: int, *, dialled: bool) -> Link:
         java = self._node in self._java
         if not java and Address.parse(link.remote).host not in self._java:
             return link
@@ -229,17 +233,17 @@ class MixedTransport:
         return Stream(link, frame_bytes_max, self._rng, java=java, dialled=dialled, greets=greets, dialect=dialect)
 
 
-class _Accepting:
+class _MixedListener:
     def __init__(self, inner: Listener, of_kind: Callable[[Link], Link]) -> None:
         self._inner = inner
-        self._of_kind = of_kind
+        self._wrap_link = of_kind
 
     @property
     def address(self) -> Address:
         return self._inner.address
 
     async def accept(self) -> Link:
-        return self._of_kind(await self._inner.accept())
+        return self._wrap_link(await self._inner.accept())
 
     async def aclose(self) -> None:
         await self._inner.aclose()
@@ -270,7 +274,7 @@ class _LinkDecoder:
                 yield encode_packets(news)
 
 
-class Interpreter:
+class JavaFrameTranslator:
     """Translates traffic to and from Java peers into trioquorum frames for the safety checker."""
 
     def __init__(self, java: Collection[str]) -> None:
@@ -289,7 +293,7 @@ class Interpreter:
 def emulate_java(ensemble: MemoryEnsemble, ids: Iterable[int], seed: int) -> None:
     """Make these peers emulate ZooKeeper servers. Must be called before any peer is started."""
     java = frozenset(ensemble.peers[peer].node for peer in ids)
-    ensemble.translate_frame = Interpreter(java).frames
+    ensemble.translate_frame = JavaFrameTranslator(java).frames
     for peer in ensemble.peers.values():
         rng = Random(f"java/{seed}/{peer.id}")
 

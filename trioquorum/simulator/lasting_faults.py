@@ -64,7 +64,7 @@ def _is_quorum(ensemble: MemoryEnsemble, sids: Collection[int]) -> bool:
 
 
 @contextmanager
-def _hanging(ensemble: MemoryEnsemble, peer: int) -> Iterator[None]:
+def _hung_disk(ensemble: MemoryEnsemble, peer: int) -> Iterator[None]:
     """Make all flushes of the peer's disk hang for the duration of the block."""
     disk = ensemble.peers[peer].life.disk
     assert isinstance(disk, SimDisk)
@@ -90,7 +90,7 @@ async def check_writes_survive_hung_disk(ensemble: MemoryEnsemble, usual_s: floa
         return
     for hung in (leader, min(voters - {leader})):
         async with ensemble.client(*sorted(voters - {hung})) as client:
-            with _hanging(ensemble, hung):
+            with _hung_disk(ensemble, hung):
                 with trio.move_on_after(soon_s) as timeout:
                     for number in range(WRITES):
                         await client.create(f"/while-{hung}-hangs-{number}")
@@ -107,7 +107,7 @@ async def check_successor_has_working_disk(ensemble: MemoryEnsemble) -> None:
     """
     leader = await ensemble.wait_serving()
     hung = max(ensemble.peers[leader].configs[0].voters - {leader})
-    with _hanging(ensemble, hung):
+    with _hung_disk(ensemble, hung):
         try:
             successor = await ensemble.peers[leader].leadership.hand_over()
         except NotHandedOver as reason:

@@ -19,7 +19,7 @@ import trio
 from trioquorum.admin import feed_connection, server as admin_server
 from trioquorum.admin.controls import ControlledPeers, Controls, partitioned_from
 from trioquorum.admin.feed import MemberInfo, Recorder
-from trioquorum.admin.settings import AdminSettings, origin_of, settings_of
+from trioquorum.admin.settings import AdminSettings, build_admin_settings, parse_origin
 from trioquorum.client import Client
 from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.errors import Code, ConnectFailed, RequestFailed, leaves
@@ -62,8 +62,8 @@ class WatchedPeers(ControlledPeers):
         self.folder: Path
         self.served = False
         self._network = network
-        self._say = say
-        self._codes: dict[int, int] = {}
+        self._report = say
+        self._exit_codes: dict[int, int] = {}
 
     def failed(self, life: Life, error: Exception) -> bool:
         """Return whether a peer's exit is tolerated: only after all have served, and never for a violated rule."""
@@ -72,8 +72,8 @@ class WatchedPeers(ControlledPeers):
         code, why = explain(error)
         if life.peer.running:
             life.peer.end()
-        self._codes[life.peer.id] = code
-        self._say(f"peer {life.peer.id} ended with code {int(code)}: {why}")
+        self._exit_codes[life.peer.id] = code
+        self._report(f"peer {life.peer.id} ended with code {int(code)}: {why}")
         self._publish_state()
         return True
 
@@ -85,7 +85,7 @@ class WatchedPeers(ControlledPeers):
 
     def exit_code(self, peer: int) -> int | None:
         """Return the exit code that the peer's process would have had; None after a power cut."""
-        return self._codes.get(peer)
+        return self._exit_codes.get(peer)
 
     def past_file(self, peer: int) -> Path:
         """Return the path of the peer's event file, on the real disk because its own disk is in memory."""
@@ -93,7 +93,7 @@ class WatchedPeers(ControlledPeers):
 
     async def _kill(self, peer: int) -> None:
         self.ensemble.power_off(peer)
-        self._codes.pop(peer, None)
+        self._exit_codes.pop(peer, None)
         # Unpause the peer, so that its cancelled tasks can finish.
         self._thaw(peer)
         self._publish_state()
@@ -147,7 +147,7 @@ async def run(
     """
     network = new_network()
     peers = WatchedPeers(specs, network, say)
-    known = frozenset(origin_of(spec.admin) for spec in specs if spec.admin is not None)
+    known = frozenset(parse_origin(spec.admin) for spec in specs if spec.admin is not None)
     controls = Controls(AdminSettings(host=LOOPBACK, port=page_port, origins=known), peers)
     with TemporaryDirectory(prefix="trioquorum-") as folder:
         peers.folder = Path(folder)
@@ -171,7 +171,7 @@ async def _run(
         async with trio.open_nursery() as nursery:
             url = await nursery.start(controls.port.run, name="the ensemble's page")
             for spec in specs:
-                _show(ensemble.peers[spec.id], specs, url, peers.past_file(spec.id))
+                _configure_ports(ensemble.peers[spec.id], specs, url, peers.past_file(spec.id))
             try:
                 await ensemble.start()
                 await ensemble.wait_serving(within_s=START_TIMEOUT_S)
@@ -195,7 +195,7 @@ def disk(peer: int, seed: int) -> SimDisk:
     return SimDisk(random.Random(f"disk/{seed}/{peer}"), POWER_CUTS, Counter(), flush_latency_s=FLUSH_S)
 
 
-def _show(peer: MemoryPeer, specs: Sequence[PeerSpec], page: str, past: Path) -> None:
+def _configure_ports(peer: MemoryPeer, specs: Sequence[PeerSpec], page: str, past: Path) -> None:
     """Configure a peer's client port and admin port; the latter accepts the other peers and ``page`` as origins."""
     ports = {spec.id: spec for spec in specs}
     here = peer.config
@@ -205,7 +205,7 @@ def _show(peer: MemoryPeer, specs: Sequence[PeerSpec], page: str, past: Path) ->
     mine = ports[peer.id].client
     addresses = here.client_addresses + (() if mine is None else (mine,))
     peer.config = msgspec.structs.replace(here, peers=known, client_addresses=addresses)
-    settings = settings_of(peer.config, origins=(page,), needed=True)
+    settings = build_admin_settings(peer.config, origins=(page,), needed=True)
     assert settings is not None, "every peer has an admin port here"
     settings = msgspec.structs.replace(settings, past_file=past)
 
@@ -274,11 +274,11 @@ def simulate_recorded(plan: Plan, file: BinaryIO, tell: LineSink | None = None) 
 
     Returns the report and the number of final events that exceeded the recording's size limit.
     """
-    recorder = Recorder(file, f"seed {plan.seed}", members_of(plan))
+    recorder = Recorder(file, f"seed {plan.seed}", initial_members(plan))
     return simulate(plan, trace=RecordedTrace(recorder, tell)), recorder.left_out
 
 
-def members_of(plan: Plan) -> list[MemberInfo]:
+def initial_members(plan: Plan) -> list[MemberInfo]:
     """Return the initial members of a plan's ensemble."""
 
     def member(peer: int) -> MemberInfo:

@@ -61,13 +61,13 @@ class Model:
         self.zxid = header.zxid
         changes: list[Change] = []
         self.acls = []
-        for kind, record in parts_of(txn):
-            self._sessions_allow(header, kind)
+        for kind, record in txn_operations(txn):
+            self._check_session(header, kind)
             changes += self._apply(header, record)
             self.acls += [(None, None)] * (len(changes) - len(self.acls))  # for nodes outside the model
         return changes
 
-    def _sessions_allow(self, header: TxnHeader, kind: int) -> None:
+    def _check_session(self, header: TxnHeader, kind: int) -> None:
         session = header.session
         if kind == Op.CREATE_SESSION:
             invariant(session not in self.sessions, "a session is created once", session=session, zxid=header.zxid)
@@ -226,7 +226,7 @@ def parent(path: str) -> str:
     return path[: path.rfind("/")] or "/"
 
 
-def parts_of(txn: Txn) -> Iterator[tuple[int, Record]]:
+def txn_operations(txn: Txn) -> Iterator[tuple[int, Record]]:
     """Yield the type and record of each operation of a transaction; nothing if it failed."""
     if not isinstance(txn.record, MultiTxn):
         if txn.header.type != Op.ERROR:

@@ -12,7 +12,7 @@ from trioquorum.errors import DiskFailed, StorageError, leaves
 from trioquorum.events import Event
 from trioquorum.simulator.plan import CLIENTS, Fault, Plan
 from trioquorum.storage.memory_disk import FREE_BYTES
-from trioquorum.storage.provenance import MARKER
+from trioquorum.storage.provenance import INITIALIZE_MARKER
 from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.network import SimulatedNetwork
 from trioquorum.testing.peer import Life
@@ -32,7 +32,7 @@ AFTEREFFECT_S: Final = 15.0
 HANDOVER_POLL_S: Final = 2.0
 """Time for a slow leader to query its followers before a handover."""
 
-FAULTS_PEER: Final = 0
+NEMESIS_PEER_ID: Final = 0
 """The peer id under which faults appear in the trace."""
 
 REVIVE_S: Final = 1.0
@@ -53,7 +53,7 @@ class Nemesis:
     - ``first_disconnecting_fault_at``: the start of the first fault that may block a client's heartbeats.
     - ``still``: the intervals in which the leader was paused.
     - ``detected_by``: when peers will have detected every dead link.
-    - ``peer_faults_felt_until``: until then, client activity at a follower may not have reached the leader.
+    - ``peer_faults_effective_until``: until then, client activity at a follower may not have reached the leader.
     - ``ended_at``: when the last fault of each kind ended; ``lasting`` holds the faults that are still active.
     """
 
@@ -74,7 +74,7 @@ class Nemesis:
         self._injectors = faults
         self.network = network
         self.rng = random.Random(f"nemesis/{plan.seed}")
-        self._powers = random.Random(f"powers/{plan.seed}")
+        self._power_cut_rng = random.Random(f"powers/{plan.seed}")
         self.ensemble: MemoryEnsemble
         self._nursery: trio.Nursery
         self.failing: set[int] = set()  # peers whose disks may return errors
@@ -82,9 +82,9 @@ class Nemesis:
         self.ever_damaged: set[int] = set()
         self.changing = False  # a change of the server lists is in progress
         self.frozen: set[int] = set()
-        self.clocks_differ_ms = 0  # upper bound on the skew caused by clock jumps
+        self.clock_skew_ms = 0  # upper bound on the skew caused by clock jumps
         self.first_fault_at = self.first_disconnecting_fault_at = math.inf
-        self.detected_by = self.peer_faults_felt_until = 0.0
+        self.detected_by = self.peer_faults_effective_until = 0.0
         self.still: list[tuple[float, float]] = []
         self.lasting: set[Fault] = set()
         self.ended_at: dict[str, float] = {}
@@ -97,7 +97,7 @@ class Nemesis:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             for fault in self.plan.faults:
-                nursery.start_soon(self._carry_out, fault, began, name=f"strike {fault.kind}")
+                nursery.start_soon(self._inject, fault, began, name=f"strike {fault.kind}")
             await trio.sleep_forever()
 
     async def calm(self, late: trio.Nursery) -> None:
@@ -131,7 +131,7 @@ class Nemesis:
         causes = list(leaves(error))
         if peer.id in self.damaged:
             # A peer that could start must start: otherwise an operator would wipe intact data.
-            excused = peer.id in self.failing or not _disk_of(life).can_start()
+            excused = peer.id in self.failing or not _sim_disk(life).can_start()
             expected = excused and all(isinstance(cause, StorageError) for cause in causes)
         else:
             expected = peer.id in self.failing and all(isinstance(cause, DiskFailed) for cause in causes)
@@ -142,12 +142,12 @@ class Nemesis:
         if peer.running:
             peer.end()
         # Usually only the process exits, and its successor still sees the unflushed page cache.
-        if self._powers.random() < POWER_CUT_SHARE:
+        if self._power_cut_rng.random() < POWER_CUT_SHARE:
             peer.disk = life.disk.crash(0)
         if peer.id in self.damaged:
             # Like an operator, wipe a peer that refuses to start: the others have all the data.
             peer.disk = self.new_disk(peer.id)
-            self.vouch_for_empty(peer.id)
+            self.allow_empty_disk_vote(peer.id)
             self.ensemble.safety.wiped(peer.id)
             self.counts["disks wiped"] += 1
         dying = NODE.set("")  # A task started from the peer's own task would be frozen with the peer.
@@ -155,11 +155,11 @@ class Nemesis:
         NODE.reset(dying)
         return True
 
-    def vouch_for_empty(self, peer: int) -> None:
+    def allow_empty_disk_vote(self, peer: int) -> None:
         """Like an operator, let a peer with an empty disk vote if the others have no quorum without it."""
         disk, configs = self.disk(peer), self.ensemble.peers[peer].configs
         if not data_files(disk.files) and not all(it.contains_quorum(it.voters - {peer}) for it in configs):
-            disk.files[MARKER] = bytearray()
+            disk.files[INITIALIZE_MARKER] = bytearray()
 
     # Choosing targets
 
@@ -196,11 +196,11 @@ class Nemesis:
 
     def tell(self, fault: str, what: str) -> None:
         """Add a fault event to the trace."""
-        self.ensemble.tell(FAULTS_PEER, FaultInjected(fault=fault, what=what))
+        self.ensemble.tell(NEMESIS_PEER_ID, FaultInjected(fault=fault, what=what))
 
     # Injecting
 
-    async def _carry_out(self, fault: Fault, began: float) -> None:
+    async def _inject(self, fault: Fault, began: float) -> None:
         await trio.sleep_until(began + fault.at_s)
         try:
             await self._injectors[fault.kind](self, fault)
@@ -216,7 +216,9 @@ class Nemesis:
         if fault.kind not in NON_DISCONNECTING:
             self.first_disconnecting_fault_at = min(self.first_disconnecting_fault_at, now)
         if fault.kind not in CLIENTS:
-            self.peer_faults_felt_until = max(self.peer_faults_felt_until, now + fault.lasts_s + AFTEREFFECT_S)
+            self.peer_faults_effective_until = max(
+                self.peer_faults_effective_until, now + fault.lasts_s + AFTEREFFECT_S
+            )
         self.lasting.add(fault)
         self.counts[fault.kind] += 1
         self.tell(fault.kind, what)
@@ -283,6 +285,6 @@ def chosen(items: Sequence[T], share: float) -> T:
     return items[min(int(share * len(items)), len(items) - 1)]
 
 
-def _disk_of(life: Life) -> SimDisk:
+def _sim_disk(life: Life) -> SimDisk:
     assert isinstance(life.disk, SimDisk)
     return life.disk

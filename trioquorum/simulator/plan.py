@@ -77,9 +77,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 def draw_options(seed: int) -> Options:
     """Draw each option independently, so that all combinations occur."""
     rng = random.Random(f"options/{seed}")
-    settings = some_of(rng, SETTINGS, SHARE)
-    limits = some_of(rng, LIMITS, SHARE)
-    throttles = some_of(rng, THROTTLES, 0.5)
+    settings = draw_subset(rng, SETTINGS, SHARE)
+    limits = draw_subset(rng, LIMITS, SHARE)
+    throttles = draw_subset(rng, THROTTLES, 0.5)
     throttled = rng.random() < SHARE
     log_apart = rng.random() < SHARE
     if rng.random() < LOCAL_SHARE:
@@ -95,7 +95,7 @@ def draw_options(seed: int) -> Options:
     )
 
 
-def some_of(rng: random.Random, choices: Mapping[str, Sequence[T]], share: float) -> dict[str, T]:
+def draw_subset(rng: random.Random, choices: Mapping[str, Sequence[T]], share: float) -> dict[str, T]:
     """Select each name with probability ``share``, and draw one of its choices."""
     drawn = [(name, rng.choice(values), rng.random() < share) for name, values in choices.items()]
     return {name: value for name, value, wanted in drawn if wanted}
@@ -124,23 +124,23 @@ GRAY_FAILURES: Final = ("half_sick", "hung_disk", "far_peer", "in_turns")
 """Long faults that leave some server connected to a quorum. In a few plans they replace the other faults between peers.
 """
 GRAY_FAILURE_SHARE: Final = 0.12
-CORNER_SHARE: Final = 0.15
-"""Fraction of plans that concentrate on one of ``CORNERS`` and have no other faults."""
-CORNERS: Final[Mapping[str, Sequence[str]]] = {
+CORNER_CASE_SHARE: Final = 0.15
+"""Fraction of plans that concentrate on one of ``CORNER_CASES`` and have no other faults."""
+CORNER_CASES: Final[Mapping[str, Sequence[str]]] = {
     "truncations": ("overtaken",) * 6 + ("void_promise",) * 3,
     "empty disks": ("empty_disk",) * 4 + ("crash",) * 2,
     "standstills": ("stand_still",) * 3,
 }
 """Rare situations that expose bugs, each with the faults that cause it."""
 
-ROLLS: Final[Mapping[str, int]] = {"snap_count": 2, "committed_log_txns_max": 500}
+LOG_ROLL_LIMITS: Final[Mapping[str, int]] = {"snap_count": 2, "committed_log_txns_max": 500}
 """Limits for the truncation corner: with one or two transactions per file, files are also truncated at their start."""
 
 STAND_STILL: Final = "stand_still"
-STAND_STILL_SHARE: Final = 0.05
+LEADER_PAUSE_SHARE: Final = 0.05
 """Fraction of plans whose only faults are pauses of the leader."""
 AT_MOMENT: Final = "at_moment"
-AT_MOMENT_SHARE: Final = 0.4
+TRIGGERED_FAULT_SHARE: Final = 0.4
 """Fraction of plans with event-triggered faults, in addition to the timed ones."""
 
 KINDS: Final = (*NETWORK, *RARE_KINDS, *DISK, *PROCESS, AT_MOMENT, STAND_STILL, *CLIENTS, *GRAY_FAILURES)
@@ -155,7 +155,7 @@ GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
 
 READ_ONLY: Final = "read_only_enabled"
 
-RARE: Final = 0.08
+RARE_SHARE: Final = 0.08
 """Fraction of plans that get each rare fault or setting."""
 
 VOID_PROMISE_SHARE: Final = 0.2
@@ -246,18 +246,18 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return RECONFIG_WORKLOAD in self.workloads
 
     @property
-    def relists(self) -> bool:
+    def edits_server_lists(self) -> bool:
         """Whether the run edits the server lists in the files, which requires majority quorums and no oracle."""
         simple = not (self.reconfigures or self.groups or self.alone or "oracle_path" in self.settings)
         return simple and any(fault.kind == NEW_LIST for fault in self.faults)
 
-    def keeping(self, faults: Collection[int], workloads: Sequence[str]) -> "Plan":
+    def restricted_to(self, faults: Collection[int], workloads: Sequence[str]) -> "Plan":
         """Return a copy of this plan with only these faults (by index) and workloads."""
         kept = tuple(fault for number, fault in enumerate(self.faults) if number in faults)
         return msgspec.structs.replace(self, faults=kept, workloads=tuple(workloads))
 
 
-def kinds_of(faults: str) -> tuple[str, ...]:
+def parse_fault_kinds(faults: str) -> tuple[str, ...]:
     """Parse a comma-separated list of fault kinds and groups into fault kinds.
 
     Raises:
@@ -333,11 +333,11 @@ def draw(
         settings=more.settings | settings,
         limits=more.limits | _limits(rng) | _rare_limits(rare),
         workloads=tuple(chosen),
-        faults=_stand_still(seed, length_s, () if settings.get(READ_ONLY) else kinds)
+        faults=_leader_pauses(seed, length_s, () if settings.get(READ_ONLY) else kinds)
         or _random_faults(rng, length_s, kinds)
         + (_full_partition(rare, length_s, kinds) if settings.get(READ_ONLY) else ())
         + tuple(fault for kind in RARE_KINDS for fault in _rare_faults(kind, seed, length_s, kinds))
-        + _at_moments(seed, length_s, kinds)
+        + _triggered_faults(seed, length_s, kinds)
         + _client_faults(seed, length_s, kinds),
     )
     return _with_gray_failures(_with_corner_case(_with_options(plan, more), kinds), kinds)
@@ -365,10 +365,10 @@ def _with_gray_failures(plan: Plan, kinds: Sequence[str]) -> Plan:
 
 
 def _with_corner_case(plan: Plan, kinds: Sequence[str]) -> Plan:
-    """In a few plans with at least three voters, replace the faults with one of ``CORNERS``."""
+    """In a few plans with at least three voters, replace the faults with one of ``CORNER_CASES``."""
     rng = random.Random(f"corner/{plan.seed}")
-    corner = rng.choice(list(CORNERS))
-    if rng.random() >= CORNER_SHARE or plan.peers < 3 or plan.reconfigures or plan.settings.get(READ_ONLY):
+    corner = rng.choice(list(CORNER_CASES))
+    if rng.random() >= CORNER_CASE_SHARE or plan.peers < 3 or plan.reconfigures or plan.settings.get(READ_ONLY):
         return plan
     faults = [
         Fault(
@@ -379,10 +379,10 @@ def _with_corner_case(plan: Plan, kinds: Sequence[str]) -> Plan:
             b=round(rng.random(), 4),
             size=round(rng.random(), 4),
         )
-        for kind in CORNERS[corner]
+        for kind in CORNER_CASES[corner]
     ]
     wanted = tuple(fault for fault in faults if fault.kind in kinds)
-    limits = plan.limits | (dict(ROLLS) if corner == "truncations" else {})
+    limits = plan.limits | (dict(LOG_ROLL_LIMITS) if corner == "truncations" else {})
     return msgspec.structs.replace(plan, faults=wanted or plan.faults, limits=limits)
 
 
@@ -437,7 +437,7 @@ def _rare_settings(rng: random.Random) -> dict[str, Setting]:
         "observer_reconnect_delay_ms": (500, 3000),
         "observer_election_delay_ms": (0, 2000),
     }
-    return some_of(rng, choices, RARE)
+    return draw_subset(rng, choices, RARE_SHARE)
 
 
 def _oracle(rng: random.Random, voters: int) -> dict[str, Setting]:
@@ -448,7 +448,7 @@ def _oracle(rng: random.Random, voters: int) -> dict[str, Setting]:
 
 def _read_only(rng: random.Random, workloads: Sequence[str]) -> dict[str, Setting]:
     """Enable read-only mode in most plans with the readers workload, and rarely in others."""
-    enabled = rng.random() < (0.8 if "readers" in workloads else RARE)
+    enabled = rng.random() < (0.8 if "readers" in workloads else RARE_SHARE)
     return {READ_ONLY: True} if enabled else {}
 
 
@@ -462,7 +462,7 @@ def _full_partition(rng: random.Random, length_s: float, kinds: Sequence[str]) -
 def _rare_faults(kind: str, seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
     """Draw the faults of one rare kind; none in most plans."""
     rng = random.Random(f"{kind.replace('_', ' ')}/{seed}")
-    share = VOID_PROMISE_SHARE if kind == "void_promise" else RARE
+    share = VOID_PROMISE_SHARE if kind == "void_promise" else RARE_SHARE
     count = rng.choice((1, 2, 4)) if rng.random() < share else 0
     times = sorted(rng.uniform(0.0, length_s) for _ in range(count))
     sizes = (0.0, 0.5) if kind == "void_promise" else (0.0,)
@@ -473,10 +473,10 @@ def _rare_faults(kind: str, seed: int, length_s: float, kinds: Sequence[str]) ->
     return tuple(faults) if kind in kinds else ()
 
 
-def _at_moments(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
+def _triggered_faults(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
     """Draw the event-triggered faults."""
     rng = random.Random(f"moments/{seed}")
-    count = rng.choice((1, 3, 8)) if rng.random() < AT_MOMENT_SHARE else 0
+    count = rng.choice((1, 3, 8)) if rng.random() < TRIGGERED_FAULT_SHARE else 0
     faults = [
         Fault(
             at_s=round(rng.uniform(0.0, length_s), 3),
@@ -515,10 +515,10 @@ def _client_faults(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fa
     return tuple(fault for fault in faults if fault.kind in kinds)
 
 
-def _stand_still(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
+def _leader_pauses(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
     """Draw a few pauses of the leader; none in most plans."""
     rng = random.Random(f"stand still/{seed}")
-    count = rng.choice((1, 2, 4)) if rng.random() < STAND_STILL_SHARE else 0
+    count = rng.choice((1, 2, 4)) if rng.random() < LEADER_PAUSE_SHARE else 0
     faults = [
         Fault(
             at_s=round(rng.uniform(1.0, length_s), 3),
@@ -535,7 +535,7 @@ def _stand_still(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Faul
 
 def _rare_limits(rng: random.Random) -> dict[str, int]:
     """Draw limits that are rarely reached in practice, so that epochs run out and observers fall behind."""
-    return some_of(rng, {"epoch_txns_max": (20, 60, 200), "observer_master_bytes_max": (1000,)}, RARE)
+    return draw_subset(rng, {"epoch_txns_max": (20, 60, 200), "observer_master_bytes_max": (1000,)}, RARE_SHARE)
 
 
 def _settings(rng: random.Random) -> dict[str, Setting]:

@@ -53,11 +53,11 @@ _SESSION_TIMEOUT_MS: Final = 5_000
 _FRAME_BYTES_MAX: Final = 1 << 20
 
 CONVERSATION_PATH: Final = "/asked"
-GONE: Final = "/asked/gone"
+GONE_PATH: Final = "/asked/gone"
 DATA: Final = b"much" * 17_000
-_ME: Final = b"asker:secret"
+_CREDENTIALS: Final = b"asker:secret"
 _OPEN: Final = [Acl(Perm.ALL, "world", "anyone")]
-_MANY: Final = [*(Acl(Perm.ALL, "digest", f"other:{number}") for number in range(40)), Acl(Perm.ALL, "auth", "")]
+_LONG_ACL: Final = [*(Acl(Perm.ALL, "digest", f"other:{number}") for number in range(40)), Acl(Perm.ALL, "auth", "")]
 """An ACL long enough to be checked by set lookup instead of a linear scan."""
 
 _READS: Final = 12
@@ -72,22 +72,27 @@ def _create(path: str, data: bytes, acl: list[Acl]) -> bytes:
     return CreateRequest(path, data, acl, 0).encode()
 
 
-_END: Final = MultiHeader(-1, True, -1).encode()
-_AUTH_REQUEST: Final = AuthRequest(0, "digest", _ME).encode()
+_MULTI_END: Final = MultiHeader(-1, True, -1).encode()
+_AUTH_REQUEST: Final = AuthRequest(0, "digest", _CREDENTIALS).encode()
 _READ: Final = PathWatchRequest(CONVERSATION_PATH, False).encode()
 
 CONVERSATION: Final[Sequence[tuple[int, int, bytes, Code]]] = (
     (Xid.AUTH, Op.AUTH, _AUTH_REQUEST, Code.OK),
-    (1, Op.CREATE, _create(CONVERSATION_PATH, DATA, _MANY), Code.OK),
+    (1, Op.CREATE, _create(CONVERSATION_PATH, DATA, _LONG_ACL), Code.OK),
     *((number, Op.GET_DATA, _READ, Code.OK) for number in range(2, 2 + _READS)),
-    (20, Op.MULTI_READ, _part(Op.GET_DATA, CONVERSATION_PATH) + _part(Op.GET_CHILDREN, GONE) + _END, Code.OK),
+    (
+        20,
+        Op.MULTI_READ,
+        _part(Op.GET_DATA, CONVERSATION_PATH) + _part(Op.GET_CHILDREN, GONE_PATH) + _MULTI_END,
+        Code.OK,
+    ),
     (21, Op.MULTI_READ, b"no parts", Code.MARSHALLINGERROR),
     (22, Op.GET_DATA, b"\0", Code.MARSHALLINGERROR),
     (23, Op.WHO_AM_I, b"", Code.OK),
-    (Xid.SET_WATCHES, Op.SET_WATCHES, SetWatches(0, [GONE], [CONVERSATION_PATH], [GONE]).encode(), Code.OK),
+    (Xid.SET_WATCHES, Op.SET_WATCHES, SetWatches(0, [GONE_PATH], [CONVERSATION_PATH], [GONE_PATH]).encode(), Code.OK),
     (Xid.SET_WATCHES, Op.SET_WATCHES, b"\0", Code.MARSHALLINGERROR),
-    (24, Op.CREATE, _create(GONE, b"", _OPEN), Code.OK),
-    (25, Op.DELETE, PathVersionRequest(GONE, -1).encode(), Code.OK),
+    (24, Op.CREATE, _create(GONE_PATH, b"", _OPEN), Code.OK),
+    (25, Op.DELETE, PathVersionRequest(GONE_PATH, -1).encode(), Code.OK),
     (26, Op.DELETE, PathVersionRequest(CONVERSATION_PATH, -1).encode(), Code.OK),
     (27, Op.GET_EPHEMERALS, PathRequest("/").encode(), Code.OK),
     (28, Op.CLOSE_SESSION, b"", Code.OK),
@@ -95,9 +100,9 @@ CONVERSATION: Final[Sequence[tuple[int, int, bytes, Code]]] = (
 """The xid, opcode, body and expected result code of each request."""
 
 _EVENTS: Final = (
-    (EventType.NODE_DELETED, GONE),
+    (EventType.NODE_DELETED, GONE_PATH),
     (EventType.NODE_CREATED, CONVERSATION_PATH),
-    (EventType.NODE_DELETED, GONE),
+    (EventType.NODE_DELETED, GONE_PATH),
 )
 """The missed events that setWatches must send at once: for data watches, exists watches, then child watches."""
 
@@ -169,8 +174,8 @@ def _same_reply(peer: int, about: str, told: bytes, expected: Record) -> None:
 
 # Misbehaving clients: one that sends nothing, and one that requests much and hardly reads.
 
-STRANGER: Final = "stranger"
-LASTS_S: Final = 60.0
+STRANGER_NODE: Final = "stranger"
+DURATION_S: Final = 60.0
 SLOW_READER_REQUESTS: Final = 1000
 """Number of requests that the slow reader sends."""
 
@@ -178,7 +183,7 @@ SESSION_TIMEOUT_MS: Final = 10_000
 
 
 async def stay_silent(
-    network: Network, addresses: Sequence[Address], *, lasts_s: float = LASTS_S, node: str = STRANGER
+    network: Network, addresses: Sequence[Address], *, lasts_s: float = DURATION_S, node: str = STRANGER_NODE
 ) -> int:
     """Connect to these addresses and send nothing for ``lasts_s``; return how many connections the servers closed."""
     hung_up = 0
@@ -211,8 +216,8 @@ async def read_slowly(
     *,
     path: str = "/",
     bytes_per_s: int = 10,
-    lasts_s: float = LASTS_S,
-    node: str = STRANGER,
+    lasts_s: float = DURATION_S,
+    node: str = STRANGER_NODE,
 ) -> int:
     """Open a session, send many getData requests for ``path``, and read the replies at a few bytes per second.
 
@@ -226,7 +231,7 @@ async def read_slowly(
             await trio.lowlevel.checkpoint()
             return read
         async with LinkStream(link) as stream, trio.open_nursery() as nursery:
-            nursery.start_soon(_ask, stream, path)
+            nursery.start_soon(_send_requests, stream, path)
             try:
                 while True:
                     read += len(await stream.receive(bytes_per_s))
@@ -236,7 +241,7 @@ async def read_slowly(
     return read
 
 
-async def _ask(stream: LinkStream, path: str) -> None:
+async def _send_requests(stream: LinkStream, path: str) -> None:
     """Request a session and then the data of ``path`` repeatedly, for as long as the server accepts requests."""
     asked = PathWatchRequest(path, False).encode()
     try:
@@ -262,7 +267,7 @@ REFUSED: Final = (
 ALL_WORDS_TICK_MS: Final = 2000
 """Only ensembles with this tick time get every four-letter word; shorter ticks would cost many pings meanwhile."""
 
-AHEAD: Final = 1000
+FAR_AHEAD: Final = 1000
 """More transactions or versions than any run produces."""
 _CLOSE_TWICE: Final = (Op.CLOSE_SESSION, Op.CLOSE_SESSION)
 
@@ -282,18 +287,20 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
         del terms[leader]
     fed = 0
     for peer, term in terms.items():
-        said = read_srvr(await _word(ensemble, peer, "srvr"))
-        told = read_mntr(await _word(ensemble, peer, "mntr"))  # Last: a container may be deleted at any time.
+        said = read_srvr(await _four_letter_word(ensemble, peer, "srvr"))
+        told = read_mntr(
+            await _four_letter_word(ensemble, peer, "mntr")
+        )  # Last: a container may be deleted at any time.
         tree = ensemble.peers[peer].database.tree
         expected: dict[str, object] = dict.fromkeys(_IDLE_METRICS, 0)
         expected |= {"znode_count": len(tree.nodes) + 1, "last_zxid": tree.last_zxid}
-        _same(peer, {"role": said.role}, {"role": "standalone" if alone else term.role})
+        _check_fields(peer, {"role": said.role}, {"role": "standalone" if alone else term.role})
         if not alone:
             expected["quorum_size"] = len(ensemble.peers[leader].configs[0].voters)
             fed += told.get("synced_observers", 0)
         if peer == leader and not alone:
             expected |= {"synced_followers": roles["follower"], "pending_syncs": 0}
-        _same(peer, told, expected)
+        _check_fields(peer, told, expected)
     invariant(
         leader not in terms or fed == roles["observer"], "every observer has exactly one master", fed=fed, roles=roles
     )
@@ -326,13 +333,13 @@ _IDLE_METRICS: Final = (
 )
 
 
-def _same(peer: int, told: Mapping[str, object], expected: Mapping[str, object]) -> None:
+def _check_fields(peer: int, told: Mapping[str, object], expected: Mapping[str, object]) -> None:
     others = {name: told.get(name) for name, value in expected.items() if told.get(name) != value}
     wanted = {name: expected[name] for name in others}
     invariant(not others, "a server reports its state correctly", peer=peer, told=others, is_so=wanted)
 
 
-async def _word(ensemble: MemoryEnsemble, peer: int, word: str) -> str:
+async def _four_letter_word(ensemble: MemoryEnsemble, peer: int, word: str) -> str:
     return (await answer(ensemble, peer, word.encode())).decode()
 
 
@@ -358,7 +365,7 @@ async def _check_four_letter_words(ensemble: MemoryEnsemble, peer: int) -> None:
             "dump": f"sessionId: {session}\n",
         }
         for word, part in shown.items():
-            told = await _word(ensemble, peer, word)
+            told = await _four_letter_word(ensemble, peer, word)
             invariant(part in told, "a server reports its state correctly", peer=peer, word=word, lacks=part, told=told)
         await client.delete(PATH)
 
@@ -380,7 +387,7 @@ async def _check_refused_requests(ensemble: MemoryEnsemble, peer: int, other: in
         stolen, _ = await replies(ensemble, other, thief, ())
         rule = "resuming a session requires its password"
         invariant(stolen.session == 0, rule, peer=other, session=given.session, told=stolen.session)
-        again, codes = await _codes(ensemble, other, given, _CLOSE_TWICE)
+        again, codes = await _result_codes(ensemble, other, given, _CLOSE_TWICE)
         # A socket may deliver the second closeSession only after the first has ended the connection.
         both = not local and codes == [Code.OK, Code.SESSIONEXPIRED]
         back = again.session == given.session and (both or codes == [Code.OK])
@@ -388,7 +395,7 @@ async def _check_refused_requests(ensemble: MemoryEnsemble, peer: int, other: in
         invariant(back, rule, given_by=peer, brought_to=other, given=given.session, again=again.session, codes=codes)
 
 
-async def _codes(
+async def _result_codes(
     ensemble: MemoryEnsemble, peer: int, held: ConnectResponse, ops: Iterable[int]
 ) -> tuple[ConnectResponse, list[int]]:
     """Connect with the session ``held`` and send ``ops`` without bodies; return the session and the result codes."""
@@ -398,7 +405,7 @@ async def _codes(
 
 async def _check_client_ahead_is_refused(ensemble: MemoryEnsemble, peer: int) -> None:
     """Check that a peer refuses a client that has seen a later zxid, so that the client never reads older state."""
-    ahead = ensemble.peers[peer].database.last_zxid + AHEAD
+    ahead = ensemble.peers[peer].database.last_zxid + FAR_AHEAD
     told = await answer(ensemble, peer, frame(ConnectRequest(0, ahead, 5_000, 0, bytes(16)).encode() + b"\0"))
     invariant(not told, "a client that is ahead of a server is refused", peer=peer, seen=ahead, told=told)
 
@@ -411,18 +418,18 @@ async def _check_sasl_login(ensemble: MemoryEnsemble) -> None:
     async with connect(*dials, sasl=(name, password)) as user, ensemble.client() as stranger:
         await user.create(PATH, b"mine", acl=(Acl(Perm.ALL, "sasl", name),))
         await stranger.sync(PATH)
-        seen = [await _code_of(client.get(PATH)) for client in (user, stranger)]
-        wrong = [[await _code_of(call) for call in _bad_version_writes(client)] for client in (user, stranger)]
+        seen = [await _result_code(client.get(PATH)) for client in (user, stranger)]
+        wrong = [[await _result_code(call) for call in _bad_version_writes(client)] for client in (user, stranger)]
     invariant(seen == [Code.OK, Code.NOAUTH], "a SASL login grants the user's identity", name=name, seen=seen)
     rule = "NOAUTH takes precedence over BADVERSION"
     invariant(wrong == [[Code.BADVERSION] * 2, [Code.NOAUTH] * 2], rule, user=wrong[0], stranger=wrong[1])
-    refused = await _code_of(_log_in(dials, (name, f"not {password}")))
+    refused = await _result_code(_log_in(dials, (name, f"not {password}")))
     invariant(refused is Code.AUTHFAILED, "a wrong password is rejected", name=name, code=refused)
 
 
 def _bad_version_writes(client: Client) -> Sequence[Awaitable[object]]:
     """Return writes that expect a version which the node does not have."""
-    return client.set(PATH, b"", AHEAD), client.set_acl(PATH, (Acl(Perm.ALL, "world", "anyone"),), AHEAD)
+    return client.set(PATH, b"", FAR_AHEAD), client.set_acl(PATH, (Acl(Perm.ALL, "world", "anyone"),), FAR_AHEAD)
 
 
 async def _log_in(dials: Sequence[Dial], user: tuple[str, str]) -> None:
@@ -430,7 +437,7 @@ async def _log_in(dials: Sequence[Dial], user: tuple[str, str]) -> None:
         await client.sync(PATH)
 
 
-async def _code_of(call: Awaitable[object]) -> Code:
+async def _result_code(call: Awaitable[object]) -> Code:
     await trio.lowlevel.checkpoint()
     try:
         await call

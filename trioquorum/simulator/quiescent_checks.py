@@ -35,20 +35,20 @@ EXPIRY_S_MAX: Final = 60.0
 SWEEP_S_MAX: Final = 30.0
 """Virtual time within which the leader must delete empty containers and expired TTL nodes, if it checks often."""
 
-SNAPSHOTS_LATE: Final = 2
+SNAPSHOT_LAG_FACTOR: Final = 2
 """The log after a snapshot may hold this many times ``snap_count`` transactions, since writes continue meanwhile."""
 
 IN_FLIGHT_MAX: Final = 40
 """This many are always allowed: a peer counts from the end of its log, but a snapshot holds only commits."""
 
-SNAPSHOTS_WITHIN_S: Final = 10.0
+SNAPSHOT_TIMEOUT_S: Final = 10.0
 """Virtual time allowed for noticing that a snapshot is due and for writing it."""
 
 QUIET_TICKS: Final = 10
 FRAMES_PER_TICK_MAX: Final = 6
 """Frames per tick between a learner and its master: two pings, two replies, and background deletions."""
 
-RESTORED_S_MAX: Final = 60.0
+RESTORE_TIMEOUT_S: Final = 60.0
 _CHUNK_BYTES: Final = 4096
 _CONTAINER: Final = "/passing"
 
@@ -112,10 +112,10 @@ async def check_snapshots_are_taken(ensemble: MemoryEnsemble, since: Mapping[int
     def late() -> dict[int, int]:
         files = {peer: ensemble.peers[peer].disk.files for peer in ensemble.running() if peer in since}
         logged = {peer: replayed(files[peer], ensemble.safety.history, since[peer]) for peer in files}
-        return {peer: log for peer, log in logged.items() if log > max(SNAPSHOTS_LATE * snap_count, IN_FLIGHT_MAX)}
+        return {peer: log for peer, log in logged.items() if log > max(SNAPSHOT_LAG_FACTOR * snap_count, IN_FLIGHT_MAX)}
 
     try:
-        await ensemble.wait_until(lambda: not late(), within_s=SNAPSHOTS_WITHIN_S)
+        await ensemble.wait_until(lambda: not late(), within_s=SNAPSHOT_TIMEOUT_S)
     except trio.TooSlowError:
         raise InvariantViolation(
             f"snapshots are taken on schedule: replayed_by={late()}, snap_count={snap_count}"
@@ -136,7 +136,7 @@ def check_snapshots_are_retained(ensemble: MemoryEnsemble, damaged: Container[in
 
 
 @contextmanager
-def no_request_may_fail(ensemble: MemoryEnsemble) -> Iterator[None]:
+def forbid_request_failures(ensemble: MemoryEnsemble) -> Iterator[None]:
     """Report a failed request or connection in this block as a violation, because all peers and links are healthy.
 
     Raises:
@@ -180,7 +180,7 @@ async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float) -> None:
     stop = ensemble.subscribe(lambda peer, event: elected.append(peer) if isinstance(event, Elected) else None)
     try:
         successor = await ensemble.peers[leader].leadership.hand_over()
-        leads = await ensemble.wait_serving(within_s=RESTORED_S_MAX)
+        leads = await ensemble.wait_serving(within_s=RESTORE_TIMEOUT_S)
     except NotHandedOver as reason:
         raise InvariantViolation(f"the leader of an idle ensemble can hand over: leader={leader} {reason}") from None
     finally:
@@ -200,12 +200,12 @@ async def restores(ensemble: MemoryEnsemble) -> None:
     peer = ensemble.peers[leader]
     before = read_tree(peer.database.tree)
     try:
-        async with _pieces(peer.database.tree) as pieces:
+        async with _stream_snapshot(peer.database.tree) as pieces:
             tree = await peer.database.receive(pieces)
         await peer.leadership.restore(tree)
     except NotRestored as reason:
         raise InvariantViolation(f"an idle ensemble can be restored: leader={leader} {reason}") from None
-    await ensemble.wait_serving(within_s=RESTORED_S_MAX)
+    await ensemble.wait_serving(within_s=RESTORE_TIMEOUT_S)
     for other in ensemble.running():
         same = read_tree(ensemble.peers[other].database.tree) == before
         invariant(same, "all peers have the restored tree", peer=other, leader=leader)
@@ -215,7 +215,7 @@ async def restores(ensemble: MemoryEnsemble) -> None:
 
 
 @trio.as_safe_channel
-async def _pieces(tree: DataTree) -> AsyncGenerator[bytes, None]:
+async def _stream_snapshot(tree: DataTree) -> AsyncGenerator[bytes, None]:
     for chunk in snapshot_chunks(tree, tree.last_zxid, _CHUNK_BYTES):
         await trio.lowlevel.checkpoint()
         yield chunk

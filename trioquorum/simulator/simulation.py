@@ -44,10 +44,10 @@ from trioquorum.simulator.checkers import check_history, liveness, replies, sess
 from trioquorum.simulator.checkers.recovery import EpochRecoveryChecker, check_truncation
 from trioquorum.simulator.committed_history import CommittedHistory, committed
 from trioquorum.simulator.convergence import converged_tree
-from trioquorum.simulator.coverage_guided import Coverage, Reached
+from trioquorum.simulator.coverage_guided import Coverage, CoveragePoints
 from trioquorum.simulator.failure import Failure, explain, first_zxid_in, moment
 from trioquorum.simulator.faults import INJECTORS
-from trioquorum.simulator.faults.lists import check_replaced_machine_votes, list_all
+from trioquorum.simulator.faults.lists import check_replaced_machine_votes, restore_server_lists
 from trioquorum.simulator.faults.network import heartbeat_timeout_s
 from trioquorum.simulator.history import History
 from trioquorum.simulator.java_peers import emulate_java
@@ -56,7 +56,7 @@ from trioquorum.simulator.plan import READ_ONLY, Plan
 from trioquorum.simulator.trace import LineSink as LineSink, Trace as Trace
 from trioquorum.simulator.workload_context import SimulatedWorkloadContext
 from trioquorum.simulator.workloads import ALL_WORKLOADS, Workload, reconfig
-from trioquorum.storage.provenance import MARKER
+from trioquorum.storage.provenance import INITIALIZE_MARKER
 from trioquorum.testing import seeded
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
 from trioquorum.testing.network import new_network
@@ -65,21 +65,21 @@ from trioquorum.testing.safety.checker import ProtocolRules
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum.testing.sim_sockets import with_sockets
 from trioquorum.wire.txn import decode_txn
-from trioquorum.wire.zxid import COUNTER_MAX, counter_of
+from trioquorum.wire.zxid import COUNTER_MAX, zxid_counter
 
-SERVING_WITHIN_S: Final = 30.0
+SERVING_TIMEOUT_S: Final = 30.0
 """Virtual time from the end of all faults until every peer must serve, in addition to ``ATTEMPTS``."""
 
 ATTEMPTS: Final = 7.5
 """Allowed number of initLimit timeouts spent waiting for a peer that does not lead."""
 
-ENDING_WITHIN_S: Final = 120.0
+DRAIN_TIMEOUT_S: Final = 120.0
 """Virtual time within which all calls in flight must end once clients stop making new ones."""
 
-OVER_WITHIN_S: Final = 3600.0
+FINISH_TIMEOUT_S: Final = 3600.0
 """Virtual time limit for all phases after the faults. They take a minute or two; a run that exceeds this is stuck."""
 
-AFTERMATH_S: Final = 0.5
+ERROR_GRACE_S: Final = 0.5
 """Time allowed for the errors caused by a finished fault to surface."""
 
 CALM_S: Final = 5.0
@@ -100,15 +100,15 @@ class Run:
         self.calm_since = math.inf if plan.faults else 0.0
         self.served_since = math.inf
         self.protocol_rules = ProtocolRules()
-        self._starts = EpochRecoveryChecker()
+        self._recovery_checker = EpochRecoveryChecker()
         self.lost_roles: list[tuple[float, float, int, str]] = []
-        self.serves_since: dict[int, int] = {}
+        self.serving_since: dict[int, int] = {}
         self._observers_wait_s = msgspec.convert(plan.settings, Settings).observer_election_delay_ms / 1000
         self.over = False
         self.clients: dict[int, Client] = {}
         self.history: History
         self._members = range(1, plan.peers + plan.observers + 1)
-        self._joiners = plan.joiners if plan.reconfigures or plan.relists else 0
+        self._joiners = plan.joiners if plan.reconfigures or plan.edits_server_lists else 0
         peers = range(1, len(self._members) + self._joiners + 1)
         self._faults = {peer: msgspec.convert(plan.disk_rates, DiskFaults) for peer in peers}
         for faults in self._faults.values():
@@ -128,12 +128,12 @@ class Run:
         try:
             with self.protocol_rules.listening():
                 async with self._ensemble() as ensemble:
-                    await self._live(ensemble)
+                    await self._run_phases(ensemble)
                     members = ensemble.running()
                 for peer in members:
                     sessions.check_log(peer, ensemble.peers[peer].disk.files)
                 self.phase = "checks"
-                await self._starts.check()
+                await self._recovery_checker.check()
                 for peer in [peer for peer in members if peer not in self.nemesis.ever_damaged][:1]:
                     await check_truncation(peer, ensemble.peers[peer].disk.files, random.Random(self.plan.seed))
         finally:
@@ -173,7 +173,7 @@ class Run:
                 partial(quiescent_checks.check_snapshots_are_retained, ensemble, self.nemesis.ever_damaged)
             )
             ensemble.subscribe(gray_failures.ProgressMonitor(self.nemesis).on_event)
-            ensemble.subscribe(partial(self._starts.event, ensemble.peers))
+            ensemble.subscribe(partial(self._recovery_checker.event, ensemble.peers))
             if plan.java:
                 emulate_java(ensemble, plan.java, plan.seed)
             if settings.oracle_path:
@@ -196,14 +196,14 @@ class Run:
         return (*self.plan.masters, *(joiners if len(self.plan.masters) == self.plan.peers else ()))
 
     def _failed(self, life: Life, error: Exception) -> bool:
-        """Return whether a peer's exit was expected (``peer.Failed``); the first unexpected exit ends the trace."""
+        """Return whether a peer's exit was expected (``peer.CommandFailed``); the first unexpected exit ends the trace."""
         expected = self.nemesis.failed(life, error)
         if not (expected or self._broken):
             self._broken = life.peer.id, trio.current_time()
             self.trace.end()
         return expected
 
-    def broke(self, error: Exception) -> None:
+    def record_failure(self, error: Exception) -> None:
         """Record the error that ended the run in the report."""
         peer, at_s = self._broken or (0, self.report.virtual_s)
         failure = explain(self.phase, error, peer, at_s)
@@ -218,7 +218,7 @@ class Run:
         """Create a peer's initial disk, with the initialization marker if empty disks may not vote."""
         disk = self._disk(peer)
         if not self.plan.settings.get("trust_empty_data", True):
-            disk.files[MARKER] = bytearray()
+            disk.files[INITIALIZE_MARKER] = bytearray()
         return disk
 
     def _disk(self, peer: int) -> SimDisk:
@@ -246,7 +246,7 @@ class Run:
         if isinstance(event, SessionExpired) and event.session in self.clients and self.leader_sees_client_activity():
             sessions.check_client_gave_up(self.clients[event.session], peer)
         if isinstance(event, Established):
-            self.serves_since[peer] = event.zxid
+            self.serving_since[peer] = event.zxid
             self.report.elections += event.role == "leader"
         elif isinstance(event, StateChanged) and event.new == "looking" and event.old != "starting":
             # An observer reports the loss of its master only after its election delay.
@@ -259,42 +259,42 @@ class Run:
 
         A session is kept only while they do (guarantees.md, Sessions).
         """
-        return trio.current_time() > self.nemesis.peer_faults_felt_until and not self.plan.reconfigures
+        return trio.current_time() > self.nemesis.peer_faults_effective_until and not self.plan.reconfigures
 
-    async def _live(self, ensemble: MemoryEnsemble) -> None:
+    async def _run_phases(self, ensemble: MemoryEnsemble) -> None:
         workloads = [
             ALL_WORKLOADS[name](SimulatedWorkloadContext(name, self, ensemble)) for name in self.plan.workloads
         ]
         ended = [trio.Event() for _ in workloads]
         self.phase = "safety"
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._first_served, ensemble)
+            nursery.start_soon(self._record_first_serving, ensemble)
             for workload, end in zip(workloads, ended, strict=True):
-                nursery.start_soon(_work, workload, end, name=f"workload {workload.name}")
+                nursery.start_soon(_run_workload, workload, end, name=f"workload {workload.name}")
             with trio.move_on_after(self.plan.safety_s):
                 await self.nemesis.run(ensemble)
             self.phase = "liveness"
             await self._heal(ensemble, nursery)
             await trio.sleep(CALM_S)
             self.over = True
-            with trio.move_on_after(ENDING_WITHIN_S):
+            with trio.move_on_after(DRAIN_TIMEOUT_S):
                 await trio.lowlevel.checkpoint()
                 for end in ended:
                     await end.wait()
             late = [workload.name for workload, end in zip(workloads, ended, strict=True) if not end.is_set()]
-            invariant(not late, f"every call of a client ends within {ENDING_WITHIN_S:g} s", late=late)
+            invariant(not late, f"every call of a client ends within {DRAIN_TIMEOUT_S:g} s", late=late)
         if self.plan.reconfigures:
             await trio.sleep(CALM_S)  # The last reconfig may have triggered an election.
-            await self._serving(ensemble)
+            await self._wait_serving(ensemble)
         await quiescent_checks.check_sessions_expire(ensemble, self.plan.limits.get("epoch_txns_max", COUNTER_MAX))
         if "container_check_interval_ms" in self.plan.settings and "epoch_txns_max" not in self.plan.limits:
-            await quiescent_checks.check_containers_are_swept(ensemble, clocks_agree=not self.nemesis.clocks_differ_ms)
+            await quiescent_checks.check_containers_are_swept(ensemble, clocks_agree=not self.nemesis.clock_skew_ms)
         await quiescent_checks.check_snapshots_are_taken(
-            ensemble, self.serves_since, self.plan.limits.get("snap_count", math.inf)
+            ensemble, self.serving_since, self.plan.limits.get("snap_count", math.inf)
         )
         self.phase = "checks"
         await self._check(ensemble, workloads)
-        with quiescent_checks.no_request_may_fail(ensemble):
+        with quiescent_checks.forbid_request_failures(ensemble):
             await self._check_quiescent(ensemble)
 
     async def _check_quiescent(self, ensemble: MemoryEnsemble) -> None:
@@ -322,7 +322,7 @@ class Run:
             self.phase = "restoring"
             await quiescent_checks.restores(ensemble)
 
-    async def _first_served(self, ensemble: MemoryEnsemble) -> None:
+    async def _record_first_serving(self, ensemble: MemoryEnsemble) -> None:
         await trio.lowlevel.checkpoint()
         with suppress(trio.TooSlowError):
             await ensemble.wait_serving(within_s=self.plan.safety_s)
@@ -335,20 +335,20 @@ class Run:
         if busy_until > trio.current_time() + self.plan.flush_s:
             # A learner that waits for its disk during synchronization detects a dead link only afterwards.
             self.nemesis.detected_by = max(self.nemesis.detected_by, busy_until + heartbeat_timeout_s(self.plan))
-        if self.plan.relists:
+        if self.plan.edits_server_lists:
             # This may restart peers, even in a run in which every fault was skipped.
             self.nemesis.first_fault_at = min(self.nemesis.first_fault_at, began)
             self.nemesis.first_disconnecting_fault_at = min(self.nemesis.first_disconnecting_fault_at, began)
-            await list_all(self.nemesis)
+            await restore_server_lists(self.nemesis)
         self.calm = True
-        await self._serving(ensemble)
+        await self._wait_serving(ensemble)
         self.report.healed_s = trio.current_time() - began
         if self.plan.settings.get(READ_ONLY):
-            await self._calm_down(ensemble)  # Read-only clients need time to find a stable leader.
+            await self._wait_until_calm(ensemble)  # Read-only clients need time to find a stable leader.
         else:
-            nursery.start_soon(self._calm_down, ensemble)
+            nursery.start_soon(self._wait_until_calm, ensemble)
 
-    async def _calm_down(self, ensemble: MemoryEnsemble) -> None:
+    async def _wait_until_calm(self, ensemble: MemoryEnsemble) -> None:
         """Wait until slow flushes have finished and dead links are detected; from then on calls must be answered
         quickly.
         """
@@ -358,14 +358,14 @@ class Run:
                 await ensemble.peers[peer].database.log_writer.drained()
             except DiskFailed:  # A slow flush begun during the faults has failed: its peer stops and is restarted.
                 await life.ended.wait()
-                await trio.sleep(REVIVE_S + AFTERMATH_S)
-        await trio.sleep_until(max(self.nemesis.detected_by, trio.current_time() + AFTERMATH_S))
-        await self._serving(ensemble)
+                await trio.sleep(REVIVE_S + ERROR_GRACE_S)
+        await trio.sleep_until(max(self.nemesis.detected_by, trio.current_time() + ERROR_GRACE_S))
+        await self._wait_serving(ensemble)
         self.calm_since = min(self.calm_since, trio.current_time())
 
-    async def _serving(self, ensemble: MemoryEnsemble) -> None:
+    async def _wait_serving(self, ensemble: MemoryEnsemble) -> None:
         settings = ensemble.peers[1].config
-        within_s = SERVING_WITHIN_S + ATTEMPTS * settings.init_limit_ticks * settings.tick_time_ms / 1000
+        within_s = SERVING_TIMEOUT_S + ATTEMPTS * settings.init_limit_ticks * settings.tick_time_ms / 1000
         try:
             await ensemble.wait_serving(within_s=within_s)
         except trio.TooSlowError as error:
@@ -378,7 +378,7 @@ class Run:
         self._check_counters(ensemble.safety.history)
         if "epoch_txns_max" in self.plan.limits:
             await trio.sleep(CALM_S)  # The clients' last writes may have filled the epoch; wait for the next one.
-        await self._serving(ensemble)
+        await self._wait_serving(ensemble)
         for peer in ensemble.running():
             await self._purge(ensemble.peers[peer])
         tree = await converged_tree(ensemble)
@@ -392,8 +392,8 @@ class Run:
             it.read_only and not it.unknown for it in self.history.all_calls()
         )
         unused_ms = float(settings.get("container_unused_ms_max", math.inf))
-        check_history(self.history, truth, clocks_differ_ms=self.nemesis.clocks_differ_ms, unused_ms=unused_ms)
-        replies.check_refusals_have_causes(self.history, self._causes_of_refusals())
+        check_history(self.history, truth, clock_skew_ms=self.nemesis.clock_skew_ms, unused_ms=unused_ms)
+        replies.check_refusals_have_causes(self.history, self._refusal_causes())
         if not self.plan.reconfigures:  # A reconfiguration may end roles at any time (quorum-protocol §19.6).
             config = ensemble.peers[1].config
             self._check_calm(config.sync_limit_ticks * config.tick_time_ms / 1000)
@@ -401,7 +401,7 @@ class Run:
             workload.check(truth)
         trees.check(truth.txns, random.Random(f"snapshots/{self.plan.seed}"))
 
-    def _causes_of_refusals(self) -> dict[Code, bool]:
+    def _refusal_causes(self) -> dict[Code, bool]:
         """Return whether this run has a cause for each error code that the model of the tree cannot predict."""
         plan = self.plan
         return {
@@ -450,7 +450,7 @@ class Run:
     def _check_counters(self, history: Sequence[int]) -> None:
         """Check that no epoch exceeded its transaction limit (ZOOKEEPER-1277)."""
         limit = self.plan.limits.get("epoch_txns_max", COUNTER_MAX)
-        over = [hex(zxid) for zxid in history if counter_of(zxid) > limit]
+        over = [hex(zxid) for zxid in history if zxid_counter(zxid) > limit]
         invariant(not over, "an epoch ends before its counter does", limit=limit, zxids=over[:3])
 
 
@@ -467,7 +467,7 @@ class Report(msgspec.Struct, kw_only=True):
     healed_s: float = 0.0
     steps: int = 0
     digest: str = ""
-    reached: Reached = frozenset()
+    reached: CoveragePoints = frozenset()
     tail: list[str] = msgspec.field(default_factory=list)
 
 
@@ -480,11 +480,11 @@ def simulate(plan: Plan, *, tell: LineSink | None = None, hashed: bool = False, 
     collects = gc.isenabled()
     gc.disable()  # A run creates little cyclic garbage, and collecting took a tenth of the time.
     try:
-        seeded.run(plan.seed, run.main, until_s=plan.safety_s + OVER_WITHIN_S)
+        seeded.run(plan.seed, run.main, until_s=plan.safety_s + FINISH_TIMEOUT_S)
     except (Exception, BaseExceptionGroup) as error:
         if not isinstance(error, Exception):
             raise
-        run.broke(error)
+        run.record_failure(error)
     finally:
         if collects:
             gc.enable()
@@ -493,6 +493,6 @@ def simulate(plan: Plan, *, tell: LineSink | None = None, hashed: bool = False, 
     return run.report
 
 
-async def _work(workload: Workload, ended: trio.Event) -> None:
+async def _run_workload(workload: Workload, ended: trio.Event) -> None:
     await workload.run()
     ended.set()

@@ -32,18 +32,18 @@ class Trace:
     def __init__(self, tell: LineSink | None = None, *, hashed: bool = False) -> None:
         self._tail: deque[tuple[float, int, Event]] = deque(maxlen=KEPT_EVENTS)
         self._ended = False
-        self._tell = tell
+        self._sink = tell
         self._hash = hashlib.sha256() if hashed else None
 
     def add(self, time_s: float, peer: int, event: Event) -> None:
         """Add an event of ``peer``, or of the nemesis (0)."""
         if not self._ended:
             self._tail.append((time_s, peer, event))
-        if self._tell is None and self._hash is None:
+        if self._sink is None and self._hash is None:
             return
         line = render(time_s, peer, event)
-        if self._tell is not None:
-            self._tell(line)
+        if self._sink is not None:
+            self._sink(line)
         if self._hash is not None:
             self._hash.update(line.encode() + b"\n")
 
@@ -77,11 +77,11 @@ def render(time_s: float, peer: int, event: Event) -> str:
     """Format an event as one line: time, peer, event name and fields."""
     who = f"peer {peer}" if peer else "faults"
     tag = event.__struct_config__.tag
-    fields = " ".join(f"{name}={_show(name, getattr(event, name))}" for name in event.__struct_fields__)
+    fields = " ".join(f"{name}={_format_value(name, getattr(event, name))}" for name in event.__struct_fields__)
     return f"{time_s:11.6f}  {who:7}  {tag} {fields}".rstrip()
 
 
-def _show(name: str, value: Any) -> str:
+def _format_value(name: str, value: Any) -> str:
     if "zxid" in name and isinstance(value, int) and value >= 0:
         return f"{value:#x}"
     if isinstance(value, msgspec.Struct):

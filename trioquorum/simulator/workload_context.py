@@ -23,7 +23,7 @@ from trioquorum.transport import Address
 class SimulatedWorkloadContext:
     """Implements ``workloads.base.WorkloadContext``, and its extensions for single workloads, on a simulated run."""
 
-    def __init__(self, name: str, run: Running, ensemble: MemoryEnsemble) -> None:
+    def __init__(self, name: str, run: RunState, ensemble: MemoryEnsemble) -> None:
         self.rng = random.Random(f"workload/{run.plan.seed}/{name}")
         self.history = run.history
         self.pause_s = run.plan.pause_s
@@ -57,7 +57,7 @@ class SimulatedWorkloadContext:
 
     def disconnect(self, name: str) -> None:
         """Break every connection of this client."""
-        self.history.breaks(name)
+        self.history.record_disconnect(name)
         for peer in self._ensemble.peers.values():
             self._run.network.break_links(f"client-{name}", peer.node)
 
@@ -112,12 +112,12 @@ class SimulatedWorkloadContext:
         assert me is not None
         newest = max((other.configs[0] for other in self._ensemble.peers.values()), key=lambda config: config.version)
         member = newest.members.get(peer)
-        if member is not None and not (self._together(newest.version) and (ports or self.calm)):
+        if member is not None and not (self._all_have_membership(newest.version) and (ports or self.calm)):
             addresses = {"quorum": member.quorum, "election": member.election}
             ports = {name: Address.parse(address).port for name, address in addresses.items()}
         return server_line(peer, role or me.role, ports)
 
-    def _together(self, version: int) -> bool:
+    def _all_have_membership(self, version: int) -> bool:
         """Whether every peer that was ever started runs and knows the membership of this version."""
         peers = [self._ensemble.peers[peer] for peer in self.begun]
         frozen = self._run.nemesis.frozen
@@ -134,7 +134,7 @@ class SimulatedWorkloadContext:
             await self._ensemble.stop(peer)
 
 
-class Running(Protocol):
+class RunState(Protocol):
     """The part of ``simulation.Run`` that workloads need. ``calm``: all faults are over; ``over``: the run is ending.
 
     ``clients`` holds the client of every session that was ever opened.

@@ -25,9 +25,9 @@ from trioquorum.tree.apply import Applied, LongTxn, apply_txn, is_long
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import VERSION
 from trioquorum.wire.txn import Txn, TxnDigest, decode_txn
-from trioquorum.wire.zxid import epoch_of
+from trioquorum.wire.zxid import zxid_epoch
 
-HISTORY_EVERY: Final = 128
+HISTORY_INTERVAL: Final = 128
 HISTORY_MAX: Final = 1024
 
 
@@ -44,21 +44,21 @@ class DigestCheck:
         self.history: deque[tuple[int, int]] = deque(maxlen=HISTORY_MAX)
         self._events = events
         self._exact_from = sys.maxsize
-        self._awaited: SnapshotDigest | None = None
-        self._differs = False
+        self._snapshot_digest: SnapshotDigest | None = None
+        self._mismatched = False
 
     def start_from_snapshot(self, tree: DataTree, expected: SnapshotDigest | None) -> None:
         """Reset for a ``tree`` loaded from a snapshot file; ``expected`` is the digest in its trailer, if any."""
         self.start_from_leader()
-        self._awaited = expected if expected and expected.zxid >= tree.last_zxid else None
+        self._snapshot_digest = expected if expected and expected.zxid >= tree.last_zxid else None
         self.exact = tree.last_zxid == 0
-        self._check_awaited(tree)
+        self._check_snapshot_digest(tree)
 
     def start_from_leader(self) -> None:
         """Reset for a fuzzy tree received from a leader, which carries no digest."""
-        self._awaited = None
+        self._snapshot_digest = None
         self._exact_from = sys.maxsize
-        self.exact = self._differs = False
+        self.exact = self._mismatched = False
         self.history.clear()
 
     def set_exact_from(self, zxid: int) -> None:
@@ -70,18 +70,18 @@ class DigestCheck:
         if not tree.keeps_digest:
             return
         zxid = tree.last_zxid
-        if zxid % HISTORY_EVERY == 0 and self.exact:
+        if zxid % HISTORY_INTERVAL == 0 and self.exact:
             self.history.append((zxid, tree.digest))
-        if self._awaited is not None:
-            self._check_awaited(tree)
+        if self._snapshot_digest is not None:
+            self._check_snapshot_digest(tree)
         elif expected is not None and expected.version == VERSION:
             self._compare(tree, expected.tree_digest)
 
-    def _check_awaited(self, tree: DataTree) -> None:
+    def _check_snapshot_digest(self, tree: DataTree) -> None:
         """Compare with the snapshot's digest once replay reaches its zxid; before that the tree is fuzzy."""
-        awaited = self._awaited
+        awaited = self._snapshot_digest
         if awaited is not None and tree.last_zxid >= awaited.zxid:
-            self._awaited = None
+            self._snapshot_digest = None
             self.exact = True
             if tree.last_zxid == awaited.zxid and tree.keeps_digest:
                 self._compare(tree, awaited.digest)
@@ -90,15 +90,15 @@ class DigestCheck:
         """Compare the tree's digest with ``expected``. A fuzzy tree may differ; the first match proves it exact."""
         if tree.digest == expected:
             self.exact = True
-            self._differs = False
+            self._mismatched = False
             return
         if tree.last_zxid >= self._exact_from:
             self.exact = True
         if self.exact:
             self.mismatches += 1
             # A mismatch carries over into every later digest, so report it only once.
-            if not self._differs:
-                self._differs = True
+            if not self._mismatched:
+                self._mismatched = True
                 self._events.emit(DigestMismatch(zxid=tree.last_zxid, expected=expected, found=tree.digest))
 
 
@@ -152,7 +152,7 @@ class CommittedLog:
         logged = self._records[at][0] if at < len(self._records) else -1
         if logged != zxid:
             raise broken("commits are applied in the order of the log", committed=zxid, logged=logged)
-        if last and zxid != last + 1 and epoch_of(zxid) <= epoch_of(last):
+        if last and zxid != last + 1 and zxid_epoch(zxid) <= zxid_epoch(last):
             raise broken("the committed log has no hole", zxid=zxid, last=last)
         self._applied, self._last = at + 1, zxid
 
@@ -198,7 +198,7 @@ class Applier:
         self.digests.applied(tree, txn.digest)
         return applied
 
-    def start_long(self, txn: Txn) -> bool:
+    def start_sliced(self, txn: Txn) -> bool:
         """Start applying a large transaction in slices. Return False, without doing anything, for a small one."""
         if not is_long(self.tree, txn):
             return False

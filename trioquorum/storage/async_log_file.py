@@ -26,8 +26,8 @@ from trioquorum.storage.system import SYSTEM, System
 
 PREALLOCATE_MARGIN_BYTES: Final = 4096
 
-NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
-_NO_PREALLOCATION: Final = NO_SPACE | {errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS}
+NO_SPACE_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
+_NO_PREALLOCATION: Final = NO_SPACE_ERRNOS | {errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS}
 
 
 class NowaitFile:
@@ -119,7 +119,7 @@ class NowaitFile:
                 self._system.flush(self._fd)
             self._flushed = True
         except OSError as error:
-            self._failure = failure(self._path, error, out_of_space=not flush_asked and error.errno in NO_SPACE)
+            self._failure = failure(self._path, error, out_of_space=not flush_asked and error.errno in NO_SPACE_ERRNOS)
         finally:
             self.wakeup.set()
 
@@ -140,7 +140,7 @@ class NowaitFile:
                 raise
             # The disk is full or cannot preallocate: from now on each flush also updates the file's length.
             self._preallocate = 0
-            if error.errno in NO_SPACE:
+            if error.errno in NO_SPACE_ERRNOS:
                 # Release any partial allocation; other files need the space more.
                 self._system.truncate(self._fd, max(self._reserved, self.size))
 

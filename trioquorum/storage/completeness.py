@@ -20,7 +20,7 @@ import trio
 
 from trioquorum.storage.disk import Disk
 
-COMPLETE: Final = "complete"
+COMPLETE_FILE: Final = "complete"
 
 
 class Completeness:
@@ -44,12 +44,15 @@ class Completeness:
     async def load(cls, disk: Disk) -> Self:
         """Read the file from the log directory. One that cannot be parsed makes the replica incomplete."""
         names = await disk.list()
-        if f"{COMPLETE}.tmp" in names:
-            await disk.remove(f"{COMPLETE}.tmp")
+        if f"{COMPLETE_FILE}.tmp" in names:
+            await disk.remove(f"{COMPLETE_FILE}.tmp")
         try:
-            return cls(disk, msgspec.json.decode(await disk.read(COMPLETE), type=_File) if COMPLETE in names else None)
+            return cls(
+                disk,
+                msgspec.json.decode(await disk.read(COMPLETE_FILE), type=_File) if COMPLETE_FILE in names else None,
+            )
         except (msgspec.DecodeError, ValueError):
-            return cls(disk, _File(loss=f"the file {COMPLETE} is corrupt"))
+            return cls(disk, _File(loss=f"the file {COMPLETE_FILE} is corrupt"))
 
     @property
     def exists(self) -> bool:
@@ -67,7 +70,7 @@ class Completeness:
             self.lose(f"the log ends at {last_zxid:#x}, but the newest snapshot needs it up to {snapshot_end:#x}")
             self.usable = False
         elif expected and not self.exists:
-            self.lose(f"the log directory was replaced or is not mounted: the file {COMPLETE} is missing")
+            self.lose(f"the log directory was replaced or is not mounted: the file {COMPLETE_FILE} is missing")
             self.usable = has_log
         elif last_zxid < reached:
             self.lose(f"the data ends at {last_zxid:#x}, but this server had logged {reached:#x}")
@@ -112,7 +115,7 @@ class Completeness:
             async with self._writing:
                 file = _File(f"{self._zxid:x}", self.loss, self.usable, self.fuzzy)
                 if file != self._stored:
-                    await self._disk.write_atomic(COMPLETE, msgspec.json.encode(file))
+                    await self._disk.write_atomic(COMPLETE_FILE, msgspec.json.encode(file))
                     self._stored = file
 
 

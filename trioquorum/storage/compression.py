@@ -50,19 +50,19 @@ class Unpacker(Protocol):
         """Check that the file ended where its compressed data does."""
 
 
-def suffix_of(method: Method) -> str:
+def file_suffix(method: Method) -> str:
     """Return the file name suffix for a compression method."""
     return f".{method}" if method else ""
 
 
-def method_of(name: str) -> Method:
+def method_from_name(name: str) -> Method:
     """Return the compression method indicated by a file name."""
     if name.endswith(".gz"):
         return "gz"
     return "snappy" if name.endswith(".snappy") else ""
 
 
-def method_in(start: bytes) -> Method:
+def detect_method(start: bytes) -> Method:
     """Detect the compression method from a file's first bytes."""
     return "gz" if start.startswith(GZIP_MAGIC) else "snappy" if start.startswith(SNAPPY_MAGIC) else ""
 
@@ -82,7 +82,7 @@ def unpacker(name: str) -> Unpacker:
     Raises:
         StorageError: the compression library is not installed.
     """
-    method = method_of(name)
+    method = method_from_name(name)
     return _GzipUnpacker() if method == "gz" else _SnappyUnpacker(name) if method == "snappy" else _PlainUnpacker()
 
 
@@ -137,17 +137,17 @@ class _SnappyPacker:
     def __init__(self) -> None:
         self._snappy = _library("a snapshot cannot be written").snappy
         self._start = _SNAPPY_HEADER
-        self._waiting = b""
+        self._pending = b""
 
     def pack(self, data: bytes) -> Iterator[bytes]:
-        data = self._waiting + data
+        data = self._pending + data
         whole = len(data) - len(data) % SNAPPY_BLOCK_BYTES
         for at in range(0, whole, SNAPPY_BLOCK_BYTES):
             yield self._block(data[at : at + SNAPPY_BLOCK_BYTES])
-        self._waiting = data[whole:]
+        self._pending = data[whole:]
 
     def finish(self) -> bytes:
-        return self._block(self._waiting) if self._waiting or self._start else b""
+        return self._block(self._pending) if self._pending or self._start else b""
 
     def _block(self, data: bytes) -> bytes:
         packed = bytes(self._snappy.compress_raw(data))
@@ -159,29 +159,29 @@ class _SnappyUnpacker:
     def __init__(self, name: str) -> None:
         self._library = _library(f"{name} cannot be read")
         self._data = b""
-        self._begun = False
+        self._header_parsed = False
 
     def unpack(self, data: bytes) -> Iterator[bytes]:
         self._data += data
         at = self._header()
-        while self._begun and (end := self._block_end(at)) <= len(self._data):
-            block = self._unpacked(self._data[at + _INT.size : end])
+        while self._header_parsed and (end := self._block_end(at)) <= len(self._data):
+            block = self._decompress_block(self._data[at + _INT.size : end])
             for piece_at in range(0, len(block), PIECE_BYTES):
                 yield block[piece_at : piece_at + PIECE_BYTES]
             at = end
         self._data = self._data[at:]
 
     def finish(self) -> None:
-        if self._data or not self._begun:
+        if self._data or not self._header_parsed:
             raise CorruptSnapshot("the compressed stream is truncated or has trailing data")
 
     def _header(self) -> int:
         """Validate the header once it is complete, and return the offset after it."""
-        if self._begun or len(self._data) < len(_SNAPPY_HEADER):
+        if self._header_parsed or len(self._data) < len(_SNAPPY_HEADER):
             return 0
         if not self._data.startswith(_SNAPPY_HEADER):
             raise CorruptSnapshot("invalid snappy header")
-        self._begun = True
+        self._header_parsed = True
         return len(_SNAPPY_HEADER)
 
     def _block_end(self, at: int) -> int:
@@ -193,7 +193,7 @@ class _SnappyUnpacker:
             raise CorruptSnapshot(f"invalid compressed block size {size}")
         return at + _INT.size + size
 
-    def _unpacked(self, block: bytes) -> bytes:
+    def _decompress_block(self, block: bytes) -> bytes:
         try:
             # Check the size first, so that corruption cannot cause a huge allocation.
             size = self._library.snappy.decompress_raw_len(block)

@@ -27,13 +27,13 @@ import trio
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.invariants import invariant
 from trioquorum.storage.disk import Disk, PreparedDisk
-from trioquorum.wire.zxid import epoch_of
+from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import parse_config
 
-ACCEPTED: Final = "acceptedEpoch"
+ACCEPTED_EPOCH_FILE: Final = "acceptedEpoch"
 CURRENT: Final = "currentEpoch"
-CURRENT_UNFINISHED: Final = "currentEpoch.tmp"
+CURRENT_EPOCH_TMP_FILE: Final = "currentEpoch.tmp"
 
 
 class Epochs:
@@ -55,19 +55,19 @@ class Epochs:
             StorageError: the epochs contradict each other or the database.
         """
         names = await disk.list()
-        epoch = epoch_of(last_zxid)
+        epoch = zxid_epoch(last_zxid)
         current = await _read_number(disk, CURRENT) if CURRENT in names else epoch
-        accepted = await _read_number(disk, ACCEPTED) if ACCEPTED in names else epoch
+        accepted = await _read_number(disk, ACCEPTED_EPOCH_FILE) if ACCEPTED_EPOCH_FILE in names else epoch
         if epoch > current:
-            unfinished = await disk.read(CURRENT_UNFINISHED) if CURRENT_UNFINISHED in names else b""
+            unfinished = await disk.read(CURRENT_EPOCH_TMP_FILE) if CURRENT_EPOCH_TMP_FILE in names else b""
             current = _current_epoch(unfinished, epoch, current, accepted)
         if current > accepted:
             raise StorageError(
-                f"{ACCEPTED} is {accepted} but {CURRENT} is {current}: one of them was lost; move this peer's data "
+                f"{ACCEPTED_EPOCH_FILE} is {accepted} but {CURRENT} is {current}: one of them was lost; move this peer's data "
                 "away so that it fetches all data from the leader"
             )
-        if ACCEPTED not in names:
-            await disk.write_atomic(ACCEPTED, b"%d" % accepted)
+        if ACCEPTED_EPOCH_FILE not in names:
+            await disk.write_atomic(ACCEPTED_EPOCH_FILE, b"%d" % accepted)
         if CURRENT not in names or current != await _read_number(disk, CURRENT):
             await disk.write_atomic(CURRENT, b"%d" % current)
         return cls(disk, accepted, current)
@@ -79,7 +79,7 @@ class Epochs:
         """
         if isinstance(self._disk, PreparedDisk):
             async with self._preparing:
-                for name in (ACCEPTED, CURRENT):
+                for name in (ACCEPTED_EPOCH_FILE, CURRENT):
                     await self._disk.prepare_write(name, b"%d" % (self.accepted + 1))
         await trio.lowlevel.checkpoint()
 
@@ -109,7 +109,7 @@ class Epochs:
     async def _write_accepted(self, epoch: int) -> None:
         async with self._write_lock:
             if epoch > self._accepted_on_disk:
-                await self._disk.write_atomic(ACCEPTED, b"%d" % epoch)
+                await self._disk.write_atomic(ACCEPTED_EPOCH_FILE, b"%d" % epoch)
                 self._accepted_on_disk = epoch
 
     async def set_accepted(self, epoch: int) -> None:
@@ -160,15 +160,15 @@ def _current_epoch(unfinished: bytes, epoch: int, current: int, accepted: int) -
     if accepted >= epoch:
         return epoch
     raise StorageError(
-        f"the database is at epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED} {accepted}: they were lost or "
+        f"the database is at epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED_EPOCH_FILE} {accepted}: they were lost or "
         "come from another peer; move this peer's data away so that it fetches all data from the leader"
     )
 
 
 # The configuration
 
-COMMITTED: Final = "membership"
-NEXT: Final = "membership.next"
+MEMBERSHIP_FILE: Final = "membership"
+NEXT_MEMBERSHIP_FILE: Final = "membership.next"
 """File with a proposed configuration, which other peers may already have committed."""
 
 
@@ -192,15 +192,15 @@ class Membership:
         """
         names = await disk.list()
         membership = cls(disk, written)
-        for unfinished in (f"{COMMITTED}.tmp", f"{NEXT}.tmp"):
+        for unfinished in (f"{MEMBERSHIP_FILE}.tmp", f"{NEXT_MEMBERSHIP_FILE}.tmp"):
             if unfinished in names:
                 await disk.remove(unfinished)
-        if COMMITTED in names:
-            stored = await _read_config(disk, COMMITTED)
+        if MEMBERSHIP_FILE in names:
+            stored = await _read_config(disk, MEMBERSHIP_FILE)
             if stored.version >= written.version:
                 membership.committed = membership.last_seen = stored
-        if NEXT in names:
-            proposed = await _read_config(disk, NEXT)
+        if NEXT_MEMBERSHIP_FILE in names:
+            proposed = await _read_config(disk, NEXT_MEMBERSHIP_FILE)
             membership._next_on_disk = proposed.version
             if proposed.version > membership.committed.version:
                 membership.last_seen = proposed
@@ -234,7 +234,7 @@ class Membership:
             if self.last_seen.version == 0:
                 self.last_seen = written
 
-    async def forget_unlogged(self, last_logged: int) -> None:
+    async def discard_unlogged(self, last_logged: int) -> None:
         """Drop a proposed configuration whose transaction never reached the local log, and so was never acknowledged.
 
         A leader elected without it has a quorum of the committed configuration in which no member has it, so it is not
@@ -256,7 +256,7 @@ class Membership:
             self.last_seen = self.committed
             await self._remove_next()
         elif config.version != self._next_on_disk:
-            await self._disk.write_atomic(NEXT, config.text().encode())
+            await self._disk.write_atomic(NEXT_MEMBERSHIP_FILE, config.text().encode())
             self._next_on_disk = config.version
         else:
             await trio.lowlevel.checkpoint()
@@ -270,7 +270,7 @@ class Membership:
         if config.version <= self.committed.version:
             await trio.lowlevel.checkpoint()
             return False
-        await self._disk.write_atomic(COMMITTED, config.text().encode())
+        await self._disk.write_atomic(MEMBERSHIP_FILE, config.text().encode())
         if self.last_seen.version <= config.version:
             await self._remove_next()
         # Update memory last, atomically with the caller's own update, so that no other task sees it early.
@@ -281,7 +281,7 @@ class Membership:
 
     async def _remove_next(self) -> None:
         if self._next_on_disk is not None:
-            await self._disk.remove(NEXT)
+            await self._disk.remove(NEXT_MEMBERSHIP_FILE)
             self._next_on_disk = None
         else:
             await trio.lowlevel.checkpoint()

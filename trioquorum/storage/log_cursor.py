@@ -6,7 +6,7 @@ from trioquorum.errors import CorruptLog
 from trioquorum.storage.applier import Applier, Record
 from trioquorum.storage.log_writer import LogWriter
 from trioquorum.storage.txn_log import TxnLog
-from trioquorum.wire.zxid import counter_of
+from trioquorum.wire.zxid import zxid_counter
 
 
 class LogCursor:
@@ -46,6 +46,6 @@ class LogCursor:
                 await consume_committed(batch)
                 if batch[-1][0] >= target.zxid:
                     break
-        if reached < target.zxid and counter_of(target.zxid):
+        if reached < target.zxid and zxid_counter(target.zxid):
             raise CorruptLog(f"the log ends at 0x{reached:x}, before 0x{target.zxid:x}")
         self.zxid, self._unapplied, self._file_end = target.zxid, target._unapplied, target._file_end

@@ -32,7 +32,7 @@ HEADER: Final = b"ZKLG\x00\x00\x00\x02\x00\x00\x00\x00\x00\x00\x00\x00"
 """Magic, version 2, database id 0, as ZooKeeper writes it; its readers check the magic alone."""
 
 MAGIC: Final = HEADER[:4]
-FRONT: Final = HEADER[:8]
+HEADER_PREFIX: Final = HEADER[:8]
 """The prefix shared by ZooKeeper's log header and ours; see ``header``."""
 
 RECORD_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX
@@ -44,14 +44,14 @@ _END: Final = bytes((END_OF_RECORD,))
 
 _RECORD_HEADER: Final = Struct(">qi")  # Adler-32 of the entry, its length
 RECORD_OVERHEAD_BYTES: Final = _RECORD_HEADER.size + 1
-_ENTRY_MIN: Final = 32  # TxnHeader
+_ENTRY_BYTES_MIN: Final = 32  # TxnHeader
 _RECORD_START: Final = Struct(">qiqiq")
 
 TORN_LOOKAHEAD_BYTES: Final = 128 << 20
 """How far to read ahead before treating an unterminated record as a torn write."""
 
 
-_BEFORE: Final = Struct(">Q")
+_PREVIOUS_ZXID: Final = Struct(">Q")
 
 
 def header(before: int) -> bytes:
@@ -59,12 +59,12 @@ def header(before: int) -> bytes:
 
     This reveals a lost log file or snapshot even at an epoch boundary, where the zxids alone show no gap.
     """
-    return FRONT + _BEFORE.pack(before)
+    return HEADER_PREFIX + _PREVIOUS_ZXID.pack(before)
 
 
 def previous_zxid(start: bytes) -> int:
     """Return the preceding zxid stored in a log header, or 0 if it has none."""
-    return int(_BEFORE.unpack_from(start, len(FRONT))[0]) if len(start) >= len(HEADER) else 0
+    return int(_PREVIOUS_ZXID.unpack_from(start, len(HEADER_PREFIX))[0]) if len(start) >= len(HEADER) else 0
 
 
 class Stop(Enum):
@@ -75,7 +75,7 @@ class Stop(Enum):
     TORN = "torn"  # a record whose write was interrupted by a crash
 
 
-class Parsed(msgspec.Struct, gc=False):
+class ParseResult(msgspec.Struct, gc=False):
     """The complete records in a buffer, the offset after the last one, and the reason why parsing stopped."""
 
     records: list[tuple[int, bytes]]
@@ -104,7 +104,7 @@ def _record_parts(payload: bytes) -> tuple[bytes, bytes, bytes]:
 
 def parse_records(
     data: bytes, at: int = 0, *, whole: bool, base: int = 0, into: list[tuple[int, bytes]] | None = None
-) -> Parsed:
+) -> ParseResult:
     """Parse the records in ``data`` from offset ``at``. ``whole`` means that ``data`` reaches the end of the file.
 
     ``base`` is the sector-aligned file offset of ``data``. ``into`` is an empty list that receives the records,
@@ -122,23 +122,23 @@ def parse_records(
         behind = at + _RECORD_HEADER.size
         if behind > size:
             if not whole:
-                return Parsed(records, at, Stop.MORE, _RECORD_HEADER.size + 1)
-            return Parsed(records, at, Stop.TORN if any(data[at:]) else Stop.END)
+                return ParseResult(records, at, Stop.MORE, _RECORD_HEADER.size + 1)
+            return ParseResult(records, at, Stop.TORN if any(data[at:]) else Stop.END)
         checksum, length = _RECORD_HEADER.unpack_from(data, at)
         if checksum == length == 0:
-            return Parsed(records, at, Stop.END)
+            return ParseResult(records, at, Stop.END)
         if not 0 <= length <= RECORD_BYTES_MAX:
             raise CorruptLog(f"invalid record length {length} at offset {base + at}")
         end = behind + length
         if not whole and end >= size:
-            return Parsed(records, at, Stop.MORE, RECORD_OVERHEAD_BYTES + length)
+            return ParseResult(records, at, Stop.MORE, RECORD_OVERHEAD_BYTES + length)
         if not length or end >= size or data[end] != END_OF_RECORD:
             if not whole and size - at < TORN_LOOKAHEAD_BYTES:
-                return Parsed(records, at, Stop.MORE, TORN_LOOKAHEAD_BYTES)
+                return ParseResult(records, at, Stop.MORE, TORN_LOOKAHEAD_BYTES)
             _check_torn(data, at, length, base)
-            return Parsed(records, at, Stop.TORN)
+            return ParseResult(records, at, Stop.TORN)
         payload = data[behind:end]
-        if adler32(payload) != checksum or length < _ENTRY_MIN:
+        if adler32(payload) != checksum or length < _ENTRY_BYTES_MIN:
             raise CorruptLog(f"checksum mismatch in the record at offset {base + at}, {_describe_zxid(payload)}")
         records.append((payload_zxid(payload), payload))
         at = end + 1
@@ -153,10 +153,10 @@ def skip_records(data: bytes, zxid: int, last: int) -> tuple[int, int, int]:
     at = last_at = 0
     size = len(data)
     header_size = _RECORD_HEADER.size
-    while zxid < last and at + RECORD_OVERHEAD_BYTES + _ENTRY_MIN <= size:
+    while zxid < last and at + RECORD_OVERHEAD_BYTES + _ENTRY_BYTES_MIN <= size:
         checksum, length, _, _, found = _RECORD_START.unpack_from(data, at)
         end = at + header_size + length
-        if found != zxid + 1 or length < _ENTRY_MIN or end >= size or data[end] != END_OF_RECORD:
+        if found != zxid + 1 or length < _ENTRY_BYTES_MIN or end >= size or data[end] != END_OF_RECORD:
             break
         if adler32(data[at + header_size : end]) != checksum:
             break
@@ -173,18 +173,20 @@ def last_record(data: bytes | bytearray, zxid: int = 0, at: int = 0) -> tuple[in
     """
     at = at or len(HEADER)
     size = len(data)
-    while at + RECORD_OVERHEAD_BYTES + _ENTRY_MIN <= size:
+    while at + RECORD_OVERHEAD_BYTES + _ENTRY_BYTES_MIN <= size:
         _, length = _RECORD_HEADER.unpack_from(data, at)
         end = at + _RECORD_HEADER.size + length
-        if length < _ENTRY_MIN or end >= size or data[end] != END_OF_RECORD:
+        if length < _ENTRY_BYTES_MIN or end >= size or data[end] != END_OF_RECORD:
             break
-        zxid = payload_zxid(bytes(data[at + _RECORD_HEADER.size : at + _RECORD_HEADER.size + _ENTRY_MIN]))
+        zxid = payload_zxid(bytes(data[at + _RECORD_HEADER.size : at + _RECORD_HEADER.size + _ENTRY_BYTES_MIN]))
         at = end + 1
     return zxid, at
 
 
 def _describe_zxid(payload: bytes) -> str:
-    return f"zxid 0x{payload_zxid(payload) & 0xFFFFFFFFFFFFFFFF:x}" if len(payload) >= _ENTRY_MIN else "zxid unknown"
+    return (
+        f"zxid 0x{payload_zxid(payload) & 0xFFFFFFFFFFFFFFFF:x}" if len(payload) >= _ENTRY_BYTES_MIN else "zxid unknown"
+    )
 
 
 def _check_torn(data: bytes, at: int, length: int, base: int) -> None:
@@ -218,6 +220,6 @@ def _is_entry(data: bytes, at: int, checksum: int, length: int) -> bool:
     """Return True if the record at ``at`` is valid, assuming the given ``checksum`` and ``length``."""
     start = at + _RECORD_HEADER.size
     end = start + length
-    if not _ENTRY_MIN <= length <= RECORD_BYTES_MAX or end >= len(data) or data[end] != END_OF_RECORD:
+    if not _ENTRY_BYTES_MIN <= length <= RECORD_BYTES_MAX or end >= len(data) or data[end] != END_OF_RECORD:
         return False
     return adler32(memoryview(data)[start:end]) == checksum

@@ -82,7 +82,7 @@ class LogQueue:
         self._bytes = 0
         self._batch_count = 0
         self.batch_bytes = 0
-        self._batch_began = 0.0
+        self._batch_started_at = 0.0
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -90,7 +90,7 @@ class LogQueue:
     @property
     def pending_ms(self) -> int:
         """The age of the flush in flight, or 0 if there is none."""
-        return int((self._clock() - self._batch_began) * 1000) if self._batch_count else 0
+        return int((self._clock() - self._batch_started_at) * 1000) if self._batch_count else 0
 
     @property
     def waiting_bytes(self) -> int:
@@ -160,14 +160,14 @@ class LogQueue:
         self._batch_count = count
         self.batch_bytes = size
         self.batch_zxid = payload_zxid(batch[-1])
-        self._batch_began = self._clock()
+        self._batch_started_at = self._clock()
         return batch
 
     def written(self) -> None:
         """Mark the batch in flight as durable: release its capacity and notify the role."""
         self._bytes -= self.batch_bytes
         self.last_flushed = self.batch_zxid
-        duration_ms = (self._clock() - self._batch_began) * 1000
+        duration_ms = (self._clock() - self._batch_started_at) * 1000
         self.flushes.add(duration_ms)
         self.batches.add(self._batch_count)
         self._batch_count = 0

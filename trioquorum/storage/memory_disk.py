@@ -8,7 +8,7 @@ import trio
 
 from trioquorum.errors import DiskFailed, StorageError
 from trioquorum.storage.disk import QUARANTINE, AppendFile, AtomicFile
-from trioquorum.storage.epochs import COMMITTED, NEXT
+from trioquorum.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 from trioquorum.storage.log_format import last_record
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 
@@ -61,7 +61,7 @@ class MemoryDisk:
 
     def membership(self) -> int:
         """Return the newest configuration version in a membership file, or 0."""
-        files = (self.files.get(name) for name in (COMMITTED, NEXT))
+        files = (self.files.get(name) for name in (MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE))
         return max((int(data.rpartition(b"version=")[2], 16) for data in files if data), default=0)
 
     def _changed(self, name: str) -> None:
@@ -143,7 +143,7 @@ class MemoryDisk:
 
     async def truncate(self, name: str, size: int) -> None:
         self._file(name)
-        await self.change(name, 0, lambda files: _cut(files, name, size))
+        await self.change(name, 0, lambda files: _truncate_file(files, name, size))
 
     async def remove(self, name: str) -> None:
         await self.change(name, 0, lambda files: _drop(files, name))
@@ -220,7 +220,7 @@ def _put(files: Files, name: str, data: bytearray) -> None:
     files[name] = data
 
 
-def _cut(files: Files, name: str, size: int) -> None:
+def _truncate_file(files: Files, name: str, size: int) -> None:
     del files[name][size:]
 
 

@@ -28,19 +28,19 @@ import trio
 
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.storage.disk import Disk
-from trioquorum.wire.zxid import counter_of, epoch_of
-from trioquorum.zab.gaps import Gap, fork_of
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
+from trioquorum.zab.gaps import Gap, fork_zxid
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import parse_config
 
-ORIGIN: Final = "origin"
+ORIGIN_FILE: Final = "origin"
 
 IMPORTED_CLUSTER_ID: Final = 1
 STANDALONE_CLUSTER_ID: Final = 2
 RESTORED_CLUSTER_IDS: Final = 1 << 62
 """The lowest cluster id of restored data. Ids between the two above and this one begin with a timestamp."""
 
-_NOWHERE: Final = "memory://nowhere"
+_PLACEHOLDER_ADDRESS: Final = "memory://nowhere"
 
 
 class Origin:
@@ -68,25 +68,27 @@ class Origin:
             StorageError: the file exists but cannot be parsed.
         """
         names = await disk.list()
-        if f"{ORIGIN}.tmp" in names:
-            await disk.remove(f"{ORIGIN}.tmp")
+        if f"{ORIGIN_FILE}.tmp" in names:
+            await disk.remove(f"{ORIGIN_FILE}.tmp")
         try:
-            file = msgspec.json.decode(await disk.read(ORIGIN), type=_File) if ORIGIN in names else _File(0, "0")
+            file = (
+                msgspec.json.decode(await disk.read(ORIGIN_FILE), type=_File) if ORIGIN_FILE in names else _File(0, "0")
+            )
             lists = [alone(my_id)] * file.alone + [parse_config(text) for text in file.lists]
             origin = cls(disk, file.epoch, int(file.committed, 16), lists, file.born)
         except (msgspec.DecodeError, ConfigError, ValueError) as error:
             raise StorageError(
-                f"{ORIGIN} cannot be read: {error}; remove it if the list of servers has not changed since this "
+                f"{ORIGIN_FILE} cannot be read: {error}; remove it if the list of servers has not changed since this "
                 "server last ran"
             ) from None
         origin.rolled_back, origin.tracked, origin._stored = file.rolled_back, file.tracked, file
         # Newer files that were copied in may have filled a gap.
-        origin.gaps = tuple(gap for gap in file.gaps if fork_of([gap], last_zxid) is None)
-        if ORIGIN not in names and last_zxid and not epoch_of(last_zxid):
+        origin.gaps = tuple(gap for gap in file.gaps if fork_zxid([gap], last_zxid) is None)
+        if ORIGIN_FILE not in names and last_zxid and not zxid_epoch(last_zxid):
             origin.lists, origin.born = (alone(my_id),), STANDALONE_CLUSTER_ID  # No ensemble writes in epoch 0.
-        if origin.lists and all(map(_is_alone, origin.lists)):
+        if origin.lists and all(map(_is_standalone, origin.lists)):
             # A standalone server is its own quorum, so everything it logged is committed.
-            origin.committed = max(origin.committed, last_zxid if counter_of(last_zxid) else 0)
+            origin.committed = max(origin.committed, last_zxid if zxid_counter(last_zxid) else 0)
         return origin
 
     async def join(self, config: QuorumConfig, written_under: tuple[QuorumConfig, ...]) -> None:
@@ -120,7 +122,7 @@ class Origin:
     def note_committed(self, zxid: int) -> None:
         """Note, for the next ``save``, that ``zxid`` is committed and in the local log."""
         # The start of an epoch is not a transaction: a leader may report the last zxid before it.
-        self.committed = max(zxid if counter_of(zxid) else 0, self.committed)
+        self.committed = max(zxid if zxid_counter(zxid) else 0, self.committed)
 
     async def save(self) -> None:
         """Write the file, if anything has changed.
@@ -132,11 +134,11 @@ class Origin:
         """
         async with self._writing:
             if (file := self._file()) != self._stored:
-                await self._disk.write_atomic(ORIGIN, msgspec.json.encode(file))
+                await self._disk.write_atomic(ORIGIN_FILE, msgspec.json.encode(file))
                 self._stored = file
 
     def _file(self) -> "_File":
-        listed = [each.text() for each in self.lists if not _is_alone(each)]
+        listed = [each.text() for each in self.lists if not _is_standalone(each)]
         is_alone = len(listed) < len(self.lists)
         committed = f"{self.committed:x}"
         return _File(self.epoch, committed, self.born, is_alone, listed, self.gaps, self.rolled_back, self.tracked)
@@ -157,7 +159,7 @@ class _File(msgspec.Struct, frozen=True):
 
 def encode_origin(epoch: int, committed: int, cluster_id: int, *, rolled_back: bool) -> bytes:
     """Return the ``origin`` file for data that an operator's command wrote, which any list of servers may use."""
-    file = _File(epoch, f"{committed if counter_of(committed) else 0:x}", cluster_id, rolled_back=rolled_back)
+    file = _File(epoch, f"{committed if zxid_counter(committed) else 0:x}", cluster_id, rolled_back=rolled_back)
     return msgspec.json.encode(file)
 
 
@@ -173,11 +175,11 @@ def founded_ms(cluster_id: int) -> int:
 
 def alone(my_id: int) -> QuorumConfig:
     """Return the one-member configuration of a standalone server, whose id may differ from its id in an ensemble."""
-    return QuorumConfig([Member(my_id, _NOWHERE, _NOWHERE)])
+    return QuorumConfig([Member(my_id, _PLACEHOLDER_ADDRESS, _PLACEHOLDER_ADDRESS)])
 
 
-def _is_alone(config: QuorumConfig) -> bool:
-    return [member.quorum for member in config.members.values()] == [_NOWHERE]
+def _is_standalone(config: QuorumConfig) -> bool:
+    return [member.quorum for member in config.members.values()] == [_PLACEHOLDER_ADDRESS]
 
 
 # Trusting missing data (quorum-protocol §21; ZOOKEEPER-2325, -3056, -3644).
@@ -185,7 +187,7 @@ def _is_alone(config: QuorumConfig) -> bool:
 # A voter that lost its data must not vote as if nothing had been written: transactions that it helped to commit could
 # be outvoted.
 
-MARKER: Final = "initialize"
+INITIALIZE_MARKER: Final = "initialize"
 
 
 class Trust(msgspec.Struct, frozen=True, kw_only=True):
@@ -201,6 +203,6 @@ def move_initialize_marker(data_log_dir: Path, folder: Path) -> None:
     Raises:
         OSError: the marker exists but cannot be moved.
     """
-    marker = data_log_dir / MARKER
+    marker = data_log_dir / INITIALIZE_MARKER
     if marker.exists():
-        marker.rename(folder / MARKER)
+        marker.rename(folder / INITIALIZE_MARKER)

@@ -11,7 +11,7 @@ from typing import Final
 
 from trioquorum.errors import CorruptLog
 from trioquorum.events import DataQuarantined, Events
-from trioquorum.storage.compression import method_of, suffix_of
+from trioquorum.storage.compression import file_suffix, method_from_name
 from trioquorum.storage.disk import QUARANTINE, Disk
 from trioquorum.storage.log_format import encode_records, header
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name, sorted_by_zxid
@@ -36,14 +36,14 @@ async def quarantine(disk: Disk, log: TxnLog, after: int, snapshots_after: int, 
     if log.last_zxid <= after and not snapshots:
         return
     async with disk.open_quarantine() as (target, path):
-        incident = max(map(_incident_of, await target.list()), default=0) + 1
+        incident = max(map(_parse_incident, await target.list()), default=0) + 1
         files: list[str] = []
         count, uncovered = 0, {zxid for zxid, _ in snapshots}
         if log.last_zxid > after:
             files.append(f"{file_name(LOG, after + 1)}.{incident}")
             count = await _copy_log(log, after, target, files[0], uncovered)
         for zxid, name in [each for each in snapshots if each[0] in uncovered][-1:]:
-            files.append(f"{file_name(SNAPSHOT, zxid)}.{incident}{suffix_of(method_of(name))}")
+            files.append(f"{file_name(SNAPSHOT, zxid)}.{incident}{file_suffix(method_from_name(name))}")
             await _copy_file(disk, name, target, files[-1])
         await _prune(target, await target.list(), incident)
     events.emit(DataQuarantined(zxid=after, transactions=count, directory=path or QUARANTINE, files=tuple(files)))
@@ -78,14 +78,14 @@ async def _copy_file(disk: Disk, name: str, target: Disk, new_name: str) -> None
 async def _prune(target: Disk, names: Sequence[str], newest: int) -> None:
     """Delete the oldest files beyond the limits, and temporary files left by a crash."""
     size = 0
-    for count, name in enumerate(sorted(names, key=_incident_of, reverse=True), 1):
+    for count, name in enumerate(sorted(names, key=_parse_incident, reverse=True), 1):
         size += await target.size(name)
-        incident = _incident_of(name)
+        incident = _parse_incident(name)
         if name.startswith("tmp.") or (0 < incident < newest and (size > BYTES_MAX or count > FILES_MAX)):
             await target.remove(name)
 
 
-def _incident_of(name: str) -> int:
+def _parse_incident(name: str) -> int:
     """Return the incident number in the name of a quarantined file, or 0 for any other file."""
     parts = name.split(".")
     return int(parts[2]) if parts[0] in (LOG, SNAPSHOT) and len(parts) > 2 and parts[2].isdecimal() else 0

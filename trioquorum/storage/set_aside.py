@@ -1,7 +1,7 @@
 """Moves a server's data aside for ``serve --resync``, so that it is fetched from the leader (quorum-protocol §21).
 
 The epoch and membership files stay, because they record promises made to other peers. The new directory is prepared
-under a temporary name (``FRESH``) and renamed once the old one has been moved.
+under a temporary name (``RESYNC_SUFFIX``) and renamed once the old one has been moved.
 """
 
 import shutil
@@ -10,18 +10,18 @@ from typing import Final
 
 from trioquorum.errors import StorageError
 from trioquorum.portable import flush_path
-from trioquorum.storage.disk import RealDisk, sync_folder
-from trioquorum.storage.epochs import ACCEPTED, COMMITTED, CURRENT, NEXT
+from trioquorum.storage.disk import RealDisk, sync_directory
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT, MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 
 RESYNC_MARKER: Final = "resync"
 """Marker file in a data directory that is waiting for the leader's data."""
 
-ASIDE: Final = ".aside"
-FRESH: Final = ".resync"
-RECOVERED: Final = ".recovered"
+ASIDE_SUFFIX: Final = ".aside"
+RESYNC_SUFFIX: Final = ".resync"
+RECOVERED_SUFFIX: Final = ".recovered"
 """Suffix of a directory that ``trioquorum recover`` has written in full, and is about to put in place."""
 
-KEPT_FILES: Final = (ACCEPTED, CURRENT, COMMITTED, NEXT)
+KEPT_FILES: Final = (ACCEPTED_EPOCH_FILE, CURRENT, MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE)
 
 
 def set_aside(folder: Path, log_folder: Path) -> list[Path]:
@@ -37,7 +37,7 @@ def set_aside(folder: Path, log_folder: Path) -> list[Path]:
     for each in {folder, log_folder}:
         if each.is_dir():
             RealDisk(each).close()  # Raises if another process holds the lock.
-    fresh = folder.with_name(folder.name + FRESH)
+    fresh = folder.with_name(folder.name + RESYNC_SUFFIX)
     shutil.rmtree(fresh, ignore_errors=True)
     fresh.mkdir(parents=True)
     for name in KEPT_FILES:
@@ -47,18 +47,18 @@ def set_aside(folder: Path, log_folder: Path) -> list[Path]:
     for file in [*fresh.iterdir(), fresh, fresh.parent]:
         _flush(file)
     # Move snapshots first: logs without a snapshot are refused, but a snapshot without its log would look complete.
-    moved = [move_aside(folder, ASIDE)] if folder.is_dir() else []
+    moved = [move_aside(folder, ASIDE_SUFFIX)] if folder.is_dir() else []
     fresh.rename(folder)
     _flush(folder.parent)
     if log_folder != folder and log_folder.is_dir():
-        moved.append(move_aside(log_folder, ASIDE))
+        moved.append(move_aside(log_folder, ASIDE_SUFFIX))
         _flush(log_folder.parent)
     return moved
 
 
 def finish_set_aside(folder: Path) -> None:
     """Finish ``set_aside`` or a recovery that was interrupted between its two renames."""
-    fresh, recovered = folder.with_name(folder.name + FRESH), folder.with_name(folder.name + RECOVERED)
+    fresh, recovered = folder.with_name(folder.name + RESYNC_SUFFIX), folder.with_name(folder.name + RECOVERED_SUFFIX)
     if folder.exists():
         shutil.rmtree(recovered, ignore_errors=True)  # Otherwise it would be put in place at some later time.
     elif recovered.is_dir() or (fresh / RESYNC_MARKER).is_file():
@@ -77,6 +77,6 @@ def move_aside(folder: Path, mark: str) -> Path:
 
 def _flush(path: Path) -> None:
     try:
-        (sync_folder if path.is_dir() else flush_path)(path)
+        (sync_directory if path.is_dir() else flush_path)(path)
     except OSError as error:
         raise StorageError(f"{path}: cannot be flushed: {error.strerror}") from None

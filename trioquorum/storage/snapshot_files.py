@@ -31,16 +31,16 @@ from trioquorum.storage.compression import (
     SNAPPY_MAGIC,
     Method,
     Unpacker,
-    method_in,
-    method_of,
+    detect_method,
+    file_suffix,
+    method_from_name,
     packer,
-    suffix_of,
     unpacker,
 )
-from trioquorum.storage.disk import TEMPORARY, Disk, PurgeableDisk
+from trioquorum.storage.disk import TEMPORARY_PREFIX, Disk, PurgeableDisk
 from trioquorum.storage.log_format import HEADER
 from trioquorum.storage.snapshot_format import MAGIC, SnapshotDigest, SnapshotParser, snapshot_chunks
-from trioquorum.tree.data_tree import DataTree, NewTree
+from trioquorum.tree.data_tree import DataTree, TreeFactory
 
 # Names of snapshots and logs (disk-format §1)
 
@@ -53,7 +53,7 @@ def file_name(prefix: str, zxid: int) -> str:
     return f"{prefix}.{zxid:x}"
 
 
-def zxid_of(name: str, prefix: str) -> int | None:
+def parse_file_zxid(name: str, prefix: str) -> int | None:
     """Return the zxid in a file name with this ``prefix``, or ``None`` for any other name."""
     parts = name.split(".")
     if len(parts) < 2 or parts[0] != prefix:
@@ -66,7 +66,7 @@ def zxid_of(name: str, prefix: str) -> int | None:
 
 def sorted_by_zxid(names: Iterable[str], prefix: str) -> list[tuple[int, str]]:
     """The files of one kind with their zxids, oldest first."""
-    found = [(zxid, name) for name in names if (zxid := zxid_of(name, prefix)) is not None]
+    found = [(zxid, name) for name in names if (zxid := parse_file_zxid(name, prefix)) is not None]
     return sorted(found)
 
 
@@ -76,14 +76,14 @@ READ_BYTES: Final = 1 << 20
 PARSE_BYTES: Final = 32 << 10
 """Small enough that parsing a chunk of small nodes blocks the event loop for about a millisecond."""
 
-INCOMING: Final = "incoming-snapshot"
+INCOMING_FILE: Final = "incoming-snapshot"
 """The temporary file that holds a leader's snapshot until it is complete, if the tree in memory is large."""
 
 _TAIL: Final = b"\0\0\0\1/"
 _SIZE_MIN: Final = 10
 
 
-class Loaded(msgspec.Struct):
+class LoadedSnapshot(msgspec.Struct):
     """A loaded snapshot. ``skipped`` holds the zxids of newer snapshots that were unusable.
 
     The tree is exact only once the log has been replayed up to ``end``.
@@ -117,7 +117,7 @@ async def write_snapshot(
     """
     began = trio.current_time()
     zxid = tree.last_zxid
-    name = file_name(SNAPSHOT, zxid) + suffix_of(compression)
+    name = file_name(SNAPSHOT, zxid) + file_suffix(compression)
     packing = packer(compression)
     size = 0
     async with disk.stream_atomic(name) as file:
@@ -143,8 +143,8 @@ async def write_snapshot(
 
 
 async def load_newest(
-    disk: Disk, events: Events, new_tree: NewTree = DataTree, zxid_max: int | None = None
-) -> Loaded | None:
+    disk: Disk, events: Events, new_tree: TreeFactory = DataTree, zxid_max: int | None = None
+) -> LoadedSnapshot | None:
     """Load the newest valid snapshot that has nothing after ``zxid_max``. Return ``None`` if there is none.
 
     Raises:
@@ -163,7 +163,7 @@ async def load_newest(
         else:
             tree.last_zxid = zxid
             if zxid_max is None or parser.end_zxid <= zxid_max:
-                return Loaded(tree, zxid, parser.digest, skipped, parser.end_zxid)
+                return LoadedSnapshot(tree, zxid, parser.digest, skipped, parser.end_zxid)
     if skipped:
         raise StorageError(
             f"none of the {len(candidates)} snapshots can be used; restore one, or start this peer with --resync, "
@@ -185,7 +185,7 @@ async def receive(pieces: AsyncIterable[bytes], tree: DataTree, zxid_max: int) -
     unpacking: Unpacker | None = None
     async for piece in pieces:
         if unpacking is None:
-            unpacking = unpacker(file_name(SNAPSHOT, 0) + suffix_of(method_in(piece)))
+            unpacking = unpacker(file_name(SNAPSHOT, 0) + file_suffix(detect_method(piece)))
         for unpacked in unpacking.unpack(piece):
             parser.feed(unpacked)
             await trio.lowlevel.checkpoint()
@@ -199,7 +199,7 @@ async def receive(pieces: AsyncIterable[bytes], tree: DataTree, zxid_max: int) -
 async def _load(disk: Disk, name: str, tree: DataTree) -> SnapshotParser:
     parser = SnapshotParser(tree)
     unpacking = unpacker(name)
-    packed = bool(method_of(name))
+    packed = bool(method_from_name(name))
     async for chunk in FileChunks(disk, name):
         for at in range(0, len(chunk), PARSE_BYTES):
             if at:
@@ -219,16 +219,16 @@ class FileChunks:
     def __init__(self, disk: Disk, name: str) -> None:
         self._disk = disk
         self._name = name
-        self._at = 0
+        self._offset = 0
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> bytes:
-        chunk = await self._disk.read_at(self._name, self._at, READ_BYTES)
+        chunk = await self._disk.read_at(self._name, self._offset, READ_BYTES)
         if not chunk:
             raise StopAsyncIteration
-        self._at += len(chunk)
+        self._offset += len(chunk)
         return chunk
 
 
@@ -238,7 +238,7 @@ async def passes_quick_check(disk: PurgeableDisk, name: str) -> bool:
     if size < _SIZE_MIN:
         return False
     start = await disk.read_at(name, 0, len(SNAPPY_MAGIC))
-    if method := method_of(name):
+    if method := method_from_name(name):
         return start.startswith(GZIP_MAGIC if method == "gz" else SNAPPY_MAGIC)
     return start.startswith(MAGIC) and await disk.read_at(name, size - len(_TAIL), len(_TAIL)) == _TAIL
 
@@ -253,7 +253,7 @@ async def remove_after(disk: Disk, zxid: int) -> None:
 async def remove_unfinished(disk: Disk) -> None:
     """Remove temporary snapshot files left by a crash."""
     for name in await disk.list():
-        if name.startswith(f"{TEMPORARY}{SNAPSHOT}.") or name.endswith(INCOMING):
+        if name.startswith(f"{TEMPORARY_PREFIX}{SNAPSHOT}.") or name.endswith(INCOMING_FILE):
             await disk.remove(name)
 
 
@@ -343,19 +343,19 @@ async def _remove_before(
         events.emit(FilesPurged(files=(*old_snapshots, *old_logs), low_space=low_space))
 
 
-_TIME_AT: Final = len(HEADER) + 12 + 20
+_TIME_OFFSET: Final = len(HEADER) + 12 + 20
 """File offset of the timestamp of a log's first record."""
 
-_Named = Sequence[tuple[int, str]]
+_ZxidFiles = Sequence[tuple[int, str]]
 
 
-def _first_log_for(begun: _Named, snapshot: int) -> int:
+def _first_log_for(begun: _ZxidFiles, snapshot: int) -> int:
     """Return the first zxid of the log in which replay from ``snapshot`` starts."""
     return max((zxid for zxid, _ in begun if zxid <= snapshot), default=0)
 
 
 async def _oldest_retained(
-    snapshots: PurgeableDisk, logs: PurgeableDisk, found: _Named, begun: _Named, oldest: int, history: History
+    snapshots: PurgeableDisk, logs: PurgeableDisk, found: _ZxidFiles, begun: _ZxidFiles, oldest: int, history: History
 ) -> int:
     """Return the zxid of the oldest snapshot that ``history`` retains, at most ``oldest``."""
     await trio.lowlevel.checkpoint()
@@ -374,12 +374,12 @@ async def _oldest_retained(
     return oldest
 
 
-async def _first_txn_time_ms(logs: PurgeableDisk, begun: _Named) -> int:
+async def _first_txn_time_ms(logs: PurgeableDisk, begun: _ZxidFiles) -> int:
     """Return the timestamp of the first transaction in these logs, or a far-future value if there is none."""
     await trio.lowlevel.checkpoint()
     for _, name in begun:
         try:
-            made = int.from_bytes(await logs.read_at(name, _TIME_AT, 8), "big")
+            made = int.from_bytes(await logs.read_at(name, _TIME_OFFSET, 8), "big")
         except StorageError:
             continue
         if made:

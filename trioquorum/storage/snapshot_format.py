@@ -27,12 +27,12 @@ from trioquorum.errors import CorruptSnapshot, PeerProtocolError
 from trioquorum.storage.log_format import RECORD_BYTES_MAX
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import VERSION
-from trioquorum.tree.node import PERSISTED, walked, write_leaf, write_persisted
+from trioquorum.tree.node import PERSISTED, iter_children, write_leaf, write_persisted
 from trioquorum.tree.paths import CONFIG, ROOT
 from trioquorum.tree.table import NodeTable
 from trioquorum.wire.fields import decode_buffer, decode_text, encode_text, write_text
 from trioquorum.wire.records import Acl
-from trioquorum.wire.zxid import counter_of
+from trioquorum.wire.zxid import zxid_counter
 
 HEADER: Final = b"ZKSN\x00\x00\x00\x02" + b"\xff" * 8
 MAGIC: Final = HEADER[:4]
@@ -51,8 +51,8 @@ _DIGEST = Struct(">qiQ")  # zxid, version, digest
 _SEAL = Struct(">qi1s")  # Adler-32, "/"
 _STAT_BYTES: Final = 60
 _ACL_ID_BYTES: Final = 8
-_MZXID_AT: Final = 8
-_PZXID_AT: Final = 52
+_MZXID_OFFSET: Final = 8
+_PZXID_OFFSET: Final = 52
 _END_OF_NODES: Final = encode_text("/")
 _ZXIDS: Final = (0, 1, 8)  # czxid, mzxid and pzxid in ``PERSISTED``
 
@@ -83,19 +83,19 @@ class SnapshotParser:
         self._tree = tree
         self._body = body
         self._data = b""
-        self._at = 0
-        self._wanted = 0  # bytes needed before parsing can continue
+        self._offset = 0
+        self._bytes_needed = 0  # bytes needed before parsing can continue
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
         self._checksum = 1
         self._step: Callable[[], bool] = self._sessions_count if body else self._header
-        self._left = 0
+        self._remaining = 0
 
     @property
     def end_zxid(self) -> int:
         """The last transaction that the snapshot is known to reflect, at least in part; 0 if that is unknown."""
         ends = (self.newest_zxid, 0 if self.digest is None else self.digest.zxid)
-        return max([zxid for zxid in ends if counter_of(zxid)], default=0)
+        return max([zxid for zxid in ends if zxid_counter(zxid)], default=0)
 
     def feed(self, chunk: bytes) -> None:
         """Parse the next chunk.
@@ -105,7 +105,7 @@ class SnapshotParser:
         """
         self._waiting.append(chunk)
         self._waiting_bytes += len(chunk)
-        if len(self._data) + self._waiting_bytes < self._wanted:
+        if len(self._data) + self._waiting_bytes < self._bytes_needed:
             return  # Joining on every chunk would copy a large field once per chunk.
         self._join_waiting()
         try:
@@ -118,7 +118,7 @@ class SnapshotParser:
     def _join_waiting(self) -> None:
         self._data = b"".join((self._data, *self._waiting))
         self._waiting.clear()
-        self._waiting_bytes = self._wanted = 0
+        self._waiting_bytes = self._bytes_needed = 0
 
     def finish(self) -> None:
         """Validate the trailer and finalise the tree, after the last chunk.
@@ -130,15 +130,15 @@ class SnapshotParser:
         if self._step != self._tail:
             raise CorruptSnapshot("the snapshot is truncated")
         if not self._body:
-            self._seals()
+            self._trailer()
         self._tree.finish_restore()
 
     def _drop_parsed(self) -> None:
         if not self._body:
-            self._checksum = adler32(memoryview(self._data)[: self._at], self._checksum)
-        self._data = self._data[self._at :]
-        self._wanted = max(self._wanted - self._at, 0)
-        self._at = 0
+            self._checksum = adler32(memoryview(self._data)[: self._offset], self._checksum)
+        self._data = self._data[self._offset :]
+        self._bytes_needed = max(self._bytes_needed - self._offset, 0)
+        self._offset = 0
 
     # Parser steps: each consumes one item and returns True, or returns False if it needs more data
 
@@ -147,7 +147,7 @@ class SnapshotParser:
             return False
         if not self._data.startswith(MAGIC):
             raise CorruptSnapshot("invalid snapshot header")
-        self._at = len(HEADER)
+        self._offset = len(HEADER)
         self._step = self._sessions_count
         return True
 
@@ -155,42 +155,42 @@ class SnapshotParser:
         return self._count(self._session)
 
     def _count(self, step: Callable[[], bool]) -> bool:
-        if len(self._data) - self._at < _INT.size:
+        if len(self._data) - self._offset < _INT.size:
             return False
-        (self._left,) = _INT.unpack_from(self._data, self._at)
-        self._at += _INT.size
-        if self._left < 0:
-            raise CorruptSnapshot(f"invalid list length {self._left}")
+        (self._remaining,) = _INT.unpack_from(self._data, self._offset)
+        self._offset += _INT.size
+        if self._remaining < 0:
+            raise CorruptSnapshot(f"invalid list length {self._remaining}")
         self._step = step
         return True
 
     def _session(self) -> bool:
-        if not self._left:
+        if not self._remaining:
             self._step = self._acls_count
             return True
-        if len(self._data) - self._at < _SESSION.size:
+        if len(self._data) - self._offset < _SESSION.size:
             return False
-        session, timeout_ms = _SESSION.unpack_from(self._data, self._at)
+        session, timeout_ms = _SESSION.unpack_from(self._data, self._offset)
         self._tree.sessions[session] = timeout_ms
-        self._at += _SESSION.size
-        self._left -= 1
+        self._offset += _SESSION.size
+        self._remaining -= 1
         return True
 
     def _acls_count(self) -> bool:
         return self._count(self._acl)
 
     def _acl(self) -> bool:
-        if not self._left:
+        if not self._remaining:
             self._step = self._node
             return True
         size = len(self._data)
-        if size - self._at < _LONG.size + _INT.size:
+        if size - self._offset < _LONG.size + _INT.size:
             return False
-        (acl_id,) = _LONG.unpack_from(self._data, self._at)
-        (count,) = _INT.unpack_from(self._data, self._at + _LONG.size)
+        (acl_id,) = _LONG.unpack_from(self._data, self._offset)
+        (count,) = _INT.unpack_from(self._data, self._offset + _LONG.size)
         if not 0 <= count <= FIELD_BYTES_MAX:
             raise CorruptSnapshot(f"invalid ACL entry count {count}")
-        at = self._at + _LONG.size + _INT.size
+        at = self._offset + _LONG.size + _INT.size
         acl = []
         for _ in range(count):
             end = self._field_end(self._field_end(at + _INT.size))
@@ -199,8 +199,8 @@ class SnapshotParser:
             acl.append(Acl.decode_from(self._data, at)[0])
             at = end
         self._tree.acls.restore(acl_id, acl)
-        self._at = at
-        self._left -= 1
+        self._offset = at
+        self._remaining -= 1
         return True
 
     def _field_end(self, at: int) -> int:
@@ -212,12 +212,12 @@ class SnapshotParser:
             raise CorruptSnapshot(f"invalid field length {length}")
         end: int = at + _INT.size + max(length, 0)
         if end > len(self._data):
-            self._wanted = end
+            self._bytes_needed = end
         return end
 
     def _node(self) -> bool:
         """Parse all complete nodes in the buffer. This is the parser's hot loop."""
-        data, at, tree = self._data, self._at, self._tree
+        data, at, tree = self._data, self._offset, self._tree
         size = len(data)
         while True:
             data_at = self._field_end(at)
@@ -235,8 +235,8 @@ class SnapshotParser:
             if path is None or (path and not path.startswith("/")):
                 raise CorruptSnapshot(f"invalid node path {path!r}")
             stat_at = fixed_at + _ACL_ID_BYTES
-            mzxid: int = read_i64_be(data, stat_at + _MZXID_AT)
-            pzxid: int = read_i64_be(data, stat_at + _PZXID_AT)
+            mzxid: int = read_i64_be(data, stat_at + _MZXID_OFFSET)
+            pzxid: int = read_i64_be(data, stat_at + _PZXID_OFFSET)
             # The configuration znode may be written from the membership file, ahead of the log.
             if (mzxid > self.newest_zxid or pzxid > self.newest_zxid) and (path != CONFIG or self._wanted_path):
                 self.newest_zxid = max(mzxid, pzxid)
@@ -249,17 +249,17 @@ class SnapshotParser:
                 stat = _clamp_zxids(stat, self._zxid_max)
             tree.restore_node(path, decode_buffer(data, data_at)[0], acl_id, stat)
             at = end
-        self._at = at
+        self._offset = at
         return self._step == self._tail
 
     def _tail(self) -> bool:
-        if len(self._data) - self._at > (0 if self._body else TAIL_BYTES_MAX):
+        if len(self._data) - self._offset > (0 if self._body else TAIL_BYTES_MAX):
             raise CorruptSnapshot("unexpected data after the end of the snapshot")
         return False
 
-    def _seals(self) -> None:
+    def _trailer(self) -> None:
         """Parse the trailer: a seal, then an optional digest and an optional zxid, each sealed (disk-format §4)."""
-        at = self._sealed(0, 0)
+        at = self._check_seal(0, 0)
         rest = len(self._data) - at
         if rest > _LONG.size + _SEAL.size:
             at = self._digest_block(at)
@@ -267,7 +267,7 @@ class SnapshotParser:
         if rest:
             if rest != _LONG.size + _SEAL.size:
                 raise CorruptSnapshot(f"{rest} unexpected bytes after the end of the snapshot")
-            self._sealed(at, _LONG.size)
+            self._check_seal(at, _LONG.size)
 
     def _digest_block(self, at: int) -> int:
         zxid, version = _SESSION.unpack_from(self._data, at)
@@ -281,9 +281,9 @@ class SnapshotParser:
         else:
             # Version 1 digests are hex strings and cannot be compared.
             size = self._field_end(at + _SESSION.size) - at
-        return self._sealed(at, size)
+        return self._check_seal(at, size)
 
-    def _sealed(self, at: int, size: int) -> int:
+    def _check_seal(self, at: int, size: int) -> int:
         """Check the seal after a block of ``size`` bytes at ``at``; returns the offset after the seal."""
         end = at + size + _SEAL.size
         if end > len(self._data):
@@ -375,7 +375,7 @@ def _next_nodes(nodes: NodeTable, waiting: list[Iterator[str]], chunk_bytes: int
                 children = node.children
             count += 1
             if children is not None:
-                waiting.append(walked(children))
+                waiting.append(iter_children(children))
             if count >= NODES_PER_CHUNK or len(out) >= chunk_bytes:
                 return out.getvalue()
             if children is not None:

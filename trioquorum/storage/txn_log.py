@@ -34,8 +34,8 @@ from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.completeness import Completeness
 from trioquorum.storage.disk import AppendFile, Disk
 from trioquorum.storage.log_format import (
-    FRONT,
     HEADER,
+    HEADER_PREFIX,
     MAGIC,
     RECORD_OVERHEAD_BYTES,
     SECTOR_BYTES,
@@ -47,7 +47,7 @@ from trioquorum.storage.log_format import (
 )
 from trioquorum.storage.snapshot_files import LOG, file_name, sorted_by_zxid
 from trioquorum.wire.txn import payload_zxid
-from trioquorum.wire.zxid import counter_of, epoch_of
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 
 # Reading, in bounded chunks
 
@@ -63,7 +63,7 @@ FileOffset = tuple[str, int]
 
 def follows(zxid: int, last: int) -> bool:
     """Return True if ``zxid`` directly follows ``last``: the next counter, or the first zxid of a higher epoch."""
-    return zxid == last + 1 or (epoch_of(zxid) > epoch_of(last) and counter_of(zxid) == 1)
+    return zxid == last + 1 or (zxid_epoch(zxid) > zxid_epoch(last) and zxid_counter(zxid) == 1)
 
 
 class FileReader:
@@ -80,7 +80,7 @@ class FileReader:
         self.stop: Stop | None = None
         self._disk = disk
         self._size = size
-        self._need = 0
+        self._bytes_needed = 0
 
     async def next_batch(self) -> list[Record]:
         """Return the next records. The list is empty only at the end of the file, where ``stop`` is END or TORN.
@@ -92,7 +92,7 @@ class FileReader:
             self._size = await self._disk.size(self.name)
         while self.stop is None:
             base = 0 if self.at == len(HEADER) else self.at // SECTOR_BYTES * SECTOR_BYTES
-            wanted = max(CHUNK_BYTES, self._need + SECTOR_BYTES)
+            wanted = max(CHUNK_BYTES, self._bytes_needed + SECTOR_BYTES)
             data = await self._disk.read_at(self.name, base, min(wanted, self._size - base))
             found: list[Record] = []
             try:
@@ -106,14 +106,14 @@ class FileReader:
             except (CorruptLog, PeerProtocolError) as error:
                 if found:  # The next call raises the error.
                     self.at += sum(len(payload) + RECORD_OVERHEAD_BYTES for _, payload in found)
-                    self._need = 0
+                    self._bytes_needed = 0
                     return found
                 raise CorruptLog(
                     f"{self.name} is damaged: {error}; restore it, or start this peer with --resync, which "
                     "fetches all data from the leader"
                 ) from None
             self.at = base + parsed.at
-            self._need = parsed.need
+            self._bytes_needed = parsed.need
             if parsed.stop is not Stop.MORE:
                 self.stop = parsed.stop
             if parsed.records:
@@ -175,7 +175,7 @@ class LogReader:
             elif wanted := self._select(batch):
                 if last is not None and last < self._file.before:
                     raise _gap_error(last, batch[0][0])
-                if new := self._in_order(wanted):
+                if new := self._deduplicate(wanted):
                     return new
         await trio.lowlevel.checkpoint()
         if not self._held:
@@ -196,7 +196,7 @@ class LogReader:
             return batch[behind - 1 :]
         return batch[behind:]
 
-    def _in_order(self, records: list[Record]) -> list[Record]:
+    def _deduplicate(self, records: list[Record]) -> list[Record]:
         """Return ``records`` without duplicates, checking for gaps."""
         last = self._last
         again = set()
@@ -283,9 +283,9 @@ class TxnLog:
         """Return True if a crash preceded the file's first flush: it holds at most a partial header and zeros."""
         size = await self.disk.size(name)
         start = await self.disk.read_at(name, 0, len(HEADER))
-        if start.startswith(FRONT):
+        if start.startswith(HEADER_PREFIX):
             return size < len(HEADER)
-        if not FRONT.startswith(start.rstrip(b"\0")):
+        if not HEADER_PREFIX.startswith(start.rstrip(b"\0")):
             return False
         for at in range(len(HEADER), size, CHUNK_BYTES):
             if any(await self.disk.read_at(name, at, CHUNK_BYTES)):
@@ -410,19 +410,19 @@ class TxnLog:
         # Newest first, so that a crash leaves no gap.
         while files and files[-1][0] > zxid:
             await self.disk.remove(files.pop()[1])
-        while len(files) > 1 and await self._repeats(files[-1][1], files[-2][1], zxid):
+        while len(files) > 1 and await self._has_duplicates(files[-1][1], files[-2][1], zxid):
             await self.disk.remove(files.pop()[1])
         self.last_zxid = 0
         if files:
             name = files[-1][1]
-            self._end = await self._cut(name, zxid)
+            self._end = await self._truncate_file(name, zxid)
             self._name = name
         while not self.last_zxid and len(files) > 1:
             files.pop()
             await self._read_file(files[-1][1])
         self._events.emit(LogTruncated(zxid=zxid))
 
-    async def _repeats(self, name: str, earlier: str, zxid: int) -> bool:
+    async def _has_duplicates(self, name: str, earlier: str, zxid: int) -> bool:
         """Return True if the ``earlier`` file also extends past ``zxid``: ZooKeeper logs some transactions twice."""
         if previous_zxid(await self.disk.read_at(name, 0, len(HEADER))):
             return False  # Only our files record a preceding zxid.
@@ -432,7 +432,7 @@ class TxnLog:
                 return True
         return False
 
-    async def _cut(self, name: str, zxid: int) -> int:
+    async def _truncate_file(self, name: str, zxid: int) -> int:
         """Truncate one file before its first record after ``zxid``, and return its new size."""
         reader = FileReader(self.disk, name)
         end = len(HEADER)

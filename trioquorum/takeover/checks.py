@@ -1,6 +1,6 @@
 """Read-only preflight checks: whether a server of a live ensemble can be replaced now, and which one is next.
 
-Facts are gathered from the servers' client ports (``ask_all``) and from their ``zoo.cfg`` and data (``read_file``).
+Facts are gathered from the servers' client ports (``probe_all``) and from their ``zoo.cfg`` and data (``read_file``).
 ``in_the_way`` and ``remarks`` evaluate them without I/O. ``takeover/rolling_replace.py`` repeats this before every
 step.
 """
@@ -16,7 +16,7 @@ import msgspec
 import trio
 from msgspec import structs
 
-from trioquorum.backup.archive import Counts, counts_of
+from trioquorum.backup.archive import Counts, compute_counts
 from trioquorum.backup.directory import load_directory
 from trioquorum.client import Client, connect_tcp
 from trioquorum.client.four_letter import read_mntr, read_srvr, unverified_tls_context
@@ -24,10 +24,10 @@ from trioquorum.config import ServerConfig
 from trioquorum.config.secret import MASK, Secret
 from trioquorum.config.text_file import read_my_id
 from trioquorum.config.zookeeper.entries import read_entries
-from trioquorum.config.zookeeper.servers import peers_of
+from trioquorum.config.zookeeper.servers import parse_servers
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import Code, ConfigError, RequestFailed, StorageError, TrioquorumError, first_cause
-from trioquorum.monitor.status import ASK_TIMEOUT_S, four_letter_answer, reachable
+from trioquorum.monitor.status import QUERY_TIMEOUT_S, query_four_letter_word, reachable
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.server.certificate_checks import inspect_certificates, unusable_files
 from trioquorum.takeover import needs
@@ -38,7 +38,7 @@ from trioquorum.zab.quorum import QuorumConfig
 
 Kind = Literal["trioquorum", "ZooKeeper"]
 
-SESSION_S: Final = 10.0
+SESSION_PROBE_TIMEOUT_S: Final = 10.0
 """The timeout for one server to open a session, sync with the leader and report its configuration."""
 
 NO_ANSWER: Final = "does not answer"
@@ -115,7 +115,7 @@ class Server(msgspec.Struct, kw_only=True):
         return self.silent == NO_ANSWER
 
 
-async def ask_all(
+async def probe_all(
     members: Iterable[Member], tls: ssl.SSLContext | None = None, login: Login = NO_LOGIN
 ) -> list[Server]:
     """Probe all members: read their zxids, have each sync with the leader, and read the zxids again."""
@@ -134,8 +134,8 @@ async def _probe_four_letter_words(server: Server) -> None:
         server.silent = "has no known client port"
         return
     problems = ["rejects the TLS handshake; if it requires a client certificate, pass --tls-certificate"]
-    ask = partial(four_letter_answer, address, tls=server.tls, on_tls_problem=problems.append)
-    read_words(server, await ask("srvr"), await ask("mntr"))
+    ask = partial(query_four_letter_word, address, tls=server.tls, on_tls_problem=problems.append)
+    parse_four_letter_responses(server, await ask("srvr"), await ask("mntr"))
     if server.is_down and address.scheme == "tls" and await _accepts_connections(address):
         server.silent = f"is up, but {problems[-1]}" if problems[1:] else problems[0]
 
@@ -144,7 +144,7 @@ async def _accepts_connections(address: Address) -> bool:
     """Return whether ``address`` accepts TCP connections. A server that rejects TLS is up and must not be started
     twice.
     """
-    with trio.move_on_after(ASK_TIMEOUT_S):
+    with trio.move_on_after(QUERY_TIMEOUT_S):
         await trio.lowlevel.checkpoint()
         try:
             stream = await trio.open_tcp_stream(address.host, address.port)
@@ -155,7 +155,7 @@ async def _accepts_connections(address: Address) -> bool:
     return False
 
 
-def read_words(server: Server, srvr: str | None, mntr: str | None) -> None:
+def parse_four_letter_responses(server: Server, srvr: str | None, mntr: str | None) -> None:
     """Fill in ``server`` from the responses to ``srvr`` and ``mntr``; ZooKeeper disables ``mntr`` by default."""
     if srvr is None:
         server.silent = NO_ANSWER
@@ -176,7 +176,7 @@ async def _probe_session(server: Server) -> None:
     if address is None or server.silent:
         return
     try:
-        with trio.fail_after(SESSION_S):
+        with trio.fail_after(SESSION_PROBE_TIMEOUT_S):
             async with server.session(server.login) as client:
                 await client.sync("/")
                 if server.version >= _HAS_CONFIG:
@@ -187,7 +187,7 @@ async def _probe_session(server: Server) -> None:
         if isinstance(error, RequestFailed) and error.code in (Code.SESSIONCLOSEDREQUIRESASLAUTH, Code.AUTHFAILED):
             server.refused = LOGIN_REQUIRED if server.login == NO_LOGIN else "it rejects the login in --auth-file"
     again = Server(member=server.member)
-    read_words(again, await four_letter_answer(address, "srvr", tls=server.tls), None)
+    parse_four_letter_responses(again, await query_four_letter_word(address, "srvr", tls=server.tls), None)
     server.caught_up = again.zxid
 
 
@@ -211,7 +211,7 @@ class File(msgspec.Struct, kw_only=True):
     warnings: list[str]
     my_id: int | None = None
     holds: Counts | None = None
-    data_needs: needs.DataNeeds | None = None
+    data_needs: needs.DataRequirements | None = None
     refused: str = ""
     certificates: list[str] = []
     pending: bool = False
@@ -226,7 +226,7 @@ async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
     """
     await trio.lowlevel.checkpoint()
     entries = read_entries(path, overrides, [])
-    peers = peers_of(entries, path)
+    peers = parse_servers(entries, path)
     if not peers:
         raise ConfigError(
             f"{path}: lists no servers; to migrate a standalone server, stop it and start its replacement"
@@ -246,7 +246,7 @@ async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
     if my_id is not None:
         try:
             tree = (await load_directory(config.data_dir, config.data_log_dir)).tree
-            found.holds, found.data_needs = counts_of(tree), needs.DataNeeds.of_tree(tree)
+            found.holds, found.data_needs = compute_counts(tree), needs.DataRequirements.from_tree(tree)
         except (StorageError, OSError) as error:
             found.refused = str(error)
         # Checked only for local servers: on another machine the same path may hold a different certificate.
@@ -256,7 +256,7 @@ async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
     return found
 
 
-def members_of(files: Sequence[File]) -> list[Member]:
+def list_members(files: Sequence[File]) -> list[Member]:
     """Return the members to probe, as listed in the first file.
 
     A member without a client address in that list gets the address from its own file, if given, or else the client port
@@ -279,7 +279,7 @@ def members_of(files: Sequence[File]) -> list[Member]:
 class Survey(msgspec.Struct, frozen=True):
     """The needs of a live ensemble's data, and the behaviour of one of its servers."""
 
-    data: needs.DataNeeds
+    data: needs.DataRequirements
     behaviour: needs.Behaviour
 
     def problems(self, files: Sequence[File], to: Kind) -> list[str]:
@@ -288,7 +288,7 @@ class Survey(msgspec.Struct, frozen=True):
 
     def remarks(self, files: Sequence[File], to: Kind) -> list[str]:
         """Return the warnings. On the way back mismatches are only warnings: ZooKeeper may have options elsewhere."""
-        found = [line for file in files for line in needs.data_remarks(self.data, file.config)]
+        found = [line for file in files for line in needs.data_warnings(self.data, file.config)]
         if to == "ZooKeeper":
             found += [*self._mismatches(files), *needs.jvm_options_needed(self.data)]
         return list(dict.fromkeys(found))
@@ -298,7 +298,7 @@ class Survey(msgspec.Struct, frozen=True):
             f"{file.path}: {line}"
             for file in files
             for line in (
-                *needs.unmet_needs(self.data, file.config),
+                *needs.unmet_requirements(self.data, file.config),
                 *needs.changed_behaviour(self.behaviour, file.config),
             )
         ]
@@ -326,8 +326,8 @@ async def survey(servers: Sequence[Server], files: Sequence[File], to: Kind) -> 
     return Survey(data, behaviour)
 
 
-OLDEST: Final = (3, 4, 0)
-_KNOWS_CONTAINERS: Final = (3, 5, 0)
+OLDEST_SUPPORTED: Final = (3, 4, 0)
+_CONTAINERS_SINCE: Final = (3, 5, 0)
 NEWEST_TESTED: Final = (3, 9)
 
 
@@ -382,7 +382,7 @@ def _not_in_sync(servers: Sequence[Server], *, can_log_in: bool) -> Iterator[str
             yield f"{_name(leader)} leads, and has {leader.synced} followers in sync, not {others}"
 
 
-def followed_by_all(servers: Sequence[Server]) -> bool:
+def all_voters_synced(servers: Sequence[Server]) -> bool:
     """Return whether the leader reports that all other voters are in sync."""
     others = sum(each.member.votes for each in servers) - 1
     return any(each.role == "leader" and each.synced is not None and each.synced >= others for each in servers)
@@ -401,10 +401,10 @@ def _memberships(servers: Sequence[Server], files: Sequence[File]) -> Iterator[s
 def _versions(servers: Sequence[Server], files: Sequence[File], to: Kind) -> Iterator[str]:
     theirs = [each for each in servers if each.kind == "ZooKeeper"]
     for each in theirs:
-        if each.version < OLDEST:
+        if each.version < OLDEST_SUPPORTED:
             yield f"{_name(each)} runs {each.runs}; upgrade it to 3.8 first"
     oldest = min(theirs, key=lambda each: each.version, default=None)
-    if oldest is not None and OLDEST <= oldest.version < _KNOWS_CONTAINERS:
+    if oldest is not None and OLDEST_SUPPORTED <= oldest.version < _CONTAINERS_SINCE:
         for file in files:
             if file.holds is not None and (file.holds.containers or file.holds.ttls):
                 yield (

@@ -1,7 +1,7 @@
 """Compares what a live ensemble depends on with what a ``zoo.cfg`` provides.
 
 ZooKeeper often gets its JAAS file, ``jute.maxbuffer`` and similar options from a start script or a systemd unit, which
-``takeover`` cannot see. Their effects are visible, though: in the ACLs and sizes of znodes (``DataNeeds``), and in what
+``takeover`` cannot see. Their effects are visible, though: in the ACLs and sizes of znodes (``DataRequirements``), and in what
 the servers allow a client without a login to do (``Behaviour``).
 """
 
@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from trioquorum.client import Client
-from trioquorum.client.walk import IN_FLIGHT_MAX, ask_all, join
+from trioquorum.client.walk import IN_FLIGHT_MAX, call_for_each, join
 from trioquorum.config import ServerConfig
 from trioquorum.config.security import DIGEST_ALGORITHMS
 from trioquorum.errors import Code, RequestFailed, TrioquorumError, first_cause, leaves
@@ -36,7 +36,7 @@ NAMES_SHOWN: Final = 5
 _BUILT_IN_SCHEMES: Final = frozenset(("world", "ip", "digest", "sasl", "x509"))
 
 
-class DataNeeds:
+class DataRequirements:
     """The features that the znodes of a tree depend on, each with the path of an example."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class DataNeeds:
         """Why a survey did not reach all readable znodes."""
 
     @classmethod
-    def of_tree(cls, tree: DataTree) -> DataNeeds:
+    def from_tree(cls, tree: DataTree) -> DataRequirements:
         """Collect the needs of a tree loaded from a data directory."""
         needs, seen = cls(), set()
         for path, node in tree.nodes.items():
@@ -91,9 +91,9 @@ class Behaviour(msgspec.Struct, frozen=True, kw_only=True):
 # Observing a live server
 
 
-async def survey_tree(session: AbstractAsyncContextManager[Client]) -> DataNeeds:
+async def survey_tree(session: AbstractAsyncContextManager[Client]) -> DataRequirements:
     """Collect the needs of the znodes that ``session`` may read, breadth first, within the survey's limits."""
-    needs = DataNeeds()
+    needs = DataRequirements()
     needs.incomplete = f"it took more than {SURVEY_TIMEOUT_S:g} s"
     try:
         with trio.move_on_after(SURVEY_TIMEOUT_S):
@@ -104,7 +104,7 @@ async def survey_tree(session: AbstractAsyncContextManager[Client]) -> DataNeeds
     return needs
 
 
-async def _walk(client: Client, needs: DataNeeds) -> str:
+async def _walk(client: Client, needs: DataRequirements) -> str:
     async def visit(path: str) -> list[str]:
         stat: Stat | None = None
         try:
@@ -126,13 +126,13 @@ async def _walk(client: Client, needs: DataNeeds) -> str:
     while visited < min(len(paths), SURVEY_ZNODES_MAX):
         batch = paths[visited : min(visited + IN_FLIGHT_MAX, SURVEY_ZNODES_MAX)]
         visited += len(batch)
-        for parent, names in zip(batch, await ask_all(visit, batch), strict=True):
+        for parent, names in zip(batch, await call_for_each(visit, batch), strict=True):
             if len(paths) <= SURVEY_ZNODES_MAX:
                 paths += [join(parent, name) for name in names or ()]
     return f"there are more than {SURVEY_ZNODES_MAX} znodes" if visited < len(paths) else ""
 
 
-async def probe_anonymously(session: AbstractAsyncContextManager[Client], needs: DataNeeds) -> Behaviour:
+async def probe_anonymously(session: AbstractAsyncContextManager[Client], needs: DataRequirements) -> Behaviour:
     """Find out whether ``session``, which has no login, is served, and whether ACLs apply to it."""
     path = needs.private_path or next(iter(needs.unreadable), "")
     found = Behaviour()
@@ -156,7 +156,7 @@ async def probe_anonymously(session: AbstractAsyncContextManager[Client], needs:
 # Comparing with a configuration
 
 
-def unmet_needs(needs: DataNeeds, config: ServerConfig) -> Iterator[str]:
+def unmet_requirements(needs: DataRequirements, config: ServerConfig) -> Iterator[str]:
     """Yield each feature that the data depends on and ``config`` lacks."""
     auth = config.auth
     size, path = needs.largest
@@ -168,7 +168,7 @@ def unmet_needs(needs: DataNeeds, config: ServerConfig) -> Iterator[str]:
         return
     if "sasl" in needs.schemes and not (auth.sasl_users or auth.kerberos_keytab):
         yield (
-            f"{needs.schemes['sasl']} has an ACL for SASL users ({_listed(needs.sasl_users)}), but none could log in; "
+            f"{needs.schemes['sasl']} has an ACL for SASL users ({_format_names(needs.sasl_users)}), but none could log in; "
             "set java.security.auth.login.config to the JAAS file"
         )
     if "x509" in needs.schemes and not config.asks_for_certificates:
@@ -196,11 +196,11 @@ def changed_behaviour(live: Behaviour, config: ServerConfig) -> Iterator[str]:
         yield f"the SASL user {live.sasl_login[0]} could not log in; check java.security.auth.login.config"
 
 
-def data_remarks(needs: DataNeeds, config: ServerConfig) -> Iterator[str]:
+def data_warnings(needs: DataRequirements, config: ServerConfig) -> Iterator[str]:
     """Yield warnings about SASL users that ``config`` lacks, and about znodes that could not be checked."""
     auth = config.auth
     if auth.sasl_users and (missing := needs.sasl_users - {*auth.sasl_users, auth.sasl_any_user}):
-        yield f"ACLs name SASL users that the JAAS file does not have: {_listed(missing)}"
+        yield f"ACLs name SASL users that the JAAS file does not have: {_format_names(missing)}"
     advice = "run this on a server, where it reads the data directory"
     if needs.unreadable:
         yield (
@@ -211,7 +211,7 @@ def data_remarks(needs: DataNeeds, config: ServerConfig) -> Iterator[str]:
         yield f"not all znodes were checked ({needs.incomplete}); {advice}"
 
 
-def jvm_options_needed(needs: DataNeeds) -> Iterator[str]:
+def jvm_options_needed(needs: DataRequirements) -> Iterator[str]:
     """Yield the options that ZooKeeper needs for this data, and reads only from its command line."""
     if "sasl" in needs.schemes:
         yield (
@@ -223,5 +223,5 @@ def jvm_options_needed(needs: DataNeeds) -> Iterator[str]:
         yield f"{path} has {size} bytes: ZooKeeper needs a larger -Djute.maxbuffer, or it cannot load its data"
 
 
-def _listed(names: set[str]) -> str:
+def _format_names(names: set[str]) -> str:
     return ", ".join(sorted(names)[:NAMES_SHOWN]) + (", ..." if len(names) > NAMES_SHOWN else "")

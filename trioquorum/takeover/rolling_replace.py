@@ -25,7 +25,7 @@ DOWN_S: Final = 5.0
 """A server is considered down after this long without a response; one that has just started is not listening yet."""
 
 
-class Move:
+class Migration:
     """A migration of the ensemble described by ``files`` to servers of kind ``to``. Progress is reported to ``say``."""
 
     def __init__(
@@ -39,8 +39,8 @@ class Move:
     ) -> None:
         """``tls`` is used for servers that have no plaintext client port."""
         self._files = files
-        self._to = to
-        self._say = say
+        self._target_kind = to
+        self._report = say
         self._timeout_s = timeout_s
         self._tls = tls
         self._login = login
@@ -49,8 +49,8 @@ class Move:
 
     async def view(self) -> View:
         """Probe the ensemble and run the preflight checks, without changing anything."""
-        files, to = self._files, self._to
-        servers = await checks.ask_all(checks.members_of(files), self._tls, self._login)
+        files, to = self._files, self._target_kind
+        servers = await checks.probe_all(checks.list_members(files), self._tls, self._login)
         survey = self._survey = self._survey or await checks.survey(servers, files, to)
         unmet = [] if survey is None else survey.problems(files, to)
         return View(
@@ -70,7 +70,7 @@ class Move:
             Stuck: a preflight check kept failing until the timeout. Completed replacements are not rolled back.
         """
         done: checks.Server | None = None
-        while down := await self._server_down(only):
+        while down := await self._find_down_server(only):
             await self._replace(down, steps)
             await self._wait_until_up(down)
             done = down
@@ -82,7 +82,7 @@ class Move:
             done = left[0]
             await self._replace(done, steps)
 
-    async def _server_down(self, only: Sequence[int]) -> checks.Server | None:
+    async def _find_down_server(self, only: Sequence[int]) -> checks.Server | None:
         """Return a server that is down; ``None`` if there is none, or if the target kind is incompatible with the
         ensemble.
 
@@ -96,7 +96,7 @@ class Move:
             if not down or not view.is_compatible:
                 return None
             # A running server that is merely unreachable from here may be needed for the quorum.
-            is_followed = down[0].member.votes and checks.followed_by_all(view.servers)
+            is_followed = down[0].member.votes and checks.all_voters_synced(view.servers)
             if trio.current_time() >= began + DOWN_S and not is_followed:
                 return down[0]
             if trio.current_time() >= began + self._timeout_s:
@@ -118,9 +118,9 @@ class Move:
             problems = list(view.in_the_way)
             if replaced is not None:
                 now = next(each for each in view.servers if each.member.id == replaced.member.id)
-                if now.kind == self._to and not problems:
-                    self._say(f"server {now.member.id} is {now.runs} now, {now.role}, and in sync")
-                elif now.kind != self._to and not now.silent:
+                if now.kind == self._target_kind and not problems:
+                    self._report(f"server {now.member.id} is {now.runs} now, {now.role}, and in sync")
+                elif now.kind != self._target_kind and not now.silent:
                     problems.append(f"server {now.member.id} still runs {now.runs}")
             if not problems:
                 return view
@@ -132,15 +132,15 @@ class Move:
         await trio.lowlevel.checkpoint()
         stop, start = steps.of(server)
         status = "it is down" if server.is_down else f"{server.role}, {server.runs}"
-        self._say(f"server {server.member.id} at {server.member.host} is next, {status}:")
-        self._say(f"  {stop}")
+        self._report(f"server {server.member.id} at {server.member.host} is next, {status}:")
+        self._report(f"  {stop}")
         if steps.runs and (problem := await self._run(stop)) and not await _is_down(server):
             raise Stuck(problem)  # Otherwise it is stopped already.
-        self._say(f"  {start}")
+        self._report(f"  {start}")
         if steps.runs and (problem := await self._run(start)):
             raise Stuck(problem)
         if not steps.runs:
-            self._say("  waiting until that is done there")
+            self._report("  waiting until that is done there")
 
     async def _run(self, command: str) -> str:
         """Run one of the operator's commands; return an error message, or an empty string on success.
@@ -192,5 +192,5 @@ class Steps(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def _is_down(server: checks.Server) -> bool:
-    (now,) = await checks.ask_all([server.member], server.tls, server.login)
+    (now,) = await checks.probe_all([server.member], server.tls, server.login)
     return now.is_down

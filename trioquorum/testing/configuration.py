@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from trioquorum.config import PeerSpec, ServerConfig, Settings, check
-from trioquorum.config.peers_toml import Tables, tables_of
+from trioquorum.config.peers_toml import Tables, parse_tables
 from trioquorum.limits import Limits
 from trioquorum.portable import reserve_port
 from trioquorum.transport import LOOPBACK, Address
 
-Given = Settings | Mapping[str, Any] | None
+SettingsInput = Settings | Mapping[str, Any] | None
 """The keys of the ``[ensemble]`` table of ``peers.toml``; its other tables are nested mappings."""
 
 TICKS: Final = {
@@ -35,12 +35,14 @@ QUORUM_PORT: Final = 2888
 ELECTION_PORT: Final = 3888
 
 
-def has_tls(given: Given) -> bool:
+def has_tls(given: SettingsInput) -> bool:
     """Return whether the settings enable a TLS client port."""
     return isinstance(given, Mapping) and given.get("tls") is not None
 
 
-def configs_of(given: Given, ports: Sequence[int], secure: Sequence[int], *, voters: int) -> list[ServerConfig]:
+def build_configs(
+    given: SettingsInput, ports: Sequence[int], secure: Sequence[int], *, voters: int
+) -> list[ServerConfig]:
     """Build one configuration per client port: for peers 1 and up, or for a standalone server.
 
     ``secure`` holds their TLS ports, if TLS is enabled.
@@ -51,7 +53,7 @@ def configs_of(given: Given, ports: Sequence[int], secure: Sequence[int], *, vot
     if isinstance(given, Settings):
         tables = Tables(ensemble=given, limits=Limits(**LIMITS))
     else:
-        tables = tables_of(given or {}, TICKS, LIMITS)
+        tables = parse_tables(given or {}, TICKS, LIMITS)
     specs = tuple(
         _spec(number, port, secure[number - 1] if secure else None, votes=number <= voters)
         for number, port in enumerate(ports, 1)

@@ -41,7 +41,7 @@ from trioquorum.testing.network import (
     dial_over,
     node_name,
 )
-from trioquorum.testing.peer import Failed, Life, MemoryPeer
+from trioquorum.testing.peer import FailureHandler, Life, MemoryPeer
 from trioquorum.testing.safety import Safety
 from trioquorum.transport import Address
 
@@ -64,7 +64,7 @@ class MemoryEnsemble:
     """
 
     def __init__(
-        self, network: Network, peers: Iterable[MemoryPeer], nursery: trio.Nursery, failed: Failed | None = None
+        self, network: Network, peers: Iterable[MemoryPeer], nursery: trio.Nursery, failed: FailureHandler | None = None
     ) -> None:
         self.network = network
         self.frames = 0
@@ -285,7 +285,7 @@ async def open_ensemble(
     start: bool = True,
     groups: Sequence[int] = (),
     disk: Callable[[int], MemoryDisk] | None = None,
-    failed: Failed | None = None,
+    failed: FailureHandler | None = None,
     joiners: int = 0,
     alone: bool = False,
 ) -> AsyncIterator[MemoryEnsemble]:

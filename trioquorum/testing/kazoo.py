@@ -127,11 +127,11 @@ class Cluster:
 
     def __init__(self, wanted: ClusterSpec) -> None:
         self.wanted = wanted
-        self._folder: tempfile.TemporaryDirectory[str] | None = None
+        self._directory: tempfile.TemporaryDirectory[str] | None = None
         self._client_keys: dict[str, bytes] = {}
-        self.zookeeper = self._make(wanted.settings())
+        self.zookeeper = self._create_zookeeper(wanted.settings())
 
-    def _make(self, settings: dict[str, Any]) -> ZooKeeper:
+    def _create_zookeeper(self, settings: dict[str, Any]) -> ZooKeeper:
         return ZooKeeper(self.wanted.peers, settings, observers=self.wanted.observers)
 
     def __getitem__(self, index: int) -> Server:
@@ -159,8 +159,8 @@ class Cluster:
     def close(self) -> None:
         """Stop all servers, and release their ports and temporary files."""
         self.zookeeper.close()
-        if self._folder is not None:
-            self._folder.cleanup()
+        if self._directory is not None:
+            self._directory.cleanup()
 
     def check(self) -> None:
         """``ZooKeeper.check``."""
@@ -180,14 +180,14 @@ class Cluster:
 
     def enable_tls(self) -> None:
         """Give every server a TLS port; done on demand, so that other tests do not pay for creating certificates."""
-        if self._folder is not None:
+        if self._directory is not None:
             return
         import trustme  # Lighter than the dependencies that kazoo.testing uses for this.
 
         ca = trustme.CA()
         pair = ca.issue_cert("localhost", "127.0.0.1")
-        self._folder = tempfile.TemporaryDirectory(prefix="trioquorum-tls-")
-        key, trust = Path(self._folder.name, "server.pem"), Path(self._folder.name, "trust.pem")
+        self._directory = tempfile.TemporaryDirectory(prefix="trioquorum-tls-")
+        key, trust = Path(self._directory.name, "server.pem"), Path(self._directory.name, "trust.pem")
         key.write_bytes(pair.private_key_and_cert_chain_pem.bytes())
         trust.write_bytes(ca.cert_pem.bytes())
         client = ca.issue_cert("client@localhost", common_name="client")
@@ -199,7 +199,7 @@ class Cluster:
         ran = bool(self.zookeeper.running)
         self.zookeeper.close()
         tls = {"key_file": str(key), "trust_file": str(trust)}
-        self.zookeeper = self._make(self.wanted.settings() | {"tls": tls})
+        self.zookeeper = self._create_zookeeper(self.wanted.settings() | {"tls": tls})
         if ran:
             self.zookeeper.start()
 
@@ -212,7 +212,7 @@ class Cluster:
 _clusters: Final[list[Cluster]] = []
 
 
-def cluster_of_environment() -> Cluster:
+def get_cluster() -> Cluster:
     """Return this process's cluster, replacing it if the environment variables have changed."""
     wanted = ClusterSpec.now()
     if not _clusters or _clusters[-1].wanted != wanted:
@@ -229,7 +229,7 @@ def _close() -> None:
 
 __all__ = ["KazooTestCase", "KazooTestHarness"]
 
-NOTICE_S: Final = 5.0
+DETECTION_TIMEOUT_S: Final = 5.0
 RECONNECT_S: Final = 15.0
 
 
@@ -264,7 +264,7 @@ class KazooTestHarness(unittest.TestCase):
     @property
     def cluster(self) -> Cluster:
         """The shared cluster; its servers are indexed from 0."""
-        return cluster_of_environment()
+        return get_cluster()
 
     @property
     def servers(self) -> str:
@@ -341,8 +341,8 @@ class KazooTestHarness(unittest.TestCase):
 
         self.client.add_listener(listen)
         interrupt()
-        lost.wait(NOTICE_S)
-        self.assertTrue(lost.is_set(), f"the client did not become {expected} within {NOTICE_S:g} s")
+        lost.wait(DETECTION_TIMEOUT_S)
+        self.assertTrue(lost.is_set(), f"the client did not become {expected} within {DETECTION_TIMEOUT_S:g} s")
         back.wait(RECONNECT_S)
         self.assertTrue(back.is_set(), f"the client did not connect again within {RECONNECT_S:g} s")
         # The server that it reconnected to may lag behind the leader.
@@ -363,4 +363,4 @@ class KazooTestCase(KazooTestHarness):
     @classmethod
     def tearDownClass(cls) -> None:
         """Stop the servers."""
-        cluster_of_environment().terminate()
+        get_cluster().terminate()

@@ -135,7 +135,7 @@ class LinkStream(ByteStream):
 
     def __init__(self, link: Link) -> None:
         self._link = link
-        self._rest = b""
+        self._unread = b""
 
     async def receive(self, max_bytes: int = 65536) -> bytes:
         """Receive at most ``max_bytes`` bytes.
@@ -143,18 +143,18 @@ class LinkStream(ByteStream):
         Raises:
             anyio.EndOfStream: the link is closed.
         """
-        if self._rest:
+        if self._unread:
             await anyio.lowlevel.checkpoint()
         else:
             await self._receive()
-        while not self._rest:
+        while not self._unread:
             await self._receive()
-        data, self._rest = self._rest[:max_bytes], self._rest[max_bytes:]
+        data, self._unread = self._unread[:max_bytes], self._unread[max_bytes:]
         return data
 
     async def _receive(self) -> None:
         try:
-            self._rest = await self._link.receive()
+            self._unread = await self._link.receive()
         except LinkClosed:
             raise anyio.EndOfStream from None
 

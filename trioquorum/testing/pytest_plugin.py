@@ -65,7 +65,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "zookeeper(peers=1, observers=0, **settings): configure the test's ZooKeeper")
 
 
-class ServerErrorsFail:
+class ServerErrorPlugin:
     """Fails a test during which a server failed. Registered with the first server, so that other runs pay nothing."""
 
     @pytest.hookimpl(hookwrapper=True)
@@ -91,7 +91,7 @@ def _start(request: pytest.FixtureRequest, peers: int, port: int = 0) -> Iterato
 
     plugins = request.config.pluginmanager
     if not plugins.has_plugin(ERROR_CHECK_PLUGIN):
-        plugins.register(ServerErrorsFail(), ERROR_CHECK_PLUGIN)
+        plugins.register(ServerErrorPlugin(), ERROR_CHECK_PLUGIN)
     wanted: dict[str, Any] = {"peers": peers, "observers": 0} | _settings(request.config)
     for marker in reversed(list(request.node.iter_markers("zookeeper"))):  # the closest marker wins
         if marker.args:
@@ -179,7 +179,7 @@ def zookeeper_client(_zookeeper_hosts: str) -> Iterator[KazooClient]:
         client.close()
 
 
-async def _connected(_zookeeper_hosts: str) -> AsyncIterator[Client]:
+async def _async_client(_zookeeper_hosts: str) -> AsyncIterator[Client]:
     """A ``trioquorum.client.Client`` connected to the test's ZooKeeper, for pytest-asyncio, pytest-trio or anyio."""
     from trioquorum.client import connect_tcp
 
@@ -187,12 +187,12 @@ async def _connected(_zookeeper_hosts: str) -> AsyncIterator[Client]:
         yield client
 
 
-async def _connected_on_asyncio(_zookeeper_hosts: str) -> AsyncIterator[Client]:
-    async for client in _connected(_zookeeper_hosts):
+async def _asyncio_client(_zookeeper_hosts: str) -> AsyncIterator[Client]:
+    async for client in _async_client(_zookeeper_hosts):
         yield client
 
 
-zookeeper_async_client = pytest.fixture(name="zookeeper_async_client")(_connected)
+zookeeper_async_client = pytest.fixture(name="zookeeper_async_client")(_async_client)
 
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
@@ -200,14 +200,18 @@ def pytest_fixture_setup(
     fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest
 ) -> Generator[None, object, None]:
     """Adapt the async client fixture to pytest-asyncio, which in strict mode runs only its own fixtures."""
-    if fixturedef.func is not _connected or not request.node.get_closest_marker("asyncio") or not _has_asyncio(request):
+    if (
+        fixturedef.func is not _async_client
+        or not request.node.get_closest_marker("asyncio")
+        or not _has_asyncio(request)
+    ):
         yield
         return
     import pytest_asyncio
 
-    pytest_asyncio.fixture(_connected_on_asyncio)
+    pytest_asyncio.fixture(_asyncio_client)
     with pytest.MonkeyPatch.context() as only_here:  # The next test may use pytest-trio.
-        only_here.setattr(fixturedef, "func", _connected_on_asyncio)
+        only_here.setattr(fixturedef, "func", _asyncio_client)
         yield
 
 

@@ -9,13 +9,13 @@ import msgspec
 from trioquorum.errors import PeerProtocolError, StorageError
 from trioquorum.invariants import invariant
 from trioquorum.storage import provenance
-from trioquorum.storage.epochs import NEXT
-from trioquorum.storage.log_format import FRONT, HEADER, MAGIC, last_record, parse_records, previous_zxid
+from trioquorum.storage.epochs import NEXT_MEMBERSHIP_FILE
+from trioquorum.storage.log_format import HEADER, HEADER_PREFIX, MAGIC, last_record, parse_records, previous_zxid
 from trioquorum.storage.memory_disk import Files
 from trioquorum.storage.set_aside import RESYNC_MARKER
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid, zxid_of
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
 
-_TRANSIENT: Final = (NEXT, RESYNC_MARKER, provenance.MARKER)
+_TRANSIENT: Final = (NEXT_MEMBERSHIP_FILE, RESYNC_MARKER, provenance.INITIALIZE_MARKER)
 
 
 class Damage(msgspec.Struct, frozen=True):
@@ -40,20 +40,22 @@ def is_needed(files: Files, name: str, corrupted: Collection[str]) -> bool:
     if not snapshots:
         return True
     newest = snapshots[-1]
-    if zxid_of(name, SNAPSHOT) is not None:
+    if parse_file_zxid(name, SNAPSHOT) is not None:
         return name == newest[1]
     logs = sorted_by_zxid(files, LOG)
     first = sum(1 for start, _ in logs[1:] if start <= newest[0])
     return name in [log for _, log in logs[first:]]
 
 
-def damage_of(files: Files, name: str, offset: int | None, corrupted: Collection[str]) -> Damage:
+def describe_damage(files: Files, name: str, offset: int | None, corrupted: Collection[str]) -> Damage:
     """Describe the corruption of ``name`` at ``offset``, given the files that are already corrupt."""
-    unread = offset is not None and zxid_of(name, LOG) is not None and is_unread(bytes(files[name]), offset)
+    unread = (
+        offset is not None and parse_file_zxid(name, LOG) is not None and is_ignored_byte(bytes(files[name]), offset)
+    )
     return Damage(name, offset, is_needed(files, name, corrupted) and not unread)
 
 
-def superfluous(files: Files, keep: int) -> list[str]:
+def purgeable_files(files: Files, keep: int) -> list[str]:
     """Return the temporary files, and those not needed for recovery from the newest ``keep`` snapshots."""
     passing = [name for name in files if name in _TRANSIENT or name.endswith(".tmp")]
     snapshots, logs = sorted_by_zxid(files, SNAPSHOT), sorted_by_zxid(files, LOG)
@@ -101,9 +103,9 @@ def _is_contiguous(files: Files, zxid: int, logs: Iterable[str], newer: set[int]
     return newer <= held
 
 
-def is_unread(data: bytes, offset: int) -> bool:
+def is_ignored_byte(data: bytes, offset: int) -> bool:
     """Return True if log readers ignore the byte at ``offset``: the version field, or preallocated space."""
-    if offset < len(FRONT):
+    if offset < len(HEADER_PREFIX):
         return offset >= len(MAGIC)
     try:
         return offset >= parse_records(data, len(HEADER), whole=True).at
@@ -130,7 +132,7 @@ def check_purged(files: Files, purged: Sequence[str], keep: int, peer: int) -> N
     Raises:
         InvariantViolation: ``peer`` has fewer snapshots among its remaining ``files``.
     """
-    if any(zxid_of(name, SNAPSHOT) is not None for name in purged):
+    if any(parse_file_zxid(name, SNAPSHOT) is not None for name in purged):
         left = [name for _, name in sorted_by_zxid(files, SNAPSHOT)]
         rule = "as many snapshots stay as are wanted"
         invariant(len(left) >= keep, rule, peer=peer, wanted=keep, left=left, removed=list(purged))

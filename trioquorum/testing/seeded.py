@@ -136,7 +136,7 @@ class Schedule(random.Random):
         self.stuck = ""
         self.until_s = math.inf
         self.now: Callable[[], float] = trio.current_time
-        self.everything = trio.CancelScope()
+        self.root_scope = trio.CancelScope()
         self._frozen: set[str] = set()
         self._held: list[trio.lowlevel.Task] = []
         self._instant = -1.0
@@ -179,7 +179,7 @@ class Schedule(random.Random):
         self._steps_at_instant = self.steps
         for node in sorted(self._frozen):
             self.thaw(node)
-        self.everything.cancel(reason=why)
+        self.root_scope.cancel(reason=why)
 
     def freeze(self, node: str) -> None:
         """Suspend all tasks of ``node`` until ``thaw``."""
@@ -201,10 +201,10 @@ def run(seed: int, main: Callable[..., Awaitable[T]], *args: object, until_s: fl
         Stuck: virtual time stopped advancing or would pass ``until_s``; all tasks were cancelled.
     """
 
-    async def unless_stuck(own: Schedule) -> list[T]:
+    async def run_unless_stuck(own: Schedule) -> list[T]:
         result: list[T] = []
         _speed_up_instruments()
-        with own.everything:
+        with own.root_scope:
             result.append(await main(*args))
         return result
 
@@ -212,7 +212,7 @@ def run(seed: int, main: Callable[..., Awaitable[T]], *args: object, until_s: fl
         clock = _clock(own)
         own.now, own.until_s = clock.current_time, until_s
         try:
-            result = trio.run(unless_stuck, own, clock=clock)
+            result = trio.run(run_unless_stuck, own, clock=clock)
         except Exception as error:
             if own.stuck:  # Any other error was caused by the cancellation.
                 raise Stuck(own.stuck) from error
@@ -229,7 +229,7 @@ def check_trio() -> None:
         ConfigError: it does not; every seed would fail for that reason.
     """
 
-    async def use_all() -> None:
+    async def exercise_internals() -> None:
         await trio.sleep(1)
         with trio.move_on_after(1):
             await trio.sleep(1)
@@ -237,7 +237,7 @@ def check_trio() -> None:
         trio.Cancelled._create(source="deadline")
 
     try:
-        run(0, use_all)
+        run(0, exercise_internals)
     except (AttributeError, TypeError, trio.TrioInternalError) as error:
         raise ConfigError(
             f"the simulator does not support the internals of Trio {trio.__version__} ({error.__cause__ or error}); "

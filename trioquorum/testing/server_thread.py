@@ -214,7 +214,7 @@ class ServerThread:
         return self._thread
 
 
-class _Sleeper:
+class _WaitQueue:
     """A wait queue for tasks of the Trio run that owns ``token``; ``wake`` may be called from any thread."""
 
     def __init__(self, token: trio.lowlevel.TrioToken) -> None:
@@ -240,7 +240,7 @@ class _ThreadLink:
         self, node: str, token: trio.lowlevel.TrioToken, frame_bytes_max: int, open_ends: set[_ThreadLink]
     ) -> None:
         self.node = node
-        self._sleeper = _Sleeper(token)
+        self._sleeper = _WaitQueue(token)
         self._frame_bytes_max = frame_bytes_max
         self._open_ends = open_ends
         self._inbox: deque[bytes] = deque()
@@ -315,7 +315,7 @@ class _Listener:
     def __init__(self, network: ThreadNetwork, address: Address, frame_bytes_max: int) -> None:
         self.address = address
         self.frame_bytes_max = frame_bytes_max
-        self.sleeper = _Sleeper(trio.lowlevel.current_trio_token())
+        self.sleeper = _WaitQueue(trio.lowlevel.current_trio_token())
         self._backlog: deque[_ThreadLink] = deque()
         self._network = network
         self._closed = False

@@ -25,13 +25,13 @@ from trioquorum.server.sockets import Sockets
 from trioquorum.testing.network import CHUNK_BYTES_MAX, CLIENT_PORT
 from trioquorum.transport import Address, Link, Listener, NowaitLink, Transport, Transports
 
-SHORT_SHARE: Final = 0.1
+SHORT_IO_SHARE: Final = 0.1
 """Probability of a short read or write."""
 
 FULL_S_MAX: Final = 0.02
 """Maximum time for which the send buffer stays full after a short write."""
 
-EARLY_SHARE: Final = 0.5
+EARLY_SEND_SHARE: Final = 0.5
 """Probability that a send succeeds before the socket is reported as writable."""
 
 UNREAD_S: Final = 0.1
@@ -51,7 +51,7 @@ class SocketPort(ServedSockets):
         self._sockets: dict[int, SimSocket] = {}
         self._woken = trio.Event()
         self._last_fd = _FIRST_FD
-        self._over = False
+        self._stopped = False
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled, like any ``ServedSockets``, but without epoll, since the sockets are simulated."""
@@ -73,7 +73,7 @@ class SocketPort(ServedSockets):
         try:
             await trio.sleep_forever()
         finally:
-            self._over = True
+            self._stopped = True
             with trio.CancelScope(shield=True):
                 await self._drop_all()
 
@@ -85,7 +85,7 @@ class SocketPort(ServedSockets):
             try:
                 while True:
                     link = await self._listener.accept()
-                    if not self._over and self._shared.admission.admit(link.remote, ""):
+                    if not self._stopped and self._shared.admission.admit(link.remote, ""):
                         self._last_fd += 1
                         sock = SimSocket(self._last_fd, cast("NowaitLink", link), self._rng, self._wake)
                         self._sockets[self._last_fd] = sock
@@ -179,7 +179,7 @@ class SimSocket:
         self._rng = rng
         self._wake = wake
         self._inbox = b""
-        self._word: bool | None = None
+        self._is_four_letter_word: bool | None = None
 
     def fileno(self) -> int:
         """Return the fake file descriptor."""
@@ -188,8 +188,8 @@ class SimSocket:
     def feed(self, data: bytes) -> None:
         """Buffer received bytes; reading from the link resumes once ``taken`` is set."""
         self._inbox = data
-        if self._word is None:
-            self._word = data[:4].isalpha()
+        if self._is_four_letter_word is None:
+            self._is_four_letter_word = data[:4].isalpha()
         self.taken = trio.Event()
         self._wake()
 
@@ -230,7 +230,7 @@ class SimSocket:
             raise BrokenPipeError(errno.EPIPE, "the client has disconnected")
         now = trio.current_time()
         size = self._maybe_shorten(min(len(data), CHUNK_BYTES_MAX))
-        full = now < self.full_until and self._rng.random() >= EARLY_SHARE
+        full = now < self.full_until and self._rng.random() >= EARLY_SEND_SHARE
         if full or self.link.send_nowait(bytes(data[:size])) is None:
             self.full_until = max(self.full_until, now + UNREAD_S)
             raise BlockingIOError(errno.EAGAIN, "the send buffer is full")
@@ -239,9 +239,9 @@ class SimSocket:
         return size
 
     def _maybe_shorten(self, size: int) -> int:
-        if self._word:
+        if self._is_four_letter_word:
             return size  # A four-letter response has data of the real process: no random draw may depend on its length.
-        return self._rng.randint(1, size) if size > 1 and self._rng.random() < SHORT_SHARE else size
+        return self._rng.randint(1, size) if size > 1 and self._rng.random() < SHORT_IO_SHARE else size
 
     def shutdown(self, how: int, /) -> None:
         """Do nothing; ``close`` ends the connection."""

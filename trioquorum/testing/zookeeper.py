@@ -25,14 +25,14 @@ from typing import Final, Self, TypeVar
 import trio
 
 from trioquorum.client import Client, connect_tcp
-from trioquorum.client.walk import ask_all, remove_tree, walk
+from trioquorum.client.walk import call_for_each, remove_tree, walk
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event, SessionClosed, SessionExpired
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.portable import after_fork, open_files_max, raise_open_file_limit
 from trioquorum.process.lifecycle import explain
 from trioquorum.process.trio_thread import TrioThread
-from trioquorum.testing.configuration import Given, ReservedPort, configs_of, has_tls
+from trioquorum.testing.configuration import ReservedPort, SettingsInput, build_configs, has_tls
 from trioquorum.testing.server_thread import ServerThread, ThreadNetwork
 from trioquorum.transport import LOOPBACK
 from trioquorum.tree.data_tree import DataTree
@@ -62,7 +62,7 @@ class ZooKeeper:
         OSError: ``port`` is in use.
     """
 
-    def __init__(self, peers: int = 1, settings: Given = None, *, observers: int = 0, port: int = 0) -> None:
+    def __init__(self, peers: int = 1, settings: SettingsInput = None, *, observers: int = 0, port: int = 0) -> None:
         if peers < 1 or observers < 0:
             raise ValueError(f"{peers} peers and {observers} observers; at least one peer must vote")
         numbers = range(peers + observers)
@@ -72,15 +72,15 @@ class ZooKeeper:
         self._network = ThreadNetwork() if len(numbers) > 1 else None
         self._changed = threading.Condition()
         self._groups: list[frozenset[int]] = []
-        configs = configs_of(
+        configs = build_configs(
             settings, [port.port for port in self._ports], [port.port for port in self._secure], voters=peers
         )
         self._servers = {
-            number: ServerThread(number, config, self._ports_of(number), self._notify_waiters, self._network)
+            number: ServerThread(number, config, self._reserved_ports(number), self._notify_waiters, self._network)
             for number, config in enumerate(configs, 1)
         }
 
-    def _ports_of(self, peer: int) -> list[ReservedPort]:
+    def _reserved_ports(self, peer: int) -> list[ReservedPort]:
         return self._ports[peer - 1 : peer] + self._secure[peer - 1 : peer]
 
     def _notify_waiters(self) -> None:
@@ -296,7 +296,7 @@ class ZooKeeper:
         terms = [
             (term.epoch, number)
             for number in members
-            if (term := self._servers[number].established) and term.role in _LEADS
+            if (term := self._servers[number].established) and term.role in _LEADER_MODES
         ]
         return max(terms)[1] if terms else None
 
@@ -311,14 +311,14 @@ class ZooKeeper:
 
     def _wait(self, reached: Callable[[], int | None], otherwise: str) -> int:
         with self._changed:
-            found = self._changed.wait_for(lambda: self._failed() or reached(), WAIT_S)
-        if not found or self._failed():
+            found = self._changed.wait_for(lambda: self._has_failed() or reached(), WAIT_S)
+        if not found or self._has_failed():
             self.check()
         if not found:
             raise ServerFailed(f"{otherwise} after {WAIT_S:g} s: {self._describe()}")
         return int(found)
 
-    def _failed(self) -> bool:
+    def _has_failed(self) -> bool:
         return any(server.failure is not None for server in self._servers.values())
 
     def _describe(self) -> str:
@@ -393,7 +393,7 @@ def read_tree(tree: DataTree, below: str = ROOT) -> Tree:
 async def fetch_tree(client: Client, below: str = ROOT) -> Tree:
     """Like ``read_tree``, but through a client; znodes that are deleted concurrently are omitted."""
     paths = (await walk(client, below, without=_is_system))[1:]
-    values = await ask_all(client.get, paths)
+    values = await call_for_each(client.get, paths)
     return {path: value[0] or b"" for path, value in zip(paths, values, strict=True) if value is not None}
 
 
@@ -558,7 +558,7 @@ class Connection:
         self.run(lambda client: remove_tree(client, chroot.path))
 
 
-_LEADS: Final = frozenset(("leader", "standalone"))
+_LEADER_MODES: Final = frozenset(("leader", "standalone"))
 _RUNNING: Final[set[ZooKeeper]] = set()
 
 

@@ -128,7 +128,7 @@ class AclCache:
         self._refcounts[acl_id] = 0
         self._next = max(self._next, acl_id + 1)
 
-    def restore_use(self, acl_id: int) -> None:
+    def restore_reference(self, acl_id: int) -> None:
         """Count a reference to this ACL from a node loaded from a snapshot.
 
         The ACL may be missing if the node was created while the snapshot was written; replaying the create supplies it.

@@ -27,9 +27,9 @@ from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import EAGER_CHECKSUM_BYTES, checksum_in_slices
 from trioquorum.tree.node import NodeRecord, ttl_owner
 from trioquorum.tree.paths import parent_of
-from trioquorum.tree.quotas import count_in_slices, subject_of_stats
+from trioquorum.tree.quotas import count_in_slices, stats_target
 from trioquorum.wire.jute import Record
-from trioquorum.wire.long_txn import PARTS_AT_ONCE, is_long as is_long_record
+from trioquorum.wire.long_txn import PARTS_PER_SLICE, is_long as is_long_record
 from trioquorum.wire.records import CONTAINER_OWNER, Op
 from trioquorum.wire.txn import (
     CheckVersionTxn,
@@ -45,9 +45,9 @@ from trioquorum.wire.txn import (
     SetDataTxn,
     Txn,
     TxnHeader,
-    data_of,
     decode_part,
     has_failed,
+    record_data,
 )
 
 # Plain ints: looking up an enum member takes three times as long.
@@ -202,7 +202,7 @@ _BY_RECORD: Final[dict[type[Record], Callable[[DataTree, TxnHeader, int, Any], A
 
 # Applying long transactions in slices
 
-NODES_PER_SLICE: Final = PARTS_AT_ONCE
+NODES_PER_SLICE: Final = PARTS_PER_SLICE
 """Number of nodes changed per slice, which takes a few milliseconds."""
 
 
@@ -213,7 +213,7 @@ def is_long(tree: DataTree, txn: Txn) -> bool:
         return max(len(record.paths or ()), len(tree.ephemerals.get(txn.header.session, ()))) > NODES_PER_SLICE
     if type(record) is MultiTxn:
         return is_long_record(record) and not has_failed(record)
-    return is_long_record(record) or (type(record) is CreateTxn and bool(subject_of_stats(record.path)))
+    return is_long_record(record) or (type(record) is CreateTxn and bool(stats_target(record.path)))
 
 
 class LongTxn:
@@ -245,7 +245,7 @@ class LongTxn:
             return self._close_session(record.paths or [])
         if type(record) is MultiTxn:
             return self._multi(record)
-        if type(record) is CreateTxn and subject_of_stats(record.path):
+        if type(record) is CreateTxn and stats_target(record.path):
             return self._count_then_apply(record.path)
         return self._checksum_then_apply(record)
 
@@ -280,8 +280,8 @@ class LongTxn:
             decoded: Any = decode_part(part)
             self._touch([decoded.path])
             checksum = -1
-            if len(data_of(decoded)) > EAGER_CHECKSUM_BYTES:
-                checksum = yield from checksum_in_slices(decoded.path, data_of(decoded))
+            if len(record_data(decoded)) > EAGER_CHECKSUM_BYTES:
+                checksum = yield from checksum_in_slices(decoded.path, record_data(decoded))
             parts.append((part.type, decoded, checksum))
             if number % NODES_PER_SLICE == 0:
                 yield
@@ -299,7 +299,7 @@ class LongTxn:
         tree = self._tree
         self._touch([record.path])
         if tree.keeps_digest:
-            tree.summed = yield from checksum_in_slices(record.path, data_of(record))
+            tree.summed = yield from checksum_in_slices(record.path, record_data(record))
         self.applied = apply_txn(tree, self.txn)
         tree.summed = -1
 
@@ -307,7 +307,7 @@ class LongTxn:
         """Count the usage below a new quota's path in slices, then create its stats node."""
         tree = self._tree
         self._touch([path])
-        for counted in count_in_slices(tree.nodes, subject_of_stats(path), NODES_PER_SLICE):
+        for counted in count_in_slices(tree.nodes, stats_target(path), NODES_PER_SLICE):
             tree.counted = counted
             yield
         self.applied = apply_txn(tree, self.txn)

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.node import mtime_of, ttl_ms_of
+from trioquorum.tree.node import decode_ttl_ms, mtime_of
 from trioquorum.wire.records import CONTAINER_OWNER
 
 UNUSED_CONTAINER_MS = 0
@@ -30,4 +30,4 @@ def is_sweepable(tree: DataTree, path: str, now_ms: int, unused_container_ms: in
     if node.owner == CONTAINER_OWNER:
         return node.cversion > 0 or 0 < unused_container_ms < idle_ms
     # In ZooKeeper a TTL of 0, which only the 3.5.3 format can represent, means no TTL.
-    return tree.owners.is_ttl(node.owner) and 0 < ttl_ms_of(node.owner) < idle_ms
+    return tree.owners.is_ttl(node.owner) and 0 < decode_ttl_ms(node.owner) < idle_ms

@@ -34,11 +34,11 @@ from trioquorum.tree.node import (
     ShardedChildren,
     client_cversion,
     data_length,
+    get_tail,
     new_record,
     pzxid_of,
     restored_record,
     set_tail,
-    tail_of,
 )
 from trioquorum.tree.paths import CONFIG, QUOTA, ROOT, SYSTEM, parent_of
 from trioquorum.tree.table import NodeTable
@@ -109,7 +109,7 @@ class DataTree:
         self.ttls: set[str] = set()
         self.quotas: set[str] = set()
         self.sessions: dict[int, int] = {}
-        self.counted: quotas.Counted | None = None
+        self.counted: quotas.Usage | None = None
         self.summed = -1
         self.last_zxid = 0
         self.whole = True
@@ -142,9 +142,9 @@ class DataTree:
             parent = self.nodes.parent(path)
             if parent is None:
                 raise CorruptSnapshot(f"{path} has no parent")
-        self.acls.restore_use(acl)
+        self.acls.restore_reference(acl)
         owner: int = read_i64_be(persisted, 44)
-        record = restored_record(data, persisted, self.owners.session_of(owner) if owner else 0)
+        record = restored_record(data, persisted, self.owners.owner_session(owner) if owner else 0)
         if isinstance(record, DataAndStat):
             record = self._with_data(path, record.data, record.stat)
         if not self.nodes.add(parent, path, Node(record, acl, None, owner, read_i32_be(persisted, 36))):
@@ -190,7 +190,7 @@ class DataTree:
         acl_id = self.acls.acquire(acl)
         length = len(data) if data else 0
         if owner or length > INLINE_MAX:
-            record = new_record(data, zxid, time_ms, self.owners.session_of(owner))
+            record = new_record(data, zxid, time_ms, self.owners.owner_session(owner))
             if isinstance(record, DataAndStat):
                 record = self._with_data(path, record.data, record.stat)
             is_new = nodes.add(parent, path, Node(record, acl_id, None, owner))
@@ -243,7 +243,7 @@ class DataTree:
         node = self.nodes.get(path)
         if node is None:
             return Code.NONODE
-        tail = tail_of(node)
+        tail = get_tail(node)
         at = len(tail) - STAT_BYTES
         length = len(data) if data else 0
         grown: int = length - read_i32_be(tail, at + 52)
@@ -279,7 +279,7 @@ class DataTree:
         old = node.acl
         node.acl = self.acls.acquire(acl)
         self.acls.release(old)
-        tail = tail_of(node)
+        tail = get_tail(node)
         set_tail(node, tail[:-28] + version.to_bytes(4, "big", signed=True) + tail[-24:])
         self.nodes.changed(path, node)
         return 0
@@ -364,14 +364,14 @@ class DataTree:
             self.acls.release(child.acl)
 
 
-NewTree = Callable[[], DataTree]
+TreeFactory = Callable[[], DataTree]
 """A factory for empty trees with this server's options."""
 
 
 def _update_child_stat(node: Node, pzxid: int) -> None:
     """Update the stat fields that depend on the children: cversion, numChildren and pzxid."""
     children = 0 if node.children is None else len(node.children)
-    tail = tail_of(node)
+    tail = get_tail(node)
     out = BytesWriter()
     out.write(tail[:-32])
     write_i32_be(out, client_cversion(node.cversion, children))

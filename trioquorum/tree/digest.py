@@ -19,11 +19,11 @@ from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, w
 
 from trioquorum.tree.node import DataAndStat, Node
 from trioquorum.tree.paths import ROOT
-from trioquorum.wire.long_txn import BYTES_AT_ONCE
+from trioquorum.wire.long_txn import BYTES_PER_SLICE
 
 VERSION = 2
 
-HIDDEN: Final = "/zookeeper/"
+EXCLUDED_PREFIX: Final = "/zookeeper/"
 """Nodes under this prefix are excluded from the digest, because peers modify them outside transactions."""
 
 EAGER_CHECKSUM_BYTES: Final = 16 << 10
@@ -41,7 +41,7 @@ def signed(digest: int) -> int:
 
 def new_digest(path: str, data: bytes | None, zxid: int, time_ms: int) -> int:
     """Return the checksum of a newly created node that has no owner."""
-    if path.startswith(HIDDEN):
+    if path.startswith(EXCLUDED_PREFIX):
         return 0
     out = BytesWriter()
     out.write(path.encode())
@@ -58,7 +58,7 @@ def new_digest(path: str, data: bytes | None, zxid: int, time_ms: int) -> int:
 
 def node_digest(path: str, node: Node) -> int:
     """Checksum of one node."""
-    if path.startswith(HIDDEN):
+    if path.startswith(EXCLUDED_PREFIX):
         return 0
     start = b"" if path == "/" else path.encode()
     checksum = 0
@@ -68,7 +68,7 @@ def node_digest(path: str, node: Node) -> int:
         start += record[4:-52]
     else:
         tail = record.stat
-        checksum = checksum_of(path, record)
+        checksum = cached_checksum(path, record)
         start = tail[:16]
     if not node.cversion and not node.owner and node.children is None:
         # Fast path for a plain leaf, by far the most frequent node: the client stat equals the stored stat.
@@ -88,11 +88,11 @@ def large_data_record(path: str, data: bytes, stat: bytes, checksum: int) -> Dat
     """Build the record for large data; ``checksum`` is the checksum of path and data, or −1 if unknown."""
     record = DataAndStat(data, stat, checksum)
     if len(data) >= EAGER_CHECKSUM_BYTES:
-        checksum_of(path, record)
+        cached_checksum(path, record)
     return record
 
 
-def checksum_of(path: str, record: DataAndStat) -> int:
+def cached_checksum(path: str, record: DataAndStat) -> int:
     """Return the checksum of a path and its large data, caching it in ``record``."""
     if record.checksum < 0:
         record.checksum = crc32(record.data, _path_checksum(path))
@@ -103,8 +103,8 @@ def checksum_in_slices(path: str, data: bytes) -> Generator[None, None, int]:
     """Compute the checksum of a path and its data, yielding every few milliseconds."""
     checksum = _path_checksum(path)
     rest = memoryview(data)
-    for at in range(0, len(data), BYTES_AT_ONCE):
-        checksum = crc32(rest[at : at + BYTES_AT_ONCE], checksum)
+    for at in range(0, len(data), BYTES_PER_SLICE):
+        checksum = crc32(rest[at : at + BYTES_PER_SLICE], checksum)
         yield
     return checksum
 

@@ -23,11 +23,11 @@ import msgspec
 from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
 
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.digest import HIDDEN, checksum_of
-from trioquorum.tree.node import INLINE_MAX, STAT_BYTES, DataAndStat, tail_of, ttl_owner
+from trioquorum.tree.digest import EXCLUDED_PREFIX, cached_checksum
+from trioquorum.tree.node import INLINE_MAX, STAT_BYTES, DataAndStat, get_tail, ttl_owner
 from trioquorum.tree.paths import ROOT, parent_of
 from trioquorum.wire.jute import Record
-from trioquorum.wire.long_txn import BYTES_AT_ONCE, PARTS_AT_ONCE, is_long
+from trioquorum.wire.long_txn import BYTES_PER_SLICE, PARTS_PER_SLICE, is_long
 from trioquorum.wire.records import CONTAINER_OWNER
 from trioquorum.wire.txn import (
     CloseSessionTxn,
@@ -40,9 +40,9 @@ from trioquorum.wire.txn import (
     SetDataTxn,
     Txn,
     TxnHeader,
-    data_of,
     decode_part,
     has_failed,
+    record_data,
 )
 
 
@@ -57,11 +57,11 @@ def is_cheap_to_predict(tree: DataTree, txns: Iterable[Txn]) -> bool:
         if is_long(record):
             return False
         if type(record) is CloseSessionTxn:
-            if len(tree.ephemerals.get(txn.header.session, ())) > PARTS_AT_ONCE:
+            if len(tree.ephemerals.get(txn.header.session, ())) > PARTS_PER_SLICE:
                 return False
         elif type(record) is not MultiTxn:
-            data_bytes += len(data_of(record))
-    return data_bytes <= BYTES_AT_ONCE
+            data_bytes += len(record_data(record))
+    return data_bytes <= BYTES_PER_SLICE
 
 
 def predict_digest(tree: DataTree, txns: Iterable[Txn]) -> int:
@@ -91,7 +91,7 @@ class _Node(msgspec.Struct, gc=False):
         out = BytesWriter()
         checksum = 0
         if isinstance(self.data, DataAndStat):
-            checksum = checksum_of(path, self.data)
+            checksum = cached_checksum(path, self.data)
         else:
             if path != ROOT:
                 out.write(path.encode())
@@ -129,7 +129,7 @@ class _Overlay:
     def apply(self, header: TxnHeader, record: Record) -> None:
         match record:
             case SetDataTxn(path, data, version):
-                if not path.startswith(HIDDEN):
+                if not path.startswith(EXCLUDED_PREFIX):
                     node = self._node(path)
                     node.data, node.version = _stored_data(data), version
                     node.mzxid, node.mtime = header.zxid, header.time_ms
@@ -138,14 +138,14 @@ class _Overlay:
             case DeleteTxn(path):
                 self._delete(header.zxid, path)
             case CloseSessionTxn(paths):
-                for path in paths or self._ephemerals_of(header.session):
+                for path in paths or self._session_ephemerals(header.session):
                     self._delete(header.zxid, path)
             case CreateContainerTxn():
                 self._create(header, record, CONTAINER_OWNER)
             case CreateTtlTxn():
                 self._create(header, record, ttl_owner(record.ttl))
             case SetAclTxn(path, _, version):
-                if not path.startswith(HIDDEN):
+                if not path.startswith(EXCLUDED_PREFIX):
                     self._node(path).aversion = version
             case MultiTxn(parts):
                 if not has_failed(record):
@@ -154,23 +154,23 @@ class _Overlay:
 
     def _create(self, header: TxnHeader, record: CreateTxn | CreateContainerTxn | CreateTtlTxn, owner: int) -> None:
         path, zxid, time_ms = record.path, header.zxid, header.time_ms
-        if not path.startswith(HIDDEN):
+        if not path.startswith(EXCLUDED_PREFIX):
             self.nodes[path] = _Node(_stored_data(record.data), zxid, zxid, zxid, time_ms, time_ms, 0, 0, 0, owner)
         parent_path = parent_of(path)
-        if not parent_path.startswith(HIDDEN):
+        if not parent_path.startswith(EXCLUDED_PREFIX):
             parent = self._node(parent_path)
             if record.parent_cversion > parent.cversion:
                 parent.cversion, parent.pzxid = record.parent_cversion, zxid
 
     def _delete(self, zxid: int, path: str) -> None:
-        if not path.startswith(HIDDEN):
+        if not path.startswith(EXCLUDED_PREFIX):
             self._node(path)
             self.nodes[path] = None
         parent_path = parent_of(path)
-        if not parent_path.startswith(HIDDEN):
+        if not parent_path.startswith(EXCLUDED_PREFIX):
             self._node(parent_path).pzxid = zxid
 
-    def _ephemerals_of(self, session: int) -> list[str]:
+    def _session_ephemerals(self, session: int) -> list[str]:
         """Return the ephemerals deleted by a closeSession that lists no paths (it had none, or too many to list)."""
         nodes = self.nodes
         old = [path for path in self.tree.ephemerals.get(session, ()) if path not in nodes]
@@ -183,7 +183,7 @@ class _Overlay:
             return node
         known = self.tree.nodes[path]
         self.rest -= known.digest
-        tail = tail_of(known)
+        tail = get_tail(known)
         at = len(tail) - STAT_BYTES
         node = self.nodes[path] = _Node(
             known.record if isinstance(known.record, DataAndStat) else known.data,

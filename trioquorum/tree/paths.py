@@ -31,7 +31,7 @@ def validate_path(path: Text) -> bool:
     return path == ROOT or _ILLEGAL.search(path) is None
 
 
-def roughly_valid(path: Text) -> bool:
+def is_well_formed(path: Text) -> bool:
     """The check that every write makes before it looks at the tree (§8.2): the path has a ``/`` and no NUL."""
     return path is not None and "/" in path and "\0" not in path
 
@@ -106,12 +106,12 @@ def sorted_in_slices(paths: Iterable[str]) -> Iterator[str | None]:
     yield from merge(*parts, sorted(rest)) if parts else sorted(rest)
 
 
-def with_path(paths: PathSet, path: str) -> PathSet:
+def add_path(paths: PathSet, path: str) -> PathSet:
     """Add a new path to ``paths`` and return the set to use from now on, which is sharded once it is large."""
     paths.add(path)
     return ShardedPathSet(paths) if isinstance(paths, set) and len(paths) > UNSHARDED_PATHS_MAX else paths
 
 
-def walked(paths: PathSet) -> Iterator[str]:
+def iter_paths(paths: PathSet) -> Iterator[str]:
     """Iterate over a set that may change concurrently; the paths are sorted as long as the set is small."""
     return iter(sorted(paths)) if isinstance(paths, set) else paths.walk()

@@ -30,12 +30,12 @@ from trioquorum.errors import Code, MemberIdTooLarge, PeerProtocolError, Request
 from trioquorum.tree.acl import OPEN_ACL, AclList, Identity, check_acl, fixup_acl
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.growth import NODE_BYTES, GrowthGuard
-from trioquorum.tree.node import both_versions, data_length, ttl_owner
+from trioquorum.tree.node import data_and_acl_versions, data_length, ttl_owner
 from trioquorum.tree.paths import (
     CONFIG,
     SPECIAL,
+    is_well_formed,
     parent_of,
-    roughly_valid,
     sequence_suffix,
     sorted_in_slices,
     validate_path,
@@ -43,7 +43,7 @@ from trioquorum.tree.paths import (
 from trioquorum.tree.quotas import Excess, excesses
 from trioquorum.tree.sessions import LOCAL_SESSION, SessionTracker
 from trioquorum.tree.write_options import PrepOptions as PrepOptions
-from trioquorum.wire.client import decode_create, decode_path_version, decode_set_data, parts_of_multi
+from trioquorum.wire.client import decode_create, decode_path_version, decode_set_data, iter_multi_ops
 from trioquorum.wire.jute import Record
 from trioquorum.wire.long_txn import encode_in_slices, is_long
 from trioquorum.wire.records import (
@@ -135,7 +135,7 @@ class PendingChanges:
             return None
         children = 0 if node.children is None else len(node.children)
         acl = self._tree.acls.get(node.acl)
-        version, aversion = both_versions(node)
+        version, aversion = data_and_acl_versions(node)
         return Change(version, aversion, node.cversion, children, acl, node.owner, data_length(node))
 
     def get(self, path: str) -> Change:
@@ -167,8 +167,8 @@ class PendingChanges:
             before, change = step.before, step.change
             step.zxid, step.before = zxid, None
             if before is not None and before.owner and before.owner != change.owner:
-                self._forget_ephemeral(step.path, self._tree.owners.session_of(before.owner))
-            if change.owner and change.exists and (session := self._tree.owners.session_of(change.owner)):
+                self._forget_ephemeral(step.path, self._tree.owners.owner_session(before.owner))
+            if change.owner and change.exists and (session := self._tree.owners.owner_session(change.owner)):
                 self._ephemerals.setdefault(session, set()).add(step.path)
         self._proposed = len(steps)
 
@@ -200,7 +200,7 @@ class PendingChanges:
             if changes.get(path) is change:
                 del changes[path]
                 if change.owner:
-                    self._forget_ephemeral(path, self._tree.owners.session_of(change.owner))
+                    self._forget_ephemeral(path, self._tree.owners.owner_session(change.owner))
         del steps[:count]
         self._proposed -= count
 
@@ -321,7 +321,7 @@ _MAY_CREATE: Final = int(Perm.CREATE)
 _MAY_WRITE: Final = int(Perm.WRITE)
 
 
-def known_path(path: str | None) -> str:
+def require_path(path: str | None) -> str:
     """Return ``path`` if it is safe to look up: not null, with a ``/`` and without NUL.
 
     Raises:
@@ -329,7 +329,7 @@ def known_path(path: str | None) -> str:
     """
     if path is None:
         raise RequestFailed(Code.MARSHALLINGERROR)
-    if not roughly_valid(path):
+    if not is_well_formed(path):
         raise RequestFailed(Code.BADARGUMENTS)
     return path
 
@@ -392,7 +392,7 @@ def create(
     ephemeral = flags != 0 and flags in _EPHEMERAL_FLAGS
     if ephemeral and request.owner is LOCAL_SESSION:
         raise RequestFailed(Code.EPHEMERALONLOCALSESSION)
-    path = known_path(body.path)
+    path = require_path(body.path)
     parent_path = parent_of(path)
     acl = body.acl
     if acl is not OPEN_ACL_LIST:
@@ -406,7 +406,7 @@ def create(
         raise RequestFailed(Code.BADARGUMENTS)
     if pending.find(path) is not None:
         raise RequestFailed(Code.NODEEXISTS)
-    if parent.owner and checks.tree.owners.session_of(parent.owner):
+    if parent.owner and checks.tree.owners.owner_session(parent.owner):
         raise RequestFailed(Code.NOCHILDRENFOREPHEMERALS)
     data_bytes = len(data) if data else 0
     if checks.tree.quotas:
@@ -433,7 +433,7 @@ def delete(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersio
     """Prepare a delete, which requires the DELETE permission on the parent."""
     del op
     checks.sessions.check(request.session, request.owner)
-    path = known_path(body.path)
+    path = require_path(body.path)
     if path in SPECIAL:
         raise RequestFailed(Code.BADARGUMENTS)
     parent = checks.pending.get(parent_of(path))
@@ -448,7 +448,7 @@ def delete(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersio
 
 def delete_container(checks: WriteChecks, requested: str | None) -> DeleteTxn:
     """Prepare a deleteContainer. Only the leader's container sweeper may issue it, and retries after a conflict."""
-    path = known_path(requested)
+    path = require_path(requested)
     if path in SPECIAL:
         raise RequestFailed(Code.BADARGUMENTS)
     node = checks.pending.get(path)
@@ -610,7 +610,7 @@ class Prep:
                 record = set_data(checks, request, kind, decode_set_data(request.body))
             elif kind == _CREATE:
                 record = create(checks, request, kind, decode_create(request.body))
-            elif kind in _IN_SLICES:
+            elif kind in _SLICED_OPS:
                 return next(txn for txn in self.prepare_in_slices(request, zxid, time_ms) if txn is not None)
             elif (known := _NODE_OPS.get(kind)) is not None:
                 decode, prepare = known
@@ -630,14 +630,14 @@ class Prep:
         earlier proposals may be applied.
         """
         kind = request.op
-        if kind not in _IN_SLICES:
+        if kind not in _SLICED_OPS:
             yield None  # Receiving the large request has already used up a slice.
             txn = self.prepare(request, zxid, time_ms)
             yield None
         else:
             record: Record | None = None
             try:
-                for record in _IN_SLICES[kind](self, request, zxid):
+                for record in _SLICED_OPS[kind](self, request, zxid):
                     if record is None:
                         yield None
                 self.checks.pending.mark_proposed(zxid)
@@ -673,8 +673,8 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
     """
     checks = prep.checks
     parts: list[tuple[int, Record]] = []
-    for op, body in parts_of_multi(request.body):
-        parts.append((_kind_of_part(op, body), body))
+    for op, body in iter_multi_ops(request.body):
+        parts.append((_subtxn_type(op, body), body))
         if len(parts) % OPS_PER_SLICE == 0:
             yield None
     done: list[SubTxn] = []
@@ -687,7 +687,7 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
             # links.
             raise RequestTooLong(Code.BADARGUMENTS)
         try:
-            record = _PARTS[kind](checks, request, kind, body)
+            record = _MULTI_OPS[kind](checks, request, kind, body)
         except RequestFailed as failure:
             if failure.code is Code.SESSIONMOVED:
                 raise
@@ -702,7 +702,7 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
     yield MultiTxn(done)
 
 
-def _kind_of_part(op: int, body: Record) -> int:
+def _subtxn_type(op: int, body: Record) -> int:
     """Return the transaction type of a multi operation. Only the flags distinguish create from createContainer.
 
     Raises:
@@ -784,12 +784,12 @@ _OTHER_OPS: dict[int, Callable[[Prep, WriteRequest], Record]] = {
     Op.ERROR: _refuse_moved,
 }
 
-_IN_SLICES: dict[int, Callable[[Prep, WriteRequest, int], Iterator[Record | None]]] = {
+_SLICED_OPS: dict[int, Callable[[Prep, WriteRequest, int], Iterator[Record | None]]] = {
     Op.MULTI: _multi,
     Op.CLOSE_SESSION: _close_session,
 }
 
-_PARTS: dict[int, Callable[[WriteChecks, WriteRequest, int, Any], Record]] = {
+_MULTI_OPS: dict[int, Callable[[WriteChecks, WriteRequest, int, Any], Record]] = {
     Op.CREATE: create,
     Op.CREATE_CONTAINER: create,
     Op.CREATE_TTL: create,

@@ -31,7 +31,7 @@ COUNT, COUNT_HARD = "count", "countHardLimit"
 BYTES, BYTES_HARD = "bytes", "byteHardLimit"
 NO_LIMIT = -1
 
-_BELOW = f"{QUOTA}/"
+_QUOTA_PREFIX = f"{QUOTA}/"
 _PAIRS = re.compile("[,;]+")
 _LONG = re.compile("[+-]?[0-9]{1,19}", re.ASCII)
 _INT = Struct(">i")
@@ -47,7 +47,7 @@ class Excess(NamedTuple):
     found: int
 
 
-class Counted(NamedTuple):
+class Usage(NamedTuple):
     """The usage of a subtree: the number of nodes and the bytes of their data."""
 
     nodes: int
@@ -86,10 +86,10 @@ def nearest(quotas: Collection[str], path: str) -> str | None:
 # Called by the tree
 
 
-def created(nodes: NodeTable, quotas: set[str], path: str, size: int, counted: Counted | None = None) -> None:
+def created(nodes: NodeTable, quotas: set[str], path: str, size: int, counted: Usage | None = None) -> None:
     """Account for a created node of ``size`` bytes. ``counted`` is the precomputed usage below a new quota, if any."""
     name = path[path.rfind("/") + 1 :]
-    if name in QUOTA_NODES and (subject := _subject(path)):
+    if name in QUOTA_NODES and (subject := _quota_target(path)):
         if name == LIMITS:
             quotas.add(subject)
         else:
@@ -100,7 +100,7 @@ def created(nodes: NodeTable, quotas: set[str], path: str, size: int, counted: C
 def removed(nodes: NodeTable, quotas: set[str], path: str, size: int) -> None:
     """Account for a deleted node of ``size`` bytes."""
     if path.endswith(f"/{LIMITS}"):
-        quotas.discard(_subject(path))
+        quotas.discard(_quota_target(path))
     _adjust(nodes, quotas, path, -1, -size)
 
 
@@ -118,16 +118,16 @@ def load(nodes: NodeTable, quotas: set[str]) -> None:
         children = nodes[path].children
         if children:
             below.extend(children)
-        elif path.endswith(f"/{LIMITS}") and (subject := _subject(path)):
+        elif path.endswith(f"/{LIMITS}") and (subject := _quota_target(path)):
             quotas.add(subject)
     for subject in quotas:
         _recount(nodes, subject)
 
 
-def _subject(path: str) -> str:
+def _quota_target(path: str) -> str:
     """Return the path that a node under ``/zookeeper/quota`` applies to; empty for any other node."""
     parent = path[: path.rfind("/")]
-    return parent[len(QUOTA) :] if parent.startswith(_BELOW) else ""
+    return parent[len(QUOTA) :] if parent.startswith(_QUOTA_PREFIX) else ""
 
 
 def _adjust(nodes: NodeTable, quotas: set[str], path: str, more: int, size: int) -> None:
@@ -142,7 +142,7 @@ def _adjust(nodes: NodeTable, quotas: set[str], path: str, more: int, size: int)
         _rewrite(nodes, stats_at, stats, numbers)
 
 
-def _recount(nodes: NodeTable, subject: str, counted: Counted | None = None) -> None:
+def _recount(nodes: NodeTable, subject: str, counted: Usage | None = None) -> None:
     stats_at = f"{QUOTA}{subject}/{STATS}"
     stats = nodes.get(stats_at)
     if stats is None:
@@ -152,12 +152,12 @@ def _recount(nodes: NodeTable, subject: str, counted: Counted | None = None) -> 
     _rewrite(nodes, stats_at, stats, {COUNT: counted.nodes, BYTES: counted.size_bytes})
 
 
-def subject_of_stats(path: str) -> str:
+def stats_target(path: str) -> str:
     """Return the path whose usage the stats node at ``path`` records; empty if ``path`` is not a stats node."""
-    return _subject(path) if path.startswith(_BELOW) and path.endswith(f"/{STATS}") else ""
+    return _quota_target(path) if path.startswith(_QUOTA_PREFIX) and path.endswith(f"/{STATS}") else ""
 
 
-def count_in_slices(nodes: NodeTable, subject: str, at_once: int = sys.maxsize) -> Iterator[Counted]:
+def count_in_slices(nodes: NodeTable, subject: str, at_once: int = sys.maxsize) -> Iterator[Usage]:
     """Count the subtree at ``subject``, yielding the running totals after every ``at_once`` nodes and at the end.
 
     No node of the subtree may be created or deleted meanwhile.
@@ -175,8 +175,8 @@ def count_in_slices(nodes: NodeTable, subject: str, at_once: int = sys.maxsize) 
         if node.children is not None:
             below.append(iter(node.children))
         if count % at_once == 0:
-            yield Counted(count, size)
-    yield Counted(count, size)
+            yield Usage(count, size)
+    yield Usage(count, size)
 
 
 def _rewrite(nodes: NodeTable, path: str, stats: Node, numbers: Mapping[str, int]) -> None:

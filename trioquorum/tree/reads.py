@@ -32,7 +32,7 @@ from trioquorum.tree.quotas import count_in_slices
 from trioquorum.tree.watches import KINDS, WATCHES_PER_SLICE, Watcher
 from trioquorum.wire.client import MULTI_END, decode_read_part, write_multi_header
 from trioquorum.wire.fields import encode_buffer, write_buffer, write_text
-from trioquorum.wire.long_txn import PARTS_AT_ONCE
+from trioquorum.wire.long_txn import PARTS_PER_SLICE
 from trioquorum.wire.records import (
     Acl,
     AclResponse,
@@ -60,7 +60,7 @@ _GET_DATA: Final = int(Op.GET_DATA)
 _ERROR: Final = int(Op.ERROR)
 _MAY_READ: Final = int(Perm.READ)
 
-_BLANKS = "".join(map(chr, range(0x21)))
+_TRIM_CHARS = "".join(map(chr, range(0x21)))
 """The characters that Java's ``String.trim`` strips."""
 
 
@@ -166,7 +166,7 @@ def get_acl(tree: DataTree, path: str | None, auth: Auth) -> bytes:
 
 def matches_ephemeral_prefix(path: str, prefix: str | None) -> bool:
     """Whether getEphemerals lists ``path``; a null, blank or ``/`` prefix matches every path."""
-    return prefix is None or prefix.strip(_BLANKS) in ("", ROOT) or path.startswith(prefix)
+    return prefix is None or prefix.strip(_TRIM_CHARS) in ("", ROOT) or path.startswith(prefix)
 
 
 def add_watch(tree: DataTree, path: str | None, mode: int, watcher: Watcher) -> bytes:
@@ -209,7 +209,7 @@ def set_watches_in_slices(tree: DataTree, requested: SetWatches | SetWatches2, w
     MARSHALLINGERROR; the watches of earlier lists stay registered. The tree may change between steps, each of which
     takes a millisecond or two.
     """
-    lists: list[tuple[list[str] | None, _SetOne]] = [
+    lists: list[tuple[list[str] | None, _WatchSetter]] = [
         (requested.data, _set_data_watch),
         (requested.exist, _set_exist_watch),
         (requested.child, _set_child_watch),
@@ -227,7 +227,7 @@ def set_watches_in_slices(tree: DataTree, requested: SetWatches | SetWatches2, w
                 yield b""
 
 
-_SetOne = Callable[[DataTree, str, int, Watcher], None]
+_WatchSetter = Callable[[DataTree, str, int, Watcher], None]
 
 
 def _set_data_watch(tree: DataTree, path: str, since: int, watcher: Watcher) -> None:
@@ -272,7 +272,7 @@ def _set_recursive_watch(tree: DataTree, path: str, since: int, watcher: Watcher
 
 SLICE_NODES: Final = 2000
 """Number of nodes visited or listed per slice, which takes a millisecond or two."""
-_NAMES_PER_PART: Final = SLICE_NODES // PARTS_AT_ONCE
+_NAMES_PER_PART: Final = SLICE_NODES // PARTS_PER_SLICE
 
 
 def read_in_slices(
@@ -323,7 +323,7 @@ def multi_read(tree: DataTree, body: bytes, at: int, auth: Auth, bytes_max: int)
             if size > bytes_max:
                 raise RequestTooLong(Code.MARSHALLINGERROR)
         work += 1
-        if work >= PARTS_AT_ONCE:
+        if work >= PARTS_PER_SLICE:
             yield out.getvalue()
             yield b""
             out, work = BytesWriter(), 0

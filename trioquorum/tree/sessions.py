@@ -48,7 +48,9 @@ class SessionTracker:
         self._sessions: dict[int, _Session] = {}
         self._buckets: dict[int, set[int]] = {}
         self._checked_ms = 0
-        self._returns_ms: deque[int] = deque(maxlen=STORM_RECONNECTS)  # when inherited sessions last reconnected
+        self._reconnect_times_ms: deque[int] = deque(
+            maxlen=STORM_RECONNECTS
+        )  # when inherited sessions last reconnected
 
     def __contains__(self, session: int) -> bool:
         return session in self._sessions
@@ -77,7 +79,7 @@ class SessionTracker:
             return False
         if known.inherited:
             known.inherited = False
-            self._returns_ms.append(now_ms)
+            self._reconnect_times_ms.append(now_ms)
         if timeout_ms is None:
             timeout_ms = known.timeout_ms
         else:
@@ -125,12 +127,12 @@ class SessionTracker:
         if paused_ms > self._tick_ms:
             self.postpone(paused_ms, now_ms)
         self._checked_ms = now_ms
-        returns = self._returns_ms
+        returns = self._reconnect_times_ms
         if len(returns) == STORM_RECONNECTS and now_ms - returns[0] <= max(STORM_WINDOW_MS, 2 * self._tick_ms):
-            self._spare_inherited(now_ms)
+            self._extend_inherited(now_ms)
         return self.expired(now_ms)
 
-    def _spare_inherited(self, now_ms: int) -> None:
+    def _extend_inherited(self, now_ms: int) -> None:
         """Move the passed deadlines of inherited sessions to the next tick."""
         next_tick = self._deadline(now_ms)
         for deadline in [due for due in self._buckets if due <= now_ms]:

@@ -9,7 +9,7 @@ a copy, and a caller that modifies a node must call ``changed``. Two caches keep
 
 - modified nodes, until the digest is requested or ``DIRTY_MAX`` nodes have changed, so that a node that changes many
   times in a row is hashed and packed once;
-- the last ``READ_MAX`` nodes read, so that repeated reads of a node do not unpack it each time.
+- the last ``READ_CACHE_MAX`` nodes read, so that repeated reads of a node do not unpack it each time.
 """
 
 from collections.abc import Iterator, KeysView, Mapping
@@ -33,7 +33,7 @@ from trioquorum.tree.paths import ROOT
 DIRTY_MAX: Final = 1024
 """When more nodes than this are dirty, they are hashed and packed even if the digest has not been requested."""
 
-READ_MAX: Final = 4096
+READ_CACHE_MAX: Final = 4096
 """Capacity of the cache of unpacked nodes that were read recently."""
 
 
@@ -96,7 +96,7 @@ class NodeTable:
         stored = self._find(path)
         if not isinstance(stored, bytes):
             return stored
-        if len(self._read_cache) >= READ_MAX:
+        if len(self._read_cache) >= READ_CACHE_MAX:
             self._read_cache.clear()
         node = self._read_cache[path] = unpack(stored, self._owners)
         return node
@@ -211,6 +211,6 @@ class NodeTable:
                 self._parents.pop(path, None)
                 packed = pack(node)
                 self._replace(path, packed or node)
-                if packed is not None and len(self._read_cache) < READ_MAX:
+                if packed is not None and len(self._read_cache) < READ_CACHE_MAX:
                     self._read_cache[path] = node
         self._dirty.clear()

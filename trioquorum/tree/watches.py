@@ -26,7 +26,7 @@ from enum import IntFlag
 from typing import Final, Protocol
 
 from trioquorum.tree.acl import OPEN_ACL, AclList, Identity, allowed
-from trioquorum.tree.paths import PathSet, walked, with_path
+from trioquorum.tree.paths import PathSet, add_path, iter_paths
 from trioquorum.wire.records import EventType, Perm
 
 WATCHES_PER_SLICE: Final = 1000
@@ -115,7 +115,7 @@ class WatchTable:
             elif isinstance(paths, str):
                 self._by_watcher[watcher] = {paths, path}
             else:
-                self._by_watcher[watcher] = with_path(paths, path)
+                self._by_watcher[watcher] = add_path(paths, path)
 
     def modes(self, path: str, watcher: Watcher) -> int:
         """The modes in which this watcher holds the path; 0 if it does not."""
@@ -222,14 +222,14 @@ class WatchTable:
         for watcher in list(self._by_watcher):
             paths = self._by_watcher.get(watcher)
             if paths is not None:
-                yield watcher, iter((paths,)) if isinstance(paths, str) else walked(paths)
+                yield watcher, iter((paths,)) if isinstance(paths, str) else iter_paths(paths)
 
-    def first_at(self, path: str) -> Watcher | None:
+    def first_watcher(self, path: str) -> Watcher | None:
         """Return the first watcher of ``path``, or None."""
         found = self.by_path.get(path)
         return next(iter(found), None) if isinstance(found, _Watchers) else found
 
-    def all_at(self, path: str) -> list[Watcher]:
+    def all_watchers(self, path: str) -> list[Watcher]:
         """Return all watchers of ``path``."""
         return list(self._at(path))
 

@@ -64,7 +64,7 @@ class Certificate(NamedTuple):
     has_key_id: bool = False
     has_issuer_key_id: bool = False
 
-    def is_for(self, purpose: str) -> bool:
+    def allows_purpose(self, purpose: str) -> bool:
         """Return whether the certificate allows the extended key usage with the OID ``purpose``."""
         return not self.purposes or purpose in self.purposes or _ANY_PURPOSE in self.purposes
 
@@ -87,7 +87,7 @@ def read_certificate(certificate: bytes) -> Certificate:
         names=names or _common_name(subject),
         begins=_time(validity[0]),
         ends=_time(validity[1]),
-        purposes=frozenset(_dotted(oid) for _, oid, _ in purposes),
+        purposes=frozenset(_format_oid(oid) for _, oid, _ in purposes),
         issuer=_format_name(fields[2][2]),
         public_key=fields[5][1],
         has_key_id=_SUBJECT_KEY_ID in extensions,
@@ -95,7 +95,7 @@ def read_certificate(certificate: bytes) -> Certificate:
     )
 
 
-def subject_of(certificate: bytes) -> str:
+def read_subject(certificate: bytes) -> str:
     """Return the subject's distinguished name, such as ``CN=bob,O=Acme``.
 
     Raises:
@@ -125,7 +125,7 @@ def _extensions(content: bytes) -> dict[str, bytes]:
         parts = _elements(extension)
         if len(parts) < 2 or parts[0][0] != _OID or parts[-1][0] != _OCTETS:
             raise PeerProtocolError("malformed extension in a certificate")
-        found[_dotted(parts[0][1])] = parts[-1][1]
+        found[_format_oid(parts[0][1])] = parts[-1][1]
     return found
 
 
@@ -145,7 +145,7 @@ def _names(value: bytes) -> tuple[str, ...]:
 def _common_name(subject: list[_Element]) -> tuple[str, ...]:
     """Return the last common name of the subject, which is the most specific one."""
     pairs = [_elements(pair) for _, names, _ in subject for _, pair, _ in _elements(names)]
-    found = [pair[1][1].decode("utf-8", "replace") for pair in pairs if _dotted(pair[0][1]) == _COMMON_NAME]
+    found = [pair[1][1].decode("utf-8", "replace") for pair in pairs if _format_oid(pair[0][1]) == _COMMON_NAME]
     return tuple(found[-1:])
 
 
@@ -169,7 +169,7 @@ def _format_attribute(pair: bytes) -> str:
     if len(found) != 2 or found[0][0] != _OID:
         raise PeerProtocolError("malformed name attribute in a certificate")
     (_, oid, _), (tag, content, whole) = found
-    number = _dotted(oid)
+    number = _format_oid(oid)
     keyword = _KEYWORDS.get(number)
     if keyword is None or tag not in _STRING_TAGS:
         return f"{keyword or number}=#{whole.hex()}"
@@ -185,7 +185,7 @@ def _escape(text: str) -> str:
     )
 
 
-def _dotted(oid: bytes) -> str:
+def _format_oid(oid: bytes) -> str:
     numbers, value = [], 0
     for byte in oid:
         value = value << 7 | byte & 0x7F

@@ -98,7 +98,7 @@ def decode_create(body: bytes) -> CreateRequest:
     Raises:
         PeerProtocolError: the body is truncated.
     """
-    return _create_at(body, 0)[0]
+    return _decode_create_at(body, 0)[0]
 
 
 def decode_set_data(body: bytes) -> SetDataRequest:
@@ -107,7 +107,7 @@ def decode_set_data(body: bytes) -> SetDataRequest:
     Raises:
         PeerProtocolError: the body is truncated.
     """
-    return _set_data_at(body, 0)[0]
+    return _decode_set_data_at(body, 0)[0]
 
 
 def decode_path_version(body: bytes) -> PathVersionRequest:
@@ -116,10 +116,10 @@ def decode_path_version(body: bytes) -> PathVersionRequest:
     Raises:
         PeerProtocolError: the body is truncated.
     """
-    return _path_version_at(body, 0)[0]
+    return _decode_path_version_at(body, 0)[0]
 
 
-def _create_at(body: bytes, start: int) -> tuple[CreateRequest, int]:
+def _decode_create_at(body: bytes, start: int) -> tuple[CreateRequest, int]:
     path, at = decode_text(body, start)
     data, at = decode_buffer(body, at)
     acl_end = at + len(OPEN_ACL_BYTES)
@@ -128,13 +128,13 @@ def _create_at(body: bytes, start: int) -> tuple[CreateRequest, int]:
     return CreateRequest(path, data, OPEN_ACL_LIST, length_at(body, acl_end)), acl_end + 4
 
 
-def _set_data_at(body: bytes, start: int) -> tuple[SetDataRequest, int]:
+def _decode_set_data_at(body: bytes, start: int) -> tuple[SetDataRequest, int]:
     path, at = decode_text(body, start)
     data, at = decode_buffer(body, at)
     return SetDataRequest(path, data, length_at(body, at)), at + 4
 
 
-def _path_version_at(body: bytes, start: int) -> tuple[PathVersionRequest, int]:
+def _decode_path_version_at(body: bytes, start: int) -> tuple[PathVersionRequest, int]:
     path, at = decode_text(body, start)
     return PathVersionRequest(path, length_at(body, at)), at + 4
 
@@ -198,26 +198,26 @@ def decode_multi(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
         PeerProtocolError: the body is truncated or has an operation that a multi does not allow; the whole request
             fails.
     """
-    return list(parts_of_multi(body, at))
+    return list(iter_multi_ops(body, at))
 
 
 def decode_multi_read(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
     """Decode the opcode and request of each operation of a multiRead."""
-    return list(parts_of_multi_read(body, at))
+    return list(iter_multi_read_ops(body, at))
 
 
-def parts_of_multi(body: bytes, at: int = 0) -> Iterator[tuple[int, Record]]:
+def iter_multi_ops(body: bytes, at: int = 0) -> Iterator[tuple[int, Record]]:
     """Decode the operations of a multi lazily, because there may be thousands."""
     record: Record
     while not _is_multi_end(body, at):
         op: int = read_i32_be(body, at)
         at += _MULTI_HEADER_BYTES
         if op in _CREATES:
-            record, at = _create_at(body, at)
+            record, at = _decode_create_at(body, at)
         elif op == _SET_DATA:
-            record, at = _set_data_at(body, at)
+            record, at = _decode_set_data_at(body, at)
         elif op in (_DELETE, _CHECK):
-            record, at = _path_version_at(body, at)
+            record, at = _decode_path_version_at(body, at)
         elif op == _CREATE_TTL:
             record, at = CreateTtlRequest.decode_from(body, at)
         else:
@@ -230,13 +230,13 @@ def needs_disk_space(op: int, body: bytes, at: int = 0) -> bool:
     if op != Op.MULTI:
         return op in REFUSED_WHEN_DISK_FULL
     try:
-        kinds = {kind for kind, _ in parts_of_multi(body, at)}
+        kinds = {kind for kind, _ in iter_multi_ops(body, at)}
     except PeerProtocolError:
         return True
     return not {Op.DELETE} <= kinds <= {Op.DELETE, Op.CHECK}
 
 
-def parts_of_multi_read(body: bytes, at: int = 0) -> Iterator[tuple[int, PathWatchRequest]]:
+def iter_multi_read_ops(body: bytes, at: int = 0) -> Iterator[tuple[int, PathWatchRequest]]:
     """Decode the operations of a multiRead lazily."""
     while True:
         op, path, at = decode_read_part(body, at)

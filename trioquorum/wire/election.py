@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.wire.zxid import epoch_of
+from trioquorum.wire.zxid import zxid_epoch
 
 NOTIFICATION_VERSION = 2
 _Int = Annotated[int, msgspec.Meta(ge=-(2**31), le=2**31 - 1)]
@@ -142,7 +142,7 @@ def decode_java_notification(data: bytes) -> Notification:
     if state not in PeerState._value2member_map_:
         raise PeerProtocolError(f"notification with unknown peer state {state}")
     if len(data) == _VOTE.size:
-        return Notification(PeerState(state), leader, zxid, round_, epoch_of(zxid), 0)
+        return Notification(PeerState(state), leader, zxid, round_, zxid_epoch(zxid), 0)
     try:
         (peer_epoch,) = _LONG.unpack_from(data, 28)
         if len(data) <= 40:

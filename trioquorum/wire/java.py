@@ -261,12 +261,12 @@ class FromLearner:
     def __init__(self, packet_bytes_max: int, is_local: Callable[[bytes], bool]) -> None:
         self._splitter = JuteSplitter(packet_bytes_max)
         self._is_local = is_local
-        self.knows_containers = True
+        self.supports_containers = True
         """False for ZooKeeper 3.4, which cannot start with a container or TTL node in its log."""
         self._in_snapshot = False
         self._synchronized = False
         self._proposed: deque[int] = deque()  # sent to this learner and not committed yet
-        self._held: list[bytes] | None = None  # commits deferred between NEWLEADER and UPTODATE
+        self._deferred_commits: list[bytes] | None = None  # commits deferred between NEWLEADER and UPTODATE
 
     def outgoing(self, frame: bytes) -> bytes:
         """Translate a frame for the learner; a cumulative COMMIT becomes one COMMIT per proposal."""
@@ -289,10 +289,10 @@ class FromLearner:
         elif kind == PacketType.SNAP:
             self._in_snapshot = True
         elif kind == PacketType.NEWLEADER:
-            self._held = []
+            self._deferred_commits = []
         elif kind == PacketType.UPTODATE:
             # ZooKeeper fails on an earlier commit of a proposal from before NEWLEADER (ZOOKEEPER-4394).
-            held, self._held = self._held or [], None
+            held, self._deferred_commits = self._deferred_commits or [], None
             self._synchronized = True
             return b"".join([encode_jute(QuorumPacket(kind, packet.zxid)), *held])
         elif kind == PacketType.PING:
@@ -302,7 +302,7 @@ class FromLearner:
         return encode_jute(packet)
 
     def _refuse_containers(self, packet: QuorumPacket) -> None:
-        if not self.knows_containers and creates_container_or_ttl(packet.data or b""):
+        if not self.supports_containers and creates_container_or_ttl(packet.data or b""):
             raise PeerProtocolError(CONTAINERS_UNSUPPORTED)
 
     def _commit(self, packet: QuorumPacket) -> bytes:
@@ -312,8 +312,8 @@ class FromLearner:
             zxid = waiting.popleft()
             activates = zxid == packet.zxid and packet.type == PacketType.COMMITANDACTIVATE
             commits.append(encode_jute(packet if activates else QuorumPacket(PacketType.COMMIT, zxid)))
-        if self._held is not None:
-            self._held += commits
+        if self._deferred_commits is not None:
+            self._deferred_commits += commits
             return b""
         return b"".join(commits)
 
@@ -326,7 +326,7 @@ class FromLearner:
 
     def _incoming(self, packet: QuorumPacket) -> QuorumPacket:
         if packet.type in (PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO):
-            self.knows_containers = len(packet.data or b"") >= LEARNER_INFO_BYTES
+            self.supports_containers = len(packet.data or b"") >= LEARNER_INFO_BYTES
         if packet.type == PacketType.REQUEST and self._is_local(packet.data or b""):
             return QuorumPacket(packet.type, LOCAL_SESSION_ZXID, packet.data, packet.auth)
         return packet

@@ -68,7 +68,7 @@ class Record(msgspec.Struct, gc=False):
 
     def encode(self) -> bytes:
         """Encode the record."""
-        return codec_of(type(self))[0](self)
+        return get_codec(type(self))[0](self)
 
     @classmethod
     def decode_from(cls, data: bytes, at: int = 0) -> tuple[Self, int]:
@@ -77,7 +77,7 @@ class Record(msgspec.Struct, gc=False):
         Raises:
             PeerProtocolError: the record is truncated or malformed.
         """
-        return codec_of(cls)[1](data, at)
+        return get_codec(cls)[1](data, at)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
@@ -85,7 +85,7 @@ class Record(msgspec.Struct, gc=False):
         return cls.decode_from(data)[0]
 
 
-def codec_of(cls: type[Record]) -> _Codec:
+def get_codec(cls: type[Record]) -> _Codec:
     """Return the generated encode and decode functions of a record class, for callers on a hot path."""
     codec: _Codec | None = cls._codec
     if codec is None:
@@ -95,13 +95,13 @@ def codec_of(cls: type[Record]) -> _Codec:
     return codec
 
 
-def recognize(vector: list[Any]) -> bytes:
+def intern_vector(vector: list[Any]) -> bytes:
     """Intern a frequent vector and return its encoding. Those bytes then decode to this same list: never modify it.
 
     Call this before the first use of any record with such a field.
     """
     cls = type(vector[0])
-    encoded = _encode_vector(vector, codec_of(cls)[0])
+    encoded = _encode_vector(vector, get_codec(cls)[0])
     cls._frequent = encoded, vector
     return encoded
 
@@ -220,7 +220,7 @@ def _vector_item(hint: Any) -> Any:
 
 
 def _record_functions(cls: type[Record], scope: dict[str, Any]) -> tuple[str, str]:
-    encode, decode = codec_of(cls)
+    encode, decode = get_codec(cls)
     scope[f"encode_{cls.__name__}"] = encode
     scope[f"decode_{cls.__name__}"] = decode
     return f"encode_{cls.__name__}", f"decode_{cls.__name__}"

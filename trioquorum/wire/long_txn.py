@@ -8,20 +8,20 @@ from msgspec.structs import replace
 
 from trioquorum.wire.fields import LENGTH_BYTES, encode_text
 from trioquorum.wire.jute import Record
-from trioquorum.wire.txn import HEADER_BYTES, WITH_DATA, CloseSessionTxn, MultiTxn, SubTxn, Txn, data_of
+from trioquorum.wire.txn import HEADER_BYTES, WITH_DATA, CloseSessionTxn, MultiTxn, SubTxn, Txn, record_data
 
-PARTS_AT_ONCE: Final = 500
-BYTES_AT_ONCE: Final = 4 << 20
+PARTS_PER_SLICE: Final = 500
+BYTES_PER_SLICE: Final = 4 << 20
 
 
 def is_long(record: Record) -> bool:
     """Return whether a record is too large to encode or scan without yielding to the event loop."""
     if isinstance(record, CloseSessionTxn):
-        return len(record.paths or ()) > PARTS_AT_ONCE
+        return len(record.paths or ()) > PARTS_PER_SLICE
     if isinstance(record, MultiTxn):
         parts = record.txns or ()
-        return len(parts) > PARTS_AT_ONCE or sum([len(part.data or b"") for part in parts]) > BYTES_AT_ONCE
-    return len(data_of(record)) > BYTES_AT_ONCE
+        return len(parts) > PARTS_PER_SLICE or sum([len(part.data or b"") for part in parts]) > BYTES_PER_SLICE
+    return len(record_data(record)) > BYTES_PER_SLICE
 
 
 def encode_in_slices(txn: Txn) -> Generator[None, None, bytes]:
@@ -32,8 +32,8 @@ def encode_in_slices(txn: Txn) -> Generator[None, None, bytes]:
         out.write(txn.header.encode())
         paths = record.paths or []
         out.write(len(paths).to_bytes(LENGTH_BYTES, "big"))
-        for at in range(0, len(paths), PARTS_AT_ONCE):
-            out.write(b"".join([encode_text(path) for path in paths[at : at + PARTS_AT_ONCE]]))
+        for at in range(0, len(paths), PARTS_PER_SLICE):
+            out.write(b"".join([encode_text(path) for path in paths[at : at + PARTS_PER_SLICE]]))
             yield
     elif isinstance(record, MultiTxn):
         out.write(txn.header.encode())
@@ -42,7 +42,7 @@ def encode_in_slices(txn: Txn) -> Generator[None, None, bytes]:
         for number, part in enumerate(parts, 1):
             out.write(SubTxn(part.type, b"").encode()[:-LENGTH_BYTES])
             yield from _write_in_slices(out, part.data or b"")
-            if number % PARTS_AT_ONCE == 0:
+            if number % PARTS_PER_SLICE == 0:
                 yield
     else:
         assert isinstance(record, WITH_DATA)
@@ -57,7 +57,7 @@ def encode_in_slices(txn: Txn) -> Generator[None, None, bytes]:
 def _write_in_slices(out: BytesIO, data: bytes) -> Generator[None, None, None]:
     out.write(len(data).to_bytes(LENGTH_BYTES, "big"))
     rest = memoryview(data)
-    for at in range(0, len(data), BYTES_AT_ONCE):
+    for at in range(0, len(data), BYTES_PER_SLICE):
         if at:
             yield
-        out.write(rest[at : at + BYTES_AT_ONCE])
+        out.write(rest[at : at + BYTES_PER_SLICE])

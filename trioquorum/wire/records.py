@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from trioquorum.wire.jute import Bool, Buffer, Int, Long, Record, Text, recognize
+from trioquorum.wire.jute import Bool, Buffer, Int, Long, Record, Text, intern_vector
 
 # Opcodes, special xids, event types, permissions, create modes (client-protocol §4, §5, §10, §12).
 
@@ -136,7 +136,7 @@ class Acl(Record):
 
 OPEN_ACL_LIST: Final = [Acl(Perm.ALL, "world", "anyone")]
 """The default ACL. Decoding returns this same list object, so an identity comparison recognizes it."""
-OPEN_ACL_BYTES: Final = recognize(OPEN_ACL_LIST)
+OPEN_ACL_BYTES: Final = intern_vector(OPEN_ACL_LIST)
 
 
 class Stat(Record):

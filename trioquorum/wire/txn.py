@@ -179,7 +179,7 @@ def creates_container_or_ttl(payload: bytes) -> bool:
     return not kinds.isdisjoint(_CONTAINER_OR_TTL)
 
 
-def data_of(record: Record) -> bytes:
+def record_data(record: Record) -> bytes:
     """Return the znode data that a record writes, or empty bytes if it writes none."""
     if isinstance(record, WITH_DATA):
         return record.data or b""

@@ -9,17 +9,17 @@ COUNTER_MAX: Final = 0xFFFFFFFF
 _EPOCH_SHIFT: Final = 32
 
 
-def epoch_of(zxid: int) -> int:
+def zxid_epoch(zxid: int) -> int:
     """Return the epoch part of a zxid."""
     return zxid >> _EPOCH_SHIFT
 
 
-def counter_of(zxid: int) -> int:
+def zxid_counter(zxid: int) -> int:
     """Return the counter part of a zxid; 0 marks the start of an epoch."""
     return zxid & COUNTER_MAX
 
 
-def first_of(epoch: int) -> int:
+def epoch_start_zxid(epoch: int) -> int:
     """Return the zxid that marks the start of an epoch, one below its first transaction."""
     return epoch << _EPOCH_SHIFT
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from trioquorum.wire.zxid import counter_of
+from trioquorum.wire.zxid import zxid_counter
 
 GAPS_MAX: Final = 32
 """The number of gaps that are remembered, one per leader. Sessions that predate them have long expired."""
@@ -37,13 +37,13 @@ def undoes(gaps: Sequence[Gap], seen_zxid: int) -> bool:
 
     The start of an epoch without writes is a valid state, unless it followed transactions that were rolled back.
     """
-    return any(gap.after < seen_zxid < gap.before and (gap.rollback or counter_of(seen_zxid) != 0) for gap in gaps)
+    return any(gap.after < seen_zxid < gap.before and (gap.rollback or zxid_counter(seen_zxid) != 0) for gap in gaps)
 
 
-def fork_of(gaps: Sequence[Gap], zxid: int) -> int | None:
+def fork_zxid(gaps: Sequence[Gap], zxid: int) -> int | None:
     """Return the zxid at which a log that ends at ``zxid`` diverges from this history, or None if no gap says so."""
-    forks = (gap.after for gap in gaps if gap.after < zxid < gap.before and not counter_of(gap.before))
-    return min(forks, default=None) if counter_of(zxid) else None
+    forks = (gap.after for gap in gaps if gap.after < zxid < gap.before and not zxid_counter(gap.before))
+    return min(forks, default=None) if zxid_counter(zxid) else None
 
 
 def with_gap(gaps: Sequence[Gap], gap: Gap) -> tuple[Gap, ...]:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.quorum import PacketType, QuorumPacket
-from trioquorum.wire.zxid import epoch_of
+from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.handshake import knowledge
 from trioquorum.zab.learner import Learner
 from trioquorum.zab.learner_effects import Activate, Effect, LoadSnapshot, Phase, Truncate
@@ -61,7 +61,7 @@ class HistoryTransfer:
         Raises:
             PeerProtocolError: the history is not the one that was offered, or is worse than the local one.
         """
-        if self.learner.phase is Phase.JOINING and packets and epoch_of(packets[0].zxid) != self._source_epoch:
+        if self.learner.phase is Phase.JOINING and packets and zxid_epoch(packets[0].zxid) != self._source_epoch:
             raise PeerProtocolError(f"peer {self._source} sent a different history than it offered")
         effects = self.learner.receive_batch(packets)
         for effect in effects:

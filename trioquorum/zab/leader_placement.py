@@ -28,7 +28,7 @@ SLOW_TICKS: Final = 2
 DELAY_LIMIT_S_MAX: Final = 0.5
 
 STALLS: Final = 3
-STALLED_SHARE: Final = 0.1
+STALLED_FRACTION: Final = 0.1
 """Stalls count as recurring if the last ``STALLS`` of them took this fraction of the time that they span."""
 
 RECENT_S: Final = 60.0
@@ -70,7 +70,7 @@ class Stalls:
         lengths = [length for _, length in self._last]
         first_began, last_ended = self._last[0][0] - lengths[0], self._last[-1][0]
         span = last_ended - first_began
-        return min(lengths) if sum(lengths) >= STALLED_SHARE * span and now - last_ended <= span else 0.0
+        return min(lengths) if sum(lengths) >= STALLED_FRACTION * span and now - last_ended <= span else 0.0
 
     def longest(self, now: float) -> float:
         """Return the longest recent stall, recurring or not, or 0 if there was none."""
@@ -94,11 +94,11 @@ class SlowTickCounter:
         return self._ticks >= ticks_needed
 
 
-def much_faster(own: float, others: Mapping[int, float]) -> set[int]:
+def faster_voters(own: float, others: Mapping[int, float]) -> set[int]:
     """Return the voters whose delay is shorter than the leader's by ``IMPROVEMENT_FACTOR``."""
     return {sid for sid, delay in others.items() if IMPROVEMENT_FACTOR * delay <= own}
 
 
 def better_leader(own: float, others: Mapping[int, float]) -> int | None:
     """Return the voter with the shortest delay, if that is much shorter than the leader's."""
-    return min(much_faster(own, others), key=lambda sid: (others[sid], -sid), default=None)
+    return min(faster_voters(own, others), key=lambda sid: (others[sid], -sid), default=None)

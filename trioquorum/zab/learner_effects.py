@@ -1,6 +1,6 @@
 """The phases and effects of the learner state machine in ``zab/learner.py`` (quorum-protocol §11–§13).
 
-``STEPS`` defines which packet is legal in which phase, and the next phase. The effects are the actions that the machine
+``TRANSITIONS`` defines which packet is legal in which phase, and the next phase. The effects are the actions that the machine
 requests from ``peer/following.py``. They are in a separate module because the machine is compiled, and frozen structs
 cannot be.
 """
@@ -26,7 +26,7 @@ class Phase(Enum):
     SERVING = "serving"
 
 
-STEPS: Final[Mapping[tuple[Phase, int], Phase]] = {
+TRANSITIONS: Final[Mapping[tuple[Phase, int], Phase]] = {
     (Phase.JOINING, PacketType.LEADERINFO): Phase.CHOOSING,
     (Phase.CHOOSING, PacketType.DIFF): Phase.SYNCING,
     (Phase.CHOOSING, PacketType.TRUNC): Phase.SYNCING,

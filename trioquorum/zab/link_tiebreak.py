@@ -6,7 +6,7 @@ too, but only to request a call-back, which tells the other peer that it is up.
 A link can be dead although both ends consider it open: after a partition, TCP's retransmission backoff lasts about as
 long again, and the socket accepts writes meanwhile. Only the silence of the other end reveals that.
 
-``peer/election_links.py`` calls ``judge_incoming`` for every inbound connection, and ``is_dead`` whenever it resends a
+``peer/election_links.py`` calls ``classify_inbound`` for every inbound connection, and ``is_dead`` whenever it resends a
 vote. Both ends must keep the same link. If each kept the one it dialled, or the newest, simultaneous dials would make
 them close each other's links repeatedly.
 """
@@ -30,11 +30,11 @@ class Verdict(Enum):
     KEEP = "it replaces the existing link"
     CALL_BACK = "close both links and dial"
     CROSSED = "close it: our own dial crossed it"
-    OURSELVES = "it claims this peer's own id"
+    OWN_ID = "it claims this peer's own id"
     UNLISTED = "not in the configuration"
 
 
-def keeps_dialled(my_id: int, sid: int) -> bool:
+def should_keep_outbound(my_id: int, sid: int) -> bool:
     """Return whether a link dialled to ``sid`` is kept; otherwise ``sid`` calls back."""
     return my_id > sid
 
@@ -44,14 +44,14 @@ def is_dead(silent_resends: int, *, link_is_young: bool) -> bool:
     return silent_resends >= SILENT_RESENDS_MAX and not link_is_young
 
 
-def judge_incoming(my_id: int, sid: int, known: Container[int], *, link_is_young: bool) -> Verdict:
+def classify_inbound(my_id: int, sid: int, known: Container[int], *, link_is_young: bool) -> Verdict:
     """Decide what to do with a link dialled by ``sid``; ``link_is_young``: the existing link has just come up.
 
     A peer dials only when it has no link, so an old link must be dead and is closed. A young link is kept, because the
     dial started before it existed.
     """
     if sid == my_id:
-        return Verdict.OURSELVES
+        return Verdict.OWN_ID
     if sid not in known:
         return Verdict.UNLISTED
     if sid > my_id:

@@ -41,7 +41,7 @@ ANY_VERSION: Final = -1
 _TCP: Final = "tcp"
 _TLS: Final = "tls"
 _CLIENT_SCHEMES: Final = (_TCP, _TLS)
-_HINT: Final = "write host:2888:3888[:observer][;2181[;2281]]"
+_SYNTAX_HINT: Final = "write host:2888:3888[:observer][;2181[;2281]]"
 
 _WILDCARDS: Final = frozenset(("0.0.0.0", "::"))
 _HOST: Final = r"(?:\[[0-9A-Fa-f:.%]+\]|[^\[\]:;|=,/\s]+)"
@@ -70,15 +70,15 @@ def parse_config(text: str) -> QuorumConfig:
         if key == "version" and _VERSION.fullmatch(value):
             version = int(value, 16)
         elif kind == "server" and equals:
-            _add_unique(members, parse_member(_number(number, line), value))
+            _add_unique(members, parse_member(_parse_number(number, line), value))
         elif kind == "group" and equals:
             for word in value.split(":"):
-                sid = _number(word, line)
+                sid = _parse_number(word, line)
                 if sid in groups:
                     raise ConfigError(f"server {sid} is in two groups; only one is allowed")
-                groups[sid] = _number(number, line)
+                groups[sid] = _parse_number(number, line)
         elif kind == "weight" and equals:
-            weights[_number(number, line)] = _number(value, line)
+            weights[_parse_number(number, line)] = _parse_number(value, line)
         else:
             raise ConfigError(f"{line!r} is not a configuration line")
     for sid in sorted(groups.keys() | weights.keys()):
@@ -97,7 +97,7 @@ def _add_unique(members: dict[int, Member], member: Member) -> None:
     members[member.id] = member
 
 
-def _number(text: str, line: str) -> int:
+def _parse_number(text: str, line: str) -> int:
     if not _NUMBER.fullmatch(text.strip()):
         raise ConfigError(f"{text!r} in {line!r} is not a number")
     return int(text)
@@ -116,7 +116,7 @@ def parse_member(sid: int, value: str) -> Member:
         raise ConfigError(f"server id {sid} is out of range; use 0 to {SID_MAX}")
     server, *clients = map(str.strip, value.split(";"))
     if len(clients) > len(_CLIENT_SCHEMES) or (clients and not clients[-1]):
-        raise ConfigError(f"{value!r} is not a server address; {_HINT}")
+        raise ConfigError(f"{value!r} is not a server address; {_SYNTAX_HINT}")
     client, secure = (_client(text, scheme) for text, scheme in zip_longest(clients, _CLIENT_SCHEMES, fillvalue=""))
     endpoints = [_TCP_SERVER.fullmatch(endpoint) for endpoint in server.split("|")]
     tcp = [endpoint for endpoint in endpoints if endpoint]
@@ -126,7 +126,7 @@ def parse_member(sid: int, value: str) -> Member:
         return Member(sid, quorum, election, client, _role(next(iter(roles), "participant")), secure_client=secure)
     found = _URL_SERVER.fullmatch(server)
     if found is None:
-        raise ConfigError(f"{value!r} is not a server address; {_HINT}")
+        raise ConfigError(f"{value!r} is not a server address; {_SYNTAX_HINT}")
     return Member(sid, found["quorum"], found["election"], client, _role(found["role"]), secure_client=secure)
 
 
@@ -144,7 +144,7 @@ def _client(text: str, scheme: str) -> str | None:
     if found is not None:
         return _tcp(found["host"] or "0.0.0.0", found["port"], scheme)
     if not _URL_CLIENT.fullmatch(text) or (text.partition(":")[0] == _TLS) != (scheme == _TLS):
-        raise ConfigError(f"{text!r} is not a client address; {_HINT}")
+        raise ConfigError(f"{text!r} is not a client address; {_SYNTAX_HINT}")
     return text
 
 
@@ -255,10 +255,10 @@ def _reject_duplicate_addresses(members: Iterable[Member]) -> None:
     """Reject duplicate listen addresses; wildcard and loopback addresses are distinct on each machine."""
     used: set[tuple[str, str, str]] = set()
     for member in members:
-        machine = _hosts_of(member.quorum)[0]
+        machine = _parse_hosts(member.quorum)[0]
         for address in (member.quorum, member.election, member.client, member.secure_client):
             scheme, _, endpoints = (address or "").partition("://")
-            for endpoint, host in zip(endpoints.split("|"), _hosts_of(address or ""), strict=True):
+            for endpoint, host in zip(endpoints.split("|"), _parse_hosts(address or ""), strict=True):
                 if not endpoint or host in _WILDCARDS:
                     continue
                 key = (scheme, endpoint, machine if is_loopback(host) and not is_loopback(machine) else "")
@@ -272,7 +272,7 @@ def is_loopback(host: str) -> bool:
     return host in ("localhost", "::1") or (host.startswith("127.") and host.replace(".", "").isdecimal())
 
 
-def _hosts_of(address: str) -> list[str]:
+def _parse_hosts(address: str) -> list[str]:
     return [endpoint.rpartition(":")[0].strip("[]") for endpoint in address.partition("://")[2].split("|")]
 
 

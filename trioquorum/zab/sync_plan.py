@@ -12,7 +12,7 @@ The newest transactions are in memory, in the committed log; older ones are read
 than a snapshot.
 
 ``peer/learner_master.py`` calls this for the leader and for observer masters. ``plan_sync`` is one synchronous step,
-because writes continue meanwhile. The driver first reads the log on disk if ``wants_disk`` says so, which may be slow.
+because writes continue meanwhile. The driver first reads the log on disk if ``should_read_log`` says so, which may be slow.
 Then, without yielding, it takes a fresh view, plans, and registers the learner for all later transactions. If it
 yielded, a transaction committed in between would be neither planned nor forwarded, leaving an undetected gap.
 Transactions committed since the disk read are in the fresh view's committed log; if the two do not overlap, the plan is
@@ -25,7 +25,7 @@ from typing import Literal
 
 import msgspec
 
-from trioquorum.wire.zxid import counter_of, epoch_of
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 
 Record = tuple[int, bytes]
 """zxid and payload of a transaction."""
@@ -78,7 +78,7 @@ def log_size_usable(log_bytes: int, snapshot_bytes: int, size_factor: float) -> 
     return limit == 0 or log_bytes <= limit
 
 
-def wants_disk(peer_zxid: int, view: SyncView) -> bool:
+def should_read_log(peer_zxid: int, view: SyncView) -> bool:
     """Return whether reading the log on disk could avoid a snapshot for a learner at ``peer_zxid``."""
     # −1 marks a learner with untrusted data, which has no position in any log.
     return not view.force_snapshot and peer_zxid not in (-1, view.last_processed) and peer_zxid < view.bounds[0]
@@ -87,7 +87,7 @@ def wants_disk(peer_zxid: int, view: SyncView) -> bool:
 def plan_sync(peer_zxid: int, view: SyncView, disk: DiskRecords | None = None) -> SyncPlan:
     """Plan the sync of a learner whose last logged zxid is ``peer_zxid``, following the table in §9.
 
-    ``disk`` holds the records read for ``wants_disk``, or is ``None`` if there are none or they are too large.
+    ``disk`` holds the records read for ``should_read_log``, or is ``None`` if there are none or they are too large.
     """
     snapshot = SyncPlan(mode="SNAP", zxid=view.last_processed, current=view.last_processed)
     first, last = view.bounds
@@ -95,9 +95,9 @@ def plan_sync(peer_zxid: int, view: SyncView, disk: DiskRecords | None = None) -
         return snapshot
     if peer_zxid == view.last_processed:
         return SyncPlan(mode="DIFF", zxid=peer_zxid, current=peer_zxid)
-    if peer_zxid > last and not _starts_epoch(peer_zxid):
+    if peer_zxid > last and not _is_epoch_start(peer_zxid):
         return SyncPlan(mode="TRUNC", zxid=last, current=last)
-    queue = _Queue(peer_zxid, target=last)
+    queue = _PlanBuilder(peer_zxid, target=last)
     if first <= peer_zxid <= last:
         queue.add(view.committed)
     elif peer_zxid < first and disk is not None and disk.records and disk.records[0][0] <= peer_zxid:
@@ -109,9 +109,9 @@ def plan_sync(peer_zxid: int, view: SyncView, disk: DiskRecords | None = None) -
     return queue.plan or snapshot
 
 
-def _starts_epoch(zxid: int) -> bool:
+def _is_epoch_start(zxid: int) -> bool:
     """Return whether ``zxid`` marks the start of an epoch; such a zxid is in no log."""
-    return counter_of(zxid) == 0
+    return zxid_counter(zxid) == 0
 
 
 def _index_after(records: Sequence[Record], zxid: int) -> int:
@@ -119,7 +119,7 @@ def _index_after(records: Sequence[Record], zxid: int) -> int:
     return bisect_left(records, (zxid + 1, b""))
 
 
-class _Queue:
+class _PlanBuilder:
     """Finds the learner's position in the history and queues all later records (queueCommitted in §9)."""
 
     def __init__(self, peer_zxid: int, *, target: int) -> None:
@@ -147,9 +147,9 @@ class _Queue:
 
     def _start_at(self, zxid: int, before: int) -> SyncPlan | None:
         """Start the plan at ``zxid``, the first record not below the learner's last; ``None`` if no mode applies."""
-        if zxid == self._peer_zxid or _starts_epoch(self._peer_zxid):
+        if zxid == self._peer_zxid or _is_epoch_start(self._peer_zxid):
             return self._new_plan("DIFF", self._target)
-        if epoch_of(zxid) == epoch_of(self._peer_zxid) and before != -1:
+        if zxid_epoch(zxid) == zxid_epoch(self._peer_zxid) and before != -1:
             return self._new_plan("TRUNC", before)
         # The learner's last transaction may be from an epoch that is not in this history.
         return None

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from trioquorum.cli import app
 from trioquorum.errors import StorageError
-from trioquorum.local.ensemble import PeerProcesses, lay_out, peers_toml
+from trioquorum.local.ensemble import PeerProcesses, assign_ports, peers_toml
 from trioquorum.storage.disk import RealDisk
 
 pytestmark = [pytest.mark.long, pytest.mark.realtime]
@@ -95,7 +95,7 @@ def serve(tmp_path):
 
 
 def test_three_durable_peers_survive_a_killed_leader(tmp_path, serve):
-    specs = lay_out(3, 0)
+    specs = assign_ports(3, 0)
     (tmp_path / "peers.toml").write_text(f"{peers_toml(specs)}\n[limits]\nsnap_count = 20\n")
     processes = {spec: serve(spec) for spec in specs}
     old = leader_of(specs)
@@ -123,7 +123,7 @@ def test_three_durable_peers_survive_a_killed_leader(tmp_path, serve):
 
 
 def test_running_server_holds_its_data_directory_and_can_be_backed_up(tmp_path, serve):
-    (spec,) = lay_out(1, 0)
+    (spec,) = assign_ports(1, 0)
     (tmp_path / "peers.toml").write_text(peers_toml([spec]))
     serve(spec)
     wait_for(lambda: role(spec))
@@ -184,7 +184,7 @@ def test_ensemble_serves_and_stops_its_peers_cleanly(tmp_path):
 
 
 def test_peer_process_can_be_paused_resumed_and_stopped_while_paused(tmp_path):
-    specs = lay_out(1, 0)
+    specs = assign_ports(1, 0)
     (tmp_path / "peers.toml").write_text(peers_toml(specs))
     live = f"{specs[0].admin}/live"
 

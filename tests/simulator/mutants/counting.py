@@ -7,7 +7,7 @@ import pytest
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.learner import LearnerService
-from trioquorum.wire.zxid import counter_of, first_of
+from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
 
@@ -56,12 +56,12 @@ def counted_by_a_report_of_an_earlier_epoch(patch: pytest.MonkeyPatch) -> None:
 
     def remember(self: Learner, zxid: int) -> None:
         hear(self, zxid)
-        heard[self._my_id] = counter_of(zxid)
+        heard[self._my_id] = zxid_counter(zxid)
 
     def begin(self: Learner, data: bytes | None, effects: list[object]) -> None:
         establish(self, data, effects)  # type: ignore[arg-type]
         if self._my_id in heard:
-            self._leader_logged = first_of(self.epoch) + heard[self._my_id]
+            self._leader_logged = epoch_start_zxid(self.epoch) + heard[self._my_id]
 
     patch.setattr(Learner, "_on_logged", remember)
     patch.setattr(Learner, "_establish", begin)

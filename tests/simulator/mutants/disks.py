@@ -14,7 +14,7 @@ from trioquorum.storage import log_format, snapshot_files
 from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.compression import Method
 from trioquorum.storage.database import Database
-from trioquorum.storage.disk import TEMPORARY, Disk, SmallFiles
+from trioquorum.storage.disk import TEMPORARY_PREFIX, Disk, SmallFiles
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_queue import LogQueue
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name, sorted_by_zxid
@@ -301,7 +301,7 @@ def prepared_file_is_taken_whatever_it_says(patch: pytest.MonkeyPatch) -> None:
 
     async def write_atomic(self: Any, name: str, data: bytes) -> None:
         ready = self._ready.pop(name, None) is not None
-        await self._replace(name, f"{TEMPORARY}{name}" if ready else f"{name}.tmp", None if ready else data)
+        await self._replace(name, f"{TEMPORARY_PREFIX}{name}" if ready else f"{name}.tmp", None if ready else data)
 
     patch.setattr(SmallFiles, "write_atomic", write_atomic)
 

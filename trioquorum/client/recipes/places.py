@@ -25,7 +25,7 @@ from trioquorum.wire.records import EventType, Stat
 DELETED: Final = "its znode was deleted"
 RELEASED: Final = "its block has ended"
 
-SESSION_LENGTH: Final = 16
+SESSION_ID_CHARS: Final = 16
 """Length of the session id at the start of ``Client.unique_name``."""
 
 THREAD_POLL_S: Final = 0.02
@@ -54,11 +54,11 @@ class Place:
     @property
     def lost(self) -> bool:
         """True if another client may hold it now, or the block has ended. Any thread may read it."""
-        return self._hold is None or bool(self._hold.why_lost())
+        return self._hold is None or bool(self._hold.loss_reason())
 
     def check(self) -> None:
         """Raise SESSIONEXPIRED, with the reason, if the place is lost."""
-        reason = "this is only a copy" if self._hold is None else self._hold.why_lost()
+        reason = "this is only a copy" if self._hold is None else self._hold.loss_reason()
         if reason:
             raise RequestFailed(Code.SESSIONEXPIRED, self.path, f"no longer held: {reason}")
 
@@ -94,7 +94,7 @@ def held_places() -> list[Place]:
     return [place for _, place in _HELD.get()]
 
 
-def hold_of(place: Place) -> Hold:
+def get_hold(place: Place) -> Hold:
     """Return the hold of a place that ``place_at`` created."""
     assert place._hold is not None
     return place._hold
@@ -115,7 +115,7 @@ async def place_at(session: Client, path: str) -> Place:
             hold.lose(DELETED)
         return stat
 
-    async def watch_again() -> None:
+    async def rewatch() -> None:
         try:
             await watch()
         except RequestFailed as error:
@@ -127,7 +127,7 @@ async def place_at(session: Client, path: str) -> Place:
         if event.type is EventType.NODE_DELETED:
             hold.lose(DELETED)
         elif event.type is not None and not hold.reason:
-            session.go_on(watch_again)
+            session.go_on(rewatch)
 
     place._watcher = on_event
     try:
@@ -150,7 +150,7 @@ async def held(
     Raises:
         RequestFailed: SESSIONEXPIRED: the place was lost, and the block was cancelled.
     """
-    shared, hold = session.shared_session, hold_of(place)
+    shared, hold = session.shared_session, get_hold(place)
 
     async def release_when_unused() -> None:
         while place._users or _has_abandoned_thread(place):
@@ -179,7 +179,7 @@ def _has_abandoned_thread(place: Place) -> bool:
 async def while_held(place: Place) -> AsyncIterator[None]:
     """Run the block under a held ``place``: cancel it and raise SESSIONEXPIRED as soon as the place is lost."""
     place.check()
-    hold, entry = hold_of(place), (anyio.get_current_task().id, place)
+    hold, entry = get_hold(place), (anyio.get_current_task().id, place)
     async with task_group() as tasks:
         cancel = tasks.cancel_scope.cancel
         hold.listeners.append(cancel)
@@ -198,9 +198,9 @@ async def while_held(place: Place) -> AsyncIterator[None]:
     place.check()
 
 
-def refuse_own(client: Client, folder: str, names: Sequence[str], places: int = 1) -> None:
+def check_self_deadlock(client: Client, folder: str, names: Sequence[str], places: int = 1) -> None:
     """Raise RuntimeError if the caller would deadlock, because it already holds all ``places`` of ``folder``."""
-    task, session = anyio.get_current_task().id, client.unique_name()[:SESSION_LENGTH]
+    task, session = anyio.get_current_task().id, client.unique_name()[:SESSION_ID_CHARS]
     ours = {f"{folder}/{name}" for name in names if name.startswith(session)}
     thread = HELD_BY_THREAD.get()
     paths = {place.path for holder, place in _HELD.get() if holder == task} if thread is None else thread

@@ -16,7 +16,7 @@ import anyio
 
 from trioquorum.client.client import Client
 from trioquorum.client.core import State
-from trioquorum.client.recipes.waiters import number_of
+from trioquorum.client.recipes.waiters import sequence_number
 from trioquorum.client.watches import WatchEvent
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import EventType
@@ -127,7 +127,7 @@ def sort_key(name: str) -> tuple[int, int, str]:
     """Order entries by priority and sequence number. After 2³¹ entries the numbers are negative, or all equal."""
     priority = _PRIORITY.match(name)
     try:
-        number = number_of(name) % 2**32
+        number = sequence_number(name) % 2**32
     except ValueError:
         number = 0  # An entry that was created by hand.
     return int(priority[1]) if priority else PRIORITY, number, name

@@ -60,10 +60,10 @@ class Change:
 
 
 @contextmanager
-def change_of(client: Client, *paths: str) -> Iterator[Change]:
+def watch_for_change(client: Client, *paths: str) -> Iterator[Change]:
     """Yield a ``Change`` for watches on ``paths``, and remove its watchers at the end of the block."""
     change = Change()
-    with client.shared_session.listened(change.on_state):
+    with client.shared_session.listening(change.on_state):
         try:
             yield change
         finally:
@@ -78,10 +78,10 @@ async def clean_up(client: Client, work: Callable[[], Awaitable[object]]) -> Non
 
 async def wait_writable(client: Client) -> None:
     """Wait until ``client`` has a session on a server that accepts writes; raise if the session has ended."""
-    await client.shared_session.wait_writable(client._only)
+    await client.shared_session.wait_writable(client._pinned_core)
 
 
-async def in_every_session(
+async def retry_across_sessions(
     client: Client,
     work: Callable[[Client], Awaitable[T]],
     while_connecting: Callable[[], AbstractContextManager[object]] = nullcontext,

@@ -16,7 +16,7 @@ from trioquorum.config.text_file import read_java_text
 from trioquorum.config.zookeeper import java_values as java, keys
 from trioquorum.config.zookeeper.java_options import java_options
 from trioquorum.config.zookeeper.keys import KEYS, PROTECTIONS, reason_without_effect
-from trioquorum.config.zookeeper.properties import BOOLEANS, Entry, invalid_value, number_of, read_properties
+from trioquorum.config.zookeeper.properties import BOOLEANS, Entry, invalid_value, read_properties, try_parse_integer
 from trioquorum.config.zookeeper.security import JAAS_FILE, PEER_SECURITY, SECURITY, is_security
 from trioquorum.config.zookeeper.servers import ADMIN, is_server_key
 from trioquorum.config.zookeeper.shell import UNKNOWN
@@ -89,7 +89,9 @@ def parse_like_zookeeper(entry: Entry, key: str, warnings: list[str]) -> Entry |
     if reading is None:
         return entry
     is_boolean = reading in java.BOOLEAN_PARSERS
-    wanted = "true or false" if is_boolean else "a number" if reading in (java.real, java.share) else "a whole number"
+    wanted = (
+        "true or false" if is_boolean else "a number" if reading in (java.real, java.fraction) else "a whole number"
+    )
     try:
         value = reading(entry.value)
     except ValueError:
@@ -101,7 +103,7 @@ def parse_like_zookeeper(entry: Entry, key: str, warnings: list[str]) -> Entry |
     if is_boolean:
         meant = BOOLEANS.get(entry.value.lower())
         if meant is not (value == "true"):
-            _warn_other_meaning(entry, key, value, warnings)
+            _warn_misleading_boolean(entry, key, value, warnings)
     elif re.fullmatch(r"[+-]?0[0-7]+", entry.value) and int(entry.value) != int(value):
         warnings.append(
             f"{entry.where}: {entry.key} is {entry.value}, which ZooKeeper reads as octal, so it is {value}"
@@ -109,7 +111,7 @@ def parse_like_zookeeper(entry: Entry, key: str, warnings: list[str]) -> Entry |
     return entry._replace(value=value)
 
 
-def _warn_other_meaning(entry: Entry, key: str, value: str, warnings: list[str]) -> None:
+def _warn_misleading_boolean(entry: Entry, key: str, value: str, warnings: list[str]) -> None:
     """Warn about a boolean value that ZooKeeper parses differently from its apparent meaning.
 
     Raises:
@@ -137,8 +139,8 @@ STRUCTURE: Final = frozenset(
     + ("dataDir", "dataLogDir", "clientPort", "clientPortAddress", "peerType", "electionAlg", "dynamicConfigFile")
     + ("initLimit", "syncLimit", "observerMasterPort", "datadir.autocreate")
 )
-ELSEWHERE: Final = frozenset((*STRUCTURE, *ADMIN, *PEER_SECURITY))
-KNOWN: Final = frozenset((*keys.NAMES.values(), *PROTECTIONS, *SECURITY, *ELSEWHERE))
+HANDLED_ELSEWHERE: Final = frozenset((*STRUCTURE, *ADMIN, *PEER_SECURITY))
+KNOWN_KEYS: Final = frozenset((*keys.NAMES.values(), *PROTECTIONS, *SECURITY, *HANDLED_ELSEWHERE))
 """All supported keys."""
 
 _FILE_ONLY: Final = STRUCTURE - {"datadir.autocreate"} | frozenset(
@@ -169,7 +171,7 @@ def key_in_file(entry: Entry, warnings: list[str]) -> str | None:
     key = entry.key.removeprefix(PREFIX)
     if not is_server_key(key) and not has_effect(key, entry):
         return key  # The caller warns that the key has no effect.
-    if is_server_key(key) or key in STRUCTURE or _guards(key, entry):
+    if is_server_key(key) or key in STRUCTURE or _is_protective(key, entry):
         raise ConfigError(
             f"{entry.where}: {entry.key} does nothing in ZooKeeper: the prefix is only for JVM options; "
             f"write {key}, or remove the line"
@@ -212,7 +214,7 @@ def is_jvm_option_only(key: str) -> bool:
 
 def has_effect(key: str, entry: Entry) -> bool:
     """Return whether trioquorum supports ``key``."""
-    return key in KNOWN or is_security(key, entry)
+    return key in KNOWN_KEYS or is_security(key, entry)
 
 
 def is_known(key: str, entry: Entry) -> bool:
@@ -220,7 +222,7 @@ def is_known(key: str, entry: Entry) -> bool:
     return has_effect(key, entry) or reason_without_effect(key) is not None
 
 
-def _guards(key: str, entry: Entry) -> bool:
+def _is_protective(key: str, entry: Entry) -> bool:
     """Return whether the entry is meant to restrict access or protect data."""
     if key in GUARDS:
         return BOOLEANS.get(entry.value.lower()) is GUARDS[key]
@@ -312,7 +314,7 @@ def normalize_entry(entry: Entry, key: str, warnings: list[str]) -> Entry | None
         return None
     if key == keys.KEY and (remark := keys.remark(entry)):
         warnings.append(remark)
-    number = number_of(entry)
+    number = try_parse_integer(entry)
     if key in _ZERO_IS_UNSET and number == 0:
         return None
     if key == "jute.maxbuffer" and number is not None and number > REQUEST_BYTES_MAX:

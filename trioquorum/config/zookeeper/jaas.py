@@ -44,7 +44,7 @@ class JaasFile:
 
     def __init__(self, location: Entry, properties: Mapping[str, str]) -> None:
         self.location = location
-        self.path = _path_of(location, properties)
+        self.path = _resolve_path(location, properties)
         self.sections = parse_jaas(read_text(self.path), str(self.path), properties)
 
     def digest_users(self, section: str) -> dict[str, str]:
@@ -57,7 +57,7 @@ class JaasFile:
         """
         users: dict[str, str] = {}
         for module in self._modules(section):
-            if not module.users and not module.is_a(_DIGEST_MODULE):
+            if not module.users and not module.has_class(_DIGEST_MODULE):
                 raise self._unsupported(section, module, 'user_NAME="password"')
             users |= module.users
         return users
@@ -72,7 +72,7 @@ class JaasFile:
         for module in self._modules(section):
             if module.options.get("username") and "password" in module.options:
                 logins.add((module.options["username"], module.options["password"]))
-            elif not module.is_a(_DIGEST_MODULE):
+            elif not module.has_class(_DIGEST_MODULE):
                 raise self._unsupported(section, module, hint)
         if len(logins) > 1:
             raise ConfigError(f"{self.path}: section {section} has several logins for this peer; only one is allowed")
@@ -86,7 +86,7 @@ class JaasFile:
         Raises:
             ConfigError: the section is missing, has several such modules, or the keytab or principal is missing.
         """
-        found = [module.options for module in self._modules(section) if module.is_a(_KERBEROS_MODULE)]
+        found = [module.options for module in self._modules(section) if module.has_class(_KERBEROS_MODULE)]
         if not found:
             return None
         if len(found) > 1:
@@ -120,7 +120,7 @@ class LoginModule(NamedTuple):
     name: str
     options: dict[str, str]
 
-    def is_a(self, class_name: str) -> bool:
+    def has_class(self, class_name: str) -> bool:
         """Return whether the module is ``class_name``, in any package."""
         return self.name.rpartition(".")[2] == class_name
 
@@ -130,7 +130,7 @@ class LoginModule(NamedTuple):
         return {key.removeprefix(_USER): value for key, value in self.options.items() if key.startswith(_USER)}
 
 
-def _path_of(location: Entry, properties: Mapping[str, str]) -> Path:
+def _resolve_path(location: Entry, properties: Mapping[str, str]) -> Path:
     """Resolve the location of the file: a path or a ``file:`` URL. A leading ``=`` makes no difference here."""
     text = _expand(location.value.removeprefix("="), location.where, properties)
     if not re.match(r"(?i)(file|https?|ftp|jar):", text):

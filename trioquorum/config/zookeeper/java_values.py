@@ -128,7 +128,7 @@ def any_case(text: str) -> str:
     return text.upper()
 
 
-def share(text: str) -> str | None:
+def fraction(text: str) -> str | None:
     """Parse a fraction of at most 1; any other value selects the default."""
     found = _real_or_default(text)
     return found if found is not None and float(found) <= 1 else None

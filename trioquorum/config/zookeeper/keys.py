@@ -16,7 +16,7 @@ import msgspec
 
 from trioquorum.config.settings import FOUR_LETTER_WORDS, Settings
 from trioquorum.config.zookeeper import java_values as java
-from trioquorum.config.zookeeper.properties import BOOLEANS, Entry, integer, invalid_value, parse_bool, real, text_of
+from trioquorum.config.zookeeper.properties import BOOLEANS, Entry, integer, invalid_value, parse_bool, raw_text, real
 from trioquorum.errors import ConfigError
 from trioquorum.limits import Limits
 
@@ -112,7 +112,7 @@ def reason_without_effect(key: str) -> str | None:
     return None if family is None else WITHOUT_EFFECT[family]
 
 
-def nearest(key: str, known: Iterable[str]) -> str | None:
+def closest_key(key: str, known: Iterable[str]) -> str | None:
     """Return the known key that is most similar to ``key``, if one is close enough."""
     lower = {name.lower(): name for name in known}
     found = difflib.get_close_matches(key.lower(), lower, n=1, cutoff=0.75)
@@ -127,7 +127,7 @@ ALWAYS: Final = frozenset(("srvr",))
 """Words that are allowed regardless of the whitelist, because ZooKeeper's own scripts need them."""
 
 
-def words_of(entry: Entry) -> frozenset[str]:
+def parse_whitelist(entry: Entry) -> frozenset[str]:
     """Return the words that a whitelist allows. Unknown words are ignored, as in ZooKeeper."""
     words = listed(entry)
     return FOUR_LETTER_WORDS if "*" in words else words & FOUR_LETTER_WORDS
@@ -152,7 +152,7 @@ def listed(entry: Entry) -> frozenset[str]:
 # Unsupported security keys, and trioquorum's own keys
 
 
-def refuse_protection(key: str, found: Mapping[str, Entry]) -> None:
+def reject_unsupported_protection(key: str, found: Mapping[str, Entry]) -> None:
     """Raise ``ConfigError`` if ``key`` enables an unsupported protection: running without it would be worse."""
     entry = found[key]
     enabled = parse_bool(entry) if entry.value.lower() in BOOLEANS else bool(entry.value)
@@ -215,7 +215,7 @@ def _compression(entry: Entry) -> str:
     return entry.value
 
 
-def _purges(entry: Entry) -> bool:
+def _is_purge_enabled(entry: Entry) -> bool:
     """Return whether the purge interval, with or without a unit, is positive."""
     found = re.fullmatch(r"(-?\d+)\s*(?:ms|[dhms])?", entry.value.lower())
     if not found:
@@ -249,7 +249,7 @@ KEYS: Final[Mapping[str, Key]] = {
     "connectToLearnerMasterLimit": Key(java.int32, "learner_connect_limit_ticks"),
     "minSessionTimeout": Key(java.session_timeout, "min_session_timeout_ms", _timeout),
     "maxSessionTimeout": Key(java.session_timeout, "max_session_timeout_ms", _timeout),
-    KEY: Key(None, "four_letter_words", words_of),
+    KEY: Key(None, "four_letter_words", parse_whitelist),
     "leaderServes": Key(java.unless_no, "leader_serves", parse_bool),
     "quorumListenOnAllIPs": Key(java.strict_boolean, "quorum_listen_on_all_ips", parse_bool),
     "readonlymode.enabled": Key(java.boolean, "read_only_enabled", parse_bool),
@@ -261,13 +261,13 @@ KEYS: Final[Mapping[str, Key]] = {
     "fsync.warningthresholdms": Key(java.lenient_int64, "slow_flush_ms"),
     "preAllocSize": Key(java.int64_or_default, "log_preallocate_bytes", _kibibytes),
     "snapSizeLimitInKb": Key(java.lenient_int64, "snapshot_log_bytes", _kibibytes_or_off),
-    "snapshotSizeFactor": Key(java.share, "snapshot_size_factor", real),
+    "snapshotSizeFactor": Key(java.fraction, "snapshot_size_factor", real),
     "snapshot.compression.method": Key(java.compression, "snapshot_compression", _compression),
     "digest.enabled": Key(java.boolean, "tree_digests", parse_bool),
     "db.autocreate": Key(java.boolean, "trust_empty_data", parse_bool),
     "snapshot.trust.empty": Key(java.boolean, "trust_missing_snapshot", parse_bool),
-    "autopurge.purgeInterval": Key(None, "purge_enabled", _purges),
-    "DigestAuthenticationProvider.superDigest": Key(None, "super_digest", text_of),
+    "autopurge.purgeInterval": Key(None, "purge_enabled", _is_purge_enabled),
+    "DigestAuthenticationProvider.superDigest": Key(None, "super_digest", raw_text),
     "enableEagerACLCheck": Key(java.boolean, "acls_checked_early", parse_bool),
     "enforceQuota": Key(java.boolean, "quotas_enforced", parse_bool),
     "audit.enable": Key(java.boolean, "audit_enabled", parse_bool),
@@ -284,7 +284,7 @@ KEYS: Final[Mapping[str, Key]] = {
     "observer.reconnectDelayMs": Key(java.lenient_int64, "observer_reconnect_delay_ms"),
     "leaderConnectDelayDuringRetryMs": Key(java.lenient_int32, "learner_connect_retry_ms"),
     "leader.maxTimeToWaitForEpoch": Key(java.lenient_int32, "leader_max_wait_for_epoch_ms"),
-    "oraclePath": Key(None, "oracle_path", text_of),
+    "oraclePath": Key(None, "oracle_path", raw_text),
     "observer.election.DelayMs": Key(java.lenient_int64, "observer_election_delay_ms"),
     "leader.maxConcurrentSnapSyncs": Key(java.lenient_int32, "snapshot_syncs_max"),
     "leader.maxConcurrentDiffSyncs": Key(java.lenient_int32, "diff_syncs_max"),

@@ -22,7 +22,7 @@ def read_properties(text: str, name: str) -> Iterator[Entry]:
         whole = line.lstrip(_BLANKS)
         if not whole or whole[0] in "#!":
             continue
-        while _continues(whole):
+        while _has_continuation(whole):
             whole = whole[:-1] + next(lines, (0, ""))[1].lstrip(_BLANKS)
         found = _PROPERTY.match(whole)
         where = f"{name}:{number}"
@@ -37,7 +37,7 @@ _PROPERTY: Final = re.compile(r"(?P<key>(?:\\.|[^\\=: \t\f])+)[ \t\f]*[=:]?[ \t\
 _ESCAPES: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
 
 
-def _continues(line: str) -> bool:
+def _has_continuation(line: str) -> bool:
     """Return whether ``line`` ends in a line continuation: an odd number of backslashes."""
     return (len(line) - len(line.rstrip("\\"))) % 2 == 1
 
@@ -74,12 +74,12 @@ def invalid_value(entry: Entry, wanted: str) -> ConfigError:
     return ConfigError(f"{entry.where}: {entry.key} is {value!r}; write {wanted}")
 
 
-def text_of(entry: Entry) -> str:
+def raw_text(entry: Entry) -> str:
     """Return the entry's value unparsed."""
     return entry.value
 
 
-def number_of(entry: Entry) -> int | None:
+def try_parse_integer(entry: Entry) -> int | None:
     """Parse the entry as an integer; ``None`` if it is invalid.
 
     Hexadecimal is accepted, because ZooKeeper's manual writes values such as ``0xfffff``.
@@ -96,7 +96,7 @@ def integer(entry: Entry) -> int:
     Raises:
         ConfigError: the value is not an integer.
     """
-    number = number_of(entry)
+    number = try_parse_integer(entry)
     if number is None:
         raise invalid_value(entry, "a whole number")
     return number

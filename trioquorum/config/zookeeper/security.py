@@ -35,7 +35,7 @@ _MORE_KEYS: Final = frozenset(
     + ("enforce.auth.enabled", "enforce.auth.schemes")
 )
 _KEY_FILE: Final = "ssl.keyStore.location"
-_TLS_TEXTS: Final = {
+_TLS_STRINGS: Final = {
     _KEY_FILE: "key_file",
     "ssl.keyStore.password": "key_password",
     "ssl.keyStore.passwordPath": "key_password_file",
@@ -48,7 +48,7 @@ _SERVER_TRUST_STORE: Final = "ssl.server.trustStore."
 
 _TLS_BOOLEANS: Final = {"ssl.crl": "crl", "client.certReload": "reload", "client.portUnification": "port_unification"}
 _TLS_KEYS: Final = frozenset(
-    (*_TLS_TEXTS, *_TLS_BOOLEANS, "ssl.clientAuth", "ssl.enabledProtocols", "ssl.ciphersuites")
+    (*_TLS_STRINGS, *_TLS_BOOLEANS, "ssl.clientAuth", "ssl.enabledProtocols", "ssl.ciphersuites")
     + ("ssl.hostnameVerification", "ssl.clientHostnameVerification", "ssl.handshakeDetectionTimeoutMillis")
     + ("ssl.keyStore.type", "ssl.trustStore.type")
     + tuple(f"{_SERVER_TRUST_STORE}{part}" for part in ("location", "password", "passwordPath", "type"))
@@ -59,7 +59,7 @@ SECURITY: Final = frozenset((*_AUTH, *_MORE_KEYS, _SUPER_USER, *_TLS_KEYS))
 
 NAMES: Final[Mapping[str, str]] = {
     **{f"auth.{name}": key for key, name in _AUTH.items()},
-    **{f"tls.{name}": key for key, name in (_TLS_TEXTS | _TLS_BOOLEANS).items()},
+    **{f"tls.{name}": key for key, name in (_TLS_STRINGS | _TLS_BOOLEANS).items()},
     "auth.required_schemes": "enforce.auth.schemes",
     "auth.ensemble_names": "ensembleAuthName",
     "auth.sasl_users": JAAS_FILE,
@@ -175,11 +175,13 @@ def tls_settings(found: Mapping[str, Entry]) -> TlsSettings | None:
         found = without_prefix(found, "ssl.trustStore.") | {
             key.replace(_SERVER_TRUST_STORE, "ssl.trustStore."): entry for key, entry in found.items()
         }
-    values |= {name: found[key].value for key, name in _TLS_TEXTS.items() if key in found}
+    values |= {name: found[key].value for key, name in _TLS_STRINGS.items() if key in found}
     if auth := found.get("ssl.clientAuth"):
-        values["client_auth"] = _one_of(auth, auth.value.lower() or "need", ("none", "want", "need"))
+        values["client_auth"] = _require_choice(auth, auth.value.lower() or "need", ("none", "want", "need"))
     if protocols := found.get("ssl.enabledProtocols"):
-        values["protocols"] = frozenset(_one_of(protocols, name, ("TLSv1.2", "TLSv1.3")) for name in listed(protocols))
+        values["protocols"] = frozenset(
+            _require_choice(protocols, name, ("TLSv1.2", "TLSv1.3")) for name in listed(protocols)
+        )
     if suites := found.get("ssl.ciphersuites"):
         values["cipher_suites"] = tuple(name.strip() for name in suites.value.split(","))
     if timeout := found.get("ssl.handshakeDetectionTimeoutMillis"):
@@ -194,7 +196,7 @@ def without_prefix(found: Mapping[str, Entry], prefix: str) -> dict[str, Entry]:
     return {key: entry for key, entry in found.items() if not key.startswith(prefix)}
 
 
-def _one_of(entry: Entry, value: str, known: tuple[str, ...]) -> str:
+def _require_choice(entry: Entry, value: str, known: tuple[str, ...]) -> str:
     if value not in known:
         raise ConfigError(f"{entry.where}: {entry.key} is {entry.value!r}; expected {' or '.join(known)}")
     return value

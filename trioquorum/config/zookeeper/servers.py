@@ -30,7 +30,7 @@ def is_server_key(key: str) -> bool:
     return bool(dot) and kind in _KINDS
 
 
-def peers_of(found: Mapping[str, Entry], path: Path) -> tuple[PeerSpec, ...]:
+def parse_servers(found: Mapping[str, Entry], path: Path) -> tuple[PeerSpec, ...]:
     """Return the servers listed in ``found``, sorted by id. ``path`` is used in error messages.
 
     Raises:

@@ -18,8 +18,8 @@ from trioquorum.config.server import DATA_FOLDER, PeerSpec, ServerConfig
 from trioquorum.config.text_file import read_my_id
 from trioquorum.config.zookeeper import keys as whitelist, security
 from trioquorum.config.zookeeper.entries import (
-    ELSEWHERE,
-    KNOWN,
+    HANDLED_ELSEWHERE,
+    KNOWN_KEYS,
     is_known,
     normalize_entry,
     read_entries,
@@ -31,18 +31,18 @@ from trioquorum.config.zookeeper.keys import (
     NAMES,
     PROTECTIONS,
     WITHOUT_EFFECT,
+    closest_key,
     extension_name,
     extension_value,
-    nearest,
     reason_without_effect,
-    refuse_protection,
+    reject_unsupported_protection,
 )
 from trioquorum.config.zookeeper.properties import Entry, integer, invalid_value, parse_bool
 from trioquorum.config.zookeeper.servers import (
     address,
     admin_port,
     is_server_key,
-    peers_of,
+    parse_servers,
     pop_metrics_port,
     snapshot_rules,
     wildcard_members,
@@ -114,7 +114,7 @@ class DynamicFile:
         return file
 
 
-def dynamic_file_of(zoo_cfg: Path, overrides: Iterable[str] = ()) -> DynamicFile | None:
+def find_dynamic_file(zoo_cfg: Path, overrides: Iterable[str] = ()) -> DynamicFile | None:
     """Return a writer for the dynamic configuration file, or ``None`` if ``zoo_cfg`` has none.
 
     Raises:
@@ -164,7 +164,7 @@ def load_zoo_cfg(
     metrics = pop_metrics_port(found)
     settings, limits, throttles = _values(found, warnings)
     data_dir = _data_dir(found, in_files)
-    peers = peers_of(found, path)
+    peers = parse_servers(found, path)
     own = [_own_client(found, *keys) for keys in _CLIENT_KEYS]
     if not peers or _is_standalone(found, peers, path):
         clients = _clients(own, peers[0] if peers else None, path)
@@ -175,7 +175,7 @@ def load_zoo_cfg(
         for key in ("initLimit", "syncLimit"):
             if key not in found:
                 raise in_files.without(key, "10")
-        me = _me(peers, data_dir, path, my_id)
+        me = _own_spec(peers, data_dir, path, my_id)
         my_id, clients = me.id, _clients(own, me, path)
         if (message := found.get("peerType")) and message.value.lower() != me.role:
             warnings.append(
@@ -272,10 +272,10 @@ def _values(found: Mapping[str, Entry], warnings: list[str]) -> tuple[dict[str, 
             table, _, name = KEYS[key].setting.rpartition(".")
             {"": settings, "limits": limits, "throttles": throttles}[table][name] = KEYS[key].parse(entry)
         elif key in PROTECTIONS:
-            refuse_protection(key, found)
+            reject_unsupported_protection(key, found)
         elif ours := extension_name(entry):
             (limits if ours in Limits.__struct_fields__ else settings)[ours] = extension_value(entry, ours)
-        elif key not in ELSEWHERE and not is_server_key(key) and not security.is_security(key, entry):
+        elif key not in HANDLED_ELSEWHERE and not is_server_key(key) and not security.is_security(key, entry):
             warnings.append(_ignored_key_warning(key, entry))
     if "four_letter_words" in settings:
         settings["four_letter_words"] |= _always_allowed_words(found)
@@ -301,7 +301,7 @@ def _ignored_key_warning(key: str, entry: Entry) -> str:
     """Return the warning for an ignored or unknown key."""
     if reason := reason_without_effect(key):
         return f"{entry.where}: {entry.key} has no effect here: {reason}"
-    guess = nearest(key, (*KNOWN, *WITHOUT_EFFECT))
+    guess = closest_key(key, (*KNOWN_KEYS, *WITHOUT_EFFECT))
     hint = "it has no effect" if guess is None else f"did you mean {guess}?"
     return f"{entry.where}: {entry.key} is not a ZooKeeper key; {hint}"
 
@@ -369,14 +369,14 @@ def _merge(own: Address | None, listed: Address | None, path: Path) -> Address |
 def _data_dir(found: Mapping[str, Entry], in_files: _RawEntries) -> Path:
     if "dataDir" not in found or not found["dataDir"].value:
         raise in_files.without("dataDir", "/var/lib/zookeeper")
-    return _require_existing(_folder(found["dataDir"]), found)
+    return _require_existing(_parse_directory(found["dataDir"]), found)
 
 
 def _log_dir(found: Mapping[str, Entry], data_dir: Path) -> Path:
     """Return the log directory; an alias of the data directory is replaced by ``data_dir``."""
     if "dataLogDir" not in found:
         return data_dir
-    folder = _folder(found["dataLogDir"])
+    folder = _parse_directory(found["dataLogDir"])
     return data_dir if folder.resolve() == data_dir.resolve() else _require_existing(folder, found)
 
 
@@ -391,7 +391,7 @@ def _require_existing(folder: Path, found: Mapping[str, Entry]) -> Path:
     return folder
 
 
-def _folder(entry: Entry) -> Path:
+def _parse_directory(entry: Entry) -> Path:
     """Parse a directory path. Quotes, a comment or a placeholder in it are an error unless the directory exists."""
     folder = Path(entry.value)
     if re.search(r"^[\"']|\s#|\$\{", entry.value) and not folder.exists():
@@ -399,7 +399,7 @@ def _folder(entry: Entry) -> Path:
     return folder
 
 
-def _me(peers: tuple[PeerSpec, ...], data_dir: Path, path: Path, my_id: int | None) -> PeerSpec:
+def _own_spec(peers: tuple[PeerSpec, ...], data_dir: Path, path: Path, my_id: int | None) -> PeerSpec:
     """Return this server's ``PeerSpec``, selected by ``my_id`` or else by the file ``myid``."""
     file = data_dir / "myid"
     if my_id is not None and all(spec.id != my_id for spec in peers):

@@ -129,7 +129,7 @@ class IoWorker:
             except BlockingIOError:
                 break
             except OSError:
-                self._lose(held)
+                self._report_lost(held)
                 return
             held.taken += sent
             if sent < len(data):
@@ -152,7 +152,7 @@ class IoWorker:
             while held.fd >= 0 and self._receive(held):
                 pass
             if held.ended:
-                self._lose(held)
+                self._report_lost(held)
         elif mask & select.EPOLLIN and held.fd >= 0:
             self._receive(held)
 
@@ -163,7 +163,7 @@ class IoWorker:
         except BlockingIOError:
             return False
         except OSError:
-            self._lose(held)
+            self._report_lost(held)
             return False
         if not data:
             self._queue_record(held, records.ENDED, 0)
@@ -185,7 +185,7 @@ class IoWorker:
             held.interest = interest
             self._epoll.modify(held.fd, interest)
 
-    def _lose(self, held: ClientSocket) -> None:
+    def _report_lost(self, held: ClientSocket) -> None:
         """Report a broken connection to the peer and close it. Idempotent."""
         if held.fd >= 0:
             self._queue_record(held, records.LOST, 0)

@@ -23,8 +23,8 @@ RESTART_DELAY_S: Final = 1.0
 BUFFER_BYTES: Final = 1 << 20
 RESERVED_FILES: Final = 32
 """Descriptors that a worker reserves for itself and for closed connections that still have replies to send."""
-START_S: Final = 10.0
-END_S: Final = 2.0
+START_TIMEOUT_S: Final = 10.0
+EXIT_TIMEOUT_S: Final = 2.0
 _COMMAND: Final = "from trioquorum.server.io_workers.process import main; main({}, {}, {})"
 
 
@@ -85,10 +85,10 @@ class IoWorkerPool:
         """Run one worker process and return the reason it ended."""
         worker, process = await _start(self._stuck_ms)
         try:
-            with trio.move_on_after(START_S) as start_scope:
+            with trio.move_on_after(START_TIMEOUT_S) as start_scope:
                 await trio.lowlevel.wait_readable(worker.link)  # Readable once the worker is ready, or has exited.
             if start_scope.cancelled_caught:
-                return f"it did not start within {START_S:g} s"
+                return f"it did not start within {START_TIMEOUT_S:g} s"
             self.links.append(worker)
             if self._polled is not None:
                 worker.poll(self._polled)
@@ -99,7 +99,7 @@ class IoWorkerPool:
                 self.links.remove(worker)
             worker.shut_down()
             with trio.CancelScope(shield=True):
-                await wait_or_kill(process, END_S)  # It exits after processing its pending records.
+                await wait_or_kill(process, EXIT_TIMEOUT_S)  # It exits after processing its pending records.
 
 
 async def _start(stuck_ms: int) -> tuple[WorkerLink, trio.Process]:

@@ -98,7 +98,7 @@ class WorkerLink:
             self._receive()
         due, self._due = self._due, {}
         for sock in due.values():
-            self._call(sock)
+            self._dispatch_ready(sock)
 
     def _receive(self) -> None:
         try:
@@ -108,7 +108,7 @@ class WorkerLink:
         except OSError:
             data = b""
         if not data:
-            self.lose_all()
+            self.mark_exited()
             return
         sockets, due = self.sockets, self._due
         for number, kind, size, payload in self._splitter.feed(data):
@@ -125,7 +125,7 @@ class WorkerLink:
                 sock.lost = True
             due[number] = sock
 
-    def _call(self, sock: WorkerSocket) -> None:
+    def _dispatch_ready(self, sock: WorkerSocket) -> None:
         mask = sock.mask()
         if mask and sock.ready is not None:
             sock.ready(mask)
@@ -138,18 +138,18 @@ class WorkerLink:
             self._due[number] = sock
             self.set_interest()
 
-    def lose_all(self) -> None:
+    def mark_exited(self) -> None:
         """Mark the worker as exited and all its connections as lost."""
         self.gone = True
         self.stop_polling()
         for sock in list(self.sockets.values()):
             sock.lost = True
             sock.received.clear()  # There is no further callback to read it.
-            self._call(sock)
+            self._dispatch_ready(sock)
 
     def shut_down(self) -> None:
         """Close the link, which makes the worker exit."""
-        self.lose_all()
+        self.mark_exited()
         self.link.close()
         self._intake.close()
 

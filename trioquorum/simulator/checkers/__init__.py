@@ -15,11 +15,11 @@ def check_history(
     history: History,
     truth: CommittedHistory,
     *,
-    clocks_differ_ms: int = 0,
+    clock_skew_ms: int = 0,
     events_have_zxids: bool = True,
     unused_ms: float = math.inf,
 ) -> None:
-    """Check all rules that hold for every history. ``clocks_differ_ms`` bounds the skew of the servers' wall clocks.
+    """Check all rules that hold for every history. ``clock_skew_ms`` bounds the skew of the servers' wall clocks.
 
     Watches are checked by the zxids of their events, which ZooKeeper sends from 3.9 on. Containers that never had a
     child may be deleted after ``unused_ms``.
@@ -30,9 +30,9 @@ def check_history(
     requests.mark_locally_answered(history, truth)
     order.check(history)
     replies.check(history, truth)
-    sessions.check(history, truth, clock_slack_ms=sessions.CLOCK_SLACK_MS + clocks_differ_ms)
+    sessions.check(history, truth, clock_slack_ms=sessions.CLOCK_SLACK_MS + clock_skew_ms)
     order.check_sequences(history, truth)
-    sessions.check_sweeps(truth, clock_slack_ms=sessions.CLOCK_SLACK_MS + clocks_differ_ms, unused_ms=unused_ms)
+    sessions.check_sweeps(truth, clock_slack_ms=sessions.CLOCK_SLACK_MS + clock_skew_ms, unused_ms=unused_ms)
     if events_have_zxids:
         watches.check(history, truth)
 

@@ -17,7 +17,7 @@ from trioquorum.simulator.checkers.sessions import Span
 from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, History, SessionRecord, StateChange
 from trioquorum.wire.records import WRITES, Op
-from trioquorum.wire.zxid import counter_of
+from trioquorum.wire.zxid import zxid_counter
 
 REPLY_DEADLINE_S: Final = 0.3
 """Reply deadline, in addition to ``HOPS`` network and disk latencies."""
@@ -56,7 +56,7 @@ def check(
         turns = [it for it in record.seen if isinstance(it, StateChange)]
         for gone, back in pairwise(turns):
             judged = gone.state is State.CONNECTING and calm_since <= gone.at <= calm_until - back_within_s
-            if judged and back.state.connected and not history.was_apart(record.client, gone.at):
+            if judged and back.state.connected and not history.was_isolated(record.client, gone.at):
                 invariant(
                     back.at - gone.at <= back_within_s,
                     "a healthy ensemble lets clients reconnect promptly",
@@ -68,11 +68,11 @@ def check(
         positions = [it.position for it in breaks]
         for call in record.calls:
             judged = calm_since <= call.began_at <= calm_until - within_s
-            if not judged or history.was_apart(record.client, call.began_at):
+            if not judged or history.was_isolated(record.client, call.began_at):
                 continue
             at = bisect_right(positions, call.began)
             lost = breaks[at] if at < len(breaks) else None
-            waited_s = _end(call, lost) - call.began_at
+            waited_s = _end_time(call, lost) - call.began_at
             invariant(
                 waited_s <= within_s,
                 "a healthy ensemble replies promptly",
@@ -85,7 +85,7 @@ def check(
             )
 
 
-def _end(call: Call, lost: StateChange | None) -> float:
+def _end_time(call: Call, lost: StateChange | None) -> float:
     """Return when the call was answered, or when its connection was lost if that came first."""
     if lost is not None and (call.unknown or lost.position < call.ended):
         return lost.at
@@ -97,7 +97,7 @@ def _end(call: Call, lost: StateChange | None) -> float:
 REFUSED: Final = WRITE_CODES - {Op.CLOSE_SESSION} | {Op.SYNC}
 
 
-def shows_history(call: Call, truth: CommittedHistory) -> bool:
+def must_match_history(call: Call, truth: CommittedHistory) -> bool:
     """Return whether a read-only ``call`` is a read that must match the committed history at its zxid.
 
     A restarted peer serves its whole log, whose end may never be committed (client-protocol §19); such reads are not
@@ -118,7 +118,7 @@ def shows_history(call: Call, truth: CommittedHistory) -> bool:
             told=call.error,
         )
         return False
-    return truth.is_committed(call.zxid) or not counter_of(call.zxid)
+    return truth.is_committed(call.zxid) or not zxid_counter(call.zxid)
 
 
 # Stability without faults: a client keeps its connection.

@@ -2,14 +2,14 @@
 
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
-from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, parts_of_call
+from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, call_operations
 from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, History, SessionRecord, StateChange
-from trioquorum.simulator.model import parent, parts_of
+from trioquorum.simulator.model import parent, txn_operations
 from trioquorum.wire.records import Op
-from trioquorum.wire.zxid import counter_of
+from trioquorum.wire.zxid import zxid_counter
 
-DIGITS = 10
+SEQUENCE_DIGITS = 10
 
 
 def check_locks(truth: CommittedHistory, lock: str, fence: str) -> None:
@@ -20,7 +20,7 @@ def check_locks(truth: CommittedHistory, lock: str, fence: str) -> None:
     """
     for txn, model in truth.replay():
         queue = model.nodes[lock].children if lock in model.nodes else {}
-        first = min(queue, key=lambda name: name[-DIGITS:], default=None)
+        first = min(queue, key=lambda name: name[-SEQUENCE_DIGITS:], default=None)
         holder = None if first is None else model.nodes[f"{lock}/{first}"].owner
         for kind, path in model.apply(txn):
             if path == fence and kind.name == "NODE_DATA_CHANGED":
@@ -55,7 +55,12 @@ def check(history: History) -> None:
 
 
 def _check_session(record: SessionRecord) -> None:
-    invariant(not record.distrust, "servers follow the protocol", client=record.client, broken=record.distrust[:3])
+    invariant(
+        not record.protocol_errors,
+        "servers follow the protocol",
+        client=record.client,
+        broken=record.protocol_errors[:3],
+    )
     zxid = xid = 0
     for call in record.seen:
         if isinstance(call, StateChange) and not call.state.connected:
@@ -73,21 +78,21 @@ def _check_session(record: SessionRecord) -> None:
             zxid=call.zxid,
             had=zxid,
         )
-        if _has_a_place(call):
+        if _is_ordered_write(call):
             invariant(
                 call.zxid > zxid, "each write is a new change", client=client, xid=call.xid, zxid=call.zxid, had=zxid
             )
         zxid, xid = call.zxid, call.xid
 
 
-def _has_a_place(call: Call) -> bool:
+def _is_ordered_write(call: Call) -> bool:
     """Whether the call is a write in the global order, and was not refused locally, as for lack of disk space."""
     return call.op in WRITE_CODES and not (call.read_only or call.apart) and call.error != Code.SYSTEMERROR
 
 
 def _acknowledged(history: History) -> list[Call]:
     """Return the writes that got a reply, in order of completion."""
-    writes = (call for call in history.all_calls() if _has_a_place(call))
+    writes = (call for call in history.all_calls() if _is_ordered_write(call))
     done = [call for call in writes if call.zxid is not None]
     done.sort(key=lambda call: call.ended)
     return done
@@ -117,7 +122,7 @@ def _check_syncs(history: History) -> None:
     Replies in read-only mode are exempt, because they may show uncommitted writes (client-protocol §19). A zxid with
     counter 0 marks the start of an epoch, and is not a transaction.
     """
-    replies = [call for call in history.all_calls() if counter_of(max(call.zxid or 0, 0)) and not call.read_only]
+    replies = [call for call in history.all_calls() if zxid_counter(max(call.zxid or 0, 0)) and not call.read_only]
     replies.sort(key=lambda call: call.ended)
     newest: Call | None = None
     at = 0
@@ -148,7 +153,7 @@ def check_sequences(history: History, truth: CommittedHistory) -> None:
     committed = Committed(history, truth)
     asked: dict[int, Call] = {}
     for call in history.all_calls():
-        if call.op in WRITE_CODES and any(part.flags in SEQUENTIAL for part in parts_of_call(call)):
+        if call.op in WRITE_CODES and any(part.flags in SEQUENTIAL for part in call_operations(call)):
             txn = committed.of(call)
             if txn is not None:
                 asked[txn.header.zxid] = call
@@ -159,10 +164,10 @@ def check_sequences(history: History, truth: CommittedHistory) -> None:
         found = asked.get(zxid)
         if found is None:
             continue
-        for part, (_, record) in zip(parts_of_call(found), parts_of(txn), strict=False):
+        for part, (_, record) in zip(call_operations(found), txn_operations(txn), strict=False):
             if part.flags in SEQUENTIAL:
                 path: str = getattr(record, "path", "")
-                above, number = parent(path), int(path[-DIGITS:])
+                above, number = parent(path), int(path[-SEQUENCE_DIGITS:])
                 before, since = newest.get(above, (-1, 0))
                 invariant(
                     number > before,

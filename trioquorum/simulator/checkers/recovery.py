@@ -18,12 +18,12 @@ from trioquorum.events import Event, Events, StateChanged, SyncReceived
 from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
 from trioquorum.storage.database import Database
-from trioquorum.storage.epochs import ACCEPTED, CURRENT, Epochs
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT, Epochs
 from trioquorum.storage.memory_disk import Files, MemoryDisk
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.peer import MemoryPeer
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.wire.zxid import COUNTER_MAX, counter_of, epoch_of
+from trioquorum.wire.zxid import COUNTER_MAX, zxid_counter, zxid_epoch
 
 
 class EpochRecoveryChecker:
@@ -39,8 +39,8 @@ class EpochRecoveryChecker:
             self._current[peer] = peers[peer].disk.epoch(CURRENT) or 0
         elif isinstance(event, SyncReceived):
             disk, current = peers[peer].disk, self._current[peer]
-            if epoch_of(disk.logged_zxid()) > current:
-                self._gaps.append((peer, disk.epoch(ACCEPTED) or 0, current, disk.logged_zxid()))
+            if zxid_epoch(disk.logged_zxid()) > current:
+                self._gaps.append((peer, disk.epoch(ACCEPTED_EPOCH_FILE) or 0, current, disk.logged_zxid()))
 
     async def check(self) -> None:
         """Check the recovered currentEpoch. Votes compare it first, so a value too high lets a shorter history win.
@@ -51,9 +51,11 @@ class EpochRecoveryChecker:
         """
         await trio.lowlevel.checkpoint()
         for peer, accepted, current, logged in self._gaps:
-            epochs = await Epochs.load(MemoryDisk({ACCEPTED: b"%d" % accepted, CURRENT: b"%d" % current}), logged)
+            epochs = await Epochs.load(
+                MemoryDisk({ACCEPTED_EPOCH_FILE: b"%d" % accepted, CURRENT: b"%d" % current}), logged
+            )
             invariant(
-                epochs.current == epoch_of(logged),
+                epochs.current == zxid_epoch(logged),
                 "recovery claims only the epoch of its history",
                 peer=peer,
                 zxid=logged,
@@ -73,16 +75,16 @@ async def check_truncation(peer: int, files: Files, rng: Random) -> None:
     await trio.lowlevel.checkpoint()
     snapshots = [zxid for zxid, _ in sorted_by_zxid(files, SNAPSHOT)]
     places = [*(zxid - 1 for zxid in snapshots), *(zxid for zxid, _ in sorted_by_zxid(files, LOG))]
-    places = [zxid for zxid in places if snapshots and zxid > snapshots[0] and 0 < counter_of(zxid) < COUNTER_MAX]
+    places = [zxid for zxid in places if snapshots and zxid > snapshots[0] and 0 < zxid_counter(zxid) < COUNTER_MAX]
     if not places:
         return
     cut, disk = rng.choice(places), MemoryDisk({name: bytes(data) for name, data in files.items()})
     with suppress(RoleEnded):  # The peer received a snapshot, so its log never had this transaction.
-        await (await _start(disk)).truncate(cut)
-        found = (await _start(disk)).last_zxid
+        await (await _recover(disk)).truncate(cut)
+        found = (await _recover(disk)).last_zxid
         invariant(found == cut, "recovery ends at the truncation point", peer=peer, cut=hex(cut), found=hex(found))
 
 
-async def _start(disk: MemoryDisk) -> Database:
+async def _recover(disk: MemoryDisk) -> Database:
     new_tree = partial(DataTree, keeps_digest=False)
     return await Database.load(disk, disk, Limits(), Events(), slow_flush_ms=0, new_tree=new_tree)

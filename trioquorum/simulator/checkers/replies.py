@@ -9,10 +9,10 @@ import msgspec
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers import liveness, trees
-from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, Part, parts_of_call
+from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, Part, call_operations
 from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, History
-from trioquorum.simulator.model import OWN_PATHS, Model, Znode, parent, parts_of
+from trioquorum.simulator.model import OWN_PATHS, Model, Znode, parent, txn_operations
 from trioquorum.wire.client import decode_multi_read, decode_path_watch
 from trioquorum.wire.fields import decode_text
 from trioquorum.wire.jute import Record
@@ -44,7 +44,7 @@ UNPREDICTABLE: Final = frozenset(
 """
 
 GRANTED: Final = frozenset({"world", "auth", "digest"})
-_TO_ALL: Final = frozenset({"world"})
+_WORLD_SCHEMES: Final = frozenset({"world"})
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -71,7 +71,7 @@ class _Node(msgspec.Struct):
 
 def allows(acl: Sequence[Acl] | None, perm: Perm, *, proved: bool = True) -> bool:
     """Whether ``acl`` grants ``perm``. Simulated ACLs name one user, who is every client that has authenticated."""
-    granted = GRANTED if proved else _TO_ALL
+    granted = GRANTED if proved else _WORLD_SCHEMES
     return acl is None or any(entry.scheme in granted and entry.perms & perm for entry in acl)
 
 
@@ -88,7 +88,7 @@ def predict_refusal(asked: Sequence[Part], model: Model) -> Refusal | None:
     nodes = _Overlay(model)
     for number, part in enumerate(asked):
         try:
-            _STEPS.get(part.op, _create)(nodes, part)
+            _OP_HANDLERS.get(part.op, _create)(nodes, part)
         except _Refused as refused:
             return Refusal(number, refused.code)
     return None
@@ -124,7 +124,7 @@ class _Overlay:
         self._changed[path] = node
 
 
-def concerns_own_paths(asked: Sequence[Part]) -> bool:
+def targets_system_paths(asked: Sequence[Part]) -> bool:
     """Whether an operation targets a path that the model does not cover."""
     return any(part.path.startswith(f"{own}/") for part in asked for own in OWN_PATHS)
 
@@ -175,12 +175,12 @@ def _check(nodes: _Overlay, part: Part) -> None:
     _require(part.version in (-1, node.version), Code.BADVERSION)
 
 
-_STEPS: Final = {Op.DELETE: _delete, Op.SET_DATA: _set_data, Op.SET_ACL: _set_acl, Op.CHECK: _check}
+_OP_HANDLERS: Final = {Op.DELETE: _delete, Op.SET_DATA: _set_data, Op.SET_ACL: _set_acl, Op.CHECK: _check}
 
 
 # Every read shows the tree at its zxid, subject to its ACLs.
 
-_ANSWERS: Final[dict[int, type[Record]]] = {Op.GET_DATA: DataResponse, Op.GET_CHILDREN: ChildrenResponse}
+_REPLY_TYPES: Final[dict[int, type[Record]]] = {Op.GET_DATA: DataResponse, Op.GET_CHILDREN: ChildrenResponse}
 
 
 def decode_multi_read_reply(data: bytes, at: int) -> tuple[list[Record | Code], int]:
@@ -190,7 +190,7 @@ def decode_multi_read_reply(data: bytes, at: int) -> tuple[list[Record | Code], 
         header, at = MultiHeader.decode_from(data, at)
         if header.done:
             return found, at
-        part, at = _ANSWERS.get(header.type, IntResponse).decode_from(data, at)
+        part, at = _REPLY_TYPES.get(header.type, IntResponse).decode_from(data, at)
         found.append(Code(part.value) if isinstance(part, IntResponse) else part)
 
 
@@ -207,10 +207,10 @@ def check_read(call: Call, model: Model) -> None:
         expected = sorted(it for it in model.ephemerals.get(call.session, ()) if it.startswith(path))
     else:
         expected = _expected_read(call.op, path, model)
-    seen = call.error if call.error is not None else _plain(call.op, call.result)
+    seen = call.error if call.error is not None else _unwrap_reply(call.op, call.result)
     if seen == expected or path.startswith(OWN_PATHS):
         return
-    seen, there = trees.only_different(seen, expected, ("value", "stat"))
+    seen, there = trees.differing_fields(seen, expected, ("value", "stat"))
     rule, op = "a read shows the tree at its zxid", call.op.name
     invariant(False, rule, client=call.client, op=op, path=path, zxid=call.zxid, seen=seen, there=there)
 
@@ -223,10 +223,10 @@ def _expected_read(op: int, path: str, model: Model) -> object:
         return Code.NOAUTH
     if op == Op.GET_ALL_CHILDREN_NUMBER:
         return sum(other.startswith(f"{path}/") for other in model.nodes)
-    return _SHOWS[op](node)
+    return _READ_RESULTS[op](node)
 
 
-_SHOWS: Final[dict[int, Callable[[Znode], object]]] = {
+_READ_RESULTS: Final[dict[int, Callable[[Znode], object]]] = {
     Op.EXISTS: Znode.stat,
     Op.GET_DATA: lambda node: (node.data, node.stat()),
     Op.GET_CHILDREN: lambda node: sorted(node.children),
@@ -239,7 +239,7 @@ def _expected_multi_read(call: Call, model: Model) -> object:
     return [_expected_read(op, decode_path_watch(part.encode())[0], model) for op, part in decode_multi_read(call.body)]
 
 
-def _plain(op: int, result: Any) -> object:
+def _unwrap_reply(op: int, result: Any) -> object:
     """Unwrap a reply record into plain values for comparison."""
     match op:
         case Op.EXISTS:
@@ -254,11 +254,11 @@ def _plain(op: int, result: Any) -> object:
             return result.acl, result.stat
         case Op.GET_ALL_CHILDREN_NUMBER:
             return result.value
-    kinds = {record: kind for kind, record in _ANSWERS.items()}
-    return [part if isinstance(part, Code) else _plain(kinds[type(part)], part) for part in result]
+    kinds = {record: kind for kind, record in _REPLY_TYPES.items()}
+    return [part if isinstance(part, Code) else _unwrap_reply(kinds[type(part)], part) for part in result]
 
 
-READS: Final = frozenset({*_SHOWS, Op.GET_ALL_CHILDREN_NUMBER, Op.GET_EPHEMERALS, Op.MULTI_READ})
+READS: Final = frozenset({*_READ_RESULTS, Op.GET_ALL_CHILDREN_NUMBER, Op.GET_EPHEMERALS, Op.MULTI_READ})
 
 _REFUSED_LOCALLY: Final = (Code.SYSTEMERROR, Code.SESSIONEXPIRED)
 """Refusals that need no transaction: for a full disk, and after closeSession (client-protocol §20.6)."""
@@ -273,13 +273,13 @@ def check(history: History, truth: CommittedHistory) -> None:
         InvariantViolation: an acknowledged write is missing or had a different effect, a refused one changed something
             or was refused without reason, or a read does not match the tree at its zxid.
     """
-    _check_once(history, truth)
+    _check_at_most_once(history, truth)
     committed = Committed(history, truth)
     writes: dict[int, Call] = {}
     waiting: list[Call] = []
     newest: dict[int, int] = {}  # by session
     for call in history.all_calls():
-        if call.read_only and not liveness.shows_history(call, truth):
+        if call.read_only and not liveness.must_match_history(call, truth):
             continue
         if call.zxid is not None and call.op in READS and not call.apart:
             waiting.append(call)
@@ -299,14 +299,14 @@ def check(history: History, truth: CommittedHistory) -> None:
         if write is None:
             model.apply(txn)
             continue
-        asked = parts_of_call(write)
+        asked = call_operations(write)
         predicted = predict_refusal(asked, model)
-        if _refused(txn) is not None:
+        if _txn_refusal(txn) is not None:
             _check_refusal(write, asked, txn, model, predicted)
         before = [_version(model, part.path) for part in asked]
         model.apply(txn)
         _check_txn_matches_request(write, asked, txn, before)
-        if _refused(txn) is None:
+        if _txn_refusal(txn) is None:
             _check_refusal(write, asked, txn, model, predicted)
         if write.succeeded:
             _check_reply_matches_txn(write, txn, model)
@@ -325,7 +325,7 @@ def check_refusals_have_causes(history: History, causes: Mapping[Code, bool]) ->
             invariant(causes.get(call.error, True), rule, client=call.client, xid=call.xid, told=call.error.name)
 
 
-def _check_once(history: History, truth: CommittedHistory) -> None:
+def _check_at_most_once(history: History, truth: CommittedHistory) -> None:
     """Check that no request was executed more often than it was sent."""
     asked = Counter((call.session, call.xid) for call in history.all_calls())
     for (session, xid), txns in truth.by_request.items():
@@ -346,7 +346,7 @@ def _check_session_order(call: Call, txn: Txn, newest: dict[int, int]) -> None:
     A delayed write may still arrive and be refused: because the session has moved or ended, or, before that is checked,
     because the node type is disabled or the disk is full (client-protocol §17.6).
     """
-    refusal = _refused(txn)
+    refusal = _txn_refusal(txn)
     if refusal is not None and refusal.code in _LATE:
         return
     zxid, before = txn.header.zxid, newest.get(call.session, 0)
@@ -401,7 +401,7 @@ def _version(model: Model, path: str) -> int:
 
 def _check_txn_matches_request(call: Call, asked: list[Part], txn: Txn, before: list[int]) -> None:
     """Check that a committed transaction matches its request: all operations in order, or an error."""
-    done = [record for _, record in parts_of(txn)]
+    done = [record for _, record in txn_operations(txn)]
     if call.op == Op.CLOSE_SESSION or not done:
         return
     facts: dict[str, Any] = {"client": call.client, "xid": call.xid, "zxid": txn.header.zxid}
@@ -442,10 +442,10 @@ def _check_reply_matches_txn(call: Call, txn: Txn, model: Model) -> None:
     """Check that a successful reply has the created path and the resulting Stat."""
     results: Iterable[Any] = call.result if call.op == Op.MULTI else [call.result]
     codes = [result for result in results if isinstance(result, Code) and result is not Code.OK]
-    records = [record for _, record in parts_of(txn)]
+    records = [record for _, record in txn_operations(txn)]
     facts: dict[str, Any] = {"client": call.client, "op": call.op.name, "xid": call.xid, "zxid": call.zxid}
     if call.op == Op.MULTI:
-        asked = len(parts_of_call(call))
+        asked = len(call_operations(call))
         invariant(len(call.result) == asked, "every part of a multi is answered", **facts, asked=asked, told=codes)
     if codes:
         invariant(not records, "a multi that failed changed nothing", **facts, told=codes, done=len(records))
@@ -463,7 +463,7 @@ def _check_reply_matches_txn(call: Call, txn: Txn, model: Model) -> None:
             invariant(stat == there, "a write returns the resulting Stat", **facts, path=path, told=stat, made=there)
 
 
-def _refused(txn: Txn) -> Refusal | None:
+def _txn_refusal(txn: Txn) -> Refusal | None:
     """Return the failed operation of a transaction, or None; a plain request counts as operation 0."""
     if isinstance(txn.record, ErrorTxn):
         return Refusal(0, Code(txn.record.err))
@@ -477,8 +477,8 @@ def _refused(txn: Txn) -> Refusal | None:
 
 def _check_refusal(call: Call, asked: list[Part], txn: Txn, model: Model, predicted: Refusal | None) -> None:
     """Check that a write failed exactly as the model predicts from the preceding tree."""
-    told = _refused(txn)
-    if not asked or (told is not None and told.code in UNPREDICTABLE) or concerns_own_paths(asked):
+    told = _txn_refusal(txn)
+    if not asked or (told is not None and told.code in UNPREDICTABLE) or targets_system_paths(asked):
         return
     part = asked[min((told or predicted or _FIRST).part, len(asked) - 1)]
     node = model.nodes.get(part.path)

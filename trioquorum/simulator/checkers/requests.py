@@ -55,7 +55,7 @@ SEQUENTIAL: Final = frozenset(
 WRITE_CODES: Final = frozenset({*_RECORDS, Op.MULTI, Op.CLOSE_SESSION})
 
 
-def parts_of_call(call: Call) -> list[Part]:
+def call_operations(call: Call) -> list[Part]:
     """Return the write operations of a call: several for a multi, none for a read or a closeSession."""
     if call.op == Op.MULTI:
         return [_part(Op(op), record) for op, record in decode_multi(call.body)]

@@ -39,7 +39,7 @@ def check_no_leaks(peer: int, db: Database) -> None:
     role, service = _role_and_service(db)
     if role is None:
         return  # It is not a member, and is LOOKING.
-    found = dict([*_of_tree(db.tree), *_of_service(service), *_of_role(service, role)])
+    found = dict([*_tree_counts(db.tree), *_service_counts(service), *_role_counts(service, role)])
     found["log"] = len(db.log)
     left = {name: what for name, what in found.items() if what}
     invariant(not left, "an idle server has released all client and learner state", peer=peer, **left)
@@ -86,7 +86,7 @@ def _role_and_service(db: Database) -> tuple[Any, Any]:
     return role, getattr(role, "service", role)
 
 
-def _of_tree(tree: DataTree) -> Iterator[tuple[str, object]]:
+def _tree_counts(tree: DataTree) -> Iterator[tuple[str, object]]:
     tables = (tree.watches.data, tree.watches.child)
     yield "watches", [len(table.by_path) + table.watchers() + abs(table.count) for table in tables if table.by_path]
     yield "recursive_watches", [table._recursive for table in tables if table._recursive]
@@ -96,7 +96,7 @@ def _of_tree(tree: DataTree) -> Iterator[tuple[str, object]]:
     yield "data_bytes", tree.data_bytes - size if abs(tree.data_bytes - size) > UNCOUNTED_BYTES else 0
 
 
-def _of_service(service: Any) -> Iterator[tuple[str, object]]:
+def _service_counts(service: Any) -> Iterator[tuple[str, object]]:
     held = service.held
     yield "clients", len(service.clients) + len(service.connecting)
     yield "requests", (service.in_flight.requests or 0) + service.in_flight.queued
@@ -105,7 +105,7 @@ def _of_service(service: Any) -> Iterator[tuple[str, object]]:
     yield "long_work", service.sliced_apply.busy or service.slow_answers.busy
 
 
-def _of_role(service: Any, role: Any) -> Iterator[tuple[str, object]]:
+def _role_counts(service: Any, role: Any) -> Iterator[tuple[str, object]]:
     """Yield the counts of the state that only a leader, or only a learner, holds."""
     if hasattr(service, "machine"):
         pending = service._prep.checks.pending
@@ -162,7 +162,7 @@ def _check_end(
 ) -> None:
     timeout_s = record.timeout_ms / 1000
     heard = any(begin <= max(lost_at - timeout_s, 0.0) and told_at <= end for begin, end in quiet)
-    if not heard or history.was_apart(record.client, lost_at):
+    if not heard or history.was_isolated(record.client, lost_at):
         return
     silent_s = told_at - lost_at - sum(max(min(told_at, end) - max(lost_at, begin), 0.0) for begin, end in still)
     invariant(

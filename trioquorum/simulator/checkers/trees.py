@@ -24,7 +24,7 @@ from trioquorum.wire.txn import Txn
 
 # In the end all peers hold the same tree, in memory and on disk, and it is the result of the committed history.
 
-SHOWN = 3
+DIFFERENCES_SHOWN_MAX = 3
 """Maximum number of differences listed in a failure message."""
 
 TXNS_WITHOUT_DIGEST_MAX: Final = 50
@@ -35,7 +35,7 @@ _FIELDS: Final = ("data", "acl", "stat", "cversion", "owner", "children")
 """The fields of a node in ``contents``."""
 
 
-def only_different(one: Any, two: Any, names: Sequence[str] = ()) -> tuple[Any, Any]:
+def differing_fields(one: Any, two: Any, names: Sequence[str] = ()) -> tuple[Any, Any]:
     """Reduce two values to the struct fields or tuple items (optionally ``names``) in which they differ.
 
     This saves the reader of a failure from comparing two long stats.
@@ -46,7 +46,7 @@ def only_different(one: Any, two: Any, names: Sequence[str] = ()) -> tuple[Any, 
         fields = {name: (getattr(one, name), getattr(two, name)) for name in one.__struct_fields__}
     else:
         return one, two
-    parts = {name: only_different(*pair) for name, pair in fields.items() if pair[0] != pair[1]}
+    parts = {name: differing_fields(*pair) for name, pair in fields.items() if pair[0] != pair[1]}
     return {name: part for name, (part, _) in parts.items()}, {name: part for name, (_, part) in parts.items()}
 
 
@@ -91,7 +91,7 @@ def check_equal(trees: Mapping[str, DataTree], rule: str = "all peers hold the s
             invariant(False, rule, **{place: one, other: two})
 
 
-def _shown(node: tuple[Any, ...] | None) -> tuple[Any, ...] | None:
+def _decode_node(node: tuple[Any, ...] | None) -> tuple[Any, ...] | None:
     """Decode the stat of a node for display."""
     if node is None:
         return None
@@ -102,9 +102,9 @@ def _difference(one: dict[str, Any], two: dict[str, Any]) -> tuple[Any, Any]:
     """Return the first few differences between two results of ``contents``."""
     if one["nodes"] != two["nodes"]:
         paths = sorted(one["nodes"].keys() | two["nodes"].keys())
-        differ = [path for path in paths if one["nodes"].get(path) != two["nodes"].get(path)][:SHOWN]
-        pairs = {path: (_shown(one["nodes"].get(path)), _shown(two["nodes"].get(path))) for path in differ}
-        parts = {path: only_different(*pair, names=_FIELDS) for path, pair in pairs.items()}
+        differ = [path for path in paths if one["nodes"].get(path) != two["nodes"].get(path)][:DIFFERENCES_SHOWN_MAX]
+        pairs = {path: (_decode_node(one["nodes"].get(path)), _decode_node(two["nodes"].get(path))) for path in differ}
+        parts = {path: differing_fields(*pair, names=_FIELDS) for path, pair in pairs.items()}
         return {path: part for path, (part, _) in parts.items()}, {path: part for path, (_, part) in parts.items()}
     key = next(key for key in one if one[key] != two[key])
     return {key: one[key]}, {key: two[key]}
@@ -125,15 +125,15 @@ def check_matches_model(truth: CommittedHistory) -> None:
     invariant(
         not differ,
         "the tree has the nodes of the model",
-        only_in_tree=[path for path in differ if path in there][:SHOWN],
-        only_made=[path for path in differ if path in made][:SHOWN],
+        only_in_tree=[path for path in differ if path in there][:DIFFERENCES_SHOWN_MAX],
+        only_made=[path for path in differ if path in made][:DIFFERENCES_SHOWN_MAX],
     )
     for path in sorted(there):
         node, own = tree.nodes[path], model.nodes[path]
         found = node.data, Stat.decode(node.stat), list(_acl(tree, node.acl) or ())
         expected = own.data, own.stat(), own.acl or found[2]
         if found != expected:
-            there_is, made_is = only_different(found, expected, ("data", "stat", "acl"))
+            there_is, made_is = differing_fields(found, expected, ("data", "stat", "acl"))
             invariant(False, "a node matches the model", path=path, tree=there_is, made=made_is)
     if tree.keeps_digest:
         check_digest(tree)
@@ -144,16 +144,16 @@ def check_matches_model(truth: CommittedHistory) -> None:
     invariant(
         tree.sessions == model.sessions,
         "the sessions match the model",
-        tree=sorted(tree.sessions)[:SHOWN],
-        made=sorted(model.sessions)[:SHOWN],
+        tree=sorted(tree.sessions)[:DIFFERENCES_SHOWN_MAX],
+        made=sorted(model.sessions)[:DIFFERENCES_SHOWN_MAX],
     )
 
 
 SNAPSHOTS_IN_PROGRESS_MAX: Final = 2
-BEGIN_SHARE: Final = 0.2
+SNAPSHOT_START_SHARE: Final = 0.2
 """Probability that a snapshot starts before a transaction, unless the maximum number is in progress."""
 
-STEPS: Final = (0, 1, 2, 5)
+CHUNKS_PER_TXN: Final = (0, 1, 2, 5)
 """Possible numbers of chunks written between two transactions."""
 
 
@@ -164,14 +164,14 @@ class _Snapshot:
         self._tree = tree
         self._zxid = tree.last_zxid
         self._later_txns: list[Txn] = []
-        self._pieces = snapshot_chunks(tree, self._zxid, 1)
+        self._chunks = snapshot_chunks(tree, self._zxid, 1)
         self._read = DataTree()
         self._parser = SnapshotParser(self._read)
 
     def write(self, count: int) -> bool:
         """Write ``count`` more chunks; return False when the snapshot is complete."""
         for _ in range(count):
-            piece = next(self._pieces, None)
+            piece = next(self._chunks, None)
             if piece is None:
                 return False
             self._parser.feed(piece)
@@ -200,11 +200,11 @@ def check(txns: Sequence[tuple[int, Txn]], rng: Random) -> None:
     tree = DataTree()
     in_progress: list[_Snapshot] = []
     for _, txn in txns:
-        if len(in_progress) < SNAPSHOTS_IN_PROGRESS_MAX and rng.random() < BEGIN_SHARE:
+        if len(in_progress) < SNAPSHOTS_IN_PROGRESS_MAX and rng.random() < SNAPSHOT_START_SHARE:
             in_progress.append(_Snapshot(tree))
         apply_txn(tree, txn)
         for snapshot in tuple(in_progress):
             snapshot.logged(txn)
-            if not snapshot.write(rng.choice(STEPS)):
+            if not snapshot.write(rng.choice(CHUNKS_PER_TXN)):
                 in_progress.remove(snapshot)
                 snapshot.check()

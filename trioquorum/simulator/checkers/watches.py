@@ -32,13 +32,13 @@ class PersistentWatches:
     def __init__(self, client: str, truth: CommittedHistory, *, proved: bool = True) -> None:
         self.held: dict[Key, bool] = {}
         self._client = client
-        self._proved = proved
-        self._truth = truth
+        self._authenticated = proved
+        self._committed = truth
         self._floor = 0  # changes up to this zxid were delivered, or are not due
-        self._shown = 0  # zxid of the last reply
+        self._last_reply_zxid = 0  # zxid of the last reply
         self._group = 0  # zxid of the transaction whose events are being delivered
         self._told: list[Change] = []
-        self._sure = True
+        self._certain = True
 
     def covers(self, change: Change) -> bool:
         """Whether any of the watches covers this change."""
@@ -56,32 +56,32 @@ class PersistentWatches:
     def lost(self) -> None:
         """Handle a lost connection: drop the watches that only its server knew."""
         self.held = {key: ghost for key, ghost in self.held.items() if not ghost}
-        self._floor, self._group, self._told, self._sure = self._shown, 0, [], False
+        self._floor, self._group, self._told, self._certain = self._last_reply_zxid, 0, [], False
 
     def told(self, told: EventReceived) -> bool:
         """Record a received event that has a zxid; return whether a persistent watch accounts for it."""
         zxid, change = told.zxid, (told.type, told.path)
-        if not self._sure:
-            self._floor, self._sure = max(self._floor, zxid - 1), True
+        if not self._certain:
+            self._floor, self._certain = max(self._floor, zxid - 1), True
         if zxid <= self._floor or not self.covers(change):
             return False
         if zxid != self._group:
-            self._settle(zxid - 1, told.type.name)
+            self._check_delivered_up_to(zxid - 1, told.type.name)
             self._group, self._told = zxid, []
         self._told.append(change)
         return True
 
     def seen(self, zxid: int, by: str) -> None:
         """Record a reply at ``zxid``, and check that all events up to it have arrived."""
-        if not self._sure:
-            self._floor, self._sure = max(self._floor, zxid), True
-        self._settle(zxid, by)
-        self._shown = max(self._shown, zxid)
+        if not self._certain:
+            self._floor, self._certain = max(self._floor, zxid), True
+        self._check_delivered_up_to(zxid, by)
+        self._last_reply_zxid = max(self._last_reply_zxid, zxid)
 
-    def _settle(self, zxid: int, by: str) -> None:
+    def _check_delivered_up_to(self, zxid: int, by: str) -> None:
         """Check that every change up to ``zxid`` was delivered in order, or was not due."""
         if self.held:
-            zxids, changes = self._truth.change_zxids, self._truth.changes
+            zxids, changes = self._committed.change_zxids, self._committed.changes
             at = bisect_right(zxids, self._floor)
             while at < len(zxids) and zxids[at] <= zxid:
                 end = bisect_right(zxids, zxids[at])
@@ -91,11 +91,11 @@ class PersistentWatches:
         self._floor = max(self._floor, zxid)
 
     def _may_receive(self, at: int) -> bool:
-        return allows(self._truth.change_acls[at], Perm.READ, proved=self._proved)
+        return allows(self._committed.change_acls[at], Perm.READ, proved=self._authenticated)
 
     def _compare(self, zxid: int, due: list[Change], by: str) -> None:
         told = self._told if zxid == self._group else []
-        ended = zxid in self._truth.ends
+        ended = zxid in self._committed.ends
         invariant(
             sorted(told) == sorted(due) if ended else told == due,
             "a persistent watch reports every change, in order, before it is visible",
@@ -152,26 +152,26 @@ class _Session:
 
     def __init__(self, record: SessionRecord, truth: CommittedHistory) -> None:
         self._record = record
-        self._truth = truth
+        self._committed = truth
         self._watches: dict[Key, _Watch] = {}
         self._duplicate_deletes: set[str] = set()
         self._due: list[tuple[int, int, Key, _Watch]] = []
         self._count = 0
-        self._lasting = PersistentWatches(record.client, truth, proved=record.proved)
+        self._persistent = PersistentWatches(record.client, truth, proved=record.proved)
 
     def check(self) -> None:
-        for it, shown in zip(self._record.seen, _shown_next(self._record.seen), strict=True):
+        for it, shown in zip(self._record.seen, _next_reply_zxids(self._record.seen), strict=True):
             if isinstance(it, EventReceived):
                 self._told(it, shown)
             elif isinstance(it, StateChange):
                 self._on_state_change(it)
             elif it.zxid:
-                self._seen(it, it.zxid)
-                self._lasting.seen(it.zxid, f"reply {it.xid}")
+                self._check_due_watches_fired(it, it.zxid)
+                self._persistent.seen(it.zxid, f"reply {it.xid}")
                 if it.op == Op.CHECK_WATCHES:
-                    self._asked(it)
+                    self._on_check_watches(it)
                 elif it.op in (Op.ADD_WATCH, Op.REMOVE_WATCHES):
-                    self._keep(it)
+                    self._on_add_or_remove_watch(it)
                 elif it.watched:
                     self._set(it, it.zxid)
 
@@ -179,10 +179,10 @@ class _Session:
         state = turned.state
         self._duplicate_deletes.clear()
         if not state.connected:
-            self._lasting.lost()
+            self._persistent.lost()
         if state.ended:
             self._watches.clear()
-            self._lasting.held.clear()
+            self._persistent.held.clear()
         elif state is State.CONNECTING:
             self._watches = {key: watch for key, watch in self._watches.items() if not watch.ghost}
         else:
@@ -190,17 +190,19 @@ class _Session:
             if turned.watched is not None:
                 self._watches = {key: watch for key, watch in self._watches.items() if key in turned.watched}
             if turned.lasting is not None:
-                self._lasting.held = {key: ghost for key, ghost in self._lasting.held.items() if key in turned.lasting}
+                self._persistent.held = {
+                    key: ghost for key, ghost in self._persistent.held.items() if key in turned.lasting
+                }
             for watch in self._watches.values():
                 watch.resumed = True
 
-    def _asked(self, call: Call) -> None:
+    def _on_check_watches(self, call: Call) -> None:
         """Check the reply to a checkWatches against the model."""
         if call.error not in (None, Code.NOWATCHER):
             return  # The request was throttled.
         request = PathTypeRequest.decode(call.body)
         path = request.path or ""
-        standard, lasting = ((path, True) in self._watches, (path, False) in self._watches), self._lasting.held
+        standard, lasting = ((path, True) in self._watches, (path, False) in self._watches), self._persistent.held
         held = {1: standard[0], 2: standard[1], 4: (path, False) in lasting, 5: (path, True) in lasting}
         there = held.get(request.type, any(held.values()))
         invariant(
@@ -213,11 +215,11 @@ class _Session:
             told=call.error,
         )
 
-    def _keep(self, call: Call) -> None:
+    def _on_add_or_remove_watch(self, call: Call) -> None:
         """Apply an addWatch or removeWatches to the model, and check the reply of the latter."""
         request = PathTypeRequest.decode(call.body)
         key = request.path or "", request.type in (_ADD_RECURSIVE, _REMOVE_RECURSIVE)
-        held = self._lasting.held
+        held = self._persistent.held
         if call.op == Op.ADD_WATCH:
             if call.error is None:
                 held[key] = call.given_up and held.get(key, True)
@@ -239,7 +241,7 @@ class _Session:
             key = path, call.op in _CHILDREN
             known = self._watches.get(key)
             if known is None:
-                due, kind = self._truth.next_change(path, zxid, of_children=key[1])
+                due, kind = self._committed.next_change(path, zxid, of_children=key[1])
                 known = self._watches[key] = _Watch(zxid, due, kind, absent, call.given_up)
                 self._push(key, known)
             elif not call.given_up:
@@ -250,7 +252,7 @@ class _Session:
             self._count += 1
             heapq.heappush(self._due, (watch.due, self._count, key, watch))
 
-    def _seen(self, call: Call, zxid: int) -> None:
+    def _check_due_watches_fired(self, call: Call, zxid: int) -> None:
         """Check that every one-shot watch due by ``zxid`` fired before this reply."""
         while self._due and self._due[0][0] <= zxid:
             due, _, key, watch = heapq.heappop(self._due)
@@ -276,11 +278,11 @@ class _Session:
         if not (watch.resumed and watch.absent):
             return False
         at = watch.due
-        while self._truth.last_kind(key[0], at) != EventType.NODE_DELETED:
-            at, _ = self._truth.next_change(key[0], at, of_children=False)
+        while self._committed.last_kind(key[0], at) != EventType.NODE_DELETED:
+            at, _ = self._committed.next_change(key[0], at, of_children=False)
             if at > zxid:
                 return False
-        watch.due, watch.kind = self._truth.next_change(key[0], at, of_children=False)
+        watch.due, watch.kind = self._committed.next_change(key[0], at, of_children=False)
         self._push(key, watch)
         return True
 
@@ -296,7 +298,7 @@ class _Session:
                 return
             if len(keys) > 1:
                 self._duplicate_deletes.add(told.path)
-        lasting = told.zxid >= 0 and self._lasting.told(told)
+        lasting = told.zxid >= 0 and self._persistent.told(told)
         invariant(bool(keys) or lasting, "only requested events are delivered, and only once", **facts, at=told.at)
         for key in keys:
             watch = self._watches.pop(key)
@@ -325,7 +327,7 @@ class _Session:
             )
 
 
-def _shown_next(seen: Sequence[Call | EventReceived | StateChange]) -> list[int]:
+def _next_reply_zxids(seen: Sequence[Call | EventReceived | StateChange]) -> list[int]:
     """Return, for each entry, the zxid of the next reply on the same connection, or ``NEVER``."""
     shown, following = [], NEVER
     for it in reversed(seen):

@@ -8,13 +8,13 @@ import trio
 from trioquorum.events import Event, LearnerSynced
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Fault
-from trioquorum.storage.epochs import ACCEPTED, CURRENT
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
 from trioquorum.storage.memory_disk import FREE_BYTES
 from trioquorum.testing.sim_disk import SimDisk
 
 STALL_S: Final = 1.5
 """Extra flush latency of all disks but one, so that nothing is committed meanwhile."""
-LOST_S: Final = 0.1
+LINK_DELAY_S: Final = 0.1
 """Link latency of the follower: whatever it sent this recently is lost when its link breaks."""
 BULK_LOSS_SHARE: Final = 0.15
 """The share of ``lost_file`` faults that remove the log directory, and of those that remove all data files."""
@@ -102,7 +102,7 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], objec
         nemesis.begin(fault, f"peer {peer}: {damage}")
         nemesis.ever_damaged.add(peer)
         ensemble.safety.wiped(peer)
-        nemesis.vouch_for_empty(peer)
+        nemesis.allow_empty_disk_vote(peer)
     await nemesis.revive(peer, 0.0)
     while ensemble.peers[peer].established is None:
         await trio.sleep(1)  # It may refuse to start, be wiped and crash several times.
@@ -124,7 +124,7 @@ def _is_replicated(nemesis: Nemesis, peer: int) -> bool:
     mine = nemesis.disk(peer)
     return bool(others) and all(
         other.logged_zxid() >= mine.logged_zxid()
-        and all((other.epoch(name) or 0) >= (mine.epoch(name) or 0) for name in (ACCEPTED, CURRENT))
+        and all((other.epoch(name) or 0) >= (mine.epoch(name) or 0) for name in (ACCEPTED_EPOCH_FILE, CURRENT))
         for other in others
     )
 
@@ -144,7 +144,7 @@ async def void_promise(nemesis: Nemesis, fault: Fault) -> None:
     nemesis.begin(fault, f"follower {quick} of leader {leader}{', which answers' if answers else ''}")
     others = [peer for peer in nemesis.begun() if peer != quick and not (answers and peer == leader)]
     if answers:
-        nemesis.network.delay_one_way(nemesis.node(quick), nemesis.node(leader), LOST_S)
+        nemesis.network.delay_one_way(nemesis.node(quick), nemesis.node(leader), LINK_DELAY_S)
 
     def watch(_: int, event: Event) -> None:
         if isinstance(event, LearnerSynced) and event.learner == quick:

@@ -15,7 +15,7 @@ from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Fault
 from trioquorum.storage.epochs import CURRENT
-from trioquorum.storage.provenance import MARKER
+from trioquorum.storage.provenance import INITIALIZE_MARKER
 
 RESTART_WAIT_S: Final = 5.0
 """Maximum time that the operator waits for a restarted server before moving on to the next."""
@@ -34,7 +34,7 @@ async def new_list(nemesis: Nemesis, fault: Fault) -> None:
     """
     ensemble, rng = nemesis.ensemble, random.Random(f"{fault.a}/{fault.b}/{fault.at_s}")
     all_peers = _voters(nemesis)
-    if nemesis.changing or not nemesis.plan.relists or len(all_peers) < 3:
+    if nemesis.changing or not nemesis.plan.edits_server_lists or len(all_peers) < 3:
         return
     nemesis.changing = True
     chosen = sorted(rng.sample(all_peers, rng.randint(2, len(all_peers))))
@@ -55,7 +55,7 @@ async def new_list(nemesis: Nemesis, fault: Fault) -> None:
     nemesis.changing = False
 
 
-async def list_all(nemesis: Nemesis) -> None:
+async def restore_server_lists(nemesis: Nemesis) -> None:
     """After the faults, restart every peer that was ever started with the full server list, one by one."""
     for peer in nemesis.begun():
         await _restart(nemesis, peer, [it for it in _voters(nemesis) if nemesis.ensemble.peers[it].begun])
@@ -101,9 +101,11 @@ async def empty_disk(nemesis: Nemesis, fault: Fault) -> None:
     if needed and (nemesis.plan.reconfigures or nemesis.plan.groups):
         return  # Every quorum needs this peer: few members are left, or its group is small.
     nemesis.damaged.add(peer)
-    await _empty(nemesis, peer)
+    await _replace_disk(nemesis, peer)
     if needed and not nemesis.plan.settings.get("trust_empty_data", True):
-        nemesis.disk(peer).files[MARKER] = bytearray()  # Every quorum needs it, so the operator must let it vote.
+        nemesis.disk(peer).files[INITIALIZE_MARKER] = (
+            bytearray()
+        )  # Every quorum needs it, so the operator must let it vote.
     nemesis.begin(fault, f"peer {peer}")
     await nemesis.revive(peer, fault.lasts_s)
     while ensemble.peers[peer].established is None:
@@ -130,7 +132,7 @@ async def check_replaced_machine_votes(nemesis: Nemesis) -> None:
     peer = rng.choice(sorted(members.voters - {leader}))
     nemesis.tell("empty_disk", f"peer {peer}, and then leader {leader} dies")
     try:
-        await _empty(nemesis, peer)
+        await _replace_disk(nemesis, peer)
         await ensemble.start(peer)
         leader = await ensemble.wait_serving()
         await ensemble.crash(leader)
@@ -141,7 +143,7 @@ async def check_replaced_machine_votes(nemesis: Nemesis) -> None:
         raise InvariantViolation(f"a replaced machine rejoins and votes: peer={peer} {error}") from None
 
 
-async def _empty(nemesis: Nemesis, peer: int) -> None:
+async def _replace_disk(nemesis: Nemesis, peer: int) -> None:
     """Cut a peer's power, and give it an empty disk."""
     nemesis.power_off(peer)
     await nemesis.ensemble.wait_down(peer)

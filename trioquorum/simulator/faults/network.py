@@ -187,7 +187,7 @@ async def slow_reader(nemesis: Nemesis, fault: Fault) -> None:
 
 # Between clients and servers
 
-FAR_S_MAX: Final = 2.5
+FAR_DELAY_S_MAX: Final = 2.5
 RECONNECT_S: Final = 3.0
 """Time within which a client that was cut off reconnects to a server."""
 
@@ -209,7 +209,7 @@ def _extend_detection_time(nemesis: Nemesis, lasts_s: float) -> Iterator[None]:
 
 async def far_clients(nemesis: Nemesis, fault: Fault) -> None:
     """Add latency to all clients, so that replies are stale when they arrive."""
-    one_way_s = FAR_S_MAX * fault.b
+    one_way_s = FAR_DELAY_S_MAX * fault.b
     pairs = list(product(nemesis.client_nodes, map(nemesis.node, nemesis.ensemble.peers)))
     nemesis.begin(fault, f"to all clients it takes {one_way_s:.3f} s")
     with _extend_detection_time(nemesis, 2 * one_way_s):
@@ -241,13 +241,13 @@ async def torn_events(nemesis: Nemesis, fault: Fault) -> None:
     nemesis.begin(fault, "between two events")
     break_at = partial(nemesis.network.break_at, random=nemesis.rng, stream_ports=(CLIENT_PORT,))
     for pair in pairs:
-        break_at(*pair, 0.0, seam=partial(_between_events, nemesis.rng))
+        break_at(*pair, 0.0, seam=partial(_event_boundary, nemesis.rng))
     await nemesis.last(fault)
     for pair in pairs:
         break_at(*pair, 0.0)
 
 
-def _between_events(rng: random.Random, piece: bytes) -> int:
+def _event_boundary(rng: random.Random, piece: bytes) -> int:
     """Return the offset at which to cut a chunk that starts with two watch events, or 0 (most often) for no cut."""
     second = 4 + int.from_bytes(piece[:4])
     two = piece.startswith(_EVENT, 4) and piece.startswith(_EVENT, second + 4)

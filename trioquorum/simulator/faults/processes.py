@@ -35,7 +35,7 @@ from trioquorum.simulator.faults.network import heartbeat_timeout_s
 from trioquorum.simulator.nemesis import REVIVE_S, Nemesis, chosen
 from trioquorum.simulator.plan import Fault
 
-MOMENTS: Final[tuple[type[Event], ...]] = (
+TRIGGER_EVENTS: Final[tuple[type[Event], ...]] = (
     VoteChanged,
     Elected,
     PhaseChanged,
@@ -52,15 +52,15 @@ MOMENTS: Final[tuple[type[Event], ...]] = (
     MembershipProposed,
 )
 
-SOON_S: Final = 0.05
+TRIGGER_DELAY_S_MAX: Final = 0.05
 """Maximum delay between the triggering event and the fault."""
 
-LASTS_S: Final = (0.05, 0.5, 5.0)
+DURATIONS_S: Final = (0.05, 0.5, 5.0)
 
 
 async def at_moment(nemesis: Nemesis, fault: Fault) -> None:
     """Wait for a protocol event, and inject a fault into the peer that emitted it."""
-    moment = chosen(MOMENTS, fault.size)
+    moment = chosen(TRIGGER_EVENTS, fault.size)
     fired = trio.Event()
     hit: list[int] = []
 
@@ -76,10 +76,10 @@ async def at_moment(nemesis: Nemesis, fault: Fault) -> None:
     finally:
         stop()
     if hit:
-        await trio.sleep(SOON_S * max(fault.b - 0.5, 0.0))
+        await trio.sleep(TRIGGER_DELAY_S_MAX * max(fault.b - 0.5, 0.0))
         action = chosen(ACTIONS, fault.a)
         nemesis.begin(fault, f"{action.__name__.strip('_')} peer {hit[0]} at {moment.__name__}")
-        await action(nemesis, hit[0], chosen(LASTS_S, fault.b * 7 % 1))
+        await action(nemesis, hit[0], chosen(DURATIONS_S, fault.b * 7 % 1))
 
 
 async def _cut_off(nemesis: Nemesis, peer: int, lasts_s: float) -> None:
@@ -140,7 +140,7 @@ LEADER_DELAY_S: Final = 1.0
 EPOCH_FLUSH_S: Final = 1.0
 """Flush latency of the other peers while they promise its successor's epoch."""
 
-SUCCESSOR_S: Final = 5.0
+SUCCESSOR_TIMEOUT_S: Final = 5.0
 """Timeout for the election of that successor."""
 
 LEAVES_SHARE: Final = 0.5
@@ -242,7 +242,7 @@ async def overtaken(nemesis: Nemesis, fault: Fault) -> None:
 
     stop = ensemble.subscribe(watch)
     try:
-        with trio.move_on_after(SUCCESSOR_S):
+        with trio.move_on_after(SUCCESSOR_TIMEOUT_S):
             await elected.wait()
         await nemesis.revive(ahead, EPOCH_FLUSH_S * fault.b)
         await trio.sleep(2 * EPOCH_FLUSH_S)
@@ -318,5 +318,5 @@ async def clock_jump(nemesis: Nemesis, fault: Fault) -> None:
     jump_ms = int((fault.size - 0.5) * 7_200_000)
     nemesis.begin(fault, f"peer {peer}: {jump_ms} ms")
     nemesis.ensemble.peers[peer].wall_offset_ms += jump_ms
-    nemesis.clocks_differ_ms += abs(jump_ms)
+    nemesis.clock_skew_ms += abs(jump_ms)
     await trio.lowlevel.checkpoint()

@@ -19,10 +19,10 @@ WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
 )
 """The base workloads by name, which run on any ensemble."""
 
-_ON_TOP: Final = (Mixed, Narrow, Recipes, Quotas, Secrets, LargeMulti, Reconfig, Resuming, Sharing, Contention)
+_EXTRA_WORKLOADS: Final = (Mixed, Narrow, Recipes, Quotas, Secrets, LargeMulti, Reconfig, Resuming, Sharing, Contention)
 
 ALL_WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
-    {**WORKLOADS, **{workload.name: workload for workload in _ON_TOP}}
+    {**WORKLOADS, **{workload.name: workload for workload in _EXTRA_WORKLOADS}}
 )
 """All workloads by name, including those that a plan adds to the base ones."""
 

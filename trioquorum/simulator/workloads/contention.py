@@ -57,8 +57,8 @@ class Contention(Workload):
                 self._start = self._next_start()
             self._start.go.set()
 
-    def _next_start(self) -> Start:
-        return Start(self.rng.choice(NAMES), self.rng.choice(STEPS_S))
+    def _next_start(self) -> StartSignal:
+        return StartSignal(self.rng.choice(NAMES), self.rng.choice(STEPS_S))
 
     async def pause(self, times: float = 1.0) -> None:
         """Sleep briefly. The wait for the start signal is the real pause; this only paces clients that fail early."""
@@ -73,7 +73,7 @@ class Contention(Workload):
             await trio.sleep(start.step_s * self.rng.randrange(4))
             await client.close()
         elif self.rng.randrange(3):
-            await _together(*(self._write_soon(client, start) for _ in range(self.rng.choice(WRITES))))
+            await _run_concurrently(*(self._write_soon(client, start) for _ in range(self.rng.choice(WRITES))))
         else:
             await self._watch_all(client)
             with trio.move_on_after(WITNESS_S):
@@ -81,7 +81,7 @@ class Contention(Workload):
                     await start.answered.wait()
                     await client.sync(BASE)
 
-    async def _write_soon(self, client: Client, start: Start) -> None:
+    async def _write_soon(self, client: Client, start: StartSignal) -> None:
         await trio.sleep(start.step_s * self.rng.randrange(4))
         try:
             await self._write(client, start.name)
@@ -99,7 +99,7 @@ class Contention(Workload):
                 await client.transaction().delete(name).create(name, ephemeral=True).commit()
                 self._owners[name] = client.session
             case 4:
-                await _together(client.delete(name), client.create(name, ephemeral=True))
+                await _run_concurrently(client.delete(name), client.create(name, ephemeral=True))
             case 5:
                 await client.delete(name, recursive=True)
             case 6:
@@ -112,13 +112,13 @@ class Contention(Workload):
     async def _watch_all(self, client: Client) -> None:
         """Watch all contended znodes; nearly every write fires two of these watches."""
         calls = (client.exists(name, watch=_ignore) for name in (BASE, *NAMES))
-        await _together(*calls, client.get_children2(BASE, watch=_ignore))
+        await _run_concurrently(*calls, client.get_children2(BASE, watch=_ignore))
 
     def check(self, truth: CommittedHistory) -> None:
         """Do nothing: the general checkers cover this workload."""
 
 
-class Start:
+class StartSignal:
     """One start signal: its writes all target ``name`` and are sent up to three times ``step_s`` after ``go``.
 
     ``answered`` is set, and replaced, whenever one of them ends.
@@ -135,7 +135,7 @@ def _ignore(_: object) -> None:
     """Ignore a watch event, which the history has already recorded."""
 
 
-async def _together(*calls: Awaitable[object]) -> None:
+async def _run_concurrently(*calls: Awaitable[object]) -> None:
     """Run the calls concurrently and ignore their failures, which the history records."""
 
     async def one(call: Awaitable[object]) -> None:

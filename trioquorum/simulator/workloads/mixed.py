@@ -39,7 +39,7 @@ BASE: Final = "/mixed"
 NAMES: Final = ("a", "b", "c")
 BURST_MAX: Final = 8
 PARTS_MAX: Final = 5
-REST: Final = 2
+EXTRA_PAUSES: Final = 2
 """Extra think times between two bursts."""
 
 LARGE_BYTES: Final = 40_000
@@ -80,8 +80,8 @@ class Mixed(Workload):
                 return
             async with trio.open_nursery() as nursery:
                 for _ in range(self.rng.randint(1, BURST_MAX)):
-                    nursery.start_soon(self._ask, client)
-            await self.pause(REST)
+                    nursery.start_soon(self._random_request, client)
+            await self.pause(EXTRA_PAUSES)
 
         await self.work(name, step)
 
@@ -90,7 +90,7 @@ class Mixed(Workload):
         self.context.history.latest(name).resumes_elsewhere = True
         self.context.disconnect(name)
 
-    async def _ask(self, client: Client) -> None:
+    async def _random_request(self, client: Client) -> None:
         await trio.lowlevel.checkpoint()
         ask = self.rng.choice(_CALLS)
         try:

@@ -24,7 +24,7 @@ _LIMITS: Final = quotas.render(
     {quotas.COUNT: 2, quotas.BYTES: 20, quotas.COUNT_HARD: NODES_MAX, quotas.BYTES_HARD: BYTES_MAX}
 )
 """The soft limits never refuse a write."""
-_NOTHING: Final = quotas.render({quotas.COUNT: 0, quotas.BYTES: 0})
+_ZERO_USAGE: Final = quotas.render({quotas.COUNT: 0, quotas.BYTES: 0})
 
 
 class Quotas(Workload):
@@ -47,7 +47,7 @@ class Quotas(Workload):
         await unless(client.create(_quota(BASE)), Code.NODEEXISTS)
         for path in self.paths[1:]:
             await unless(client.create(_quota(path)), Code.NODEEXISTS)
-            for name, data in ((quotas.LIMITS, _LIMITS), (quotas.STATS, _NOTHING)):
+            for name, data in ((quotas.LIMITS, _LIMITS), (quotas.STATS, _ZERO_USAGE)):
                 await unless(client.create(f"{_quota(path)}/{name}", data), Code.NODEEXISTS)
 
     async def _fill(self, number: int) -> None:
@@ -74,7 +74,7 @@ class Quotas(Workload):
         name, size = str(self.rng.randrange(2 * NODES_MAX)), self.rng.randrange(SIZE_MAX)
         nodes, used = 1 + len(sizes), sum(sizes.values())
         if not self.rng.randrange(8):
-            await _renew(client, _quota(top))
+            await _recreate_quota(client, _quota(top))
         elif name not in sizes:
             fits = nodes < NODES_MAX and (used + size <= BYTES_MAX or not size)
             if await self._is_accepted(client.create(f"{top}/{name}", bytes(size)), top, fits=fits):
@@ -120,10 +120,10 @@ def _quota(path: str) -> str:
     return f"/zookeeper/quota{path}"
 
 
-async def _renew(client: Client, quota: str) -> None:
+async def _recreate_quota(client: Client, quota: str) -> None:
     """Delete and recreate a quota in one multi, which forces a recount."""
     limits, stats = f"{quota}/{quotas.LIMITS}", f"{quota}/{quotas.STATS}"
-    await client.transaction().delete(limits).delete(stats).create(limits, _LIMITS).create(stats, _NOTHING).commit()
+    await client.transaction().delete(limits).delete(stats).create(limits, _LIMITS).create(stats, _ZERO_USAGE).commit()
 
 
 def check_counted(truth: CommittedHistory, path: str) -> None:

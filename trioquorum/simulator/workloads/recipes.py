@@ -30,9 +30,9 @@ class Ephemerals(Workload):
     paths: ClassVar[tuple[str, ...]] = (BASE,)
 
     async def _client(self, name: str) -> None:
-        await self.work(name, partial(self._ask, name), session_timeout_ms=TIMEOUT_MS)
+        await self.work(name, partial(self._random_request, name), session_timeout_ms=TIMEOUT_MS)
 
-    async def _ask(self, name: str, client: Client) -> None:
+    async def _random_request(self, name: str, client: Client) -> None:
         await trio.lowlevel.checkpoint()
         path = f"{BASE}/{client.session:x}-{self.rng.randrange(3)}"
         match self.rng.randrange(40):
@@ -79,7 +79,7 @@ class Ephemerals(Workload):
 
 LOCK: Final = "/lock"
 FENCE: Final = "/fence"
-TURN_S_MAX: Final = 30.0
+PREDECESSOR_TIMEOUT_S: Final = 30.0
 """Timeout for waiting on the predecessor, whose session may outlive its use of the lock."""
 
 
@@ -108,7 +108,7 @@ class Lock(Workload):
 
     async def _wait(self, client: Client, mine: str) -> bool:
         """Wait until ``mine`` is first in the queue; return False on timeout."""
-        with trio.move_on_after(TURN_S_MAX):
+        with trio.move_on_after(PREDECESSOR_TIMEOUT_S):
             while True:
                 queue = sorted(await client.get_children(LOCK), key=lambda name: name[-10:])
                 own = mine[len(LOCK) + 1 :]
@@ -232,7 +232,7 @@ COPIER: Final = "copier"
 LAST_CHANGES_S: Final = 4.0
 """Time within which writes whose client did not wait for the reply are applied."""
 
-AWAY_S_MAX: Final = 4.0
+ISOLATION_S_MAX: Final = 4.0
 
 WATCH_KINDS: Final = (2, 1, 4, 5, 3)
 
@@ -272,7 +272,7 @@ class Watching(Workload):
             # Make the client with the cache miss some events.
             self.context.isolate(COPIER)
             self.context.disconnect(COPIER)
-            await trio.sleep(self.rng.uniform(0.0, AWAY_S_MAX))
+            await trio.sleep(self.rng.uniform(0.0, ISOLATION_S_MAX))
             self.context.rejoin(COPIER)
 
     async def _keep_copy(self) -> None:

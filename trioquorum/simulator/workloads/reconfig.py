@@ -21,7 +21,7 @@ from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import ANY_VERSION, parse_config
 
 CLIENTS: Final = 2
-PACES_S: Final = (0.2, 1.0, 3.0)
+INTERVALS_S: Final = (0.2, 1.0, 3.0)
 """Possible mean times between two changes by an operator, independent of the plan's think time."""
 
 PASSWORD: Final = b"super:storm"
@@ -34,7 +34,7 @@ SETTINGS: Final[Mapping[str, bool | int | float | str]] = MappingProxyType(
 NO_VERSION: Final = 1
 """A version that no configuration has: versions are zxids, or 0."""
 
-MOVED: Final = {"quorum": (7001, 7002), "election": (7101, 7102)}
+ALTERNATE_PORTS: Final = {"quorum": (7001, 7002), "election": (7101, 7102)}
 """Ports a peer may move to."""
 
 WEIGHTS: Final = (5, 2, 2, 3, 2, 3, 2, 3, 2)
@@ -59,7 +59,7 @@ class Reconfig(Workload):
         self.made: dict[int, str] = {}
         self.wrong: list[str] = []
         self._restored = False
-        self._pace_s = context.rng.choice(PACES_S)
+        self._interval_s = context.rng.choice(INTERVALS_S)
 
     @property
     def over(self) -> bool:
@@ -74,7 +74,7 @@ class Reconfig(Workload):
 
     async def pause(self, times: float = 1.0) -> None:
         """Sleep for an operator's random think time."""
-        await trio.sleep(self.rng.expovariate(1 / (self._pace_s * times)))
+        await trio.sleep(self.rng.expovariate(1 / (self._interval_s * times)))
 
     async def prepare(self, client: Client) -> None:
         """Authenticate as the superuser, who may reconfigure."""
@@ -111,7 +111,7 @@ class Reconfig(Workload):
         if kind == "stop":
             await self._stop(outside)
         elif kind == "wrong":
-            await self._wrong(client, inside)
+            await self._try_invalid_change(client, inside)
         elif kind == "join" and outside:
             await self._add(client, self.rng.choice(outside))
         elif kind == "leave":
@@ -125,7 +125,9 @@ class Reconfig(Workload):
             role: Role = "observer" if peer in config.voters else "participant"
             await self._reconfigure(client, Change(joining=[self.members.line(peer, role)]))
         elif kind == "move":
-            ports = {port: self.rng.choice(MOVED[port]) for port in MOVED if self.rng.random() < 0.6}
+            ports = {
+                port: self.rng.choice(ALTERNATE_PORTS[port]) for port in ALTERNATE_PORTS if self.rng.random() < 0.6
+            }
             peer = self.rng.choice(inside)
             await self._reconfigure(client, Change(joining=[self.members.line(peer, config.members[peer].role, ports)]))
         elif kind == "exchange" and outside:
@@ -158,7 +160,7 @@ class Reconfig(Workload):
         if running:
             await self.members.stop(self.rng.choice(running))
 
-    async def _wrong(self, client: Client, inside: list[int]) -> None:
+    async def _try_invalid_change(self, client: Client, inside: list[int]) -> None:
         """Attempt a change that must fail for any current membership."""
         peer = self.rng.choice(inside)
         change = self.rng.choice(
@@ -175,7 +177,7 @@ class Reconfig(Workload):
 
     async def _restore(self, client: Client) -> None:
         """Restore the full membership in one change, or one peer at a time if it has no quorum yet."""
-        begun = self._enough()
+        begun = self._required_peers()
         for peer in begun:
             await self.members.start(peer)
         await client.sync()
@@ -199,7 +201,7 @@ class Reconfig(Workload):
             change = Change(leaving=[peer]) if leaves else Change(joining=[self.members.line(peer)])
             await self._reconfigure(client, change)
 
-    def _enough(self) -> list[int]:
+    def _required_peers(self) -> list[int]:
         """Return the peers that were ever started, plus as many others as ``VOTERS_MIN`` requires."""
         chosen = list(self.members.begun)
         others = [peer for peer in self.members.all_peers if peer not in chosen]

@@ -50,11 +50,11 @@ def _balance(data: bytes | None) -> int:
 # Multis with so many operations that they are prepared and applied in slices, while other clients continue.
 
 BASE: Final = "/crowd"
-TOP: Final = f"{BASE}/all"
+PARENT: Final = f"{BASE}/all"
 PARTS: Final = (501, 1100)
 """Range of operations per multi; servers process up to 500 in one slice."""
 
-REST: Final = 10
+MEAN_PAUSES: Final = 10
 """Mean number of think times between two large multis."""
 
 
@@ -62,51 +62,51 @@ class LargeMulti(Workload):
     """Sends large multis; the general checkers verify that no client sees one partially applied."""
 
     name = "crowd"
-    paths: ClassVar[tuple[str, ...]] = (BASE, TOP)
+    paths: ClassVar[tuple[str, ...]] = (BASE, PARENT)
 
     async def run(self) -> None:
         """Run one client that creates and deletes many znodes, and two that read and write concurrently."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.work, "crowd-maker", self._make)
+            nursery.start_soon(self.work, "crowd-maker", self._create_all)
             for number in range(2):
-                nursery.start_soon(self.work, f"crowd-{number}", self._look)
+                nursery.start_soon(self.work, f"crowd-{number}", self._read_children)
 
-    async def _make(self, client: Client) -> None:
-        left = await client.get_children(TOP)
+    async def _create_all(self, client: Client) -> None:
+        left = await client.get_children(PARENT)
         goes = self.rng.random() < 0.5
         if not left:
             many = client.transaction()
             for number in range(self.rng.randint(*PARTS)):
-                many.create(f"{TOP}/{number}", ephemeral=goes)
+                many.create(f"{PARENT}/{number}", ephemeral=goes)
             await many.commit()
             await self.pause()
         if goes and not left:
             await client.close()  # The ephemerals are deleted with their session.
         else:
             await self._remove(client)
-        await self.pause(REST)
+        await self.pause(MEAN_PAUSES)
 
     async def _remove(self, client: Client) -> None:
         many = client.transaction()
-        for name in await client.get_children(TOP):
-            many.delete(f"{TOP}/{name}")
+        for name in await client.get_children(PARENT):
+            many.delete(f"{PARENT}/{name}")
         await many.commit()
 
-    async def _look(self, client: Client) -> None:
+    async def _read_children(self, client: Client) -> None:
         await trio.lowlevel.checkpoint()
         match self.rng.randrange(8):
             case 0:
-                await client.get_children2(TOP)
+                await client.get_children2(PARENT)
             case 1 | 2:
-                await client.exists(f"{TOP}/{self.rng.randrange(PARTS[0])}")
+                await client.exists(f"{PARENT}/{self.rng.randrange(PARTS[0])}")
             case 3:
                 await client.get_all_children_number(BASE)
             case 4:
-                await client.set(TOP, self.unique())
+                await client.set(PARENT, self.unique())
             case 5:
-                await unless(client.set(f"{TOP}/{self.rng.randrange(PARTS[0])}", self.unique()), Code.NONODE)
+                await unless(client.set(f"{PARENT}/{self.rng.randrange(PARTS[0])}", self.unique()), Code.NONODE)
             case 6:
-                await client.sync(TOP)
+                await client.sync(PARENT)
             case _:
                 await client.get(BASE)
 

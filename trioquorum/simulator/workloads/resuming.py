@@ -20,8 +20,8 @@ BASE: Final = "/resuming"
 BREAK_S_MAX: Final = 0.002
 """The connection breaks at most this long after the write was sent: mostly before it is committed."""
 
-BACK_S_MAX: Final = 10.0
-REST: Final = 4
+RECONNECT_TIMEOUT_S: Final = 10.0
+EXTRA_PAUSES: Final = 4
 """Extra think times between two steps."""
 
 
@@ -51,7 +51,7 @@ class Resuming(Workload):
                 await trio.sleep(self.rng.uniform(0.0, BREAK_S_MAX))
                 await self._resume(name, client)
         await self._write(client)
-        await self.pause(REST)
+        await self.pause(EXTRA_PAUSES)
 
     async def _resume(self, name: str, client: Client) -> None:
         """Break the connection, and wait for the next one."""
@@ -64,7 +64,7 @@ class Resuming(Workload):
         await trio.lowlevel.checkpoint()
         if client.state is State.CONNECTED:
             self.context.history.latest(name).resumes_elsewhere = not cast("ResumingContext", self.context).has_java
-            with client.listen(changed), trio.move_on_after(BACK_S_MAX):
+            with client.listen(changed), trio.move_on_after(RECONNECT_TIMEOUT_S):
                 self.context.disconnect(name)
                 await back.wait()
 

@@ -54,7 +54,7 @@ class Sharing(Workload):
         self._added = 0
         self._recipes: list[Callable[[str, Client], Awaitable[None]]] = [
             *(self._lock, self._lock_both, self._read_or_write, self._semaphore, self._lead, self._partition),
-            *(self._lease, self._meet, self._count, self._stand, self._wait_at_gate),
+            *(self._lease, self._join_party, self._count, self._poll_election, self._wait_at_barrier),
         ]
         self.rng.shuffle(self._recipes)
 
@@ -66,7 +66,7 @@ class Sharing(Workload):
         self.context.history.latest(name).forgets = True  # Caches end with or without a connection.
         with trio.move_on_after(STEP_TIMEOUT_S):
             try:
-                await self._recipes[_turn() % len(self._recipes)](name, client)
+                await self._recipes[_current_turn() % len(self._recipes)](name, client)
             except* (RequestFailed, TimedOut):
                 await trio.lowlevel.checkpoint()
 
@@ -121,7 +121,7 @@ class Sharing(Workload):
         await election.run(lambda _: self._use(name, client, "office"), name.encode())
         await election.leader()
 
-    async def _stand(self, name: str, client: Client) -> None:
+    async def _poll_election(self, name: str, client: Client) -> None:
         """Compete in the same election as ``_lead``, through the polling ``standing`` API."""
         async with recipes.Election(client, f"{BASE}/office").standing(name.encode()) as candidacy:
             while not candidacy.leads:
@@ -131,7 +131,7 @@ class Sharing(Workload):
                 while candidacy.leads:
                     await candidacy.changed()
 
-    async def _wait_at_gate(self, name: str, client: Client) -> None:
+    async def _wait_at_barrier(self, name: str, client: Client) -> None:
         gate, opens = recipes.Barrier(client, f"{BASE}/gate-{self.unique().decode()}"), trio.Event()
 
         async def open_later() -> None:
@@ -166,8 +166,8 @@ class Sharing(Workload):
                 self._lessee = ""
             await lease.give_up(name)
 
-    async def _meet(self, name: str, client: Client) -> None:
-        meeting, members = _turn(), recipes.Members(client, f"{BASE}/party")
+    async def _join_party(self, name: str, client: Client) -> None:
+        meeting, members = _current_turn(), recipes.Members(client, f"{BASE}/party")
         async with members.joined(name.encode()):
             present = await members.present()
             invariant(name.encode() in present, "a member sees itself", client=name, present=present)
@@ -211,5 +211,5 @@ class Overlap(msgspec.Struct, frozen=True):
     at_s: float
 
 
-def _turn() -> int:
+def _current_turn() -> int:
     return int(trio.current_time() / TURN_S)

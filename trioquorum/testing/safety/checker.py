@@ -18,12 +18,12 @@ from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, OBSERVER_MAST
 from trioquorum.testing.safety.history import History
 from trioquorum.testing.safety.links import Links
 from trioquorum.testing.safety.order import Order
-from trioquorum.testing.safety.terms import LEADS, EpochsOnDisk, Memberships, Roles, SafetyView, Terms, Watched
+from trioquorum.testing.safety.terms import LEADER_STATES, EpochsOnDisk, Memberships, Roles, SafetyView, Terms, Watched
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import Op
-from trioquorum.wire.zxid import counter_of, epoch_of
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 
-USUAL_PORTS: Final = (CLIENT_PORT, ELECTION_PORT)
+DEFAULT_PORTS: Final = (CLIENT_PORT, ELECTION_PORT)
 
 
 class Safety:
@@ -36,36 +36,36 @@ class Safety:
     def __init__(self, peers: Mapping[int, Watched] | None = None) -> None:
         self.broken: InvariantViolation | None = None
         self._peers = peers
-        self._past = History(self._delivered)
+        self._history = History(self._delivered)
         self._roles = Roles()
         view = self._view = SafetyView(peers or {})
         self._terms = Terms(view, self._roles)
         self._epochs = EpochsOnDisk(view)
         self._memberships = Memberships(view, self._terms, self._roles)
-        self._order = Order(view, self._terms, self._memberships, self._past.history)
+        self._order = Order(view, self._terms, self._memberships, self._history.history)
         self._links = Links(self._roles, self._order)
         self._sessions = Sessions()
         self._replies: dict[int, Replies] = {}
-        self._answered = 0
+        self._answered_zxid = 0
 
     @property
     def history(self) -> list[int]:
         """The zxid of every committed transaction, in order."""
-        return self._past.history
+        return self._history.history
 
     @property
     def committed_ends(self) -> set[int]:
         """Zxids up to which everything is committed, whether or not a peer reported it."""
-        return self._past.ends
+        return self._history.ends
 
     def proposed_unseen(self, zxid: int) -> None:
         """Record ``zxid`` as the next proposal of its epoch; for transactions that a test wrote into the logs."""
-        self._terms.proposed[epoch_of(zxid)] = zxid
+        self._terms.proposed[zxid_epoch(zxid)] = zxid
 
     @property
     def leaders(self) -> dict[int, int]:
         """The leader of each epoch."""
-        return self._past.leaders
+        return self._history.leaders
 
     def check(self, peer: int, db: Database | None, event: events.Event) -> None:
         """Check an event of ``peer`` and the transactions that it reports as applied; ``db`` is ``None`` while loading.
@@ -102,21 +102,21 @@ class Safety:
             if isinstance(event, events.Committed | events.Established):
                 self._links.applied(peer, event.zxid)
             elif isinstance(event, events.SyncReceived) and db is not None:
-                self._links.took_over(peer, db.last_zxid)
+                self._links.check_applied_at_new_leader(peer, db.last_zxid)
             if isinstance(event, events.Established) and event.role in ("leader", "standalone"):
                 logged = self._view.logged(peer)
                 invariant(
-                    logged >= self._answered or self._past.is_overtaken(peer, event.epoch),
+                    logged >= self._answered_zxid or self._history.is_overtaken(peer, event.epoch),
                     "acknowledged writes survive every leader",
                     leader=peer,
                     epoch=event.epoch,
-                    answered=self._answered,
+                    answered=self._answered_zxid,
                     logged=logged,
                 )
-        self._past.event(peer, db, event)
+        self._history.event(peer, db, event)
         if db is not None and isinstance(event, events.Committed | events.Established):
             # Data from an unestablished leader may go beyond the known commits, so it is not compared.
-            reached = 0 if self._past.lacks(peer) else self._past.reached(peer)
+            reached = 0 if self._history.lacks(peer) else self._history.reached(peer)
             self._sessions.check(peer, db.tree, event, reached)
 
     def frame(
@@ -137,7 +137,7 @@ class Safety:
         self, dialler: int | None, listener: int, port: int, link: int, frame: bytes, *, dialler_sends: bool
     ) -> None:
         fed = port == OBSERVER_MASTER_PORT
-        if port == QUORUM_PORT or fed or (port not in USUAL_PORTS and self._is_quorum_link(listener, port, link)):
+        if port == QUORUM_PORT or fed or (port not in DEFAULT_PORTS and self._is_quorum_link(listener, port, link)):
             if dialler is not None and not self._view.scripted & {dialler, listener}:
                 self._links.frame(link, dialler, listener, frame, learner_sends=dialler_sends, fed=fed)
         elif port == CLIENT_PORT:
@@ -148,11 +148,11 @@ class Safety:
                 replies.asked(frame)
             else:
                 zxid = replies.highest_zxid(frame)
-                if zxid > self._answered:
-                    self._check_answer(listener, zxid)
+                if zxid > self._answered_zxid:
+                    self._check_reply(listener, zxid)
                 self.answered(zxid)
 
-    def _check_answer(self, peer: int, zxid: int) -> None:
+    def _check_reply(self, peer: int, zxid: int) -> None:
         """Check that ``zxid`` is durable on a quorum when ``peer`` is the first to reveal it to a client."""
         if self._peers is not None and not self._view.scripted:
             epoch = self._view.current(peer)
@@ -166,7 +166,7 @@ class Safety:
 
     def answered(self, zxid: int) -> None:
         """Record that a client has seen transaction ``zxid``: every future leader must have it."""
-        self._answered = max(self._answered, zxid)
+        self._answered_zxid = max(self._answered_zxid, zxid)
 
     def by_hand(self, peer: int) -> None:
         """Mark ``peer`` as scripted by a test: actions that other peers base on its messages are not checked."""
@@ -174,7 +174,7 @@ class Safety:
 
     def wiped(self, peer: int) -> None:
         """Record that ``peer``, which is down, has lost its disk and will restart with an empty one."""
-        self._past.wiped(peer)
+        self._history.wiped(peer)
         self._epochs.wiped(peer)
         self._terms.wiped(peer)
         self._memberships.wiped(peer)
@@ -192,7 +192,7 @@ _REPLY: Final = Struct(">iiq")  # length, xid, zxid
 _READ_ONLY_BYTES: Final = 37
 """Length of a ``ConnectResponse`` that includes the optional read-only flag."""
 
-_WORD: Final = 0x20202020
+_FOUR_LETTER_WORD_MIN: Final = 0x20202020
 """Smallest length prefix that is really a four-letter command; no frame is this long."""
 
 
@@ -200,35 +200,35 @@ class Replies:
     """Parses the response headers in the server's byte stream on one client link."""
 
     def __init__(self) -> None:
-        self._rest = b""
+        self._buffer = b""
         self._skip = 0
-        self._greeted = False
+        self._handshake_done = False
         self._read_only = False
         self._text: bool | None = None
 
     def asked(self, frame: bytes) -> None:
         """Record client bytes; the first ones distinguish the client protocol from a four-letter command."""
         if self._text is None:
-            self._text = len(frame) < 4 or int.from_bytes(frame[:4]) >= _WORD
+            self._text = len(frame) < 4 or int.from_bytes(frame[:4]) >= _FOUR_LETTER_WORD_MIN
 
     def highest_zxid(self, frame: bytes) -> int:
         """Return the highest zxid in the response headers in ``frame``; 0 if there is none."""
         if self._text is not False:
             return 0
-        data = self._rest + frame if self._rest else frame
+        data = self._buffer + frame if self._buffer else frame
         at, size, highest = self._skip, len(data), 0
         while at + _REPLY.size <= size:
             length, _, zxid = _REPLY.unpack_from(data, at)
-            if not self._greeted:
+            if not self._handshake_done:
                 # The connect response has no zxid; its last byte is the read-only flag.
                 if at + 4 + length > size:
                     break
-                self._greeted = True
+                self._handshake_done = True
                 self._read_only = length == _READ_ONLY_BYTES and data[at + 3 + length] == 1
-            elif zxid > highest and counter_of(zxid) and not self._read_only:
+            elif zxid > highest and zxid_counter(zxid) and not self._read_only:
                 highest = zxid
             at += 4 + length
-        self._rest, self._skip = (data[at:], 0) if at < size else (b"", at - size)
+        self._buffer, self._skip = (data[at:], 0) if at < size else (b"", at - size)
         return highest
 
 
@@ -263,7 +263,7 @@ class Sessions:
         """Check that only a leader expires sessions."""
         if isinstance(event, events.SessionExpired):
             state = roles.of(peer).state
-            leads = state in LEADS or state == "standalone"
+            leads = state in LEADER_STATES or state == "standalone"
             invariant(leads, "only a leader expires sessions", peer=peer, state=state, session=event.session)
 
     def check(self, peer: int, tree: DataTree, event: events.Event, zxid: int) -> None:

@@ -9,7 +9,7 @@ from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node
 from trioquorum.wire.records import Stat
 
-_SUMMED: Final = struct.Struct(">5q3iq")
+_DIGEST_FIELDS: Final = struct.Struct(">5q3iq")
 """The stat fields that the digest covers."""
 
 
@@ -30,5 +30,5 @@ def _checksum(path: str, node: Node) -> int:
         return 0
     it = Stat.decode(node.stat)
     times = it.czxid, it.mzxid, it.pzxid, it.ctime, it.mtime
-    stat = _SUMMED.pack(*times, it.version, node.cversion, it.aversion, node.owner)
+    stat = _DIGEST_FIELDS.pack(*times, it.version, node.cversion, it.aversion, node.owner)
     return crc32(b"".join((b"" if path == "/" else path.encode(), node.data or b"", stat)))

@@ -17,7 +17,7 @@ from trioquorum.events import (
 from trioquorum.invariants import invariant
 from trioquorum.storage.database import Database
 from trioquorum.testing.safety.digests import check_digest
-from trioquorum.wire.zxid import counter_of, epoch_of
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 from trioquorum.zab.learner import follows
 
 RECOMPUTE_INTERVAL: Final = 25
@@ -46,9 +46,9 @@ class History:
         self._followed: set[tuple[int, int]] = set()  # (follower, epoch)
         self._after_gaps: set[int] = set()  # zxids whose predecessor has not been reported yet
         self._unreported: set[int] = set()  # last zxids of snapshots that were sent before being reported
-        self._held: dict[int, int] = {}  # peer → its last zxid at startup or after synchronization
+        self._initial_zxids: dict[int, int] = {}  # peer → its last zxid at startup or after synchronization
         self._restored: dict[int, int] = {}  # peer → the zxid of its restored tree
-        self._in_time: dict[int, int] = {}  # peer → the epoch that it synchronizes in, if no later one had begun
+        self._sync_epochs: dict[int, int] = {}  # peer → the epoch that it synchronizes in, if no later one had begun
 
     def reached(self, peer: int) -> int:
         """Return the last committed zxid that ``peer`` has delivered; 0 if there is none."""
@@ -61,7 +61,7 @@ class History:
         It may still receive acknowledgements that were in flight. It then acts like any deposed leader that has not
         noticed yet: it commits nothing and answers no sync (client-protocol §20.4).
         """
-        return self._in_time.get(peer) == epoch and epoch not in self.leaders and epoch < self._newest
+        return self._sync_epochs.get(peer) == epoch and epoch not in self.leaders and epoch < self._newest
 
     def wiped(self, peer: int) -> None:
         """Forget the progress of ``peer``, whose disk was erased."""
@@ -72,7 +72,7 @@ class History:
         """Check the transactions that ``event`` reports as applied by ``peer``."""
         match event:
             case PhaseChanged(phase="synchronization", epoch=epoch) if epoch > self._newest:
-                self._in_time[peer] = epoch
+                self._sync_epochs[peer] = epoch
             case Established(role="leader", epoch=epoch) if db is not None:
                 self._new_leader(peer, db, epoch)
             case Established(role="standalone") if db is not None:
@@ -95,10 +95,10 @@ class History:
                 self._unreported.add(zxid)
             case SyncReceived(mode=mode, zxid=zxid):
                 self._restored.pop(peer, None)
-                self._held[peer] = zxid
+                self._initial_zxids[peer] = zxid
                 reached = self._reached.get(peer, 0)
                 invariant(zxid >= reached, "a sync never reverts a commit", peer=peer, mode=mode, to=zxid, had=reached)
-                if mode == "SNAP" and counter_of(zxid):
+                if mode == "SNAP" and zxid_counter(zxid):
                     self._reached[peer] = zxid
                     if zxid not in self._payloads:
                         self._unreported.add(zxid)
@@ -107,7 +107,7 @@ class History:
                     at = bisect_right(self.history, zxid)
                     self._reached[peer] = self.history[at - 1] if at else 0
             case PeerStarted(last_zxid=zxid):
-                self._held[peer] = zxid
+                self._initial_zxids[peer] = zxid
                 # A learner may apply what a quorum holds before its own log does, and lose it in a crash.
                 self._reached[peer] = min(zxid, self._reached.get(peer, 0))
             case DigestMismatch(zxid=zxid):
@@ -150,9 +150,9 @@ class History:
             # It has only a snapshot: one that survived corruption, or one from a leader that never finished
             # synchronizing and so never reported it. The tree may also be at the start of an epoch.
             last = db.tree.last_zxid
-            reached = last if counter_of(last) else max(self._held.get(peer, 0), self._reached.get(peer, 0))
+            reached = last if zxid_counter(last) else max(self._initial_zxids.get(peer, 0), self._reached.get(peer, 0))
             if reached not in self._payloads:
-                if counter_of(reached):
+                if zxid_counter(reached):
                     self._reached[peer] = reached
                     self._unreported.add(reached)
                 return
@@ -181,7 +181,7 @@ class History:
         at = bisect_left(history, zxid)
         if at == len(history) or (history[at] > zxid and history[at] in self._after_gaps):
             invariant(
-                at < len(history) or epoch_of(zxid) >= self._newest or any(zxid <= end for end in self._unreported),
+                at < len(history) or zxid_epoch(zxid) >= self._newest or any(zxid <= end for end in self._unreported),
                 "a leader has delivered all of earlier epochs",
                 peer=peer,
                 zxid=zxid,

@@ -12,7 +12,7 @@ import msgspec
 
 from trioquorum.invariants import invariant
 from trioquorum.testing.safety.order import ObserverMasterOrder, Order
-from trioquorum.testing.safety.terms import FEEDS, LEADS, LEARNS, Roles
+from trioquorum.testing.safety.terms import LEADER_STATES, LEARNER_STATES, OBSERVER_MASTER_STATES, Roles
 from trioquorum.wire.quorum import (
     PacketType,
     QuorumPacket,
@@ -23,12 +23,12 @@ from trioquorum.wire.quorum import (
 )
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import payload_head
-from trioquorum.wire.zxid import counter_of, epoch_of, first_of
+from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
 from trioquorum.zab.learner import follows
-from trioquorum.zab.learner_effects import STEPS, Phase
+from trioquorum.zab.learner_effects import TRANSITIONS, Phase
 from trioquorum.zab.reconfig import parse_config
 
-INTRODUCTIONS: Final = (PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO)
+LEARNER_INFO_TYPES: Final = (PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO)
 LEARNER_STEPS: Final[Mapping[int, tuple[Phase, ...]]] = {
     PacketType.FOLLOWERINFO: (),
     PacketType.OBSERVERINFO: (),
@@ -42,11 +42,11 @@ LEARNER_STEPS: Final[Mapping[int, tuple[Phase, ...]]] = {
 }
 """The leader's phases in which a learner may send each packet type; FOLLOWERINFO and OBSERVERINFO only open a link."""
 
-LEADER_KINDS: Final = frozenset(kind for _, kind in STEPS)
+LEADER_KINDS: Final = frozenset(kind for _, kind in TRANSITIONS)
 COMMITS: Final = frozenset(
     (PacketType.COMMIT, PacketType.INFORM, PacketType.COMMITANDACTIVATE, PacketType.INFORMANDACTIVATE)
 )
-_AUTHOR: Final = Struct(">qi")
+_SESSION_AND_CXID: Final = Struct(">qi")
 """The session id and cxid at the start of a transaction."""
 
 
@@ -75,7 +75,7 @@ class Links:
         elif state is None:
             state = self._links[link] = self._begin(learner, leader, decode_packets(frame)[0], learner_sends, fed)
         elif learner_sends:
-            self._roles.check_sender(learner, state.learner_role, LEARNS, leader=leader)
+            self._roles.check_sender(learner, state.learner_role, LEARNER_STATES, leader=leader)
             for packet in decode_packets(frame):
                 self._check_learner_packet(state, packet)
         elif state.phase is Phase.LOADING:
@@ -91,7 +91,7 @@ class Links:
                 if kind in COMMITS and packet.zxid > highest:
                     highest = packet.zxid
             if highest > state.floor:
-                self._of(state).commits(state.leader, state.epoch, highest)
+                self._order_checks(state).check_commit(state.leader, state.epoch, highest)
 
     def applied(self, peer: int, zxid: int) -> None:
         """Check that a follower has applied only committed transactions, up to ``zxid``.
@@ -106,7 +106,7 @@ class Links:
         """Return the highest zxid that the learner knows to be committed."""
         return max(state.committed, min(state.reported, self._order.view.logged(state.learner)))
 
-    def took_over(self, peer: int, zxid: int) -> None:
+    def check_applied_at_new_leader(self, peer: int, zxid: int) -> None:
         """Check that after NEWLEADER ``peer`` has applied only transactions committed before it, whatever the leader
         has sent since (ZOOKEEPER-1549).
         """
@@ -117,7 +117,7 @@ class Links:
     def _check_applied(self, state: LinkState, zxid: int, committed: int) -> None:
         if state.learner_role == self._roles.of(state.learner).number:
             invariant(
-                zxid <= max(committed, state.floor) or not counter_of(zxid),
+                zxid <= max(committed, state.floor) or not zxid_counter(zxid),
                 "a learner applies only commits",
                 learner=state.learner,
                 leader=state.leader,
@@ -128,19 +128,21 @@ class Links:
     def _begin(self, learner: int, leader: int, packet: QuorumPacket, learner_sends: bool, fed: bool) -> LinkState:
         role = self._roles.of(learner)
         invariant(
-            learner_sends and packet.type in INTRODUCTIONS and not (fed and packet.type == PacketType.FOLLOWERINFO),
+            learner_sends
+            and packet.type in LEARNER_INFO_TYPES
+            and not (fed and packet.type == PacketType.FOLLOWERINFO),
             "packets come in their phase",
             learner=learner,
             leader=leader,
             first=packet.type,
         )
-        self._roles.check_sender(learner, role.number, LEARNS, leader=leader)
+        self._roles.check_sender(learner, role.number, LEARNER_STATES, leader=leader)
         state = LinkState(learner, leader, packet.type == PacketType.OBSERVERINFO, fed, role.number)
         if not fed:
             self._following[learner] = state
         return state
 
-    def _of(self, state: LinkState) -> Order | ObserverMasterOrder:
+    def _order_checks(self, state: LinkState) -> Order | ObserverMasterOrder:
         """Return the ordering checks for the learner's replication source: a leader or an observer master."""
         return self._master_order if state.fed else self._order
 
@@ -148,49 +150,54 @@ class Links:
         """Check that the leader is still in the role in which it first sent on this link."""
         if state.leader_role < 0:
             state.leader_role = self._roles.of(state.leader).number
-        self._roles.check_sender(state.leader, state.leader_role, FEEDS if state.fed else LEADS, learner=state.learner)
+        self._roles.check_sender(
+            state.leader,
+            state.leader_role,
+            OBSERVER_MASTER_STATES if state.fed else LEADER_STATES,
+            learner=state.learner,
+        )
 
     # Packets from the leader
 
     def _check_leader_packet(self, state: LinkState, packet: QuorumPacket) -> None:
         kind, zxid = packet.type, packet.zxid
-        following = STEPS.get((state.phase, kind))
+        following = TRANSITIONS.get((state.phase, kind))
         if following is None:
-            self._refuse(state, kind, LEADER_KINDS, state.leader)
+            self._reject_packet(state, kind, LEADER_KINDS, state.leader)
             return
         match kind:
             case PacketType.PROPOSAL:
-                self._as_learner(state, kind, observer=False)
+                self._check_learner_type(state, kind, observer=False)
                 self._propose(state, zxid, packet.data or b"")
             case PacketType.COMMIT:
-                self._as_learner(state, kind, observer=False)
+                self._check_learner_type(state, kind, observer=False)
                 self._commit(state, zxid)
             case PacketType.INFORM:
-                self._as_learner(state, kind, observer=True)
+                self._check_learner_type(state, kind, observer=True)
                 self._propose(state, zxid, packet.data or b"")
                 self._commit(state, zxid)
             case PacketType.COMMITANDACTIVATE:
-                self._as_learner(state, kind, observer=False)
+                self._check_learner_type(state, kind, observer=False)
                 self._commit(state, zxid)
             case PacketType.INFORMANDACTIVATE:
-                self._as_learner(state, kind, observer=True)
+                self._check_learner_type(state, kind, observer=True)
                 self._propose(state, zxid, (packet.data or b"")[8:])  # after the designated leader's id
                 self._commit(state, zxid)
             case PacketType.LEADERINFO:
-                state.epoch = epoch_of(zxid)
-                self._of(state).sends_epoch(state.leader, state.epoch)
+                state.epoch = zxid_epoch(zxid)
+                self._order_checks(state).check_leader_info(state.leader, state.epoch)
             case PacketType.DIFF | PacketType.TRUNC | PacketType.SNAP:
                 self._synchronise(state, kind, zxid)
             case PacketType.NEWLEADER:
                 self._new_leader(state, zxid)
                 state.membership = parse_config(packet.data.decode()).version if packet.data else 0
             case PacketType.UPTODATE:
-                self._of(state).serves(state.leader, state.epoch)
+                self._order_checks(state).check_uptodate(state.leader, state.epoch)
             case PacketType.HANDOVER if packet.data:
-                self._hand_over(state, decode_successor(packet.data), zxid)
+                self._check_handover(state, decode_successor(packet.data), zxid)
             case PacketType.LOGGED:
-                self._as_learner(state, kind, observer=False)
-                self._order.reports(state.leader, state.learner, state.epoch, zxid)
+                self._check_learner_type(state, kind, observer=False)
+                self._order.check_logged(state.leader, state.learner, state.epoch, zxid)
                 state.reported = zxid
             case PacketType.PING if state.phase is Phase.SERVING:  # Earlier pings get no response.
                 state.pings += 1
@@ -198,12 +205,12 @@ class Links:
                 state.synced = state.syncs.popleft()
         state.phase = following
 
-    def _refuse(self, state: LinkState, kind: int, known: frozenset[int], sender: int) -> None:
+    def _reject_packet(self, state: LinkState, kind: int, known: frozenset[int], sender: int) -> None:
         facts = {"sender": sender, "learner": state.learner, "type": kind, "phase": state.phase.value}
         invariant(kind in known, "every packet has a branch that handles it", **facts)
         invariant(False, "packets come in their phase", **facts)
 
-    def _as_learner(self, state: LinkState, kind: int, *, observer: bool) -> None:
+    def _check_learner_type(self, state: LinkState, kind: int, *, observer: bool) -> None:
         """Check the packet type against the learner's role: observers get PROPOSAL and COMMIT only during sync."""
         invariant(
             state.observer == observer or (state.phase is Phase.SYNCING and not observer),
@@ -214,7 +221,7 @@ class Links:
         )
 
     def _synchronise(self, state: LinkState, kind: int, zxid: int) -> None:
-        self._of(state).synchronises(state.leader, state.epoch)
+        self._order_checks(state).check_sync_start(state.leader, state.epoch)
         self._check_forwarded(state, zxid)
         state.target = zxid
         state.queued = state.committed = state.learner_zxid
@@ -230,7 +237,7 @@ class Links:
             )
         else:
             state.floor = zxid
-        self._of(state).truncates(state.learner, state.learner_zxid, zxid)
+        self._order_checks(state).check_truncation(state.learner, state.learner_zxid, zxid)
         state.queued = state.committed = zxid
 
     def _propose(self, state: LinkState, zxid: int, payload: bytes) -> None:
@@ -253,11 +260,11 @@ class Links:
             leader=state.leader,
             zxid=zxid,
         )
-        if epoch_of(zxid) == state.epoch:
-            self._of(state).proposes(state.leader, zxid)
+        if zxid_epoch(zxid) == state.epoch:
+            self._order_checks(state).check_proposal(state.leader, zxid)
         state.queued = zxid
         state.pending.append(zxid)
-        session, cxid = _AUTHOR.unpack_from(payload)
+        session, cxid = _SESSION_AND_CXID.unpack_from(payload)
         invariant(
             state.fed or state.writes.pop((session, cxid), state.synced) >= state.synced,
             "a sync is answered after earlier writes",
@@ -287,7 +294,7 @@ class Links:
 
     def _check_forwarded(self, state: LinkState, zxid: int) -> None:
         """Check that an observer master forwards only transactions that its leader has committed."""
-        if state.fed and counter_of(zxid):
+        if state.fed and zxid_counter(zxid):
             own = self._following[state.leader]
             committed = self._committed(own)
             invariant(
@@ -301,13 +308,13 @@ class Links:
                 committed=committed,
             )
 
-    def _hand_over(self, state: LinkState, successor: int, zxid: int) -> None:
+    def _check_handover(self, state: LinkState, successor: int, zxid: int) -> None:
         """Check a HANDOVER. A leader names itself as the successor to start a new epoch with a restored tree."""
         itself = successor == state.leader
         held = state if itself else self._following[successor]
         invariant(
             held.leader == state.leader
-            and (itself or held.acked >= zxid or not counter_of(zxid))
+            and (itself or held.acked >= zxid or not zxid_counter(zxid))
             and not state.pending,
             "a successor has acknowledged every proposal",
             leader=state.leader,
@@ -319,7 +326,8 @@ class Links:
 
     def _new_leader(self, state: LinkState, zxid: int) -> None:
         invariant(
-            zxid == first_of(state.epoch) and (state.committed >= state.target or not counter_of(state.target)),
+            zxid == epoch_start_zxid(state.epoch)
+            and (state.committed >= state.target or not zxid_counter(state.target)),
             "NEWLEADER comes after the history",
             learner=state.learner,
             zxid=zxid,
@@ -328,14 +336,14 @@ class Links:
             committed=state.committed,
         )
         state.acked = state.committed
-        self._of(state).begins_epoch(state.leader, state.epoch)
+        self._order_checks(state).check_new_leader(state.leader, state.epoch)
 
     # Packets from the learner
 
     def _check_learner_packet(self, state: LinkState, packet: QuorumPacket) -> None:
         kind, zxid = packet.type, packet.zxid
         if state.phase not in LEARNER_STEPS.get(kind, ()):
-            self._refuse(state, kind, frozenset(LEARNER_STEPS), state.learner)
+            self._reject_packet(state, kind, frozenset(LEARNER_STEPS), state.learner)
         elif kind == PacketType.REQUEST:
             session, cxid, op, _ = decode_request(packet.data or b"")
             state.asked += 1
@@ -350,7 +358,7 @@ class Links:
         elif kind == PacketType.ACKEPOCH:
             self._promise(state, zxid, decode_ack_epoch(packet.data or b""))
         elif kind == PacketType.ACK:
-            if counter_of(zxid):
+            if zxid_counter(zxid):
                 self._ack(state, zxid)
             else:
                 self._ack_new_leader(state, zxid)
@@ -380,21 +388,22 @@ class Links:
         state.promised = True
         state.learner_zxid = zxid
         counts = current != -1 and zxid != -1
-        self._of(state).promises(state.learner, state.leader, state.epoch, zxid, counts=counts)
+        self._order_checks(state).check_ack_epoch(state.learner, state.leader, state.epoch, zxid, counts=counts)
 
     def _ack_new_leader(self, state: LinkState, zxid: int) -> None:
         state.acks += 1
         invariant(
-            zxid == first_of(state.epoch) and (state.acks == 1 or (state.acks == 2 and state.phase is Phase.SERVING)),
+            zxid == epoch_start_zxid(state.epoch)
+            and (state.acks == 1 or (state.acks == 2 and state.phase is Phase.SERVING)),
             "acknowledgements match sent packets",
             learner=state.learner,
             zxid=zxid,
             epoch=state.epoch,
             times=state.acks,
         )
-        self._order.takes_membership(state.learner, state.membership)
+        self._order.check_membership_durable(state.learner, state.membership)
         # Its history ends where it did at NEWLEADER: later commits are acknowledged by their own zxids.
-        self._of(state).acknowledges_new_leader(
+        self._order_checks(state).check_new_leader_ack(
             state.learner, state.leader, state.epoch, state.acked if state.acks == 1 else -1
         )
 
@@ -409,9 +418,9 @@ class Links:
             sent=state.queued,
         )
         if state.acked < state.reconfig <= zxid:
-            self._order.acknowledges_reconfig(state.learner, state.reconfig)
+            self._order.check_reconfig_ack(state.learner, state.reconfig)
         state.acked = zxid
-        self._of(state).acknowledges(state.learner, zxid)
+        self._order_checks(state).check_ack(state.learner, zxid)
 
 
 class LinkState(msgspec.Struct):

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from trioquorum.invariants import invariant
 from trioquorum.testing.safety.terms import Memberships, SafetyView, Terms
-from trioquorum.wire.zxid import counter_of, epoch_of
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 
 
 class Order:
@@ -30,17 +30,17 @@ class Order:
 
     # The leader
 
-    def sends_epoch(self, leader: int, epoch: int) -> None:
+    def check_leader_info(self, leader: int, epoch: int) -> None:
         """Check LEADERINFO: the leader's acceptedEpoch is durable."""
         accepted = self.view.accepted(leader)
         invariant(accepted >= epoch, "acceptedEpoch first, then LEADERINFO", leader=leader, epoch=epoch, disk=accepted)
-        self.terms.proposes_epoch(epoch, leader)
+        self.terms.record_epoch_proposal(epoch, leader)
 
-    def synchronises(self, leader: int, epoch: int) -> None:
+    def check_sync_start(self, leader: int, epoch: int) -> None:
         """Check DIFF, TRUNC or SNAP: a quorum has promised to follow."""
         self.terms.check_promised(epoch, leader)
 
-    def truncates(self, learner: int, last_zxid: int, zxid: int) -> None:
+    def check_truncation(self, learner: int, last_zxid: int, zxid: int) -> None:
         """Check that resetting a learner's log from ``last_zxid`` to ``zxid`` discards no committed transaction."""
         at = bisect_right(self._history, zxid)
         lost = self._history[at] if at < len(self._history) else None
@@ -53,21 +53,21 @@ class Order:
             lost=lost,
         )
 
-    def begins_epoch(self, leader: int, epoch: int) -> None:
+    def check_new_leader(self, leader: int, epoch: int) -> None:
         """Check NEWLEADER: the leader's currentEpoch is durable."""
         current = self.view.current(leader)
         invariant(current == epoch, "currentEpoch first, then NEWLEADER", leader=leader, epoch=epoch, disk=current)
 
-    def serves(self, leader: int, epoch: int) -> None:
+    def check_uptodate(self, leader: int, epoch: int) -> None:
         """Check UPTODATE: a quorum has synchronized."""
         self.terms.check_synced(epoch, leader)
 
-    def proposes(self, leader: int, zxid: int) -> None:
+    def check_proposal(self, leader: int, zxid: int) -> None:
         """Check a PROPOSAL or INFORM of the leader's own epoch: the leader has proposed it."""
-        proposed = self.terms.proposed.get(epoch_of(zxid), -1)
+        proposed = self.terms.proposed.get(zxid_epoch(zxid), -1)
         invariant(zxid <= proposed, "only what a leader proposed is sent", leader=leader, zxid=zxid, proposed=proposed)
 
-    def commits(self, leader: int, epoch: int, zxid: int) -> None:
+    def check_commit(self, leader: int, epoch: int, zxid: int) -> None:
         """Check COMMIT or INFORM: a quorum has it on disk. A new leader's initial history is committed by NEWLEADER."""
         lacking = self._undecided(leader, epoch, zxid)
         invariant(not lacking, "a quorum's disks first, then COMMIT", leader=leader, **lacking)
@@ -77,14 +77,14 @@ class Order:
         lacking = self._undecided(leader, epoch, zxid)
         invariant(not lacking, "a quorum's disks first, then the answer", peer=peer, leader=leader, **lacking)
 
-    def reports(self, leader: int, learner: int, epoch: int, zxid: int) -> None:
+    def check_logged(self, leader: int, learner: int, epoch: int, zxid: int) -> None:
         """Check LOGGED, which lets the learner commit whatever its own log also holds."""
         logged = self.view.logged(leader)
         invariant(logged >= zxid, "the leader's log first, then LOGGED", leader=leader, zxid=zxid, logged=logged)
         deciding = self._memberships.deciding(leader, zxid)
         two = self.view.is_quorum(leader, {leader, learner}, deciding)
         invariant(
-            two and epoch_of(zxid) == epoch and self.terms.of(epoch, leader).established,
+            two and zxid_epoch(zxid) == epoch and self.terms.of(epoch, leader).established,
             "LOGGED needs a quorum of two",
             leader=leader,
             learner=learner,
@@ -101,7 +101,7 @@ class Order:
         for last in self._memberships.steps(self._durable, zxid):
             holders = self.view.holders(last) | {peer for peer, acked in self._forgotten.items() if acked >= last}
             # A configuration pending at proposal time may be in effect by now: a new leader's own decides its history.
-            old = epoch_of(last) < epoch and term.configs
+            old = zxid_epoch(last) < epoch and term.configs
             deciding = term.configs if old else self._memberships.deciding(leader, last)
             if not self.view.is_quorum(leader, holders, deciding):
                 return {"zxid": last, "on_disk_of": sorted(holders), "deciding": deciding}
@@ -110,7 +110,7 @@ class Order:
 
     # The learner
 
-    def promises(self, learner: int, leader: int, epoch: int, zxid: int, *, counts: bool) -> None:
+    def check_ack_epoch(self, learner: int, leader: int, epoch: int, zxid: int, *, counts: bool) -> None:
         """Check ACKEPOCH: the learner's acceptedEpoch and reported history are durable."""
         accepted, logged = self.view.accepted(learner), self.view.logged(learner)
         invariant(
@@ -125,7 +125,7 @@ class Order:
         if counts:
             self.terms.promised(epoch, leader, learner)
 
-    def acknowledges_new_leader(self, learner: int, leader: int, epoch: int, zxid: int) -> None:
+    def check_new_leader_ack(self, learner: int, leader: int, epoch: int, zxid: int) -> None:
         """Check and record the ACK of NEWLEADER for a history that ends at ``zxid``."""
         self.check_sync_durable(learner, epoch, zxid)
         self._forgotten.pop(learner, None)
@@ -134,7 +134,7 @@ class Order:
     def check_sync_durable(self, learner: int, epoch: int, zxid: int) -> None:
         """Check that the learner's history and currentEpoch are durable."""
         current, logged = self.view.current(learner), self.view.logged(learner)
-        if counter_of(zxid) == 0:
+        if zxid_counter(zxid) == 0:
             at = bisect_right(self._history, zxid)
             zxid = self._history[at - 1] if at else 0
         invariant(
@@ -147,19 +147,19 @@ class Order:
             logged=logged,
         )
 
-    def takes_membership(self, learner: int, version: int) -> None:
+    def check_membership_durable(self, learner: int, version: int) -> None:
         """Check the ACK of NEWLEADER: the membership in it is durable, since this ACK may commit a pending one."""
         disk = self.view.membership(learner)
         invariant(
             disk >= version, "the membership first, then the ACK of NEWLEADER", learner=learner, disk=disk, told=version
         )
 
-    def acknowledges_reconfig(self, learner: int, version: int) -> None:
+    def check_reconfig_ack(self, learner: int, version: int) -> None:
         """Check the ACK of a reconfiguration: it is durable, so the learner requires its quorum after a restart."""
         disk = self.view.membership(learner)
         invariant(disk >= version, "a proposed membership first, then its ACK", peer=learner, disk=disk, told=version)
 
-    def acknowledges(self, learner: int, zxid: int) -> None:
+    def check_ack(self, learner: int, zxid: int) -> None:
         """Check the ACK of a proposal: it is durable in the learner's log."""
         logged = self.view.logged(learner)
         invariant(logged >= zxid, "the log first, then ACK", learner=learner, zxid=zxid, logged=logged)
@@ -175,7 +175,7 @@ class ObserverMasterOrder:
     def __init__(self, order: Order) -> None:
         self._order = order
 
-    def sends_epoch(self, master: int, epoch: int) -> None:
+    def check_leader_info(self, master: int, epoch: int) -> None:
         """Check LEADERINFO: it carries the established epoch in which the master is following."""
         current = self._order.view.current(master)
         established = self._order.terms.has_begun(epoch)
@@ -188,34 +188,34 @@ class ObserverMasterOrder:
             established=established,
         )
 
-    def synchronises(self, master: int, epoch: int) -> None:
+    def check_sync_start(self, master: int, epoch: int) -> None:
         """Accept DIFF, TRUNC or SNAP: an observer master needs no promises."""
 
-    def truncates(self, learner: int, last_zxid: int, zxid: int) -> None:
+    def check_truncation(self, learner: int, last_zxid: int, zxid: int) -> None:
         """Check the reset of an observer's log, as for a leader."""
-        self._order.truncates(learner, last_zxid, zxid)
+        self._order.check_truncation(learner, last_zxid, zxid)
 
-    def begins_epoch(self, master: int, epoch: int) -> None:
+    def check_new_leader(self, master: int, epoch: int) -> None:
         """Check NEWLEADER, as for a leader."""
-        self._order.begins_epoch(master, epoch)
+        self._order.check_new_leader(master, epoch)
 
-    def serves(self, master: int, epoch: int) -> None:
+    def check_uptodate(self, master: int, epoch: int) -> None:
         """Accept UPTODATE: a quorum has already synchronized with the leader."""
 
-    def proposes(self, master: int, zxid: int) -> None:
+    def check_proposal(self, master: int, zxid: int) -> None:
         """Check PROPOSAL or INFORM, as for a leader."""
-        self._order.proposes(master, zxid)
+        self._order.check_proposal(master, zxid)
 
-    def commits(self, master: int, epoch: int, zxid: int) -> None:
+    def check_commit(self, master: int, epoch: int, zxid: int) -> None:
         """Accept COMMIT or INFORM; ``Links`` checks it against the leader's commits."""
 
-    def promises(self, learner: int, master: int, epoch: int, zxid: int, *, counts: bool) -> None:
+    def check_ack_epoch(self, learner: int, master: int, epoch: int, zxid: int, *, counts: bool) -> None:
         """Check ACKEPOCH, as for a leader; an observer's promise never counts."""
-        self._order.promises(learner, master, epoch, zxid, counts=counts)
+        self._order.check_ack_epoch(learner, master, epoch, zxid, counts=counts)
 
-    def acknowledges_new_leader(self, learner: int, master: int, epoch: int, zxid: int) -> None:
+    def check_new_leader_ack(self, learner: int, master: int, epoch: int, zxid: int) -> None:
         """Check the ACK of NEWLEADER: the observer's history is durable."""
         self._order.check_sync_durable(learner, epoch, zxid)
 
-    def acknowledges(self, learner: int, zxid: int) -> None:
+    def check_ack(self, learner: int, zxid: int) -> None:
         """Accept the ACK of a proposal; ``Links`` checks that an observer never sends one."""

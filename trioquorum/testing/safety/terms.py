@@ -11,12 +11,12 @@ import msgspec
 from trioquorum import events
 from trioquorum.invariants import invariant
 from trioquorum.storage.database import Database
-from trioquorum.storage.epochs import ACCEPTED, CURRENT
+from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
 from trioquorum.storage.log_queue import LogQueue
-from trioquorum.wire.zxid import counter_of, epoch_of, first_of
+from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
 from trioquorum.zab.quorum import QuorumConfig
 
-NOTHING: Final = (-1, -1)
+NO_HISTORY: Final = (-1, -1)
 
 
 class Terms:
@@ -34,7 +34,9 @@ class Terms:
         ] = {}  # (currentEpoch, last zxid) of each peer in its last election
         self._wiped: set[int] = set()  # lost their data: votes for them may predate that
         self._served: set[int] = set()  # have served since they last loaded their data
-        self._least: dict[tuple[int, int], tuple[int, int]] = {}  # (round, peer) → its oldest history in that round
+        self._oldest_history: dict[
+            tuple[int, int], tuple[int, int]
+        ] = {}  # (round, peer) → its oldest history in that round
 
     def of(self, epoch: int, leader: int) -> Term:
         """Return the term of ``leader`` in ``epoch``, which may never become established."""
@@ -61,7 +63,7 @@ class Terms:
         invariant(other is None, "one epoch is promised once", epoch=epoch, peer=learner, leader=leader, earlier=other)
         self._promises[epoch, learner] = leader
         # The start of an epoch without transactions is on no disk: only the leader knows it.
-        if self._on_disk(learner) <= max(self._on_disk(leader), self._history_keys.get(leader, NOTHING)):
+        if self._on_disk(learner) <= max(self._on_disk(leader), self._history_keys.get(leader, NO_HISTORY)):
             self.of(epoch, leader).promised.add(learner)
 
     def _on_disk(self, peer: int) -> tuple[int, int]:
@@ -70,9 +72,9 @@ class Terms:
         A peer has everything that preceded its current epoch, whether or not a transaction followed.
         """
         current = self._view.claimed(peer)
-        return current, max(self._view.logged(peer), first_of(current))
+        return current, max(self._view.logged(peer), epoch_start_zxid(current))
 
-    def proposes_epoch(self, epoch: int, leader: int) -> None:
+    def record_epoch_proposal(self, epoch: int, leader: int) -> None:
         """Record that ``leader`` proposed ``epoch`` to its learners, after accepting it itself."""
         self._promises.setdefault((epoch, leader), leader)
 
@@ -114,7 +116,7 @@ class Terms:
         match event:
             case events.DatabaseLoaded() | events.DataUntrusted():
                 self._served.discard(peer)
-            case events.PhaseChanged(phase="synchronization" | "broadcast", epoch=epoch) if self._leads(peer):
+            case events.PhaseChanged(phase="synchronization" | "broadcast", epoch=epoch) if self._is_leader(peer):
                 leader = self._leaders.setdefault(epoch, peer)
                 invariant(leader == peer, "one leader per epoch", epoch=epoch, leader=leader, second=peer)
                 if event.phase == "synchronization":
@@ -124,7 +126,7 @@ class Terms:
                 invariant(
                     zxid != -1 or peer not in self._served, "a peer that has served votes with its history", peer=peer
                 )
-                self._history_keys[peer] = current, max(zxid, first_of(current)) if zxid >= 0 else zxid
+                self._history_keys[peer] = current, max(zxid, epoch_start_zxid(current)) if zxid >= 0 else zxid
                 self._record_vote(peer, number)
             case events.VoteChanged(round=number):
                 self._record_vote(peer, number)
@@ -135,7 +137,7 @@ class Terms:
                 elif peer not in voters:
                     # It joined a leader that others elected. If that one restarts, it may count this as a vote (rule
                     # A).
-                    self._least.pop((event.round, peer), None)
+                    self._oldest_history.pop((event.round, peer), None)
             case events.Established(role=role) if role not in ("leader", "standalone"):
                 self._wiped.discard(peer)
             case events.Established(role="leader", epoch=epoch):
@@ -169,8 +171,8 @@ class Terms:
 
     def _record_vote(self, peer: int, number: int) -> None:
         """Record that ``peer`` votes in a round. After a restart it may vote again, and either vote may be counted."""
-        self._least[number, peer] = min(
-            self._history_keys[peer], self._least.get((number, peer), self._history_keys[peer])
+        self._oldest_history[number, peer] = min(
+            self._history_keys[peer], self._oldest_history.get((number, peer), self._history_keys[peer])
         )
 
     def _check_up_to_date(self, leader: int, number: int, voters: Sequence[int]) -> None:
@@ -179,7 +181,9 @@ class Terms:
             return  # Rule A rejects it (quorum-protocol §7.1).
         knows = self._history_keys[leader]
         weighty = [voter for voter in voters if all(config.weight(voter) for config in self._view.configs(leader))]
-        more = {voter: least for voter in weighty if (least := self._least.get((number, voter), knows)) > knows}
+        more = {
+            voter: least for voter in weighty if (least := self._oldest_history.get((number, voter), knows)) > knows
+        }
         invariant(
             not more,
             "the leader is as up to date as its voters",
@@ -189,15 +193,19 @@ class Terms:
             electors=more,
         )
 
-    def _leads(self, peer: int) -> bool:
-        return self._roles.of(peer).state in LEADS
+    def _is_leader(self, peer: int) -> bool:
+        return self._roles.of(peer).state in LEADER_STATES
 
     def _propose(self, peer: int, first: int, last: int) -> None:
-        epoch = epoch_of(first)
-        before = self.proposed.get(epoch, first_of(epoch))
+        epoch = zxid_epoch(first)
+        before = self.proposed.get(epoch, epoch_start_zxid(epoch))
         term = self._terms.get((epoch, peer))
         invariant(
-            term is not None and term.established and first == before + 1 and last >= first and epoch_of(last) == epoch,
+            term is not None
+            and term.established
+            and first == before + 1
+            and last >= first
+            and zxid_epoch(last) == epoch,
             "an established leader proposes without gaps",
             peer=peer,
             first=first,
@@ -208,9 +216,9 @@ class Terms:
 
     def check_delivered(self, zxid: int) -> None:
         """Check that a delivered ``zxid`` was proposed by a leader."""
-        proposed = self.proposed.get(epoch_of(zxid), -1)
+        proposed = self.proposed.get(zxid_epoch(zxid), -1)
         invariant(
-            counter_of(zxid) != 0 and zxid <= proposed,
+            zxid_counter(zxid) != 0 and zxid <= proposed,
             "only what a leader proposed is delivered",
             zxid=zxid,
             proposed=proposed,
@@ -237,9 +245,9 @@ class Term(msgspec.Struct):
 
 # Tracks each peer's role, and checks that nothing of the previous role keeps running (trap 27).
 
-LEARNS = ("following", "observing")
-LEADS = ("leading",)
-FEEDS = ("following",)
+LEARNER_STATES = ("following", "observing")
+LEADER_STATES = ("leading",)
+OBSERVER_MASTER_STATES = ("following",)
 
 
 class Role(msgspec.Struct):
@@ -360,11 +368,11 @@ class SafetyView:
 
     def holds(self, peer: int, zxid: int) -> bool:
         """Return whether everything up to ``zxid`` is durable on ``peer``; the start of an epoch is never logged."""
-        return counter_of(zxid) == 0 or self._peers[peer].disk.logged_zxid() >= zxid
+        return zxid_counter(zxid) == 0 or self._peers[peer].disk.logged_zxid() >= zxid
 
     def accepted(self, peer: int) -> int:
         """acceptedEpoch on the disk of ``peer``, −1 without one."""
-        return _or_minus_one(self._peers[peer].disk.epoch(ACCEPTED))
+        return _or_minus_one(self._peers[peer].disk.epoch(ACCEPTED_EPOCH_FILE))
 
     def current(self, peer: int) -> int:
         """currentEpoch on the disk of ``peer``, −1 without one."""
@@ -416,10 +424,10 @@ def _or_minus_one(epoch: int | None) -> int:
 UNTRUSTED: Final = -1
 """The zxid in the vote of a peer that has lost its data; such a vote is not counted."""
 
-WATCHED: Final = (events.PeerStarted, events.PhaseChanged, events.StateChanged, events.Established)
+WATCHED_EVENTS: Final = (events.PeerStarted, events.PhaseChanged, events.StateChanged, events.Established)
 
 
-def _begins_to_lead(event: events.Event) -> bool:
+def _is_leading_event(event: events.Event) -> bool:
     return isinstance(event, events.PhaseChanged) and event.phase == "synchronization"
 
 
@@ -434,9 +442,9 @@ class EpochsOnDisk:
         """Check the disk after each event that may follow a write."""
         if isinstance(event, events.DataUntrusted):
             self._view.incomplete.add(peer)
-        elif isinstance(event, events.PeerStarted | events.SyncReceived) or _begins_to_lead(event):
+        elif isinstance(event, events.PeerStarted | events.SyncReceived) or _is_leading_event(event):
             self._view.incomplete.discard(peer)
-        if isinstance(event, WATCHED):
+        if isinstance(event, WATCHED_EVENTS):
             accepted, current = self._view.accepted(peer), self._view.current(peer)
             had = self._seen.get(peer, (-1, -1))
             invariant(
@@ -496,7 +504,7 @@ class Memberships:
         self._terms = terms
         self._roles = roles
         self._configs: dict[int, QuorumConfig] = {}
-        self._before: dict[int, QuorumConfig] = {}  # version → the configuration that it replaced
+        self._previous_configs: dict[int, QuorumConfig] = {}  # version → the configuration that it replaced
         self._known: dict[int, QuorumConfig] = {}  # peer → its last committed configuration
         self._changed: dict[int, QuorumConfig] = {}  # peer → its committed configuration before that
         self._led_by: dict[int, int] = {}
@@ -537,16 +545,16 @@ class Memberships:
         if old is not None and isinstance(event, events.MembershipChanged):
             self._changed[peer] = old
         self._known[peer] = committed
-        if committed.version and committed.version not in self._before:
+        if committed.version and committed.version not in self._previous_configs:
             # A leader that stops or crashes right after storing the decision reports it at its next start.
-            decides = self._roles.of(peer).state in LEADS or isinstance(event, events.PeerStarted)
-            self._takes_effect(peer, old, committed, decides=decides)
+            decides = self._roles.of(peer).state in LEADER_STATES or isinstance(event, events.PeerStarted)
+            self._check_first_commit(peer, old, committed, decides=decides)
 
     def _check_leads(self, peer: int, zxid: int) -> None:
         """Check that a leader commits nothing after the reconfiguration that removes its vote (§19.4)."""
         config = self._view.configs(peer)[0]
         invariant(
-            self._roles.of(peer).state not in LEADS or peer in config.voters or zxid <= config.version,
+            self._roles.of(peer).state not in LEADER_STATES or peer in config.voters or zxid <= config.version,
             "a demoted leader commits nothing",
             peer=peer,
             zxid=zxid,
@@ -574,7 +582,7 @@ class Memberships:
         seen, disk = self._view.configs(peer)[-1].version, self._view.membership(peer)
         invariant(disk == seen, "a membership is on disk before it counts", peer=peer, version=seen, disk=disk)
 
-    def _takes_effect(self, peer: int, old: QuorumConfig | None, new: QuorumConfig, *, decides: bool) -> None:
+    def _check_first_commit(self, peer: int, old: QuorumConfig | None, new: QuorumConfig, *, decides: bool) -> None:
         """Check the first commit of the configuration ``new`` in the ensemble, which happened on ``peer``."""
         version = new.version
         if old is not None and not self._view.scripted:
@@ -595,26 +603,26 @@ class Memberships:
                 newest == old.version < version, "each membership follows the one in force", newest=newest, **facts
             )
         insort(self._versions, version)
-        self._before[version] = old or new
+        self._previous_configs[version] = old or new
 
     def deciding(self, leader: int, zxid: int) -> tuple[QuorumConfig, ...]:
         """Return the configurations whose quorums the proposal ``zxid`` of ``leader`` needs."""
         in_force = self._view.configs(leader)
         pending = tuple(
-            config for config in in_force[1:] if config.version <= zxid and config.version not in self._before
+            config for config in in_force[1:] if config.version <= zxid and config.version not in self._previous_configs
         )
         at = bisect_right(self._versions, zxid)
         if at:
             version = self._versions[at - 1]
             new = self._configs[version]
-            return (new, *pending) if zxid > version else (self._before[version], new, *pending)
-        first = self._before[self._versions[0]] if self._versions else in_force[0]
+            return (new, *pending) if zxid > version else (self._previous_configs[version], new, *pending)
+        first = self._previous_configs[self._versions[0]] if self._versions else in_force[0]
         return (first, *pending)
 
     def steps(self, after: int, zxid: int) -> Iterator[int]:
         """Yield the commit steps up to ``zxid``: each reconfiguration after ``after``, then ``zxid`` itself."""
         for version in self._versions:
-            if after < version < zxid and counter_of(version):
+            if after < version < zxid and zxid_counter(version):
                 yield version
         yield zxid
 
