@@ -400,7 +400,7 @@ def only_snapshot(folder: Path, to: Path) -> Path:
 def has_large(folder: Path) -> bool:
     """False too while the snapshot is being written: Java does that under the file's last name."""
     try:
-        return "/large" in trio.run(load_directory, folder).tree.nodes
+        return "/large" in trio.run(partial(load_directory, folder, salvage=True)).tree.nodes  # It may be fuzzy.
     except StorageError:
         return False
 
