@@ -49,8 +49,8 @@ class Core:
     """The protocol state of one session, over any number of successive connections.
 
     A connection starts with ``hello``. The response grants or expires the session (``_connect_response``), a SASL
-    exchange may follow (``_on_sasl_reply``), and then every frame is a reply or an event (``_on_frame``). The driver calls
-    ``connection_lost`` when the connection ends.
+    exchange may follow (``_on_sasl_reply``), and then every frame is a reply or an event (``_on_frame``). The driver
+    calls ``connection_lost`` when the connection ends.
 
     ``timeout_ms`` is first the requested session timeout, and later the negotiated one. With ``read_only`` a read-only
     server is accepted; a session that it grants ends with the connection. ``login`` creates the SASL exchange that each

@@ -6,8 +6,8 @@ only native frames.
 
 - Election links (quorum-protocol §3): ``peer/election_links.py`` wraps each with ``wrap_inbound`` or ``wrap_outbound``.
   If a peer does not understand the initial message, the next dial tries the other dialect.
-- Links between leader and learner (§2): ``wrap_master_link`` uses the master's dialect from the election, ``from_learner`` the
-  learner's first bytes. ``JavaLink`` then translates with ``wire/java.py``.
+- Links between leader and learner (§2): ``wrap_master_link`` uses the master's dialect from the election,
+  ``from_learner`` the learner's first bytes. ``JavaLink`` then translates with ``wire/java.py``.
 
 A Java server must never be sent data that it cannot read or would misread: ``java_packet_bytes_max`` and the
 ``refuse_...`` functions guard against that.

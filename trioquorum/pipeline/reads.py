@@ -1,8 +1,8 @@
 """Requests that a peer handles without the leader: reads, watches, pings (client-protocol §5), and eager ACL checks.
 
-``READ_HANDLERS`` maps an opcode to a handler that decodes the request and calls ``tree/reads.py``. ``pipeline/service.py``
-runs it once the session's earlier writes are answered. A handler raises ``NeedsSlicing`` for an expensive request,
-which ``pipeline/slices.py`` then answers in slices.
+``READ_HANDLERS`` maps an opcode to a handler that decodes the request and calls ``tree/reads.py``.
+``pipeline/service.py`` runs it once the session's earlier writes are answered. A handler raises ``NeedsSlicing`` for an
+expensive request, which ``pipeline/slices.py`` then answers in slices.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
 """Process lifecycle: run until a signal arrives, then exit with a code and a one-line explanation.
 
-``run_until_signalled`` is the root task of every server, and ``print_error`` reports how it failed. ``start_python`` starts
-every child process of a server or of ``trioquorum ensemble``.
+``run_until_signalled`` is the root task of every server, and ``print_error`` reports how it failed. ``start_python``
+starts every child process of a server or of ``trioquorum ensemble``.
 """
 
 import errno

@@ -196,7 +196,7 @@ class Run:
         return (*self.plan.masters, *(joiners if len(self.plan.masters) == self.plan.peers else ()))
 
     def _failed(self, life: Life, error: Exception) -> bool:
-        """Return whether a peer's exit was expected (``peer.CommandFailed``); the first unexpected exit ends the trace."""
+        """Return whether a peer's exit was expected; the first unexpected exit ends the trace."""
         expected = self.nemesis.failed(life, error)
         if not (expected or self._broken):
             self._broken = life.peer.id, trio.current_time()

@@ -63,7 +63,8 @@ class Epochs:
             current = _current_epoch(unfinished, epoch, current, accepted)
         if current > accepted:
             raise StorageError(
-                f"{ACCEPTED_EPOCH_FILE} is {accepted} but {CURRENT} is {current}: one of them was lost; move this peer's data "
+                f"{ACCEPTED_EPOCH_FILE} is {accepted} but {CURRENT} is {current}: one of them was lost; "
+                f"move this peer's data "
                 "away so that it fetches all data from the leader"
             )
         if ACCEPTED_EPOCH_FILE not in names:
@@ -160,7 +161,8 @@ def _current_epoch(unfinished: bytes, epoch: int, current: int, accepted: int) -
     if accepted >= epoch:
         return epoch
     raise StorageError(
-        f"the database is at epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED_EPOCH_FILE} {accepted}: they were lost or "
+        f"the database is at epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED_EPOCH_FILE} {accepted}: "
+        f"they were lost or "
         "come from another peer; move this peer's data away so that it fetches all data from the leader"
     )
 

@@ -1,8 +1,8 @@
 """Compares what a live ensemble depends on with what a ``zoo.cfg`` provides.
 
 ZooKeeper often gets its JAAS file, ``jute.maxbuffer`` and similar options from a start script or a systemd unit, which
-``takeover`` cannot see. Their effects are visible, though: in the ACLs and sizes of znodes (``DataRequirements``), and in what
-the servers allow a client without a login to do (``Behaviour``).
+``takeover`` cannot see. Their effects are visible, though: in the ACLs and sizes of znodes (``DataRequirements``), and
+in what the servers allow a client without a login to do (``Behaviour``).
 """
 
 from __future__ import annotations
@@ -168,7 +168,8 @@ def unmet_requirements(needs: DataRequirements, config: ServerConfig) -> Iterato
         return
     if "sasl" in needs.schemes and not (auth.sasl_users or auth.kerberos_keytab):
         yield (
-            f"{needs.schemes['sasl']} has an ACL for SASL users ({_format_names(needs.sasl_users)}), but none could log in; "
+            f"{needs.schemes['sasl']} has an ACL for SASL users ({_format_names(needs.sasl_users)}), "
+            "but none could log in; "
             "set java.security.auth.login.config to the JAAS file"
         )
     if "x509" in needs.schemes and not config.asks_for_certificates:
