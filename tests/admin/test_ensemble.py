@@ -68,6 +68,7 @@ def events_in(frames: list[EventFrame]) -> list[Event]:
     return [event for frame in frames if (event := convert_event(frame.fact)) is not None]
 
 
+@pytest.mark.long
 async def test_feed_reports_election_after_leader_is_killed(tmp_path: Path) -> None:
     async with running(tmp_path) as (specs, page), controls(page) as hand:
         leader = await role_of(specs, "leading")

@@ -321,6 +321,7 @@ def parts(data: bytes, frames: int) -> tuple[RecordingHead, list[RecordedFrame]]
     return head, [msgspec.msgpack.decode(each, type=RecordedFrame) for each in objects[1:]]
 
 
+@pytest.mark.long
 def test_recording_contains_all_trace_events() -> None:
     plan = Choice(peers=3, safety_s=5).plan(7)
     lines: list[str] = []

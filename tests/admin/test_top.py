@@ -101,6 +101,7 @@ def test_high_request_rate_is_sampled(tmp_path: Path) -> None:
     assert abs(found.before.reads["/a"] - 60_000) <= 4
 
 
+@pytest.mark.long
 def test_slowest_requests_are_kept_for_a_minute_with_timings(tmp_path: Path) -> None:
     found, now = looking(tmp_path)
     caller: Any = Caller()

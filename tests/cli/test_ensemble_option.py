@@ -174,6 +174,7 @@ def test_digest_prints_the_id_of_a_user():
     assert run("digest", "ann:secret", input="").exit_code == 2
 
 
+@pytest.mark.long
 def test_run_overrides_an_inherited_ensemble(monkeypatch):
     monkeypatch.setenv("TRIOQUORUM_ENSEMBLE", "127.0.0.1:1")
     same = "import os; assert os.environ['TRIOQUORUM_ENSEMBLE'] == os.environ['ZOOKEEPER_HOSTS']"

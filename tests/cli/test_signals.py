@@ -50,6 +50,7 @@ def test_interrupted_command_exits_without_traceback() -> None:
     assert (code, said) == (130, "trioquorum: interrupted\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_interrupted_campaign_returns_partial_summary(jobs: int) -> None:
     def interrupt(report: Report) -> None:

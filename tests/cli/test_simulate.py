@@ -75,6 +75,7 @@ def broken(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Register, "check", check)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("broken")
 def test_failure_report_includes_reproduction_commands(tmp_path: Path) -> None:
     file = tmp_path / "plan.json"

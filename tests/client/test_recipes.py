@@ -62,6 +62,7 @@ async def strike(ensemble, random, until_s):
     await ensemble.wait_serving()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_lock_is_exclusive_and_fencing_tokens_increase(seed):
     holders, tokens, most, ends = set(), [], [], set()

@@ -79,6 +79,7 @@ class Threads(ServiceInThreads):
         assert closed.value.code is Code.SESSIONEXPIRED
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_service_survives_faults_in_simulation():
     async def main() -> None:

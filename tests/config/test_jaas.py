@@ -82,6 +82,7 @@ def dump(text):
     )
 
 
+@pytest.mark.long
 @pytest.mark.realtime
 def test_parser_matches_jdk_on_generated_files(tmp_path):
     texts = [generate(random.Random(seed)) for seed in range(30_000 if NIGHTLY else 2000)]

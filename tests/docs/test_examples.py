@@ -182,6 +182,7 @@ def steady(text: str) -> str:
     return text.strip()
 
 
+@pytest.mark.long
 def test_history_transcript_matches_output(tmp_path: Path) -> None:
     (shown,) = re.findall(r"^```console\n(.*?)^```", HISTORY_PAGE, re.DOTALL | re.MULTILINE)
     steps = re.findall(r"^\$ trioquorum (.*)\n((?:[^$].*\n)*)", shown, re.MULTILINE)

@@ -18,6 +18,7 @@ SERVING_S = 60
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(240)]
 
 
+@pytest.mark.long
 def test_readiness_probe_allows_rolling_update(tmp_path):
     """By the manifest's own probe, and by `trioquorum status` where the operator allows few four-letter words."""
     program, *arguments = json.loads(re.search(r"exec: \{command: (\[.*?\])\}", MANIFEST.read_text())[1])

@@ -85,6 +85,7 @@ def nobody_hears_the_leader(network: MemoryNetwork, peers: int, leader: int) -> 
             network.cut_one_way(node(leader), node(peer))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("peers", [3, 5])
 @pytest.mark.parametrize("fault", [only_one_reaches_all, the_leader_hears_nobody, nobody_hears_the_leader])
 async def test_writes_continue_under_partial_partition(
@@ -101,6 +102,7 @@ async def test_writes_continue_under_partial_partition(
         await ensemble.wait_serving()
 
 
+@pytest.mark.long
 async def test_leader_with_slow_links_hands_over(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=5, settings=SETTINGS) as ensemble:
@@ -189,6 +191,7 @@ async def set_apart(ensemble: MemoryEnsemble, network: MemoryNetwork, one: int, 
     await ensemble.crash(leader)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("led", [False, True], ids=["followed", "led"])
 @pytest.mark.parametrize("writes", [5, 700])
 async def test_lagging_quorum_connected_peer_copies_history_and_leads(
@@ -317,6 +320,7 @@ def events_of(ensemble: MemoryEnsemble, kind: type[Event]) -> list[tuple[int, Ev
     return [(it.peer, it.event) for it in ensemble.trace if isinstance(it.event, kind)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("peers", "tick_ms"), [(3, 500), (5, 500), (3, 2000)])
 def test_repeatedly_stalling_leader_hands_over(peers: int, tick_ms: int) -> None:
     async def main() -> None:

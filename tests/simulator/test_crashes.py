@@ -34,6 +34,7 @@ async def crash_a_leader(ensemble: MemoryEnsemble, writers: Writers, rng: random
     await ensemble.start(*down)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", a_few(range(10), (0,)))
 async def test_no_write_lost_across_repeated_leader_crashes(seed: int, autojump_clock: MockClock) -> None:

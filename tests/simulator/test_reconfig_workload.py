@@ -19,6 +19,7 @@ from trioquorum.wire.txn import SetDataTxn, Txn, TxnHeader
 CHOICE = Choice(workloads=("storm", "register"), safety_s=10.0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [2, 9, 11])
 def test_reconfig_workload_passes(seed: int) -> None:
     """Everybody is a member in the end, whatever was in between."""

@@ -20,7 +20,7 @@ PLANS = {
 KNOWN_BUGS = frozenset()
 """The plans whose bug is not fixed yet. They must fail, and the manual must list them."""
 
-QUICK = list(PLANS)[::20]
+QUICK = list(PLANS)[::50]
 """The plans that ``ops/test`` runs; CI runs all of them."""
 
 

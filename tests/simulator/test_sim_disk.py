@@ -530,6 +530,7 @@ async def test_peer_with_corrupt_disk_recovers_correct_data(seed: int, autojump_
 # All of it
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_power_loss_on_faulty_disks_loses_no_acknowledged_write(seed: int) -> None:

@@ -51,6 +51,7 @@ def simulated_by(python: str, seed: int, hash_seed: str, prelude: str = "") -> s
     return found.stdout
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", a_few((1, 7), (1,)))
 def test_trace_is_independent_of_hash_seed(seed: int) -> None:
@@ -71,6 +72,7 @@ def test_trace_is_identical_without_epoll_and_eventfd():
 OTHERS = list(filter(None, os.environ.get("TRIOQUORUM_PYTHONS", "").split(os.pathsep)))
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.skipif(not OTHERS, reason="TRIOQUORUM_PYTHONS names no other interpreters that have trioquorum installed")
 @pytest.mark.parametrize("python", OTHERS)
@@ -92,6 +94,7 @@ def test_run_survives_each_fault_kind(kind: str) -> None:
     assert report.transactions > 0
 
 
+@pytest.mark.long
 def test_campaign_summary_totals_reports() -> None:
     told: list[Report] = []
     summary = campaign(range(3), Choice(safety_s=1.0), jobs=1, done=told.append)

@@ -59,6 +59,7 @@ def test_ensemble_with_tcp_and_websocket_peers(tmp_path: Path, by_websocket: tup
         works(ensemble)
 
 
+@pytest.mark.long
 @pytest.mark.realtime
 def test_peer_accepts_tcp_and_websocket_on_one_port(tmp_path: Path) -> None:
     with Ensemble(tmp_path) as ensemble:
