@@ -25,6 +25,7 @@ pytestmark = pytest.mark.realtime
 MONITORING = Path(__file__).parents[2] / "ops/monitoring"
 OF_LEADERS = {"synced_followers", "synced_non_voting_followers", "quorum_size"}
 OF_TLS = {"trioquorum_certificate_expires_seconds"}
+OF_REFUSALS = {"trioquorum_refusing"}  # exported only during a refusal; tests/monitor/test_alerts.py checks it
 OF_PROMETHEUS = {"up"}
 WORDS = re.compile(r"\b(?<!\$)[a-z][a-z0-9_]*\b(?!\()")
 
@@ -42,7 +43,7 @@ async def test_metrics_used_by_alerts_and_dashboard_are_exported(tmp_path):
     assert {"fsynctime_sum", "looking_count", "up"} < wanted
     async with server(tmp_path) as (hosts, ask), connect_tcp(hosts):
         there = set(re.findall(r"^(\w+)", (await ask("/metrics")).decode(), re.MULTILINE))
-    assert wanted - there - OF_LEADERS - OF_TLS - OF_PROMETHEUS == set()
+    assert wanted - there - OF_LEADERS - OF_TLS - OF_REFUSALS - OF_PROMETHEUS == set()
 
 
 async def test_certificate_expiry_is_exported(tmp_path):

@@ -235,10 +235,12 @@ def test_help_lists_serve_first_without_truncation() -> None:
     for words in (["--help"], ["log", "--help"], ["snapshot", "--help"]):
         result = CliRunner().invoke(cli.app, words, env={"COLUMNS": "80"})
         assert result.exit_code == 0
-        commands = result.stdout.partition("Commands:\n")[2]
-        assert commands.rstrip().endswith(".")
+        first_section = "Run servers" if words == ["--help"] else "Commands"
+        commands = result.stdout.partition("\nOptions:\n")[2].partition("\n\n")[2]
+        assert commands.startswith(f"{first_section}:\n")
+        assert all(section.rstrip().endswith(".") for section in commands.split("\n\n"))
         assert "..." not in commands
-        assert words != ["--help"] or commands.split()[0] == "serve"
+        assert words != ["--help"] or commands.splitlines()[1].split()[0] == "serve"
 
 
 @pytest.mark.realtime

@@ -322,10 +322,10 @@ def test_zoo_cfg_tls_defaults_match_zookeeper(zoo: Zoo) -> None:
             "client.portUnification=true",
             "zoo.cfg:3: client.portUnification needs a key for TLS; specify its file in ssl.",
         ),
-        (f"{ZOO_TLS}ssl.clientAuth=maybe", "zoo.cfg:5: ssl.clientAuth is 'maybe'; write none or want or need"),
+        (f"{ZOO_TLS}ssl.clientAuth=maybe", "zoo.cfg:5: ssl.clientAuth is 'maybe'; expected none or want or need"),
         (
             f"{ZOO_TLS}ssl.enabledProtocols=TLSv1",
-            "zoo.cfg:5: ssl.enabledProtocols is 'TLSv1'; write TLSv1.2 or TLSv1.3",
+            "zoo.cfg:5: ssl.enabledProtocols is 'TLSv1'; expected TLSv1.2 or TLSv1.3",
         ),
         (f"{ZOO_TLS}ssl.ocsp=true", "zoo.cfg:5: ssl.ocsp enables a protection that is not supported"),
         (f"{ZOO_TLS}secureClientPort=x", "zoo.cfg:5: secureClientPort is 'x'; write a whole number"),

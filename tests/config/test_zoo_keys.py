@@ -356,6 +356,7 @@ SAMPLES = {
     "max_session_timeout_ms": 100_000,
     "snapshot_compression": "gz",
     "snap_count": 7,
+    "memory_bytes_max": 1 << 30,
 }
 
 

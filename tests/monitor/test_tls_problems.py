@@ -4,13 +4,13 @@ import ssl
 
 import pytest
 import trustme
-from tests.server.test_client_authenticates_with_tls_certificate import serving
 from typer.testing import CliRunner
 
 from tests.kit.certificates import Authority, peer_tls
 from tests.kit.mixed import MixedEnsemble
 from tests.kit.processes import wait_until
 from tests.server.test_organisation_tls import negotiate, openssl
+from tests.server.test_tls import serving
 from trioquorum import cli
 from trioquorum.cli.shared import tls_from_options
 from trioquorum.config.security import TlsSettings

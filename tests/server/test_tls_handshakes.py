@@ -10,7 +10,7 @@ from kazoo.client import KazooClient
 
 from tests.kit.certificates import Authority
 from tests.kit.raw_clients import PING, AsyncRaw, connect_frame
-from tests.server.test_client_authenticates_with_tls_certificate import serving, settings
+from tests.server.test_tls import serving, settings
 from trioquorum.server import tls_clients
 from trioquorum.server.tls_clients import STEPS_PER_TURN, TlsAcceptor
 from trioquorum.server.tls_session import TlsSession

@@ -108,7 +108,7 @@ def test_lost_pages_are_treated_as_torn_write() -> None:
 @pytest.mark.parametrize("length", [-1, -(2**31), RECORD_BYTES_MAX + 1, 2**31 - 1])
 def test_invalid_record_length_is_corruption(length: int) -> None:
     data = bytes(8) + length.to_bytes(4, "big", signed=True) + bytes(100)
-    with pytest.raises(CorruptLog, match="bytes at 1024"):
+    with pytest.raises(CorruptLog, match=f"invalid record length {length} at offset 1024"):
         parse_records(data, whole=True, base=1024)
 
 

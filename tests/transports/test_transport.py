@@ -36,7 +36,7 @@ FRAME_BYTES_MAX = 1000
 @pytest.mark.realtime
 async def test_docstring_example_transport_works() -> None:
     assert transport.__doc__ is not None
-    shown = transport.__doc__.partition("::\n")[2].partition("\nIts package")[0]
+    shown = transport.__doc__.partition("::\n")[2].partition("\nRegister it")[0]
     made: dict[str, Any] = dict(vars(transport))
     exec(dedent(shown), made)  # noqa: S102
     tunnels = made["Tunnels"]()
