@@ -38,6 +38,10 @@ def test_value_round_trip_is_binary_safe(ask):
     refused = ask("set", "/a", sent=bytes(2 << 20))
     assert refused.exit_code == 1
     assert "too large" in refused.stderr
+    refused = ask("create", "-s", "/a/n-", "-", sent=bytes(2 << 20))
+    assert refused.exit_code == 1
+    assert "too large" in refused.stderr
+    assert ask("tree", "/a", "--data").stdout == "/a  wörter\n"
 
 
 def test_create_list_and_delete_tree(ask):

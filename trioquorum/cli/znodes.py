@@ -13,8 +13,8 @@ import os
 import re
 import ssl
 import sys
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import UTC, datetime
 from enum import IntEnum
 from functools import partial
@@ -34,6 +34,7 @@ from trioquorum.cli.connection import (
 from trioquorum.cli.shared import DryRun, counted, print_json, reporting_errors
 from trioquorum.client import Client, connect_tcp
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
+from trioquorum.client.core import REQUEST_BYTES_MAX
 from trioquorum.client.export_format import parse_acl_entry
 from trioquorum.client.recipes import Node, TreeCache
 from trioquorum.client.walk import call_for_each, remove_tree, walk
@@ -332,6 +333,9 @@ _REFUSALS: Final = {
 
 STANDARD_INPUT: Final = "-"
 
+LARGE_VALUE_BYTES: Final = REQUEST_BYTES_MAX - 4096
+"""Above this size, a value with its path and ACL may exceed the default ``jute.maxbuffer``."""
+
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Version = Annotated[int, typer.Option("--version", help="Require this data version [default: any].")]
@@ -368,7 +372,8 @@ async def set_(
 ) -> None:
     """Set the value of a znode. Without a value, read it from standard input."""
     data = _value(STANDARD_INPUT if value is None and file is None else value, file, context)
-    stat = await context.client.set(path, data, version)
+    async with _detecting_size_limit(context.client, path, len(data)):
+        stat = await context.client.set(path, data, version)
     if as_json:
         print_json({"path": path} | describe_stat(stat))
 
@@ -391,12 +396,14 @@ async def create(
 ) -> None:
     """Create a znode and print its path."""
     data = b"" if value is None and file is None else _value(value, file, context)
+    parent = path.rpartition("/")[0] or "/"
     if parents:
-        await context.client.ensure(path.rpartition("/")[0] or "/")
+        await context.client.ensure(parent)
     try:
-        made = await context.client.create(
-            path, data, ephemeral=ephemeral, sequence=sequence, container=container, ttl_ms=ttl_ms
-        )
+        async with _detecting_size_limit(context.client, parent, len(data)):
+            made = await context.client.create(
+                path, data, ephemeral=ephemeral, sequence=sequence, container=container, ttl_ms=ttl_ms
+            )
     except RequestFailed as refused:
         raise ParentMissing if refused.code is Code.NONODE else refused from None
     if as_json:
@@ -537,6 +544,38 @@ def digest(
         if not (password := password.rstrip("\r\n")):
             raise ConfigError("the password is empty")
         print_text(digest_id(os.fsencode(f"{user}:{password}"), algorithm))
+
+
+@asynccontextmanager
+async def _detecting_size_limit(client: Client, path: str, size: int) -> AsyncIterator[None]:
+    """Report a connection loss during a large write as a refusal, if the write was certainly not applied.
+
+    A server drops the connection on a request above its ``jute.maxbuffer``, which a client cannot query. ``path`` is
+    the znode whose stat the write changes. If that stat has changed, the outcome remains unknown.
+
+    Raises:
+        LocalProtocolError: the connection was lost, and the value of ``size`` bytes was not written.
+    """
+    if size <= LARGE_VALUE_BYTES:
+        yield
+        return
+    before: Stat | RequestFailed | None
+    try:
+        before = await client.exists(path)
+    except RequestFailed as unreadable:  # The ACL may allow the write but no read.
+        before = unreadable
+    try:
+        yield
+    except RequestFailed as error:
+        if error.code is Code.CONNECTIONLOSS:
+            with suppress(RequestFailed), trio.move_on_after(client.session_timeout_ms / 1000):
+                await client.retry(client.sync, path)
+                if await client.retry(client.exists, path) == before:
+                    raise LocalProtocolError(
+                        f"the server dropped the connection on a value of {size} bytes, and nothing was changed; "
+                        "check its jute.maxbuffer"
+                    ) from None
+        raise
 
 
 def _value(value: str | None, file: Path | None, context: CommandContext) -> bytes:
