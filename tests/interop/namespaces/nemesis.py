@@ -20,6 +20,12 @@ where five interpreters may need twenty seconds to start.
 """
 CALM_S: Final = (1.0, 4.0)
 
+FILL_TIMEOUT_S: Final = 10.0
+"""Ends the refilling of a disk whose peer writes nothing, because a concurrent fault has stopped or isolated it."""
+REFILL_INTERVAL_S: Final = 0.02
+REFILLS_PER_CHECK: Final = 25
+"""Checking for a failed write reads the peer's whole event log, so it is done less often than refilling."""
+
 KINDS: Final = {
     "partition": 4,
     "cut links": 3,
@@ -236,6 +242,11 @@ class Nemesis:
             await trio.sleep(rng.choice((0.0, 0.0, 2 * SYNC_LIMIT_S)))
 
     async def _full_disk(self, rng: random.Random) -> None:
-        """A peer that cannot write does not serve before it can; if nothing made it write, it does not even notice."""
-        self._peers.fill_disk()
+        """Fill the small disk until a write fails. The peer frees space by purging, so fill that space too."""
+        stops = self.disk_stops
+        with trio.move_on_after(FILL_TIMEOUT_S):
+            while self.disk_stops == stops:
+                for _ in range(REFILLS_PER_CHECK):
+                    self._peers.fill_disk()
+                    await trio.sleep(REFILL_INTERVAL_S)
         await self._hold(rng)
