@@ -18,9 +18,14 @@ ROLLS: Final[Any] = {
     "disk_rates": {**TORN, "zeros_rate": 0.0},
     "limits": {"snap_count": 4, "committed_log_txns_max": 20},
     "flush_s": 0.1,
-    "seeds": 8,
+    "settings": {"sync_limit_ticks": 5},
+    "seeds": 20,
 }
-"""A new file every few transactions, and slow flushes: power goes off before the first one of a file."""
+"""A new file every few transactions, and slow flushes: power goes off before the first one of a file.
+
+A new log file takes three flushes (the records, then the ``complete`` file), so the next proposal is acknowledged after
+four. The sync limit must allow for that, or the leader drops healthy followers (quorum-protocol §15).
+"""
 
 
 class _Uncut:
