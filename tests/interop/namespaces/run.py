@@ -103,7 +103,7 @@ async def play(
         say("the ensemble is down; checking")
         terms = Terms(ensemble)
         truth = await examine(ensemble, terms)
-        check_history(history, truth, clocks_differ_ms=JAVA_LATE_MS if java else 0, events_have_zxids=not java)
+        check_history(history, truth, clock_skew_ms=JAVA_LATE_MS if java else 0, events_have_zxids=not java)
         for workload in workloads:
             workload.check(truth)
         assert alarms(ensemble) == []
