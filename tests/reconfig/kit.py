@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from trioquorum.client import Client
 from trioquorum.config import Settings
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.simulator.convergence import on_disk
+from trioquorum.simulator.convergence import recover_tree
 from trioquorum.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 from trioquorum.storage.log_format import encode_records, header
 from trioquorum.storage.snapshot_files import LOG, file_name
@@ -76,7 +76,7 @@ async def refused(client: Client, *args: Iterable[object], **options: object) ->
 
 async def leave_pending(ensemble: MemoryEnsemble, lines: Iterable[str], *peers: int) -> None:
     """What a crash between a proposal and its commit leaves at these peers, which are stopped: noted and logged."""
-    ends = {(await on_disk(ensemble.peers[peer].disk)).last_zxid for peer in peers}
+    ends = {(await recover_tree(ensemble.peers[peer].disk)).last_zxid for peer in peers}
     # One that led may have a snapshot from the start of its epoch, before any transaction.
     (end,) = {zxid if zxid_counter(zxid) else 0 for zxid in ends}
     version = end + 1 if end else FIRST_ZXID

@@ -15,7 +15,7 @@ from trioquorum.config import Settings
 from trioquorum.errors import Code, DiskFailed, LinkClosed, RequestFailed
 from trioquorum.events import DatabaseLoaded, Established, Event, LearnerSyncing, RoundStarted, SyncReceived
 from trioquorum.limits import Limits
-from trioquorum.simulator.convergence import on_disk
+from trioquorum.simulator.convergence import recover_tree
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.testing.peer import Life
@@ -340,7 +340,7 @@ class EnsembleStage:
         for peer in map(int, ids):
             disk = self._ensemble.peers[peer].disk
             accepted, current = (bytes(disk.files[name]).decode() for name in ("acceptedEpoch", "currentEpoch"))
-            tree = await on_disk(disk)
+            tree = await recover_tree(disk)
             lines.append(f"{peer} would start with {_paths(tree)}, epochs {accepted} and {current}")
         return "\n".join(lines)
 
@@ -349,7 +349,7 @@ class EnsembleStage:
         await trio.sleep(1)
         peers = [self._ensemble.peers[peer] for peer in self._ensemble.running()]
         digests = {peer.database.tree.digest for peer in peers}
-        digests |= {(await on_disk(peer.disk)).digest for peer in peers}
+        digests |= {(await recover_tree(peer.disk)).digest for peer in peers}
         return f"{len(peers)} peers, {len(digests)} tree{'s' if len(digests) > 1 else ''}"
 
     async def files(self, peer: str, prefix: str) -> str:

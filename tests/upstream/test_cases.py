@@ -24,7 +24,7 @@ from trioquorum.events import (
     VotersWithoutData,
 )
 from trioquorum.limits import Limits
-from trioquorum.simulator.convergence import on_disk
+from trioquorum.simulator.convergence import recover_tree
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.peer import Life
@@ -194,7 +194,7 @@ async def test_abandoned_leader_proposal_is_discarded(autojump_clock: MockClock)
                 await ensemble.wait_until(lambda: ensemble.peers[first].state == "looking")
             await ensemble.crash()
             ensemble.heal()
-            assert "/abandoned-0" in (await on_disk(ensemble.peers[first].disk)).nodes
+            assert "/abandoned-0" in (await recover_tree(ensemble.peers[first].disk)).nodes
             await ensemble.start(*rest)
             await ensemble.wait_serving()
             await new.create("/b", b"new")
@@ -219,7 +219,7 @@ async def test_ephemeral_stays_deleted_after_interrupted_diff(
             await client.create("/mine", ephemeral=True)
             await client.sync()
             await ensemble.crash(away)
-        assert "/mine" in (await on_disk(ensemble.peers[away].disk)).nodes
+        assert "/mine" in (await recover_tree(ensemble.peers[away].disk)).nodes
         cuts: list[int] = []
 
         def cut(peer: int, event: Event) -> None:
@@ -399,7 +399,7 @@ async def test_digests_match_after_any_sync_mode(mode: str, autojump_clock: Mock
             assert events_of(ensemble, SyncReceived, away)[-1].event.mode == mode
         tree = await assert_all_equal(ensemble)
         assert [peer.database.tree.digest for peer in ensemble.peers.values()] == [tree.digest] * 3
-        assert (await on_disk(ensemble.peers[away].disk)).digest == tree.digest
+        assert (await recover_tree(ensemble.peers[away].disk)).digest == tree.digest
         assert events_of(ensemble, DigestMismatch) == []
 
 

@@ -16,7 +16,7 @@ from tests.zab.kit import zx
 from trioquorum.config import Settings
 from trioquorum.events import Event, SnapshotTaken
 from trioquorum.simulator.checkers.trees import contents
-from trioquorum.simulator.convergence import on_disk
+from trioquorum.simulator.convergence import recover_tree
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, MemoryPeer, open_ensemble
 from trioquorum.tree.data_tree import DataTree
@@ -83,13 +83,13 @@ async def test_snap_sync_then_proposals(autojump_clock: MockClock) -> None:
         raw, ack = await leader.begin(1)
         assert (ack.zxid, decode_ack_epoch(ack.data or b"")) == (0, 0)
         assert epochs(peer.disk) == (1, 0)
-        assert nodes(await on_disk(peer.disk)) == set()
+        assert nodes(await recover_tree(peer.disk)) == set()
         await raw.send_snapshot(zx("0.9"), create_all("0.8", "0.9"))
         await raw.send(P.NEWLEADER, zx("1.0"))
         await raw.take(P.ACK, zx("1.0"))
         assert epochs(peer.disk) == (1, 1)
         assert "snapshot.9" in peer.disk.files
-        assert nodes(await on_disk(peer.disk)) == made("0.8", "0.9")
+        assert nodes(await recover_tree(peer.disk)) == made("0.8", "0.9")
         await propose(raw, "1.1")
         await trio.testing.wait_all_tasks_blocked()
         assert nodes(peer.database.tree) == made("0.8", "0.9")
@@ -98,7 +98,7 @@ async def test_snap_sync_then_proposals(autojump_clock: MockClock) -> None:
         await raw.take(P.ACK, zx("1.0"))
         await raw.take(P.ACK, zx("1.1"))
         await trio.testing.wait_all_tasks_blocked()
-        assert nodes(peer.database.tree) == nodes(await on_disk(peer.disk)) == made("0.8", "0.9", "1.1")
+        assert nodes(peer.database.tree) == nodes(await recover_tree(peer.disk)) == made("0.8", "0.9", "1.1")
 
 
 async def test_diff_with_proposals_on_both_sides_of_newleader(autojump_clock: MockClock) -> None:
@@ -109,7 +109,7 @@ async def test_diff_with_proposals_on_both_sides_of_newleader(autojump_clock: Mo
         await propose(raw, "1.1")
         await raw.send(P.NEWLEADER, zx("1.0"))
         await raw.take(P.ACK, zx("1.0"))
-        assert nodes(await on_disk(peer.disk)) == made("0.1", "0.2", "0.3")
+        assert nodes(await recover_tree(peer.disk)) == made("0.1", "0.2", "0.3")
         await commit(raw, "1.1")
         await propose(raw, "1.2")
         await raw.send(P.UPTODATE, -1)
@@ -121,7 +121,7 @@ async def test_diff_with_proposals_on_both_sides_of_newleader(autojump_clock: Mo
         await commit(raw, "1.2", "1.3")
         await trio.testing.wait_all_tasks_blocked()
         assert nodes(peer.database.tree) == made("0.1", "0.2", "0.3", "1.1", "1.2", "1.3")
-        assert contents(await on_disk(peer.disk)) == contents(peer.database.tree)
+        assert contents(await recover_tree(peer.disk)) == contents(peer.database.tree)
 
 
 async def test_observer_applies_informs_without_acking(autojump_clock: MockClock) -> None:
@@ -159,7 +159,7 @@ async def rejoin(ensemble: MemoryEnsemble, leader: RawLeader, epoch: int, *zxids
     await raw.send(P.UPTODATE, -1)
     await raw.take(P.ACK, epoch << 32)
     await trio.testing.wait_all_tasks_blocked()
-    assert contents(await on_disk(peer.disk)) == contents(peer.database.tree)
+    assert contents(await recover_tree(peer.disk)) == contents(peer.database.tree)
     return peer
 
 
@@ -230,7 +230,7 @@ async def test_interrupted_diff_leaves_history_unchanged(leader_dies: bool, auto
                 await ensemble.crash(FOLLOWER)
                 await ensemble.start(FOLLOWER)
             assert epochs(peer.disk) == (1, 0)
-            assert nodes(await on_disk(peer.disk)) == set()
+            assert nodes(await recover_tree(peer.disk)) == set()
             await rejoin(ensemble, leader, 2, "0.1", "0.2", had="0")
         assert nodes(peer.database.tree) == made("0.1", "0.2")
 
@@ -256,12 +256,12 @@ async def test_current_epoch_is_persisted_only_after_diff(after_s: float, autoju
         accepted, current = epochs(peer.disk)
         assert accepted == 1
         if current == 1 or acked:
-            assert nodes(await on_disk(peer.disk)) == made("0.1", "0.2", "0.3")
+            assert nodes(await recover_tree(peer.disk)) == made("0.1", "0.2", "0.3")
         if acked:
             assert current == 1
         if after_s == 0.05:
             assert current == 0
-            assert nodes(await on_disk(peer.disk)) == set()
+            assert nodes(await recover_tree(peer.disk)) == set()
         if after_s == 0.65:
             assert acked
 
