@@ -219,6 +219,9 @@ class Crashes:
             for n in range(3):
                 client.set_async(self._load.base, b"nobody else heard of this %d" % n)
             wait_until("the leader logs it", lambda: _logs(ensemble, leader, b"heard of this 2"))
+            # The client must keep its session alive on the other peers. An expiry would be a transaction of the new
+            # epoch, after which the old leader receives SNAP instead of TRUNC (quorum-protocol §9).
+            client.set_hosts(ensemble.hosts)
             for i in (*others, leader):
                 ensemble.kill(i)
                 self.report.kills[WAITING] += 1
