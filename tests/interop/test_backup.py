@@ -123,12 +123,15 @@ def test_restored_ensemble_resumes_from_backup(old: Ensemble, peers: int, tmp_pa
     (tmp_path / "new").mkdir()
     with Ensemble(tmp_path / "new", peers) as new:
         done("restore", tmp_path / "backup", *(new.data_dir(i) for i in new.ids))
+        # The restored ensemble starts far ahead, or it would refuse clients that have seen later zxids of the old one.
+        (accepted,) = {int((new.data_dir(i) / "version-2" / "acceptedEpoch").read_text()) for i in new.ids}
+        assert accepted >= manifest["epoch"] + 100
         new.start().wait_serving()
         again = new.client(client_id=session, timeout_s=6.0)
         assert again.client_id == session, "the session goes on"
         assert tree_of(again) == before
         assert again.create("/app/n-", b"y", sequence=True) == "/app/n-0000000003"
-        assert again.get("/app/n-0000000003")[1].czxid >> 32 == 2, "a new epoch"
+        assert again.get("/app/n-0000000003")[1].czxid >> 32 == accepted + 1, "a new epoch"
         wait_until("the ephemeral of a lost session is gone", lambda: again.exists("/lost") is None, 30)
         assert again.exists("/mine") is not None
         for i in new.ids:
