@@ -413,3 +413,18 @@ LAST_LOSS = """
 
 def test_late_history_keeps_latest_crash_time(modules: Page) -> None:
     assert run(modules, LAST_LOSS) == [["peer_started", 20_000], ["state_changed", 21_000], ["page_lost", 40_000]]
+
+
+ENDED_TWICE = """
+    const { Model } = await import("/model/model.js");
+    const model = new Model();
+    const states = [["ended", 10_000], ["running", 20_000], ["ended", 40_000], ["ended", 40_000]];
+    for (const [state, since_wall_ms] of states) {
+        model.ensembleIs({ peers: [{ id: 3, state, since_wall_ms }], groups: [], parted_wall_ms: 0 });
+    }
+    return [model.state(3).since_ms, model.events(3).map(({ fact, wall_ms }) => [fact.event, wall_ms])];
+"""
+
+
+def test_late_page_shows_latest_exit_of_a_peer_that_ended_twice(modules: Page) -> None:
+    assert run(modules, ENDED_TWICE) == [40_000, [["page_lost", 10_000], ["page_lost", 40_000]]]

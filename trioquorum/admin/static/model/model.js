@@ -219,7 +219,12 @@ export class Model extends EventTarget {
       const peer = this.#of(id);
       const paused = state === "paused";
       if (peer.now.paused !== paused) this.#note(peer, { event: "page_paused", paused }, since_wall_ms);
-      if (state === "ended" && peer.now.role === "unknown") this.#note(peer, { event: "page_lost" }, since_wall_ms);
+      // A newly opened page receives the earlier states too, in which the same peer may have ended before.
+      const endedAgain = peer.now.since_ms === peer.ended_ms && since_wall_ms > peer.ended_ms;
+      if (state === "ended" && (peer.now.role === "unknown" || endedAgain)) {
+        this.#note(peer, { event: "page_lost" }, since_wall_ms);
+        peer.ended_ms = since_wall_ms;
+      }
     }
     const page = this.#of(PAGE);
     if (JSON.stringify(groups) !== JSON.stringify(page.now.groups)) {
@@ -289,7 +294,7 @@ export class Model extends EventTarget {
   }
 }
 
-const fresh = (id, bounded) => ({ id, link: "dialling", tasks: null, clients: { clients: [], left_out: 0 }, log: new PeerLog(id, bounded), now: blank(id), received_ms: 0 });
+const fresh = (id, bounded) => ({ id, link: "dialling", tasks: null, clients: { clients: [], left_out: 0 }, log: new PeerLog(id, bounded), now: blank(id), received_ms: 0, ended_ms: Infinity });
 
 /** A frame without the `peer` field that the model added; a snapshot has its own. */
 function asReceived(frame) {
