@@ -18,6 +18,8 @@ from tests.kit.processes import free_ports, mode, wait_until
 from tests.kit.zookeepers import Zookeeper
 from tests.replay.conversation import hold, load
 
+pytestmark = pytest.mark.realtime
+
 RECORDED: Final = Path(__file__).parent / "recorded/ensembles"
 SCENARIOS: Final = sorted(file.name.partition(".")[0] for file in RECORDED.glob("*.jsonl.gz"))
 RECORDED_PORTS: Final = {"client": 24100, "quorum": 24110, "election": 24120}
@@ -34,8 +36,10 @@ class Servers:
     """The servers of a scenario; at first none runs."""
 
     def __init__(self, settings: dict[str, Any], folder: Path) -> None:
-        found = iter(free_ports(len(RECORDED_PORTS) * (MAY_JOIN + 1)))
-        self.ports = {base + i: next(found) for base in RECORDED_PORTS.values() for i in range(MAY_JOIN + 1)}
+        recorded = [base + i for base in RECORDED_PORTS.values() for i in range(MAY_JOIN + 1)]
+        # A port that also occurs in the recording would be replaced a second time in the frames.
+        usable = [port for port in free_ports(2 * len(recorded)) if port not in recorded]
+        self.ports = dict(zip(recorded, usable, strict=False))
         members = [
             f"server.{i}=127.0.0.1:{self._port('quorum', i)}:{self._port('election', i)}:{role};"
             f"127.0.0.1:{self._port('client', i)}"
