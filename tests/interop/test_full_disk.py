@@ -1,6 +1,7 @@
 """Real peers on small file systems that fill up: nobody dies, reads go on, and writes are taken again by themselves."""
 
 import contextlib
+import errno
 import os
 import subprocess
 from collections.abc import Iterator
@@ -54,9 +55,19 @@ def peers(tmp_path: Path) -> Iterator[Ensemble]:
 def fill(ensemble: Ensemble, i: int, leave_bytes: int) -> None:
     """Somebody else's file leaves only so much on a peer's disk."""
     folder = ensemble.data_dir(i)
-    state = os.statvfs(folder)
-    with (folder / "ballast").open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, state.f_bavail * state.f_frsize - leave_bytes)
+
+    def allocate() -> bool:
+        with (folder / "ballast").open("wb") as file:
+            state = os.statvfs(folder)
+            try:
+                os.posix_fallocate(file.fileno(), 0, state.f_bavail * state.f_frsize - leave_bytes)
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
+                return False  # The peer has written since the free space was measured.
+        return True
+
+    wait_until("the ballast is allocated", allocate)
 
 
 def clear(ensemble: Ensemble, i: int) -> None:

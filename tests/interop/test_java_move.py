@@ -65,7 +65,7 @@ def test_migration_from_zookeeper_and_back_under_load(ensemble: MixedEnsemble) -
     load = Load(ensemble, writers=3)
     gaps_s = []
     with Operators(ensemble) as operators, load:
-        for section in ("Move an ensemble", "Move back"):
+        for section in ("Move an ensemble", "Roll back"):
             before = load.acknowledged
             print(operators.run(commands(section)))
             held.check()
