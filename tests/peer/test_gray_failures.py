@@ -27,6 +27,7 @@ from trioquorum.events import (
     VotersUnreached,
 )
 from trioquorum.limits import Limits
+from trioquorum.peer.electing import Elections
 from trioquorum.peer.leadership import Leadership
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
@@ -152,6 +153,31 @@ async def test_cut_link_is_reported_until_healed(autojump_clock: MockClock) -> N
         network.heal_all()
         await trio.sleep(30)
         assert sorted(named[2:]) == sorted([(one, ()), (other, ())])
+
+
+@pytest.mark.parametrize("down_s", [30 + ticks * TICK_S for ticks in range(21)])
+async def test_restarted_voter_is_not_reported_as_unreached(down_s, autojump_clock, monkeypatch) -> None:
+    """The report ends when the voter reconnects, at any point of the probe interval."""
+    all_stats = []
+    watch_links = Elections.watch_links
+
+    async def record_stats(self, stats, tick_s):
+        all_stats.append(stats)
+        await watch_links(self, stats, tick_s)
+
+    monkeypatch.setattr(Elections, "watch_links", record_stats)
+    async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
+        leader = await ensemble.wait_serving()
+        other = next(peer for peer in ensemble.peers if peer != leader)
+        await trio.sleep(1)
+        await ensemble.crash(other)
+        await trio.sleep(down_s)
+        assert (other,) in {stats.unreached for stats in all_stats}
+        await ensemble.start(other)
+        await ensemble.wait_serving()
+        for _ in range(25):
+            assert {stats.unreached for stats in all_stats} == {()}
+            await trio.sleep(TICK_S)
 
 
 async def test_slow_link_is_not_reported_as_cut(autojump_clock: MockClock) -> None:
