@@ -1,4 +1,3 @@
-import gc
 import os
 import signal
 
@@ -30,12 +29,6 @@ def pytest_configure():
     # A shell starts background jobs with SIGINT ignored, and child processes inherit that. Tests of Ctrl-C would hang.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-def pytest_collection_finish():
-    """Exempt the modules and the test items from garbage collection, which would scan them again and again."""
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.fixture

@@ -442,8 +442,9 @@ def test_metrics_provider_port_serves_only_metrics(started: list[Process], tmp_p
     with urllib.request.urlopen(asked, timeout=20) as answer:
         assert b"\nznode_count " in answer.read()
     for path in ("/", "/commands/conf", "/peers.json"):
-        with pytest.raises(urllib.error.HTTPError, match="404"):
+        with pytest.raises(urllib.error.HTTPError, match="404") as refusal:
             urllib.request.urlopen(f"http://127.0.0.1:{metrics}{path}", timeout=20)
+        refusal.value.close()
 
 
 @pytest.mark.realtime

@@ -176,6 +176,7 @@ def test_double_barrier_interoperates_with_kazoo(use):
     use(scene)
 
 
+@pytest.mark.filterwarnings("ignore:datetime.datetime.utcnow:DeprecationWarning:kazoo.recipe.lease")
 def test_timed_lease_interoperates_with_kazoo(use):
     async def scene(ours: Client, theirs: KazooClient) -> None:
         take = partial(theirs.NonBlockingLease, "/job", dt.timedelta(minutes=5))

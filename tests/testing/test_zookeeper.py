@@ -290,7 +290,9 @@ os.waitpid(stays, 0)
 @pytest.mark.realtime
 def test_forked_child_does_not_affect_server() -> None:
     """One that ends leaves the server alone; one that lives keeps neither its port nor its connections."""
-    ran = subprocess.run([sys.executable, "-c", FORKED], capture_output=True, text=True, check=False)
+    # Since 3.12, Python itself warns of every fork in a process with threads.
+    command = [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-c", FORKED]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
 
 

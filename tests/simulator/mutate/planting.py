@@ -15,21 +15,11 @@ def plant(bug: Bug, source: bytes) -> None:
     file = import_module(".".join(parts)).__file__
     assert file is not None
     planted = {_name(code): code for code in _codes(compile(bug.planted(source), file, "exec"))}
-    concerned = [it for it in functions_of(file) if _has(it.__code__, bug)]
+    functions = [it for it in gc.get_objects() if type(it) is FunctionType and it.__code__.co_filename == file]
+    concerned = [it for it in functions if _has(it.__code__, bug)]
     assert concerned, f"{bug.name} is in no function that could be replaced"
     for function in concerned:
         function.__code__ = planted[_name(function.__code__)]
-
-
-def functions_of(file: str) -> list[FunctionType]:
-    """Return the live functions and methods defined in ``file``, including those hidden by ``gc.freeze``."""
-    frozen = gc.get_freeze_count() > 0
-    gc.unfreeze()
-    functions = [it for it in gc.get_objects() if type(it) is FunctionType and it.__code__.co_filename == file]
-    if frozen:
-        gc.collect()  # Garbage that is frozen would never be collected.
-        gc.freeze()
-    return functions
 
 
 def _name(code: CodeType) -> tuple[str, int]:
