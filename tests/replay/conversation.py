@@ -12,6 +12,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -34,6 +35,9 @@ TELL_PATHS: Final = (b"wchp", b"wchc")
 
 EVENT_XID: Final = -1
 PING_XID: Final = -2
+PING_INTERVAL_S: Final = 1.0
+"""Interval between pings on open connections while the replay waits for a server to start."""
+
 LAST_ZXID_SEEN: Final = slice(8, 16)
 """Of a ConnectRequest's frame."""
 
@@ -84,6 +88,7 @@ class Conversation:
         self._ports = ports
         self._ops: dict[int, int] = {}
         self._early: list[bytes] = []
+        self._buffered: list[bytes] = []  # frames that arrived while ping() waited for its response
         self._introduced = False
         self._port = port
         self._hello = b""
@@ -122,6 +127,15 @@ class Conversation:
         else:
             assert same, f"{self.name}, answer {self.answers}: {frame.hex()} was {recorded.hex()}"
 
+    def ping(self) -> None:
+        """Keep the session alive with a ping that is not in the recording; other frames are compared later."""
+        if self.closed or not self._introduced:
+            return
+        request = REQUEST_HEADER.pack(PING_XID, Op.PING)
+        self._sock.sendall(len(request).to_bytes(4, "big") + request)
+        while _xid(frame := self._receive_frame()) != PING_XID:
+            self._buffered.append(frame)
+
     def compare_word(self, recorded: bytes) -> None:
         """Read to the end; it begins with the same kind of line."""
         found = b""
@@ -145,6 +159,7 @@ class Conversation:
 
     def expect_close(self) -> None:
         """The server closes, and has nothing more to say."""
+        assert not self._buffered, f"{self.name}: {self._buffered!r} was not recorded"
         with suppress(ConnectionResetError):
             more = self._sock.recv(65536)
             if (self._scenario, self.name) in LAST_WORDS:
@@ -198,6 +213,9 @@ class Conversation:
         return frame
 
     def _frame(self) -> bytes:
+        return self._buffered.pop(0) if self._buffered else self._receive_frame()
+
+    def _receive_frame(self) -> bytes:
         head = self._read(4)
         return head + self._read(int.from_bytes(head, "big"))
 
@@ -237,6 +255,18 @@ def load(scenario: Path) -> Iterator[dict[str, Any]]:
         yield from map(json.loads, lines)
 
 
+def _ping_during(
+    act: Callable[[dict[str, Any]], object], event: dict[str, Any], conversations: Iterable[Conversation]
+) -> None:
+    """Run ``act(event)`` and ping meanwhile: on a loaded machine a server's start can outlast a session timeout."""
+    with ThreadPoolExecutor(1) as executor:
+        result = executor.submit(act, event)
+        while not wait([result], PING_INTERVAL_S).done:
+            for conversation in conversations:
+                conversation.ping()
+        result.result()
+
+
 def hold(
     scenario: str,
     events: Iterable[dict[str, Any]],
@@ -261,7 +291,9 @@ def hold(
             if event.get("dir") != "s2c":
                 time.sleep(event["t"] - before_s if event["t"] - before_s > GAP_S else 0)
             before_s = event["t"]
-            if "do" in event:
+            if event.get("do") == "serve":
+                _ping_during(act, event, conversations.values())
+            elif "do" in event:
                 act(event)
             elif name in refused:
                 with pytest.raises(ConnectionRefusedError):
