@@ -1,15 +1,17 @@
 """Bugs are made of any module, each a change that Python understands, and a hunt finds an obvious one."""
 
 import ast
+import gc
 import os
 import signal
 from functools import cache
+from types import FunctionType
 
 import pytest
 
 from tests.simulator.mutate import trial
 from tests.simulator.mutate.places import all_bugs, bugs_of
-from tests.simulator.mutate.planting import functions_of, plant
+from tests.simulator.mutate.planting import plant
 from tests.simulator.mutate.score import Places, Verdict, likely, sample, table
 from tests.simulator.mutate.trial import ROOT, Ran, hunt
 from trioquorum import __version__
@@ -89,13 +91,19 @@ def test_every_mutation_kind_can_be_applied_to_loaded_code() -> None:
     bugs = {bug.kind: bug for bug in bugs_of(NODES, (ROOT / NODES).read_bytes())}
     assert len(bugs) > 3
     for bug in bugs.values():
-        before = {code: code.__code__ for code in functions_of(data_tree.__file__)}
+        before = {code: code.__code__ for code in _functions()}
         try:
             plant(bug, (ROOT / NODES).read_bytes())
             assert sum(function.__code__ is not code for function, code in before.items()) == 1
         finally:
             for function, code in before.items():
                 function.__code__ = code
+
+
+def _functions() -> list[FunctionType]:
+    """Those of the module, methods too."""
+    file = data_tree.__file__
+    return [it for it in gc.get_objects() if type(it) is FunctionType and it.__code__.co_filename == file]
 
 
 def test_seeds_reaching_mutant_are_ordered_by_file_coverage() -> None:
