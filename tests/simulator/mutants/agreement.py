@@ -5,7 +5,7 @@ from typing import Any, Final
 import pytest
 
 from tests.simulator.mutants.mutant import mutant
-from trioquorum.zab.handshake import EpochAgreement
+from trioquorum.zab.handshake import EpochAgreement, knowledge
 from trioquorum.zab.learner import Learner
 from trioquorum.zab.quorum import QuorumConfig
 
@@ -27,10 +27,13 @@ def leads_without_a_quorum_of_promises(patch: pytest.MonkeyPatch) -> None:
 def leads_who_knows_more(patch: pytest.MonkeyPatch) -> None:
     real = EpochAgreement.ack_epoch
 
-    def as_if_it_knew_nothing(self: EpochAgreement, sid: int, current_epoch: int, last_zxid: int) -> bool:
-        return real(self, sid, min(current_epoch, 0), last_zxid)
+    def as_if_not_ahead(self: EpochAgreement, sid: int, current_epoch: int, last_zxid: int) -> bool:
+        # Only a peer that is ahead is misreported: epoch 0 for all would also make every follower incomplete.
+        if current_epoch != -1 and knowledge(current_epoch, last_zxid) > knowledge(*self._summary):
+            current_epoch, last_zxid = self._summary
+        return real(self, sid, current_epoch, last_zxid)
 
-    patch.setattr(EpochAgreement, "ack_epoch", as_if_it_knew_nothing)
+    patch.setattr(EpochAgreement, "ack_epoch", as_if_not_ahead)
 
 
 @mutant("quorum-protocol §7.1, rules E, A and N", PROMISED, SYNCED, observers=2, kinds=("crash", "cut"), seeds=20)
