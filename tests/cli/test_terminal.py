@@ -85,7 +85,7 @@ def test_znode_commands_in_real_terminal(terminal):
 def test_help_fits_80_columns_without_truncation(terminal):
     terminal.type("clear; trioquorum --help | head -40")
     screen = terminal.until("  tasks")
-    commands = screen[screen.index("\nCommands:") :].splitlines()
+    commands = screen[screen.index("\nRun servers:") :].splitlines()
     assert commands[2].startswith("  serve ")
     assert "..." not in "".join(commands)
 
