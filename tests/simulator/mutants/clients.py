@@ -1,6 +1,6 @@
 """Bugs that a client sees: what is answered, when, and in which order."""
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import Any, Final
@@ -175,6 +175,8 @@ def cache_keeps_what_went_while_it_was_away(patch: pytest.MonkeyPatch) -> None:
     real = TreeCache._read
 
     async def read(self: Any, path: str, whole: bool) -> None:
+        if not isinstance(self._names, defaultdict):  # A later deletion must find the entry that is removed here.
+            self._names = defaultdict(set, self._names)
         names = self._names.pop(path, set()) if whole else set()
         await real(self, path, whole)
         if names:
