@@ -27,7 +27,7 @@ class Embedded:
     def of(self, kind):
         return [event for event in self.events if isinstance(event, kind)]
 
-    async def run(self, *, task_status):
+    async def run(self, *, task_status):  # noqa: ASYNC128
         superuser = f"DigestAuthenticationProvider.superDigest={digest_id(b'super:x')}"
         config, _ = load_zoo_cfg(self.directory / "zoo.cfg", [superuser])
         with self.scope:

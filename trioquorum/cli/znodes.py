@@ -569,8 +569,8 @@ async def _detecting_size_limit(client: Client, path: str, size: int) -> AsyncIt
     except RequestFailed as error:
         if error.code is Code.CONNECTIONLOSS:
             with suppress(RequestFailed), trio.move_on_after(client.session_timeout_ms / 1000):
-                await client.retry(client.sync, path)
-                if await client.retry(client.exists, path) == before:
+                await client.retry(client.sync, path)  # noqa: ASYNC120
+                if await client.retry(client.exists, path) == before:  # noqa: ASYNC120
                     raise LocalProtocolError(
                         f"the server dropped the connection on a value of {size} bytes, and nothing was changed; "
                         "check its jute.maxbuffer"
