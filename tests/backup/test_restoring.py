@@ -59,6 +59,7 @@ def test_recover_rejects_duplicate_directory(tmp_path: Path) -> None:
     assert [folder.name for folder in newest.iterdir()] == ["version-2"]
 
 
+@pytest.mark.realtime
 @pytest.mark.long
 def test_recovered_ensemble_serves_again(tmp_path: Path) -> None:
     with Ensemble(tmp_path) as ensemble:

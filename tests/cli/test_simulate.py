@@ -56,6 +56,7 @@ def test_trace_is_chronological() -> None:
     assert times == sorted(times)
 
 
+@pytest.mark.realtime
 @pytest.mark.long
 def test_seeds_run_in_parallel_processes() -> None:
     found = subprocess.run(
@@ -263,6 +264,7 @@ async def test_live_peer_restart_failure_keeps_others_running(tmp_path: Path) ->
         assert await run.stop() == 0
 
 
+@pytest.mark.realtime
 @pytest.mark.long
 @pytest.mark.slow
 async def test_live_simulation_exits_if_port_is_in_use(tmp_path: Path) -> None:

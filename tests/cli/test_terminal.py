@@ -15,6 +15,7 @@ from tests.kit.processes import wait_until
 __all__ = ["place"]
 
 pytestmark = [
+    pytest.mark.realtime,
     pytest.mark.long,
     pytest.mark.skipif(shutil.which("tmux") is None, reason="no tmux"),
     pytest.mark.timeout(180),

@@ -178,6 +178,7 @@ async def carry(source: ByteStream, target: ByteStream, both: TaskGroup) -> None
     both.cancel_scope.cancel()
 
 
+@pytest.mark.realtime
 @pytest.mark.long
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("way", [*BACKENDS, "threads"])

@@ -585,6 +585,7 @@ class FromZooCfg(Ensemble):
         return ["-c", code]
 
 
+@pytest.mark.realtime
 @pytest.mark.long
 def test_removed_member_is_dropped_from_config_files(tmp_path: Path) -> None:
     with FromZooCfg(tmp_path) as ensemble:

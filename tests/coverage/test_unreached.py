@@ -46,6 +46,7 @@ def test_reports_list_unreached_statements(tmp_path: Path, monkeypatch: pytest.M
     assert list(unreached.long_list(measured)) == ["trioquorum/zab/box.py Box.fill: 4 (lines 8, 11, 12, 14)"]
 
 
+@pytest.mark.realtime
 @pytest.mark.long
 def test_measurement_resumes_unless_sources_changed(tmp_path: Path) -> None:
     saved = tmp_path / "reached.json"

@@ -46,6 +46,7 @@ def test_hook_cleanup_works_without_dunder_cached(tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == [copy]
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -91,6 +92,7 @@ def test_description_rewrites_images_and_anchors_but_not_code(monkeypatch):
     assert description(readme, "", "1") == f" up [Trio](https://trio.readthedocs.io)\n{code}"
 
 
+@pytest.mark.realtime
 @pytest.mark.long
 def test_default_wheel_is_pure_and_has_compile_hint(tmp_path):
     made = make_wheel(tmp_path, TRIOQUORUM_COMPILE="")
@@ -114,6 +116,7 @@ def test_dependencies_have_no_upper_bounds():
     assert [each for each in project["dependencies"] + extras if re.search("<|==|~=", each)] == []
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("repository", "changelog", "tag", "problem"),
     [

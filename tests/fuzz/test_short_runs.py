@@ -19,6 +19,7 @@ def test_decoders_raise_only_documented_errors() -> None:
 # A bounded attack on the port of a real server; ``python -m tests.fuzz.live`` is the long one.
 
 
+@pytest.mark.realtime
 @pytest.mark.interop
 @pytest.mark.slow
 @pytest.mark.timeout(240)

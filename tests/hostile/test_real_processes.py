@@ -30,7 +30,7 @@ from tests.kit.raw_clients import (
     text,
 )
 
-pytestmark = [pytest.mark.interop, pytest.mark.long]
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.long]
 
 LONG_SESSION_MS = 60_000
 LATENCY_MEDIAN_S = 0.1

@@ -3,6 +3,7 @@
 from pathlib import Path
 from random import Random
 
+import pytest
 import trio
 
 from tests.kit.raw_clients import OPEN_ACL, Server, buffer, create, get_data, request, text
@@ -11,6 +12,8 @@ from trioquorum.events import Audited, Event, Events
 from trioquorum.peer.run import Surroundings, serve
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.transport import Address, Transports
+
+pytestmark = pytest.mark.realtime
 
 NO_VERSION = b"\xff" * 4
 END_OF_MULTI = b"\xff\xff\xff\xff\x01\xff\xff\xff\xff"

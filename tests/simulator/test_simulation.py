@@ -63,6 +63,7 @@ def test_trace_is_independent_of_hash_seed(seed: int) -> None:
     assert simulated_by(sys.executable, seed, "2") == here
 
 
+@pytest.mark.realtime
 @pytest.mark.long
 def test_trace_is_identical_without_epoll_and_eventfd():
     here = simulated_by(sys.executable, 3, "1")
@@ -72,6 +73,7 @@ def test_trace_is_identical_without_epoll_and_eventfd():
 OTHERS = list(filter(None, os.environ.get("TRIOQUORUM_PYTHONS", "").split(os.pathsep)))
 
 
+@pytest.mark.realtime
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.skipif(not OTHERS, reason="TRIOQUORUM_PYTHONS names no other interpreters that have trioquorum installed")

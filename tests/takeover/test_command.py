@@ -23,6 +23,7 @@ def takeover(ensemble: MixedEnsemble, *options: str) -> Result:
     return CliRunner().invoke(cli.app, ["takeover", str(ensemble.folder / "server1/zoo.cfg"), *options])
 
 
+@pytest.mark.realtime
 @pytest.mark.long
 def test_takeover_prints_plan_and_aborts_on_failure(ensemble: MixedEnsemble) -> None:
     leader = ensemble.leader()

@@ -11,7 +11,7 @@ from tests.kit.processes import Ensemble, four_letter, wait_until
 from trioquorum.errors import ConfigError
 from trioquorum.peer.websocket_auth import LinkSecurity, configure_transports
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(180)]
 
 
 def reached_by(ensemble: Ensemble, **schemes: str) -> None:
