@@ -10,7 +10,8 @@ import random
 import shlex
 
 import pytest
-import trio._core._run as scheduler
+
+from trioquorum.testing.seeded import scheduled_by
 
 CI_SEED = 1
 
@@ -28,11 +29,8 @@ def seed_of(config):
 
 @pytest.fixture(autouse=True)
 def _seeded_scheduler(request):
-    saved = scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r
-    scheduler._ALLOW_DETERMINISTIC_SCHEDULING = True
-    scheduler._r = random.Random(f"{seed_of(request.config)}/{request.node.nodeid}")
-    yield
-    scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r = saved
+    with scheduled_by(random.Random(f"{seed_of(request.config)}/{request.node.nodeid}")):
+        yield
 
 
 @pytest.hookimpl(wrapper=True)

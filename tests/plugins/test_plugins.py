@@ -74,6 +74,14 @@ def test_printed_command_reproduces_the_task_order(run):
     assert order_in(run(ORDER, "--randomly-seed=2")) != order_in(first)
 
 
+def test_trio_run_in_another_thread_does_not_change_the_task_order(run):
+    thread = "other = threading.Thread(target=trio.run, args=[order]); other.start(); other.join()"
+    disturbed = ORDER.replace("    raise ", f"    {thread}\n    raise ")
+    outputs = [run(f"import threading\n{source}", "--randomly-seed=1").stdout for source in (ORDER, disturbed)]
+    orders = [re.search(r"order=\[[\d, ]+\]", output)[0] for output in outputs]
+    assert orders[0] == orders[1]
+
+
 @pytest.mark.parametrize(
     ("mark", "head", "failures", "options", "runs", "exit_code"),
     [

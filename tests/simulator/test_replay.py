@@ -2,12 +2,12 @@
 
 import random
 
-import pytest
 import trio
 from trio.testing import MockClock
 
 from tests.simulator.kit import Writers
 from trioquorum.testing import Happening, open_ensemble
+from trioquorum.testing.seeded import scheduled_by
 from trioquorum_transports.memory import MemoryNetwork
 
 
@@ -38,13 +38,11 @@ async def run(seed: int) -> list[Happening]:
 
 
 def trace(seed: int) -> list[Happening]:
-    # Trio orders what is ready at once by chance; this is the switch that Hypothesis uses.
-    trio._core._run._r.seed(seed)
-    return trio.run(run, seed, clock=MockClock(autojump_threshold=0))
+    with scheduled_by(random.Random(seed)):
+        return trio.run(run, seed, clock=MockClock(autojump_threshold=0))
 
 
-def test_same_seed_reproduces_trace(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
+def test_same_seed_reproduces_trace() -> None:
     first, second = trace(1), trace(1)
     assert len(first) > 200
     assert first == second

@@ -1,16 +1,23 @@
 """Runs that a seed repeats, and nodes that stand still."""
 
 import random
-from contextlib import nullcontext
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trio
 import trio._core._run as scheduler
+from trio.testing import MockClock
 
 from trioquorum.simulator.campaign import Choice
 from trioquorum.simulator.simulation import simulate
 from trioquorum.testing import seeded
 from trioquorum_transports.memory_pipes import ScopedSleeper
+
+
+@pytest.fixture
+def _seeded_scheduler():
+    """Disable the suite's own seeding, so that these tests start from an unmodified Trio."""
 
 
 async def _order(tasks: int) -> list[int]:
@@ -30,6 +37,45 @@ async def _order(tasks: int) -> list[int]:
 def test_seed_determines_schedule() -> None:
     assert seeded.run(1, _order, 6) == seeded.run(1, _order, 6)
     assert seeded.run(1, _order, 6) != seeded.run(2, _order, 6)
+
+
+@pytest.mark.parametrize(
+    "other_run",
+    [
+        pytest.param(lambda: trio.run(_order, 6, clock=MockClock(autojump_threshold=0)), id="trio.run"),
+        pytest.param(lambda: trio.run(trio.sleep, 0.001), id="real time"),
+        pytest.param(lambda: seeded.run(2, _order, 6), id="seeded run"),
+    ],
+)
+def test_run_in_another_thread_does_not_change_schedule(other_run) -> None:
+    async def main(disturb):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(disturb).result()
+        return await _order(6), seeded.schedule().steps
+
+    assert seeded.run(1, main, other_run) == seeded.run(1, main, int)
+
+
+def test_overlapping_runs_keep_their_schedules_and_restore_trio() -> None:
+    """The first run ends while the second is in progress, so the runs are not nested."""
+    second_began, first_ended = threading.Event(), threading.Event()
+
+    async def first(pool):
+        pending = pool.submit(seeded.run, 2, second)
+        assert second_began.wait(30)
+        return await _order(6), pending
+
+    async def second():
+        second_began.set()
+        assert first_ended.wait(30)
+        return await _order(6)
+
+    before = scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r, trio._timeouts.sleep_until
+    with ThreadPoolExecutor() as pool:
+        order, pending = seeded.run(1, first, pool)
+        first_ended.set()
+        assert (order, pending.result()) == (seeded.run(1, _order, 6), seeded.run(2, _order, 6))
+    assert (scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r, trio._timeouts.sleep_until) == before
 
 
 def test_trio_scheduler_internals_are_restored() -> None:
@@ -52,7 +98,7 @@ def test_optimized_sleeps_do_not_change_schedule(monkeypatch: pytest.MonkeyPatch
     plan = Choice(peers=3, safety_s=5.0, workloads=("register",)).plan(4)
     cheap = simulate(plan, hashed=True)
     monkeypatch.setattr(seeded, "Sleeper", ScopedSleeper)
-    monkeypatch.setattr(seeded, "_cheap_sleeps", nullcontext)
+    monkeypatch.setattr(seeded, "_sleep_until", trio.sleep_until)
     usual = simulate(plan, hashed=True)
     assert (cheap.failure, cheap.steps, cheap.digest) == (None, usual.steps, usual.digest)
 

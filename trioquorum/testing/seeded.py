@@ -8,10 +8,12 @@ accumulates, but no task runs.
 
 import math
 import random
+import threading
 from collections import UserDict
 from collections.abc import Awaitable, Callable, Iterator, MutableSequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
+from types import ModuleType
 from typing import Any, Final, TypeVar, cast
 
 import trio
@@ -112,21 +114,6 @@ class Sleeper:
         return trio.lowlevel.Abort.SUCCEEDED
 
 
-@contextmanager
-def _cheap_sleeps() -> Iterator[None]:
-    """Make ``trio.sleep`` use a ``Sleeper`` within the block. The task schedule is the same as with Trio's own."""
-    own = timeouts.sleep_until
-
-    def sleep_until(deadline: float) -> Awaitable[None]:
-        return Sleeper().wait(deadline) if deadline > trio.current_time() else own(deadline)
-
-    vars(timeouts).update(sleep_until=sleep_until)
-    try:
-        yield
-    finally:
-        timeouts.sleep_until = own
-
-
 class Schedule(random.Random):
     """The seeded scheduler: decides which ready task runs next, and counts the ``steps`` of the run."""
 
@@ -208,7 +195,8 @@ def run(seed: int, main: Callable[..., Awaitable[T]], *args: object, until_s: fl
             result.append(await main(*args))
         return result
 
-    with _seeded(seed) as own, _cheap_sleeps():
+    own = Schedule(seed)
+    with scheduled_by(own):
         clock = _clock(own)
         own.now, own.until_s = clock.current_time, until_s
         try:
@@ -251,7 +239,7 @@ def schedule() -> Schedule:
     Raises:
         RuntimeError: the current run was not started by this module.
     """
-    found = scheduler._r
+    found = _GENERATOR.current
     if not isinstance(found, Schedule):
         raise RuntimeError("a seeded schedule is available only in a trioquorum.testing.seeded run")
     return found
@@ -259,16 +247,76 @@ def schedule() -> Schedule:
 
 def run_in_real_time(main: Callable[..., Awaitable[T]], *args: object) -> T:
     """Like ``trio.run``, but nodes can be frozen; for interactive runs, which are not reproducible."""
-    with _seeded(0):
+    with scheduled_by(Schedule(0)):
         return trio.run(main, *args)
 
 
 @contextmanager
-def _seeded(seed: int) -> Iterator[Schedule]:
-    own = Schedule(seed)
-    flags = scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r
-    scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r = True, own  # type: ignore[misc]
+def scheduled_by(generator: random.Random) -> Iterator[None]:
+    """Within the block, ``generator`` orders the ready tasks of this thread's Trio runs, and of no other thread's."""
+    previous = _GENERATOR.current
+    _GENERATOR.select(generator)
     try:
-        yield own
+        with _HOOKS.installed():
+            yield
     finally:
-        scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r = flags  # type: ignore[misc]
+        _GENERATOR.select(previous)
+
+
+class _ThreadGenerator(threading.local):
+    """Replaces Trio's process-wide ``Random`` with one for each thread.
+
+    A test process often has other Trio runs, such as a test server or a blocking client. With a shared generator, each
+    of their steps would change the seeded schedule.
+    """
+
+    def __init__(self) -> None:
+        self.select(random.Random())
+
+    def select(self, generator: random.Random) -> None:
+        """Use ``generator`` in the calling thread."""
+        self.current = generator
+        self.shuffle = generator.shuffle
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self.current, name)
+
+
+class _TrioHooks:
+    """Our replacements in Trio's modules. They stay installed until the last thread has stopped using them."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._users = 0
+        self._restore = ExitStack()
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Keep the hooks installed within the block."""
+        with self._lock:
+            if self._users == 0:
+                self._replace(scheduler, _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=_GENERATOR)
+                self._replace(timeouts, sleep_until=_sleep_until)
+            self._users += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._users -= 1
+                if self._users == 0:
+                    self._restore.close()
+
+    def _replace(self, module: ModuleType, **values: object) -> None:
+        self._restore.callback(vars(module).update, {name: getattr(module, name) for name in values})
+        vars(module).update(values)
+
+
+def _sleep_until(deadline: float) -> Awaitable[None]:
+    """Make ``trio.sleep`` use a ``Sleeper`` in a seeded run. The task schedule is the same as with Trio's own."""
+    if isinstance(_GENERATOR.current, Schedule) and deadline > trio.current_time():
+        return Sleeper().wait(deadline)
+    return trio.sleep_until(deadline)
+
+
+_GENERATOR: Final = _ThreadGenerator()
+_HOOKS: Final = _TrioHooks()
