@@ -33,10 +33,6 @@ SOUND = 9
 """Of so many mutants one has its first plan run without the bug; all others are much like those of any seed."""
 
 
-SURVIVORS = frozenset(("leader_that_stood_still_ends_sessions", "standstill_counts_as_one_tick"))
-"""Planted bugs that the simulator misses at present; see ops/docs/known-issues.md."""
-
-
 def hunt(mutant: Mutant, seeds: int) -> Report | None:
     """The first run that fails."""
     reports = (simulate(mutant.plan(seed)) for seed in range(seeds))
@@ -45,9 +41,7 @@ def hunt(mutant: Mutant, seeds: int) -> Report | None:
 
 @pytest.mark.skipif(__version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules")
 @pytest.mark.parametrize("name", a_few(NAMES, set(NAMES[::12]) - MANY_SEEDS))
-def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
-    if name in SURVIVORS:
-        request.applymarker(pytest.mark.xfail(reason="a known issue", raises=AssertionError, strict=True))
+def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant = MUTANTS[NAMES.index(name)]
     mutant.plant(monkeypatch)
     report = hunt(mutant, mutant.seeds)
