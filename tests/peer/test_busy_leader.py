@@ -1,0 +1,82 @@
+"""A leader whose event loop is busy answers late, but its links are not slow, and its work would move with its role."""
+
+import random
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from trioquorum.config.settings import Settings
+from trioquorum.events import LeaderIsFar, LeaderIsSlow
+from trioquorum.testing import open_ensemble, seeded
+from trioquorum.testing.network import node_name
+from trioquorum.testing.peer import MemoryPeer
+from trioquorum_transports.memory import MemoryNetwork
+
+LINK_S = 0.001
+
+
+class Cpu:
+    """Models computation in virtual time: a busy peer is frozen while its CPU clock advances."""
+
+    def __init__(self, monkeypatch):
+        self._spans = {1: [], 2: [], 3: []}
+        surroundings = MemoryPeer.surroundings
+        monkeypatch.setattr(
+            MemoryPeer,
+            "surroundings",
+            lambda peer, life: replace(surroundings(peer, life), cpu_s=lambda: self._used_s(peer.id)),
+        )
+
+    def _used_s(self, peer):
+        return sum(min(end, trio.current_time()) - start for start, end in self._spans[peer])
+
+    async def keep_busy(self, peer, turn_s, seconds):
+        """Make the peer compute for about ``turn_s`` between its turns of the event loop."""
+        rng, deadline = random.Random(1), trio.current_time() + seconds
+        while (now := trio.current_time()) < deadline:
+            length_s = rng.uniform(0.5, 1.5) * turn_s
+            self._spans[peer].append((now, now + length_s))
+            seeded.schedule().freeze(node_name(peer))
+            await trio.sleep(length_s)
+            seeded.schedule().thaw(node_name(peer))
+            await trio.sleep(LINK_S / 2)
+
+
+def set_link_delay(network, leader, delay_s):
+    for peer in {1, 2, 3} - {leader}:
+        network.delay(node_name(leader), node_name(peer), delay_s)
+
+
+def handovers(ensemble):
+    return [type(it.event) for it in ensemble.trace if isinstance(it.event, LeaderIsFar | LeaderIsSlow)]
+
+
+@pytest.mark.parametrize(("tick_ms", "turn_s"), [(2000, 0.6), (2000, 1.5), (500, 0.3), (500, 0.6)])
+def test_busy_leader_is_not_mistaken_for_a_slow_link(tick_ms, turn_s, monkeypatch):
+    async def main():
+        cpu, network = Cpu(monkeypatch), MemoryNetwork()
+        async with open_ensemble(network, peers=3, settings=Settings(tick_time_ms=tick_ms)) as ensemble:
+            leader = await ensemble.wait_serving()
+            set_link_delay(network, leader, LINK_S)
+            await cpu.keep_busy(leader, turn_s, 15 * tick_ms / 1000)
+            await trio.sleep(10)
+            assert handovers(ensemble) == []
+            assert ensemble.leader() == leader
+
+    seeded.run(1, main)
+
+
+@pytest.mark.parametrize(("turn_s", "idle_s"), [(0.02, 0), (0.6, 15)], ids=["short turns", "no longer busy"])
+def test_slow_links_of_a_busy_leader_are_still_detected(turn_s, idle_s, monkeypatch):
+    async def main():
+        cpu, network = Cpu(monkeypatch), MemoryNetwork()
+        async with open_ensemble(network, peers=3, settings=Settings(tick_time_ms=500)) as ensemble:
+            leader = await ensemble.wait_serving()
+            set_link_delay(network, leader, 0.4)
+            await cpu.keep_busy(leader, turn_s, 10)
+            await trio.sleep(idle_s)
+            assert handovers(ensemble) == [LeaderIsFar]
+            assert await ensemble.wait_serving() != leader
+
+    seeded.run(1, main)
