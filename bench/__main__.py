@@ -127,8 +127,8 @@ def report(
 
 @app.command()
 def regress(
-    a: Annotated[str, typer.Argument(help="The commit before.")],
-    b: Annotated[str, typer.Argument(help="The commit after.")],
+    a: Annotated[str, typer.Argument(help="The commit before, or the directory of a build.")],
+    b: Annotated[str, typer.Argument(help="The commit after, or the directory of a build.")],
     names: Annotated[list[str] | None, typer.Argument(help="As for run.")] = None,
     rounds: Annotated[int, typer.Option(min=3, help="Rounds.")] = 7,
     seconds: Seconds = None,

@@ -16,6 +16,8 @@ from bench.servers import Trioquorum, trioquorum_of
 def checkouts(commits: list[str], folder: Path, repository: Path = REPOSITORY) -> Iterator[dict[str, type[Trioquorum]]]:
     """Each commit checked out below ``folder``, its byte code compiled; gone again at the end.
 
+    A directory, such as a compiled build, may take the place of a commit, and is used as it is.
+
     Raises:
         CalledProcessError: git knows no such commit.
     """
@@ -23,6 +25,9 @@ def checkouts(commits: list[str], folder: Path, repository: Path = REPOSITORY) -
     paths: list[Path] = []
     try:
         for letter, commit in zip("AB", commits, strict=True):
+            if (built := Path(commit).resolve()).joinpath("trioquorum", "__main__.py").is_file():
+                made[f"{letter} {built.name}"] = trioquorum_of(f"{letter} {built.name}", built)
+                continue
             short = _git(repository, "rev-parse", "--short=10", f"{commit}^{{commit}}").strip()
             path = folder / f"checkout-{letter}"
             _git(repository, "worktree", "add", "--quiet", "--detach", str(path), short)

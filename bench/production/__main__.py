@@ -1,6 +1,5 @@
 """Measure production workloads on this server and on ZooKeeper, in alternating rounds."""
 
-import statistics
 import tempfile
 from collections import defaultdict
 from collections.abc import Sequence
@@ -13,16 +12,13 @@ import typer
 
 from bench import java, machine
 from bench.production import measure
-from bench.production.ensembles import TLS_MODES, JavaEnsemble, OurEnsemble
+from bench.production.ensembles import TLS_MODES, JavaEnsemble, OurEnsemble, other_build
+from bench.production.page import Samples, summary
 from bench.production.workloads import STEADY
-from bench.report import number, spread, table
 from bench.results import Lines
 from trioquorum.portable import raise_open_file_limit
 
 WORKLOADS: Final = (*STEADY, "storm", "join")
-
-Samples = dict[tuple[str, str], dict[str, list[float]]]
-"""The values of each round, by workload and figure, and then by server."""
 
 
 class Plan(msgspec.Struct, kw_only=True):
@@ -41,17 +37,23 @@ class Plan(msgspec.Struct, kw_only=True):
 def run(kinds: Sequence[type[JavaEnsemble]], names: Sequence[str], plan: Plan, folder: Path, lines: Lines) -> Samples:
     """Start one ensemble of each kind, and measure each workload on them in turn: A B, then B A."""
     samples: Samples = defaultdict(lambda: defaultdict(list))
+
+    def record(name: str, server: str, round_number: int, figures: measure.Figures) -> None:
+        lines.add({"workload": name, "server": server, "round": round_number, "figures": figures})
+        for figure, value in figures.items():
+            samples[name, figure][server].append(value)
+
     with ExitStack() as stack:
         ensembles = [stack.enter_context(kind(folder / kind.name, plan.peers, plan.tls)) for kind in kinds]
         for ensemble in ensembles:
             ensemble.start()
+            ensemble.wait_serving()
         for name in names:
             for round_number in range(plan.rounds):
                 for ensemble in ensembles[:: -1 if round_number % 2 else 1]:
-                    figures = _measure(ensemble, name, plan, first=round_number == 0)
-                    lines.add({"workload": name, "server": ensemble.name, "round": round_number, "figures": figures})
-                    for figure, value in figures.items():
-                        samples[name, figure][ensemble.name].append(value)
+                    if name == "join" and round_number == 0:
+                        record("fill", ensemble.name, 0, measure.fill(ensemble, plan.znodes))
+                    record(name, ensemble.name, round_number, _measure(ensemble, name, plan, first=round_number == 0))
     return samples
 
 
@@ -59,24 +61,8 @@ def _measure(ensemble: JavaEnsemble, name: str, plan: Plan, *, first: bool) -> m
     if name == "storm":
         return measure.storm(ensemble, plan.sessions)
     if name == "join":
-        if first:
-            measure.fill(ensemble, plan.znodes)
         return measure.join(ensemble, plan.writes_per_s)
     return measure.steady(ensemble, name, plan.seconds, plan.warm_up_s if first and ensemble.heats_up else 0.3)
-
-
-def summary(samples: Samples) -> str:
-    """Return a table of the medians, their ratio, and the range of the ratio by round."""
-    rows = []
-    for (name, figure), by_server in samples.items():
-        ours, theirs = by_server[OurEnsemble.name], by_server.get(JavaEnsemble.name, [])
-        row = [name, figure, number(statistics.median(ours)), number(statistics.median(theirs)) if theirs else "–"]
-        if theirs and all(theirs):
-            by_round = [a / b for a, b in zip(ours, theirs, strict=True)]
-            rows.append([*row, number(statistics.median(ours) / statistics.median(theirs)), spread(by_round)])
-        else:
-            rows.append([*row, "–", "–"])
-    return table(["workload", "figure", "ours", "ZooKeeper", "ours ÷ ZooKeeper", "by round"], rows)
 
 
 def main(
@@ -91,6 +77,9 @@ def main(
     znodes: Annotated[int, typer.Option(min=1, help="Size of the tree for join.")] = 1_000_000,
     writes_per_s: Annotated[float, typer.Option(min=1, help="Write rate during join.")] = 5000.0,
     alone: Annotated[bool, typer.Option("--alone", help="Leave ZooKeeper out.")] = False,
+    plain: Annotated[
+        Path | None, typer.Option(exists=True, file_okay=False, help="Also measure the plain build in this checkout.")
+    ] = None,
     out: Annotated[Path | None, typer.Option(help="Append JSON lines here [default: standard output].")] = None,
 ) -> None:
     """Measure production workloads on this server and on ZooKeeper, in alternating rounds."""
@@ -102,6 +91,8 @@ def main(
     if tls not in TLS_MODES:
         raise typer.BadParameter(f"--tls must be one of {', '.join(TLS_MODES)}")
     kinds: list[type[JavaEnsemble]] = [OurEnsemble]
+    if plain is not None:
+        kinds.append(other_build("plain build", plain))
     if not alone and (missing := java.why_missing()):
         typer.echo(missing, err=True)
     elif not alone:

@@ -20,6 +20,9 @@ TLS_MODES: Final = ("none", "clients", "peers", "all")
 class JavaEnsemble(JavaZooKeeper):
     """ZooKeeper. ``tls`` is one of ``TLS_MODES``; for clients it needs Netty, and otherwise the default NIO is used."""
 
+    sync_marker = b"Synchronizing with Learner sid"
+    """The text that a leader logs once for each synchronization of a learner."""
+
     def __init__(self, folder: Path, count: int, tls: str) -> None:
         super().__init__(folder, count, many_clients=True)
         self._client_tls = None
@@ -67,15 +70,26 @@ class JavaEnsemble(JavaZooKeeper):
         """Return the CPU time that the running peers have used together."""
         return sum(map(machine.cpu_s, self.pids().values()))
 
+    def count_synchronizations(self) -> int:
+        """Return how many synchronizations of a learner the peers have started, according to their logs."""
+        return sum(log.read_bytes().count(self.sync_marker) for log in self.folder.glob("peer*.log"))
+
 
 class OurEnsemble(JavaEnsemble):
-    """This server, from this checkout."""
+    """This server, from ``checkout``."""
 
     name = "trioquorum"
     heats_up = False
+    sync_marker = b"learner_syncing"
+    checkout = machine.REPOSITORY
 
     def command(self, i: int) -> list[str]:
         return [sys.executable, "-m", "trioquorum", "serve", "--config", str(self.peer_folder(i) / "zoo.cfg")]
 
     def environment(self) -> dict[str, str]:
-        return super().environment() | {"PYTHONPATH": f"{machine.REPOSITORY}:{machine.REPOSITORY / 'transports'}"}
+        return super().environment() | {"PYTHONPATH": f"{self.checkout}:{self.checkout / 'transports'}"}
+
+
+def other_build(name: str, checkout: Path) -> type[OurEnsemble]:
+    """Return the ensemble class for this server from another checkout or build."""
+    return type("OtherBuild", (OurEnsemble,), {"name": name, "checkout": checkout.resolve()})

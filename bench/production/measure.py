@@ -6,8 +6,9 @@ from contextlib import closing
 from typing import Final
 
 from bench import machine
+from bench.loads import memory
 from bench.production.ensembles import JavaEnsemble
-from bench.production.workloads import STEADY, VALUE, create, get, multi, set_data, sync
+from bench.production.workloads import MULTI, STEADY, VALUE, create, get, multi, set_data, succeeded, sync
 from bench.servers import followers_first
 
 Figures = dict[str, float]
@@ -16,6 +17,7 @@ WATCHES_PER_SESSION: Final = 10
 JOIN_TIMEOUT_S: Final = 1200.0
 _WRITE_INTERVAL_S: Final = 0.01
 _PER_PARENT: Final = 1000
+_PARENTS_IN_FLIGHT: Final = 10
 _roots = (f"/run-{n}" for n in itertools.count())
 
 
@@ -56,14 +58,24 @@ def storm(ensemble: JavaEnsemble, count: int) -> Figures:
     return figures
 
 
-def fill(ensemble: JavaEnsemble, znodes: int) -> None:
-    """Create about ``znodes`` znodes of 100 bytes, a thousand per parent."""
+def fill(ensemble: JavaEnsemble, znodes: int) -> Figures:
+    """Create about ``znodes`` znodes of 100 bytes, a thousand per parent. Return the time and the growth in memory."""
     root = next(_roots)
-    parents = [f"{root}-{n}" for n in range(max(znodes // _PER_PARENT, 1))]
+    parents = [f"{root}-{n:06}" for n in range(max(znodes // _PER_PARENT, 1))]
     with closing(ensemble.new_load()) as load:
         [session] = load.open(1)
-        for parent in parents:
-            session.call_all([create(parent), multi(create(f"{parent}/{n}", VALUE) for n in range(_PER_PARENT))])
+        template = multi(create(f"{parents[0]}/{n}", VALUE) for n in range(_PER_PARENT))[1]
+        rss_mib, cpu_s, began = memory(ensemble)["rss_mib"], ensemble.cpu_s(), time.monotonic()
+        for at in range(0, len(parents), _PARENTS_IN_FLIGHT):
+            for parent in parents[at : at + _PARENTS_IN_FLIGHT]:
+                session.send(create(parent))
+                session.send((MULTI, template.replace(parents[0].encode(), parent.encode())), succeeded)
+            session.call_all([])
+        return {
+            "s": time.monotonic() - began,
+            "CPU s": ensemble.cpu_s() - cpu_s,
+            "RSS growth of a peer, MiB": memory(ensemble)["rss_mib"] - rss_mib,
+        }
 
 
 def join(ensemble: JavaEnsemble, writes_per_s: float) -> Figures:
@@ -74,7 +86,7 @@ def join(ensemble: JavaEnsemble, writes_per_s: float) -> Figures:
     with closing(ensemble.new_load()) as load:
         root, [writer] = next(_roots), load.open(1)
         writer.call_all([create(root)])
-        began, sent = time.monotonic(), 0
+        began, sent, attempts = time.monotonic(), 0, ensemble.count_synchronizations()
 
         def count(_: bytes) -> None:
             load.done += 1
@@ -94,5 +106,9 @@ def join(ensemble: JavaEnsemble, writes_per_s: float) -> Figures:
                 raise TimeoutError(f"the follower did not join within {JOIN_TIMEOUT_S:.0f} s")
             load.run(0.1)
         took_s = time.monotonic() - began
-        rss_mib = machine.rss_kib(ensemble.pids()[follower]) / 1024
-        return {"s until it serves": took_s, "writes/s meanwhile": load.done / took_s, "its RSS, MiB": rss_mib}
+        return {
+            "s until it serves": took_s,
+            "attempts": ensemble.count_synchronizations() - attempts,
+            "writes/s meanwhile": load.done / took_s,
+            "its RSS, MiB": machine.rss_kib(ensemble.pids()[follower]) / 1024,
+        }

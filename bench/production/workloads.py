@@ -47,8 +47,8 @@ def insert(load: Load, root: str) -> None:
             block, part, entry = f"{table}/blocks/{n:040}", f"{table}/parts/all_{n}_{n}_0", f"{table}/log/log-{n:010}"
             commit = [check(table), check(f"{table}/replica"), create(f"{table}/log/log-", bytes(250), SEQUENTIAL)]
             commit += [delete(number), create(block, bytes(20)), create(part, bytes(70))]
-            _succeeded((yield multi([*commit, set_data(f"{table}/replica"), set_data(f"{table}/log")])))
-            _succeeded((yield multi([check(f"{table}/replica"), delete(block), delete(part), delete(entry)])))
+            succeeded((yield multi([*commit, set_data(f"{table}/replica"), set_data(f"{table}/log")])))
+            succeeded((yield multi([check(f"{table}/replica"), delete(block), delete(part), delete(entry)])))
             load.done += 1
 
     for table, session in zip(tables, load.open(CLIENTS), strict=True):
@@ -62,7 +62,7 @@ def multi_20(load: Load, root: str) -> None:
     for paths, session in zip(owned, load.open(CLIENTS), strict=True):
         add = multi(op for path in paths for op in (create(f"{path}-new", VALUE), set_data(path)))
         remove = multi(op for path in paths for op in (delete(f"{path}-new"), check(path)))
-        session.play(_repeat(load, [add, remove], _succeeded))
+        session.play(_repeat(load, [add, remove], succeeded))
 
 
 def multi_read_50(load: Load, root: str) -> None:
@@ -71,7 +71,7 @@ def multi_read_50(load: Load, root: str) -> None:
     load.prepare([create(root), *(multi(create(path, VALUE) for path in paths) for paths in batches)])
     requests = [multi(map(get, paths), MULTI_READ) for paths in batches]
     for n, session in enumerate(load.open(CLIENTS)):
-        session.play(_repeat(load, requests[8 * n :] + requests[: 8 * n], _succeeded))
+        session.play(_repeat(load, requests[8 * n :] + requests[: 8 * n], succeeded))
 
 
 def locks(load: Load, root: str) -> None:
@@ -131,7 +131,7 @@ def _path(reply: bytes) -> str:
     return reply[4:].decode()
 
 
-def _succeeded(reply: bytes) -> None:
+def succeeded(reply: bytes) -> None:
     """Check a multi's reply: its header reports success even if it failed, but then its first result is an error."""
     if int.from_bytes(reply[:4], signed=True) == -1:
         raise wire.ServerRefused("a multi failed")

@@ -276,6 +276,15 @@ def test_every_workload_is_listed() -> None:
     assert "| set-16x64 " in ran.output
 
 
+def test_a_build_directory_is_measured_in_place(tmp_path: Path) -> None:
+    build = tmp_path / "build"
+    (build / "trioquorum").mkdir(parents=True)
+    (build / "trioquorum" / "__main__.py").touch()
+    with regress.checkouts([str(build), str(build)], tmp_path) as kinds:
+        assert {name: kind.checkout for name, kind in kinds.items()} == {"A build": build, "B build": build}
+    assert build.is_dir()
+
+
 def test_each_commit_gets_separate_checkout(tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     git = ["git", "-C", str(repository), "-c", "user.name=n", "-c", "user.email=e"]

@@ -6,8 +6,9 @@ import pytest
 
 from bench import wire
 from bench.production import workloads
-from bench.production.__main__ import WORKLOADS, Plan, run, summary
+from bench.production.__main__ import WORKLOADS, Plan, run
 from bench.production.ensembles import OurEnsemble
+from bench.production.page import page, summary
 from bench.results import Lines
 
 pytestmark = pytest.mark.realtime
@@ -21,8 +22,9 @@ def test_every_workload_runs_over_tls_and_no_session_expires_in_the_storm(tmp_pa
     samples = run([OurEnsemble], WORKLOADS, plan, tmp_path, Lines(tmp_path / "lines"))
     figures = {key: value for key, by_server in samples.items() for [value] in by_server.values()}
     assert figures.pop(("storm", "expired sessions")) == 0
-    assert {name for name, _ in figures} == set(WORKLOADS)
-    assert all(value > 0 for (_, figure), value in figures.items() if "CPU" not in figure)
+    assert figures["join", "attempts"] == 1
+    assert {name for name, _ in figures} == {*WORKLOADS, "fill"}
+    assert all(value > 0 for (_, figure), value in figures.items() if "CPU" not in figure and "growth" not in figure)
 
 
 @pytest.mark.long
@@ -31,7 +33,7 @@ def test_an_error_reply_or_a_failed_multi_stops_the_measurement(tmp_path):
         ensemble.start()
         with closing(ensemble.new_load()) as load:
             [session] = load.open(1)
-            session.send(workloads.multi([workloads.create("/a"), workloads.check("/absent")]), workloads._succeeded)
+            session.send(workloads.multi([workloads.create("/a"), workloads.check("/absent")]), workloads.succeeded)
             with pytest.raises(wire.ServerRefused, match="a multi failed"):
                 load.wait(bool)
             with pytest.raises(wire.ServerRefused, match="error -101"):
@@ -44,6 +46,19 @@ def test_the_summary_has_the_ratio_of_the_medians_and_its_range():
         ("storm", "expired"): {"trioquorum": [0], "java": [0]},
     }
     _, _, ratio, without = ([cell.strip() for cell in line.split("|")[1:-1]] for line in summary(samples).splitlines())
-    assert [float(cell) for cell in ratio[2:5]] == [2, 4, 0.5]
-    assert [float(cell) for cell in ratio[5].split("–")] == [0.25, 1.5]
-    assert without[4:] == ["–", "–"]
+    assert [float(cell) for cell in ratio[3:6]] == [2, 4, 0.5]
+    assert [float(cell) for cell in ratio[6].split("–")] == [0.25, 1.5]
+    assert without[5:] == ["–", "–"]
+
+
+def test_the_page_has_a_table_for_each_run_even_if_it_was_interrupted(tmp_path):
+    lines = Lines(tmp_path / "lines")
+    for tls, rounds in (("none", [("trioquorum", 1), ("plain build", 3), ("java", 4), ("java", 4)]), ("all", [])):
+        lines.add({"machine": {"command": ["--tls", tls], "cores": 2}, "plan": Plan(tls=tls)})
+        for server, value in rounds:
+            lines.add({"workload": "get", "server": server, "round": 0, "figures": {"CPU": value}})
+    _, first, second = page([tmp_path / "lines"]).split("\n## ")
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in first.splitlines() if line.startswith("| get")]
+    assert [(row[2], float(row[5])) for row in rows] == [("trioquorum", 0.25), ("plain build", 0.75)]
+    assert "`python -m bench.production --tls all`: cores 2" in second
+    assert "| get" not in second
