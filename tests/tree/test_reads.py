@@ -1,12 +1,16 @@
+from itertools import product
+
 import pytest
 
 from tests.tree.kit import Connection, Server, at, create, listed, set_data, slow
 from trioquorum.errors import Code, RequestFailed, RequestTooLong
 from trioquorum.tree import reads
 from trioquorum.tree.data_tree import DataTree
+from trioquorum.tree.node import INLINE_MAX
 from trioquorum.tree.reads import multi_read
 from trioquorum.wire.client import MULTI_END
 from trioquorum.wire.records import (
+    CONTAINER_OWNER,
     Acl,
     AclResponse,
     ChildrenResponse,
@@ -173,3 +177,26 @@ def test_multi_read_yields_within_long_child_list() -> None:
             list(multi_read(tree, wrong, 0, [], 1 << 20))
     with pytest.raises(RequestTooLong):
         list(multi_read(tree, body + MULTI_END, 0, [], 50_000))
+
+
+@pytest.mark.parametrize("state", ["dirty", "packed"])
+@pytest.mark.parametrize("auth", [[], [BOB]], ids=["anonymous", "owner"])
+def test_multi_read_equals_get_data_for_every_stored_form(state, auth) -> None:
+    tree, paths = DataTree(), ["", "/", "/absent", "relative"]
+    values, owners = (None, b"", b"x", bytes(INLINE_MAX), bytes(INLINE_MAX + 1)), (0, 7, CONTAINER_OWNER)
+    for zxid, (data, owner, acl, changed) in enumerate(product(values, owners, (SHOWN, PRIVATE), (False, True)), 1):
+        paths.append(f"/n{zxid}")
+        assert tree.create(paths[-1], data, acl, owner, -1, zxid, 1000 + zxid) == 0
+        if changed:
+            assert tree.set_data(paths[-1], data, 1, 100 + zxid, 2000 + zxid) == 0
+    if state == "packed":
+        assert tree.digest  # Packs the modified nodes.
+    body = b"".join(MultiHeader(Op.GET_DATA, False, -1).encode() + PathWatchRequest(it, False).encode() for it in paths)
+    found = b"".join(multi_read(tree, body + MULTI_END, 0, auth, 1 << 20))
+    expected = b""
+    for path in paths:
+        try:
+            expected += MultiHeader(Op.GET_DATA, False, 0).encode() + reads.get_data(tree, path, auth)
+        except RequestFailed as failure:
+            expected += MultiHeader(Op.ERROR, False, failure.code).encode() + IntResponse(failure.code).encode()
+    assert found == expected + MULTI_END

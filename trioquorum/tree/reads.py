@@ -26,12 +26,21 @@ from trioquorum.errors import Code, NeedsSlicing, PeerProtocolError, RequestFail
 from trioquorum.tree.acl import OPEN_ACL_ID, Identity, allowed, check_acl, redacted
 from trioquorum.tree.child_lists import CACHED_CHILDREN_MIN
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.node import Node, NodeRecord, mzxid_of, pzxid_of
+from trioquorum.tree.node import (
+    Node,
+    NodeRecord,
+    StoredNode,
+    leaf_acl,
+    mzxid_of,
+    pzxid_of,
+    write_leaf_record,
+    write_node_record,
+)
 from trioquorum.tree.paths import ROOT, sorted_in_slices
 from trioquorum.tree.quotas import count_in_slices
 from trioquorum.tree.watches import KINDS, WATCHES_PER_SLICE, Watcher
 from trioquorum.wire.client import MULTI_END, decode_read_part, write_multi_header
-from trioquorum.wire.fields import encode_buffer, write_buffer, write_text
+from trioquorum.wire.fields import encode_buffer, write_text
 from trioquorum.wire.long_txn import PARTS_PER_SLICE
 from trioquorum.wire.records import (
     Acl,
@@ -304,15 +313,17 @@ def multi_read(tree: DataTree, body: bytes, at: int, auth: Auth, bytes_max: int)
         if not op:
             break
         try:
-            node = node_to_read(tree, path, auth)
+            node = _stored_to_read(tree, path, auth) if op == _GET_DATA else node_to_read(tree, path, auth)
         except RequestFailed as failure:
             write_multi_header(out, _ERROR, failure.code)
             write_i32_be(out, failure.code)
         else:
             write_multi_header(out, op, 0)
             size -= len(out)
-            if op == _GET_DATA:
-                _write_record(out, node.record)
+            if isinstance(node, bytes):
+                write_leaf_record(out, node, tree.owners)
+            elif op == _GET_DATA:
+                write_node_record(out, node.record)
             else:
                 for piece in _children_in_slices(tree, path or ROOT, node):
                     out.write(piece)
@@ -331,12 +342,15 @@ def multi_read(tree: DataTree, body: bytes, at: int, auth: Auth, bytes_max: int)
     yield out.getvalue()
 
 
-def _write_record(out: BytesWriter, record: NodeRecord) -> None:
-    if isinstance(record, bytes):
-        out.write(record)
-    else:
-        write_buffer(out, record.data)
-        out.write(record.stat)
+def _stored_to_read(tree: DataTree, path: str | None, auth: Auth) -> StoredNode:
+    """Like ``node_to_read``, but leave a packed node packed: bulk reads would only churn the cache of unpacked ones."""
+    stored = tree.nodes.packed(path) if path else None
+    if stored is None:
+        return node_to_read(tree, path, auth)
+    acl = leaf_acl(stored) if isinstance(stored, bytes) else stored.acl
+    if acl != OPEN_ACL_ID:
+        check_acl(tree.acls.get(acl), _MAY_READ, auth)
+    return stored
 
 
 def _children(

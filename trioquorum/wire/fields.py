@@ -94,7 +94,7 @@ def decode_text(data: bytes, at: int) -> tuple[str | None, int]:
     end = at + size
     if size < 0 or end > len(data):
         reject_length("text", size, len(data) - at)
-    return data[at:end].decode("utf-8", "jute"), end
+    return _decode_utf8(data[at:end]), end
 
 
 def decode_str(data: bytes, at: int) -> tuple[str, int]:
@@ -104,7 +104,7 @@ def decode_str(data: bytes, at: int) -> tuple[str, int]:
     end = at + size
     if size < 0 or end > len(data):
         reject_length("text", size, len(data) - at)
-    return data[at:end].decode("utf-8", "jute"), end
+    return _decode_utf8(data[at:end]), end
 
 
 def decode_buffer(data: bytes, at: int) -> tuple[bytes | None, int]:
@@ -121,3 +121,10 @@ def decode_buffer(data: bytes, at: int) -> tuple[bytes | None, int]:
     if size < 0 or end > len(data):
         reject_length("buffer", size, len(data) - at)
     return data[at:end], end
+
+
+def _decode_utf8(raw: bytes) -> str:
+    try:
+        return raw.decode()  # Compiled code has a fast path only for the default error handler.
+    except UnicodeDecodeError:
+        return raw.decode("utf-8", "jute")
