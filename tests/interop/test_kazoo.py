@@ -4,6 +4,7 @@ import threading
 import time
 import uuid
 from collections.abc import Iterator
+from importlib.util import find_spec
 
 import pytest
 from kazoo.client import KazooClient
@@ -427,4 +428,5 @@ def test_known_differences_list_only_tests_passing_on_zookeeper() -> None:
 @pytest.mark.nightly
 @pytest.mark.timeout(1800)
 def test_kazoos_whole_suite_passes_over_tls() -> None:
-    assert judge(run("ours", tls=True)) == []
+    only = "" if find_spec("eventlet") else "not eventlet"  # kazoo skips these without its optional dependency.
+    assert judge(run("ours", only=only, tls=True)) == []

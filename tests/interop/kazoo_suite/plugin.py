@@ -36,9 +36,13 @@ def _tls_by_default(monkeypatch, tmp_path):
     ca.write_bytes(shared.authority)
     options = {"use_ssl": True, "keyfile": str(key), "certfile": str(key), "ca": str(ca)}
     monkeypatch.setattr(KazooClient, "__init__", partialmethod(KazooClient.__init__, **options))
-    # For four-letter words, kazoo passes the port as the TLS host name, which fails with any server.
-    connect = utils.create_tcp_connection
-    monkeypatch.setattr(utils, "create_tcp_connection", lambda *args, **how: connect(*args, **how | {"hostname": None}))
+    create_connection = utils.create_tcp_connection
+
+    def connect(*args, hostname=None, **how):
+        # For four-letter words, kazoo passes the port as the TLS host name, which fails with any server.
+        return create_connection(*args, hostname=None if isinstance(hostname, int) else hostname, **how)
+
+    monkeypatch.setattr(utils, "create_tcp_connection", connect)
 
 
 _notes: dict[str, dict[str, object]] = {}
