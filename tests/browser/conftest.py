@@ -132,8 +132,8 @@ class Watched:
         self.show_ensemble()
         self.page.click(f'#controls tr[data-peer="{peer}"] button[data-do="{what}"]')
 
-    def mend(self) -> None:
-        """Undo what a test before left behind when it failed."""
+    def reset_faults(self) -> None:
+        """Remove the faults that an earlier, failed test left behind."""
         self.page.wait_for_selector("#controls tr[data-peer]")
         self.page.evaluate(
             "document.querySelectorAll('#heal:enabled, [data-do=resume]:enabled').forEach((it) => it.click());"
@@ -147,7 +147,7 @@ class Watched:
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningEnsemble]:
-    """An ensemble for a module. Whoever breaks something mends it."""
+    """An ensemble shared by a module. A test that injects a fault also removes it."""
     with RunningEnsemble(tmp_path_factory.mktemp("browser")) as started:
         yield started
 
@@ -155,7 +155,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningEnsembl
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        browser = playwright.chromium.launch(executable_path=CHROMIUM)
         yield browser
         browser.close()
 
@@ -172,7 +172,7 @@ def blank(browser: Browser) -> Iterator[Watched]:
 def opened(blank: Watched, running: RunningEnsemble) -> Iterator[Watched]:
     """The page of a serving ensemble; nothing must have gone wrong in it at the end."""
     blank.page.goto(running.url)
-    blank.mend()
+    blank.reset_faults()
     blank.leader()
     for peer in (1, 2, 3):
         blank.page.wait_for_selector(f'.peer[data-peer="{peer}"].serving')

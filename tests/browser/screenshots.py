@@ -85,7 +85,7 @@ def main(folder: Path) -> None:
         writer = threading.Thread(target=write, args=(running.hosts, halt))
         writer.start()
         try:
-            browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+            browser = playwright.chromium.launch(executable_path=CHROMIUM)
             context = browser.new_context(viewport={"width": 1360, "height": 850}, color_scheme="light")
             take(context.new_page(), running.url, folder)
             browser.close()

@@ -49,24 +49,29 @@ def progress(load: Load, writes: int = 20) -> None:
     wait_until(f"{writes} more acknowledged writes", lambda: load.acknowledged >= goal, 30)
 
 
+def restart(ensemble: Ensemble, load: Load, i: int) -> None:
+    with load.paced():
+        ensemble.start(i)
+        ensemble.wait_serving()
+
+
 def test_no_write_lost_across_repeated_leader_kills(fresh: Ensemble) -> None:
     rng = random.Random(20)
     fresh.start().wait_serving()
     with Load(fresh) as load:
         for _ in range(KILLS):
-            progress(load)
+            progress(load, 100)
             killed = fresh.leader()
             fresh.kill(killed)
             wait_until("another leader", lambda: any(mode == "leader" for mode in fresh.modes().values()), 20)
             progress(load, 5)
-            fresh.start(killed)
-            fresh.wait_serving()
+            restart(fresh, load, killed)
             if rng.random() < 0.3:
+                progress(load, 100)
                 other = rng.choice(fresh.followers())
                 fresh.kill(other)
                 progress(load, 5)
-                fresh.start(other)
-                fresh.wait_serving()
+                restart(fresh, load, other)
     check_all(fresh, load)
     assert all(writer.session_losses == 0 for writer in load.writers)
 

@@ -2,6 +2,8 @@
 
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Protocol, Self
 
 from kazoo.client import KazooClient
@@ -19,6 +21,9 @@ UNKNOWN = (ConnectionLoss, SessionExpiredError, ConnectionClosedError, Operation
 
 ANSWER_S = 20.0
 """kazoo waits for ever for an answer when no peer is left."""
+
+PACED_PAUSE_S = 0.05
+"""The pause between two rounds of a writer within ``Load.paced``."""
 
 
 class Ensemble(Protocol):
@@ -45,6 +50,7 @@ class Writer(threading.Thread):
         self.longest_gap_s = 0.0
         self.problems: list[str] = []
         self.session_losses = 0
+        self.pause_s = 0.0
         self._ensemble = ensemble
         self._halt = threading.Event()
 
@@ -52,7 +58,7 @@ class Writer(threading.Thread):
         """Write until ``halt``."""
         client = self._ensemble.client(timeout_s=4.0)
         last = time.monotonic()
-        while not self._halt.is_set():
+        while not self._halt.wait(self.pause_s):
             try:
                 self._round(client)
             except UNKNOWN as error:
@@ -116,6 +122,15 @@ class Load:
             writer.halt()
         for writer in self.writers:
             writer.join(60)
+
+    @contextmanager
+    def paced(self) -> Iterator[None]:
+        """Slow the writers down within the block, so that a starting server gets the CPU. Kill servers outside it."""
+        for writer in self.writers:
+            writer.pause_s = PACED_PAUSE_S
+        yield
+        for writer in self.writers:
+            writer.pause_s = 0.0
 
     @property
     def acknowledged(self) -> int:
