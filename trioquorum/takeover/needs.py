@@ -78,7 +78,7 @@ class DataRequirements:
 
 
 class Behaviour(msgspec.Struct, frozen=True, kw_only=True):
-    """What a live server allows; ``None`` where that is unknown.
+    """The permissions found on a live server; ``None`` where that is unknown.
 
     ``sasl_login`` is the user name and password that it accepted, if one was given.
     """

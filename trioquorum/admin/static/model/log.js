@@ -190,13 +190,13 @@ export class PeerLog {
 
   #trim() {
     const newest_ms = this.frames.at(-1)?.wall_ms ?? 0;
-    const room = { ...KEPT_MAX };
+    const remaining = { ...KEPT_MAX };
     const kept = [];
     for (let at = this.frames.length - 1; at >= 0; at--) {
       const frame = this.frames[at];
       const kind = kindOf(frame);
       if (kind !== "state" && frame.wall_ms < newest_ms - HISTORY_MS) continue;
-      if (room[kind]-- > 0) kept.push(frame);
+      if (remaining[kind]-- > 0) kept.push(frame);
     }
     this.#trimmed = kept.length;
     if (kept.length === this.frames.length) return;

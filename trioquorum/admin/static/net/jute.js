@@ -11,7 +11,7 @@ export class Writer {
   #length = 0;
 
   /** Reserve `count` bytes and return their offset. This may replace the buffer, so call it before using the buffer. */
-  #room(count) {
+  #reserve(count) {
     const at = this.#length;
     this.#length += count;
     if (this.#length > this.#bytes.length) {
@@ -24,19 +24,19 @@ export class Writer {
   }
 
   int(value) {
-    const at = this.#room(4);
+    const at = this.#reserve(4);
     this.#view.setInt32(at, value);
     return this;
   }
 
   long(value) {
-    const at = this.#room(8);
+    const at = this.#reserve(8);
     this.#view.setBigInt64(at, BigInt(value));
     return this;
   }
 
   bool(value) {
-    const at = this.#room(1);
+    const at = this.#reserve(1);
     this.#view.setUint8(at, value ? 1 : 0);
     return this;
   }
@@ -45,7 +45,7 @@ export class Writer {
   buffer(value) {
     if (value === null) return this.int(-1);
     this.int(value.length);
-    const at = this.#room(value.length);
+    const at = this.#reserve(value.length);
     this.#bytes.set(value, at);
     return this;
   }

@@ -75,7 +75,7 @@ class Explained {
   render() {
     const model = this.#model;
     const election = this.#current();
-    const room = this.#drawing.clientWidth;
+    const availableWidth = this.#drawing.clientWidth;
     const key = [
       this.#book.elections.length,
       election?.began_ms,
@@ -83,12 +83,12 @@ class Explained {
       election?.over,
       this.#every.checked,
       model.ids().join(),
-      room,
+      availableWidth,
     ].join();
     if (key !== this.#last) {
       this.#last = key;
       this.#choices(election);
-      this.#draw(election, room, lifeBefore(this.#book.frames, election));
+      this.#draw(election, availableWidth, lifeBefore(this.#book.frames, election));
     }
     this.#mark();
   }
@@ -123,7 +123,7 @@ class Explained {
     if (this.#book.elections[at]) this.#choose(this.#book.elections[at].began_ms);
   }
 
-  #draw(election, room, life) {
+  #draw(election, availableWidth, life) {
     this.#said.textContent = election ? summaryOf(election) : NONE;
     this.#facts.replaceChildren(...(election ? facts(election, this.#model.members) : []));
     this.#drawing.hidden = !election;
@@ -131,7 +131,7 @@ class Explained {
     const steps = all.filter(({ frame }) => this.#every.checked || !QUIET.has(frame.fact.event));
     this.#steps = steps.filter(drawable);
     const ids = this.#model.ids();
-    const column = columnFor(room, ids.length);
+    const column = columnFor(availableWidth, ids.length);
     const newest = isAtEnd(this.#drawing) && election && !election.over;
     const scale = { began_ms: election?.began_ms, column, life };
     this.#drawing.replaceChildren(...(election ? [heads(ids, column), diagram(this.#steps, ids, scale)] : []));

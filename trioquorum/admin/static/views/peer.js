@@ -36,7 +36,7 @@ export class PeerShape {
   #tip = svg("title");
   #bar;
   #width;
-  #room; // width available for text
+  #textWidth; // width available for text
   #last = "";
 
   /** @param {number} id
@@ -47,7 +47,7 @@ export class PeerShape {
     const row = (at) => top + FIRST + (at * (height - FIRST - LAST)) / (ROWS - 1);
     const text = (name, attributes) => (this.#texts[name] = svg("text", { class: name, ...attributes }));
     this.#width = width;
-    this.#room = width - 2 * padding;
+    this.#textWidth = width - 2 * padding;
     this.#bar = svg("rect", { x: left + padding, y: top + height - 7, width: 0, height: 3, rx: 1.5, class: "behind" });
     const frame = { x: left, y: top, width, height, rx: 10 };
     this.root = svg("g", { class: "peer", transform: `translate(${x} ${y})`, tabindex: 0, role: "group" },
@@ -77,7 +77,7 @@ export class PeerShape {
       name: `peer ${state.id}`,
       side: side && this.#width >= 120 ? `side ${side}` : side,
       role: state.paused ? "‖ paused" : silence_ms ? `⧖ silent ${Math.round(silence_ms / 1000)} s` : alone ? `⚠ ${state.role === "leading" ? "cut off" : "no leader"}` : `${glyph} ${short}`,
-      place: shortened(place, Math.floor(this.#room / LETTER)),
+      place: shortened(place, Math.floor(this.#textWidth / LETTER)),
       zxid: state.alive && state.zxid >= 0n ? `${this.#width < 120 ? "" : "zxid "}${zxidText(state.zxid)}` : "",
       lag: this.#progress(state, behind),
     };
@@ -94,7 +94,7 @@ export class PeerShape {
     this.root.setAttribute("aria-label", description);
     for (const [name, text] of Object.entries(told)) this.#texts[name].textContent = text;
     const share = Number(behind > BEHIND_FULL ? BEHIND_FULL : behind) / Number(BEHIND_FULL);
-    this.#bar.setAttribute("width", behind > 0n ? Math.max(6, this.#room * share) : 0);
+    this.#bar.setAttribute("width", behind > 0n ? Math.max(6, this.#textWidth * share) : 0);
     this.#tip.textContent = [description, state.reason, state.zxid >= 0n ? zxidParts(state.zxid) : "", matter?.awaited].filter(Boolean).join("\n");
   }
 

@@ -27,7 +27,7 @@ class Picture {
   #canvas = svg("svg", { class: "ensemble", role: "group", "aria-label": "The peers of the ensemble and their links" });
   #layers = Object.fromEntries(["links", "flights", "peers"].map((name) => [name, svg("g", { class: name })]));
   #struck = el("p", { class: "struck", hidden: true });
-  #room;
+  #area;
   #flights;
   #places = new Map();
   #shapes = new Map();
@@ -41,8 +41,8 @@ class Picture {
     const slow = el("input", { type: "checkbox", id: "slow" });
     const traced = el("input", { type: "checkbox", id: "traced", checked: true });
     this.#canvas.append(...Object.values(this.#layers));
-    this.#room = el("div", { class: "picture-room" }, this.#canvas, this.#struck);
-    root.append(this.#room, el("div", { class: "picture-bar row" }, legend(), el("span", { class: "grow" }),
+    this.#area = el("div", { class: "picture-area" }, this.#canvas, this.#struck);
+    root.append(this.#area, el("div", { class: "picture-bar row" }, legend(), el("span", { class: "grow" }),
       el("label", {}, slow, " slow motion"), el("label", { class: "sign" }, traced, sign(PACKET(), "transactions"))));
     this.#flights = new Flights(this.#layers.flights, () => slow.checked);
     feeds.trace(true);
@@ -56,7 +56,7 @@ class Picture {
       if (!model.live && step_ms > 0 && step_ms < JUMP_MS) model.events(null, this.#last_ms + 1e-6).forEach(fly);
       this.#last_ms = model.now_ms;
     });
-    new ResizeObserver(() => this.render()).observe(this.#room);
+    new ResizeObserver(() => this.render()).observe(this.#area);
   }
 
   render() {
@@ -76,13 +76,13 @@ class Picture {
 
   /** Lay the peers out again if the members or the available space have changed. */
   #stand(ids) {
-    const { clientWidth: width, clientHeight: height } = this.#room;
+    const { clientWidth: width, clientHeight: height } = this.#area;
     const key = `${ids}|${width}|${height}`;
     if (key === this.#stood || !width) return;
     this.#stood = key;
     this.#linked = "";
     const { height: tall, needed, box, at } = placed(ids, width, height);
-    this.#room.style.minHeight = `${needed}px`;
+    this.#area.style.minHeight = `${needed}px`;
     this.#canvas.classList.toggle("small", width < SMALL_BELOW);
     this.#canvas.setAttribute("viewBox", `0 0 ${width} ${tall}`);
     this.#canvas.setAttribute("height", tall);

@@ -34,8 +34,8 @@ export const drawable = ({ frame: { fact } }) =>
   fact.event === "vote_heard" || fact.event in MARKS || ACROSS.has(fact.event);
 
 /** The width of a column, given the available space. */
-export const columnFor = (room, peers) =>
-  Math.max(COLUMN_MIN, Math.min(COLUMN_MAX, Math.floor((room - LEFT - 8) / Math.max(1, peers))));
+export const columnFor = (availableWidth, peers) =>
+  Math.max(COLUMN_MIN, Math.min(COLUMN_MAX, Math.floor((availableWidth - LEFT - 8) / Math.max(1, peers))));
 
 /**
  * The names of the peers, as the head of a diagram of the same column width.
