@@ -74,8 +74,10 @@ class Retry:
 
     def _retry(self):
         write = self._config.pluginmanager.getplugin("terminalreporter").write_line
-        if final := [nodeid for nodeid, retryable in self._retryable.items() if not retryable]:
-            write(f"not retried: {final[0]} does not depend on real time")
+        if not all(self._retryable.values()):
+            for nodeid, retryable in self._retryable.items():
+                reason = "failed as well" if retryable else "does not depend on real time"
+                write(f"not retried: {nodeid} {reason}")
             return False
         if len(self._retryable) > RETRIES_MAX:
             write(f"not retried: more than {RETRIES_MAX} tests failed")
