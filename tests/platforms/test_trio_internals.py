@@ -19,6 +19,11 @@ def test_installed_trio_supports_the_simulator():
     check_trio()
 
 
+@pytest.fixture
+def _seeded_scheduler():
+    """Disable the suite's own seeding, so that these tests start from an unmodified Trio."""
+
+
 @pytest.mark.parametrize(("module", "name"), [(scheduler, "_r"), (timeouts, "sleep_until")])
 def test_simulate_reports_unsupported_trio_version(module, name, monkeypatch):
     monkeypatch.delattr(module, name)

@@ -295,8 +295,10 @@ class _TrioHooks:
         """Keep the hooks installed within the block."""
         with self._lock:
             if self._users == 0:
-                self._replace(scheduler, _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=_GENERATOR)
-                self._replace(timeouts, sleep_until=_sleep_until)
+                with ExitStack() as stack:
+                    stack.enter_context(_replaced(scheduler, _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=_GENERATOR))
+                    stack.enter_context(_replaced(timeouts, sleep_until=_sleep_until))
+                    self._restore = stack.pop_all()
             self._users += 1
         try:
             yield
@@ -306,9 +308,15 @@ class _TrioHooks:
                 if self._users == 0:
                     self._restore.close()
 
-    def _replace(self, module: ModuleType, **values: object) -> None:
-        self._restore.callback(vars(module).update, {name: getattr(module, name) for name in values})
-        vars(module).update(values)
+
+@contextmanager
+def _replaced(module: ModuleType, **values: object) -> Iterator[None]:
+    originals = {name: getattr(module, name) for name in values}
+    vars(module).update(values)
+    try:
+        yield
+    finally:
+        vars(module).update(originals)
 
 
 def _sleep_until(deadline: float) -> Awaitable[None]:
