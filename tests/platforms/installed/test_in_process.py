@@ -17,7 +17,8 @@ from trioquorum.testing import ServerFailed, ZooKeeper
 
 pytestmark = [pytest.mark.long, pytest.mark.realtime]
 
-SLOW_MACHINE = {"sync_limit_ticks": 30, "connect_timeout_ms": 5000}
+SLOW_MACHINE = {"tick_time_ms": 500, "sync_limit_ticks": 6, "connect_timeout_ms": 5000}
+"""Few heartbeats and long timeouts: under Wine every socket call is a round trip to a single-threaded server."""
 
 
 def test_build_type_matches_expected():

@@ -1,12 +1,15 @@
 """Durable servers and the commands, as installed on this platform."""
 
 import json
+import os
 import re
 import subprocess
 import sys
 import time
-import urllib.request
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
+from urllib.parse import urlsplit
 
 import pytest
 import trio
@@ -16,6 +19,7 @@ from typer.testing import CliRunner
 from trioquorum.cli import app
 from trioquorum.errors import StorageError
 from trioquorum.local.ensemble import PeerProcesses, assign_ports, peers_toml
+from trioquorum.portable import python_executable
 from trioquorum.storage.disk import RealDisk
 
 pytestmark = [pytest.mark.long, pytest.mark.realtime]
@@ -33,10 +37,14 @@ def cli(*words, code=0):
 
 
 def get(url):
+    """Return the response body, or "". Not with urllib, whose opener loads the whole certificate store on Windows."""
+    parts = urlsplit(url)
     try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=5) as response:
-            return response.read().decode()
-    except OSError:
+        with closing(HTTPConnection(parts.netloc, timeout=5)) as connection:
+            connection.request("GET", parts.path)
+            response = connection.getresponse()
+            return response.read().decode() if response.status == HTTPStatus.OK else ""
+    except (OSError, HTTPException):
         return ""
 
 
@@ -78,12 +86,15 @@ def connected(*specs):
 def serve(tmp_path):
     """Starts ``trioquorum serve`` for a peer of ``tmp_path/peers.toml``, and kills all of them afterwards."""
     processes = []
+    # Not the launcher of a Windows virtual environment: its server would still hold the ports after kill() and wait().
+    python, variables = python_executable()
 
     def start(spec):
         options = ["--id", spec.id, "--peers", tmp_path / "peers.toml", "--data-dir", tmp_path / f"data {spec.id}"]
+        command = [python, "-m", "trioquorum", "serve", *map(str, options)]
         with (tmp_path / f"{len(processes)}.log").open("wb") as log:
             processes.append(
-                subprocess.Popen([*COMMAND, "serve", *map(str, options)], stdin=subprocess.PIPE, stdout=log, stderr=log)
+                subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, env=os.environ | variables)
             )
         return processes[-1]
 
