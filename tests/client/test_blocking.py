@@ -199,8 +199,7 @@ def test_leader_function_runs_in_separate_thread(client):
 def test_tree_cache_tracks_changes(client):
     with blocking.TreeCache(client, "/").kept() as tree:
         client.create("/a", b"1")
-        while tree.get("/a") is None:
-            assert tree.changed(SOON_S)
+        assert tree.changed(SOON_S)  # Also if the copy already has the znode: no call has consumed that change yet.
         assert tree.nodes["/a"].data == b"1"
         assert tree.children("/") == ["a"]
         assert not tree.changed(0.01)
