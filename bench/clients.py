@@ -1,11 +1,11 @@
-"""Clients of Python next to each other: this package's on Trio, on asyncio and for threads, kazoo, and aiozk.
+"""Compares Python clients: this package's on Trio, on asyncio and with threads, kazoo, and aiozk.
 
 ::
 
     python -m bench.clients                  # all, in turn, round by round; prints a table
 
-One server of this package runs in a process of its own, and each client in another. So many tasks, which are threads
-for kazoo, share one session; each waits for its answer before it asks again.
+One trioquorum server runs in its own process, and each client in another. The tasks, which are threads for the blocking
+clients, share one session; each waits for its reply before it sends the next request.
 """
 
 import argparse
@@ -18,7 +18,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -41,12 +41,12 @@ TASKS = (1, 50, 1000)
 WORKS = ("get", "set")
 PATH = "/bench"
 DATA = bytes(100)
-HEAT_UP_S = 0.5
+WARM_UP_S = 0.5
 END_S = 10
 
 
 class Watch:
-    """Notes how long calls take that end while it is measured."""
+    """Records the latency of the calls that complete during the measurement."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
@@ -54,12 +54,12 @@ class Watch:
         self.took: list[float] = []
 
     def start(self) -> None:
-        """The client is connected."""
-        self.began = time.perf_counter() + HEAT_UP_S
+        """Start the warm-up; call this once the client is connected."""
+        self.began = time.perf_counter() + WARM_UP_S
         self.end = self.began + self.seconds
 
     def note(self, began: float) -> bool:
-        """Whether there is time for another call."""
+        """Record a completed call; return whether there is time for another one."""
         now = time.perf_counter()
         if self.began <= now <= self.end:
             self.took.append(now - began)
@@ -115,7 +115,7 @@ def by_threads(client: KazooClient | blocking.Client, tasks: int, work: str, wat
 
 
 def measure(kind: str, hosts: str, tasks: int, work: str, seconds: float) -> None:
-    """Print calls a second, and the median and 99th percentile in ms."""
+    """Print calls per second, and the median and 99th percentile in ms."""
     watch = Watch(seconds)
     if kind in ("kazoo", "threads"):
         by_threads(KazooClient(hosts) if kind == "kazoo" else blocking.Client(hosts), tasks, work, watch)
@@ -128,7 +128,7 @@ def measure(kind: str, hosts: str, tasks: int, work: str, seconds: float) -> Non
 
 
 def figures_of(command: list[str], seconds: float) -> list[float]:
-    """What it measured; nothing but NaN where a client does not come to its end."""
+    """Run one measurement and return its figures, or NaNs if the client hangs."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=seconds + END_S)
     except subprocess.TimeoutExpired:
@@ -136,7 +136,7 @@ def figures_of(command: list[str], seconds: float) -> list[float]:
     return [float(each) for each in json.loads(done.stdout)]
 
 
-def compare(rounds: int, seconds: float) -> None:
+def compare(rounds: int, seconds: float, task_counts: Sequence[int]) -> None:
     found: dict[tuple[int, str, str], list[list[float]]] = {}
     with tempfile.TemporaryDirectory() as folder:
         (port,) = free_ports(1)
@@ -152,35 +152,35 @@ def compare(rounds: int, seconds: float) -> None:
             client.close()
             for number in range(rounds):
                 for kind in list(KINDS)[:: -1 if number % 2 else 1]:
-                    for tasks in TASKS:
+                    for tasks in task_counts:
                         for work in WORKS:
                             words = ["--one", kind, hosts, str(tasks), work, "--seconds", str(seconds)]
                             command = [sys.executable, "-m", "bench.clients", *words]
                             found.setdefault((tasks, work, kind), []).append(figures_of(command, seconds))
         finally:
             server.stop()
-    print_ratios(found)
+    print_ratios(found, task_counts)
     print()
     print("| tasks | call | client | calls/s | p50, ms | p99, ms |")
     print("|---|---|---|---|---|---|")
     for (tasks, work, kind), figures in sorted(found.items()):
         rate, half, most = (statistics.median(column) for column in zip(*figures, strict=True))
-        words = ["does not end", "", ""] if math.isnan(rate) else [f"{rate:,.0f}", f"{half:.2f}", f"{most:.2f}"]
+        words = ["hangs", "", ""] if math.isnan(rate) else [f"{rate:,.0f}", f"{half:.2f}", f"{most:.2f}"]
         print(f"| {tasks:,} | {work} | {KINDS[kind]} | {' | '.join(words)} |")
 
 
-def print_ratios(found: dict[tuple[int, str, str], list[list[float]]]) -> None:
-    """Calls a second next to kazoo's of the same round, which holds on a busy machine too; the median of all rounds."""
+def print_ratios(found: dict[tuple[int, str, str], list[list[float]]], task_counts: Sequence[int]) -> None:
+    """Print the median throughput relative to kazoo's in the same round, which is meaningful on a busy machine too."""
     print(f"| tasks | call | {' | '.join(KINDS.values())} |")
     print(f"|---|---|{'---|' * len(KINDS)}")
-    for tasks in TASKS:
+    for tasks in task_counts:
         for work in WORKS:
             theirs = [figures[0] for figures in found[tasks, work, "kazoo"]]
             ratios = [
                 statistics.median(ours[0] / rate for ours, rate in zip(found[tasks, work, kind], theirs, strict=True))
                 for kind in KINDS
             ]
-            words = ["does not end" if math.isnan(ratio) else f"{ratio:.1f}" for ratio in ratios]
+            words = ["hangs" if math.isnan(ratio) else f"{ratio:.1f}" for ratio in ratios]
             print(f"| {tasks:,} | {work} | {' | '.join(words)} |")
 
 
@@ -188,13 +188,14 @@ def main() -> None:
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--rounds", type=int, default=3)
     options.add_argument("--seconds", type=float, default=2.0)
+    options.add_argument("--tasks", type=int, nargs="+", default=TASKS, help="numbers of concurrent tasks")
     options.add_argument("--one", nargs=4, metavar=("KIND", "HOSTS", "TASKS", "CALL"), help="measure one client")
     words = options.parse_args()
     if words.one:
         kind, hosts, tasks, work = words.one
         measure(kind, hosts, int(tasks), work, words.seconds)
     else:
-        compare(words.rounds, words.seconds)
+        compare(words.rounds, words.seconds, words.tasks)
 
 
 if __name__ == "__main__":

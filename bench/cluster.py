@@ -170,7 +170,7 @@ def main() -> None:
             pass
         return
     figures: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
-    for _ in range(options.rounds):
+    for number in range(1, options.rounds + 1):
         for kind in KINDS:
             with service(kind) as running:
                 figures["ms without a leader after kill -9"][kind].append(1000 * running.failover_s(signal.SIGKILL))
@@ -179,10 +179,18 @@ def main() -> None:
                     figures[f"writes/s, {depth} in flight"][kind].append(running.write_rate(depth, options.seconds))
                 time.sleep(1)
                 figures["ms without a leader after a clean stop"][kind].append(1000 * running.failover_s(signal.SIGINT))
-    print(f"| | {' | '.join(KINDS)} |\n|{'---|' * (len(KINDS) + 1)}")
+        if number < options.rounds:
+            print(f"after round {number}:\n{format_table(figures)}", file=sys.stderr)
+    print(format_table(figures))
+
+
+def format_table(figures: dict[str, dict[str, list[float]]]) -> str:
+    """Return a Markdown table with the median and range of each figure for each library."""
+    lines = [f"| | {' | '.join(KINDS)} |\n|{'---|' * (len(KINDS) + 1)}"]
     for figure, by_kind in sorted(figures.items()):
         cells = (f"{statistics.median(each):,.0f} ({min(each):,.0f}–{max(each):,.0f})" for each in by_kind.values())
-        print(f"| {figure} | {' | '.join(cells)} |")
+        lines.append(f"| {figure} | {' | '.join(cells)} |")
+    return "\n".join(lines)
 
 
 if __name__ == "__main__":
