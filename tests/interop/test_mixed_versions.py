@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 
 from tests.interop.test_rolling_upgrade import Upgrading
+from tests.kit.gaps import Writing
+from tests.kit.processes import wait_until
 
 pytestmark = pytest.mark.realtime
 
@@ -53,3 +55,27 @@ def test_sync_and_failover_with_the_previous_version(tmp_path, previous, first_l
         write_and_sync_everywhere(ensemble, (1, 2), b"without")
         ensemble.start(3).wait_serving()
         write_and_sync_everywhere(ensemble, (1, 2, 3), b"after")
+
+
+@pytest.mark.nightly
+def test_rolling_upgrade_and_back_under_load(tmp_path, previous):
+    """Clients write throughout, and each restart must be followed by new acknowledged writes."""
+    with Upgrading(tmp_path, previous) as ensemble:
+        ensemble.start().wait_serving()
+        with Writing([ensemble.host(i) for i in ensemble.ids]) as writing:
+            for switch_version in (ensemble.old.remove, ensemble.old.add):
+                leader = ensemble.leader()
+                for i in [*ensemble.followers(), leader]:
+                    assert ensemble.stop(i) == 0
+                    switch_version(i)
+                    ensemble.start(i).wait_serving()
+                    goal = len(writing.acknowledged) + 100
+                    wait_until("writes continue", lambda goal=goal: len(writing.acknowledged) > goal)
+        assert ensemble.old == set(ensemble.ids)
+        print(f"{len(writing.acknowledged)} acknowledged writes, longest gap {writing.longest_ms():.0f} ms")
+        for i in ensemble.ids:
+            client = ensemble.client(i)
+            client.sync("/")
+            assert set(writing.acknowledged) - {f"/{name}" for name in client.get_children("/")} == set()
+            client.stop()
+            client.close()
