@@ -1,3 +1,4 @@
+import gc
 import os
 import signal
 
@@ -26,6 +27,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure():
+    gc.set_threshold(10_000)  # With Python's default of 700, collections take a tenth of the run.
     # A shell starts background jobs with SIGINT ignored, and child processes inherit that. Tests of Ctrl-C would hang.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
