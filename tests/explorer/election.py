@@ -307,6 +307,9 @@ class Network:
             getattr(self, f"on_{name}")(sid, *arguments)
 
     def on_send(self, sid, receiver, note):
+        # A voter of a pending configuration never leads, so an election in which it gets votes has to time out.
+        is_candidate = note.leader == effects.NO_VOTE or note.leader in self.model.config.voters
+        require(is_candidate, f"{sid} votes for {note.leader}, which is not a candidate")
         if (sid, receiver) not in self.cut and self.peers[receiver - 1] is not None:
             self.wire[sid, receiver] = note
 

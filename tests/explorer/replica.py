@@ -18,11 +18,13 @@ from trioquorum.wire.quorum import (
 from trioquorum.wire.records import ReconfigRequest
 from trioquorum.wire.txn import is_reconfig
 from trioquorum.wire.zxid import epoch_start_zxid, zxid_epoch
-from trioquorum.zab import handshake, learner_effects as effects
+from trioquorum.zab import establishment, handshake, learner_effects as effects
+from trioquorum.zab.establishment import Step
 from trioquorum.zab.handshake import EpochAgreement, Handover
 from trioquorum.zab.history_transfer import HistoryTransfer
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
+from trioquorum.zab.membership import MembershipState
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import next_config, outcome
 from trioquorum.zab.sync_plan import SyncView, plan_sync
@@ -45,6 +47,10 @@ def configuration(voters, version=1):
 
 def packet(kind, zxid=-1, data=None):
     return kind, zxid, data
+
+
+def as_packet(sent):
+    return packet(P(sent.type), sent.zxid, sent.data)
 
 
 class RoleOver(Exception):
@@ -74,6 +80,10 @@ class Replica:
         return handshake.reported_epoch(self.current, complete=self.complete)
 
     @property
+    def membership(self):
+        return MembershipState(self.committed, self.last_seen)
+
+    @property
     def leads(self):
         return isinstance(self.role, Leading)
 
@@ -96,18 +106,16 @@ class Replica:
         self.log, self.flushed, self.epoch_start = Constant(records), len(records), 0
 
     def propose_config(self, config):
-        if config.version >= self.last_seen.version:
+        if self.membership.accepts_proposal(config):
             self.adopt_config(config)
 
     def adopt_config(self, config):
-        self.last_seen = config if config.version > self.committed.version else self.committed
+        self.committed, self.last_seen = self.membership.with_last_seen(config)
 
     def activate_config(self, config, leader, designated):
         """Commit ``config``, and return whether that ends the role."""
         old = self.committed
-        if config.version > old.version:
-            self.committed = config
-            self.adopt_config(self.last_seen)
+        self.committed, self.last_seen = self.membership.with_committed(config)
         return outcome(self.sid, leader, old, config, designated).ends_role
 
     def history_for(self, zxid, committed, snapshots):
@@ -132,7 +140,7 @@ class Replica:
         self.log, self.epoch_start = Constant(self.log[: self.flushed]), 0
         self.leave()
         self.current = max(self.current, zxid_epoch(self.last_zxid))
-        if self.last_seen.version > self.last_zxid:
+        if self.membership.has_unlogged_proposal(self.last_zxid):
             self.last_seen = self.committed
 
     def lose_disk(self, voters):
@@ -202,7 +210,7 @@ class Following:
         return f"{'follows' if self.machine.serving else 'joins'} {self.leader}"
 
     def send(self, peer, sent):
-        peer.outputs.append(("up", self.leader, (packet(P(sent.type), sent.zxid, sent.data),)))
+        peer.outputs.append(("up", self.leader, (as_packet(sent),)))
 
     def receive(self, peer, frame, crash_after=None):
         try:
@@ -309,7 +317,7 @@ def answer_sync(peer, applied, position):
 
 
 class Leading:
-    """The leader role. ``learners`` maps each connected learner to its step in the handshake.
+    """The leader role. ``done`` counts its finished steps, and ``learners`` has each learner's handshake phase.
 
     ``syncs`` holds (peer, last proposal on arrival) for each pending sync. ``candidates`` are the replies to a handover
     query, and ``successor`` is set once this leader has resigned.
@@ -319,7 +327,8 @@ class Leading:
         self.snapshots = snapshots
         self.agreement = new_agreement(peer)
         self.agreement.propose_epoch(peer.sid, peer.accepted)
-        self.epoch = None
+        self.done = 0
+        self.epoch = None  # set once it is announced
         self.machine = None
         self.applied = len(peer.log)
         self.learners = {}
@@ -382,7 +391,9 @@ class Leading:
 
     def on_learner(self, peer, sid, accepted, config_version):
         self.disconnect(peer, sid)
-        if config_version > peer.committed.version:
+        try:
+            establishment.check_learner_config(peer.membership, sid, config_version)
+        except PeerProtocolError:
             self.reject(peer, sid)
             return
         self.learners[sid] = "connected"
@@ -403,31 +414,58 @@ class Leading:
 
     def advance(self, peer):
         """Take every step that the machines allow now."""
+        self.advance_learners(peer)
+        while self.done < len(establishment.STEPS) and self.perform(peer, establishment.STEPS[self.done]):
+            self.done += 1
+            self.advance_learners(peer)
+
+    def perform(self, peer, step):
+        """Perform a step of the establishment, and return False if it has to wait for a quorum."""
         agreement = self.agreement
-        if self.epoch is None and agreement.epoch is not None:
-            self.epoch = agreement.epoch
-            peer.set_epochs(self.epoch, peer.current)
-        if self.epoch is None:
-            return
-        self.send(peer, self.at("connected"), packet(P.LEADERINFO, epoch_start_zxid(self.epoch)))
-        self.learners |= dict.fromkeys(self.at("connected"), "promising")
-        if self.machine is None and agreement.ack_epoch(peer.sid, peer.epoch, peer.last_zxid):
-            peer.set_epochs(peer.accepted, self.epoch)
-            peer.complete = True
-            peer.outputs.append(("began", self.epoch))
-            self.machine = Leader(peer.sid, peer.committed, peer.last_seen, epoch=self.epoch)
-        if self.machine is None:
-            return
-        for sid in self.at("promised"):
-            if self.machine.may_synchronize(self.barriers.get(sid, 0)):
-                self.barriers.pop(sid, None)
-                self.synchronize(peer, sid, self.log_ends.pop(sid))
-        if not self.serving and any(
-            agreement.ack_new_leader(sid, epoch_start_zxid(self.epoch)) for sid in (peer.sid, *self.at("synced"))
-        ):
-            self.establish(peer)
+        epoch = agreement.epoch
+        match step:
+            case Step.AWAIT_EPOCH:
+                return epoch is not None
+            case Step.WRITE_ACCEPTED_EPOCH:
+                peer.set_epochs(epoch, peer.current)
+            case Step.ANNOUNCE_EPOCH:
+                self.epoch = epoch
+            case Step.AWAIT_PROMISES:
+                return agreement.ack_epoch(peer.sid, peer.epoch, peer.last_zxid)
+            case Step.WRITE_CURRENT_EPOCH:
+                peer.set_epochs(peer.accepted, epoch)
+                peer.complete = True
+            case Step.VERSION_FIRST_CONFIG:
+                if config := establishment.first_versioned_config(peer.membership, epoch):
+                    peer.propose_config(config)
+            case Step.START_SYNCHRONIZATION:
+                peer.outputs.append(("began", epoch))
+                self.machine = Leader(peer.sid, peer.committed, peer.last_seen, epoch=epoch)
+            case Step.AWAIT_SYNCHRONIZATION:
+                synced = peer.sid, *self.at("synced")
+                return any(agreement.ack_new_leader(sid, epoch_start_zxid(epoch)) for sid in synced)
+            case Step.COMMIT_PENDING_CONFIG:
+                self.commit_pending_config(peer)
+            case Step.START_SERVING:
+                self.agreement = None
+                peer.epoch_start = epoch_start_zxid(epoch)
+                peer.outputs += [("established", epoch, peer.log), ("delivered", peer.log)]
+            case _:
+                raise NotImplementedError(step)
+        return True
+
+    def advance_learners(self, peer):
+        """Send each learner the packets that the finished steps allow."""
+        if self.epoch is not None:
+            self.send(peer, self.at("connected"), packet(P.LEADERINFO, epoch_start_zxid(self.epoch)))
+            self.learners |= dict.fromkeys(self.at("connected"), "promising")
+        if self.machine is not None:
+            for sid in self.at("promised"):
+                if self.machine.may_synchronize(self.barriers.get(sid, 0)):
+                    self.barriers.pop(sid, None)
+                    self.synchronize(peer, sid, self.log_ends.pop(sid))
         if self.serving:
-            self.send(peer, self.at("synced"), packet(P.UPTODATE, -1, peer.committed.version.to_bytes(8)))
+            self.send(peer, self.at("synced"), as_packet(establishment.up_to_date_packet(peer.membership)))
             self.learners |= dict.fromkeys(self.at("synced"), "serving")
             self.advance_syncs(peer)
 
@@ -435,20 +473,15 @@ class Leading:
         plan, frame = peer.history_for(zxid, peer.log[: self.applied], self.snapshots)
         outstanding = self.machine.start_forwarding(sid, plan.current, participant=True)
         frame += [packet(P.PROPOSAL, proposal.zxid, proposal.payload) for proposal in outstanding]
-        self.send(
-            peer, [sid], *frame, packet(P.NEWLEADER, epoch_start_zxid(self.epoch), peer.last_seen.text().encode())
-        )
+        self.send(peer, [sid], *frame, as_packet(establishment.new_leader_packet(peer.membership, self.epoch)))
         self.learners[sid] = "syncing"
 
-    def establish(self, peer):
-        if peer.last_seen.version > peer.committed.version:
+    def commit_pending_config(self, peer):
+        if peer.membership.pending:
             ends = peer.activate_config(peer.last_seen, peer.sid, None)
             self.machine.complete()
             if ends:
                 raise RoleOver
-        self.agreement = None
-        peer.epoch_start = epoch_start_zxid(self.epoch)
-        peer.outputs += [("established", self.epoch, peer.log), ("delivered", peer.log)]
 
     # Broadcast
 
@@ -483,7 +516,7 @@ class Leading:
     def persist_config(self, peer):
         """Write the proposed configuration, or else the decided one, which commits it."""
         machine = self.machine
-        if machine.last_seen.version > peer.last_seen.version:
+        if peer.membership.supersedes_last_seen(machine.last_seen):
             peer.propose_config(machine.last_seen)
             return
         ends = peer.activate_config(machine.decided, peer.sid, machine.designated)

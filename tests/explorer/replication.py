@@ -12,12 +12,13 @@ from itertools import combinations
 from typing import NamedTuple
 
 from tests.explorer.processes import Processes
-from tests.explorer.replica import Leading, Replica, configuration, packet
+from tests.explorer.replica import Leading, Replica, as_packet, configuration, packet
 from tests.explorer.search import Model, Violation, parse_action, require
 from tests.zab.kit import show
 from trioquorum.wire.quorum import PacketType as P
 from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
 from trioquorum.zab import history_transfer
+from trioquorum.zab.establishment import new_leader_packet
 
 BUDGETS = ("terms", "writes", "syncs", "heartbeats", "crashes", "rejoins", "lost_disks", "transfers", "handovers")
 
@@ -146,7 +147,7 @@ class ReplicationModel(Model):
             yield "heartbeat", sid
         if left["handovers"] or (role.candidates is not None and role.successor != -1):
             yield "hand-over", sid
-        if role.machine.last_seen.version > peer.last_seen.version or role.machine.decided is not None:
+        if peer.membership.supersedes_last_seen(role.machine.last_seen) or role.machine.decided is not None:
             yield "persist-config", sid
 
     def _fault_actions(self, peer, peers, left):
@@ -398,7 +399,7 @@ class World:
         peer = self.peer(source)
         _, history = peer.history_for(self.peer(sid).last_zxid, peer.log, self.model.bounds.snapshots)
         start = epoch_start_zxid(peer.current)
-        frame = packet(P.LEADERINFO, start), *history, packet(P.NEWLEADER, start, peer.last_seen.text().encode())
+        frame = packet(P.LEADERINFO, start), *history, as_packet(new_leader_packet(peer.membership, peer.current))
         self.call(sid, "fetch_history", source, peer.current, frame, steps, interruption)
 
     # Outputs of a peer, and the invariants of quorum-protocol §26

@@ -4,12 +4,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.zab import election, handshake, history_transfer, learner_effects as effects
+from trioquorum.zab import election, establishment, handshake, history_transfer, learner_effects as effects
 from trioquorum.zab.election import Election
+from trioquorum.zab.establishment import Step
 from trioquorum.zab.handshake import EpochAgreement, Handover, knowledge
 from trioquorum.zab.history_transfer import HistoryTransfer
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
+from trioquorum.zab.membership import MembershipState
 
 
 @dataclass(frozen=True)
@@ -67,6 +69,17 @@ def rule_a_compares_histories(patch):
 @safeguard("two-terms", "without delivered writes")
 def rule_n_needs_a_quorum(patch):
     patch.setattr(EpochAgreement, "ack_new_leader", lambda *_: True)
+
+
+@safeguard("new-term", "without delivered writes")
+def the_leader_writes_its_epoch_after_the_promises(patch):
+    steps = [step for step in establishment.STEPS if step is not Step.WRITE_CURRENT_EPOCH]
+    steps.insert(steps.index(Step.AWAIT_PROMISES), Step.WRITE_CURRENT_EPOCH)
+    patch.setattr(establishment, "STEPS", steps)
+
+    @wrap(patch, EpochAgreement, "ack_epoch")
+    def own_history_as_elected(real, self, sid, *history):
+        return real(self, sid, *(self._summary if sid == self._my_id else history))
 
 
 def move_before_the_log(patch, kind):
@@ -192,6 +205,11 @@ def discovery_needs_the_pending_quorum(patch):
     patch.setattr(EpochAgreement, "_decide", lambda self, sids: self._configs[0].contains_quorum(sids))
 
 
+@safeguard("reconfig", "without delivered writes")
+def a_logged_proposal_stays_pending_after_a_restart(patch):
+    patch.setattr(MembershipState, "has_unlogged_proposal", lambda self, last_logged: self.pending)
+
+
 # Lost disks (§21.1) and history transfer (§5.3)
 
 
@@ -263,6 +281,11 @@ def a_pending_voter_offers_its_history(patch):
     @wrap(patch, Election, "_exchange_history")
     def only_with_candidates(real, self, sender, note):
         return [] if note.leader == election.NO_VOTE else real(self, sender, note)
+
+
+@safeguard("election-pending-everywhere", "which is not a candidate")
+def a_pending_voter_reports_no_quorum(patch):
+    patch.setattr(Election, "_is_candidate", lambda self: True)
 
 
 @safeguard("election-lost-disk", "follows the deposed leader")

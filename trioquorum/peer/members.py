@@ -45,6 +45,7 @@ from trioquorum.storage.provenance import Origin
 from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG
+from trioquorum.zab.membership import MembershipState
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import outcome, parse_config
 
@@ -73,6 +74,11 @@ class Members:
             events.emit(MembershipKept(version=stored.committed.version))
 
     @property
+    def state(self) -> MembershipState:
+        """The committed and the last seen configuration, as an immutable value."""
+        return self._stored.state
+
+    @property
     def committed(self) -> QuorumConfig:
         """The configuration in force."""
         return self._stored.committed
@@ -85,7 +91,7 @@ class Members:
     @property
     def pending(self) -> bool:
         """True while a proposed configuration is neither committed nor discarded."""
-        return self.last_seen.version > self.committed.version
+        return self.state.pending
 
     @property
     def written_under(self) -> tuple[QuorumConfig, ...]:

@@ -38,7 +38,7 @@ class ReconfigDriver:
         while True:
             await self._wakeup.wait()
             self._wakeup = trio.Event()
-            if machine.last_seen.version > members.last_seen.version:
+            if members.state.supersedes_last_seen(machine.last_seen):
                 await members.propose(machine.last_seen)
             if machine.decided is not None:
                 await self._activate(service)

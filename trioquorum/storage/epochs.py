@@ -7,7 +7,7 @@ the epoch current.
 
 ``Membership`` is the configuration that says who votes: the committed one, and a newer one that was proposed and that
 others may already know to be committed. What the operator wrote is never rewritten; of it and the stored one the higher
-version counts.
+version counts. ``zab/membership.py`` decides how the two configurations change.
 
 ``peer/leading.py`` and ``peer/following.py`` set the epochs, ``peer/members.py`` the configurations. Every method that
 changes something returns when it is durable, and nothing may be sent to other peers before:
@@ -28,6 +28,7 @@ from trioquorum.errors import ConfigError, StorageError
 from trioquorum.invariants import invariant
 from trioquorum.storage.disk import Disk, PreparedDisk
 from trioquorum.wire.zxid import zxid_epoch
+from trioquorum.zab.membership import MembershipState
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import parse_config
 
@@ -183,6 +184,11 @@ class Membership:
         self._disk = disk
         self._next_on_disk: int | None = None
 
+    @property
+    def state(self) -> MembershipState:
+        """Both configurations, as an immutable value."""
+        return MembershipState(self.committed, self.last_seen)
+
     @classmethod
     async def load(cls, disk: Disk, written: QuorumConfig) -> Self:
         """Read both membership files; ``written`` is the configuration from the operator's file.
@@ -204,7 +210,7 @@ class Membership:
         if NEXT_MEMBERSHIP_FILE in names:
             proposed = await _read_config(disk, NEXT_MEMBERSHIP_FILE)
             membership._next_on_disk = proposed.version
-            if proposed.version > membership.committed.version:
+            if membership.state.supersedes_committed(proposed):
                 membership.last_seen = proposed
             else:
                 await membership._remove_next()
@@ -216,7 +222,7 @@ class Membership:
         Raises:
             DiskFailed: the write failed, and the state on disk is unknown.
         """
-        if config.version >= self.last_seen.version:
+        if self.state.accepts_proposal(config):
             await self._set_last_seen(config)
         else:
             await trio.lowlevel.checkpoint()
@@ -227,7 +233,7 @@ class Membership:
         Raises:
             DiskFailed: the write failed, and the state on disk is unknown.
         """
-        await self._set_last_seen(config if config.version > self.committed.version else self.committed)
+        await self._set_last_seen(config)
 
     def correct(self, written: QuorumConfig) -> None:
         """Replace the static configuration with ``written``. Has no effect after a reconfiguration."""
@@ -239,13 +245,10 @@ class Membership:
     async def discard_unlogged(self, last_logged: int) -> None:
         """Drop a proposed configuration whose transaction never reached the local log, and so was never acknowledged.
 
-        A leader elected without it has a quorum of the committed configuration in which no member has it, so it is not
-        committed and never will be. Keeping it would require the votes of peers that know more.
-
         Raises:
             DiskFailed: the removal failed, and the state on disk is unknown.
         """
-        if self.last_seen.version > max(last_logged, self.committed.version):
+        if self.state.has_unlogged_proposal(last_logged):
             self.last_seen = self.committed
             await self._remove_next()
         else:
@@ -253,9 +256,8 @@ class Membership:
 
     async def _set_last_seen(self, config: QuorumConfig) -> None:
         # Update memory first: if interrupted here, the peer behaves as if it had seen the proposal.
-        self.last_seen = config
-        if config.version <= self.committed.version:
-            self.last_seen = self.committed
+        self.last_seen = self.state.with_last_seen(config).last_seen
+        if not self.state.pending:
             await self._remove_next()
         elif config.version != self._next_on_disk:
             await self._disk.write_atomic(NEXT_MEMBERSHIP_FILE, config.text().encode())
@@ -269,16 +271,14 @@ class Membership:
         Raises:
             DiskFailed: the write failed, and the state on disk is unknown.
         """
-        if config.version <= self.committed.version:
+        if not self.state.supersedes_committed(config):
             await trio.lowlevel.checkpoint()
             return False
         await self._disk.write_atomic(MEMBERSHIP_FILE, config.text().encode())
-        if self.last_seen.version <= config.version:
+        if not self.state.with_committed(config).pending:
             await self._remove_next()
         # Update memory last, atomically with the caller's own update, so that no other task sees it early.
-        self.committed = config
-        if self.last_seen.version <= config.version:
-            self.last_seen = config
+        self.committed, self.last_seen = self.state.with_committed(config)
         return True
 
     async def _remove_next(self) -> None:
