@@ -136,6 +136,7 @@ def disk_states(peers=3):
         # Beyond the twelve above, which are combined exhaustively:
         "just crashed": Disk(crashed, everything),
         "torn snapshot": Disk(without_newest(copies["fuzzy"], LOG), everything),
+        "only epoch files": Disk(without(current, LOG, SNAPSHOT, "origin", "complete"), 0),
         "older files copied in": Disk(without(current, LOG, SNAPSHOT) | _data_files(copies["backup"]), 1),
         "ZooKeeper's directory": Disk(without(current, "origin", "complete"), everything),
     }

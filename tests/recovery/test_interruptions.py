@@ -17,6 +17,7 @@ from trioquorum.config import Settings
 from trioquorum.errors import TrioquorumError
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.set_aside import finish_set_aside
+from trioquorum.storage.snapshot_format import body_chunks
 from trioquorum.testing.network import QUORUM_PORT
 from trioquorum.testing.seeded import run
 
@@ -75,6 +76,7 @@ async def _interrupt_sync(state, by_crash, steps, snapshots):
                 countdown.step()
 
         await ensemble.start(VICTIM)
+        was_incomplete = peers[VICTIM].database.completeness.loss
         if by_crash:
             peers[VICTIM].disk.countdown = countdown
         else:
@@ -93,6 +95,8 @@ async def _interrupt_sync(state, by_crash, steps, snapshots):
         await ensemble.wait_down(VICTIM)
         ensemble.heal()
         await ensemble.start(VICTIM, BEHIND)
+        if was_incomplete and peers[VICTIM].disk.files["currentEpoch"] == disks[state].files["currentEpoch"]:
+            assert peers[VICTIM].database.completeness.loss, "complete without a finished synchronization"
         with suppress(trio.TooSlowError):
             leader = await ensemble.wait_serving(VICTIM, BEHIND, within_s=2)
             assert holds_everything(peers[leader])
@@ -128,6 +132,33 @@ def test_synchronization_interrupted_at_each_step(state, snapshots, by_crash):
     disk_states()
     steps = next(step for step in count(1) if not run(step, _interrupt_sync, state, by_crash, step, snapshots))
     assert steps > 5
+
+
+async def _restart_after(change):
+    """Restart a complete replica right after ``change`` to its database, and return its ``Completeness``."""
+    async with unchecked_ensemble() as ensemble:
+        ensemble.peers[1].disk = MemoryDisk(disk_states()["just crashed"].files)
+        await ensemble.start(1)
+        await change(ensemble.peers[1].database)
+        await ensemble.crash()
+        await ensemble.start(1)
+        return ensemble.peers[1].database.completeness
+
+
+def test_replica_stays_complete_after_a_truncation():
+    """The truncation removes the newest log file, which must not look like its loss."""
+    disk_states()
+    assert run(0, _restart_after, lambda db: db.truncate(db.last_zxid - 1)).loss == "", "incomplete after a truncation"
+
+
+def test_replica_is_fuzzy_after_a_snapshot_without_the_following_transactions():
+    async def frames(db):  # noqa: ASYNC900
+        for chunk in body_chunks(db.tree, 1000):
+            yield chunk
+
+    disk_states()
+    completeness = run(0, _restart_after, lambda db: db.replace(frames(db), db.last_zxid, None))
+    assert completeness.fuzzy, "read-only clients could see part of a transaction"
 
 
 def crash_images(monkeypatch, top, command):

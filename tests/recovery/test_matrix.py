@@ -153,6 +153,7 @@ class Operator:
         trees = [self._tree(peer) for peer in self.states]
         assert len({(tree.last_zxid, tree.digest) for tree in trees}) == 1
         assert self._holds(1) == self.most
+        assert not any(peer.database.completeness.loss for peer in self.ensemble.peers.values()), "still incomplete"
         assert len({trees[0].nodes[path].data for path in PAIR if path in trees[0].nodes}) <= 1, "half of a multi"
 
 
@@ -249,6 +250,7 @@ def test_sample_of_five_disks(impatient):
         (("behind", "log directory lost", "current"), "late", []),
         (("behind", "logs and snapshots removed", "current"), "late", []),
         (("behind", "newest log lost", "current"), "late", []),
+        (("behind", "only epoch files", "current"), "late", []),
         (("behind", "torn snapshot", "current"), "late", []),
         (("empty", "logs and snapshots removed", "current"), "late", []),
         (("empty", "empty", "standalone"), "loading", []),

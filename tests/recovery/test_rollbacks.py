@@ -11,7 +11,14 @@ from tests.simulator.kit import events_of
 from trioquorum.client import State
 from trioquorum.config import Settings
 from trioquorum.errors import TrioquorumError
-from trioquorum.events import ClientAhead, ClientsRefused, DataQuarantined, FormerVotersMissing, SessionRolledBack
+from trioquorum.events import (
+    ClientAhead,
+    ClientsRefused,
+    DataQuarantined,
+    FormerVotersMissing,
+    HistoryKept,
+    SessionRolledBack,
+)
 from trioquorum.storage import quarantine
 from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -162,6 +169,27 @@ async def test_new_server_ids_wait_for_the_old_list_and_say_so(autojump_clock):
             new.peers[peer].disk = MemoryDisk(await recovered(files_of(new.peers[peer])))
         await new.start(4, 5, 6)
         assert "/kept" in new.peers[await new.wait_serving()].database.tree.nodes
+
+
+def test_server_refuses_a_leader_whose_history_forked_in_an_earlier_epoch():
+    """The leader has a higher epoch and a higher zxid by then, so only its gaps show that it lacks committed writes."""
+    disks = disk_states()
+
+    async def scenario():
+        async with unchecked_ensemble() as ensemble:
+            for peer, state in enumerate(("behind", "behind", "current"), 1):
+                ensemble.peers[peer].disk = MemoryDisk(disks[state].files)
+            for _ in range(2):
+                await ensemble.stop()
+                await ensemble.start(1, 2)
+                await ensemble.wait_serving()
+                async with ensemble.client(1, 2) as client:
+                    await client.create("/diverged", sequence=True)
+            await ensemble.start(3)
+            await ensemble.wait_until(lambda: ensemble.peers[3].established or events_of(ensemble, HistoryKept))
+            assert set(WRITES) <= set(ensemble.peers[3].database.tree.nodes), "committed writes were discarded"
+
+    run(0, scenario)
 
 
 async def _diverge(ensemble, paths):
