@@ -210,6 +210,15 @@ def a_logged_proposal_stays_pending_after_a_restart(patch):
     patch.setattr(MembershipState, "has_unlogged_proposal", lambda self, last_logged: self.pending)
 
 
+@safeguard("reconfig-late-follower", "without delivered writes")
+def newleader_keeps_a_later_proposal_pending(patch):
+    @wrap(patch, Learner, "_on_new_leader")
+    def take_its_configuration(real, self, packet, todo):
+        proposed, self._reconfig = self._reconfig, 0
+        real(self, packet, todo)
+        self._reconfig = proposed
+
+
 # Lost disks (§21.1) and history transfer (§5.3)
 
 

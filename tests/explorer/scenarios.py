@@ -63,6 +63,9 @@ SCENARIOS = {
         instant=ATOMIC_JOIN_AND_FLUSH,
         only=only(reconfig=(1,), write=(1,), lead=(2,)),
     ),
+    "reconfig-late-follower": Replication(
+        writes=1, reconfig=(1, 2, 4), instant=ATOMIC_JOIN_AND_FLUSH, setup="lead 1; join 2 1; settle"
+    ),
     "reconfig-without-leader": Replication(terms=1, reconfig=(2, 3, 4), instant=ATOMIC_JOIN_AND_FLUSH),
     "reconfig-early-commit": Replication(
         writes=1, reconfig=(1, 2, 4), early_commit=True, instant=("up",), setup="crash 3", only=only(join=())
