@@ -112,7 +112,10 @@ def test_three_durable_peers_survive_a_killed_leader(tmp_path, serve):
     old = leader_of(specs)
     with connected(*specs) as client:
         client.create("/session", ephemeral=True)
-        paths = [client.create(f"/before-{number}", VALUE) for number in range(50)]
+        paths = [client.create(f"/before-{number}", VALUE) for number in range(40)]
+        # Snapshots are taken in the background. The leader must recover from one, and from the log after it.
+        wait_for(lambda: (tmp_path / f"{specs.index(old)}.log").read_bytes().count(b"snapshot_taken") > 1)
+        paths += [client.create(f"/before-{number}", VALUE) for number in range(40, 50)]
         processes[old].kill()
         processes[old].wait()
         leader_of([spec for spec in specs if spec != old])
