@@ -58,6 +58,7 @@ class JavaEnsemble(JavaZooKeeper):
         (self.folder / "server.pem").write_bytes(key + server.cert_chain_pems[0].bytes())
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # The generator's CPU time is scarce.
+        context.set_ecdh_curve("prime256v1")  # The default depends on the system; P-384 costs several times as much.
         ca.issue_cert("client", common_name="client").configure_cert(context)
         return context
 

@@ -18,6 +18,7 @@ JOIN_TIMEOUT_S: Final = 1200.0
 _WRITE_INTERVAL_S: Final = 0.01
 _PER_PARENT: Final = 1000
 _PARENTS_IN_FLIGHT: Final = 10
+_SESSIONS_IN_FLIGHT: Final = 100
 _roots = (f"/run-{n}" for n in itertools.count())
 
 
@@ -42,9 +43,14 @@ def storm(ensemble: JavaEnsemble, count: int) -> Figures:
         root, sessions = next(_roots), load.open(count)
         paths = [f"{root}/{n}" for n in range(WATCHES_PER_SESSION)]
         sessions[0].call_all(map(create, [root, *paths]))
-        for session in sessions:
-            session.watched = paths
-            session.call_all([sync(root), *(get(path, watch=True) for path in paths)])
+        for at in range(0, count, _SESSIONS_IN_FLIGHT):
+            batch = sessions[at : at + _SESSIONS_IN_FLIGHT]
+            for session in batch:
+                session.watched = paths
+                for request in (sync(root), *(get(path, watch=True) for path in paths)):
+                    session.send(request)
+            for session in batch:
+                session.call_all([])
         leader = followers_first(ensemble.wait_serving())[-1]
         ensemble.kill(leader)
         cpu_s, began = ensemble.cpu_s(), time.monotonic()
