@@ -1,6 +1,10 @@
 """A load generator that keeps thousands of sessions, plain or TLS, on one selector.
 
 It shares no code with the server. Like Java's client, a session sends pings, and reconnects after a random pause.
+
+Real clients each have their own CPU, while these share one thread. If thousands of TLS handshakes were in progress at
+once, all would time out on the server before their turn came, so at most ``RECONNECTING_MAX`` sessions reconnect at a
+time.
 """
 
 import heapq
@@ -23,9 +27,11 @@ Request = tuple[int, bytes]
 Script = Generator[Request, bytes, None]
 """Yields requests one at a time, and receives the body of each successful reply."""
 
-SESSION_TIMEOUT_S: Final = 30.0
+SESSION_TIMEOUT_S: Final = 40.0
+"""The longest that the servers grant with a tick of two seconds."""
 WAIT_TIMEOUT_S: Final = 300.0
 RECONNECT_PAUSE_S_MAX: Final = 1.0
+RECONNECTING_MAX: Final = 200
 _CONNECTING_MAX: Final = 50
 _PIPELINE: Final = 200
 _RECEIVE_BYTES: Final = 64 << 10
@@ -40,6 +46,8 @@ class Load:
         self.selector = selectors.DefaultSelector()
         self.sessions: list[Session] = []
         self.done = 0
+        self.reconnecting: set[Session] = set()
+        self.reconnect_queue: deque[Session] = deque()
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
 
@@ -72,6 +80,8 @@ class Load:
             now = time.monotonic()
             while self._timers and self._timers[0][0] <= now:
                 heapq.heappop(self._timers)[2]()
+            while self.reconnect_queue and len(self.reconnecting) < RECONNECTING_MAX:
+                self.reconnect_queue.popleft().reconnect()
         return until()
 
     def wait(self, condition: Callable[[], bool]) -> None:
@@ -139,9 +149,13 @@ class Session:
             self.send((wire.CLOSE_SESSION, b""), lambda _: self.disconnect())
         self._closing = True
 
+    def reconnect(self) -> None:
+        """Connect to the next port, unless the session is over."""
+        if not self._closing:
+            self._load.reconnecting.add(self)
+            self._connect()
+
     def _connect(self) -> None:
-        if self._closing:
-            return
         self._sock = socket.socket()
         self._sock.setblocking(False)
         self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -156,9 +170,12 @@ class Session:
         self._load.selector.unregister(self._sock.fileno())
         self._sock.close()
         self.connected = False
+        self._load.reconnecting.discard(self)
         if self._callbacks and not self._closing:
             raise wire.ServerRefused("the connection was lost with requests in flight")
-        self._load.call_later(random.uniform(0, RECONNECT_PAUSE_S_MAX), self._connect)
+        self._load.call_later(
+            random.uniform(0, RECONNECT_PAUSE_S_MAX), partial(self._load.reconnect_queue.append, self)
+        )
 
     def _ping(self) -> None:
         if self.connected and not self._closing:
@@ -204,6 +221,7 @@ class Session:
             (self._on_reply if self.connected else self._on_connected)(frame)
 
     def _on_connected(self, frame: bytes) -> None:
+        self._load.reconnecting.discard(self)
         self.reconnects += self._session.id != 0
         try:
             self._session = wire.connected(frame[4:])
