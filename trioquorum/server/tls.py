@@ -37,6 +37,7 @@ def server_context(settings: TlsSettings) -> ssl.SSLContext:
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.options |= ssl.OP_NO_RENEGOTIATION
+    context.num_tickets = 1  # One is enough for resumption. OpenSSL's second one costs a tenth of a handshake.
     apply_cipher_suites(context, settings)
     _load_key(context, settings)
     context.verify_mode = _CLIENT_AUTH[settings.client_auth]
