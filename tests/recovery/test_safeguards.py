@@ -49,7 +49,10 @@ def stub(owner, name, result=None):
 
 
 def async_stub(owner, name):
-    return lambda patch: patch.setattr(owner, name, lambda *_, **__: trio.lowlevel.checkpoint())
+    async def do_nothing(*_, **__):
+        await trio.lowlevel.checkpoint()
+
+    return lambda patch: patch.setattr(owner, name, do_nothing)
 
 
 def ignore_loss(text):

@@ -323,8 +323,9 @@ def _sleep_until(deadline: float) -> Awaitable[None]:
     """Make ``trio.sleep`` use a ``Sleeper`` in a seeded run. The task schedule is the same as with Trio's own."""
     if isinstance(_GENERATOR.current, Schedule) and deadline > trio.current_time():
         return Sleeper().wait(deadline)
-    return trio.sleep_until(deadline)
+    return _TRIO_SLEEP_UNTIL(deadline)
 
 
+_TRIO_SLEEP_UNTIL: Final = trio.sleep_until
 _GENERATOR: Final = _ThreadGenerator()
 _HOOKS: Final = _TrioHooks()
