@@ -35,9 +35,11 @@ class Terms:
         followed: list[tuple[int, int, int]] = []
         for i in peers.ids:
             own_zxid = 0
-            for event in peers.events(i, "round_started", "established"):
+            for event in peers.events(i, "round_started", "learner_syncing", "established"):
                 if event["event"] == "round_started":
                     own_zxid = int(event["zxid"], 16)
+                elif event["event"] == "learner_syncing":  # A leader designated by a handover starts no round.
+                    own_zxid = int(event["target_zxid"], 16)
                 elif event["role"] == "leader":
                     epoch = event["epoch"]
                     invariant(epoch not in ends, "each term has an epoch of its own", epoch=epoch, leader=i)

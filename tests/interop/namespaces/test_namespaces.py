@@ -3,6 +3,7 @@
 import socket
 import struct
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -11,7 +12,7 @@ from tests.interop.namespaces import virtual
 from tests.interop.namespaces.gray_failures import missing as missing_for_sickness, status_of
 from tests.interop.namespaces.nemesis import KINDS
 from tests.interop.namespaces.network import missing
-from tests.interop.namespaces.remains import as_proposed
+from tests.interop.namespaces.remains import Terms, as_proposed
 from tests.interop.namespaces.run import play
 from tests.interop.namespaces.workload_context import shut_down
 from tests.interop.namespaces.write_pauses import CASES, Patient, longest_pause, measure
@@ -63,6 +64,18 @@ def _namespaces() -> None:
     reason = missing()
     if reason is not None:
         pytest.skip(reason)
+
+
+def test_term_of_a_designated_leader_begins_after_the_history_that_it_sent() -> None:
+    """After a handover the new leader has started no election round that tells where its history ends."""
+    log = [
+        {"event": "round_started", "zxid": "0x0"},
+        {"event": "learner_syncing", "target_zxid": "0x100000005"},
+        {"event": "established", "role": "leader", "epoch": 2},
+    ]
+    peers = SimpleNamespace(ids=[1], events=lambda _, *names: [it for it in log if it["event"] in names])
+    assert 0x100000005 in Terms(peers)
+    assert 0x100000006 not in Terms(peers)
 
 
 @pytest.mark.namespaces
