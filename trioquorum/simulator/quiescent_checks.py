@@ -153,12 +153,23 @@ def forbid_request_failures(ensemble: MemoryEnsemble) -> Iterator[None]:
 async def check_idle_traffic(ensemble: MemoryEnsemble) -> None:
     """Check that idle peers exchange only heartbeats, twice per tick.
 
+    An ensemble that expires a session or deletes empty containers is not idle yet, and is measured once more.
+
     Raises:
         InvariantViolation: they send more frames.
     """
-    before, learners = ensemble.frames, len(ensemble.running()) - 1
-    await trio.sleep(QUIET_TICKS * ensemble.peers[1].config.tick_time_ms / 1000)
-    said, most = ensemble.frames - before, FRAMES_PER_TICK_MAX * QUIET_TICKS * learners
+
+    def newest_zxid() -> int:
+        return max((peer.database.last_zxid for peer in ensemble.peers.values() if peer.loaded), default=0)
+
+    learners = len(ensemble.running()) - 1
+    most = FRAMES_PER_TICK_MAX * QUIET_TICKS * learners
+    for _ in range(2):
+        before, zxid = ensemble.frames, newest_zxid()
+        await trio.sleep(QUIET_TICKS * ensemble.peers[1].config.tick_time_ms / 1000)
+        said = ensemble.frames - before
+        if said <= most or newest_zxid() == zxid:
+            break
     invariant(
         said <= most, "idle peers send only heartbeats", frames=said, most=most, ticks=QUIET_TICKS, learners=learners
     )
