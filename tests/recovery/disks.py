@@ -52,7 +52,7 @@ class SlowSnapshots(MemoryDisk):
 async def unchecked_ensemble(peers=3, **options):
     """An ensemble with separate log directories, without the safety checker, which forbids rollbacks."""
     async with open_ensemble(MemoryNetwork(), peers=peers, start=False, **options) as ensemble:
-        ensemble.safety.check = ensemble.safety.frame = ensemble.safety.last_steps = lambda *_, **__: None
+        ensemble.safety.check = ensemble.safety.frame = lambda *_, **__: None
         for peer in ensemble.peers.values():
             peer.log_apart = True
         yield ensemble

@@ -4,6 +4,7 @@ import threading  # noqa: TID251  (to see that none is left)
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.client import connect_tcp
 from trioquorum.config import PeerSpec, ServerConfig, standalone
 from trioquorum.errors import RequestFailed
-from trioquorum.events import Established, Event, Events, PeerStopped, PhaseChanged, StateChanged
+from trioquorum.events import Committed, Established, Event, Events, PeerStopped, PhaseChanged, Proposed, StateChanged
 from trioquorum.limits import Limits
 from trioquorum.peer.run import DATA_FOLDER, serve
 from trioquorum.simulator.convergence import recover_tree
@@ -112,6 +113,32 @@ async def test_peer_restarts_after_stop_at_any_point(victim: int, moment: int, a
 @pytest.mark.parametrize("moment", a_few(MOMENTS, MOMENTS[::4]))
 async def test_peer_restarts_after_power_loss_at_any_point(victim: int, moment: int, autojump_clock: MockClock) -> None:
     await _end_at(victim, moment, power_off=True)
+
+
+@pytest.mark.parametrize(
+    ("victim", "kind"), [*product([1, 3], [StateChanged, PhaseChanged, Established, Committed]), (3, Proposed)]
+)
+async def test_checker_follows_a_peer_until_its_stop_is_complete(victim, kind, autojump_clock: MockClock) -> None:
+    """A cancelled task runs until its next checkpoint, so a stopping peer may still emit events and send frames."""
+    async with open_ensemble(MemoryNetwork(), start=False, flush_latency_s=0.001) as ensemble:
+        peer, stopped = ensemble.peers[victim], trio.Event()
+
+        def stop_before(emit, event):
+            if isinstance(event, kind) and not stopped.is_set():
+                stopped.set()
+                peer.end().scope.cancel()
+            emit(event)
+
+        peer.serve = lambda config, events, around: serve(config, Events(partial(stop_before, events.emit)), around)
+        async with trio.open_nursery() as nursery, trio.open_nursery() as writers:
+            nursery.start_soon(ensemble.start)
+            writers.start_soon(_write, ensemble)
+            await stopped.wait()
+            writers.cancel_scope.cancel()
+        await ensemble.wait_down(victim)
+        await ensemble.start(victim)
+        await ensemble.wait_serving()
+        await assert_all_equal(ensemble)
 
 
 async def _end_at(victim: int, moment: int, *, power_off: bool) -> None:

@@ -198,9 +198,8 @@ class MemoryEnsemble:
         peer = life.peer
         if peer.running:
             peer.note(event)
-            self.safety.check(peer.id, peer.database if peer.loaded else None, event)
-        else:
-            self.safety.last_steps(peer.id, event)
+        # A stopping peer still sends frames until its next checkpoint, so the events that explain them count too.
+        self.safety.check(peer.id, peer.database if peer.loaded else None, event)
         self.tell(peer.id, event)
         self._changed.unpark_all()
 

@@ -80,17 +80,8 @@ class Safety:
             raise
 
     def last_steps(self, peer: int, event: events.Event) -> None:
-        """Check an event of a peer that is shutting down: a membership that it commits then still takes effect.
-
-        Raises:
-            InvariantViolation: an invariant is violated.
-        """
-        if self._peers is not None:
-            try:
-                self._memberships.event(peer, event)
-            except InvariantViolation as violation:
-                self.broken = self.broken or violation
-                raise
+        """Same as ``check`` without a database; the events of a stopping peer need no special treatment."""
+        self.check(peer, None, event)
 
     def _check(self, peer: int, db: Database | None, event: events.Event) -> None:
         if self._peers is not None:
