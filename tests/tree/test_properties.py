@@ -8,6 +8,7 @@ from hypothesis.strategies import SearchStrategy
 
 from tests.tree.kit import OPEN, Connection, Server, at, code_of, contents, create, set_acl, set_data, stat_of
 from trioquorum.errors import Code
+from trioquorum.pipeline.service import reply_body
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import persisted_stat
@@ -181,6 +182,20 @@ def test_random_history_matches_model(history: list[Step | list[Step]], chance: 
     assert not server.prep.checks.pending._changes
     assert not server.prep.checks.pending._ephemerals
     assert tree.digest == sum(node.digest for node in tree.nodes.values()) % 2**64
+
+
+@given(st.lists(st.one_of(nodes, closes, st.lists(nodes, max_size=4), st.lists(nodes, max_size=2)), max_size=30))
+@settings(max_examples=100, deadline=None)
+def test_leader_applies_what_followers_decode(history: list[Step | list[Step]]) -> None:
+    """The leader applies the operations of a multi as it has prepared them, without decoding the transaction."""
+    server, leader = Server(), DataTree()
+    clients = Clients(server)
+    for step in [[("create", 0, "/b", 0, 1)], *history]:
+        clients.prepare(step)
+    assert clients.waiting[2].operations is not None
+    for txn in clients.waiting:
+        assert reply_body(txn.header.type, apply_txn(leader, txn)) == reply_body(txn.header.type, server.commit(txn))
+    assert (contents(leader), leader.digest) == (contents(server.tree), server.tree.digest)
 
 
 def walk(tree: DataTree) -> Iterator[tuple[str, bytes | None, int, bytes]]:

@@ -79,7 +79,11 @@ def apply_txn(tree: DataTree, txn: Txn) -> Applied:
         PeerProtocolError: the transaction has an unknown record type.
     """
     header = txn.header
-    applied = apply_part(tree, header, header.type, txn.record)
+    operations = txn.operations
+    if operations is None:
+        applied = apply_part(tree, header, header.type, txn.record)
+    else:
+        applied = Applied(0, header.type, parts=[apply_part(tree, header, op.type, op.record) for op in operations])
     if header.zxid > tree.last_zxid:
         tree.last_zxid = header.zxid
     return applied
@@ -93,6 +97,8 @@ def apply_part(tree: DataTree, header: TxnHeader, kind: int, record: Record) -> 
         return _create(tree, header, kind, record)
     if type(record) is DeleteTxn:
         return _delete(tree, header, kind, record)
+    if type(record) is CheckVersionTxn:
+        return Applied(0, kind, record.path)
     apply = _BY_RECORD.get(type(record))
     if apply is None:
         raise PeerProtocolError(f"unknown transaction record type {type(record).__name__}")
@@ -137,11 +143,6 @@ def _set_acl(tree: DataTree, header: TxnHeader, kind: int, record: SetAclTxn) ->
     path = record.path
     err = tree.set_acl(path, record.acl, record.version)
     return Applied(err, kind, path, None if err else tree.nodes[path].record)
-
-
-def _check(tree: DataTree, header: TxnHeader, kind: int, record: CheckVersionTxn) -> Applied:
-    del tree, header
-    return Applied(0, kind, record.path)
 
 
 def _error(tree: DataTree, header: TxnHeader, kind: int, record: ErrorTxn) -> Applied:
@@ -192,7 +193,6 @@ _BY_RECORD: Final[dict[type[Record], Callable[[DataTree, TxnHeader, int, Any], A
     CreateContainerTxn: _create_container,
     CreateTtlTxn: _create_ttl,
     SetAclTxn: _set_acl,
-    CheckVersionTxn: _check,
     MultiTxn: _multi,
     CreateSessionTxn: _create_session,
     CloseSessionTxn: _close_session,
@@ -208,6 +208,8 @@ NODES_PER_SLICE: Final = PARTS_PER_SLICE
 
 def is_long(tree: DataTree, txn: Txn) -> bool:
     """Return whether applying this transaction in one step would block the event loop."""
+    if txn.operations is not None:
+        return False
     record = txn.record
     if type(record) is CloseSessionTxn:
         return max(len(record.paths or ()), len(tree.ephemerals.get(txn.header.session, ()))) > NODES_PER_SLICE

@@ -68,7 +68,11 @@ def predict_digest(tree: DataTree, txns: Iterable[Txn]) -> int:
     """Return the tree's digest after ``txns``, which must be all outstanding proposals, in order."""
     overlay = _Overlay(tree)
     for txn in txns:
-        overlay.apply(txn.header, txn.record)
+        if txn.operations is None:
+            overlay.apply(txn.header, txn.record)
+        else:
+            for operation in txn.operations:
+                overlay.apply(txn.header, operation.record)
     return overlay.digest()
 
 

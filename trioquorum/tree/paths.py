@@ -43,7 +43,7 @@ def parent_of(path: str) -> str:
 
 def sequence_suffix(cversion: int) -> str:
     """Format the suffix of a sequential node: the parent's stored cversion, zero-padded to ten characters (§14)."""
-    return f"{cversion:010d}" if cversion >= 0 else f"-{-cversion:09d}"
+    return str(cversion).zfill(10)
 
 
 # Large sets of paths are sharded, so that iterating or emptying one can yield between shards.

@@ -72,6 +72,7 @@ from trioquorum.wire.txn import (
     DeleteTxn,
     ErrorTxn,
     MultiTxn,
+    Operation,
     SetAclTxn,
     SetDataTxn,
     SubTxn,
@@ -436,13 +437,14 @@ def delete(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersio
     path = require_path(body.path)
     if path in SPECIAL:
         raise RequestFailed(Code.BADARGUMENTS)
-    parent = checks.pending.get(parent_of(path))
+    parent_path = parent_of(path)
+    parent = checks.pending.get(parent_path)
     check_acl(parent.acl, _MAY_DELETE, request.auth)
     node = checks.pending.get(path)
     next_version(node.version, body.version)
     if node.children:
         raise RequestFailed(Code.NOTEMPTY)
-    remove(checks.pending, path, node)
+    _record_removal(checks.pending, path, node, parent_path, parent)
     return DeleteTxn(path)
 
 
@@ -504,7 +506,10 @@ def check(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersion
 def remove(pending: PendingChanges, path: str, node: Change) -> None:
     """Record the deletion of a node and decrement its parent's child count."""
     parent_path = parent_of(path)
-    parent = pending.get(parent_path)
+    _record_removal(pending, path, node, parent_path, pending.get(parent_path))
+
+
+def _record_removal(pending: PendingChanges, path: str, node: Change, parent_path: str, parent: Change) -> None:
     pending.record(parent_path, _with_children(parent, -1, parent.cversion))
     pending.record(path, Change(0, 0, 0, 0, (), node.owner, 0, exists=False))
 
@@ -560,6 +565,8 @@ def _full_path(path: str | None) -> str:
 # Dispatch, multi, sessions and reconfig
 
 _SET_DATA: Final = int(Op.SET_DATA)
+_DELETE: Final = int(Op.DELETE)
+_CHECK: Final = int(Op.CHECK)
 
 
 class MembershipView(Protocol):
@@ -580,7 +587,7 @@ def _ignore_too_long(session: int) -> None:
 class Prep:
     """Turns requests into transactions, one at a time, and tracks their pending changes."""
 
-    __slots__ = ("checks", "members", "on_too_long", "zxid")
+    __slots__ = ("checks", "members", "on_too_long", "operations", "zxid")
 
     def __init__(
         self,
@@ -599,6 +606,7 @@ class Prep:
         self.on_too_long = on_too_long
         self.members = members
         self.zxid = 0
+        self.operations: list[Operation] | None = None  # of the multi that has just succeeded
 
     def prepare(self, request: WriteRequest, zxid: int, time_ms: int) -> Txn:
         """Return the transaction for a request, or an error transaction if it fails. Client errors never raise."""
@@ -648,6 +656,9 @@ class Prep:
             txn = Txn(TxnHeader(request.session, request.cxid, zxid, time_ms, kind), record)
         if is_long(txn.record):
             txn.encoded = yield from encode_in_slices(txn)
+        else:
+            txn.operations = self.operations
+        self.operations = None
         yield txn
 
     def _fail_request(self, request: WriteRequest, failure: Exception) -> ErrorTxn:
@@ -664,6 +675,7 @@ class Prep:
     def clear(self) -> None:
         """Discard all pending changes when the role ends."""
         self.checks.pending.clear()
+        self.operations = None
 
 
 def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | None]:
@@ -672,14 +684,14 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
     See client-protocol §7. SESSIONMOVED fails the request as a whole, because the connection must be closed.
     """
     checks = prep.checks
-    parts: list[tuple[int, Record]] = []
+    parts: list[Operation] = []  # Each holds its request, and then the record that is made from it.
     for op, body in iter_multi_ops(request.body):
-        parts.append((_subtxn_type(op, body), body))
+        parts.append(Operation(_subtxn_type(op, body), body))
         if len(parts) % OPS_PER_SLICE == 0:
             yield None
     done: list[SubTxn] = []
     size = 0
-    for kind, body in parts:
+    for part in parts:
         if done and len(done) % OPS_PER_SLICE == 0:
             yield None
         if size > checks.options.txn_bytes_max:
@@ -687,7 +699,7 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
             # links.
             raise RequestTooLong(Code.BADARGUMENTS)
         try:
-            record = _MULTI_OPS[kind](checks, request, kind, body)
+            part.record = _prepare_operation(checks, request, part.type, part.record)
         except RequestFailed as failure:
             if failure.code is Code.SESSIONMOVED:
                 raise
@@ -696,10 +708,22 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
             later = SubTxn(Op.ERROR, ErrorTxn(Code.RUNTIMEINCONSISTENCY).encode())
             yield MultiTxn(done + [later] * (len(parts) - len(done)))
             return
-        data = encode_record(record)
+        data = encode_record(part.record)
         size += len(data)
-        done.append(SubTxn(kind, data))
+        done.append(SubTxn(part.type, data))
+    prep.operations = parts
     yield MultiTxn(done)
+
+
+def _prepare_operation(checks: WriteChecks, request: WriteRequest, kind: int, body: Any) -> Record:
+    """Prepare one operation of a multi. Compiled code calls these functions directly, unlike those in a table."""
+    if kind == _SET_DATA:
+        return set_data(checks, request, kind, body)
+    if kind == _DELETE:
+        return delete(checks, request, kind, body)
+    if kind == _CHECK:
+        return check(checks, request, kind, body)
+    return create(checks, request, kind, body)
 
 
 def _subtxn_type(op: int, body: Record) -> int:
@@ -787,13 +811,4 @@ _OTHER_OPS: dict[int, Callable[[Prep, WriteRequest], Record]] = {
 _SLICED_OPS: dict[int, Callable[[Prep, WriteRequest, int], Iterator[Record | None]]] = {
     Op.MULTI: _multi,
     Op.CLOSE_SESSION: _close_session,
-}
-
-_MULTI_OPS: dict[int, Callable[[WriteChecks, WriteRequest, int, Any], Record]] = {
-    Op.CREATE: create,
-    Op.CREATE_CONTAINER: create,
-    Op.CREATE_TTL: create,
-    Op.DELETE: delete,
-    Op.SET_DATA: set_data,
-    Op.CHECK: check,
 }

@@ -111,6 +111,8 @@ class NodeTable:
         if parent is None or path == ROOT:
             return parent
         children = parent.children
+        if isinstance(children, ShardedChildren):  # Compiled code calls the method of a known type directly.
+            return children.get(path)
         return None if children is None else children.get(path)
 
     def parent(self, path: str) -> Node | None:
@@ -181,16 +183,16 @@ class NodeTable:
             del children[path]
         if not children:
             parent.children = None
-        self._dirty.pop(path, None)
-        self._read_cache.pop(path, None)
-        self._parents.pop(path, None)
+        _discard(self._dirty, path)
+        _discard(self._read_cache, path)
+        _discard(self._parents, path)
         self._sum -= node.digest
         self._count -= 1
 
     def changed(self, path: str, node: Node) -> None:
         """Mark ``node``, which is stored at ``path``, as modified."""
         self._dirty[path] = node
-        self._read_cache.pop(path, None)
+        _discard(self._read_cache, path)
         if len(self._dirty) > DIRTY_MAX:
             self._flush_dirty()
 
@@ -208,9 +210,15 @@ class NodeTable:
                 self._sum += digest - node.digest
                 node.signed_digest = signed(digest)
             if node.children is None and path != ROOT:
-                self._parents.pop(path, None)
+                _discard(self._parents, path)
                 packed = pack(node)
                 self._replace(path, packed or node)
                 if packed is not None and len(self._read_cache) < READ_CACHE_MAX:
                     self._read_cache[path] = node
         self._dirty.clear()
+
+
+def _discard(nodes: dict[str, Node], path: str) -> None:
+    """Remove ``path`` if it is present. Compiled code has no direct call for ``dict.pop``."""
+    if path in nodes:
+        del nodes[path]  # noqa: RUF051

@@ -16,10 +16,10 @@ BYTES_PER_SLICE: Final = 4 << 20
 
 def is_long(record: Record) -> bool:
     """Return whether a record is too large to encode or scan without yielding to the event loop."""
-    if isinstance(record, CloseSessionTxn):
+    if type(record) is CloseSessionTxn:
         return len(record.paths or ()) > PARTS_PER_SLICE
-    if isinstance(record, MultiTxn):
-        parts = record.txns or ()
+    if type(record) is MultiTxn:
+        parts = record.txns or []
         return len(parts) > PARTS_PER_SLICE or sum([len(part.data or b"") for part in parts]) > BYTES_PER_SLICE
     return len(record_data(record)) > BYTES_PER_SLICE
 

@@ -4,7 +4,7 @@ A transaction's *payload* is ``TxnHeader + record [+ TxnDigest]``. It is encoded
 sent in PROPOSAL and INFORM, written to the log and kept in the committed log.
 """
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
@@ -85,13 +85,25 @@ class TxnDigest(msgspec.Struct, gc=False):
     tree_digest: int
 
 
+class Operation(msgspec.Struct, gc=False):
+    """A decoded operation of a multi."""
+
+    type: int
+    record: Record
+
+
 class Txn(msgspec.Struct, gc=False):
-    """A decoded transaction. ``encoded`` caches its payload, if that is already known."""
+    """A decoded transaction. ``encoded`` caches its payload, if that is already known.
+
+    ``operations`` caches the type and decoded record of each operation of a multi that is short and has not failed. The
+    leader has them from validating the request.
+    """
 
     header: TxnHeader
     record: Record
     digest: TxnDigest | None = None
     encoded: bytes | None = None
+    operations: "list[Operation] | None" = None
 
     def encode(self) -> bytes:
         """Encode the transaction's payload."""
@@ -181,8 +193,9 @@ def creates_container_or_ttl(payload: bytes) -> bool:
 
 def record_data(record: Record) -> bytes:
     """Return the znode data that a record writes, or empty bytes if it writes none."""
-    if isinstance(record, WITH_DATA):
-        return record.data or b""
+    if type(record) in WITH_DATA:
+        written: Any = record
+        return written.data or b""
     return b""
 
 

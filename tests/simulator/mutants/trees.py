@@ -7,6 +7,7 @@ import pytest
 from tests.simulator.mutants.mutant import DIGESTS, mutant, patch_apply
 from trioquorum.errors import Code
 from trioquorum.pipeline.learner import LearnerService
+from trioquorum.storage import applier
 from trioquorum.tree import apply, prep
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import sequence_suffix
@@ -34,6 +35,7 @@ def multi_applied_by_half(patch: pytest.MonkeyPatch) -> None:
         return applied
 
     patch_apply(patch, MultiTxn, half)
+    patch.setattr(applier, "apply_txn", lambda tree, txn: apply.apply_txn(tree, Txn(txn.header, txn.record)))
 
 
 @mutant(
