@@ -5,6 +5,7 @@ import platform
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -59,7 +60,21 @@ def _output(command: Sequence[str]) -> str:
 
 def cpu_s(pid: int) -> float:
     """User and system CPU seconds of all threads of a process so far, in steps of a kernel tick (10 ms)."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return _cpu_s(Path(f"/proc/{pid}/stat").read_text())
+
+
+def jit_cpu_s(pid: int) -> float:
+    """The part of ``cpu_s`` that the compiler threads of a JVM have used; 0 for any other process."""
+    total = 0.0
+    for file in Path(f"/proc/{pid}/task").glob("*/stat"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # The thread has ended.
+            stat = file.read_text()
+            total += _cpu_s(stat) if " CompilerThre)" in stat else 0.0
+    return total
+
+
+def _cpu_s(stat: str) -> float:
+    fields = stat.rpartition(")")[2].split()
     return (int(fields[_UTIME_FIELD]) + int(fields[_UTIME_FIELD + 1])) / _TICKS_PER_S
 
 

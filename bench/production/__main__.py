@@ -19,6 +19,7 @@ from bench.results import Lines
 from trioquorum.portable import raise_open_file_limit
 
 WORKLOADS: Final = (*STEADY, "storm", "join")
+LATER_WARM_UP_FRACTION: Final = 1 / 3
 
 
 class Plan(msgspec.Struct, kw_only=True):
@@ -62,7 +63,9 @@ def _measure(ensemble: JavaEnsemble, name: str, plan: Plan, *, first: bool) -> m
         return measure.storm(ensemble, plan.sessions)
     if name == "join":
         return measure.join(ensemble, plan.writes_per_s)
-    return measure.steady(ensemble, name, plan.seconds, plan.warm_up_s if first and ensemble.heats_up else 0.3)
+    # Opening and closing sessions takes Java through other code, after which its JIT compiles parts of the load again.
+    warm_up_s = plan.warm_up_s if first else plan.warm_up_s * LATER_WARM_UP_FRACTION
+    return measure.steady(ensemble, name, plan.seconds, warm_up_s if ensemble.heats_up else 0.3)
 
 
 def main(
@@ -72,7 +75,7 @@ def main(
     peers: Annotated[int, typer.Option(min=1, help="Servers per ensemble.")] = 3,
     rounds: Annotated[int, typer.Option(min=1, help="Rounds per workload.")] = 3,
     seconds: Annotated[float, typer.Option(min=0.1, help="Measured seconds per round of a steady workload.")] = 5.0,
-    warm_up_s: Annotated[float, typer.Option(min=0, help="Seconds per steady workload for Java's JIT.")] = 30.0,
+    warm_up_s: Annotated[float, typer.Option(min=0, help="Seconds for Java's JIT before a first round.")] = 30.0,
     sessions: Annotated[int, typer.Option(min=1, help="Sessions in the storm.")] = 10_000,
     znodes: Annotated[int, typer.Option(min=1, help="Size of the tree for join.")] = 1_000_000,
     writes_per_s: Annotated[float, typer.Option(min=1, help="Write rate during join.")] = 5000.0,

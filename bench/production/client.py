@@ -2,9 +2,9 @@
 
 It shares no code with the server. Like Java's client, a session sends pings, and reconnects after a random pause.
 
-Real clients each have their own CPU, while these share one thread. If thousands of TLS handshakes were in progress at
-once, all would time out on the server before their turn came, so at most ``RECONNECTING_MAX`` sessions reconnect at a
-time.
+Real clients each have their own CPU and answer a handshake at once, while these share one thread. So each turn of the
+loop serves every ready socket, and only then starts a few more reconnects. The number in flight is not limited: it
+grows for as long as the servers are slower than the generator.
 """
 
 import heapq
@@ -31,7 +31,8 @@ SESSION_TIMEOUT_S: Final = 40.0
 """The longest that the servers grant with a tick of two seconds."""
 WAIT_TIMEOUT_S: Final = 300.0
 RECONNECT_PAUSE_S_MAX: Final = 1.0
-RECONNECTING_MAX: Final = 200
+CONNECT_TIMEOUTS_PER_SESSION: Final = 3
+"""Java's client gives each of three servers a third of the session timeout, and then tries the next."""
 _CONNECTING_MAX: Final = 50
 _PIPELINE: Final = 200
 _RECEIVE_BYTES: Final = 64 << 10
@@ -47,6 +48,7 @@ class Load:
         self.sessions: list[Session] = []
         self.done = 0
         self.reconnecting: set[Session] = set()
+        self.reconnecting_max = 0
         self.reconnect_queue: deque[Session] = deque()
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
@@ -80,8 +82,9 @@ class Load:
             now = time.monotonic()
             while self._timers and self._timers[0][0] <= now:
                 heapq.heappop(self._timers)[2]()
-            while self.reconnect_queue and len(self.reconnecting) < RECONNECTING_MAX:
+            for _ in range(min(len(self.reconnect_queue), _CONNECTING_MAX)):
                 self.reconnect_queue.popleft().reconnect()
+            self.reconnecting_max = max(self.reconnecting_max, len(self.reconnecting))
         return until()
 
     def wait(self, condition: Callable[[], bool]) -> None:
@@ -115,7 +118,7 @@ class Session:
         self._load = load
         self._ports = itertools.count(first_port)
         self._session = wire.Session()
-        self._xid = self._zxid = 0
+        self._xid = self._zxid = self._attempts = 0
         self._closing = False
         self._callbacks: deque[Callable[[bytes], object] | None] = deque()
         self._connect()
@@ -154,6 +157,13 @@ class Session:
         if not self._closing:
             self._load.reconnecting.add(self)
             self._connect()
+            self._attempts += 1
+            timeout_s = SESSION_TIMEOUT_S / CONNECT_TIMEOUTS_PER_SESSION
+            self._load.call_later(timeout_s, partial(self._give_up, self._attempts))
+
+    def _give_up(self, attempt: int) -> None:
+        if attempt == self._attempts and self in self._load.reconnecting:
+            self.disconnect()
 
     def _connect(self) -> None:
         self._sock = socket.socket()

@@ -68,8 +68,8 @@ class JavaEnsemble(JavaZooKeeper):
         return Load([self._secure_ports.get(i, self.peers[i].client) for i in peers], self._client_tls)
 
     def cpu_s(self) -> float:
-        """Return the CPU time that the running peers have used together."""
-        return sum(map(machine.cpu_s, self.pids().values()))
+        """Return the CPU time that the running peers have used together, without Java's JIT compiler."""
+        return sum(machine.cpu_s(pid) - machine.jit_cpu_s(pid) for pid in self.pids().values())
 
     def count_synchronizations(self) -> int:
         """Return how many synchronizations of a learner the peers have started, according to their logs."""

@@ -58,6 +58,7 @@ def storm(ensemble: JavaEnsemble, count: int) -> Figures:
         figures = {
             "s until all are back": time.monotonic() - began,
             "CPU s": ensemble.cpu_s() - cpu_s,
+            "most reconnects in flight": load.reconnecting_max,
             "expired sessions": sum(session.expired for session in sessions),
         }
     ensemble.start_peer(leader)

@@ -19,9 +19,9 @@ INTRODUCTION: Final = """\
 
 Each table is one run of the command above it, which starts all servers from the same `zoo.cfg` and measures them in
 alternating rounds. Figures are medians. The [workloads](../README.md#production-workloads) are described separately.
-The load generator often limits the rate, so compare CPU time, which covers all threads of all servers.
-ZooKeeper gets its long warm-up before the first round only, and that round is often its cheapest. Where the range by
-round is wide, its upper end is therefore the safer ratio of CPU time."""
+The load generator often limits the rate, so compare CPU time, which covers all threads of all servers except
+those of Java's JIT compiler. ZooKeeper gets the whole warm-up before the first round of each workload, and a third of
+it before each later round, with the sessions that are then measured."""
 
 
 def page(files: list[Path]) -> str:
