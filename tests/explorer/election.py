@@ -62,12 +62,13 @@ class Elections:
 
 
 class Voter:
-    """A peer with its history, its election machine and the kind of timer that is set."""
+    """A peer with its history, its election machine, the kind of timer that is set, and its next round's mode."""
 
     def __init__(self, sid, zxid, machine):
         self.sid, self.zxid = sid, zxid
         self.machine = machine
         self.timer = None
+        self.strict_next = False
         self.outputs = []
 
     @property
@@ -80,6 +81,7 @@ class Voter:
         return f"{self.sid} [{show(self.zxid)}] {machine.state.name.lower()} {vote.leader} r{machine.round}"
 
     def look(self, strict=False):
+        strict, self.strict_next = strict or self.strict_next, False
         self.machine.end_role()
         self.perform(self.machine.start_round(self.zxid, zxid_epoch(self.zxid), strict=strict))
 
@@ -118,8 +120,9 @@ class Voter:
                     self.timer = None
                     self.outputs.append(("done", vote.leader, voters))
                 case effects.SendHistory():
-                    self.timer = None
+                    self.timer, self.strict_next = None, effects.resumes_strict(effect)
                 case effects.FetchHistory(source):
+                    self.strict_next = effects.resumes_strict(effect)
                     self.outputs.append(("fetch", source))
 
 
@@ -328,6 +331,6 @@ class Network:
         require(theirs.zxid > mine.zxid, f"{sid} fetches the history of {source}, which is not better")
         if theirs.timer is None and theirs.machine.state is PeerState.LOOKING:
             self.call(sid, "copy_history", theirs.zxid)
-            self.call(source, "look", True)
+            self.call(source, "look")
         else:
             self.call(sid, "look")  # The source has stopped waiting.

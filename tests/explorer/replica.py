@@ -18,12 +18,13 @@ from trioquorum.wire.quorum import (
 from trioquorum.wire.records import ReconfigRequest
 from trioquorum.wire.txn import is_reconfig
 from trioquorum.wire.zxid import epoch_start_zxid, zxid_epoch
-from trioquorum.zab import establishment, handshake, learner_effects as effects
+from trioquorum.zab import establishment, handshake, learner_effects as effects, learner_handshake
 from trioquorum.zab.establishment import Step
 from trioquorum.zab.handshake import EpochAgreement, Handover
 from trioquorum.zab.history_transfer import HistoryTransfer
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
+from trioquorum.zab.learner_handshake import LearnerHandshake, Stage
 from trioquorum.zab.membership import MembershipState
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import next_config, outcome
@@ -139,7 +140,8 @@ class Replica:
         """Lose the unflushed records, and restart."""
         self.log, self.epoch_start = Constant(self.log[: self.flushed]), 0
         self.leave()
-        self.current = max(self.current, zxid_epoch(self.last_zxid))
+        current = handshake.recovered_epoch(self.last_zxid, current=self.current, accepted=self.accepted)
+        self.set_epochs(self.accepted, current)
         if self.membership.has_unlogged_proposal(self.last_zxid):
             self.last_seen = self.committed
 
@@ -317,7 +319,7 @@ def answer_sync(peer, applied, position):
 
 
 class Leading:
-    """The leader role. ``done`` counts its finished steps, and ``learners`` has each learner's handshake phase.
+    """The leader role. ``done`` counts its finished steps, and ``learners`` has each learner's handshake.
 
     ``syncs`` holds (peer, last proposal on arrival) for each pending sync. ``candidates`` are the replies to a handover
     query, and ``successor`` is set once this leader has resigned.
@@ -345,24 +347,21 @@ class Leading:
     def serving(self):
         return self.agreement is None
 
-    def at(self, *steps):
-        return [sid for sid, step in sorted(self.learners.items()) if step in steps]
+    def at(self, stage):
+        return [sid for sid, learner in sorted(self.learners.items()) if learner.stage is stage]
 
     def send(self, peer, sids, *frame):
         peer.outputs += [("down", sid, frame) for sid in sids]
 
     def broadcast(self, peer, *frame):
-        self.send(peer, self.at("syncing", "synced", "serving"), *frame)
+        self.send(peer, [sid for sid, learner in sorted(self.learners.items()) if learner.history_sent], *frame)
 
     def receive(self, peer, sid, frame):
         ((kind, zxid, data),) = frame
         if kind == P.FOLLOWERINFO:
             self.on_learner(peer, sid, zxid_epoch(zxid), decode_learner_info(data).config_version)
-        elif kind == P.ACKEPOCH:
-            self.on_promise(peer, sid, decode_ack_epoch(data), zxid)
-        elif kind == P.ACK and self.learners[sid] == "syncing":
-            self.learners[sid] = "synced"
-            self.machine.follower_synchronized(sid)
+        elif self.learners[sid].stage is not Stage.SERVING:
+            self.on_reply(peer, sid, self.learners[sid].receive([QuorumPacket(kind, zxid, data)]))
         elif kind == P.ACK:
             self.deliver(peer, self.machine.ack(sid, zxid))
         elif kind == P.PING:
@@ -392,13 +391,19 @@ class Leading:
     def on_learner(self, peer, sid, accepted, config_version):
         self.disconnect(peer, sid)
         try:
-            establishment.check_learner_config(peer.membership, sid, config_version)
+            learner_handshake.check_learner_config(peer.membership, sid, config_version)
         except PeerProtocolError:
             self.reject(peer, sid)
             return
-        self.learners[sid] = "connected"
+        self.learners[sid] = LearnerHandshake()
         if not self.serving:
             self.agreement.propose_epoch(sid, accepted)
+
+    def on_reply(self, peer, sid, reply):
+        if reply.type == P.ACKEPOCH:
+            self.on_promise(peer, sid, decode_ack_epoch(reply.data), reply.zxid)
+        else:
+            self.machine.follower_synchronized(sid)
 
     def on_promise(self, peer, sid, current, zxid):
         if self.machine is None:
@@ -407,7 +412,7 @@ class Leading:
             except PeerProtocolError:
                 self.reject(peer, sid)  # It has a better history.
                 return
-        self.learners[sid], self.log_ends[sid] = "promised", zxid
+        self.log_ends[sid] = zxid
         if self.machine is not None:
             self.deliver(peer, self.machine.count_log(sid, zxid))
             self.barriers[sid] = self.machine.sync_barrier(sid, zxid)
@@ -442,7 +447,7 @@ class Leading:
                 peer.outputs.append(("began", epoch))
                 self.machine = Leader(peer.sid, peer.committed, peer.last_seen, epoch=epoch)
             case Step.AWAIT_SYNCHRONIZATION:
-                synced = peer.sid, *self.at("synced")
+                synced = peer.sid, *self.at(Stage.SYNCED)
                 return any(agreement.ack_new_leader(sid, epoch_start_zxid(epoch)) for sid in synced)
             case Step.COMMIT_PENDING_CONFIG:
                 self.commit_pending_config(peer)
@@ -457,24 +462,23 @@ class Leading:
     def advance_learners(self, peer):
         """Send each learner the packets that the finished steps allow."""
         if self.epoch is not None:
-            self.send(peer, self.at("connected"), packet(P.LEADERINFO, epoch_start_zxid(self.epoch)))
-            self.learners |= dict.fromkeys(self.at("connected"), "promising")
+            for sid in self.at(Stage.CONNECTED):
+                self.send(peer, [sid], as_packet(self.learners[sid].announce_epoch(self.epoch)))
         if self.machine is not None:
-            for sid in self.at("promised"):
+            for sid in sorted(self.log_ends):
                 if self.machine.may_synchronize(self.barriers.get(sid, 0)):
                     self.barriers.pop(sid, None)
                     self.synchronize(peer, sid, self.log_ends.pop(sid))
         if self.serving:
-            self.send(peer, self.at("synced"), as_packet(establishment.up_to_date_packet(peer.membership)))
-            self.learners |= dict.fromkeys(self.at("synced"), "serving")
+            for sid in self.at(Stage.SYNCED):
+                self.send(peer, [sid], as_packet(self.learners[sid].start_serving(peer.membership)))
             self.advance_syncs(peer)
 
     def synchronize(self, peer, sid, zxid):
         plan, frame = peer.history_for(zxid, peer.log[: self.applied], self.snapshots)
         outstanding = self.machine.start_forwarding(sid, plan.current, participant=True)
         frame += [packet(P.PROPOSAL, proposal.zxid, proposal.payload) for proposal in outstanding]
-        self.send(peer, [sid], *frame, as_packet(establishment.new_leader_packet(peer.membership, self.epoch)))
-        self.learners[sid] = "syncing"
+        self.send(peer, [sid], *frame, as_packet(self.learners[sid].end_history(peer.membership, self.epoch)))
 
     def commit_pending_config(self, peer):
         if peer.membership.pending:
@@ -491,7 +495,7 @@ class Leading:
         zxid, config = machine.last_proposed + 1, None
         if voters is not None:
             request = ReconfigRequest(None, None, configuration(voters).text().rpartition("\n")[0], -1)
-            synced = [peer.sid, *self.at("serving")]
+            synced = [peer.sid, *self.at(Stage.SERVING)]
             try:
                 config = next_config(request, zxid, machine.config, machine.last_seen, synced, voters_min=1)
             except RequestFailed:
@@ -557,7 +561,7 @@ class Leading:
         self.deliver(peer, [])
 
     def heartbeat(self, peer):
-        for sid in self.at("serving"):
+        for sid in self.at(Stage.SERVING):
             self.send(peer, [sid], packet(P.PING))
             self.machine.pinged(sid)
 
@@ -565,7 +569,7 @@ class Leading:
         """Take the next step of a handover: query the followers, resign, announce the successor."""
         if self.candidates is None:
             self.candidates = {}
-            self.send(peer, self.at("serving"), packet(P.HANDOVER))
+            self.send(peer, self.at(Stage.SERVING), packet(P.HANDOVER))
             return
         handover, last = Handover(self.machine), self.machine.last_proposed
         handover.answers(self.candidates)
@@ -574,7 +578,7 @@ class Leading:
             handover.resign()
         elif self.successor in self.candidates and handover.complete(self.successor, last):
             peer.outputs.append(("handed_over", self.successor, peer.log))
-            self.send(peer, self.at("serving"), packet(P.HANDOVER, last, encode_successor(self.successor)))
+            self.send(peer, self.at(Stage.SERVING), packet(P.HANDOVER, last, encode_successor(self.successor)))
             self.successor = -1
         else:
             peer.outputs.append(("disabled",))

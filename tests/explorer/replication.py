@@ -1,24 +1,28 @@
 """The replication model: discovery, synchronization, broadcast, sync, handover, reconfiguration and history transfer.
 
-The election is replaced by its worst case: any voter with a history may consider itself elected at any time, and any
-peer may follow it. So the safety of this model does not depend on the election, which ``election.py`` checks.
+The election, which ``election.py`` checks, is replaced by its worst case: any voter with a history may consider itself
+elected at any time, and any peer may follow it. Safety depends on only one of its decisions: which leader a voter
+without an epoch joins (quorum-protocol §5.3.3). For that, this model runs the production ``Election``.
 
 Links are FIFO. When one end closes a link, the other does not notice, and what was sent before can still arrive. A
 timeout is a peer that takes another role, which it can do at any moment.
 """
 
 from dataclasses import dataclass
+from functools import cache
 from itertools import combinations
 from typing import NamedTuple
 
 from tests.explorer.processes import Processes
-from tests.explorer.replica import Leading, Replica, as_packet, configuration, packet
+from tests.explorer.replica import Leading, Replica, as_packet, configuration
 from tests.explorer.search import Model, Violation, parse_action, require
 from tests.zab.kit import show
-from trioquorum.wire.quorum import PacketType as P
-from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
+from trioquorum.wire.election import PeerState
+from trioquorum.wire.quorum import PacketType as P, QuorumPacket
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 from trioquorum.zab import history_transfer
-from trioquorum.zab.establishment import new_leader_packet
+from trioquorum.zab.election import Election, Vote
+from trioquorum.zab.learner_handshake import LearnerHandshake, Stage
 
 BUDGETS = ("terms", "writes", "syncs", "heartbeats", "crashes", "rejoins", "lost_disks", "transfers", "handovers")
 
@@ -83,6 +87,7 @@ class ReplicationModel(Model):
         self._only = dict(bounds.only)
         self._recoverable = set()
         self._recoveries = {}
+        self._election_joins = cache(election_joins)  # For this search only: a safeguard may have been removed.
 
     def initial(self):
         peers = tuple(self.replicas.add(Replica(sid, configuration(self.voters))) for sid in self.ids)
@@ -123,17 +128,27 @@ class ReplicationModel(Model):
             if left["terms"] and peer.sid in peer.committed.voters and peer.log:
                 yield "lead", peer.sid
             for other in peers:
-                if other.leads and other is not peer and may_join(peer, other, peers):
+                if other.leads and other is not peer and self._may_join(peer, other, peers):
                     yield "join", peer.sid, other.sid
                 if peer.role is None and other.committed.version > peer.committed.version:
                     yield "learn-config", peer.sid, other.sid
+
+    def _may_join(self, peer, leader, peers):
+        """A voter without an epoch joins a leader that is still being elected, or else if its election decides so."""
+        if peer.epoch or leader.role.epoch is None or peer.sid not in peer.committed.voters:
+            return True
+        following = [it.sid for it in peers if it.role and not it.leads and it.role.leader == leader.sid]
+        following = tuple(sid for sid in following if sid in leader.role.learners and sid != peer.sid)
+        voters, listed = peer.committed.voters, (leader.sid, *leader.role.learners)
+        vote = Vote(leader.sid, leader.last_zxid, 1, leader.role.epoch)
+        return self._election_joins(peer.sid, peer.last_zxid, voters, vote, frozenset(listed), following)
 
     def _role_actions(self, peer, left):
         sid, role = peer.sid, peer.role
         if peer.flushed < len(peer.log):
             yield "flush", sid
             if peer.leads and self.bounds.early_commit:
-                serving = role.at("serving")
+                serving = role.at(Stage.SERVING)
                 yield from (("flush", sid, *some) for size in (1, 2) for some in combinations(serving, size))
         if role is None or not (role.serving if peer.leads else role.machine.serving):
             return
@@ -236,13 +251,24 @@ def may_fetch(peer, source):
     return peer is not source and same_config and history_transfer.may_fetch(mine, theirs)
 
 
-def may_join(peer, leader, peers):
-    """A peer without a history joins only a leader that it has just elected, or that a quorum follows (§5.3.3)."""
-    if peer.epoch or leader.role.epoch is None or peer.sid not in peer.committed.voters:
-        return True
-    following = [other.sid for other in peers if other.role and not other.leads and other.role.leader == leader.sid]
-    following = [sid for sid in following if sid in leader.role.learners and sid != peer.sid]
-    return leader.committed.contains_quorum([leader.sid, *following])
+def election_joins(sid, zxid, voters, vote, listed, following):
+    """Return whether voter ``sid``, which reports epoch 0, joins the leader of ``vote``, in strict mode or not.
+
+    It gets replies from that leader, which has ``listed`` its followers, and from the peers that are ``following`` it.
+    """
+    config = configuration(voters)
+    for strict in (False, True):
+        mine = Election(sid, config)
+        mine.start_round(zxid, 0, strict=strict)
+        for sender in (vote.leader, *following):
+            theirs = Election(sender, config)
+            theirs.settled(PeerState.LEADING if sender == vote.leader else PeerState.FOLLOWING, vote)
+            theirs.set_followers(listed if sender == vote.leader else ())
+            theirs.on_notification(sid, mine.current_notification())
+            mine.on_notification(sender, theirs.current_notification())
+        if mine.state is PeerState.FOLLOWING:
+            return True
+    return False
 
 
 EVERYTHING = ("up", "down", "flush")
@@ -398,8 +424,10 @@ class World:
         self.call(source, "leave")
         peer = self.peer(source)
         _, history = peer.history_for(self.peer(sid).last_zxid, peer.log, self.model.bounds.snapshots)
-        start = epoch_start_zxid(peer.current)
-        frame = packet(P.LEADERINFO, start), *history, as_packet(new_leader_packet(peer.membership, peer.current))
+        handshake = LearnerHandshake()
+        leader_info = as_packet(handshake.announce_epoch(peer.current))
+        handshake.receive([QuorumPacket(P.ACKEPOCH, self.peer(sid).last_zxid)])
+        frame = leader_info, *history, as_packet(handshake.end_history(peer.membership, peer.current))
         self.call(sid, "fetch_history", source, peer.current, frame, steps, interruption)
 
     # Outputs of a peer, and the invariants of quorum-protocol §26

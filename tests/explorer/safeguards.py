@@ -11,6 +11,7 @@ from trioquorum.zab.handshake import EpochAgreement, Handover, knowledge
 from trioquorum.zab.history_transfer import HistoryTransfer
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
+from trioquorum.zab.learner_handshake import LearnerHandshake, Stage
 from trioquorum.zab.membership import MembershipState
 
 
@@ -72,10 +73,23 @@ def rule_n_needs_a_quorum(patch):
 
 
 @safeguard("new-term", "without delivered writes")
-def the_leader_writes_its_epoch_after_the_promises(patch):
-    steps = [step for step in establishment.STEPS if step is not Step.WRITE_CURRENT_EPOCH]
-    steps.insert(steps.index(Step.AWAIT_PROMISES), Step.WRITE_CURRENT_EPOCH)
+def rule_n_waits_for_the_ack_of_newleader(patch):
+    @wrap(patch, LearnerHandshake, "end_history")
+    def count_when_sent(real, self, *arguments):
+        packet = real(self, *arguments)
+        self.stage = Stage.SYNCED
+        return packet
+
+
+def move_step(patch, moved, *, before):
+    steps = [step for step in establishment.STEPS if step is not moved]
+    steps.insert(steps.index(before), moved)
     patch.setattr(establishment, "STEPS", steps)
+
+
+@safeguard("new-term", "without delivered writes")
+def the_leader_writes_its_epoch_after_the_promises(patch):
+    move_step(patch, Step.WRITE_CURRENT_EPOCH, before=Step.AWAIT_PROMISES)
 
     @wrap(patch, EpochAgreement, "ack_epoch")
     def own_history_as_elected(real, self, sid, *history):
@@ -100,6 +114,11 @@ def the_history_is_flushed_before_the_ack(patch):
     def skip_flush(real, self, packet, todo):
         real(self, packet, todo)
         todo.remove(effects.FlushLog())
+
+
+@safeguard("new-term", "without delivered writes")
+def a_restart_does_not_make_the_accepted_epoch_current(patch):
+    patch.setattr(handshake, "recovered_epoch", lambda last_zxid, current, accepted: accepted)
 
 
 # Broadcast and early commit (§16, §27)
@@ -210,6 +229,11 @@ def a_logged_proposal_stays_pending_after_a_restart(patch):
     patch.setattr(MembershipState, "has_unlogged_proposal", lambda self, last_logged: self.pending)
 
 
+@safeguard("reconfig-pending", "without delivered writes")
+def a_pending_configuration_is_committed_after_rule_n(patch):
+    move_step(patch, Step.COMMIT_PENDING_CONFIG, before=Step.AWAIT_SYNCHRONIZATION)
+
+
 @safeguard("reconfig-late-follower", "without delivered writes")
 def newleader_keeps_a_later_proposal_pending(patch):
     @wrap(patch, Learner, "_on_new_leader")
@@ -285,7 +309,7 @@ def a_hub_fetches_the_best_history(patch):
     patch.setattr(Election, "_may_exchange_history", lambda self: False)
 
 
-@safeguard("election-pending-voter", "no leader is elected")
+@safeguard("election-pending-everywhere", "no leader is elected")
 def a_pending_voter_offers_its_history(patch):
     @wrap(patch, Election, "_exchange_history")
     def only_with_candidates(real, self, sender, note):
@@ -302,3 +326,8 @@ def an_empty_voter_trusts_no_single_leader(patch):
     @wrap(patch, Election, "_may_join_directly")
     def trust(real, self, note):
         return real(self, note) or (self._strict and self._committed.contains_quorum(self._reported_followers(note)))
+
+
+@safeguard("lost-disk-deposed", "without delivered writes")
+def an_empty_voter_does_not_rejoin_a_deposed_leader(patch):
+    an_empty_voter_trusts_no_single_leader(patch)

@@ -66,6 +66,14 @@ SCENARIOS = {
     "reconfig-late-follower": Replication(
         writes=1, reconfig=(1, 2, 4), instant=ATOMIC_JOIN_AND_FLUSH, setup="lead 1; join 2 1; settle"
     ),
+    "reconfig-pending": Replication(
+        terms=1,
+        writes=1,
+        reconfig=(1, 2, 4),
+        instant=("up", "flush"),
+        setup="crash 2; crash 3; crash 4; reconfig 1; persist-config 1; lead 1",
+        only=only(reconfig=(), lead=(3,), write=(3,), join=(2, 4)),
+    ),
     "reconfig-without-leader": Replication(terms=1, reconfig=(2, 3, 4), instant=ATOMIC_JOIN_AND_FLUSH),
     "reconfig-early-commit": Replication(
         writes=1, reconfig=(1, 2, 4), early_commit=True, instant=("up",), setup="crash 3", only=only(join=())
@@ -81,6 +89,9 @@ SCENARIOS = {
     "lost-disk": Replication(terms=1, writes=1, lost_disks=1, transfers=1, instant=ATOMIC_JOIN),
     "lost-log": Replication(terms=1, writes=1, lost_disks=1, transfers=1, keeps_epochs=True, instant=ATOMIC_JOIN),
     "lost-disk-rejoin": Replication(writes=1, lost_disks=1, rejoins=1, early_commit=True),
+    "lost-disk-deposed": Replication(
+        terms=1, writes=1, lost_disks=1, rejoins=1, instant=ATOMIC_JOIN_AND_FLUSH, only=only(lead=(2,))
+    ),
     "five-early-commit": Replication(voters=5, writes=1, early_commit=True, instant=("up",)),
     "five-deposed-sync": Replication(
         voters=5, terms=1, writes=1, syncs=1, instant=("up", "down", "flush"), only=only(lead=(5,), sync=(2,))

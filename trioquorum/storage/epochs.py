@@ -28,6 +28,7 @@ from trioquorum.errors import ConfigError, StorageError
 from trioquorum.invariants import invariant
 from trioquorum.storage.disk import Disk, PreparedDisk
 from trioquorum.wire.zxid import zxid_epoch
+from trioquorum.zab.handshake import recovered_epoch
 from trioquorum.zab.membership import MembershipState
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import parse_config
@@ -59,9 +60,15 @@ class Epochs:
         epoch = zxid_epoch(last_zxid)
         current = await _read_number(disk, CURRENT) if CURRENT in names else epoch
         accepted = await _read_number(disk, ACCEPTED_EPOCH_FILE) if ACCEPTED_EPOCH_FILE in names else epoch
-        if epoch > current:
-            unfinished = await disk.read(CURRENT_EPOCH_TMP_FILE) if CURRENT_EPOCH_TMP_FILE in names else b""
-            current = _current_epoch(unfinished, epoch, current, accepted)
+        interrupted = epoch > current and CURRENT_EPOCH_TMP_FILE in names
+        unfinished = _parse_number(await disk.read(CURRENT_EPOCH_TMP_FILE)) if interrupted else -1
+        if epoch > max(current, accepted):
+            raise StorageError(
+                f"the database is at epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED_EPOCH_FILE} {accepted}: "
+                "they were lost or come from another peer; move this peer's data away so that it fetches all data "
+                "from the leader"
+            )
+        current = recovered_epoch(last_zxid, current=current, accepted=accepted, unfinished=unfinished)
         if current > accepted:
             raise StorageError(
                 f"{ACCEPTED_EPOCH_FILE} is {accepted} but {CURRENT} is {current}: one of them was lost; "
@@ -141,31 +148,19 @@ class Epochs:
 
 async def _read_number(disk: Disk, name: str) -> int:
     text = (await disk.read(name)).strip()
-    # int() would also take signs, underscores and other digits.
-    if not (text.isascii() and text.isdigit()):
+    if (number := _parse_number(text)) < 0:
         raise StorageError(
             f"{name} contains {text[:20]!r}, which is not a number; restore the file, or move this peer's data "
             "away so that it fetches all data from the leader"
         )
-    return int(text)
+    return number
 
 
-def _current_epoch(unfinished: bytes, epoch: int, current: int, accepted: int) -> int:
-    """Recover currentEpoch for a database that is newer than the file says.
-
-    A crash occurred after the history was written but before currentEpoch was. Use the value in the temporary file;
-    without one, rely on the accepted epoch, which was durable before the history arrived.
-    """
-    text = unfinished.strip()
-    if text.isascii() and text.isdigit() and epoch <= int(text) <= accepted:
-        return int(text)
-    if accepted >= epoch:
-        return epoch
-    raise StorageError(
-        f"the database is at epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED_EPOCH_FILE} {accepted}: "
-        f"they were lost or "
-        "come from another peer; move this peer's data away so that it fetches all data from the leader"
-    )
+def _parse_number(data: bytes) -> int:
+    """Return the number in an epoch file, or −1 if it has none."""
+    text = data.strip()
+    # int() would also take signs, underscores and other digits.
+    return int(text) if text.isascii() and text.isdigit() else -1
 
 
 # The configuration

@@ -2,14 +2,12 @@
 
 ``STEPS`` interleaves the three quorums of ``zab/handshake.py`` with the leader's disk writes and with what it may send
 to learners. ``peer/leading.py`` performs the steps one at a time, and the model checker performs the same sequence.
-The functions here decide what the leader's side of a learner's handshake accepts and sends.
+``zab/learner_handshake.py`` tracks each learner's progress through them.
 """
 
 from enum import Enum, auto
 from typing import Final
 
-from trioquorum.errors import PeerProtocolError
-from trioquorum.wire.quorum import PacketType, QuorumPacket
 from trioquorum.wire.zxid import epoch_start_zxid
 from trioquorum.zab.membership import MembershipState
 from trioquorum.zab.quorum import QuorumConfig
@@ -60,23 +58,3 @@ def first_versioned_config(membership: MembershipState, epoch: int) -> QuorumCon
     if membership.last_seen.version:
         return None
     return QuorumConfig(membership.committed.members.values(), epoch_start_zxid(epoch))
-
-
-def check_learner_config(membership: MembershipState, sid: int, config_version: int) -> None:
-    """Check the version of the committed configuration in the first packet of learner ``sid``.
-
-    Raises:
-        PeerProtocolError: the learner's configuration is newer, so this peer may be counting the wrong quorums.
-    """
-    if config_version > membership.committed.version:
-        raise PeerProtocolError(f"learner {sid} has a newer configuration")
-
-
-def new_leader_packet(membership: MembershipState, epoch: int) -> QuorumPacket:
-    """Return the NEWLEADER that ends a learner's history. It carries the pending configuration, if there is one."""
-    return QuorumPacket(PacketType.NEWLEADER, epoch_start_zxid(epoch), membership.last_seen.text().encode())
-
-
-def up_to_date_packet(membership: MembershipState) -> QuorumPacket:
-    """Return UPTODATE. It carries the committed version, as the configuration in NEWLEADER may be only proposed."""
-    return QuorumPacket(PacketType.UPTODATE, -1, membership.committed.version.to_bytes(8))

@@ -1,0 +1,89 @@
+"""A master's side of one learner's handshake (quorum-protocol §8; ZooKeeper: LearnerHandler). Pure.
+
+    FOLLOWERINFO → LEADERINFO → ACKEPOCH → history → NEWLEADER → ACK → UPTODATE
+
+``peer/learner_master.py`` moves the packets, and waits for the leader's steps (``zab/establishment.py``) between them.
+``zab/learner.py`` is the other side.
+"""
+
+from collections.abc import Mapping, Sequence
+from enum import IntEnum, auto
+from typing import Final
+
+from trioquorum.errors import PeerProtocolError
+from trioquorum.invariants import invariant
+from trioquorum.wire.quorum import PacketType, QuorumPacket
+from trioquorum.wire.zxid import epoch_start_zxid
+from trioquorum.zab.membership import MembershipState
+
+
+class LearnerHandshake:
+    """Tracks one link from the learner's first packet to UPTODATE. Each method advances ``stage`` by one."""
+
+    def __init__(self) -> None:
+        self.stage = Stage.CONNECTED
+
+    @property
+    def expected(self) -> PacketType | None:
+        """The reply that the learner owes, or None if it has to wait for the master or the handshake is over."""
+        return REPLIES.get(self.stage)
+
+    @property
+    def history_sent(self) -> bool:
+        """True once NEWLEADER has ended the history, so that other packets may follow."""
+        return self.stage >= Stage.SYNCING
+
+    def announce_epoch(self, epoch: int, body: bytes | None = None) -> QuorumPacket:
+        """Return LEADERINFO, which asks the learner to accept ``epoch``."""
+        self._advance(Stage.PROMISING)
+        return QuorumPacket(PacketType.LEADERINFO, epoch_start_zxid(epoch), body)
+
+    def end_history(self, membership: MembershipState, epoch: int) -> QuorumPacket:
+        """Return NEWLEADER. It carries the pending configuration, if there is one."""
+        self._advance(Stage.SYNCING)
+        return QuorumPacket(PacketType.NEWLEADER, epoch_start_zxid(epoch), membership.last_seen.text().encode())
+
+    def start_serving(self, membership: MembershipState) -> QuorumPacket:
+        """Return UPTODATE. It carries the committed version, as the configuration in NEWLEADER may be only proposed."""
+        self._advance(Stage.SERVING)
+        return QuorumPacket(PacketType.UPTODATE, -1, membership.committed.version.to_bytes(8))
+
+    def receive(self, frame: Sequence[QuorumPacket]) -> QuorumPacket:
+        """Return the learner's reply, which travels in a frame of its own.
+
+        Raises:
+            PeerProtocolError: ``frame`` is not the ``expected`` reply.
+        """
+        expected, kinds = self.expected, [packet.type for packet in frame]
+        if kinds != [expected]:
+            raise PeerProtocolError(f"expected {'no packet' if expected is None else expected.name}, got {kinds}")
+        self.stage = Stage(self.stage + 1)
+        return frame[0]
+
+    def _advance(self, stage: "Stage") -> None:
+        invariant(stage == self.stage + 1, "a handshake skips no stage", stage=self.stage.name, next=stage.name)
+        self.stage = stage
+
+
+class Stage(IntEnum):
+    """A learner's progress in joining, as its master sees it."""
+
+    CONNECTED = auto()  # waits for the epoch to be announced
+    PROMISING = auto()  # was sent LEADERINFO
+    PROMISED = auto()  # has sent ACKEPOCH, and waits for the history
+    SYNCING = auto()  # was sent the history and NEWLEADER
+    SYNCED = auto()  # has acknowledged NEWLEADER, and waits for the master to serve
+    SERVING = auto()  # was sent UPTODATE
+
+
+REPLIES: Final[Mapping[Stage, PacketType]] = {Stage.PROMISING: PacketType.ACKEPOCH, Stage.SYNCING: PacketType.ACK}
+
+
+def check_learner_config(membership: MembershipState, sid: int, config_version: int) -> None:
+    """Check the version of the committed configuration in the first packet of learner ``sid``.
+
+    Raises:
+        PeerProtocolError: the learner's configuration is newer, so this peer may be counting the wrong quorums.
+    """
+    if config_version > membership.committed.version:
+        raise PeerProtocolError(f"learner {sid} has a newer configuration")
