@@ -3,11 +3,17 @@
 import errno
 import os
 import shutil
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
+import trio
 
+import trioquorum
+from trioquorum.client import connect_tcp
+from trioquorum.config import Settings
 from trioquorum.errors import DiskFailed
+from trioquorum.events import Events, FileSystemLimited
 from trioquorum.storage import async_log_file, disk
 from trioquorum.storage.disk import RealDisk
 
@@ -39,6 +45,19 @@ async def test_missing_feature_is_reported_and_the_disk_works(
         await real.write_atomic("file", b"data")
         assert await real.read("file") == b"data"
         assert await real.free_bytes() > 0
+
+
+async def test_server_on_a_small_volume_without_locks_warns_and_writes(tmp_path, monkeypatch):
+    size = Settings().disk_reserve_bytes
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=size, free=size // 2))
+    monkeypatch.setattr(disk, "lock_file", fail_with(errno.ENOLCK))
+    events = []
+    async with trio.open_nursery() as nursery:
+        hosts = await nursery.start(partial(trioquorum.serve, tmp_path, events=Events(events.append)))
+        async with connect_tcp(hosts) as client:
+            await client.create("/written")
+        nursery.cancel_scope.cancel()
+    assert [event.feature for event in events if isinstance(event, FileSystemLimited)] == ["file locks"]
 
 
 async def test_failed_directory_fsync_is_still_fatal(tmp_path, monkeypatch):

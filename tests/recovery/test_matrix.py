@@ -244,6 +244,26 @@ def test_sample_of_five_disks(impatient):
         play(states, "late" if late else "together", late, seed)
 
 
+REGRESSIONS = {
+    "second refusal": (("log directory lost", "another ensemble", "empty"), "late", (2,)),
+    "snapshot ahead of origin": (("behind", "log directory lost", "behind"), "late", (1,)),
+    "torn follower": (("another ensemble", "newest snapshot lost", "torn snapshot"), "late", (2,)),
+    "quorum without the refuser": (
+        ("imported", "newest log lost", "newest log lost", "another ensemble", "newest log lost"),
+        "late",
+        (1,),
+    ),
+}
+"""Cases that depend on one safeguard each (``test_safeguards.py``), with the servers' real timers."""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_regression(name):
+    for seed in range(4):
+        play(*REGRESSIONS[name], seed)
+
+
 @pytest.mark.parametrize(
     ("states", "order", "commands"),
     [

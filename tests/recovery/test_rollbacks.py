@@ -67,6 +67,7 @@ async def _roll_back(how, peers, restarts):
                 await ensemble.start()
                 await ensemble.wait_serving()
                 await trio.sleep(5)
+                await holder.set("/lock", b"seen in a later epoch")
             await ensemble.crash()
             for peer in ensemble.peers.values():
                 peer.disk = MemoryDisk(await how(saved, files_of(peer)))
@@ -190,6 +191,19 @@ def test_server_refuses_a_leader_whose_history_forked_in_an_earlier_epoch():
             assert set(WRITES) <= set(ensemble.peers[3].database.tree.nodes), "committed writes were discarded"
 
     run(0, scenario)
+
+
+async def test_stopping_server_records_its_last_commit(autojump_clock):
+    """Otherwise it would follow a rolled-back majority that lacks only the writes of its last second."""
+    async with unchecked_ensemble() as ensemble:
+        await ensemble.start()
+        leader = await ensemble.wait_serving()
+        async with ensemble.client(leader) as client:
+            await client.create("/last")
+            zxid = (await client.exists("/last")).czxid
+        await ensemble.stop()
+        await ensemble.start(leader)
+        assert ensemble.peers[leader].database.origin.committed >= zxid, "the last commit was not recorded"
 
 
 async def _diverge(ensemble, paths):

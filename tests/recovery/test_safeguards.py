@@ -1,15 +1,12 @@
 """The recovery tests can fail: each safeguard is removed in turn, and the case that covers it must then notice.
 
-``tests/explorer/safeguards.py`` does the same for the rules in ``zab/`` that the model checker covers.
+``tests/explorer/safeguards.py`` does the same for the rules in ``zab/`` that the model checker covers, and
+``test_command_safeguards.py`` for the operator's commands and for limited file systems.
 """
 
-import traceback
-from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
 
 import pytest
-import trio
 
 from tests.explorer.safeguards import wrap
 from tests.peer import test_linearizable_sync as confirmation
@@ -17,42 +14,29 @@ from tests.recovery import (
     test_interruptions as interruptions,
     test_matrix as matrix,
     test_rollbacks as rollbacks,
+    test_snapshots as snapshots,
     test_stepping_down as stepping_down,
 )
 from tests.recovery.disks import disk_states
+from tests.recovery.removals import Safeguard, async_stub, edit, interpreted_only, stub
 from tests.simulator import test_full_disk as full_disk
-from trioquorum import __version__
+from tests.simulator.mutants import Mutant
+from trioquorum.backup import restoring
 from trioquorum.peer import history_guard, run as peer_run
 from trioquorum.peer.history_guard import HistoryGuard
 from trioquorum.peer.leading import Leading
 from trioquorum.peer.members import Members
 from trioquorum.peer.snapshot_scheduler import SnapshotScheduler
 from trioquorum.pipeline import leader, service
-from trioquorum.process.build import BUILD
-from trioquorum.storage import database, quarantine
+from trioquorum.simulator.campaign import Choice
+from trioquorum.simulator.simulation import simulate
+from trioquorum.storage import database, quarantine, snapshot_files
 from trioquorum.storage.completeness import Completeness
+from trioquorum.storage.database import Database
 from trioquorum.testing.seeded import run
 from trioquorum.wire.records import Op
+from trioquorum.zab import election, handshake
 from trioquorum.zab.handshake import EpochAgreement
-
-
-class Safeguard(NamedTuple):
-    """After ``remove``, ``case`` fails with ``failure`` in its traceback."""
-
-    remove: Callable
-    case: Callable
-    failure: str
-
-
-def stub(owner, name, result=None):
-    return lambda patch: patch.setattr(owner, name, lambda *_, **__: result)
-
-
-def async_stub(owner, name):
-    async def do_nothing(*_, **__):
-        await trio.lowlevel.checkpoint()
-
-    return lambda patch: patch.setattr(owner, name, do_nothing)
 
 
 def ignore_loss(text):
@@ -152,6 +136,44 @@ SAFEGUARDS = {
         partial(matrix.play, ("empty", "empty", "standalone"), "loading", (3,)),
         "database.untouched",
     ),
+    "a loading server's announcement counts": Safeguard(
+        stub(election, "shows_data", False),
+        partial(matrix.play, ("empty", "empty", "standalone"), "loading", (3,)),
+        "database.untouched",
+    ),
+    "a torn replica asks for a snapshot": Safeguard(
+        edit(Database.joinable_zxid.fget, "0 if self.completeness.loss and", "0 if False and"),
+        partial(matrix.test_regression, "torn follower"),
+        "tree.digest",
+    ),
+    "voters that were all rolled back serve": Safeguard(
+        edit(handshake.may_establish, "return own.usable and", "return False and"),
+        partial(matrix.test_commands_are_needed_only_where_the_runbook_says, 3 * ("truncated",), "together", []),
+        "COMMANDS_MAX",
+    ),
+    "older files void the committed zxid": Safeguard(
+        edit(HistoryGuard._committed.fget, ", self._db.last_zxid)", ", 1 << 63)"),
+        partial(
+            matrix.test_commands_are_needed_only_where_the_runbook_says, 3 * ("older files copied in",), "together", []
+        ),
+        "== commands",
+    ),
+    # Snapshots
+    "a snapshot restarts when its term ends": Safeguard(
+        edit(Database._snapshot_check, "raise _Superseded", "pass"),
+        on_mock_clock(snapshots.test_snapshot_that_outlasts_a_term_has_no_uncommitted_transaction),
+        "half of an uncommitted multi",
+    ),
+    "a snapshot waits for the log": Safeguard(
+        edit(Database._snapshot_check, "await self.log_writer.drained()", "pass"),
+        on_mock_clock(snapshots.test_snapshot_is_not_finished_before_the_log_has_its_transactions),
+        "half of a multi that is not in the log",
+    ),
+    "a truncation skips a fuzzy snapshot": Safeguard(
+        edit(snapshot_files.load_newest, "parser.end_zxid <= zxid_max", "True"),
+        snapshots.test_truncation_skips_a_snapshot_that_has_later_transactions,
+        "half of a truncated multi",
+    ),
     # Diverged histories
     "a foreign leader is refused": Safeguard(
         stub(HistoryGuard, "_is_foreign", False),
@@ -162,6 +184,16 @@ SAFEGUARDS = {
         stub(history_guard, "fork_zxid"),
         rollbacks.test_server_refuses_a_leader_whose_history_forked_in_an_earlier_epoch,
         "committed writes were discarded",
+    ),
+    "a snapshot shows what was committed": Safeguard(
+        edit(HistoryGuard._committed.fget, "max(self._origin.committed, snapshot)", "self._origin.committed"),
+        partial(matrix.test_regression, "snapshot ahead of origin"),
+        "== self.most",
+    ),
+    "a stopping server records its last commit": Safeguard(
+        edit(HistoryGuard.record_progress, "origin.note_committed(db.durable_zxid)", "pass"),
+        on_mock_clock(rollbacks.test_stopping_server_records_its_last_commit),
+        "the last commit was not recorded",
     ),
     "discarded transactions are quarantined": Safeguard(
         async_stub(database, "quarantine"),
@@ -175,6 +207,26 @@ SAFEGUARDS = {
         partial(run, 0, rollbacks._roll_back, rollbacks.with_restore, 3, 0),
         "EXPIRED in holder_states",
     ),
+    "a restore starts at an epoch far ahead": Safeguard(
+        stub(restoring, "_epoch_ahead", 1),
+        partial(run, 0, rollbacks._roll_back, rollbacks.with_restore, 3, 2),
+        "EXPIRED in holder_states",
+    ),
+    "a restore into a running ensemble leaves a gap": Safeguard(
+        stub(database, "with_gap", ()),
+        on_mock_clock(rollbacks.test_restore_into_a_running_ensemble_expires_a_client_that_has_seen_more, 3),
+        "EXPIRED in states",
+    ),
+    "a standalone server remembers a client that was ahead": Safeguard(
+        edit(service.Service._admit, "self._ahead_zxids[session] = seen", "pass"),
+        partial(run, 0, rollbacks._roll_back, rollbacks.by_copying_the_directory, 1, 0),
+        "EXPIRED in holder_states",
+    ),
+    "a client that is ahead is logged": Safeguard(
+        edit(service.Service._admit, "if not lags and", "if False and"),
+        on_mock_clock(rollbacks.test_client_ahead_of_an_emptied_server_is_logged),
+        "events_of(ensemble, ClientAhead)",
+    ),
     "a deposed leader reports no expiry": Safeguard(
         revalidate_at_once,
         on_mock_clock(confirmation.test_a_deposed_leader_does_not_call_its_successors_session_expired, 3, "leader"),
@@ -183,6 +235,11 @@ SAFEGUARDS = {
     # Waiting
     "a waiting leader reports why": Safeguard(
         stub(HistoryGuard, "report_obstacle"), third_late("behind", "empty", "current"), "or self.refusals"
+    ),
+    "each refusal has its own rate limit": Safeguard(
+        edit(HistoryGuard._report, "setdefault(case,", "setdefault(None,"),
+        partial(matrix.test_regression, "second refusal"),
+        "timed out after 120 s",
     ),
     "missing former voters are reported": Safeguard(
         async_stub(Members, "report_missing_former_voters"),
@@ -193,6 +250,11 @@ SAFEGUARDS = {
         stub(EpochAgreement, "deserters", frozenset()),
         partial(stepping_down.test_leader_steps_down_for_a_required_voter, "refused this leader"),
         "for another reason",
+    ),
+    "a refused leader steps down before it answers": Safeguard(
+        edit(Leading._watch_missing_voters, "self._elections.end_role()", "pass"),
+        partial(matrix.test_regression, "quorum without the refuser"),
+        "timed out after 120 s",
     ),
     "a leader with a low epoch steps down": Safeguard(
         stub(EpochAgreement, "highest_accepted", -1),
@@ -210,6 +272,16 @@ SAFEGUARDS = {
         on_mock_clock(full_disk.test_nearly_full_disk_is_freed_by_a_snapshot, True),
         "taken + 1",
     ),
+    "a small volume gets earlier snapshots": Safeguard(
+        edit(SnapshotScheduler._is_due, "or fills_volume ", ""),
+        on_mock_clock(full_disk.test_small_volume_keeps_its_older_snapshots),
+        "CONNECTIONLOSS: /state",
+    ),
+    "a disk that ran full is purged": Safeguard(
+        async_stub(peer_run, "_purge_full_disk"),
+        on_mock_clock(full_disk.test_disk_that_ran_full_is_freed_by_a_purge),
+        "TooSlowError",
+    ),
     "a full disk accepts deletes": Safeguard(
         refuse_deletes, on_mock_clock(full_disk.test_deletes_are_accepted_on_nearly_full_disk), "SYSTEMERROR: /n0"
     ),
@@ -217,14 +289,30 @@ SAFEGUARDS = {
 
 
 @pytest.mark.long
-@pytest.mark.skipif(__version__ != BUILD, reason="not applicable: nothing can be removed from compiled modules")
+@interpreted_only
 @pytest.mark.parametrize("name", SAFEGUARDS)
 def test_case_fails_without_its_safeguard(name, monkeypatch):
-    safeguard = SAFEGUARDS[name]
-    # Fill the cache first: other tests must not get disks that were written without the safeguard.
-    disk_states()
-    disk_states(3)
-    safeguard.remove(monkeypatch)
-    with pytest.raises((Exception, BaseExceptionGroup, pytest.fail.Exception)) as raised:
-        safeguard.case()
-    assert safeguard.failure in "".join(traceback.format_exception(raised.value))
+    SAFEGUARDS[name].check(monkeypatch)
+
+
+@pytest.mark.nightly
+@interpreted_only
+def test_seeds_find_an_expiry_that_a_deposed_leader_reports():
+    """A client has to reach the paused leader just as it resumes, which happens in about one of fifteen seeds."""
+    settings = {"tick_time_ms": 200, "sync_limit_ticks": 2, "max_session_timeout_ms": 1500}
+    mutant = Mutant(
+        name="expiry_without_confirmation",
+        source="quorum-protocol §18",
+        plant=revalidate_at_once,
+        found=("a session survives a timely reconnect",),
+        seeds=150,
+        choice=Choice(peers=3, safety_s=30.0, kinds=("stand_still",), workloads=("readers",), plain=True),
+        world={"groups": (), "observers": 0, "pause_s": 1.0, "delay_s": 0.005, "flush_s": 0.005, "settings": settings},
+    )
+    with pytest.MonkeyPatch.context() as patch:
+        mutant.plant(patch)
+        failures = ((plan, simulate(plan).failure) for plan in map(mutant.plan, range(mutant.seeds)))
+        plan, failure = next((found for found in failures if found[1] is not None), (None, None))
+    assert failure is not None, f"the removal survives {mutant.seeds} seeds"
+    assert mutant.found[0] in failure.what
+    assert simulate(plan).failure is None, "the seed also fails with the safeguard"

@@ -252,6 +252,37 @@ async def test_log_never_fills_small_volume(autojump_clock, peers, tree_share):
         assert not events_of(ensemble, DataUntrusted)
 
 
+async def test_small_volume_keeps_its_older_snapshots(autojump_clock):
+    """Snapshots come early enough for the regular purge: the disk does not run full, and nothing is compacted."""
+    async with ensemble_of_disks(peers=1) as (ensemble, disks):
+        await ensemble.wait_serving()
+        disks.leave(1, 8 << 20)
+        async with ensemble.client() as client:
+            await client.create("/state")
+            for _ in range(100):
+                await client.set("/state", bytes(128 << 10))
+                await trio.sleep(0.2)
+        assert {it.event.low_space for it in events_of(ensemble, FilesPurged)} == {False}
+        assert sum(name.startswith("snapshot.") for name in ensemble.peers[1].disk.files) >= Limits().snapshots_kept
+
+
+async def test_disk_that_ran_full_is_freed_by_a_purge(autojump_clock):
+    """The disk fills between two measurements, so a write fails before any is refused."""
+    async with ensemble_of_disks(peers=1) as (ensemble, disks):
+        await ensemble.wait_serving()
+        async with ensemble.client() as client:
+            await client.create("/state", bytes(2 * RESERVE))
+            await client.set("/state", b"")
+            await ensemble.peers[1].database.take_snapshot()
+            await client.set("/state", b"kept")
+            disks.leave(1, 10)
+            with pytest.raises(RequestFailed):
+                await client.create("/does-not-fit", bytes(1000))
+            await ensemble.wait_until(lambda: len(events_of(ensemble, PeerStarted)) == 2)
+            await ensemble.wait_serving()
+        assert ensemble.peers[1].database.tree.nodes["/state"].data == b"kept"
+
+
 @pytest.mark.parametrize("purges", [True, False])
 async def test_nearly_full_disk_is_freed_by_a_snapshot(autojump_clock, purges):
     """By the server itself; or, if it must not delete files, by the purge that an operator runs."""
