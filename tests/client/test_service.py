@@ -53,7 +53,9 @@ async def trial(
         await client.set("/pause", b"1000")
         while records.put - records.done.keys() or any(service.pause_s != 1000 for service in services):
             await anyio.sleep(0.05)
-        assert await Members(client, "/members").present() in ([b"a", b"b"], [b"b", b"a"])
+        with anyio.fail_after(5):  # Each recipe moves to the new session on its own, so the cache may be first.
+            while sorted(await Members(client, "/members").present()) != [b"a", b"b"]:
+                await anyio.sleep(0.05)
         assert all(each.session != session for each, session in zip(clients, sessions, strict=True))
         tasks.cancel_scope.cancel()
     assert records.tokens == sorted(set(records.tokens))
