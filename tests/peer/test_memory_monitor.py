@@ -73,6 +73,16 @@ def test_freed_memory_is_reused_repeatedly_although_the_process_does_not_shrink(
         assert process.usage().used_bytes <= 890 * MIB
 
 
+def test_filling_again_and_again_does_not_eat_into_the_reserve():
+    process = Process(1000 * MIB)
+    capacity = process.fill(MIB)
+    for left in range(50):
+        process.tree.data_bytes = left * MIB
+        process.monitor.check()
+        process.fill(MIB)
+        assert abs(process.tree.data_bytes - capacity) <= 12 * MIB
+
+
 def test_growth_stops_again_if_freed_memory_cannot_be_reused():
     process = Process(1000 * MIB)
     process.fill(MIB)
@@ -82,6 +92,37 @@ def test_growth_stops_again_if_freed_memory_cannot_be_reused():
     process.base += 20 * MIB
     process.monitor.check()
     assert process.guard.closed
+
+
+@pytest.mark.parametrize("limit", [256 * MIB, 1000 * MIB])
+@pytest.mark.parametrize("jump", [8 * MIB, 24 * MIB])
+@pytest.mark.parametrize("refilled", [None, 0, 0.5])
+def test_growth_of_the_process_does_not_lower_the_capacity_for_good(limit, jump, refilled):
+    """The process grows for another reason, such as a thread's stack: before writes resume, or during the refill."""
+    process = Process(limit, base=50 * MIB)
+    capacity = process.fill(MIB)
+    process.tree.data_bytes = 0
+    if refilled is not None:
+        process.monitor.check()
+        process.tree.data_bytes = int(refilled * capacity)
+    process.base += jump
+    process.monitor.check()
+    assert jump > 8 * MIB or not process.guard.closed
+    process.monitor.check()
+    process.fill(MIB)
+    assert process.tree.data_bytes >= 0.9 * capacity
+
+
+@pytest.mark.parametrize("limit", [160 * MIB, 1000 * MIB])
+def test_a_process_that_reuses_no_memory_stops_growing_at_half_of_the_reserve(limit):
+    process = Process(limit, base=50 * MIB)
+    process.fill(MIB)
+    process.tree.data_bytes = 0
+    for _ in range(500):
+        process.monitor.check()
+        process.base += 0 if process.guard.closed else MIB
+    assert process.guard.closed
+    assert process.usage().used_bytes <= limit - limit // 8 + MIB
 
 
 def test_a_raised_or_removed_limit_lifts_the_refusal():

@@ -5,7 +5,8 @@ can free memory. The rest of the limit is reserved for requests in flight, send 
 
 Memory is measured every second, and whenever the tree has grown by a hundredth of the limit: clients can write faster
 than any timer. Deleting znodes often does not shrink the process, because the allocator keeps freed memory for reuse.
-So writes are also accepted again once the tree has shrunk by a tenth, for as long as the process does not grow.
+So writes are also accepted again once the tree has shrunk by a tenth. If the process then grows, they are refused until
+the next measurement, and for good once half of the reserve is used.
 """
 
 import sys
@@ -26,6 +27,8 @@ RESERVE_BYTES: Final = 256 << 20
 MEASUREMENT_STEPS: Final = 100
 """The tree may grow by one such part of the limit between two measurements."""
 SHRUNK_FRACTION: Final = 0.9
+UNRELATED_BYTES: Final = 16 << 20
+"""Growth of the process that says nothing about the tree: an rlimit counts 8 MiB for each new thread's stack."""
 
 
 class MemoryMonitor:
@@ -44,7 +47,7 @@ class MemoryMonitor:
         self._guard = guard
         self._stats = stats
         self._events = events
-        # The sizes of the tree and of the process when writes were last refused; 0 while there is ample memory.
+        # The tree that is known to fit, and the process when writes were last refused; 0 while there is ample memory.
         self._full_tree_bytes = self._full_used_bytes = 0
         guard.on_exhausted, guard.on_refused = self.check, self._count_refusal
 
@@ -74,17 +77,20 @@ class MemoryMonitor:
     def _is_nearly_full(self, usage: MemoryUsage) -> bool:
         used, limit = usage.used_bytes, usage.limit_bytes
         reserve = max(limit // 8, min(limit // 4, RESERVE_BYTES))
-        tree_bytes = self._tree().estimated_bytes
+        tree_bytes, used_max = self._tree().estimated_bytes, limit - reserve // 2
         if used < limit - reserve - reserve // 4:
             self._full_tree_bytes = self._full_used_bytes = 0
             return False
         if self._guard.closed:
             # The clean-up itself may grow the process, but growth into half of the reserve is never accepted.
-            self._full_used_bytes = min(used, limit - reserve // 2)
+            self._full_used_bytes = min(used, used_max)
             return tree_bytes > SHRUNK_FRACTION * self._full_tree_bytes or used > self._full_used_bytes
         if used < limit - reserve:
+            self._full_tree_bytes = max(self._full_tree_bytes, tree_bytes)
             return False
-        if tree_bytes < self._full_tree_bytes and used <= self._full_used_bytes + limit // MEASUREMENT_STEPS:
+        tolerated = self._full_used_bytes + max(limit // MEASUREMENT_STEPS, UNRELATED_BYTES)
+        if tree_bytes < self._full_tree_bytes and used <= min(tolerated, used_max):
             return False  # The tree is reusing memory that deletes have freed.
-        self._full_tree_bytes, self._full_used_bytes = tree_bytes, used
+        # Measuring the capacity anew at each refusal would let it drift: to nothing, or into the reserve.
+        self._full_tree_bytes, self._full_used_bytes = self._full_tree_bytes or tree_bytes, used
         return True
