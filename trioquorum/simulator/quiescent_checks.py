@@ -175,10 +175,12 @@ async def check_idle_traffic(ensemble: MemoryEnsemble) -> None:
     )
 
 
-async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float) -> None:
+async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float, retries: int = 1) -> None:
     """Check that the leader can hand over leadership without an election.
 
-    Followers reply after ``answer_s``, once they have probed their disks; the check is skipped from half a tick on.
+    Followers reply after ``answer_s``, once they have probed their disks; the check is skipped from half a tick on. A
+    write that is in flight for longer, such as a session's expiry, may cause an election (quorum-protocol §22). Then
+    the ensemble was not idle, and the next leader is asked once more.
 
     Raises:
         InvariantViolation: the handover failed, an election took place, or the wrong peer leads.
@@ -189,10 +191,16 @@ async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float) -> None:
     voters = ensemble.peers[leader].configs[0].voters
     elected: list[int] = []
     stop = ensemble.subscribe(lambda peer, event: elected.append(peer) if isinstance(event, Elected) else None)
+    log = ensemble.peers[leader].database.log
+    flushed_everywhere = min(ensemble.peers[peer].database.log.last_flushed for peer in voters & {*ensemble.running()})
     try:
         successor = await ensemble.peers[leader].leadership.hand_over()
         leads = await ensemble.wait_serving(within_s=RESTORE_TIMEOUT_S)
     except NotHandedOver as reason:
+        if retries and log.last_appended > flushed_everywhere:
+            await trio.sleep(QUIET_TICKS * ensemble.peers[leader].config.tick_time_ms / 1000)
+            await check_handover(ensemble, answer_s=answer_s, retries=retries - 1)
+            return
         raise InvariantViolation(f"the leader of an idle ensemble can hand over: leader={leader} {reason}") from None
     finally:
         stop()

@@ -139,7 +139,13 @@ def watch_on_a_missing_node_not_set(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WatchTable, "add", add)
 
 
-@mutant("client-protocol §11", "a catch-up event reports a real change", workloads=("watching",), seeds=8)
+@mutant(
+    "client-protocol §11",
+    "a catch-up event reports a real change",
+    workloads=("watching",),
+    kinds=("hand_over",),
+    seeds=8,
+)
 def what_was_seen_is_made_up_for(patch: pytest.MonkeyPatch) -> None:
     real = reads.mzxid_of
     patch.setattr(reads, "mzxid_of", lambda node: real(node) + 1)

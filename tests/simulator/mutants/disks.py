@@ -308,4 +308,7 @@ def prepared_file_is_taken_whatever_it_says(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("disk-format §6", "recovery claims only the epoch of its history", kinds=("crash", "crash_all"), seeds=12)
 def start_takes_the_accepted_epoch_for_the_current_one(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("trioquorum.storage.epochs._current_epoch", lambda unfinished, epoch, current, accepted: accepted)
+    def recovered_epoch(last_zxid: int, *, current: int, accepted: int, unfinished: int) -> int:
+        return accepted if last_zxid >> 32 > current else current
+
+    patch.setattr("trioquorum.storage.epochs.recovered_epoch", recovered_epoch)
