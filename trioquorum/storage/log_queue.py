@@ -226,6 +226,12 @@ class NowaitWriter:
         self._deadline_callback = call
         self._polled.call_within(seconds, call)
 
+    def cancel_flush_deadline(self) -> None:
+        """Cancel the call that ``set_flush_deadline`` has scheduled, if any."""
+        if self._deadline_callback is not None:
+            self._polled.forget(self._deadline_callback)
+            self._deadline_callback = None
+
     def queued(self) -> None:
         """Schedule a write for newly queued transactions."""
         if not self.in_flight:
@@ -248,9 +254,7 @@ class NowaitWriter:
         """
         del mask
         self.in_flight = False
-        if self._deadline_callback is not None:
-            self._polled.forget(self._deadline_callback)
-            self._deadline_callback = None
+        self.cancel_flush_deadline()
         self._file.finish_write()
         self._log.last_zxid = self._queue.batch_zxid
         self._queue.written()
