@@ -197,16 +197,18 @@ async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float, retries: 
         successor = await ensemble.peers[leader].leadership.hand_over()
         leads = await ensemble.wait_serving(within_s=RESTORE_TIMEOUT_S)
     except NotHandedOver as reason:
-        if retries and log.last_appended > flushed_everywhere:
-            await trio.sleep(QUIET_TICKS * ensemble.peers[leader].config.tick_time_ms / 1000)
-            await check_handover(ensemble, answer_s=answer_s, retries=retries - 1)
-            return
-        raise InvariantViolation(f"the leader of an idle ensemble can hand over: leader={leader} {reason}") from None
+        if not retries or log.last_appended <= flushed_everywhere:
+            message = f"the leader of an idle ensemble can hand over: leader={leader} {reason}"
+            raise InvariantViolation(message) from None
+    else:
+        rule = "the successor of a handover leads without an election"
+        elected = [peer for peer in elected if peer in voters]
+        invariant(leads == successor and not elected, rule, leads=leads, successor=successor, elected=elected)
+        return
     finally:
         stop()
-    rule = "the successor of a handover leads without an election"
-    elected = [peer for peer in elected if peer in voters]
-    invariant(leads == successor and not elected, rule, leads=leads, successor=successor, elected=elected)
+    await trio.sleep(QUIET_TICKS * ensemble.peers[leader].config.tick_time_ms / 1000)
+    await check_handover(ensemble, answer_s=answer_s, retries=retries - 1)
 
 
 async def restores(ensemble: MemoryEnsemble) -> None:
