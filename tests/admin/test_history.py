@@ -109,6 +109,7 @@ def all_named(changes: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return changes if all(each.get("client", "").startswith("127.0.0.1:") for each in changes) else []
 
 
+@pytest.mark.long
 def test_history_merges_client_info_from_all_peers(ensemble: Administered, tmp_path: Path) -> None:
     for i in ensemble.ids:
         client = ensemble.client(i)

@@ -202,6 +202,7 @@ def test_run_passes_trailing_options_to_command() -> None:
         (["--env", "A", "true"], 2, "expected NAME=TEXT"),
     ],
 )
+@pytest.mark.long
 def test_run_reports_invalid_command(words: list[str], code: int, message: str) -> None:
     ended = run(*words)
     assert ended.returncode == code

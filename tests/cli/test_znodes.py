@@ -90,6 +90,7 @@ def test_create_list_and_delete_tree(ask):
     ],
     ids=str,
 )
+@pytest.mark.long
 def test_errors_have_message_and_exit_code(ask, words, code, said):
     assert ask("create", "/a").exit_code == ask("create", "/fixed").exit_code == 0
     assert ask("acl", "/fixed", "world:anyone:r").exit_code == 0

@@ -15,6 +15,7 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.kit.processes import free_ports, mode, wait_until
+from tests.kit.samples import a_few
 from trioquorum import cli
 from trioquorum.cli.znodes import ClientExit
 from trioquorum.testing import ZooKeeper
@@ -114,7 +115,7 @@ def programs() -> dict[str, str]:
     return dict(zip(names, blocks, strict=True))
 
 
-@pytest.mark.parametrize("name", programs())
+@pytest.mark.parametrize("name", a_few(programs(), list(programs())[::4]))
 def test_documented_program_runs(name: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text(programs()[name])
     command = [sys.executable, "-W", "error", *(["-m", "pytest", "-q"] if name.startswith("test_") else []), name]

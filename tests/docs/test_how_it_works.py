@@ -72,6 +72,7 @@ def running_tasks(admin):
 
 @pytest.mark.realtime
 @pytest.mark.slow
+@pytest.mark.long
 def test_task_diagram_matches_running_peers(tmp_path):
     with Ensemble(tmp_path, tick_time_ms=2000) as ensemble:
         admins = [f"http://127.0.0.1:{port}" for port in free_ports(3)]

@@ -93,6 +93,7 @@ def test_trio_run_in_another_thread_does_not_change_the_task_order(run):
         pytest.param(REALTIME, f"{PLAIN}\n    MockClock()", 1, (), 1, 1, id="own clock"),
     ],
 )
+@pytest.mark.long
 def test_only_realtime_tests_are_retried_once(run, tmp_path, mark, head, failures, options, runs, exit_code):
     result = run(FLAKY.format(mark=mark, head=head, failures=failures), "--again", *options)
     assert (len((tmp_path / "runs").read_text()), result.returncode) == (runs, exit_code), result.stdout

@@ -12,6 +12,7 @@ from typing import Any, Final
 import pytest
 
 from tests.kit.processes import free_ports
+from tests.kit.samples import a_few
 from tests.kit.zookeepers import Zookeeper
 from tests.replay.conversation import hold, load
 
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.realtime
 SCENARIOS: Final = sorted((Path(__file__).parent / "recorded").glob("*.jsonl.gz"))
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda path: path.name.partition(".")[0])
+@pytest.mark.parametrize("scenario", a_few(SCENARIOS, SCENARIOS[::4]), ids=lambda path: path.name.partition(".")[0])
 def test_responses_match_zookeeper_recording(scenario: Path, tmp_path: Path) -> None:
     events = load(scenario)
     settings = next(events)

@@ -1,6 +1,6 @@
 """The checkers can fail: every planted bug is found by the simulator, within as many seeds as the table says.
 
-``ops/test`` plants every fifth one, unless it takes long to find; the long run plants all.
+``ops/test`` plants a few that are quick to find; the long run plants all.
 """
 
 import pytest
@@ -40,7 +40,7 @@ def hunt(mutant: Mutant, seeds: int) -> Report | None:
 
 
 @pytest.mark.skipif(__version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules")
-@pytest.mark.parametrize("name", a_few(NAMES, set(NAMES[::12]) - MANY_SEEDS))
+@pytest.mark.parametrize("name", a_few(NAMES, set(NAMES[::24]) - MANY_SEEDS))
 def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant = MUTANTS[NAMES.index(name)]
     mutant.plant(monkeypatch)

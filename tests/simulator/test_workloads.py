@@ -16,7 +16,7 @@ NAMES = [name for name in ALL_WORKLOADS if name != Reconfig.name]
 QUICK = [name for name in NAMES if name != LargeMulti.name]
 
 
-@pytest.mark.parametrize("name", a_few(NAMES, QUICK[::4]))
+@pytest.mark.parametrize("name", a_few(NAMES, QUICK[::8]))
 def test_workload_passes_on_healthy_ensemble(name: str) -> None:
     history, _ = seeded.run(1, perform, ALL_WORKLOADS[name], 1)
     calls = list(history.all_calls())

@@ -52,6 +52,7 @@ async def test_silent_connection_defaults_to_tcp() -> None:
     await listener.aclose()
 
 
+@pytest.mark.long
 async def test_idle_connections_are_bounded_and_do_not_block_others() -> None:
     listener = await EitherTransport().listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
     silent = [await trio.open_tcp_stream("127.0.0.1", listener.address.port) for _ in range(HANDSHAKES_MAX + 5)]
