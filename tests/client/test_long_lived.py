@@ -158,8 +158,8 @@ def test_async_blocks_may_end_in_another_task(zookeeper):
                 recipes.Election(client, "/leader").standing(),
                 recipes.Members(client, "/members").joined(),
             ):
-                await asyncio.create_task(block.__aenter__())
-                await asyncio.create_task(block.__aexit__(None, None, None))
+                await asyncio.ensure_future(block.__aenter__())
+                await asyncio.ensure_future(block.__aexit__(None, None, None))
             assert await client.get_ephemerals() == []
 
     asyncio.run(main())
