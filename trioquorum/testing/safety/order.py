@@ -26,7 +26,8 @@ class Order:
         The commit could as well have preceded the loss, and voters without data never vouch for a history
         (guarantees.md, Lost disks).
         """
-        self._forgotten[peer] = self._acked.pop(peer, -1)
+        if peer in self._acked:  # A damaged disk may be wiped again before the peer rejoins.
+            self._forgotten[peer] = self._acked.pop(peer)
 
     # The leader
 
