@@ -78,6 +78,7 @@ def test_history_includes_client_address_and_identity(ensemble: Administered) ->
 
 @pytest.mark.parametrize("query", ["history?path={}", "tree?path={}&at=0s"])
 @pytest.mark.parametrize(("then", "now"), [("r", "r"), ("ra", "r"), ("r", "ra"), ("ra", "ra")])
+@pytest.mark.long
 def test_password_hashes_require_past_and_current_admin_permission(ensemble, query, then, now) -> None:
     path, hashed = f"/hash-{query[0]}-{then}-{now}", digest_id(b"ann:x")
     acls = [
@@ -132,6 +133,7 @@ def test_history_merges_client_info_from_all_peers(ensemble: Administered, tmp_p
         assert len([each for each in alone if "client" in each]) < 4
 
 
+@pytest.mark.long
 def test_hung_peer_does_not_block_history(ensemble: Administered, monkeypatch: pytest.MonkeyPatch) -> None:
     clients = [ensemble.client(2), ensemble.client(3)]
     clients[0].create("/unheld")

@@ -103,6 +103,7 @@ def test_any_name_leads_to_both_the_client_port_and_the_admin_port(server, name)
     assert run("status", *(options or ["-E", value])).exit_code == 0
 
 
+@pytest.mark.long
 def test_a_named_ensemble_never_gets_its_past_from_another(server, tmp_path, monkeypatch):
     monkeypatch.setattr(connection, "DEFAULT_ADMIN", server.admin)
     with Server(tmp_path, "127.0.0.1:0") as production:

@@ -222,6 +222,7 @@ def test_a_moment_that_has_not_come_is_refused(scene, at):
     assert ("future" if at else "empty") in result.stderr
 
 
+@pytest.mark.long
 def test_files_are_used_only_as_far_as_the_live_ensemble_confirms_them(scene, tmp_path):
     """A copy of the directory proves the past until it was taken. After that it is another ensemble's."""
     client = scene.client

@@ -121,6 +121,7 @@ def test_unsupported_lines_are_rejected(tmp_path, template):
 
 
 @pytest.mark.realtime
+@pytest.mark.long
 def test_generated_scripts_agree_with_bash_or_are_refused(tmp_path):
     compared = 0
     for seed in range(10_000 if NIGHTLY else 400):

@@ -94,6 +94,7 @@ def test_shuffle_matches_standard_library() -> None:
         assert one == two
 
 
+@pytest.mark.long
 def test_optimized_sleeps_do_not_change_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Choice(peers=3, safety_s=5.0, workloads=("register",)).plan(4)
     cheap = simulate(plan, hashed=True)

@@ -82,6 +82,7 @@ def test_trace_is_identical_across_python_versions(python: str) -> None:
     assert simulated_by(python, 4, "3") == simulated_by(sys.executable, 4, "4")
 
 
+@pytest.mark.long
 def test_different_seeds_give_different_runs() -> None:
     one, other = (simulate(Choice(safety_s=2.0).plan(seed), hashed=True) for seed in (1, 2))
     assert one.digest != other.digest
