@@ -91,6 +91,6 @@ class MemoryMonitor:
         tolerated = self._full_used_bytes + max(limit // MEASUREMENT_STEPS, UNRELATED_BYTES)
         if tree_bytes < self._full_tree_bytes and used <= min(tolerated, used_max):
             return False  # The tree is reusing memory that deletes have freed.
-        # Measuring the capacity anew at each refusal would let it drift: to nothing, or into the reserve.
+        # Resetting the capacity at each refusal would let it drift towards zero, or into the reserve.
         self._full_tree_bytes, self._full_used_bytes = self._full_tree_bytes or tree_bytes, used
         return True
