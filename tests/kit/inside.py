@@ -15,6 +15,7 @@ class EnsembleInside(Served):
         self.zookeeper = ZooKeeper(peers, tomllib.loads(extra))
         self.ids = list(self.zookeeper.peers)
         self.ports = {i: int(self.zookeeper.address(i).rpartition(":")[2]) for i in self.ids}
+        self._clients = []
 
     def __enter__(self) -> Self:
         self.zookeeper.start()
@@ -23,7 +24,14 @@ class EnsembleInside(Served):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        for client in self._clients:  # Those of a failed test would keep reconnecting during all later tests.
+            client.stop()
+            client.close()
         self.zookeeper.__exit__(kind, error, trace)
+
+    def client(self, *args, **kwargs):
+        self._clients.append(super().client(*args, **kwargs))
+        return self._clients[-1]
 
     def kill(self, i: int) -> None:
         """Without a warning."""

@@ -10,6 +10,11 @@ def wall_clock_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def monotonic_s() -> float:
+    """Return real monotonic seconds, for implementing a Trio clock; other code calls ``trio.current_time``."""
+    return time.monotonic()
+
+
 def thread_cpu_s() -> float:
     """Seconds of CPU time that the calling thread has used."""
     return time.thread_time()

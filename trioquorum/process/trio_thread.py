@@ -25,11 +25,18 @@ class TrioThread(Generic[StartedT]):
     """A thread that runs a Trio event loop.
 
     Its methods block and may be called from any other thread, including one that runs an event loop. ``ended`` is
-    called in the thread when the loop exits, with the exception that ended it, or ``None`` after ``stop``.
+    called in the thread when the loop exits, with the exception that ended it, or ``None`` after ``stop``. ``clock``
+    replaces Trio's default clock.
     """
 
-    def __init__(self, name: str, ended: Callable[[BaseException | None], object] = lambda _: None) -> None:
+    def __init__(
+        self,
+        name: str,
+        ended: Callable[[BaseException | None], object] = lambda _: None,
+        clock: trio.abc.Clock | None = None,
+    ) -> None:
         self.name = name
+        self._clock = clock
         self._ended = ended
         self._token: trio.lowlevel.TrioToken | None = None
         self._nursery: trio.Nursery
@@ -70,7 +77,7 @@ class TrioThread(Generic[StartedT]):
 
         failure: BaseException | None = None
         try:
-            trio.run(run)
+            trio.run(run, clock=self._clock)
         except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001 - raised where the thread was started
             failure = unwrap_group(error)
         if not started.done():

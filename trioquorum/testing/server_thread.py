@@ -22,6 +22,7 @@ from trioquorum.process.trio_thread import Main, ThreadEnded, TrioThread
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import Effect, MemoryDisk
 from trioquorum.testing.configuration import ReservedPort
+from trioquorum.testing.shared_clock import SharedClock
 from trioquorum.transport import Address, Transports
 
 # Each peer of a test ensemble runs in its own thread; the links between them are queues wrapped in ``CutLink``.
@@ -36,7 +37,8 @@ class ServerThread:
     """A server that can be restarted with the data on its ``disk``.
 
     ``established`` is set while it is serving, and ``failure`` once it has failed. ``changed`` is called in the
-    server's thread when either may have changed. ``network`` provides its links to other peers.
+    server's thread when either may have changed. ``network`` provides its links to other peers, and ``clock`` the
+    time that it shares with them.
     """
 
     def __init__(
@@ -46,6 +48,7 @@ class ServerThread:
         ports: Sequence[ReservedPort],
         changed: Callable[[], object],
         network: ThreadNetwork | None = None,
+        clock: SharedClock | None = None,
     ) -> None:
         self.number = number
         self.name = f"peer{number}"
@@ -58,6 +61,7 @@ class ServerThread:
         self._ports = ports
         self._changed = changed
         self._network = network
+        self._clock = clock
         self._thread: TrioThread[object] | None = None
         self._power_off = False
 
@@ -89,7 +93,7 @@ class ServerThread:
             raise ValueError(f"{self.name} is already running")
         self.failure = None
         self._power_off = False
-        self._thread = thread = TrioThread[object](f"ZooKeeper {self.name}", self._ended)
+        self._thread = thread = TrioThread[object](f"ZooKeeper {self.name}", self._ended, self._clock)
         try:
             for port in self._ports:
                 port.reserve()
@@ -107,7 +111,8 @@ class ServerThread:
         events = Events()
         events.subscribe(self._on_event, traces=False)
         log_events(events, self.name)
-        return partial(serve, self.config, events, env)
+        main = partial(serve, self.config, events, env)
+        return main if self._clock is None else partial(self._clock.run_member, self.name, main)
 
     def _loaded(self, database: Database) -> None:
         self.database = database
@@ -186,6 +191,8 @@ class ServerThread:
             ThreadEnded: the server is not running, or is already paused.
         """
         self._running().hold()
+        if self._clock is not None:
+            self._clock.release(self.name)
 
     def resume(self) -> None:
         """Resume the server. Does nothing if it is not paused."""

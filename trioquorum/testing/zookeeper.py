@@ -30,10 +30,12 @@ from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event, SessionClosed, SessionExpired
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.portable import after_fork, open_files_max, raise_open_file_limit
+from trioquorum.process.clocks import monotonic_s
 from trioquorum.process.lifecycle import explain
 from trioquorum.process.trio_thread import TrioThread
 from trioquorum.testing.configuration import ReservedPort, SettingsInput, build_configs, has_tls
 from trioquorum.testing.server_thread import ServerThread, ThreadNetwork
+from trioquorum.testing.shared_clock import SharedClock
 from trioquorum.transport import LOOPBACK
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import ROOT, SYSTEM, parent_of
@@ -75,8 +77,11 @@ class ZooKeeper:
         configs = build_configs(
             settings, [port.port for port in self._ports], [port.port for port in self._secure], voters=peers
         )
+        clock = SharedClock(configs[0].tick_time_ms / 2000, monotonic_s) if len(numbers) > 1 else None
         self._servers = {
-            number: ServerThread(number, config, self._reserved_ports(number), self._notify_waiters, self._network)
+            number: ServerThread(
+                number, config, self._reserved_ports(number), self._notify_waiters, self._network, clock
+            )
             for number, config in enumerate(configs, 1)
         }
 
