@@ -173,6 +173,11 @@ bool http2_take(struct http2 *http, struct client *client, struct frame *frame)
                 http->window += get_int(frame->payload);
             release(http, out);
             break;
+        case RST_STREAM:
+            /* Code 0 (NO_ERROR) may follow a complete response: RFC 9113, section 8.1. */
+            if (bytes != 4 || get_int(frame->payload))
+                die("stream %u was reset with code %d", frame->stream, bytes == 4 ? get_int(frame->payload) : -1);
+            break;
         default:
             die("stream %u got a frame of type %d", frame->stream, frame->type);
         }

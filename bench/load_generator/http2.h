@@ -4,7 +4,7 @@
 
 #include "client.h"
 
-enum frame_type { DATA, HEADERS, SETTINGS = 4, PING = 6, WINDOW_UPDATE = 8 };
+enum frame_type { DATA, HEADERS, RST_STREAM = 3, SETTINGS, PING = 6, WINDOW_UPDATE = 8 };
 enum { END_STREAM = 1, ACK = 1, END_HEADERS = 4, METHODS = 3, MESSAGE_BYTES_MAX = 16000 };
 
 struct http2 {
