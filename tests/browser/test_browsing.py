@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -89,9 +90,12 @@ def test_unusual_names_fit_on_one_line(tree: Watched, name: str, seen: str) -> N
     label = tree.page.locator(".znodes .label", has=tree.page.locator(".name", has_text=seen))
     label.click()
     expect(tree.page.locator(".znode h2")).to_have_text(f"/{seen}")
-    box, around = label.bounding_box(), tree.page.locator(".znodes").bounding_box()
-    assert box is not None
-    assert around is not None
+    expect(label).to_have_attribute("aria-current", re.compile(".*"))
+    # One script finds and measures the row, because the tree replaces its rows whenever it is redrawn.
+    box, around = tree.page.evaluate(
+        "selectors => selectors.map(it => document.querySelector(it).getBoundingClientRect().toJSON())",
+        [".znodes .label[aria-current]", ".znodes"],
+    )
     assert box["height"] == 24
     assert box["width"] <= around["width"]
 
