@@ -1,6 +1,8 @@
 """A starved peer of a test ensemble does not time out, because the shared clock waits for it."""
 
+import threading
 import time
+from contextlib import ExitStack
 
 import pytest
 import trio
@@ -53,12 +55,12 @@ def test_clock_follows_real_time_but_waits_for_the_slowest_member():
         return clock.current_time()
 
     assert after(10) == 110
-    clock.report_turn("a")
-    clock.report_turn("b")
+    clock.report_idle("a")
+    clock.report_idle("b")
     assert after(0.5) == 110.5
-    clock.report_turn("a")
+    clock.report_idle("a")
     assert after(30) == 111
-    clock.report_turn("b")
+    clock.report_idle("b")
     assert after(0.25) == 111.25, "the time that the clock waited is not made up for"
     assert after(30) == 111.5
     clock.release("a")
@@ -66,3 +68,46 @@ def test_clock_follows_real_time_but_waits_for_the_slowest_member():
     clock.release("b")
     assert after(30) == 142
     assert clock.deadline_to_sleep_time(150) == 8
+
+
+@pytest.mark.long
+@pytest.mark.realtime
+@pytest.mark.parametrize("clients_of", ["all", "leader", "followers"])
+def test_ensemble_is_stable_while_other_threads_hog_the_gil(clients_of):
+    """Peers fall behind by many frames, so that acknowledgements are late and the leader's links seem slow."""
+    done = threading.Event()
+
+    def compute():
+        while not done.is_set():
+            sum(range(1000))
+
+    with ZooKeeper(3, {"tick_time_ms": round(1000 * TICK_S)}) as zookeeper, ExitStack() as stack:
+        leader, servers = zookeeper.leader, zookeeper._servers
+        terms = [server.established for server in servers.values()]
+        peers = {"all": (1, 2, 3), "leader": (leader,), "followers": {1, 2, 3} - {leader}}[clients_of]
+        clients = [KazooClient(zookeeper.address(peer), timeout=40) for peer in [*peers] * (6 // len(peers))]
+        for client in clients:
+            stack.callback(client.close)
+            stack.callback(client.stop)
+            client.start()
+        stack.callback(done.set)
+        threading.Thread(target=compute).start()
+        pending = []
+        for _ in range(60):
+            pending += [client.create_async("/n-", sequence=True) for client in clients]
+            time.sleep(0.02)
+        assert len({each.get(120) for each in pending}) == 360
+        assert all(server.established is term for server, term in zip(servers.values(), terms, strict=True))
+
+
+@pytest.mark.long
+@pytest.mark.realtime
+def test_slow_leader_does_not_hand_over():
+    with ZooKeeper(3, {"sync_limit_ticks": 100}) as zookeeper:
+        leader = zookeeper.leader
+        for _ in range(5):
+            zookeeper.pause(leader)
+            time.sleep(0.7)
+            zookeeper.resume(leader)
+            time.sleep(0.25)
+        assert zookeeper.leader == leader

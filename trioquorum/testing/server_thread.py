@@ -106,7 +106,11 @@ class ServerThread:
         network = self._network
         transports = Transports() if network is None else Transports(memory=ThreadTransport(network, self.name))
         env = Surroundings(
-            transports=transports, disks=(self.disk, self.disk), on_database=self._loaded, on_service=self._on_service
+            transports=transports,
+            disks=(self.disk, self.disk),
+            on_database=self._loaded,
+            on_service=self._on_service,
+            shares_process=True,
         )
         events = Events()
         events.subscribe(self._on_event, traces=False)
