@@ -145,7 +145,7 @@ PLANTED = [
 ]
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.parametrize(("name", "bug"), PLANTED, ids=lambda it: getattr(it, "__name__", it))
 def test_injected_bug_is_detected(name, bug, monkeypatch):
     bug(monkeypatch)

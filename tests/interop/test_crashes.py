@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.interop.crash_points import ANY_MOMENT, WAITING, crash, some
+from tests.kit.budget import NIGHTLY
 from tests.kit.killable_client import DoomedClient
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, tree_of, wait_until
@@ -20,7 +21,7 @@ pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 # ----------------------------------------------------------------------------------------------------------------------
 # kill -9 under load: every acknowledged write is there afterwards, on every peer, and all trees are equal.
 
-KILLS = 20
+KILLS = 20 if NIGHTLY else 8
 
 
 def trees(ensemble: Ensemble) -> dict[int, dict[str, object]]:

@@ -2,11 +2,13 @@
 
 import re
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from kazoo.client import KazooClient
 
+from tests.kit.budget import NIGHTLY
 from tests.kit.certificates import peer_tls
 from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
@@ -64,7 +66,9 @@ def test_migration_from_zookeeper_and_back_under_load(ensemble: MixedEnsemble) -
     held = Held(ensemble)
     load = Load(ensemble, writers=3)
     gaps_s = []
-    with Operators(ensemble) as operators, load:
+    # Five JVMs and an unpaced load would slow each other down for minutes on two cores.
+    pace = load.paced() if len(ensemble.kinds) > 3 and not NIGHTLY else nullcontext()
+    with Operators(ensemble) as operators, load, pace:
         for section in ("Move an ensemble", "Roll back"):
             before = load.acknowledged
             print(operators.run(commands(section)))

@@ -6,6 +6,6 @@ from typing import Any
 import pytest
 
 
-def a_few(values: Iterable[Any], quick: Collection[Any]) -> list[Any]:
-    """``values`` for ``parametrize``; those that are not among ``quick`` are marked ``long``."""
-    return [value if value in quick else pytest.param(value, marks=pytest.mark.long) for value in values]
+def a_few(values: Iterable[Any], quick: Collection[Any], others=pytest.mark.long) -> list[Any]:
+    """``values`` for ``parametrize``; those that are not among ``quick`` get the mark ``others``."""
+    return [value if value in quick else pytest.param(value, marks=others) for value in values]

@@ -14,6 +14,7 @@ import trio
 
 from tests.admin import test_http as http
 from tests.admin.test_http import connect  # noqa: F401 - a fixture
+from tests.kit.patches import count_patches
 from tests.monitor import test_refusals as refusals, test_status as status
 from tests.peer import test_embedded_ensemble as embedding
 from tests.recovery import test_commands as commands, test_file_systems as file_systems, test_interruptions as crashes
@@ -213,6 +214,12 @@ SAFEGUARDS = {
 }
 
 
+@pytest.mark.parametrize("name", SAFEGUARDS)
+def test_safeguard_can_still_be_removed(name, monkeypatch):
+    assert count_patches(SAFEGUARDS[name].remove, monkeypatch) > 0
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", SAFEGUARDS)
 def test_case_fails_without_its_safeguard(name, monkeypatch, request):
     SAFEGUARDS[name].check(monkeypatch, request)

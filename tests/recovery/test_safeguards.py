@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from tests.explorer.safeguards import wrap
+from tests.kit.patches import count_patches
 from tests.peer import test_linearizable_sync as confirmation
 from tests.recovery import (
     test_interruptions as interruptions,
@@ -289,6 +290,13 @@ SAFEGUARDS = {
 
 
 @pytest.mark.long
+@interpreted_only
+@pytest.mark.parametrize("name", SAFEGUARDS)
+def test_safeguard_can_still_be_removed(name, monkeypatch):
+    assert count_patches(SAFEGUARDS[name].remove, monkeypatch) > 0
+
+
+@pytest.mark.nightly
 @interpreted_only
 @pytest.mark.parametrize("name", SAFEGUARDS)
 def test_case_fails_without_its_safeguard(name, monkeypatch):

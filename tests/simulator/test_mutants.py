@@ -1,10 +1,11 @@
 """The checkers can fail: every planted bug is found by the simulator, within as many seeds as the table says.
 
-``ops/test`` plants a few that are quick to find; the long run plants all.
+``ops/test`` plants a few that are quick to find; ``ops/nightly`` hunts for all.
 """
 
 import pytest
 
+from tests.kit.patches import count_patches
 from tests.kit.samples import a_few
 from tests.simulator.mutants import MUTANTS, Mutant
 from trioquorum import __version__
@@ -39,8 +40,13 @@ def hunt(mutant: Mutant, seeds: int) -> Report | None:
     return next((report for report in reports if report.failure is not None), None)
 
 
-@pytest.mark.skipif(__version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules")
-@pytest.mark.parametrize("name", a_few(NAMES, set(NAMES[::24]) - MANY_SEEDS))
+interpreted_only = pytest.mark.skipif(
+    __version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules"
+)
+
+
+@interpreted_only
+@pytest.mark.parametrize("name", a_few(NAMES, set(NAMES[::24]) - MANY_SEEDS, pytest.mark.nightly))
 def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant = MUTANTS[NAMES.index(name)]
     mutant.plant(monkeypatch)
@@ -48,6 +54,14 @@ def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert report is not None, f"{mutant.name} survives {mutant.seeds} seeds"
     assert report.failure is not None
     assert any(rule in report.failure.what for rule in mutant.found), report.failure
+
+
+@interpreted_only
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", MUTANTS, ids=NAMES)
+def test_mutant_can_still_be_planted(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Planting fails if the code that the mutant replaces is gone."""
+    assert count_patches(mutant.plant, monkeypatch) > 0
 
 
 @pytest.mark.long
