@@ -95,6 +95,22 @@ def test_plain_struct_is_rewritten_to_class(compiling: ModuleType) -> None:
     assert log(1) != 1
 
 
+def test_hot_imports_are_bound_to_constants_except_as_types(compiling: ModuleType) -> None:
+    source = (
+        "from functools import (\n    partial,\n)  # A comment.\nfrom zlib import crc32\n\n\n"
+        "def check(call: partial) -> tuple:\n"
+        '    return "\u00e9", crc32(b"a"), type(call) is partial, isinstance(call, partial)\n'
+    )
+    rest = compiling.rewritten("some.py", source, frozenset())
+    assert rest.splitlines()[6:] == [
+        "def check(call: partial) -> tuple:",
+        '    return "\u00e9", _bound_crc32(b"a"), type(call) is _bound_partial, isinstance(call, partial)',
+    ]
+    scope: dict[str, Any] = {}
+    exec(rest, scope)  # noqa: S102
+    assert scope["check"](scope["partial"](len)) == ("\u00e9", 3904355907, True, True)
+
+
 def test_compiler_reads_only_imported_modules(compiling: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     read = compiling.imported_by(["trioquorum/metrics.py"])

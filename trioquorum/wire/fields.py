@@ -35,7 +35,10 @@ codecs.register_error("jute", _read_as_java)
 
 def raw_text(text: str) -> bytes:
     """Return the bytes of a ustring, without the length prefix."""
-    return text.encode() if text.isascii() else text.encode("utf-8", "surrogatepass")
+    try:
+        return text.encode()  # Compiled code has a fast path only for the default error handler.
+    except UnicodeEncodeError:
+        return text.encode("utf-8", "surrogatepass")
 
 
 def write_text(out: BytesWriter, text: str) -> None:
