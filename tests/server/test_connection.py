@@ -101,3 +101,18 @@ async def test_slow_reader_gets_all_reads_queued_after_write() -> None:
             assert struct.unpack_from(">i8xii", payload) == (3 + number, 0, SIZE)
             assert payload[20 : 20 + SIZE] == b"x" * SIZE
         assert await client.reply() == (3 + READS, 0)
+
+
+async def test_held_client_is_neither_read_nor_polled_until_released() -> None:
+    async with running() as server:
+        client = await server.client()
+        [connection] = [it for it in await server.connections() if it.session == client.session]
+        connection.hold()
+        await client.send(exists(1, "/"))
+        with trio.fail_after(30):
+            while connection.interest:
+                await trio.sleep(0.001)
+        assert not connection.stalled, "the request was read"
+        connection.release()
+        await client.send(exists(2, "/"))
+        assert [await client.reply(), await client.reply()] == [(1, 0), (2, 0)]
