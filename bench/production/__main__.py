@@ -19,7 +19,6 @@ from bench.results import Lines
 from trioquorum.portable import raise_open_file_limit
 
 WORKLOADS: Final = (*STEADY, "storm", "join")
-LATER_WARM_UP_FRACTION: Final = 1 / 3
 
 
 class Plan(msgspec.Struct, kw_only=True):
@@ -50,22 +49,21 @@ def run(kinds: Sequence[type[JavaEnsemble]], names: Sequence[str], plan: Plan, f
             ensemble.start()
             ensemble.wait_serving()
         for name in names:
+            if name in STEADY:
+                rounds = measure.steady(ensembles, name, plan.rounds, plan.seconds, plan.warm_up_s)
+                for round_number, measured in enumerate(rounds):
+                    for ensemble, figures in zip(ensembles, measured, strict=True):
+                        record(name, ensemble.name, round_number, figures)
+                continue
             for round_number in range(plan.rounds):
                 for ensemble in ensembles[:: -1 if round_number % 2 else 1]:
-                    if name == "join" and round_number == 0:
+                    if name == "storm":
+                        record(name, ensemble.name, round_number, measure.storm(ensemble, plan.sessions))
+                        continue
+                    if round_number == 0:
                         record("fill", ensemble.name, 0, measure.fill(ensemble, plan.znodes))
-                    record(name, ensemble.name, round_number, _measure(ensemble, name, plan, first=round_number == 0))
+                    record(name, ensemble.name, round_number, measure.join(ensemble, plan.writes_per_s))
     return samples
-
-
-def _measure(ensemble: JavaEnsemble, name: str, plan: Plan, *, first: bool) -> measure.Figures:
-    if name == "storm":
-        return measure.storm(ensemble, plan.sessions)
-    if name == "join":
-        return measure.join(ensemble, plan.writes_per_s)
-    # Opening and closing sessions takes Java through other code, after which its JIT compiles parts of the load again.
-    warm_up_s = plan.warm_up_s if first else plan.warm_up_s * LATER_WARM_UP_FRACTION
-    return measure.steady(ensemble, name, plan.seconds, warm_up_s if ensemble.heats_up else 0.3)
 
 
 def main(

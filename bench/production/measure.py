@@ -1,12 +1,15 @@
-"""One measurement of a running ensemble: a steady workload, a reconnect storm, or a follower that joins under load."""
+"""Measurements of running ensembles: a steady workload, a reconnect storm, or a follower that joins under load."""
 
 import itertools
+import math
 import time
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing
 from typing import Final
 
 from bench import machine
 from bench.loads import memory
+from bench.production.client import Load
 from bench.production.ensembles import JavaEnsemble
 from bench.production.workloads import MULTI, STEADY, VALUE, create, get, multi, set_data, succeeded, sync
 from bench.servers import followers_first
@@ -15,6 +18,7 @@ Figures = dict[str, float]
 
 WATCHES_PER_SESSION: Final = 10
 JOIN_TIMEOUT_S: Final = 1200.0
+_TURN_S: Final = 0.5
 _WRITE_INTERVAL_S: Final = 0.01
 _PER_PARENT: Final = 1000
 _PARENTS_IN_FLIGHT: Final = 10
@@ -22,19 +26,42 @@ _SESSIONS_IN_FLIGHT: Final = 100
 _roots = (f"/run-{n}" for n in itertools.count())
 
 
-def steady(ensemble: JavaEnsemble, name: str, seconds: float, warm_up_s: float) -> Figures:
-    """Run a steady workload. Return the CPU time of all servers per unit of work, and the rate."""
-    with closing(ensemble.new_load()) as load:
-        STEADY[name](load, next(_roots))
-        load.run(warm_up_s)
-        cpu_s, done, began = ensemble.cpu_s(), load.done, time.monotonic()
-        load.run(seconds)
-        load.wait(lambda: load.done > done)
-        units = load.done - done
-        return {
-            "CPU µs per unit": 1e6 * (ensemble.cpu_s() - cpu_s) / units,
-            "units/s": units / (time.monotonic() - began),
-        }
+def steady(
+    ensembles: Sequence[JavaEnsemble], name: str, rounds: int, seconds: float, warm_up_s: float
+) -> Iterator[list[Figures]]:
+    """Run a steady workload. For each round, yield each ensemble's CPU time per unit of work, and its rate.
+
+    The ensembles take short turns, so that changes in the machine's speed affect all alike. The sessions stay open
+    throughout, because opening new ones makes Java's JIT compile parts of the load again.
+    """
+    with ExitStack() as stack:
+        loads: dict[JavaEnsemble, Load] = {}
+        for ensemble in sorted(ensembles, key=lambda it: not it.heats_up):  # Sessions would expire during a warm-up.
+            loads[ensemble] = load = stack.enter_context(closing(ensemble.new_load()))
+            STEADY[name](load, next(_roots))
+            load.run(warm_up_s if ensemble.heats_up else _TURN_S)
+        turns = math.ceil(seconds / _TURN_S)
+        order = list(ensembles)
+        for _ in range(rounds):
+            before = {it: (it.cpu_s(), loads[it].done) for it in ensembles}
+            busy_s = dict.fromkeys(ensembles, 0.0)
+            for _ in range(turns):
+                for ensemble in order:
+                    busy_s[ensemble] += _take_turn(loads[ensemble], seconds / turns)
+                order.reverse()
+            units = {it: loads[it].done - before[it][1] for it in ensembles}
+            yield [
+                {"CPU µs per unit": 1e6 * (it.cpu_s() - before[it][0]) / units[it], "units/s": units[it] / busy_s[it]}
+                for it in ensembles
+            ]
+
+
+def _take_turn(load: Load, seconds: float) -> float:
+    """Run a load for ``seconds``, and at least for one unit. Return the time that it took."""
+    done, began = load.done, time.monotonic()
+    load.run(seconds)
+    load.wait(lambda: load.done > done)
+    return time.monotonic() - began
 
 
 def storm(ensemble: JavaEnsemble, count: int) -> Figures:

@@ -20,8 +20,8 @@ INTRODUCTION: Final = """\
 Each table is one run of the command above it, which starts all servers from the same `zoo.cfg` and measures them in
 alternating rounds. Figures are medians. The [workloads](../README.md#production-workloads) are described separately.
 The load generator often limits the rate, so compare CPU time, which covers all threads of all servers except
-those of Java's JIT compiler. ZooKeeper gets the whole warm-up before the first round of each workload, and a third of
-it before each later round, with the sessions that are then measured."""
+those of Java's JIT compiler. ZooKeeper is warmed up with each workload, on the sessions that are then measured. Within
+a round of a steady workload, the servers take turns of half a second."""
 
 
 def page(files: list[Path]) -> str:
