@@ -60,10 +60,11 @@ def wait_for(condition):
     return result
 
 
-def leader_of(specs):
-    """Wait until these peers are one leader and its followers."""
+def leader_of(specs, processes=()):
+    """Wait until these peers are one leader and its followers. Fail at once if one of ``processes`` exits."""
 
     def leader():
+        assert all(process.poll() is None for process in processes), "a server has exited"
         roles = {spec: role(spec) for spec in specs}
         settled = sorted(map(str, roles.values())) == ["follower"] * (len(specs) - 1) + ["leader"]
         return settled and next(spec for spec in specs if roles[spec] == "leader")
@@ -109,7 +110,7 @@ def test_three_durable_peers_survive_a_killed_leader(tmp_path, serve):
     specs = assign_ports(3, 0)
     (tmp_path / "peers.toml").write_text(f"{peers_toml(specs)}\n[limits]\nsnap_count = 20\n")
     processes = {spec: serve(spec) for spec in specs}
-    old = leader_of(specs)
+    old = leader_of(specs, processes.values())
     with connected(*specs) as client:
         client.create("/session", ephemeral=True)
         paths = [client.create(f"/before-{number}", VALUE) for number in range(40)]
@@ -123,13 +124,11 @@ def test_three_durable_peers_survive_a_killed_leader(tmp_path, serve):
         assert client.retry(client.exists, "/session").ephemeralOwner == client.client_id[0]
         paths.append(client.create("/after", VALUE))
     processes[old] = serve(old)
-    leader_of(specs)
+    leader_of(specs, processes.values())
     for process in processes.values():
         process.kill()
         process.wait()
-    for spec in specs:
-        serve(spec)
-    leader_of(specs)
+    leader_of(specs, [serve(spec) for spec in specs])
     with connected(old) as client:
         assert [client.get(path)[0] for path in paths] == [VALUE] * len(paths)
     assert "znode_count" in get(f"{old.admin}/metrics")
