@@ -1,0 +1,304 @@
+"""The blocking client, whose calls wrap those of the async client."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial, update_wrapper
+from types import TracebackType
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+
+from trioquorum.client.callbacks import LOGGER
+from trioquorum.client.client import Client as AsyncClient
+from trioquorum.client.connector import CONNECT_TIMEOUT_MS, SESSION_TIMEOUT_MS, connect_tcp
+from trioquorum.client.core import REQUEST_BYTES_MAX, Decode, State
+from trioquorum.client.failures import FailureKind, classify
+from trioquorum.client.session import Session
+from trioquorum.client.threads import SharedClient, run_without_suspending
+from trioquorum.client.transaction import ReadResult, Reads as AsyncReads, Result, Transaction as AsyncTransaction
+from trioquorum.client.watches import Watcher
+from trioquorum.errors import Code, RequestFailed
+from trioquorum.wire.records import Op
+
+# isort: split
+# After ``threads``, which explains a failure to import Trio.
+from trioquorum.client.blocks import (
+    own_acquisitions,
+)
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _wrap_client_method(
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Client, P], T]:
+    """Wrap an async method that needs one reply; with ``parents`` or ``recursive`` it runs as a task."""
+
+    def call(self: Client, /, *args: Any, **options: Any) -> T:
+        args, options = self._as_callbacks(args), dict(zip(options, self._as_callbacks(options.values()), strict=True))
+        if options.get("parents") or options.get("recursive"):
+            return self._shared.run(partial(method, self._client, *args, **options))
+        return run_without_suspending(method(self._direct_client, *args, **options))
+
+    return cast("Callable[Concatenate[Client, P], T]", update_wrapper(call, method))
+
+
+def _task(
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Client, P], T]:
+    """Wrap an async method that sends several requests, and so runs as a task."""
+
+    def call(self: Client, /, *args: Any, **options: Any) -> T:
+        args, options = self._as_callbacks(args), dict(zip(options, self._as_callbacks(options.values()), strict=True))
+        return self._shared.run(partial(method, self._client, *args, **options))
+
+    return cast("Callable[Concatenate[Client, P], T]", update_wrapper(call, method))
+
+
+class Client:
+    """``trioquorum.client.connect_tcp`` for threads. Use it as a context manager, or call ``start`` and ``close``.
+
+    It has every call of the async client, with the same arguments. ``on_state`` and watchers are called in a separate
+    thread, one after another.
+    """
+
+    def __init__(
+        self,
+        hosts: str = "127.0.0.1:2181",
+        *,
+        session_timeout_ms: int = SESSION_TIMEOUT_MS,
+        request_timeout_ms: int | None = None,
+        connect_timeout_ms: int = CONNECT_TIMEOUT_MS,
+        on_state: Callable[[State], object] | None = None,
+        read_only: bool = False,
+        sasl: tuple[str, str] | None = None,
+        tls: ssl.SSLContext | None = None,
+        renew: bool | None = None,
+        wait: bool = True,
+        request_bytes_max: int = REQUEST_BYTES_MAX,
+    ) -> None:
+        connect = partial(
+            connect_tcp,
+            hosts,
+            session_timeout_ms=session_timeout_ms,
+            request_timeout_ms=request_timeout_ms,
+            connect_timeout_ms=connect_timeout_ms,
+            read_only=read_only,
+            sasl=sasl,
+            tls=tls,
+            renew=renew,
+            request_bytes_max=request_bytes_max,
+        )
+        self._shared = SharedClient(connect, on_state, wait=wait)
+        self._view: Callable[[AsyncClient], AsyncClient] = lambda client: client
+
+    def start(self) -> Self:
+        """Open the client, unless it is open. With ``wait=False`` it connects in the background.
+
+        Raises:
+            ConnectFailed: no session was established within the connect timeout.
+        """
+        self._shared.start()
+        return self
+
+    def close(self) -> None:
+        """Close the session, which deletes its ephemeral znodes. This also happens when the program exits.
+
+        Held locks are marked as lost, and queue jobs may finish. The session stays open until that code has returned.
+        This call waits for the work of ``run`` calls, but not for ``with`` blocks, and never for its own caller.
+        """
+        for block in own_acquisitions(self._shared._thread):  # This may be a signal handler inside the holder.
+            LOGGER.warning("the session stays open until release() is called for %s", block.held[-1].path)
+        self._shared.close()
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            for block in own_acquisitions(self._shared._thread):
+                assert block.release is not None
+                block.release()
+        finally:
+            self.close()
+
+    @property
+    def _client(self) -> AsyncClient:
+        return self._view(self._shared.running().client)
+
+    @property
+    def _direct_client(self) -> AsyncClient:
+        running = self._shared.running()
+        return self._view(running.client).through(cast("Session", running.direct))
+
+    def _as_callbacks(self, values: Any) -> tuple[Any, ...]:
+        """Wrap the functions among ``values``, which are watchers, to run in the callback thread."""
+        return tuple(self._shared.running().callbacks.wrap(each) if callable(each) else each for each in values)
+
+    def _with_view(self, view: Callable[[AsyncClient], AsyncClient]) -> Client:
+        other = object.__new__(type(self))
+        other._shared, other._view = self._shared, view
+        return other
+
+    def below(self, path: str) -> Client:
+        """Return a client of the same session with ``path`` as its chroot; ``ensure("/")`` creates that znode."""
+        return self._with_view(lambda client: self._view(client).below(path))
+
+    def this_session(self) -> Client:
+        """Return a client that is bound to the current session: once that ends, its calls raise SESSIONEXPIRED."""
+        bound = self._client.this_session()
+
+        def view(client: AsyncClient) -> AsyncClient:
+            if client.shared_session is not bound.shared_session:
+                raise RequestFailed(Code.SESSIONEXPIRED, "", "its session was closed, or belongs to the parent process")
+            return bound
+
+        return self._with_view(view)
+
+    create = _wrap_client_method(AsyncClient.create)
+    create2 = _wrap_client_method(AsyncClient.create2)
+    ensure = _task(AsyncClient.ensure)
+    delete = _wrap_client_method(AsyncClient.delete)
+    set = _wrap_client_method(AsyncClient.set)
+    set_acl = _wrap_client_method(AsyncClient.set_acl)
+    exists = _wrap_client_method(AsyncClient.exists)
+    get = _wrap_client_method(AsyncClient.get)
+    get_children = _wrap_client_method(AsyncClient.get_children)
+    get_children2 = _wrap_client_method(AsyncClient.get_children2)
+    get_all_children_number = _wrap_client_method(AsyncClient.get_all_children_number)
+    get_ephemerals = _wrap_client_method(AsyncClient.get_ephemerals)
+    get_acl = _wrap_client_method(AsyncClient.get_acl)
+    get_config = _wrap_client_method(AsyncClient.get_config)
+    sync = _wrap_client_method(AsyncClient.sync)
+    add_watch = _task(AsyncClient.add_watch)
+    remove_watch = _task(AsyncClient.remove_watch)
+    remove_watches = _wrap_client_method(AsyncClient.remove_watches)
+    reconfig = _wrap_client_method(AsyncClient.reconfig)
+    add_auth = _wrap_client_method(AsyncClient.add_auth)
+    who_am_i = _wrap_client_method(AsyncClient.who_am_i)
+
+    def forget(self, path: str, watcher: Watcher) -> None:
+        """Stop notifying ``watcher``, which was given as ``watch=`` for ``path``; other watchers are kept."""
+        client, (callback,) = self._client, self._as_callbacks((watcher,))
+        self._shared.call(lambda: client.forget(path, callback))
+
+    def call(self, op: Op, body: bytes, decode: Decode[T]) -> T:
+        """Send a raw request with the encoded record ``body``, and decode the reply. The chroot is not applied.
+
+        Raises:
+            RequestFailed: as for every request.
+        """
+        return run_without_suspending(self._direct_client.call(op, body, decode))
+
+    def transaction(self) -> Transaction:
+        """Start a transaction: several writes that succeed or fail together."""
+        client = self._direct_client
+        return Transaction(client._commit, client._chroot, client._record_ephemeral)
+
+    def reads(self) -> Reads:
+        """Start a batch of reads that is sent as one request."""
+        client = self._direct_client
+        return Reads(client._fetch, client._chroot)
+
+    def set_hosts(self, hosts: str) -> None:
+        """Replace the server list with other servers of the same ensemble, keeping the session.
+
+        Raises:
+            ConfigError: ``hosts`` is not a valid connect string, or its chroot differs from the client's.
+        """
+        client = self._client
+        self._shared.call(lambda: client.set_hosts(hosts))
+
+    def retry(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
+        """Retry a call until its outcome is known: ``client.retry(client.set, "/a", b"1")``.
+
+        A write may happen twice: ``create`` may raise NODEEXISTS and ``delete`` NONODE although they succeeded.
+
+        Raises:
+            RequestFailed: any error whose outcome is known.
+        """
+        while True:
+            try:
+                return call(*args, **options)
+            except RequestFailed as error:
+                if classify(error) is not FailureKind.UNKNOWN:
+                    raise
+
+    @contextmanager
+    def listen(self, listener: Callable[[State], object]) -> Iterator[None]:
+        """Call ``listener`` with each new state of the session during the block."""
+        client, (callback,) = self._client, self._as_callbacks((listener,))
+        listening, thread = ExitStack(), self._shared.running()
+        try:
+            thread.call(partial(listening.enter_context, client.listen(callback)))
+            yield
+        finally:
+            thread.call_soon(listening.close)
+
+    @property
+    def state(self) -> State:
+        """The last known state of the session."""
+        return self._client.state
+
+    @property
+    def session(self) -> int:
+        """The session id."""
+        return self._client.session
+
+    @property
+    def session_timeout_ms(self) -> int:
+        """The session timeout negotiated with the server."""
+        return self._client.session_timeout_ms
+
+    @property
+    def last_zxid(self) -> int:
+        """The highest zxid seen in a reply."""
+        return self._client.last_zxid
+
+    @property
+    def chroot(self) -> str:
+        """The path of the znode that this client calls ``/``; empty without a chroot."""
+        return self._client.chroot
+
+    @property
+    def failure(self) -> str:
+        """The reason why there is no connection; empty while connected."""
+        return self._client.failure
+
+
+class Transaction(AsyncTransaction):
+    """Collects writes that succeed or fail together. ``commit`` sends them, as does the end of a ``with`` block."""
+
+    def __enter__(self) -> Self:
+        """Return the transaction, to collect operations in the block."""
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        """Commit the transaction, unless the block raised."""
+        if kind is None:
+            self.commit()
+
+    def commit(self) -> list[Result]:  # type: ignore[override]
+        """Execute all operations atomically; return one result per operation.
+
+        Raises:
+            TransactionFailed: the transaction was rolled back; the error says which operation failed and why.
+            RequestFailed: as for every request.
+        """
+        return run_without_suspending(super().commit())
+
+
+class Reads(AsyncReads):
+    """Collects reads that ``fetch`` sends as one request."""
+
+    def fetch(self) -> list[ReadResult]:  # type: ignore[override]
+        """Execute all reads; return one result each, which is an error code if that read failed.
+
+        Raises:
+            RequestFailed: as for every request; UNIMPLEMENTED by servers before 3.6.
+        """
+        return run_without_suspending(super().fetch())

@@ -1,0 +1,157 @@
+"""Blocking groups, partitions, queues, timed leases and barriers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from trioquorum.client import recipes
+from trioquorum.client.blocking.base import (
+    _handle,
+    _Recipe,
+    _wait_for,
+    _wrap_context_manager,
+    _wrap_recipe_method,
+)
+from trioquorum.client.blocking.client import Client
+from trioquorum.client.blocks import (
+    Block,
+    in_thread,
+)
+from trioquorum.client.recipes.handles import LockHandle
+from trioquorum.client.threads import ClientThread
+
+
+def _entry(data: bytes, _: Block) -> bytes:
+    return data
+
+
+def _nothing(*_: object) -> None:
+    return None
+
+
+class Members(_Recipe[recipes.Members]):
+    """A group in which each live member has an ephemeral znode."""
+
+    def __init__(self, client: Client, path: str) -> None:
+        super().__init__(client, lambda it: recipes.Members(it, path))
+
+    joined = _wrap_context_manager(recipes.Members.joined, _nothing)
+    present = _wrap_recipe_method(recipes.Members.present)
+
+
+class PartitionItem(str, LockHandle):
+    """An item of a ``Partition``: the string itself, which is also the handle of the item's lock."""
+
+    __slots__ = ()
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        """Pickle the plain string."""
+        return str, (str(self),)
+
+
+def _item(name: str, block: Block) -> PartitionItem:
+    item = str.__new__(PartitionItem, name)
+    LockHandle.__init__(item, name, block.held[-1].fencing_token)
+    return block.adopt(item, block.held[-1])
+
+
+class Partition(_Recipe[recipes.Partition]):
+    """Divides ``items`` among the current members, and rebalances when they change."""
+
+    def __init__(self, client: Client, path: str, items: Iterable[str], *, name: str = "") -> None:
+        listed = tuple(items)
+        super().__init__(client, lambda it: recipes.Partition(it, path, listed, name=name))
+
+    def run(self, work: Callable[[PartitionItem], object]) -> None:
+        """Join the group, and run ``work`` for every assigned item, each in its own thread, until the client is closed.
+
+        ``work(item)`` must return soon after ``item.lost`` becomes true: no other member gets the item until then.
+        """
+        thread = self._shared.running()
+        adapted = in_thread(thread, work, _item)
+        thread.run(partial(self._recipe_for_thread(thread).run, adapted))
+
+
+class Queue(_Recipe[recipes.Queue]):
+    """A FIFO queue with priorities, in which an entry is redelivered if its consumer fails."""
+
+    def __init__(self, client: Client, path: str) -> None:
+        super().__init__(client, lambda it: recipes.Queue(it, path))
+        self._stopping = False
+        self._running: tuple[ClientThread, recipes.Queue] | None = None
+
+    put = _wrap_recipe_method(recipes.Queue.put)
+    put_all = _wrap_recipe_method(recipes.Queue.put_all)
+    size = _wrap_recipe_method(recipes.Queue.size)
+    taken = _wrap_context_manager(recipes.Queue.taken, _entry, is_job=True)
+
+    def run(self, work: Callable[[bytes], object]) -> None:
+        """Run ``work(data)`` for one entry after another, in a separate thread, until ``stop`` is called.
+
+        If the client is closed instead, the current job finishes and is consumed, and this raises SESSIONEXPIRED.
+        """
+        thread = self._shared.running()
+        adapted = in_thread(thread, work, _entry, is_job=True)
+
+        async def run() -> None:
+            queue = self._shared_queue(thread)
+            if self._stopping:
+                queue.stop()
+            try:
+                await queue.run(adapted)
+            finally:
+                self._stopping = self._stopping and queue._runs > 0
+
+        thread.run(run)
+
+    def _shared_queue(self, thread: ClientThread) -> recipes.Queue:
+        """Return the async queue of all ``run`` calls. Called in the Trio thread, so concurrent calls agree."""
+        if self._running is None or self._running[0] is not thread:
+            self._running = thread, self._create(self._client._view(thread.client))
+        return self._running[1]
+
+    def stop(self) -> None:
+        """Make this object's ``run`` calls return after their current entry; safe in a signal handler or a job."""
+        self._stopping = True
+        if (running := self._running) is not None:
+            running[0].call_soon(lambda: running[1].stop() if self._stopping else None)
+
+
+class TimedLease(_Recipe[recipes.TimedLease]):
+    """A lease that outlives sessions, for cron jobs."""
+
+    def __init__(self, client: Client, path: str) -> None:
+        super().__init__(client, lambda it: recipes.TimedLease(it, path))
+
+    take = _wrap_recipe_method(recipes.TimedLease.take)
+    acquire = _wrap_recipe_method(recipes.TimedLease.acquire)
+    give_up = _wrap_recipe_method(recipes.TimedLease.give_up)
+    holder = _wrap_recipe_method(recipes.TimedLease.holder)
+
+
+class Barrier(_Recipe[recipes.Barrier]):
+    """A barrier that is closed while its znode exists."""
+
+    def __init__(self, client: Client, path: str) -> None:
+        super().__init__(client, lambda it: recipes.Barrier(it, path))
+
+    close = _wrap_recipe_method(recipes.Barrier.close)
+    open = _wrap_recipe_method(recipes.Barrier.open)
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait up to ``timeout`` seconds until the barrier is open, or with 0 check once; return whether it is."""
+        thread = self._shared.running()
+        barrier = self._recipe_for_thread(thread)
+        if timeout is not None and timeout <= 0:
+            return thread.run(barrier._is_open)
+        return _wait_for(thread, barrier.wait, timeout)
+
+
+class DoubleBarrier(_Recipe[recipes.DoubleBarrier]):
+    """A block that ``count`` clients enter together and leave together."""
+
+    def __init__(self, client: Client, path: str, count: int) -> None:
+        super().__init__(client, lambda it: recipes.DoubleBarrier(it, path, count))
+
+    together = _wrap_context_manager(recipes.DoubleBarrier.together, _handle)

@@ -1,0 +1,143 @@
+"""Blocking leader election."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial, wraps
+from typing import ParamSpec, TypeVar, cast
+
+from trioquorum.client import recipes
+from trioquorum.client.blocking.base import (
+    _BackgroundActivity,
+    _BackgroundRecipe,
+    _handle,
+    _Recipe,
+    _wrap_context_manager,
+    _wrap_recipe_method,
+)
+from trioquorum.client.blocking.client import Client
+from trioquorum.client.blocks import (
+    BlockActivity,
+    in_thread,
+)
+from trioquorum.client.callbacks import require_sync
+from trioquorum.client.interrupts import ActivityBlock, InterruptSafeContext
+from trioquorum.client.recipes.handles import LockHandle
+from trioquorum.client.recipes.waiters import Names
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Candidacy(_BackgroundRecipe[recipes.Candidacy]):
+    """A candidate in an election, as returned by ``with election:`` and ``Election.start``."""
+
+    @property
+    def handle(self) -> LockHandle | None:
+        """The handle of the leadership while this candidate leads, and None otherwise."""
+        return None if self._closed or self._thread.closing else self._async_recipe.handle
+
+    @property
+    def is_leader(self) -> bool:
+        """True if this candidate is the leader at this moment. Always false in a forked child."""
+        return self.handle is not None
+
+    @property
+    def fencing_token(self) -> int | None:
+        """The fencing token while this candidate leads, and None otherwise."""
+        handle = self.handle
+        return None if handle is None else handle.fencing_token
+
+    place = handle
+    leads = is_leader
+
+    async def _begin(self) -> None:
+        await self._async_recipe._start(wait=False)
+        self._thread.on_close.add(self._async_recipe._stop)
+
+    def leader_only(self, function: Callable[P, T]) -> Callable[P, T | None]:
+        """Decorate a function, so that a call runs it only on the leader and returns None elsewhere.
+
+        The leadership is not released while the function runs. If it is lost, ``current_lock().lost`` says so, and the
+        call raises SESSIONEXPIRED at its end.
+        """
+        require_sync(function, "a leader_only function of the blocking client")
+
+        @wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> T | None:
+            if not self.is_leader:
+                return None
+            with ActivityBlock(partial(BlockActivity, self._thread, self._async_recipe._if_leading, _handle)) as handle:
+                return None if cast("object", handle) is None else function(*args, **kwargs)
+
+        return call
+
+
+class Election(_Recipe[recipes.Election], InterruptSafeContext[Candidacy]):
+    """Elects one leader among the candidates, in order of arrival."""
+
+    def __init__(self, client: Client, path: str, *, identifier: bytes | str = b"", names: Names = "kazoo") -> None:
+        _Recipe.__init__(self, client, lambda it: recipes.Election(it, path, identifier=identifier, names=names))
+        InterruptSafeContext.__init__(self)
+        self._candidacy: Candidacy | None = None
+
+    @property
+    def is_leader(self) -> bool:
+        """True if the candidate of ``with election:`` or ``start`` is the leader at this moment."""
+        return self.fencing_token is not None
+
+    @property
+    def fencing_token(self) -> int | None:
+        """The fencing token while ``is_leader`` is true, and None otherwise."""
+        return None if self._candidacy is None else self._candidacy.fencing_token
+
+    leading = _wrap_context_manager(recipes.Election.leading, _handle)
+    candidates = _wrap_recipe_method(recipes.Election.candidates)
+    leader = _wrap_recipe_method(recipes.Election.leader)
+
+    def run(self, work: Callable[[LockHandle], T], name: bytes = b"") -> T:
+        """Run ``work`` as the leader, in a separate thread, and return its result.
+
+        It should return soon after its handle is ``lost``. It is then started again when this candidate leads again.
+        """
+        thread = self._shared.running()
+        return thread.run(partial(self._recipe_for_thread(thread).run, in_thread(thread, work, _handle), name))
+
+    def standing(self, name: bytes = b"") -> AbstractContextManager[Candidacy]:
+        """Return a block like ``with election:``, for a candidate with this ``name``."""
+        return ActivityBlock(partial(self._new_candidacy, name))
+
+    def start(self, name: bytes = b"") -> Candidacy:
+        """Be a candidate until ``close``, across sessions. A forked child becomes one only by calling this itself."""
+        if (running := self._running_candidacy()) is not None:
+            return running
+        new = self._new_candidacy(name).recipe
+        candidacy = new._thread.call(partial(self._register, new))
+        return _BackgroundActivity(candidacy, candidacy._begin).start_detached()
+
+    def _register(self, new: Candidacy) -> Candidacy:
+        """Return the candidacy that ``close`` ends. Called in the Trio thread, so concurrent starts agree."""
+        self._candidacy = new._unless_duplicate_of(self._candidacy)
+        return self._candidacy
+
+    def close(self) -> None:
+        """End the candidacy that ``start`` began, and resign if it leads. Idempotent."""
+        if self._candidacy is not None:
+            self._candidacy.close()
+
+    def _running_candidacy(self) -> Candidacy | None:
+        known = self._candidacy
+        return known if known is not None and known._thread is self._shared.running() and known._running else None
+
+    def _new_activity(self) -> _BackgroundActivity[Candidacy]:
+        if self._running_candidacy() is not None:
+            raise RuntimeError("this Election is already running")
+        activity = self._new_candidacy(b"")
+        self._candidacy = activity.recipe
+        return activity
+
+    def _new_candidacy(self, name: bytes) -> _BackgroundActivity[Candidacy]:
+        thread = self._shared.running()
+        candidacy = Candidacy(thread, thread.call(partial(recipes.Candidacy, self._create_in(thread), name)))
+        return _BackgroundActivity(candidacy, candidacy._begin)

@@ -1,0 +1,186 @@
+"""Blocking locks and semaphores."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Literal, TypeVar, cast, overload
+
+from trioquorum.client import recipes
+from trioquorum.client.blocking.base import (
+    _handle,
+    _handles,
+    _Recipe,
+    _wrap_context_manager,
+    _wrap_recipe_method,
+)
+from trioquorum.client.blocking.client import Client
+from trioquorum.client.blocks import (
+    BlockActivity,
+    Convert,
+    ThreadCaller,
+)
+from trioquorum.client.client import Client as AsyncClient
+from trioquorum.client.interrupts import ActivityBlock, InterruptSafeContext
+from trioquorum.client.recipes.callers import begin_attempt, select_release
+from trioquorum.client.recipes.handles import LockHandle
+from trioquorum.client.recipes.lockable import Lockable
+from trioquorum.client.recipes.waiters import Names
+from trioquorum.errors import TimedOut
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class _Lockable(_Recipe[R], InterruptSafeContext[T]):
+    """A lock that any number of threads may share; each of them waits for its own turn."""
+
+    def __init__(self, client: Client, create: Callable[[AsyncClient], R], convert: Convert[T]) -> None:
+        _Recipe.__init__(self, client, create)
+        InterruptSafeContext.__init__(self)
+        self._convert = convert
+
+    def _new_activity(self, data: bytes = b"", timeout: float | None = None) -> BlockActivity[T]:
+        thread = self._shared.running()
+        lock = cast("Lockable[Any]", self._recipe_for_thread(thread))
+        return BlockActivity(thread, partial(lock.held, data, timeout=timeout), self._convert)
+
+    def held(self, data: bytes = b"", *, timeout: float | None = None) -> AbstractContextManager[T]:
+        """Return a block like ``with lock:``, with another identifier or timeout than the lock's."""
+        return ActivityBlock(partial(self._new_activity, data, timeout))
+
+    @overload
+    def acquire(self, blocking: Literal[True] = True, timeout: float | None = None) -> T: ...
+
+    @overload
+    def acquire(self, blocking: bool, timeout: float | None = None) -> T | Literal[False]: ...
+
+    def acquire(self, blocking: bool = True, timeout: float | None = None) -> T | Literal[False]:
+        """Acquire the lock until ``release``, and return its handle; without ``blocking``, False if it is not free.
+
+        Raises:
+            TimedOut: the lock was not acquired within ``timeout`` seconds.
+        """
+        caller = begin_attempt(self, ThreadCaller)
+        activity = self._new_activity(timeout=timeout if blocking else 0)
+        activity.caller = caller
+        try:
+            value = self._enter(activity)
+            if activity.block is not None:
+                activity.block.release = partial(self._withdraw, activity)
+            caller.failed = False
+            return value
+        except TimedOut:
+            if blocking:
+                raise
+            return False
+        except BaseException:
+            if activity in self._activities:
+                self._withdraw(activity)
+            raise
+
+    def release(self) -> bool:
+        """Release the lock that ``acquire`` took; return False if there is none.
+
+        Raises:
+            RequestFailed: SESSIONEXPIRED: the lock was lost before, so another client may have held it meanwhile.
+        """
+        activities = [each for each in cast("list[BlockActivity[T]]", list(self._activities)) if not each.is_inherited]
+        activity = next((each for each in reversed(activities) if each.is_own()), None)
+        if activity is None or activity.caller is not None:  # Only its own code may end a ``with`` block early.
+            acquired = {each: each.caller for each in activities if each.caller is not None}
+            activity = select_release(self, acquired, BlockActivity.is_own)
+        self._exit(activity, failed=False)
+        return activity is not None
+
+    def _own_handles(self) -> Sequence[LockHandle]:
+        activities = cast("list[BlockActivity[T]]", list(self._activities))
+        return next((each.block.held for each in reversed(activities) if each.block and each.is_own()), ())
+
+    @property
+    def is_acquired(self) -> bool:
+        """True if the caller holds the lock, through ``with lock:`` or ``acquire``, and has not lost it."""
+        handles = self._own_handles()
+        return bool(handles) and not any(handle.lost for handle in handles)
+
+    @property
+    def fencing_token(self) -> int | None:
+        """The fencing token of the caller's ``with lock:`` or ``acquire``, and None outside them."""
+        return max((handle.fencing_token for handle in self._own_handles()), default=None)
+
+
+class Lock(_Lockable[recipes.Lock, LockHandle]):
+    """A fair mutual exclusion lock: one holder at a time, in order of arrival."""
+
+    def __init__(
+        self,
+        client: Client,
+        path: str,
+        identifier: bytes | str = b"",
+        *,
+        timeout: float | None = None,
+        names: Names = "kazoo",
+    ) -> None:
+        super().__init__(client, lambda it: recipes.Lock(it, path, identifier, timeout=timeout, names=names), _handle)
+
+    contenders = _wrap_recipe_method(recipes.Lock.contenders)
+
+
+class MultiLock(_Lockable[recipes.MultiLock, dict[str, LockHandle]]):
+    """Several locks that are held together or not at all."""
+
+    def __init__(
+        self,
+        client: Client,
+        paths: Iterable[str],
+        *,
+        identifier: bytes | str = b"",
+        timeout: float | None = None,
+        names: Names = "kazoo",
+    ) -> None:
+        create = partial(recipes.MultiLock, paths=tuple(paths), identifier=identifier, timeout=timeout, names=names)
+        super().__init__(client, create, _handles)
+
+
+class ReadWriteLock(_Recipe[recipes.ReadWriteLock]):
+    """A lock for any number of readers or one writer. ``read_lock`` and ``write_lock`` are used like a ``Lock``."""
+
+    def __init__(
+        self,
+        client: Client,
+        path: str,
+        *,
+        identifier: bytes | str = b"",
+        timeout: float | None = None,
+        names: Names = "kazoo",
+    ) -> None:
+        create = partial(recipes.ReadWriteLock, path=path, identifier=identifier, timeout=timeout, names=names)
+        super().__init__(client, create)
+        self.read_lock = _Lockable(client, lambda it: create(it).read_lock, _handle)
+        self.write_lock = _Lockable(client, lambda it: create(it).write_lock, _handle)
+
+    reading = _wrap_context_manager(recipes.ReadWriteLock.reading, _handle)
+    writing = _wrap_context_manager(recipes.ReadWriteLock.writing, _handle)
+    contenders = _wrap_recipe_method(recipes.ReadWriteLock.contenders)
+
+
+class Semaphore(_Lockable[recipes.Semaphore, LockHandle]):
+    """A semaphore with at most ``leases`` holders at a time."""
+
+    def __init__(
+        self,
+        client: Client,
+        path: str,
+        leases: int,
+        *,
+        identifier: bytes | str = b"",
+        timeout: float | None = None,
+        names: Names = "kazoo",
+    ) -> None:
+        create = partial(
+            recipes.Semaphore, path=path, leases=leases, identifier=identifier, timeout=timeout, names=names
+        )
+        super().__init__(client, create, _handle)
+
+    holders = _wrap_recipe_method(recipes.Semaphore.holders)
