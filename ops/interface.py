@@ -25,7 +25,7 @@ from trioquorum.admin import commands
 from trioquorum.admin.controls import Controls
 from trioquorum.admin.server import Admin
 from trioquorum.admin.settings import AdminSettings
-from trioquorum.cli import app, monitor, prompt
+from trioquorum.cli import app, groups, monitor, prompt
 from trioquorum.cli.znodes import ClientExit
 from trioquorum.config import FOUR_LETTER_WORDS, peers_toml
 from trioquorum.config.zookeeper.zoo_cfg import ZOOKEEPER_KEYS
@@ -199,10 +199,10 @@ def _exit_codes() -> Iterator[str]:
         **Exit.__members__,
         **ClientExit.__members__,
         "DEGRADED": monitor.DEGRADED,
-        "INTERRUPTED": prompt.INTERRUPTED,
+        "INTERRUPTED": groups.INTERRUPTED,
     }
     yield from (f"exit {name}{SEPARATOR}{int(code)}" for name, code in codes.items())
-    yield from (f"prompt {name}" for name in (*prompt.COMMANDS, *prompt.BUILTIN_COMMANDS, *prompt.ALIASES))
+    yield from (f"prompt {name}" for name in (*prompt.COMMANDS, *prompt.BUILTIN_COMMANDS, *groups.ALIASES))
 
 
 def _pytest() -> Iterator[str]:

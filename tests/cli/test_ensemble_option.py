@@ -15,7 +15,7 @@ from tests.kit.processes import free_ports, mode, wait_until
 from tests.offline.histories import RandomHistory
 from trioquorum import Server
 from trioquorum.cli import app, connection
-from trioquorum.cli.prompt import SECTIONS
+from trioquorum.cli.commands import SECTIONS
 
 pytestmark = pytest.mark.realtime
 

@@ -1,35 +1,161 @@
-"""The ``trioquorum`` command: registers all commands. ``cli/prompt.py`` groups them for the help."""
+"""The ``trioquorum`` command and its table of subcommands. A subcommand's module is imported on first lookup."""
 
 import os
-from typing import Annotated, Final
+import sys
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from importlib import import_module
+from typing import Annotated, Any, Final
 
 import typer
+from typer.main import get_group
 
-from trioquorum.cli import (
-    backup,
-    files,
-    history,
-    local,
-    members,
-    monitor,
-    past,
-    prompt,
-    quotas,
-    serve,
-    sessions,
-    simulate,
-    subtrees,
-    takeover,
-    undo,
-    znodes,
-)
-from trioquorum.cli.connection import ADMIN_ONLY, with_connection
-from trioquorum.cli.prompt import HELP_OPTIONS, Root
-from trioquorum.cli.znodes import as_command
-from trioquorum.process.build import BUILD
+from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, Commands
+
+Function = Callable[..., Any]
+
+
+def _with_options(work: Function) -> Function:
+    from trioquorum.cli.connection import with_connection
+
+    return with_connection(work)
+
+
+def _with_admin_options(work: Function) -> Function:
+    from trioquorum.cli.connection import ADMIN_ONLY, with_connection
+
+    return with_connection(work, without=ADMIN_ONLY)
+
+
+def _with_session(work: Function) -> Function:
+    from trioquorum.cli.znodes import as_command
+
+    return as_command(work)
+
+
+def _with_session_or_past(work: Function) -> Function:
+    from trioquorum.cli.at_option import with_at_option
+
+    return with_at_option(work)
+
+
+_TABLE: Final[dict[str, tuple[str, Callable[[Function], Function] | None]]] = {
+    "serve": ("serve.serve", None),
+    "check": ("serve.check", None),
+    "ensemble": ("local.ensemble", None),
+    "run": ("local.run", None),
+    "status": ("monitor.status", _with_admin_options),
+    "explain": ("monitor.explain", _with_admin_options),
+    "tasks": ("monitor.tasks", _with_admin_options),
+    "top": ("monitor.top", _with_admin_options),
+    "sessions": ("sessions.sessions", _with_admin_options),
+    "handover": ("members.handover", _with_admin_options),
+    "watch": ("monitor.watch", _with_options),
+    "ls": ("znodes.ls", _with_session_or_past),
+    "get": ("znodes.get", _with_session_or_past),
+    "set": ("znodes.set_", _with_session),
+    "create": ("znodes.create", _with_session),
+    "delete": ("znodes.delete", _with_session),
+    "stat": ("znodes.stat", _with_session_or_past),
+    "tree": ("znodes.tree", _with_session_or_past),
+    "follow": ("znodes.follow", _with_session),
+    "acl": ("znodes.acl", _with_session),
+    "digest": ("znodes.digest", None),
+    "quota": ("quotas.quota", _with_session),
+    "export": ("subtrees.export", _with_session),
+    "history": ("history.history", _with_options),
+    "undo": ("undo.undo", _with_options),
+    "members": ("members.members", _with_session),
+    "prompt": ("prompt.prompt", None),
+    "backup": ("backup.backup", None),
+    "restore": ("backup.restore", None),
+    "import": ("subtrees.import_", _with_options),
+    "recover": ("backup.recover", None),
+    "purge": ("files.purge", None),
+    "takeover": ("takeover.takeover", None),
+    "simulate": ("simulate.simulate", None),
+    "log": ("files.log_app", None),
+    "snapshot": ("files.snapshot_app", None),
+}
+"""For each command: its function or group in this package, and the wrapper that adds its connection options."""
+
+_CONTEXT_SETTINGS: Final = {"run": {"allow_interspersed_args": False}}
+
+SECTIONS: Final = {
+    "Run servers": ("serve", "check", "ensemble", "run", "members", "handover", "takeover", "simulate"),
+    "Monitor": ("status", "watch", "explain", "top", "sessions", "tasks"),
+    "Read and write znodes": (
+        "ls", "tree", "get", "stat", "set", "create", "delete", "follow", "acl", "digest", "quota", "prompt",
+    ),
+    "History and data": (
+        "history", "undo", "export", "import", "backup", "restore", "recover", "purge", "log", "snapshot",
+    ),
+}  # fmt: skip
+"""The top-level commands, as the help groups them."""
 
 _PRIVATE: Final = frozenset(("serve", "ensemble", "backup", "restore", "export", "import", "recover"))
 """Commands that write files containing every znode. They run with a umask that denies access to other users."""
+
+
+class Root(Commands):
+    """The top-level command group. Without a command, on a terminal, it starts the interactive prompt."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        self.commands = _LazyCommands(self.commands)
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the command line, defaulting to ``prompt`` on a terminal, and resolving aliases."""
+        if not args and sys.stdin.isatty() and sys.stdout.isatty():
+            args = ["prompt"]
+        elif args[:1] == ["help"]:
+            args = [*(ALIASES.get(word, word) for word in args[1:]), "--help"]
+        elif args == ["version"]:
+            args = ["--version"]
+        elif args:
+            args = [ALIASES.get(args[0], args[0]), *args[1:]]
+        return super().parse_args(ctx, args)
+
+    def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
+        """Return the names of the commands by the title of their help section."""
+        del ctx
+        return SECTIONS
+
+
+class _LazyCommands(MutableMapping[str, Any]):
+    """The commands by name: those of the table, each built on first lookup, and any that were added to ``app``."""
+
+    def __init__(self, added: Mapping[str, Any]) -> None:
+        self._commands: dict[str, Any] = {**dict.fromkeys(_TABLE), **added}
+
+    def __getitem__(self, name: str) -> Any:
+        if self._commands[name] is None:
+            self._commands[name] = _load_command(name)
+        return self._commands[name]
+
+    def __setitem__(self, name: str, command: Any) -> None:
+        self._commands[name] = command
+
+    def __delitem__(self, name: str) -> None:
+        del self._commands[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._commands)
+
+    def __len__(self) -> int:
+        return len(self._commands)
+
+
+def _load_command(name: str) -> Any:
+    source, wrap = _TABLE[name]
+    module, attribute = source.split(".")
+    found = getattr(import_module(f"trioquorum.cli.{module}"), attribute)
+    group = typer.Typer(rich_markup_mode=None)
+    if isinstance(found, typer.Typer):
+        group.add_typer(found, name=name)
+    else:
+        group.command(name, context_settings=_CONTEXT_SETTINGS.get(name))(found if wrap is None else wrap(found))
+    return get_group(group).commands[name]
+
 
 app = typer.Typer(
     name="trioquorum",
@@ -40,47 +166,12 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
 )
-app.command()(serve.serve)
-app.command()(serve.check)
-app.command()(local.ensemble)
-app.command(context_settings={"allow_interspersed_args": False})(local.run)
-for _command in (monitor.status, monitor.explain, monitor.tasks, monitor.top, sessions.sessions, members.handover):
-    app.command()(with_connection(_command, without=ADMIN_ONLY))
-app.command()(with_connection(monitor.watch))
-for _work, _past_work in (
-    (znodes.ls, past.ls),
-    (znodes.get, past.get),
-    (znodes.set_, None),
-    (znodes.create, None),
-    (znodes.delete, None),
-    (znodes.stat, past.stat),
-    (znodes.tree, past.tree),
-    (znodes.follow, None),
-):
-    app.command(_work.__name__.rstrip("_"))(
-        as_command(_work) if _past_work is None else past.with_at_option(_work, _past_work)
-    )
-app.command("acl")(as_command(znodes.acl))
-app.command()(znodes.digest)
-app.command()(as_command(quotas.quota))
-app.command()(as_command(subtrees.export))
-app.command()(with_connection(history.history))
-app.command()(with_connection(undo.undo))
-app.command("members")(as_command(members.members))
-app.command()(prompt.prompt)
-app.command()(backup.backup)
-app.command()(backup.restore)
-app.command("import")(with_connection(subtrees.import_))
-app.command()(backup.recover)
-app.command()(files.purge)
-app.command()(takeover.takeover)
-app.command()(simulate.simulate)
-app.add_typer(files.log_app, name="log")
-app.add_typer(files.snapshot_app, name="snapshot")
 
 
 def _version(wanted: bool) -> None:
     if wanted:
+        from trioquorum.process.build import BUILD
+
         typer.echo(f"trioquorum {BUILD}")
         raise typer.Exit
 

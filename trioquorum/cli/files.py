@@ -8,7 +8,7 @@ import msgspec
 import trio
 import typer
 
-from trioquorum.cli.prompt import Commands
+from trioquorum.cli.groups import Commands
 from trioquorum.cli.shared import DryRun, LogDir, counted, print_json, progress, reporting_errors, zxid
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import ConfigError

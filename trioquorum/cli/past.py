@@ -5,7 +5,6 @@ The source is a data directory (``offline/history.py``) or the admin ports of ru
 prove that the source belongs to the same ensemble as a client's session.
 """
 
-import inspect
 import secrets
 import sys
 from collections.abc import Callable, Iterator
@@ -13,14 +12,15 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 import msgspec
 import trio
 import typer
 
 from trioquorum.cli import znodes
-from trioquorum.cli.connection import ENABLE_ADMIN, ConnectionOptions, build_command, take_connection_options
+from trioquorum.cli.at_option import WHEN
+from trioquorum.cli.connection import ENABLE_ADMIN, ConnectionOptions, take_connection_options
 from trioquorum.cli.shared import counted, print_json
 from trioquorum.client import Client
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
@@ -49,14 +49,6 @@ VERIFY_WAIT_S: Final = 2.0
 """Connection timeout when a session is opened only to verify a source."""
 
 DATA: Final = ("data", "data_hex")
-
-WHEN: Final = "a zxid, a time like '2026-05-04 13:20 UTC' or 'yesterday 14:00 CET', or '10m ago'"
-At = Annotated[str | None, typer.Option(metavar="WHEN", help=f"Read the state at an earlier time: {WHEN}.")]
-DataDir = Annotated[
-    Path | None,
-    typer.Option(help="Read history from this data directory (ours or ZooKeeper's). Its server may be running."),
-]
-DataLogDir = Annotated[Path | None, typer.Option(help="The transaction log directory, if separate from --data-dir.")]
 
 
 class PastSource:
@@ -325,29 +317,15 @@ Fetch = Callable[[str, int | None], list[Json]]
 """Returns the past znodes at a path, down to a depth."""
 
 
-def with_at_option(work: znodes.Work, past_work: Callable[..., None]) -> Callable[..., None]:
-    """Make a command that runs ``work`` on the live tree, or with ``--at`` runs ``past_work`` on a past one."""
-    present = znodes.as_command(work)
-
-    def run(at: str | None, data_dir: Path | None, log_dir: Path | None, **given: Any) -> None:
-        if at is None:
-            if data_dir or log_dir:
-                raise typer.BadParameter("--data-dir reads history; specify the time with --at")
-            present(**given)
-            return
-        options = take_connection_options(given)
-        with reporting_history_errors(options, given["path"]):
-            hidden: list[int] = []
-            past_work(partial(_fetch, PastSource(options, data_dir, log_dir), resolve_moment(at), hidden), **given)
-            if hidden:
-                raise typer.Exit(znodes.ClientExit.NOT_ALLOWED)
-
-    signature = inspect.signature(present)
-    added = [
-        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
-        for name, annotation in (("at", At), ("data_dir", DataDir), ("log_dir", DataLogDir))
-    ]
-    return build_command(work, run, signature.replace(parameters=[*signature.parameters.values(), *added]))
+def run_at(command: str, at: str, data_dir: Path | None, log_dir: Path | None, given: dict[str, Any]) -> None:
+    """Run ``command`` with the parsed arguments ``given`` on the tree as it was at the moment ``at``."""
+    works: dict[str, Callable[..., None]] = {"ls": ls, "get": get, "stat": stat, "tree": tree}
+    options = take_connection_options(given)
+    with reporting_history_errors(options, given["path"]):
+        hidden: list[int] = []
+        works[command](partial(_fetch, PastSource(options, data_dir, log_dir), resolve_moment(at), hidden), **given)
+        if hidden:
+            raise typer.Exit(znodes.ClientExit.NOT_ALLOWED)
 
 
 def _fetch(source: PastSource, at: str, hidden: list[int], path: str, depth: int | None) -> list[Json]:

@@ -2,54 +2,27 @@
 
 It offers the znode commands (``cli/znodes.py``) and a few more, all on one session. The client runs in a separate
 thread, so that the session stays alive while the main thread waits for input.
-
-The root command group ``Root`` is defined here because it starts the prompt. It also formats the help and handles
-Ctrl-C.
 """
 
-import errno
 import inspect
-import re
 import shlex
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated, Any, Final
 
 import trio
 import typer
-from typer.core import TyperGroup
 from typer.main import get_command
 
 from trioquorum.cli import members, quotas, subtrees, znodes
 from trioquorum.cli.connection import ConnectionOptions, build_command, command_signature
-from trioquorum.cli.empty_values import refuse_empty_values, refuse_repeated_options
+from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, INTERRUPTED, Commands
 from trioquorum.cli.znodes import CommandContext, Work, paths, reporting_request_errors
 from trioquorum.client import Client
-from trioquorum.errors import TrioquorumError, leaves
+from trioquorum.errors import TrioquorumError
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.trio_thread import ThreadEnded, TrioThread
-
-# Command groups: help formatting and Ctrl-C handling.
-
-HELP_OPTIONS: Final = {"help_option_names": ["-h", "--help"]}
-
-ALIASES: Final = {"rm": "delete"}
-
-SECTIONS: Final = {
-    "Run servers": ("serve", "check", "ensemble", "run", "members", "handover", "takeover", "simulate"),
-    "Monitor": ("status", "watch", "explain", "top", "sessions", "tasks"),
-    "Read and write znodes": (
-        "ls", "tree", "get", "stat", "set", "create", "delete", "follow", "acl", "digest", "quota", "prompt",
-    ),
-    "History and data": (
-        "history", "undo", "export", "import", "backup", "restore", "recover", "purge", "log", "snapshot",
-    ),
-}  # fmt: skip
-"""The top-level commands, as the help groups them."""
-
-INTERRUPTED: Final = 130
-"""The conventional exit code after SIGINT."""
 
 
 class Prompt:
@@ -163,69 +136,6 @@ class Prompt:
             return self._thread.run(partial(paths, self._client, text))
         except (TrioquorumError, ThreadEnded):
             return []
-
-
-class Commands(TyperGroup):
-    """A command group whose help shows each command's full first sentence, and which reports Ctrl-C in one line."""
-
-    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Find the selected command, and check that none of its values is empty or would be dropped."""
-        name, command, words = super().resolve_command(ctx, args)
-        if name is not None and not ctx.resilient_parsing:
-            refuse_empty_values(ctx, command, name, words)
-            refuse_repeated_options(ctx, command, name, words)
-        return name, command, words
-
-    def invoke(self, ctx: Any) -> object:
-        """Run the selected command, turn Ctrl-C into exit code 130, and report a full disk in one line."""
-        try:
-            return super().invoke(ctx)
-        except OSError as error:
-            if error.errno != errno.ENOSPC:
-                raise
-            typer.echo(f"trioquorum: {error.strerror}; the output is incomplete; free some space and retry", err=True)
-            raise typer.Exit(1) from None
-        except (KeyboardInterrupt, BaseExceptionGroup) as error:
-            if not any(isinstance(each, KeyboardInterrupt) for each in leaves(error)):
-                raise
-        typer.echo("trioquorum: interrupted", err=True)
-        raise typer.Exit(INTERRUPTED)
-
-    def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the list of commands, section by section."""
-        for title, names in self.sections(ctx).items():
-            found = {name: self.get_command(ctx, name) for name in names}
-            with formatter.section(title):
-                formatter.write_dl([(name, _first_sentence(each.help or "")) for name, each in found.items() if each])
-
-    def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
-        """Return the names of the commands by the title of their help section."""
-        return {"Commands": self.list_commands(ctx)}
-
-
-class Root(Commands):
-    """The top-level command group. Without a command, on a terminal, it starts the interactive prompt."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse the command line, defaulting to ``prompt`` on a terminal, and resolving aliases."""
-        if not args and sys.stdin.isatty() and sys.stdout.isatty():
-            args = ["prompt"]
-        elif args[:1] == ["help"]:
-            args = [*(ALIASES.get(word, word) for word in args[1:]), "--help"]
-        elif args == ["version"]:
-            args = ["--version"]
-        elif args:
-            args = [ALIASES.get(args[0], args[0]), *args[1:]]
-        return super().parse_args(ctx, args)
-
-    def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
-        """Return the names of the commands by the title of their help section."""
-        del ctx
-        return SECTIONS
-
-
-def _first_sentence(text: str) -> str:
-    return re.split(r"(?<=\.)\s", " ".join(text.split()), maxsplit=1)[0]
 
 
 BUILTIN_COMMANDS: Final = ("quit", "exit", "help")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 import typer
 
 from trioquorum import __version__
-from trioquorum.cli.prompt import INTERRUPTED
+from trioquorum.cli.groups import INTERRUPTED
 from trioquorum.cli.shared import BASE_PORT, counted, fail
 from trioquorum.portable import shell_quote
 

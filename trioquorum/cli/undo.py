@@ -9,11 +9,9 @@ import typer
 from trioquorum.bulk.operations import plan_undo
 from trioquorum.bulk.preflight import exists
 from trioquorum.cli import znodes
+from trioquorum.cli.at_option import WHEN, DataDir, DataLogDir
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.past import (
-    WHEN,
-    DataDir,
-    DataLogDir,
     NoSource,
     PastSource,
     random_session_timeout_ms,
