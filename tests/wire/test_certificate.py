@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import given, strategies as st
 
 from trioquorum.errors import PeerProtocolError
+from trioquorum.server.tls import verify_client_address, verify_host_name
 from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certificate, read_certificate, read_subject
 
 SUBJECTS = [
@@ -121,3 +122,14 @@ def test_extended_key_usage() -> None:
     ):
         found = made(*([x509.ExtendedKeyUsage(purposes)] if purposes else []))
         assert (found.allows_purpose(SERVER_AUTH_OID), found.allows_purpose(CLIENT_AUTH_OID)) == expected
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("verify", [verify_host_name, verify_client_address])
+@pytest.mark.parametrize("resolve_names", [False, True])
+@pytest.mark.parametrize("name", ["127.0.0.1", "127.0.0.1.", "127.1", "2130706433", "0X7F000001", "0177.0.0.1", "::1"])
+async def test_only_an_ip_entry_matches_an_address(verify, resolve_names: bool, name: str) -> None:
+    address = "::1" if ":" in name else "127.0.0.1"
+    entries = [x509.DNSName(name), x509.IPAddress(ip_address(address))]
+    assert not await verify(made(x509.SubjectAlternativeName(entries[:1])), address, resolve_names=resolve_names)
+    assert await verify(made(x509.SubjectAlternativeName(entries)), address, resolve_names=resolve_names)

@@ -28,6 +28,8 @@ from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certif
 
 _CLIENT_AUTH: Final = {"none": ssl.CERT_NONE, "want": ssl.CERT_OPTIONAL, "need": ssl.CERT_REQUIRED}
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+_NOT_A_HOST_NAME: Final = re.compile(r"[*:\s\0]|(^|\.)(\d+|0x[0-9a-f]*)$")
+"""Matches wildcards, and every spelling of an address that the resolver accepts without DNS, such as ``127.1``."""
 
 RELOAD_RETRY_MS: Final = 1000
 """Minimum interval between attempts to load unchanged files; each attempt delays the event loop."""
@@ -298,7 +300,7 @@ async def verify_host_name(certificate: Certificate, host: str, *, resolve_names
         return True
     if not resolve_names:
         return False
-    hosts = [name for name, ip in zip(names, listed, strict=True) if ip is None and "*" not in name]
+    hosts = [name for name in names if not _NOT_A_HOST_NAME.search(name)]
     for name in hosts[:LOOKUPS_MAX]:
         if not ips.isdisjoint(await _ips(name)):
             return True

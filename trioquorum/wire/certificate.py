@@ -149,12 +149,21 @@ def _names(value: bytes) -> tuple[str, ...]:
     found = []
     for tag, content, _ in _elements(_sequence(value)):
         if tag == _DNS_NAME:
-            found.append(content.decode("ascii", "replace"))
+            found.append(_dns_name(content.decode("ascii", "replace")))
         elif tag == _IP_ADDRESS and len(content) in (4, 16):
             found.append(str(ip_address(content)))
         elif tag == _IP_ADDRESS:
             found.append("")  # A subjectAltName is present, so the common name is ignored.
     return tuple(found)
+
+
+def _dns_name(text: str) -> str:
+    """Return a dNSName entry. An IP address gets the prefix ``DNS:``: only an iPAddress entry may match an address."""
+    try:
+        ip_address(text.rstrip("."))
+    except ValueError:
+        return text
+    return f"DNS:{text}"
 
 
 def _common_name(subject: list[_Element]) -> tuple[str, ...]:
