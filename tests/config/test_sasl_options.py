@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.kit.certificates import peer_sasl
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 
@@ -66,3 +67,34 @@ def test_ticket_restriction_requires_that_the_library_reads_the_file(tmp_path, l
         load_krb5(tmp_path, MAIN + line)
     assert load_krb5(tmp_path, MAIN + line, KRB5_CONFIG=str(tmp_path / "krb5.conf")).kerberos_keytab
     assert load_krb5(tmp_path, f"{MAIN}# {line}\nclockskew = 300").kerberos_keytab
+
+
+@pytest.mark.parametrize("value", [None, "", "false", "yes", "true", "TRUE"])
+def test_fips_mode_disables_only_digest_logins(tmp_path, value):
+    option, is_on = "" if value is None else f"-Dzookeeper.fips-mode={value}", value in ("true", "TRUE")
+    auth, warnings = load(tmp_path, 'DigestLoginModule required user_bob="secret"', option)
+    assert (not auth.sasl_users, any("disables DIGEST-MD5" in each for each in warnings)) == (is_on, is_on)
+    assert load(tmp_path, KERBEROS, option)[0].kerberos_keytab
+
+
+def test_fips_mode_is_refused_if_clients_must_use_digest_md5(tmp_path):
+    options = "-Dzookeeper.fips-mode=true -Dzookeeper.sessionRequireClientSASLAuth=true"
+    with pytest.raises(ConfigError, match="disables DIGEST-MD5"):
+        load(tmp_path, 'DigestLoginModule required user_bob="secret"', options)
+
+
+@pytest.mark.parametrize("switches", [1, 2, 3])
+def test_fips_mode_never_lets_peers_use_or_skip_digest_md5(tmp_path, switches):
+    lines = [f"dataDir={tmp_path}", "clientPort=2181", "initLimit=5", "syncLimit=2"]
+    lines += [f"server.{peer}=127.0.0.{peer}:2888:3888" for peer in (1, 2, 3)]
+    lines += [f"{key}={value}" for key, value in peer_sasl(tmp_path).items()]
+    lines += [f"quorum.auth.{name}Sasl=true" for name in ("enable", "learnerRequire", "serverRequire")[:switches]]
+    (file := tmp_path / "zoo.cfg").write_text("\n".join(lines))
+    assert load_zoo_cfg(file, my_id=1)[0].peer_sasl is not None
+    file.write_text("\n".join([*lines, "fips-mode=true"]))
+    if switches == 1:
+        config, warnings = load_zoo_cfg(file, my_id=1)
+        assert (config.peer_sasl, any("disables DIGEST-MD5" in each for each in warnings)) == (None, True)
+    else:
+        with pytest.raises(ConfigError, match="peers cannot authenticate"):
+            load_zoo_cfg(file, my_id=1)

@@ -196,7 +196,6 @@ testingonly.initialZxid=1
 IPAuthenticationProvider.usexforwardedfor=true
 authProvider.1=org.example.Provider
 kerberos.canonicalizeHostNames=true
-fips-mode=false
 audit.impl.class=org.example.Audit
 requireClientAuthScheme=sasl
 jaasLoginRenew=3600000
@@ -231,7 +230,7 @@ GUARDING = ("db.autocreate=false", "DigestAuthenticationProvider.enabled=false",
 TOGETHER = frozenset(
     ("java.security.auth.login.config", "sasl.serverconfig", "sessionRequireClientSASLAuth")
     + ("enforce.auth.enabled", "enforce.auth.schemes", "client.certReload", "client.portUnification")
-    + ("java.security.krb5.realm", "SASLAuthenticationProvider.superPassword")
+    + ("java.security.krb5.realm", "SASLAuthenticationProvider.superPassword", "fips-mode")
     + tuple(name for name in SECURITY if name.startswith("ssl."))
     + tuple(PEER_SECURITY)
 )

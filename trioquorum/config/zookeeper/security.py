@@ -37,9 +37,12 @@ _SUPER_USER: Final = "superUser"
 _SUPER_PASSWORD: Final = "SASLAuthenticationProvider.superPassword"
 """Replaces the password of the JAAS file's user ``super``."""
 
+_FIPS: Final = "fips-mode"
+"""Disables DIGEST-MD5. Unlike in ZooKeeper 3.9.4 and later it is off by default, so that older files keep working."""
+
 _MORE_KEYS: Final = frozenset(
     (JAAS_FILE, "sasl.serverconfig", "sessionRequireClientSASLAuth", "ensembleAuthName")
-    + ("enforce.auth.enabled", "enforce.auth.schemes", KRB5_REALM, _SUPER_PASSWORD)
+    + ("enforce.auth.enabled", "enforce.auth.schemes", KRB5_REALM, _SUPER_PASSWORD, _FIPS)
 )
 _KEY_FILE: Final = "ssl.keyStore.location"
 _TLS_STRINGS: Final = {
@@ -150,6 +153,10 @@ def _logins(found: Mapping[str, Entry], jaas: JaasFile | None) -> dict[str, Any]
     if jaas is None or ("sasl.serverconfig" not in found and section not in jaas.sections):
         return {}  # The file may be meant for clients or peers; ``sasl_warnings`` reports this.
     kerberos = jaas.kerberos_login(section)
+    if kerberos is None and _is_true(found, _FIPS):
+        if "sasl" in _required(found):
+            raise ConfigError(_describe_fips_conflict(found, "clients cannot log in by SASL, which is required"))
+        return {}
     if kerberos is None:
         users = jaas.digest_users(section)
         if "super" in users and _SUPER_PASSWORD in found:
@@ -157,6 +164,11 @@ def _logins(found: Mapping[str, Entry], jaas: JaasFile | None) -> dict[str, Any]
         return {"sasl_users": users}
     keytab, principal = kerberos
     return {"kerberos_keytab": keytab, "kerberos_principal": principal, "kerberos_default_realm": _default_realm(found)}
+
+
+def _describe_fips_conflict(found: Mapping[str, Entry], consequence: str) -> str:
+    entry = found[_FIPS]
+    return f"{entry.where}: {entry.key} disables DIGEST-MD5, as in ZooKeeper, so {consequence}; {_FIPS}=false allows it"
 
 
 def _default_realm(found: Mapping[str, Entry]) -> str:
@@ -181,7 +193,13 @@ def _client_section(found: Mapping[str, Entry]) -> str:
 
 
 def sasl_warnings(found: Mapping[str, Entry], auth: AuthSettings, jaas: JaasFile | None) -> Iterator[str]:
-    """Yield a warning if SASL appears to be configured for clients that cannot authenticate."""
+    """Yield a warning if SASL appears to be configured for clients or peers that cannot authenticate."""
+    if _is_true(found, _FIPS):
+        if _is_true(found, _SASL):
+            yield _describe_fips_conflict(found, f"{_SASL} has no effect")
+        if jaas is not None and _client_section(found) in jaas.sections and not auth.kerberos_keytab:
+            yield _describe_fips_conflict(found, f"the users in {jaas.path} cannot log in")
+            return
     if jaas is not None and auth.kerberos_keytab and len(jaas.sections[section := _client_section(found)]) > 1:
         yield f"{jaas.path}: section {section} uses Kerberos, so its other login modules have no effect"
     if (password := found.get(_SUPER_PASSWORD)) and "super" not in auth.sasl_users:
@@ -367,6 +385,10 @@ def peer_sasl_settings(found: Mapping[str, Entry], jaas: JaasFile | None) -> Pee
         if other and _is_true(found, key) and not _is_true(found, other):
             raise ConfigError(f"{found[key].where}: {key} needs {other}=true; add that setting")
     if not _is_true(found, _SASL):
+        return None
+    if _is_true(found, _FIPS):
+        if _is_true(found, _LEARNER_REQUIRES):
+            raise ConfigError(_describe_fips_conflict(found, "peers cannot authenticate"))
         return None
     if jaas is None:
         raise ConfigError(
