@@ -5,7 +5,8 @@ import json
 import pytest
 from typer.testing import CliRunner
 
-from trioquorum.cli import app
+from trioquorum import Server
+from trioquorum.cli import app, znode_types
 from trioquorum.client.export_format import decode_export
 from trioquorum.errors import ConfigError
 
@@ -33,12 +34,21 @@ def top(scene):
     return path
 
 
+@pytest.fixture
+def old_server(monkeypatch):
+    """Make the server ignore type queries, as versions without that extension do."""
+    monkeypatch.setattr(znode_types, "TYPE_QUERY", b"")
+
+
 def types(scene, top):
     lines = scene.run("tree", top, "--at", "now", "--json").stdout.splitlines()
     return {it["path"].removeprefix(top): (it["kind"], it.get("ttl_ms")) for it in map(json.loads, lines)}
 
 
-def test_export_and_import_keep_types_through_a_chroot(scene, top):
+@pytest.mark.parametrize("is_old", [False, True])
+def test_export_and_import_keep_types_through_a_chroot(scene, top, is_old, request):
+    if is_old:
+        request.getfixturevalue("old_server")
     exported = CliRunner().invoke(app, ["export", "/", "-E", scene.hosts + top])
     assert (exported.exit_code, exported.stderr) == (0, "")
     for _ in range(2):
@@ -60,15 +70,20 @@ def test_page_keeps_types(scene, top, action):
     assert types(scene, f"{top}-new") == TYPES
 
 
+@pytest.mark.usefixtures("old_server")
 def test_export_fails_if_the_admin_port_does_unless_types_are_waived(scene, top):
     result = scene.run("export", top, "--admin", "http://127.0.0.1:1")
     assert (result.exit_code, result.stdout, "--no-types" in result.stderr) == (2, "", True)
     assert scene.run("export", top, "--admin", "http://127.0.0.1:1", "--no-types").exit_code == 0
 
 
-def test_export_without_an_admin_port_warns(zookeeper):
-    result = CliRunner().invoke(app, ["export", "/", "-E", zookeeper.hosts])
-    assert (result.exit_code, "is unknown" in result.stderr) == (0, True)
+def test_types_need_no_admin_port(scene, top, tmp_path):
+    exported = scene.run("export", top).stdout
+    with Server(tmp_path, "127.0.0.1:0", settings={"extended_types_enabled": True}) as server:
+        for words in (["import", "-"], ["import", "-"], ["export", top]):
+            result = CliRunner().invoke(app, [*words, "-E", server.hosts], input=exported)
+            assert (result.exit_code, result.stderr) == (0, "")
+    assert result.stdout == exported
 
 
 @pytest.mark.parametrize(

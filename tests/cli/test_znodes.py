@@ -172,3 +172,14 @@ def test_control_characters_are_escaped():
         "00000010  00                                               .",
     ]
     assert znodes.format_brief(b"\x1b" * 300) == "\\x1b" * 15 + "… (300 bytes)"
+
+
+def test_export_and_import_exit_with_0_only_if_types_are_known_or_waived(ask):
+    is_known = "trioquorum" in ask("status", "--json").stdout
+    nodes = [{"path": "", "acl": ["world:anyone:cdrwa"], "kind": "container"}]
+    file = json.dumps({"format": "znodes", "version": 1, "top": "/a", "znodes": nodes})
+    assert ask("import", "-", sent=file).exit_code == 0
+    exported = ask("export", "/a")
+    assert json.loads(exported.stdout)["znodes"][0].get("kind") == ("container" if is_known else None)
+    assert exported.exit_code == ask("import", "-", sent=file).exit_code == (0 if is_known else 3)
+    assert ask("export", "/a", "--no-types").exit_code == ask("import", "-", "--partial", sent=file).exit_code == 0

@@ -4,7 +4,6 @@ import os
 import sys
 import tempfile
 from collections.abc import Iterable
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -17,9 +16,10 @@ from trioquorum.cli import backup, znodes
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.past import warn
 from trioquorum.cli.plans import ListAll, NoSequences, Partial, PlanRunner, exit_code_for, identify_caller
-from trioquorum.cli.shared import DryRun, counted
-from trioquorum.cli.znode_types import read_types
+from trioquorum.cli.shared import DEGRADED, DryRun, counted
+from trioquorum.cli.znode_types import count_unknown_types, read_types
 from trioquorum.client.export_format import decode_export, encode_export, looks_like_export
+from trioquorum.client.undo import CurrentZnode
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.portable import flush_file
 
@@ -39,8 +39,9 @@ async def export(
 ) -> None:
     """Write a znode and its descendants, with data and ACLs, as JSON. Ephemerals are left out.
 
-    `trioquorum import` and the web page read the file. It is not a point-in-time copy while clients write. Only an
-    admin port shows which znodes are containers or have a TTL; without one, they are exported as persistent znodes.
+    `trioquorum import` and the web page read the file. It is not a point-in-time copy while clients write.
+    ZooKeeper does not reveal which znodes are containers or have a TTL: they are then exported as persistent znodes,
+    and without --no-types the exit code is 3.
     """
     file = None if str(file) == znodes.STANDARD_INPUT else file
     if file is not None and await trio.to_thread.run_sync(os.path.lexists, file):
@@ -58,6 +59,8 @@ async def export(
         typer.echo(f"exported {counted(len(nodes), 'znode')} to {file}")
     if ephemerals:
         warn(f"left out: {counted(ephemerals, 'ephemeral znode')}")
+    if not no_types and count_unknown_types(nodes):
+        znodes.exit_with(DEGRADED, "znodes of unknown type were exported as persistent; --no-types accepts that")
 
 
 def _write_file(file: Path, lines: Iterable[str]) -> None:
@@ -109,7 +112,14 @@ def import_(
     """
 
     async def import_znodes(context: znodes.CommandContext) -> None:
-        client = context.client
+        client, unverified = context.client, 0
+
+        async def read_existing_types(found: dict[str, CurrentZnode]) -> dict[str, CurrentZnode]:
+            nonlocal unverified
+            typed = await read_types(client, options, found)
+            unverified = count_unknown_types(typed)
+            return typed
+
         caller = await identify_caller(client, options)
         plan = await plan_import(
             client,
@@ -117,7 +127,7 @@ def import_(
             wanted,
             overwrite=overwrite,
             sequences=not no_sequences,
-            read_types=partial(read_types, client, options),
+            read_types=read_existing_types,
         )
         runner = PlanRunner(plan, as_json=as_json, everything=everything)
         if not is_partial:
@@ -130,6 +140,8 @@ def import_(
             await runner.execute(client, None)
         except RequestFailed as error:
             raise typer.Exit(exit_code_for(error)) from None
+        if unverified and not is_partial:
+            znodes.exit_with(DEGRADED, "existing znodes may not have the types in the file; --partial accepts that")
 
     with znodes.reporting_request_errors(options, to):
         data = _read_export(source)

@@ -1,7 +1,10 @@
 """Finds out which znodes are containers or have a TTL, for ``export`` and ``import``.
 
-The client protocol does not show a znode's type, so it is read from the current tree of an admin port.
+ZooKeeper's protocol does not show a znode's type. A trioquorum server reveals it through an extension of getACL
+(``wire/znode_type.py``), and an older one only on its admin port.
 """
+
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -12,10 +15,13 @@ from trioquorum.cli.past import NoSource, PastSource, warn
 from trioquorum.cli.shared import counted
 from trioquorum.client import Client
 from trioquorum.client.undo import CurrentZnode
+from trioquorum.client.walk import call_for_each
 from trioquorum.errors import ConfigError, ConnectFailed, StorageError
 from trioquorum.monitor.admin_client import FAN_OUT_TIMEOUT_S, NotAllowed, get_json
-from trioquorum.offline.json_format import Json
+from trioquorum.offline.json_format import Json, describe_kind
 from trioquorum.tree.paths import parent_of
+from trioquorum.wire.records import Op, PathRequest
+from trioquorum.wire.znode_type import TYPE_QUERY, decode_stored_owner
 from trioquorum.wire.zxid import hexadecimal
 
 
@@ -30,7 +36,12 @@ async def read_types(
         ConfigError: an admin port should know the types, but has failed.
     """
     top = next(iter(found))
-    present, obstacle = await _read_present(client, options, top)
+    query = partial(_query_owner, client)
+    if await query(top) is None:
+        present, obstacle = await _read_present(client, options, top)
+    else:
+        owners = zip(found, await call_for_each(query, list(found)), strict=True)
+        present, obstacle = {path: describe_kind(owner) for path, owner in owners if owner is not None}, ""
     typed: dict[str, CurrentZnode] = {}
     for path, node in found.items():
         if path != top and parent_of(path) in found and parent_of(path) not in typed:
@@ -39,12 +50,23 @@ async def read_types(
             typed[path] = replace(node, kind=now["kind"], ttl_ms=now.get("ttl_ms"))
         elif obstacle or path == top or await exists(client, path):
             typed[path] = node
-    if unknown := sum(node.kind is None and not node.stat.ephemeral_owner for node in typed.values()):
+    if unknown := count_unknown_types(typed):
         warn(
             f"the type (persistent, container or TTL) of {counted(unknown, 'znode', grouped=True)} is unknown: "
             f"{obstacle or 'it changed meanwhile'}"
         )
     return typed
+
+
+def count_unknown_types(nodes: dict[str, CurrentZnode]) -> int:
+    """Return the number of znodes whose type ``read_types`` could not determine."""
+    return sum(node.kind is None and not node.stat.ephemeral_owner for node in nodes.values())
+
+
+async def _query_owner(client: Client, path: str) -> int | None:
+    """Return the stored owner of a znode, or None if the server does not support type queries."""
+    request = PathRequest((client.chroot + path).rstrip("/") or "/").encode() + TYPE_QUERY
+    return await client.call(Op.GET_ACL, request, decode_stored_owner)
 
 
 async def _read_present(client: Client, options: ConnectionOptions, top: str) -> tuple[dict[str, Json], str]:
@@ -61,7 +83,7 @@ async def _read_present(client: Client, options: ConnectionOptions, top: str) ->
             raise
         urls = []
     if not options.admin and not await _is_any_reachable(urls):
-        return {}, "only the admin port of a trioquorum server shows it, and none was found"
+        return {}, "this server does not reveal it, and no admin port of a trioquorum server was found"
     hosts = f"{DEFAULT_HOSTS}{client.chroot}"  # With explicit admin ports, only the chroot is used.
     named = replace(options, ensemble=hosts, hosts=None, peers=None, config=None, admin=urls)
     try:

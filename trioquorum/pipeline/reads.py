@@ -32,6 +32,7 @@ from trioquorum.wire.records import (
     SetDataRequest,
     WhoAmIResponse,
 )
+from trioquorum.wire.znode_type import TYPE_QUERY, encode_stored_owner
 
 BODY_OFFSET: Final = 8
 """Offset of a request's body, after the xid and opcode."""
@@ -86,7 +87,11 @@ def decode_path(payload: bytes) -> str | None:
 
 
 def _get_acl(tree: DataTree, client: Client, payload: bytes) -> bytes:
-    return reads.get_acl(tree, decode_path(payload), client.auth)
+    request, end = PathRequest.decode_from(payload, BODY_OFFSET)
+    reply = reads.get_acl(tree, request.path, client.auth)
+    if payload[end:] == TYPE_QUERY:
+        return reply + encode_stored_owner(tree.nodes[request.path or ROOT].owner)
+    return reply
 
 
 def _defer_to_slices(tree: DataTree, client: Client, payload: bytes) -> bytes:
