@@ -54,6 +54,20 @@ def test_set_without_value_or_input_keeps_the_value(hosts):
     assert run(hosts, "get", "/a").stdout == "kept"
 
 
+@pytest.mark.parametrize("words", [[], ["-"], ["--file", "/dev/stdin"]], ids=str)
+def test_set_refuses_an_empty_pipe(hosts, words):
+    command = [sys.executable, "-m", "trioquorum", "set", "/a", *words, "--ensemble", hosts]
+    result = subprocess.run(command, input="", capture_output=True, text=True, check=False)
+    assert (result.returncode, run(hosts, "get", "/a").stdout) == (2, "kept")
+
+
+def test_set_accepts_an_empty_argument_or_file(hosts, tmp_path):
+    (file := tmp_path / "empty").touch()
+    for words in ([""], ["--file", str(file)], ["--file", "/dev/null"]):
+        path = run(hosts, "create", "-s", "/emptied", "old").stdout.strip()
+        assert (run(hosts, "set", path, *words).exit_code, run(hosts, "get", path).stdout) == (0, "")
+
+
 def test_check_refuses_overrides_of_peers_toml(tmp_path):
     (file := tmp_path / "peers.toml").write_text(PEERS)
     result = CliRunner().invoke(app, ["check", str(file), "-D", "tick_time_ms=nonsense"])

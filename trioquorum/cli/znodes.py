@@ -19,7 +19,7 @@ from datetime import UTC, datetime
 from enum import IntEnum
 from functools import partial
 from pathlib import Path
-from stat import S_ISCHR
+from stat import S_ISREG
 from typing import Annotated, Any, Final, NoReturn
 
 import trio
@@ -406,12 +406,12 @@ async def set_(
     as_json: AsJson = False,
 ) -> None:
     """Set the value of a znode. Without a value, read it from standard input."""
-    is_implicit = value is None and file is None
-    data = _value(STANDARD_INPUT if is_implicit else value, file, context)
-    if is_implicit and not data and _is_input_a_device():  # Services and CI jobs run with /dev/null as their input.
-        raise ConfigError(
-            f"no value given, perhaps from an unset shell variable; to empty {path}, pass '' as the value"
-        )
+    if value is None and file is None:
+        value = STANDARD_INPUT
+    data = _value(value, file, context)
+    # An empty pipe or device is the usual result of a failed producer or an unset shell variable.
+    if not data and value != "" and file != Path(os.devnull) and not _is_regular_file(file):
+        raise ConfigError(f"no value given, and the input is empty; to empty {path}, pass '' as the value")
     async with _detecting_size_limit(context.client, path, len(data)):
         stat = await context.client.set(path, data, version)
     if as_json:
@@ -702,9 +702,9 @@ def _value(value: str | None, file: Path | None, context: CommandContext) -> byt
     return sys.stdin.buffer.read()
 
 
-def _is_input_a_device() -> bool:
-    """Return whether standard input is a character device such as ``/dev/null``, and not a file or a pipe."""
+def _is_regular_file(file: Path | None) -> bool:
+    """Return whether ``file``, or else standard input, is a regular file and not a pipe or a device."""
     try:
-        return S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)
+        return S_ISREG(os.fstat(sys.stdin.fileno()).st_mode) if file is None else file.is_file()
     except OSError:  # A stream in memory has no file descriptor.
         return False
