@@ -330,3 +330,9 @@ def test_dry_run_of_import_refuses_an_ephemeral_parent(scene, top):
         return await trio.to_thread.run_sync(scene.import_, f"{top}/e/a", [{"path": "", "acl": ALL}], "-n")
 
     assert scene.use(try_import).exit_code == 1
+
+
+def test_unreadable_znode_elsewhere_does_not_block_the_past(scene, top):
+    scene.use(lambda client: client.create(scene.new_path(), acl=PRIVATE))
+    result = scene.run("tree", top, "--at", "now", "--data-dir", scene.directory)
+    assert (result.exit_code, result.stdout) == (0, f"{top}\n"), result.output

@@ -103,19 +103,15 @@ def test_any_name_leads_to_both_the_client_port_and_the_admin_port(server, name)
     assert run("status", *(options or ["-E", value])).exit_code == 0
 
 
-def test_admin_option_ignores_the_chroot_of_the_environment(server):
-    server.client.create("/jail/twin", b"inner", makepath=True)
-    assert run("create", "/twin", "outer", "-E", server.hosts).exit_code == 0  # Not part of the later burst.
+def test_history_with_admin_option_suggests_an_undo_in_the_chroot_of_the_environment(server):
     env = {"TRIOQUORUM_ENSEMBLE": f"{server.hosts}/jail"}
-    assert run("get", "/twin", "--at", "now", env=env).stdout == "inner"
-    past = run("get", "/twin", "--at", "now", "--admin", server.admin, env=env)
-    assert past.stdout == run("get", "/twin", "--admin", server.admin, env=env).stdout == "outer"
-    assert "chroot /jail is not used" in past.stderr
+    server.client.create("/twin/59", makepath=True)
+    assert run("create", "-p", "/jail/twin", "inner", "-E", server.hosts).exit_code == 0  # Not part of the later burst.
     for number in range(60):
-        server.client.create(f"/twin/{number}")
+        server.client.create(f"/jail/twin/{number}")
     suggested = run("history", "/twin", "--below", "--admin", server.admin, env=env).stdout.splitlines()[-1]
     assert run(*suggested.split()[1:], env=env).exit_code == 0, suggested
-    assert (server.client.exists("/twin/59"), server.client.get("/jail/twin")[0]) == (None, b"inner")
+    assert (server.client.get_children("/twin"), server.client.get_children("/jail/twin")) == (["59"], [])
 
 
 @pytest.mark.long

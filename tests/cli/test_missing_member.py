@@ -45,7 +45,8 @@ def start(ensemble, *ids):
     ports = [port for port in free_ports(len(ids) + 12) if f":{port}" not in ensemble.config.read_text()]
     for peer, port in zip(ids, ports, strict=False):
         ensemble.start(peer, options=["--admin", f"http://127.0.0.1:{port}"])
-    return ensemble.wait_serving()
+    ensemble.wait_serving()
+    return {peer: f"http://127.0.0.1:{port}" for peer, port in zip(ids, ports, strict=False)}
 
 
 def test_every_command_with_an_ensemble_option_is_covered():
@@ -104,3 +105,15 @@ def test_strict_status_finds_the_members_without_conf(tmp_path):
         ensemble.kill(missing := ensemble.followers()[0])
         result = run("status", "--strict", *target)
         assert (result.exit_code, str(ensemble.ports[missing]) in result.stdout) == (3, True)
+
+
+def test_reports_from_one_admin_port_account_for_all_members(tmp_path):
+    with Ensemble(tmp_path, tick_time_ms=2000) as ensemble:
+        admin = ["--admin", start(ensemble, *ensemble.ids)[ensemble.leader()]]
+        result = run("explain", "--last", "9", *admin)
+        assert (result.exit_code, set(re.findall(r"peer (\d):", result.stdout))) == (0, {"1", "2", "3"}), result.output
+        ensemble.kill(missing := ensemble.followers()[0])
+        for name, words in REPORTS.items():
+            result = run(name, *words, *admin)
+            assert result.exit_code == (0 if name in ("tasks", "top") else 3), (name, result.output)
+            assert f"peer {missing}" in result.stderr or str(ensemble.ports[missing]) in result.stdout, name

@@ -1,4 +1,8 @@
-"""The options by which every command names an ensemble, and the helpers that add them to a command."""
+"""The options by which every command names an ensemble, and the helpers that add them to a command.
+
+``--admin`` and the ensemble's name are two targets. A command that uses both verifies that they are one ensemble,
+whether the name comes from an option or from the environment. The environment's chroot is never dropped silently.
+"""
 
 import inspect
 import os
@@ -90,6 +94,12 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             raise ConfigError(f"${variable} is set, but empty; unset it, or specify the servers with --ensemble")
         return msgspec.structs.replace(self, ensemble=os.environ[variable])
 
+    def with_environment_chroot(self) -> Self:
+        """Return ``with_environment`` if ``--admin`` would otherwise hide the environment's chroot, or else self."""
+        if self.admin and not self.is_explicit and (named := self.with_environment()).chroot:
+            return named
+        return self
+
     def names(self) -> tuple[str | None, Path | None]:
         """Return the connect string and the file that name the ensemble. Either or both may be None.
 
@@ -131,7 +141,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         return hosts or str(path or ",".join(self.admin or ()) or DEFAULT_HOSTS)
 
     def connect_string(self) -> str:
-        """Return the connect string: as given, from the file, or from the admin ports. May block on the network.
+        """Return the connect string: as given, from the file, or from the admin ports (only outside of Trio).
 
         Raises:
             ConfigError: the file is invalid, or has no suitable client port.
@@ -202,6 +212,11 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             f"or allow neither envi nor conf; specify one with --admin URL ({ENABLE_ADMIN})"
         )
 
+    @property
+    def has_two_targets(self) -> bool:
+        """Whether different options name the client ports and the admin ports."""
+        return bool(self.is_explicit and self.admin) or all(self.names())
+
     def verified_admin_ports(self) -> tuple[list[str], str]:
         """Return ``admin_ports`` for a write. If another option names the servers, keep only the ports that are theirs.
 
@@ -211,7 +226,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         from trioquorum.monitor.discovery import select_admin_ports
 
         urls, token = self.admin_ports()
-        if (self.is_explicit and self.admin) or all(self.names()):
+        if self.has_two_targets:
             if not (own := trio.run(select_admin_ports, urls, self.targets(), self.probe_tls())):
                 raise ConfigError(
                     f"cannot verify that {', '.join(urls)} belongs to {self.label}: it may be another ensemble, or "
@@ -259,9 +274,14 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         """Return a context manager that connects a client. The caller adds the ``identities``.
 
         Raises:
-            ConfigError: the ensemble's name or the auth file is invalid.
+            ConfigError: the ensemble's name is invalid or ambiguous, or the auth file is invalid.
             OSError: a TLS file is unusable.
         """
+        if (named := self.with_environment_chroot()) is not self:
+            raise ConfigError(
+                f"paths are ambiguous: the environment names the chroot {named.chroot}, but --admin names a server "
+                "without one; omit --admin, or specify the servers and any chroot with --ensemble"
+            )
         return connect_tcp(
             self.connect_string(),
             session_timeout_ms=session_timeout_ms,

@@ -91,7 +91,7 @@ def explain(
     from trioquorum.monitor.feed_reader import histories
 
     with reporting_errors():
-        urls, token, problems = options.all_admin_ports()
+        urls, token, problems = _find_report_ports(options, all_members=True)
         found = trio.run(histories, urls, token)
         problems += [history.problem for history in found if history.problem is not None]
         _print_problems(problems)
@@ -115,6 +115,30 @@ def explain(
     raise typer.Exit(DEGRADED if problems else 0)
 
 
+def _find_report_ports(options: ConnectionOptions, *, all_members: bool = False) -> tuple[list[str], str, list[str]]:
+    """Return the admin URLs of a report, their token, and the problems that make the report incomplete or unverified.
+
+    ``--admin`` selects peers, and the others are only named. With ``all_members`` they are queried too.
+    """
+    from trioquorum.monitor.discovery import add_other_members, read_membership, select_admin_ports
+
+    urls, token, problems = options.all_admin_ports()
+    is_selection, is_incomplete = bool(options.admin) and not all_members, bool(problems)
+    if options.has_two_targets:
+        own = trio.run(select_admin_ports, urls, options.targets(), options.probe_tls())
+        problems += [f"cannot verify that {url} belongs to {options.label}" for url in urls if url not in own]
+    if is_incomplete:
+        return urls, token, problems
+    if not is_selection:
+        urls = add_other_members(urls, token, options.probe_tls())
+    missing = [peer for peer, url in read_membership(urls)[1].items() if url not in urls]
+    if is_selection:
+        _print_problems([f"peer {peer} is not shown; --ensemble instead of --admin shows all" for peer in missing])
+    else:
+        problems += [f"peer {peer}: no admin port of it responds; --admin URL specifies one" for peer in missing]
+    return urls, token, problems
+
+
 def _print_problems(problems: list[str]) -> None:
     for problem in problems:
         typer.echo(f"trioquorum: {printable(problem)}", err=True)
@@ -130,7 +154,7 @@ def watch(
             znodes.run_with_client(options, partial(znodes.follow, path=path))
         return
     with reporting_errors():
-        urls, token, problems = options.all_admin_ports()
+        urls, token, problems = _find_report_ports(options)
         _print_problems(problems)
         try:
             trio.run(_watch, urls, token)
@@ -141,7 +165,7 @@ def watch(
 def tasks(options: ConnectionOptions, as_json: JsonOption = False) -> None:
     """Print the tree of running tasks of each peer, for debugging. Exits with 3 if a member could not be queried."""
     with reporting_errors():
-        urls, token, problems = options.all_admin_ports()
+        urls, token, problems = _find_report_ports(options)
         _print_problems(problems)
         trees = trio.run(_all_tasks, urls, token)
     for url, tree in trees.items():
@@ -356,7 +380,7 @@ def top(
     A single report, as JSON or into a pipe, exits with 3 if a member could not be queried.
     """
     with reporting_errors():
-        urls, token, problems = options.all_admin_ports()
+        urls, token, problems = _find_report_ports(options)
         if as_json or not sys.stdout.isatty():
             found = trio.run(partial(fetch_load, urls, token, by))
             if len(found.problems) == len(urls):

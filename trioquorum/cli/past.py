@@ -26,7 +26,7 @@ from trioquorum.client import Client
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.walk import call_for_each
 from trioquorum.config.server import DATA_FOLDER
-from trioquorum.errors import ConfigError, ConnectFailed
+from trioquorum.errors import Code, ConfigError, ConnectFailed, RequestFailed
 from trioquorum.monitor.admin_client import NotAllowed, QueryFailed, fetch_tree, stream_changes
 from trioquorum.offline.history import HistoryQuery, answer
 from trioquorum.offline.json_format import Json
@@ -62,21 +62,16 @@ class PastSource:
             raise ConfigError("--data-dir and --admin both specify the history source; use only one")
         if data_dir is None and log_dir is not None:
             raise ConfigError("--log-dir needs --data-dir")
-        self.options = options
+        self.options = options.with_environment_chroot()
         self._data_dir = data_dir
         self._log_dir = log_dir
-        self._chroot = options.chroot
-        self._suggested = options.with_environment()
-        if (ignored := self._suggested.chroot) != self._chroot:
-            warn(f"with --admin, the environment's chroot {ignored} is not used; --ensemble specifies a chroot")
-            hosts = (self._suggested.ensemble or "").rpartition(ignored)[0]
-            self._suggested = msgspec.structs.replace(self._suggested, ensemble=hosts)
+        self._chroot = self.options.chroot
 
     def command(self, *words: str) -> str:
         """Return a complete, quoted ``trioquorum`` command with ``words`` and the options of this source."""
         files = {"--data-dir": self._data_dir, "--log-dir": self._log_dir}
         options = [word for option, path in files.items() if path for word in (option, str(path))]
-        return " ".join(map(shell_quote, ["trioquorum", *words, *self._suggested.as_arguments(), *options]))
+        return " ".join(map(shell_quote, ["trioquorum", *words, *self.options.as_arguments(), *options]))
 
     def changes(self, query: HistoryQuery, on_object: Callable[[Json], object], *, follow: bool = False) -> None:
         """Pass each change, and the trailer, to ``on_object``.
@@ -137,8 +132,17 @@ class PastSource:
 
     async def _has_witness(self, client: Client, files: Files, first: int) -> bool:
         """Return whether a live znode shows a write that the files logged at or after the zxid ``first``."""
+
+        async def read_stat(path: str) -> Stat | None:
+            try:
+                return await client.exists(path)
+            except RequestFailed as error:
+                if error.code is not Code.NOAUTH:
+                    raise
+                return None  # Witnesses are anywhere in the tree. An unreadable one proves nothing, but another may.
+
         witnesses = [each for each in await find_witnesses(files, first) if each.path.startswith(f"{self._chroot}/")]
-        stats = await call_for_each(client.exists, [self._strip_chroot(each.path) for each in witnesses])
+        stats = await call_for_each(read_stat, [self._strip_chroot(each.path) for each in witnesses])
         return any(
             stat is not None and (each.zxid, each.time_ms) in ((stat.czxid, stat.ctime), (stat.mzxid, stat.mtime))
             for each, stat in zip(witnesses, stats, strict=True)
@@ -149,7 +153,7 @@ class PastSource:
 
         The past stays readable while the ensemble is down, with a warning.
         """
-        if not (self.options.is_explicit and (self.options.admin or self._data_dir or all(self.options.names()))):
+        if not (self.options.has_two_targets or (self.options.is_explicit and self._data_dir)):
             return
         options = msgspec.structs.replace(self.options, wait_s=min(self.options.wait_s, VERIFY_WAIT_S))
 

@@ -8,6 +8,7 @@ import inspect
 import shlex
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Annotated, Any, Final
 
@@ -31,7 +32,7 @@ class Prompt:
     def __init__(self, options: ConnectionOptions) -> None:
         self._options = options
         self._thread = TrioThread[Client]("prompt")
-        self._client = self._thread.start(self._keep_client)
+        self._client = self._thread.start(partial(self._keep_client, self._options.client()))
         self._app = typer.Typer(
             cls=Commands,
             add_completion=False,
@@ -46,8 +47,10 @@ class Prompt:
         self.exit_code = 0
         """The exit code of the first command that failed."""
 
-    async def _keep_client(self, *, task_status: trio.TaskStatus[Client]) -> None:
-        async with self._options.client() as client:
+    async def _keep_client(
+        self, connection: AbstractAsyncContextManager[Client], *, task_status: trio.TaskStatus[Client]
+    ) -> None:
+        async with connection as client:
             for scheme, secret in self._options.identities():
                 await client.add_auth(scheme, secret)
             task_status.started(client)
@@ -102,7 +105,7 @@ class Prompt:
             if self._client.state.ended:
                 typer.echo("trioquorum: the session expired; started a new one, without earlier logins", err=True)
                 self._thread.stop()
-                self._client = self._thread.start(self._keep_client)
+                self._client = self._thread.start(partial(self._keep_client, self._options.client()))
             scope = trio.CancelScope()
 
             async def run() -> None:

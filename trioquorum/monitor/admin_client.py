@@ -218,13 +218,13 @@ class _SessionResolver:
     def _query_all(self, path: str) -> dict[str, dict[str, Any]]:
         """Send a GET to all peers, and return the successful responses that arrive in time."""
         urls = [url for url in self._urls if self._backoff_until.get(url, 0) <= wall_clock_ms()]
-        replies = _get_all(urls, path, self._authorization)
+        replies = get_from_all(urls, path, self._authorization)
         found = {url: reply for url, (status, reply) in replies.items() if status == 200}
         self._backoff_until |= {url: wall_clock_ms() + BACKOFF_MS for url in urls if url not in found}
         return found
 
 
-def _get_all(urls: Sequence[str], path: str, authorization: str) -> dict[str, tuple[int, dict[str, Any]]]:
+def get_from_all(urls: Sequence[str], path: str, authorization: str) -> dict[str, tuple[int, dict[str, Any]]]:
     """Send a GET to all peers, and return the status and body of the responses that arrive in time."""
     found: dict[str, tuple[int, dict[str, Any]]] = {}
 
@@ -246,7 +246,7 @@ def _ready_first(urls: Sequence[str]) -> list[str]:
     """Return the serving peers, then the others that respond. Silent peers are omitted, unless all are silent."""
     if len(urls) == 1:
         return list(urls)
-    statuses = {url: status for url, (status, _) in _get_all(urls, "/ready", "").items()}
+    statuses = {url: status for url, (status, _) in get_from_all(urls, "/ready", "").items()}
     return sorted((url for url in urls if url in statuses), key=lambda url: statuses[url] != 200) or list(urls)
 
 

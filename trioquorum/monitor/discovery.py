@@ -6,6 +6,7 @@ reports the same id, so an address that leads elsewhere from here (loopback, a t
 
 import ssl
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -19,7 +20,7 @@ from trioquorum.config.text_file import read_java_text
 from trioquorum.config.zookeeper.entries import read_entries
 from trioquorum.config.zookeeper.servers import address, admin_port, parse_servers
 from trioquorum.errors import ConnectFailed
-from trioquorum.monitor.admin_client import get_json
+from trioquorum.monitor.admin_client import get_from_all, get_json
 from trioquorum.monitor.status import (
     NO_ADDRESS,
     PeerStatus,
@@ -200,19 +201,60 @@ async def select_admin_ports(
     return [url for url in urls if str(instances[url]) in members]
 
 
+def read_membership(urls: Sequence[str]) -> tuple[dict[int, str], dict[int, str | None]]:
+    """Return the responding ``urls`` by peer id, and the other members that those list, with their configured URLs."""
+    replies = {url: reply for url, (_, reply) in get_from_all(urls, "/peers.json", "").items()}
+    covered = {reply["self"]: url for url, reply in replies.items() if reply.get("self") is not None}
+    members = [peer for reply in replies.values() for peer in reply.get("peers", ())]
+    return covered, {peer["id"]: peer["admin"] for peer in members if peer["id"] not in covered}
+
+
+def add_other_members(urls: Sequence[str], token: str, tls: ssl.SSLContext | None) -> list[str]:
+    """Return ``urls`` and the admin ports of the other members of their ensemble, as far as those can be verified."""
+    covered, missing = read_membership(urls)
+    if not missing:
+        return list(urls)
+    # Without a quorum no server reports its client port, so the configured URLs come first.
+    found = {
+        peer: url
+        for peer, url in read_membership([url for url in missing.values() if url])[0].items()
+        if missing.get(peer) == url and _list_members(url) in map(_list_members, covered.values())
+    }
+    if missing.keys() - found.keys():
+        with suppress(ConnectFailed):  # The caller reports the members that are still missing.
+            targets = [Target(client=each) for each in find_client_ports(list(covered.values()), token)]
+            found |= read_membership(trio.run(find_admin_ports, targets, tls)[0])[0]
+    return list(dict.fromkeys([*urls, *(url for peer, url in found.items() if peer in missing)]))
+
+
+def _list_members(url: str) -> object:
+    """Return the members and admin URLs that an admin port lists, or else a value that equals no other."""
+    return get_json(url, "/peers.json", "", TIMEOUT_S).get("peers") or object()
+
+
+def _is_same_process(url: str, client: Address) -> bool:
+    """Return whether an admin port and a client port report the same process id. ZooKeeper's both report none."""
+    fields = trio.run(_read_advertisement, client, None)
+    return fields.get("adminInstance") == get_json(url, "/peers.json", "", TIMEOUT_S).get("instance")
+
+
 def find_client_ports(urls: Sequence[str], token: str) -> list[Address]:
     """Return the plain client addresses of the servers that have these admin ports.
 
+    Through a tunnel or a port mapping, the reported port may lead to a different server. Such a port is omitted.
+
     Raises:
-        ConnectFailed: none of them reports one.
+        ConnectFailed: none of them reports a usable one.
     """
     found, problems = [], []
     for url in urls:
         reply = get_json(url, "/commands/conf", token, TIMEOUT_S)
-        if isinstance(port := reply.get("client_port"), int) and port > 0:
-            found.append(Address("tcp", urlsplit(url).hostname or "", port))
-        else:
+        if not isinstance(port := reply.get("client_port"), int) or port <= 0:
             problems.append(f"{url}: {reply.get('error') or 'it has no plain client port'}")
+        elif _is_same_process(url, client := Address("tcp", urlsplit(url).hostname or "", port)):
+            found.append(client)
+        else:
+            problems.append(f"{url}: cannot verify that {client} is the same server")
     if not found:
-        raise ConnectFailed(f"no admin port reports a client port ({'; '.join(problems)}); add --ensemble")
+        raise ConnectFailed(f"no admin port reports a usable client port ({'; '.join(problems)}); add --ensemble")
     return found
