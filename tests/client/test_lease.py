@@ -9,6 +9,7 @@ from trioquorum.client import Acl, Code, Perm, RequestFailed, State, recipes
 from trioquorum.client.lease import Hold, Lease
 from trioquorum.client.recipes import queue_index
 from trioquorum.config import Settings
+from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.seeded import run
 from trioquorum.wire.records import Op
@@ -50,9 +51,12 @@ def test_a_lost_hold_stays_lost_when_the_lease_is_renewed():
     assert hold.loss_reason()
 
 
-def simulated(scene, **settings):
+def simulated(scene, java=(), **settings):
     async def main():
-        async with open_ensemble(MemoryNetwork(), settings=Settings(**settings)) as ensemble:
+        async with open_ensemble(MemoryNetwork(), settings=Settings(**settings), start=False) as ensemble:
+            if java:
+                emulate_java(ensemble, java, 0)
+            await ensemble.start()
             leader = await ensemble.wait_serving()
             with trio.fail_after(600):
                 await scene(ensemble, leader, *(peer for peer in ensemble.peers if peer != leader))
@@ -61,7 +65,8 @@ def simulated(scene, **settings):
 
 
 @pytest.mark.parametrize("phase_s", [0.0, 0.7, 1.9])
-def test_a_holder_leaves_a_partitioned_follower_and_keeps_its_lock(phase_s):
+@pytest.mark.parametrize("java", [(), (1, 2, 3)], ids=["renewals", "writes"])
+def test_a_holder_leaves_a_partitioned_follower_and_keeps_its_lock(phase_s, java):
     async def scene(ensemble, leader, follower, other):
         async with ensemble.client(follower, other) as client, recipes.Lock(client, "/lock").held() as place:
             await trio.sleep(5 + phase_s)
@@ -69,7 +74,7 @@ def test_a_holder_leaves_a_partitioned_follower_and_keeps_its_lock(phase_s):
             await trio.sleep(40)
             assert not place.lost
 
-    simulated(scene)
+    simulated(scene, java)
 
 
 class Traffic:
@@ -85,7 +90,8 @@ class Traffic:
         self.listed += len(getattr(getattr(effect, "result", None), "children", None) or ())
 
 
-def test_only_a_holder_writes_heartbeats_and_it_needs_no_permission_on_the_root():
+@pytest.mark.parametrize(("java", "op", "least"), [((), Op.SYNC, 20), ((1, 2, 3), Op.MULTI, 40)])
+def test_only_a_holder_sends_heartbeats_and_it_needs_no_permission_on_the_root(java, op, least):
     async def scene(ensemble, leader, follower, other):
         traffic = Traffic()
         async with ensemble.client(follower, observer=traffic) as client:
@@ -93,13 +99,13 @@ def test_only_a_holder_writes_heartbeats_and_it_needs_no_permission_on_the_root(
             await client.set_acl("/", [Acl(Perm.ADMIN, "world", "anyone")])
             await trio.sleep(30)
             async with recipes.Lock(client, "/lock").held():
-                assert Op.MULTI not in traffic.ops
+                assert op not in traffic.ops
                 await trio.sleep(60)
-            heartbeats = traffic.ops.count(Op.MULTI)
+            heartbeats = traffic.ops.count(op)
             await trio.sleep(30)
-            assert 40 < heartbeats == traffic.ops.count(Op.MULTI) < 50
+            assert least < heartbeats == traffic.ops.count(op) < least + 10
 
-    simulated(scene)
+    simulated(scene, java)
 
 
 def test_a_candidate_that_starts_in_read_only_mode_leads_when_the_quorum_is_back():

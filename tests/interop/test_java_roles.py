@@ -8,9 +8,11 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionLoss, KazooException, NewConfigNoQuorumError
 
+from tests.kit.leases import heartbeat_ops
 from tests.kit.mixed import MixedEnsemble
 from tests.kit.processes import four_letter, free_ports, mode, wait_until
 from tests.kit.zookeepers import Kind, java_missing, package_version
+from trioquorum.wire.records import Op
 
 pytestmark = [
     pytest.mark.realtime,
@@ -87,6 +89,8 @@ def test_observer_master_serves_other_implementation(tmp_path: Path, voters: Kin
         assert ensemble.wait_serving()[3] == "observer"
         words = {i: four_letter(ensemble.ports[i], "mntr") for i in ensemble.kinds}
         assert "zk_synced_observers\t1" in words[1], words[1]
+        at_voters = Op.SYNC if voters == "ours" else Op.MULTI
+        assert heartbeat_ops(*map(ensemble.host, kinds)) == [at_voters, at_voters, Op.MULTI]
         write_through(ensemble, 3)
         ensemble.wait_equal()
 

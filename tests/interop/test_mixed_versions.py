@@ -7,7 +7,9 @@ import pytest
 
 from tests.interop.test_rolling_upgrade import Upgrading
 from tests.kit.gaps import Writing
+from tests.kit.leases import heartbeat_ops
 from tests.kit.processes import wait_until
+from trioquorum.wire.records import Op
 
 pytestmark = pytest.mark.realtime
 
@@ -52,6 +54,8 @@ def test_sync_and_failover_with_the_previous_version(tmp_path, previous, first_l
         ensemble.start(1).wait_serving()
         assert ensemble.leader() == 3
         write_and_sync_everywhere(ensemble, (1, 2, 3), b"before")
+        at_leader = Op.SYNC if first_leader == "new" else Op.MULTI
+        assert heartbeat_ops(ensemble.host(2), ensemble.host(3)) == [Op.MULTI, at_leader]
         ensemble.kill(3)
         ensemble.wait_serving()
         write_and_sync_everywhere(ensemble, (1, 2), b"without")

@@ -5,12 +5,12 @@ import pytest
 from tests.kit.samples import a_few
 from tests.simulator.workload_context import leader_crash, perform
 from trioquorum.client import State
-from trioquorum.client.lease_keeper import HEARTBEAT
 from trioquorum.simulator.history import StateChange
 from trioquorum.simulator.workloads import ALL_WORKLOADS, Reconfig, Resuming
 from trioquorum.simulator.workloads.register import LargeMulti
 from trioquorum.testing import seeded
 from trioquorum.wire.records import Op
+from trioquorum.wire.renewal import RENEWAL
 
 NAMES = [name for name in ALL_WORKLOADS if name != Reconfig.name]
 QUICK = [name for name in NAMES if name != LargeMulti.name]
@@ -23,7 +23,7 @@ def test_workload_passes_on_healthy_ensemble(name: str) -> None:
     assert len(calls) > 100
     unknown = [call for call in calls if call.unknown and call.op != Op.CLOSE_SESSION]  # That may get no reply.
     # The sharing workload cuts holders off. They drop the connection on which their heartbeat stalls.
-    left = {(call.client, call.ended_at) for call in unknown if call.body == HEARTBEAT and name == "sharing"}
+    left = {(call.client, call.ended_at) for call in unknown if call.body == RENEWAL and name == "sharing"}
     lost = any((call.client, call.ended_at) not in left for call in unknown)
     assert lost == (name in (Resuming.name, "pipelining"))  # These two break their own connections.
 

@@ -1,18 +1,20 @@
 """The lease of a session: the time until which the ensemble cannot have expired it. Pure; the clock is injected.
 
 Only the leader expires sessions. A follower that is partitioned from it keeps answering pings and reads for up to
-``syncLimit`` ticks, so such replies prove nothing. A committed write does: the session was alive at a leader that had a
-quorum, and any later leader grants it a full timeout.
+``syncLimit`` ticks, so such replies prove nothing. A confirmed renewal (``wire/renewal.py``) does: after it was sent,
+the leader refreshed the session and had a quorum, and any later leader grants the session a full timeout.
 
-A committed write does not prove that the leader has just refreshed the session. A ZooKeeper follower reports session
-activity only in its replies to the leader's pings, which are half a tick apart, and a session lasts at least two ticks
-by default. So a commit confirms the newest request that was answered a quarter of the session timeout before the write
-was sent, or else the handshake, which the leader validates itself.
+ZooKeeper and earlier versions confirm no renewals. There the evidence is a committed write, which proves the quorum.
+It does not prove that the leader has just refreshed the session. A ZooKeeper follower reports session activity only in
+its replies to the leader's pings, which are half a tick apart, and a session lasts at least two ticks by default. So a
+commit confirms the newest request that was answered a quarter of the session timeout before the write was sent, or else
+the handshake, which the leader validates itself.
 
 Servers may disagree about a session's timeout: a resumed session negotiates it again, while a new leader applies the
 original one. The lease relies on the lowest that any of them has granted.
 
-While a lock is held, ``LeaseKeeper`` sends an empty write as its heartbeat, unless the program has written recently.
+While a lock is held, ``LeaseKeeper`` sends heartbeats. The first one on each connection is a renewal. If that is not
+confirmed, the next ones are empty writes, unless the program has written recently.
 """
 
 from __future__ import annotations
@@ -30,8 +32,14 @@ LEASE_SHARE: Final = 0.95
 REPORT_LAG_FRACTION: Final = 0.25
 """Share of the session timeout within which a follower reports session activity to the leader."""
 
-RENEWAL_FRACTION: Final = 0.13
-"""Share of the session timeout between lease renewals; two intervals just exceed ``REPORT_LAG_FRACTION``."""
+RENEWAL_FRACTION: Final = 0.25
+"""Share of the session timeout between renewals. It is below the ping interval, so a holder sends no pings."""
+
+WRITE_FRACTION: Final = 0.13
+"""Share of the session timeout between empty writes; two intervals just exceed ``REPORT_LAG_FRACTION``."""
+
+FALLBACK_TIMEOUTS: Final = 10
+"""Session timeouts until an unconfirmed renewal is retried: it may have been throttled, or its session local."""
 
 SAMPLES_PER_TIMEOUT: Final = 32
 
@@ -53,11 +61,14 @@ class Lease:
         self.expires_at = -math.inf
         self.written_at = -math.inf
         """Send time of the newest committed write."""
+        self.fallback_until = -math.inf
+        """Heartbeats are writes until this time, because a renewal on this connection was not confirmed."""
         self.holds: dict[Hold, None] = {}
         """Holds whose znodes must not be deleted yet, including lost ones whose code is still running."""
         self.on_lost: Callable[[str], object] = lambda _: None
         """Called with the reason when holds are lost together with the lease."""
         self.session = 0
+        self._renewed_at: float | None = None  # send time of the last renewal on this connection, if it was confirmed
         self._timer_due_at = math.inf
         self._worst_lag = (0.0, -math.inf)  # of a recent timer, and when it was measured
         self._confirmable_at = -math.inf  # the send time that the next commit on this connection confirms, at least
@@ -68,10 +79,18 @@ class Lease:
         """True while a hold that is not lost depends on the lease."""
         return any(not hold.reason for hold in self.holds)
 
+    @property
+    def heartbeat_due_at(self) -> float:
+        """The time of the next heartbeat. Writes do not postpone a renewal, because they confirm an earlier time."""
+        if self._renewed_at is not None:
+            return self._renewed_at + RENEWAL_FRACTION * self.timeout_s
+        return self.written_at + WRITE_FRACTION * self.timeout_s
+
     def on_connected(self, session: int, timeout_s: float, sent_at: float, *, writable: bool) -> None:
         """Record a handshake that was sent at ``sent_at``. Creating a session is itself a committed write."""
         self._confirmable_at = sent_at
         self._samples.clear()
+        self._renewed_at, self.fallback_until = None, -math.inf
         if session != self.session:
             self.end(SESSION_ENDED)
             self.session, self.timeout_s = session, timeout_s
@@ -109,7 +128,18 @@ class Lease:
         samples = self._samples
         while samples and samples[0][1] <= sent_at - self.timeout_s * REPORT_LAG_FRACTION:
             self._confirmable_at = samples.popleft()[0]
-        expires_at = self._confirmable_at + self.timeout_s * LEASE_SHARE
+        self._extend(self._confirmable_at)
+
+    def on_renewal(self, sent_at: float, *, confirmed: bool) -> None:
+        """Record the reply to a renewal that was sent at ``sent_at``: extend the lease, or fall back to writes."""
+        if confirmed:
+            self._renewed_at = sent_at
+            self._extend(sent_at)
+        else:
+            self._renewed_at, self.fallback_until = None, sent_at + FALLBACK_TIMEOUTS * self.timeout_s
+
+    def _extend(self, refreshed_at: float) -> None:
+        expires_at = refreshed_at + self.timeout_s * LEASE_SHARE
         if expires_at > self.expires_at:
             self.check_expiry()  # A hold that has been reported as lost stays lost.
             self.expires_at = expires_at

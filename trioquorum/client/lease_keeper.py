@@ -12,17 +12,18 @@ import anyio.lowlevel
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.core import Core, Request, State
 from trioquorum.client.failures import FailureKind, classify
-from trioquorum.client.lease import CLOSED, RENEWAL_FRACTION, SESSION_ENDED, Hold
+from trioquorum.client.lease import CLOSED, RENEWAL_FRACTION, SESSION_ENDED, WRITE_FRACTION, Hold
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.transaction import END, decode_results
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import MultiHeader, Op, PathVersionRequest
+from trioquorum.wire.renewal import RENEWAL, decode_renewal
 
 LEASE_START_FRACTION = 0.2  # of the session timeout: with less lease left, it is renewed before a block is entered
 STALL_FRACTION = 0.25  # of the session timeout: a server that answers no request for this long is left by a holder
 
 HEARTBEAT: Final = MultiHeader(Op.CHECK, False, -1).encode() + PathVersionRequest("/", -1).encode() + END
-"""A multi that changes nothing, but goes through the quorum like any write."""
+"""A multi that changes nothing, but goes through the quorum like any write; for servers that confirm no renewals."""
 
 
 class LeaseKeeper:
@@ -57,8 +58,7 @@ class LeaseKeeper:
             before_s, sent_at = lease.timeout_s, self._session.handshake_sent_at
             lease.on_connected(core.session, core.timeout_ms / 1000, sent_at, writable=state is State.CONNECTED)
             if lease.timeout_s < before_s:
-                for timer in self._timers:
-                    timer.cancel()
+                self._reset_timers()
         elif state.ended:
             lease.end(CLOSED if state is State.CLOSED else SESSION_ENDED)
 
@@ -69,7 +69,7 @@ class LeaseKeeper:
         """Wait until enough of the lease is left to enter a block, renewing it if necessary.
 
         Raises:
-            RequestFailed: the session has ended, or the servers refuse writes.
+            RequestFailed: the session has ended, or the servers neither confirm renewals nor accept writes.
         """
         share = LEASE_START_FRACTION
         while self._clock.now() + share * self._lease.timeout_s >= self._lease.expires_at:
@@ -92,19 +92,23 @@ class LeaseKeeper:
             self.remove_hold(hold)
 
     async def _send_heartbeat(self, core: Core) -> bool:
-        """Send a write that changes nothing; return False if its outcome is unknown.
+        """Send a renewal, or an empty write if renewals are not confirmed; return whether a quorum confirmed it.
 
         Raises:
-            RequestFailed: the write was refused.
+            RequestFailed: the session has ended, or the write was refused.
         """
+        session, lease = self._session, self._lease
         try:
-            await self._session.admit(core, Op.MULTI, HEARTBEAT)
+            await session.admit(core, Op.MULTI, HEARTBEAT)
             self.heartbeats += 1
-            request = await self._session.send_and_wait(Request(Op.MULTI, HEARTBEAT, decode_results))
+            if self._clock.now() >= lease.fallback_until:
+                return is_renewed(await session.send_and_wait(Request(Op.SYNC, RENEWAL, decode_renewal)))
+            request = await session.send_and_wait(Request(Op.MULTI, HEARTBEAT, decode_results))
             if not is_commit(request):
                 raise RequestFailed(next(each for each in request.outcome() if isinstance(each, Code)))
         except RequestFailed as error:
             if classify(error) is not FailureKind.UNKNOWN:
+                lease.fallback_until = -math.inf
                 raise
             return False
         return True
@@ -115,8 +119,12 @@ class LeaseKeeper:
                 self._hold_added = anyio.Event()
             await self._hold_added.wait()
 
+    def _reset_timers(self) -> None:
+        for timer in self._timers:
+            timer.cancel()
+
     async def _sleep_until(self, when: float) -> None:
-        """Sleep until ``when``, or until a handshake lowers the session timeout."""
+        """Sleep until ``when``, or until a heartbeat or a lower session timeout changes the deadlines."""
         with anyio.CancelScope() as timer:
             self._timers[timer] = None
             try:
@@ -125,11 +133,11 @@ class LeaseKeeper:
                 del self._timers[timer]
 
     async def renew(self) -> None:
-        """Send heartbeats through the quorum while something is held, and leave a server that cannot commit them."""
+        """Send heartbeats through the quorum while something is held, and leave a server that does not answer them."""
         session, dialer, lease = self._session, self._session.dialer, self._lease
         while True:
             await self._wait_until_needed()
-            due = lease.written_at + RENEWAL_FRACTION * lease.timeout_s
+            due = lease.heartbeat_due_at
             if (now := self._clock.now()) < due:
                 await self._sleep_until(min(due, now + self._clock.poll_s))
                 continue
@@ -139,11 +147,12 @@ class LeaseKeeper:
                     await self._send_heartbeat(session.core)
             except RequestFailed as error:
                 LOGGER.warning("cannot renew the lease of session %#x: %s", session.core.session, error)
-                await self._sleep_until(self._clock.now() + RENEWAL_FRACTION * lease.timeout_s)
+                await self._sleep_until(self._clock.now() + WRITE_FRACTION * lease.timeout_s)
                 continue
+            self._reset_timers()
             stalled = waiting.cancelled_caught and was_connected and replies == session.replies
             if stalled and attempt is dialer.attempt and len(dialer.dials) > 1:
-                dialer.disconnect("the server does not commit writes; it may be partitioned from its leader")
+                dialer.disconnect("the server does not confirm the session; it may be partitioned from its leader")
 
     async def expire(self) -> None:
         """Mark the holds as lost when the lease ends. The lateness of this task's timer measures the loop's lag."""
@@ -151,11 +160,18 @@ class LeaseKeeper:
         while True:
             await self._wait_until_needed()
             now = self._clock.now()
-            due = min(lease.expires_at, now + min(lease.timeout_s / 4, self._clock.poll_s))
+            due = min(lease.expires_at, now + min(RENEWAL_FRACTION * lease.timeout_s, self._clock.poll_s))
+            if now < lease.heartbeat_due_at < due:
+                due = lease.heartbeat_due_at  # Share the wake-up of ``renew``.
             lease.on_timer(max(due, now))
             await self._sleep_until(due)
             lease.on_timer(math.inf)
             lease.check_expiry()
+
+
+def is_renewed(request: Request[bool]) -> bool:
+    """Return whether the reply to a renewal confirms it, even if the request has timed out before."""
+    return hasattr(request, "result") and request.result
 
 
 def is_commit(request: Request[Any]) -> bool:

@@ -11,12 +11,13 @@ import anyio.lowlevel
 from anyio.abc import ByteStream
 
 from trioquorum.client.core import Request, State, noop_wake
-from trioquorum.client.lease_keeper import is_commit
+from trioquorum.client.lease_keeper import is_commit, is_renewed
 from trioquorum.client.probes import LINK_ERRORS
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import Background, background
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.wire.records import WRITES, Op
+from trioquorum.wire.renewal import decode_renewal
 
 RECEIVE_BYTES_MAX: Final = 64 << 10
 
@@ -33,6 +34,7 @@ class Link:
         self._now = session.clock.now
         self._sent_at = self._received_at = 0.0
         self._pings_sent_at: deque[float] = deque()  # of unanswered pings
+        self._keep_alive_timer = anyio.CancelScope()
 
     async def handshake(self) -> None:
         """Create or resume the session, and return once the server has granted or ended it."""
@@ -93,12 +95,24 @@ class Link:
                 self._pings_sent_at.append(now)
                 self._sent_at = now
                 session.output_ready.set()
-            # A request submitted during the sleep is due after `now + timeout`, so this never wakes too late.
-            due = session.core.next_deadline()
-            if due is None:
-                due = now + session.request_timeout_s
-            wake_at = min(self._received_at + 2 * third, self._sent_at + third, due)
-            await anyio.sleep_until(session.clock.to_deadline(wake_at))
+            with anyio.CancelScope(deadline=self._keep_alive_deadline()) as self._keep_alive_timer:
+                await anyio.sleep_forever()
+
+    def _keep_alive_deadline(self) -> float:
+        """Return the event loop's time of the next ping, connection timeout or request timeout."""
+        session = self._session
+        third = session.core.timeout_ms / 1000 / 3
+        # A request submitted during the sleep is due after `now + timeout`, so the timer never fires too late.
+        due = session.core.next_deadline()
+        if due is None:
+            due = self._now() + session.request_timeout_s
+        return session.clock.to_deadline(min(self._received_at + 2 * third, self._sent_at + third, due))
+
+    def _on_renewal(self, request: Request[bool]) -> None:
+        """Pass the outcome of a renewal to the lease, and postpone the timer of the ping that it has replaced."""
+        session = self._session
+        session.lease.on_renewal(request.deadline - session.request_timeout_s, confirmed=is_renewed(request))
+        self._keep_alive_timer.deadline = self._keep_alive_deadline()
 
     async def _receive_once(self) -> None:
         """Receive one chunk and perform its effects in order, also as observed by tasks that wait for replies."""
@@ -113,6 +127,8 @@ class Link:
                     answered = True
                     if effect.op in WRITES and ((effect.error is None and effect.op != _MULTI) or is_commit(effect)):
                         commit = effect
+                    elif effect.decode is decode_renewal:
+                        self._on_renewal(effect)
                 elif answered:
                     # A task that waits for the reply before this event must resume first. Trio runs a batch of woken
                     # tasks in any order, so yield twice. Shielded, or the event would be lost.

@@ -152,6 +152,8 @@ class SessionRecord:
                     call.result = getattr(effect, "result", None)
                     call.error = None if hasattr(effect, "result") else effect.error
                 self.seen.append(call)
+                if call.op is Op.SYNC and call.result is True:
+                    self._history.on_renewal(self, call)
         elif isinstance(effect, WatchFired):
             if effect.event.type is not None:
                 self.seen.append(EventReceived(effect.event.type, effect.event.path, effect.zxid, position, now))
@@ -177,6 +179,8 @@ class History:
     def __init__(self, clock: Callable[[], float] = trio.current_time) -> None:
         self.sessions: list[SessionRecord] = []
         self.calls = 0
+        self.on_renewal: Callable[[SessionRecord, Call], None] = lambda *_: None
+        """Called when a client receives the confirmation of a lease renewal."""
         self._clock = clock
         self._position = 0
         self._isolations: dict[str, list[tuple[float, float]]] = {}

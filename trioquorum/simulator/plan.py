@@ -184,6 +184,7 @@ RARE_WORKLOADS: Final[Mapping[str, float]] = {
     "resuming": 0.1,
     "sharing": 0.12,
     "rush": 0.25,
+    "holding": 0.12,
 }
 """Additional workloads, with the fraction of plans that run each."""
 

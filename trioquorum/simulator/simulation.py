@@ -50,7 +50,7 @@ from trioquorum.simulator.failure import Failure, explain, first_zxid_in, moment
 from trioquorum.simulator.faults import INJECTORS
 from trioquorum.simulator.faults.lists import check_replaced_machine_votes, restore_server_lists
 from trioquorum.simulator.faults.network import heartbeat_timeout_s
-from trioquorum.simulator.history import History
+from trioquorum.simulator.history import Call, History, SessionRecord
 from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.simulator.nemesis import REVIVE_S, Nemesis
 from trioquorum.simulator.plan import READ_ONLY, Plan
@@ -109,6 +109,7 @@ class Run:
         self.over = False
         self.clients: dict[int, Client] = {}
         self.history: History
+        self._newest_epoch = 0
         self._members = range(1, plan.peers + plan.observers + 1)
         self._joiners = plan.joiners if plan.reconfigures or plan.edits_server_lists else 0
         peers = range(1, len(self._members) + self._joiners + 1)
@@ -130,6 +131,7 @@ class Run:
         try:
             with self.protocol_rules.listening():
                 async with self._ensemble() as ensemble:
+                    self.history.on_renewal = partial(self._check_renewal, ensemble)
                     await self._run_phases(ensemble)
                     members = ensemble.running()
                 for peer in members:
@@ -249,12 +251,19 @@ class Run:
             sessions.check_client_gave_up(self.clients[event.session], peer)
         if isinstance(event, Established):
             self.serving_since[peer] = event.zxid
+            self._newest_epoch = max(self._newest_epoch, event.epoch)
             self.report.elections += event.role == "leader"
         elif isinstance(event, StateChanged) and event.new == "looking" and event.old != "starting":
             # An observer reports the loss of its master only after its election delay.
             waited_s = self._observers_wait_s if event.old == "observing" else 0.0
             now = trio.current_time()
             self.lost_roles.append((now - waited_s, now, peer, event.reason))
+
+    def _check_renewal(self, ensemble: MemoryEnsemble, record: SessionRecord, renewal: Call) -> None:
+        for peer in ensemble.peers.values():
+            term = peer.established
+            if term is not None and term.leader == peer.id and term.epoch == self._newest_epoch:
+                sessions.check_renewal(record, renewal, peer.id, peer.database)
 
     def leader_sees_client_activity(self) -> bool:
         """Whether no fault between peers is recent; else heartbeats may not have reached the leader.

@@ -246,6 +246,8 @@ class FromMaster:
         elif kind == PacketType.PING:
             self._last_proposed = max(self._last_proposed, packet.zxid)
             return QuorumPacket(kind, packet.zxid)
+        elif kind == PacketType.SYNC:
+            return QuorumPacket(kind, packet.zxid)  # ZooKeeper confirms no lease renewals.
         elif kind == PacketType.REVALIDATE:
             # ZooKeeper does not send its last proposed zxid here, so use the last one received.
             return QuorumPacket(kind, self._last_proposed, packet.data)

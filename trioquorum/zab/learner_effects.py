@@ -168,6 +168,9 @@ class HandedOver(msgspec.Struct, frozen=True):
 class SyncDone(msgspec.Struct, frozen=True, gc=False):
     """The oldest pending sync is complete once all preceding ``Commit`` effects are applied."""
 
+    receipt: bytes | None = None
+    """The leader's confirmation, if the sync is a lease renewal."""
+
 
 Effect = (
     SetAcceptedEpoch

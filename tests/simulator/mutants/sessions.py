@@ -6,13 +6,16 @@ import pytest
 
 from tests.simulator.mutants.mutant import DIGESTS, mutant, patch_apply
 from trioquorum.pipeline.leader import LeaderService
+from trioquorum.simulator.plan import Fault
 from trioquorum.tree import apply
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.sessions import SessionTracker
 from trioquorum.wire.txn import CloseSessionTxn, TxnHeader
+from trioquorum.zab.leader import Leader
 
 EPHEMERALS: Final = ("ephemerals",)
 LIVES: Final = "a session does not expire before its timeout"
+RENEWS: Final = "a confirmed renewal restarts the session timeout"
 
 
 @mutant(
@@ -85,3 +88,21 @@ def ephemeral_outlives_its_session(patch: pytest.MonkeyPatch) -> None:
 @mutant("client-protocol §17.3", "an abandoned session expires", workloads=EPHEMERALS, safety_s=20.0, seeds=3)
 def sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SessionTracker, "expired", lambda self, now_ms: [])
+
+
+@mutant("client-protocol §17.10", RENEWS, workloads=("holding",), seeds=3)
+def renewal_without_a_session_refresh(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LeaderService, "_refresh_session", lambda self, session, owner: True)
+
+
+@mutant(
+    "client-protocol §17.10",
+    RENEWS,
+    workloads=("holding",),
+    seeds=12,
+    safety_s=30.0,
+    settings={"tick_time_ms": 200, "sync_limit_ticks": 3, "max_session_timeout_ms": 20_000},
+    faults=tuple(Fault(at_s=at_s, kind="stand_still", lasts_s=4.0, a=0.5, b=0.5, size=0.5) for at_s in (4, 11, 18, 25)),
+)
+def renewal_without_a_quorum_round(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Leader, "_is_confirmed", lambda self, number: True)

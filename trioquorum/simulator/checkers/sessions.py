@@ -61,6 +61,30 @@ def check_client_gave_up(client: Client, peer: int) -> None:
         invariant(sure_until <= now, rule, peer=peer, session=core.session, sure_until=sure_until, ended_at=now)
 
 
+def check_renewal(record: SessionRecord, renewal: Call, leader: int, db: Database) -> None:
+    """Check that the newest leader keeps a session for a full timeout after a confirmed renewal was sent.
+
+    This holds under all faults, also if an earlier leader has confirmed the renewal.
+
+    Raises:
+        InvariantViolation: the session may expire while its client relies on the lease.
+    """
+    _, service = _role_and_service(db)
+    if not hasattr(service, "tracker") or any(call.op is Op.CLOSE_SESSION for call in record.calls):
+        return
+    tracked = service.tracker._sessions.get(renewal.session)
+    deadline = trio.current_time() if tracked is None else tracked.deadline_ms / 1000
+    invariant(
+        deadline >= renewal.began_at + record.timeout_ms / 1000,
+        "a confirmed renewal restarts the session timeout at the newest leader",
+        leader=leader,
+        session=renewal.session,
+        sent_at=renewal.began_at,
+        timeout_ms=record.timeout_ms,
+        deadline=deadline,
+    )
+
+
 def check_log(peer: int, files: Files) -> None:
     """Check that the log of a gracefully stopped peer ends with its last transaction.
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from trioquorum.simulator.workloads.base import Workload, WorkloadContext
 from trioquorum.simulator.workloads.contention import Contention
+from trioquorum.simulator.workloads.holding import Holding
 from trioquorum.simulator.workloads.mixed import Mixed, Narrow, Secrets
 from trioquorum.simulator.workloads.pipelining import Pipelining
 from trioquorum.simulator.workloads.quotas import Quotas
@@ -32,6 +33,7 @@ _EXTRA_WORKLOADS: Final = (
     Sharing,
     Contention,
     Pipelining,
+    Holding,
 )
 
 ALL_WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
@@ -45,6 +47,7 @@ __all__ = [
     "Bank",
     "Contention",
     "Ephemerals",
+    "Holding",
     "LargeMulti",
     "Lock",
     "Mixed",

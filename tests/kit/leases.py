@@ -1,0 +1,31 @@
+"""Observes how a lock holder keeps its lease at real servers."""
+
+import trio
+
+from trioquorum.client import connect, recipes
+from trioquorum.simulator.history import History
+from trioquorum.wire.records import Op
+
+
+def heartbeat_ops(*hosts):
+    """Hold a lock at each host, and return for each the opcode of the second heartbeat, once that has succeeded."""
+    ops = {}
+
+    async def hold(host):
+        record = History().session(host)
+        async with (
+            connect(host, session_timeout_ms=4000, observer=record) as client,
+            recipes.Lock(client, f"/lease{client.session}").held(),
+        ):
+            while len(sent := [it.op for it in record.calls if it.op in (Op.SYNC, Op.MULTI) and it.succeeded]) < 2:
+                await trio.sleep(0.05)
+            ops[host] = sent[1]
+
+    async def main():
+        with trio.fail_after(60):
+            async with trio.open_nursery() as nursery:
+                for host in hosts:
+                    nursery.start_soon(hold, host)
+
+    trio.run(main)
+    return [ops[host] for host in hosts]

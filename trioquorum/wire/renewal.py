@@ -1,0 +1,28 @@
+"""Lease renewals on the wire (client-protocol §17.10, quorum-protocol §18).
+
+A renewal is a sync of a reserved path, because servers close the connection on an unknown opcode. A server without the
+extension echoes that path and drops the leader's receipt, so a confirmation needs the support of every server involved.
+"""
+
+from struct import Struct
+from typing import Final
+
+from trioquorum.wire.fields import encode_text
+
+RENEWAL: Final = encode_text("/zookeeper/lease")
+"""The body of a sync that requests a lease renewal."""
+
+RENEWED: Final = encode_text("/zookeeper/lease/renewed")
+"""The body of the reply to a renewal if the leader has refreshed the session, and a quorum has confirmed the leader."""
+
+_RECEIPT: Final = Struct(">qi")
+
+
+def encode_receipt(session: int, cxid: int) -> bytes:
+    """Encode the body of the SYNC packet with which the leader confirms one forwarded renewal."""
+    return _RECEIPT.pack(session, cxid)
+
+
+def decode_renewal(data: bytes, at: int) -> tuple[bool, int]:
+    """Decode whether the reply to a renewal confirms it; also return the offset after the reply."""
+    return data[at:] == RENEWED, len(data)
