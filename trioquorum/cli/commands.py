@@ -3,13 +3,16 @@
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import contextmanager
+from functools import partial
 from importlib import import_module
 from typing import Annotated, Any, Final
 
 import typer
-from typer.main import get_group
+from typer.main import get_command, get_group
 
-from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, Commands
+from trioquorum.cli.fast_path import parse_arguments
+from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, Commands, reporting_interruptions
 
 Function = Callable[..., Any]
 
@@ -78,6 +81,9 @@ _TABLE: Final[dict[str, tuple[str, Callable[[Function], Function] | None]]] = {
 }
 """For each command: its function or group in this package, and the wrapper that adds its connection options."""
 
+FAST_COMMANDS: Final = frozenset(name for name, (_, wrap) in _TABLE.items() if wrap is not None or name == "serve")
+"""The commands that ``cli/fast_path.py`` tries to parse: the server and its clients."""
+
 _CONTEXT_SETTINGS: Final = {"run": {"allow_interspersed_args": False}}
 
 SECTIONS: Final = {
@@ -145,15 +151,20 @@ class _LazyCommands(MutableMapping[str, Any]):
         return len(self._commands)
 
 
-def _load_command(name: str) -> Any:
+def _import_command(name: str) -> Any:
     source, wrap = _TABLE[name]
     module, attribute = source.split(".")
     found = getattr(import_module(f"trioquorum.cli.{module}"), attribute)
+    return found if wrap is None else wrap(found)
+
+
+def _load_command(name: str) -> Any:
+    found = _import_command(name)
     group = typer.Typer(rich_markup_mode=None)
     if isinstance(found, typer.Typer):
         group.add_typer(found, name=name)
     else:
-        group.command(name, context_settings=_CONTEXT_SETTINGS.get(name))(found if wrap is None else wrap(found))
+        group.command(name, context_settings=_CONTEXT_SETTINGS.get(name))(found)
     return get_group(group).commands[name]
 
 
@@ -184,7 +195,49 @@ def _options(
     ] = False,
 ) -> None:
     del version  # handled by the option's callback
-    if ctx.invoked_subcommand in _PRIVATE:
-        before = os.umask(0o077)
-        os.umask(before | 0o077)
-        ctx.call_on_close(lambda: os.umask(before))
+    ctx.with_resource(_umask_for(ctx.invoked_subcommand))
+
+
+@contextmanager
+def _umask_for(name: str | None) -> Iterator[None]:
+    if name not in _PRIVATE:
+        yield
+        return
+    before = os.umask(0o077)
+    os.umask(before | 0o077)
+    try:
+        yield
+    finally:
+        os.umask(before)
+
+
+def prepare_command(words: Sequence[str]) -> Callable[[], object]:
+    """Return a function that runs the process's command line ``words`` and exits."""
+    completing = any(name.startswith("_") and name.endswith("_COMPLETE") for name in os.environ)
+    if words and words[0] in FAST_COMMANDS and not completing and os.name != "nt":  # There, Typer expands wildcards.
+        command = _import_command(words[0])
+        if (given := parse_arguments(command, words[1:])) is not None:
+            return partial(_run_parsed, words[0], partial(command, **given))
+    return app
+
+
+def _run_parsed(name: str, run: Callable[[], object]) -> None:
+    try:
+        with reporting_interruptions(), _umask_for(name):
+            run()
+    except typer.Exit as ended:
+        sys.exit(ended.exit_code)
+    except Exception as error:  # noqa: BLE001  (raised again)
+        _raise_in_typer(name, error)
+    sys.exit(0)
+
+
+def _raise_in_typer(name: str, error: Exception) -> None:
+    """Raise ``error`` in place of running the command, so that Typer reports usage errors, aborts and broken pipes."""
+
+    def raise_error(**_given: object) -> None:
+        raise error
+
+    root: Any = get_command(app)
+    root.commands[name].callback = raise_error
+    root()

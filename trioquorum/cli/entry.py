@@ -3,6 +3,7 @@
 It installs signal handlers before the slow imports, so this module imports almost nothing.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -23,10 +24,14 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, leave)
-    from trioquorum.cli.commands import app
+    gc.disable()  # Imported objects live as long as the process, so collections would only cost time, even at exit.
+    from trioquorum.cli.commands import prepare_command
     from trioquorum.portable import use_utf8_output
 
+    run = prepare_command(sys.argv[1:])
+    gc.freeze()
+    gc.enable()
     if not serving and signal.getsignal(signal.SIGINT) is leave:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # other commands clean up after themselves
     use_utf8_output()
-    app()
+    run()

@@ -2,7 +2,8 @@
 
 import errno
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 import typer
@@ -31,19 +32,9 @@ class Commands(TyperGroup):
         return name, command, words
 
     def invoke(self, ctx: Any) -> object:
-        """Run the selected command, turn Ctrl-C into exit code 130, and report a full disk in one line."""
-        try:
+        """Run the selected command."""
+        with reporting_interruptions():
             return super().invoke(ctx)
-        except OSError as error:
-            if error.errno != errno.ENOSPC:
-                raise
-            typer.echo(f"trioquorum: {error.strerror}; the output is incomplete; free some space and retry", err=True)
-            raise typer.Exit(1) from None
-        except (KeyboardInterrupt, BaseExceptionGroup) as error:
-            if not any(isinstance(each, KeyboardInterrupt) for each in leaves(error)):
-                raise
-        typer.echo("trioquorum: interrupted", err=True)
-        raise typer.Exit(INTERRUPTED)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the list of commands, section by section."""
@@ -55,6 +46,23 @@ class Commands(TyperGroup):
     def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
         """Return the names of the commands by the title of their help section."""
         return {"Commands": self.list_commands(ctx)}
+
+
+@contextmanager
+def reporting_interruptions() -> Iterator[None]:
+    """Turn Ctrl-C into exit code 130, and report a full disk in one line."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        typer.echo(f"trioquorum: {error.strerror}; the output is incomplete; free some space and retry", err=True)
+        raise typer.Exit(1) from None
+    except (KeyboardInterrupt, BaseExceptionGroup) as error:
+        if not any(isinstance(each, KeyboardInterrupt) for each in leaves(error)):
+            raise
+        typer.echo("trioquorum: interrupted", err=True)
+        raise typer.Exit(INTERRUPTED) from None
 
 
 def _first_sentence(text: str) -> str:
