@@ -5,8 +5,6 @@ import json
 import re
 from pathlib import Path
 
-import structlog
-
 from ops import log_events
 from trioquorum.events import SessionExpired
 from trioquorum.process import log
@@ -23,13 +21,10 @@ def test_every_server_event_is_documented():
     assert sorted(listed) == sorted(declared), "declare every event in trioquorum/events.py, with a docstring"
 
 
-def test_log_line_has_documented_fields():
-    stream, before = io.StringIO(), structlog.get_config()
-    try:
-        log.configure("info", json=True, stream=stream)
-        log.log_events(3)(SessionExpired(session=255, timeout_ms=4000))
-    finally:
-        structlog.configure(**before)
+def test_log_line_has_documented_fields(monkeypatch):
+    monkeypatch.setattr(log, "_output", log._Output())
+    log.configure("info", json=True, stream=(stream := io.StringIO()))
+    log.log_events(3)(SessionExpired(session=255, timeout_ms=4000))
     line = json.loads(stream.getvalue())
     assert line.keys() == {"timestamp", "level", "event", "server", "session", "timeout_ms"}
     assert (line["event"], line["server"], line["session"]) == ("session_expired", 3, "0xff")

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from trioquorum.cli import app
 from trioquorum.events import Established
 from trioquorum.polling import backends
-from trioquorum.process import log, readiness
+from trioquorum.process import readiness
 from trioquorum.testing.seeded import check_trio
 
 
@@ -36,7 +36,9 @@ def test_simulate_reports_unsupported_trio_version(module, name, monkeypatch):
 @pytest.mark.parametrize("renamed", [False, True])
 async def test_server_warns_about_the_slower_poller(renamed, monkeypatch):
     lines = []
-    monkeypatch.setattr(log, "log_line", lambda level, text, **_: lines.append((level, "io_manager._epoll" in text)))
+    monkeypatch.setattr(
+        readiness, "log_line", lambda level, text, **_: lines.append((level, "io_manager._epoll" in text))
+    )
     if renamed:
         monkeypatch.setattr(backends, "_TRIOS_EPOLL", attrgetter("no_such_name"))
     readiness.log_when_ready(1, Path())(Established(role="leader", leader=1, epoch=1, zxid=0))

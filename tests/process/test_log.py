@@ -2,7 +2,7 @@
 
 import io
 import json
-from collections.abc import Iterator
+import re
 
 import pytest
 import structlog
@@ -21,10 +21,8 @@ ALL = [
 
 
 @pytest.fixture(autouse=True)
-def structlog_as_before() -> Iterator[None]:
-    before = structlog.get_config()
-    yield
-    structlog.configure(**before)
+def private_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log, "_output", log._Output())
 
 
 def lines(level: str, *, as_json: bool = True) -> list[str]:
@@ -96,6 +94,21 @@ def test_text_format() -> None:
     )
 
 
+@pytest.mark.parametrize("terminal", [False, True])
+@pytest.mark.parametrize("level", log.LEVELS)
+def test_text_format_matches_structlog(level: str, terminal: bool) -> None:
+    values = ["", "a", "a b", "a=b", "it's", '"', "a\nb", "é\\", b"x", None, True, 1.5, (1, "a"), {"a": [1]}]
+    fields = {f"f{number}": value for number, value in enumerate(values)}
+    stream = io.StringIO()
+    stream.isatty = lambda: terminal
+    log.configure("trace", json=False, stream=stream)
+    log.log_line(level, "some text", **fields)
+    line, styles = re.subn(r"\x1b\[[0-9;]+m", "", stream.getvalue())
+    entry = {"timestamp": line.split()[0], "level": level, "event": "some text", **fields}
+    assert line == structlog.dev.ConsoleRenderer(0, colors=False, sort_keys=False)(None, level, entry) + "\n"
+    assert bool(styles) == terminal
+
+
 def test_control_characters_are_escaped() -> None:
     name = "a\x1b[2J\x7f\x9b\u202eb\udcff"
     stream = io.StringIO()
@@ -115,4 +128,4 @@ def test_broken_log_stream_does_not_raise_from_events() -> None:
     read = log.log_events(3)
     read(ALL[0])
     with pytest.raises(BrokenPipeError):
-        structlog.get_logger().info("not an event")
+        log.log_line("info", "not an event")

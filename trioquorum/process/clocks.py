@@ -3,6 +3,7 @@
 import random
 import secrets
 import time
+from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
@@ -15,6 +16,11 @@ _MONOTONIC: Final = (
 def wall_clock_ms() -> int:
     """Return milliseconds since the Unix epoch; used only for znode timestamps and session ids."""
     return time.time_ns() // 1_000_000
+
+
+def utc_timestamp() -> str:
+    """Return the current time in ISO 8601, for log lines."""
+    return datetime.now(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
 def monotonic_s() -> float:

@@ -1,40 +1,35 @@
-"""Logging for server processes: structlog on stderr, and the subscriber that writes one line per event."""
+"""Logging for server processes: text or JSON lines on stderr, and the subscriber that writes one line per event.
+
+The formats are structlog's. The library is not used, because importing it adds 3 MiB and asyncio to every server.
+"""
 
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
-from typing import Final, TextIO, cast
+from typing import Any, Final, TextIO, cast
 
 from trioquorum.events import Audited, Event, Events, EventSink, OutputDropped
 from trioquorum.portable import open_file
+from trioquorum.process.clocks import utc_timestamp
 from trioquorum.process.output import QueuedStream
 from trioquorum.process.printable import json_line
-
-
-@contextmanager
-def _hiding_modules(*names: str) -> Iterator[None]:
-    """Hide modules while structlog is imported, since it eagerly imports optional dependencies that we do not use.
-
-    rich and greenlet would add a fifth to a peer's startup time and 6 MiB to its memory. Modules that are already
-    loaded are not affected.
-    """
-    hidden = [name for name in names if sys.modules.setdefault(name, None) is None]  # type: ignore[arg-type]
-    yield
-    for name in hidden:
-        del sys.modules[name]
-
-
-with _hiding_modules("greenlet", "rich"):
-    import structlog
 
 LEVELS: Final = {"trace": 5, "debug": 10, "info": 20, "warning": 30, "error": 40}
 """Log levels by name; ``trace`` logs every batch of transactions."""
 
+_NEEDS_QUOTES: Final = frozenset(" =\"'")
+_STYLES: Final = {
+    "timestamp": "2", "event": "1", "name": "36", "value": "35",
+    "trace": "2", "debug": "1;32", "info": "1;32", "warning": "1;33", "error": "1;31",
+}  # fmt: skip
+"""The ANSI style of each part of a text line, and of each level."""
+
 
 def configure(level: str, *, json: bool, stream: TextIO | None = None) -> None:
-    """Configure structlog for the process: log ``level`` and above to ``stream``, stderr by default.
+    """Configure the process to log ``level`` and above to ``stream``, stderr by default.
 
     With ``json`` each line is a JSON object; otherwise it is text, coloured on a terminal. The process's stderr is
     replaced by a ``QueuedStream``, so that neither the log nor a traceback can block the event loop.
@@ -44,22 +39,8 @@ def configure(level: str, *, json: bool, stream: TextIO | None = None) -> None:
         queued.queue.on_dropped = _report_dropped
         sys.stderr = cast("TextIO", queued)
     stream = stream or sys.stderr
-    renderers: list[structlog.typing.Processor]
-    if json:
-        renderers = [structlog.processors.JSONRenderer(serializer=_to_json)]
-    else:
-        renderers = [_printable, _console(stream)]
-    structlog.configure(
-        processors=[
-            structlog.contextvars.merge_contextvars,
-            _add_level,
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
-            *renderers,
-        ],
-        wrapper_class=structlog.make_filtering_bound_logger(max(LEVELS[level], LEVELS["debug"])),
-        logger_factory=structlog.PrintLoggerFactory(stream),
-        cache_logger_on_first_use=False,
-    )
+    _output.stream, _output.threshold = stream, LEVELS[level]
+    _output.render = json_line if json else partial(_text_line, coloured=stream.isatty())
 
 
 def _unwritable_stream() -> TextIO:
@@ -71,14 +52,10 @@ def _report_dropped(output: str, lines: int) -> None:
     log_line(OutputDropped.level, str(OutputDropped.__struct_config__.tag), output=output, lines=lines)
 
 
-def _console(stream: TextIO) -> structlog.dev.ConsoleRenderer:
-    # The padding parameter's name differs between structlog versions, so pass it positionally.
-    return structlog.dev.ConsoleRenderer(0, colors=stream.isatty(), sort_keys=False)
-
-
 def log_line(level: str, text: str, **facts: object) -> None:
     """Log a message that is not an event. Call ``configure`` first."""
-    getattr(structlog.get_logger(), level)(text, **facts)
+    if LEVELS[level] >= _output.threshold:
+        _write(level, text, facts)
 
 
 def log_events(server: int, level: str = "info") -> EventSink:
@@ -88,25 +65,15 @@ def log_events(server: int, level: str = "info") -> EventSink:
     a broken log pipe must not stop a peer.
     """
     threshold = LEVELS[level]
-    methods = structlog.get_logger().bind(server=server)
-    write: dict[str, Callable[..., object]] = {
-        "trace": methods.debug,
-        "debug": methods.debug,
-        "info": methods.info,
-        "warning": methods.warning,
-        "error": methods.error,
-    }
 
     def read(event: Event) -> None:
         if LEVELS[event.level] < threshold:
             return
         fields = {name: _format_field(name, getattr(event, name)) for name in event.__struct_fields__}
-        if event.level == "trace":
-            fields["level"] = "trace"
         stream = sys.stderr
         try:
             with stream.auditing() if type(event) is Audited and isinstance(stream, QueuedStream) else nullcontext():
-                write[event.level](event.__struct_config__.tag, **fields)
+                _write(event.level, str(event.__struct_config__.tag), {"server": server, **fields})
         except OSError:
             return
 
@@ -126,28 +93,38 @@ def _format_field(name: str, value: object) -> object:
     return value
 
 
-def _add_level(_logger: object, method: str, line: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    line.setdefault("level", method)
-    return line
+def _write(level: str, text: str, fields: dict[str, object]) -> None:
+    line = _output.render({**fields, "event": text, "level": level, "timestamp": utc_timestamp()})
+    stream = _output.stream or sys.stderr
+    stream.write(f"{line}\n")
+    stream.flush()
 
 
-class _Escaped:
-    """Forces text to be rendered by ``repr``; some structlog versions print plain strings unescaped."""
+def _text_line(line: dict[str, Any], *, coloured: bool = False) -> str:
+    """Format a line as text. Control characters are escaped, so that clients cannot inject terminal sequences."""
 
-    def __init__(self, text: str) -> None:
-        self._text = text
+    def paint(part: str, text: str) -> str:
+        return f"\x1b[{_STYLES[part]}m{text}\x1b[0m" if coloured else text
 
-    def __repr__(self) -> str:
-        return repr(self._text)
-
-
-def _printable(_logger: object, _method: str, line: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    """Escape control characters, so that client-supplied text cannot inject terminal sequences."""
+    timestamp, level, event = line.pop("timestamp"), line.pop("level"), line.pop("event")
+    words = [
+        paint("timestamp", timestamp),
+        f"[{paint(level, level.ljust(9))}]",
+        paint("event", event if event.isprintable() else repr(event)[1:-1]),
+    ]
     for name, value in line.items():
-        if isinstance(value, str) and not value.isprintable():
-            line[name] = repr(value)[1:-1] if name == "event" else _Escaped(value)
-    return line
+        bare = isinstance(value, str) and value.isprintable() and _NEEDS_QUOTES.isdisjoint(value)
+        words.append(f"{paint('name', name)}={paint('value', value if bare else repr(value))}")
+    return " ".join(words)
 
 
-def _to_json(line: object, **_options: object) -> str:
-    return json_line(line)
+class _Output:
+    """The destination, level and format of the process's log. Until ``configure``, all lines go to stderr as text."""
+
+    def __init__(self) -> None:
+        self.stream: TextIO | None = None
+        self.threshold = 0
+        self.render: Callable[[dict[str, Any]], str] = _text_line
+
+
+_output = _Output()

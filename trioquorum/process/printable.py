@@ -1,7 +1,4 @@
-"""Escapes untrusted text and JSON, so that it cannot inject terminal sequences or line breaks.
-
-Separate from ``process/log.py``, so that commands that only print do not have to load structlog.
-"""
+"""Escapes untrusted text and JSON, so that it cannot inject terminal sequences or line breaks."""
 
 import json
 import re
@@ -23,7 +20,7 @@ def printable(text: str) -> str:
 
 
 def _escape(found: re.Match[str]) -> str:
-    return found[0].encode("unicode_escape", "surrogatepass").decode()
+    return ascii(found[0])[1:-1]
 
 
 def json_line(value: object) -> str:

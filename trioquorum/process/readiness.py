@@ -12,6 +12,7 @@ from trioquorum.events import ClientsListening, Established, Event, EventSink, P
 from trioquorum.polling.backends import missing_trio_internals
 from trioquorum.portable import blocks_read, send_unix_datagram
 from trioquorum.process.build import describe_build
+from trioquorum.process.log import log_line
 from trioquorum.transport import WILDCARD_HOSTS, Address
 
 SOCKET_VARIABLE = "NOTIFY_SOCKET"
@@ -91,9 +92,6 @@ _KINDS: Final = {"tcp": "", "tls": " by TLS"}
 
 def log_when_ready(server: int, data_dir: Path) -> EventSink:
     """Return an event subscriber that logs one line when ``server`` starts serving for the first time."""
-    # Imported lazily, so that commands other than servers do not pay for importing structlog.
-    from trioquorum.process.log import log_line
-
     addresses: dict[str, None] = {}
     logged = False
 
