@@ -20,7 +20,7 @@ suite in ``tests/transports`` defines the contract of a transport.
 """
 
 from collections.abc import Callable, Iterable
-from importlib.metadata import entry_points
+from importlib import import_module
 from typing import Final, Protocol, runtime_checkable
 from urllib.parse import urlsplit
 
@@ -290,11 +290,7 @@ class Transports:
             ConfigError: no installed package provides it.
         """
         if scheme not in self._by_scheme:
-            found = entry_points(group=ENTRY_POINT_GROUP, name=scheme)
-            if not found:
-                names = sorted({point.name for point in entry_points(group=ENTRY_POINT_GROUP)})
-                raise ConfigError(f"no transport for {scheme}://; installed transports: {', '.join(names)}")
-            self._by_scheme[scheme] = next(iter(found)).load()()
+            self._by_scheme[scheme] = _load_transport(scheme)()
         return self._by_scheme[scheme]
 
     def extended(self, **given: Transport) -> "Transports":
@@ -308,6 +304,20 @@ class Transports:
     def on_all_addresses(self) -> "Transports":
         """Return a copy of the registry whose listeners bind the wildcard address, on the requested port."""
         return self.wrapped(_WildcardTransport)
+
+
+def _load_transport(scheme: str) -> Callable[[], Transport]:
+    create: Callable[[], Transport]
+    if scheme == "tcp":  # A search of the entry points reads the metadata of every installed package.
+        create = import_module("trioquorum_transports.tcp").TcpTransport
+        return create
+    from importlib.metadata import entry_points
+
+    found = entry_points(group=ENTRY_POINT_GROUP)
+    if scheme not in found.names:
+        raise ConfigError(f"no transport for {scheme}://; installed transports: {', '.join(sorted(found.names))}")
+    create = found[scheme].load()
+    return create
 
 
 class _DerivedTransports(Transports):

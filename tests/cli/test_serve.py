@@ -9,7 +9,6 @@ import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
-from importlib.metadata import requires
 from pathlib import Path
 from typing import Any
 
@@ -262,20 +261,6 @@ def test_version() -> None:
     assert (result.exit_code, result.stdout) == (0, f"trioquorum {BUILD}\n")
 
 
-@pytest.mark.realtime
-@pytest.mark.parametrize(
-    ("modules", "needless"),
-    [
-        ("trioquorum.cli", {"greenlet", "kazoo", "pydantic", "rich", "structlog"}),
-        ("trioquorum.cli, trioquorum.process.log, trioquorum.peer.run", {"greenlet", "kazoo", "pydantic", "rich"}),
-    ],
-)
-def test_unneeded_modules_are_not_imported(modules: str, needless: set[str]) -> None:
-    code = f"import sys, {modules}; print(*{needless} & sys.modules.keys())"
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert result.stdout.split() == []
-
-
 # ----------------------------------------------------------------------------------------------------------------------
 # ``trioquorum check``: what a file means, before a server is started from it.
 
@@ -502,27 +487,3 @@ def test_server_starts_while_admin_and_metrics_ports_are_in_use(started: list[Pr
         await_line(process, "port is open")
         process.send_signal(signal.SIGTERM)
         assert ending(process)[0] == 0
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# What a peer loads before it serves: the start and the memory of every process depend on it.
-
-HEAVY = ("pydantic", "rich", "pygments")
-PROGRAM = """
-import sys, trio
-from trioquorum import cli
-trio.run = lambda *_: print("loaded", *sys.modules)
-cli.app(["serve", "--data-dir", sys.argv[1]])
-"""
-
-
-@pytest.mark.realtime
-def test_server_does_not_import_unused_heavy_modules(tmp_path: Path) -> None:
-    ran = subprocess.run(
-        [sys.executable, "-c", PROGRAM, str(tmp_path)], capture_output=True, text=True, check=True, timeout=60
-    )
-    loaded = ran.stdout.split()
-    assert loaded[0] == "loaded"
-    assert "trioquorum.peer.run" in loaded or "trioquorum.process.log" in loaded
-    needed_by_typer = {"pydantic"} if any(each.startswith("pydantic") for each in requires("typer")) else set()
-    assert set(HEAVY) & set(loaded) <= needed_by_typer

@@ -8,17 +8,18 @@ from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 
 import typer
 from msgspec import structs
 
-from trioquorum.client.four_letter import unverified_tls_context
 from trioquorum.errors import ConfigError, LinkClosed, StorageError
-from trioquorum.monitor.status import Target
 from trioquorum.process.lifecycle import Exit, explain, print_error
 from trioquorum.process.printable import json_line
 from trioquorum.transport import Address
+
+if TYPE_CHECKING:
+    from trioquorum.monitor.status import Target
 
 DEFAULT_CLIENT_PORT: Final = 2181
 BASE_PORT: Final = 2181
@@ -66,13 +67,15 @@ def client_address(text: str) -> Address:
     return Address.parse(f"tcp://{text}" if has_port else f"tcp://{text}:{DEFAULT_CLIENT_PORT}")
 
 
-def parse_hosts(text: str, *, tls: bool = False) -> list[Target]:
+def parse_hosts(text: str, *, tls: bool = False) -> list["Target"]:
     """Parse comma-separated client addresses. With ``tls``, treat all of them as TLS ports.
 
     Raises:
         ConfigError: an address is invalid.
         ConnectFailed: ``text`` is ``dns-srv://name``, and the lookup failed.
     """
+    from trioquorum.monitor.status import Target
+
     if text.startswith("dns-srv://"):
         from trioquorum.client.dns_srv import resolve_srv, split_srv
 
@@ -104,6 +107,8 @@ def tls_from_options(
     """
     if authority is None and certificate is None:
         return None
+    from trioquorum.client.four_letter import unverified_tls_context
+
     for file in filter(None, (authority, certificate)):
         file.open("rb").close()  # OpenSSL's own errors do not name the file.
     any_server = any_server and authority is None

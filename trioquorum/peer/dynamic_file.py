@@ -42,6 +42,10 @@ class ConfigFiles:
         self._reported: tuple[int, int] | None = None
         # A hung write leaks its thread, so later writes wait for it instead of overtaking it.
         self._one_thread = trio.CapacityLimiter(1)
+        if self.rewritable:  # Import at startup: a running server may be unable to open the module.
+            from trioquorum.config.zookeeper.rewriting import write_membership
+
+            self._rewrite = write_membership
 
     @property
     def rewritable(self) -> bool:
@@ -72,10 +76,8 @@ class ConfigFiles:
         """Write ``state``, under which this peer has the client addresses ``clients``. A failure is only reported."""
         if self._source is None or not self.rewritable:
             return  # noqa: ASYNC910  (no checkpoint: a peer without files must not yield here)
-        from trioquorum.config.zookeeper.rewriting import write_membership
-
         self._state = MembershipState(*map(self._with_host_names, state))
-        self._unwritten = partial(write_membership, self._source.path, self._state, self._config.member(), clients)
+        self._unwritten = partial(self._rewrite, self._source.path, self._state, self._config.member(), clients)
         await self._write()
 
     async def retry_failed_writes(self) -> None:

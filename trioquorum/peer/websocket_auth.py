@@ -5,7 +5,6 @@ Configured by the ``--link-...`` options. Peers at ``tcp://`` addresses use ``pe
 
 import ssl
 from collections.abc import Iterable, Iterator
-from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any, Final
 
@@ -50,6 +49,8 @@ def configure_transports(security: LinkSecurity) -> Transports:
         return Transports()
     if security.key is not None and security.certificate is None:
         raise ConfigError(f"{security.key}: a key needs its certificate; specify both")
+    from importlib.metadata import entry_points
+
     server_tls, client_tls = _server_tls(security), _client_tls(security)
     found = {point.name: point for point in entry_points(group=ENTRY_POINT_GROUP) if point.name in SCHEMES}
     given: dict[str, Any] = {

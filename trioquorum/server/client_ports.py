@@ -10,6 +10,7 @@ import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -22,9 +23,11 @@ from trioquorum.server.admission import ClientSide
 from trioquorum.server.io_workers.processes import IoWorkerPool, WorkerPort
 from trioquorum.server.listener import Offload, Port
 from trioquorum.server.stream_clients import LinkPort, PortListener
-from trioquorum.server.tls import Certificates
-from trioquorum.server.tls_clients import TlsAcceptor
 from trioquorum.transport import WILDCARD_HOSTS, Address, Listener, Transports
+
+if TYPE_CHECKING:
+    from trioquorum.server.tls import Certificates
+    from trioquorum.server.tls_clients import TlsAcceptor
 
 BACKLOG = 1024
 REBIND_RETRY_S = 1.0
@@ -42,12 +45,16 @@ class ClientPorts:
         transports: Transports,
         shared: ClientSide,
         settings: Settings,
-        certificates: Certificates | None = None,
+        certificates: "Certificates | None" = None,
     ) -> None:
         plain = any(address.scheme == TCP for address in addresses)
         count = settings.client_processes if plain else 0
         self.io_workers = IoWorkerPool(count, shared.limits.client_stuck_ms, shared.events)
         self._certificates = certificates
+        if certificates is not None:  # Import at startup: a running server may be unable to open the module.
+            from trioquorum.server.tls_clients import TlsAcceptor
+
+            self._create_acceptor = partial(TlsAcceptor, shared, certificates)
         self._events = shared.events
         self._configured_addresses = self._servable(addresses)
         self._transports = transports
@@ -157,13 +164,13 @@ class ClientPorts:
         nursery.start_soon(run, name=f"clients {bound.address}")
         return partial(scope.cancel, reason="the client address changed")
 
-    def _tls_acceptor(self, address: Address, service: Service | None) -> TlsAcceptor | None:
+    def _tls_acceptor(self, address: Address, service: Service | None) -> "TlsAcceptor | None":
         """Create the handler of TLS handshakes for ``address``, or return ``None`` for a plain-only port."""
         certificates = self._certificates
         plain_too = address.scheme != TLS
         if certificates is None or (plain_too and not certificates.settings.port_unification):
             return None
-        return TlsAcceptor(self._shared, certificates, serving=service is not None, plain_too=plain_too)
+        return self._create_acceptor(serving=service is not None, plain_too=plain_too)
 
     async def _try_bind(self) -> bool:
         """Bind the new addresses; report and return False if one is still in use."""
@@ -211,7 +218,7 @@ async def bind_client_ports(
     transports: Transports,
     shared: ClientSide,
     settings: Settings,
-    certificates: Certificates | None = None,
+    certificates: "Certificates | None" = None,
 ) -> AsyncIterator[ClientPorts]:
     """Bind every address; all are closed at the end of the block.
 

@@ -10,7 +10,7 @@ import math
 import os
 import socket
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -22,8 +22,10 @@ from trioquorum.portable import POLLIN, WOULD_BLOCK, accept_connection, open_fil
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.locality import source_ip
 from trioquorum.server.sockets import Polled, Sockets
-from trioquorum.server.tls_clients import TlsAcceptor
-from trioquorum.server.tls_session import TlsSocket
+
+if TYPE_CHECKING:
+    from trioquorum.server.tls_clients import TlsAcceptor
+    from trioquorum.server.tls_session import TlsSocket
 
 # One task for all client sockets, a batch per wake-up (design §2.5).
 #
@@ -132,7 +134,7 @@ class Port(ServedSockets):
         listener: socket.socket,
         service: Service | None,
         shared: ClientSide,
-        tls: TlsAcceptor | None = None,
+        tls: "TlsAcceptor | None" = None,
         offload: Offload | None = None,
     ) -> None:
         """Admitted connections go to ``tls`` first, if given; plain ones are then offered to ``offload``."""
@@ -198,7 +200,7 @@ class Port(ServedSockets):
         if self._offload is None or not self._offload(sock, name, ip):
             self.sockets.add(sock, name, ip, trio.current_time())
 
-    def serve_tls(self, sock: TlsSocket, name: str, ip: str, subject: str) -> None:
+    def serve_tls(self, sock: "TlsSocket", name: str, ip: str, subject: str) -> None:
         """Serve a connection whose TLS handshake is complete, including any requests that arrived with it."""
         self.sockets.add(sock, name, ip, trio.current_time(), subject, sock.decrypt(b""))
         self._polled.at_end(self._polled.flush)
