@@ -112,7 +112,7 @@ def test_sessions_expire_within_one_tick_after_timeout(steps: list[tuple[int, in
             assert tracker.touch(session, now, timeout)
         else:
             tracker.add(session, timeout, now)
-        due[session] = now + timeout
+        due[session] = max(due.get(session, 0), now + timeout)
 
 
 def test_pop_touched_returns_each_session_once() -> None:
@@ -163,3 +163,13 @@ def test_busy_and_new_sessions_do_not_keep_a_dead_inherited_one_alive() -> None:
         for session in [*range(1, 10), *range(now_ms, now_ms + 100)] * 5:
             tracker.add(session, 4000, now_ms)
         assert tracker.expired_excluding_pauses(now_ms) == ([0] if now_ms == 5000 else [])
+
+
+def test_a_lower_timeout_never_moves_a_deadline_backward() -> None:
+    tracker = SessionTracker(1000)
+    tracker.add(1, 30_000, 0)
+    tracker.touch(1, 1000, 4000)
+    tracker.postpone(3000, 5000)
+    assert tracker.next_deadline() == 31_000
+    tracker.touch(1, 30_000)
+    assert tracker.next_deadline() == 35_000

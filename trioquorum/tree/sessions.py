@@ -14,6 +14,9 @@ from an old connection could overtake those from the new one.
 After an election, thousands of TLS handshakes may take longer than a session timeout. So the sessions that a new leader
 has inherited do not expire while a reconnect storm lasts. Each session counts only once, so the storm always ends.
 
+Unlike in ZooKeeper, a deadline never moves backward. A reconnect may lower the timeout, and a lock holder that misses
+the handshake reply still relies on the earlier deadline.
+
 A timer per session would have to be reset by every request. Deadlines are rounded up to ticks instead, so most touches
 change nothing.
 """
@@ -85,7 +88,7 @@ class SessionTracker:
         else:
             known.timeout_ms = timeout_ms
         deadline = self._deadline(now_ms + timeout_ms)
-        if deadline != known.deadline_ms:
+        if deadline > known.deadline_ms:
             self._leave_bucket(session, known)
             known.deadline_ms = deadline
             self._buckets.setdefault(deadline, set()).add(session)
@@ -149,7 +152,7 @@ class SessionTracker:
             for session in sessions:
                 known = self._sessions[session]
                 touched = self._deadline(now_ms + known.timeout_ms)
-                known.deadline_ms = min(self._deadline(deadline + by_ms - 1), touched)
+                known.deadline_ms = max(deadline, min(self._deadline(deadline + by_ms - 1), touched))
                 buckets.setdefault(known.deadline_ms, set()).add(session)
         self._buckets = buckets
 
