@@ -2,7 +2,6 @@
 
 import array
 import asyncio
-import os
 import pickle
 import threading
 
@@ -13,20 +12,8 @@ import trio
 from tests.client.cells import BACKENDS, run_on
 from tests.client.test_lease import simulated
 from trioquorum.client import Acl, NoAuthError, Perm, RequestFailed, SessionExpiredError, TimedOut, blocking, recipes
-from trioquorum.testing import ZooKeeper
 
 realtime = pytest.mark.realtime
-
-
-@pytest.fixture(scope="module")
-def server():
-    with ZooKeeper() as zookeeper:
-        yield zookeeper
-
-
-@pytest.fixture
-def path():
-    return f"/{os.urandom(6).hex()}"
 
 
 LOCKS = {
@@ -209,6 +196,27 @@ def test_a_holder_keeps_its_lock_across_a_renegotiation_and_notices_its_loss_fir
     simulated(scene)
 
 
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_holder_that_misses_the_reply_with_a_lower_timeout_notices_its_loss_first(role):
+    async def scene(ensemble, leader, follower, _):
+        peer = leader if role == "leader" else follower
+        node = ensemble.peers[peer].node
+        async with ensemble.client(peer, node="holder", session_timeout_ms=40_000) as client:
+            handle = await recipes.Lock(client, "/lock").acquire()
+            core, hello = client.shared_session.core, client.shared_session.core.hello
+
+            def lose_reply():
+                ensemble.network.cut_one_way(node, "holder")
+                return hello()
+
+            core._requested_timeout_ms, core.hello = 4000, lose_reply
+            client.shared_session.dialer.disconnect("a test")
+            async with ensemble.client() as other, recipes.Lock(other, "/lock"):
+                assert handle.lost
+
+    simulated(scene)
+
+
 def test_unknown_ephemeral_znodes_are_contenders(caplog):
     async def scene(ensemble, *_):
         async with ensemble.client() as client:
@@ -276,3 +284,17 @@ def test_constructors_of_earlier_references_still_work():
                 assert recipes.KeptCounter(node, "/", **{keyword: len}).value == 0
 
     simulated(scene)
+
+
+@pytest.mark.realtime
+def test_holding_accepts_the_arguments_of_earlier_releases(client, path):
+    with blocking.Lock(client, path) as place:
+        copies = [blocking.Holding(place), blocking.Holding(place=place), blocking.Holding(place, path=None)]
+        renamed = [
+            blocking.Holding(place, "a"),
+            blocking.Holding(place, path="a"),
+            blocking.Holding(place=place, path="a"),
+        ]
+        assert copies == [place] * 3
+        assert {(each.path, each.token, each.lost) for each in renamed} == {("a", place.token, False)}
+    assert all(each.lost for each in copies + renamed)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
-from functools import partial
-from typing import Final, ParamSpec, TypeVar
+from functools import partial, wraps
+from typing import Any, Final, ParamSpec, TypeVar, cast
 
 import anyio.to_thread
 
@@ -22,6 +22,21 @@ T = TypeVar("T")
 RELEASED: Final = "its block has ended"
 
 
+def _accept_place(init: Callable[P, None]) -> Callable[P, None]:
+    """Let ``LockHandle.__init__`` also accept the arguments of ``Holding(place, path=None)`` of earlier releases."""
+
+    def translate(place: LockHandle, path: str | None = None) -> tuple[LockHandle, str | None]:
+        return place, path
+
+    @wraps(init)
+    def call(self: LockHandle, /, *args: Any, **options: Any) -> None:
+        if "place" in options or (args and "path" in options):
+            args, options = translate(*args, **options), {}
+        cast("Callable[..., None]", init)(self, *args, **options)
+
+    return cast("Callable[P, None]", call)
+
+
 class LockHandle:
     """A held lock, semaphore lease, leadership or queue entry: its ``path``, its ``fencing_token``, and its state.
 
@@ -29,6 +44,7 @@ class LockHandle:
     resource reject lower tokens. Only that protects against a holder that was paused and has not noticed its loss yet.
     """
 
+    @_accept_place
     def __init__(self, path: str | LockHandle, token: int | str | None = None) -> None:
         self._hold: Hold | None = None
         self._lost = Latch()

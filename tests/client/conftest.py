@@ -1,0 +1,25 @@
+"""Fixtures for the tests that share one server per module, and use a separate path each."""
+
+import os
+
+import pytest
+
+from trioquorum.client import blocking
+from trioquorum.testing import ZooKeeper
+
+
+@pytest.fixture(scope="module")
+def server():
+    with ZooKeeper() as zookeeper:
+        yield zookeeper
+
+
+@pytest.fixture
+def client(server):
+    with blocking.Client(server.hosts) as opened:
+        yield opened
+
+
+@pytest.fixture
+def path():
+    return f"/{os.urandom(6).hex()}"
