@@ -1,7 +1,6 @@
 """``acquire`` and ``release`` across threads and tasks, and input that a recipe must not take for harmless."""
 
 import asyncio
-import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
@@ -13,26 +12,8 @@ import trio
 from tests.client.test_conventional_api import LOCKS
 from tests.client.test_lease import simulated
 from trioquorum.client import RequestFailed, TimedOut, blocking, connect_tcp, recipes
-from trioquorum.testing import ZooKeeper
 
 realtime = pytest.mark.realtime
-
-
-@pytest.fixture(scope="module")
-def server():
-    with ZooKeeper() as zookeeper:
-        yield zookeeper
-
-
-@pytest.fixture
-def client(server):
-    with blocking.Client(server.hosts) as opened:
-        yield opened
-
-
-@pytest.fixture
-def path():
-    return f"/{os.urandom(6).hex()}"
 
 
 def in_thread(function):
@@ -71,6 +52,57 @@ def test_a_stray_release_leaves_another_threads_lock_alone(kind, holder, client,
             # The pool's thread has used the lock before, but this job has not.
             assert pool.submit(lock.release).result() == (holder == "acquire")
     assert client.get_ephemerals() == []
+
+
+POOLS = {
+    "asyncio": asyncio.to_thread,
+    "anyio": anyio.to_thread.run_sync,
+    "executor": lambda *call: asyncio.get_running_loop().run_in_executor(None, *call),
+}
+
+
+@realtime
+@pytest.mark.parametrize("kind", LOCKS)
+@pytest.mark.parametrize("pool", POOLS)
+def test_a_stray_release_from_a_pool_job_leaves_the_holder_alone(kind, pool, client, path):
+    lock, submit = LOCKS[kind](blocking, client, path), POOLS[pool]
+
+    async def attempt(*, release):
+        assert await submit(lock.acquire, False) is False
+        assert not (release and await submit(lock.release))
+
+    async def hold(acquired, finish):
+        await submit(lock.acquire)
+        acquired.set()
+        await finish.wait()
+        return await submit(lock.release)
+
+    async def acquire_for_parent():
+        await submit(lock.acquire)
+
+    async def main():
+        await submit(lock.acquire)
+        assert await submit(lock.release)
+        holder = asyncio.create_task(hold(acquired := asyncio.Event(), finish := asyncio.Event()))
+        await acquired.wait()
+        assert not await submit(lock.release)
+        await asyncio.gather(attempt(release=True), attempt(release=False))
+        finish.set()
+        assert await holder
+        await asyncio.create_task(acquire_for_parent())
+        assert await submit(lock.release)
+
+    asyncio.run(main())
+    assert client.get_ephemerals() == []
+
+
+@realtime
+def test_a_thread_cannot_release_through_a_pool_after_its_failed_attempt(client, path):
+    lock = blocking.Lock(client, path)
+    handle = lock.acquire()
+    with ThreadPoolExecutor(1) as pool:
+        assert in_thread(lambda: (lock.acquire(False), pool.submit(lock.release).result())) == (False, False)
+    assert not handle.lost
 
 
 @realtime

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
-from functools import partial
-from typing import Any, Literal, TypeVar, cast, overload
+from contextlib import AbstractContextManager, suppress
+from functools import partial, update_wrapper
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
+from weakref import WeakKeyDictionary
 
 from trioquorum.client import recipes
 from trioquorum.client.blocking.base import (
@@ -23,14 +24,28 @@ from trioquorum.client.blocks import (
 )
 from trioquorum.client.client import Client as AsyncClient
 from trioquorum.client.interrupts import ActivityBlock, InterruptSafeContext
-from trioquorum.client.recipes.callers import begin_attempt, select_release
+from trioquorum.client.recipes.callers import Caller, find_caller, register_caller, select_own, select_release
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.lockable import Lockable
 from trioquorum.client.recipes.waiters import Names
+from trioquorum.client.tasks import task_ended
 from trioquorum.errors import TimedOut
 
 T = TypeVar("T")
 R = TypeVar("R")
+
+
+class _Submitter(ThreadCaller):
+    """The thread, pool job or task that looks up ``lock.acquire``, to call it or to pass it to a pool."""
+
+    def __init__(self, key: object) -> None:
+        super().__init__(key)
+        self._task_ended: Callable[[], bool] = lambda: False
+        with suppress(RuntimeError, KeyError):  # No task is running, or asyncio is not even imported.
+            self._task_ended = task_ended()
+
+    def has_ended(self) -> bool:
+        return self._task_ended() or super().has_ended()
 
 
 class _Lockable(_Recipe[R], InterruptSafeContext[T]):
@@ -40,6 +55,18 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T]):
         _Recipe.__init__(self, client, create)
         InterruptSafeContext.__init__(self)
         self._convert = convert
+        self._submitters: WeakKeyDictionary[BlockActivity[T], Caller] = WeakKeyDictionary()
+
+    if not TYPE_CHECKING:
+
+        def __getattribute__(self, name: str) -> object:
+            """Bind ``acquire`` and ``release`` to their submitter, which ``recipes/callers.py`` explains."""
+            found = object.__getattribute__(self, name)
+            if name == "acquire" and getattr(found, "__func__", None) is _Lockable.acquire:
+                return update_wrapper(partial(self._acquire, register_caller(self._submitters, _Submitter)), found)
+            if name == "release" and getattr(found, "__func__", None) is _Lockable.release:
+                return update_wrapper(partial(self._release, find_caller(self._submitters)), found)
+            return found
 
     def _new_activity(self, data: bytes = b"", timeout: float | None = None) -> BlockActivity[T]:
         thread = self._shared.running()
@@ -62,14 +89,18 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T]):
         Raises:
             TimedOut: the lock was not acquired within ``timeout`` seconds.
         """
-        caller = begin_attempt(self, ThreadCaller)
+        return self._acquire(register_caller(self._submitters, _Submitter), blocking, timeout)
+
+    def _acquire(self, submitter: Caller, blocking: bool = True, timeout: float | None = None) -> T | Literal[False]:
+        caller = register_caller(self, ThreadCaller).begin_attempt()
+        submitter.begin_attempt()
         activity = self._new_activity(timeout=timeout if blocking else 0)
-        activity.caller = caller
+        activity.caller, self._submitters[activity] = caller, submitter
         try:
             value = self._enter(activity)
             if activity.block is not None:
                 activity.block.release = partial(self._withdraw, activity)
-            caller.failed = False
+            caller.failed = submitter.failed = False
             return value
         except TimedOut:
             if blocking:
@@ -86,13 +117,29 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T]):
         Raises:
             RequestFailed: SESSIONEXPIRED: the lock was lost before, so another client may have held it meanwhile.
         """
+        return self._release(find_caller(self._submitters))
+
+    def _release(self, submitter: Caller | None) -> bool:
         activities = [each for each in cast("list[BlockActivity[T]]", list(self._activities)) if not each.is_inherited]
         activity = next((each for each in reversed(activities) if each.is_own()), None)
         if activity is None or activity.caller is not None:  # Only its own code may end a ``with`` block early.
             acquired = {each: each.caller for each in activities if each.caller is not None}
-            activity = select_release(self, acquired, BlockActivity.is_own)
+            activity = self._select_acquisition(acquired, submitter)
         self._exit(activity, failed=False)
         return activity is not None
+
+    def _select_acquisition(
+        self, acquired: dict[BlockActivity[T], Caller], submitter: Caller | None
+    ) -> BlockActivity[T] | None:
+        caller = find_caller(self)
+        if caller is not None:
+            if submitter is not None:
+                submitter.failed = False
+            return select_release(caller, acquired, BlockActivity.is_own)
+        submitters = {each: self._submitters[each] for each in acquired}
+        if submitted := [each for each in acquired if submitters[each] is submitter]:
+            return select_own(submitted, BlockActivity.is_own)  # A dispatcher may submit for several holders.
+        return select_release(submitter, submitters, BlockActivity.is_own)
 
     def _own_handles(self) -> Sequence[LockHandle]:
         activities = cast("list[BlockActivity[T]]", list(self._activities))

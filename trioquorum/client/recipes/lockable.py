@@ -13,7 +13,7 @@ import anyio
 
 from trioquorum.client.client import Client
 from trioquorum.client.lease import CLOSED
-from trioquorum.client.recipes.callers import Caller, begin_attempt, select_own, select_release
+from trioquorum.client.recipes.callers import Caller, find_caller, register_caller, select_own, select_release
 from trioquorum.client.recipes.handles import HandleScope, LockHandle, get_hold, held_handles
 from trioquorum.client.recipes.places import HELD_BY_CALLER
 from trioquorum.client.recipes.worker_threads import track_executor_calls, track_possible_users
@@ -76,7 +76,7 @@ class Lockable(ABC, Generic[V]):
         """
         # Not ``async def``: the lock belongs to the caller's context even if ``asyncio.wait_for`` adds a task.
         acquisition = _Acquisition(self._client, partial(self.held, timeout=timeout if blocking else 0))
-        return self._acquire(acquisition, begin_attempt(self, _TaskCaller), blocking)
+        return self._acquire(acquisition, register_caller(self, _TaskCaller).begin_attempt(), blocking)
 
     async def _acquire(self, acquisition: _Acquisition[V], caller: Caller, blocking: bool) -> V | Literal[False]:
         try:
@@ -95,7 +95,7 @@ class Lockable(ABC, Generic[V]):
             RequestFailed: SESSIONEXPIRED: the lock was lost before, so another client may have held it meanwhile.
         """
         self._client.shared_session.require_own_loop()
-        acquisition = select_release(self, self._acquisitions, lambda each: _is_own(each.handles))
+        acquisition = select_release(find_caller(self), self._acquisitions, lambda each: _is_own(each.handles))
         if acquisition is None or (any(map(_is_own, self._blocks.values())) and not _is_own(acquisition.handles)):
             return False
         del self._acquisitions[acquisition]
