@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial, wraps
 from typing import ParamSpec, TypeVar, cast
+
+import anyio.lowlevel
 
 from trioquorum.client import recipes
 from trioquorum.client.blocking.base import (
@@ -19,12 +21,15 @@ from trioquorum.client.blocking.base import (
 from trioquorum.client.blocking.client import Client
 from trioquorum.client.blocks import (
     BlockActivity,
+    current_blocks,
     in_thread,
 )
 from trioquorum.client.callbacks import require_sync
 from trioquorum.client.interrupts import ActivityBlock, InterruptSafeContext
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.waiters import Names
+from trioquorum.client.threads import ClientThread
+from trioquorum.errors import RequestFailed
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -82,14 +87,25 @@ class Election(_Recipe[recipes.Election], InterruptSafeContext[Candidacy]):
         InterruptSafeContext.__init__(self)
         self._candidacy: Candidacy | None = None
 
+    def _recipe_for_thread(self, thread: ClientThread) -> recipes.Election:
+        def get_or_create() -> recipes.Election:  # In the Trio thread, so that ``close`` finds all concurrent runs.
+            if self._created is None or self._created[0] is not thread:
+                self._created = thread, self._create(self._client._view(thread.client))
+            return self._created[1]
+
+        created = self._created
+        return created[1] if created is not None and created[0] is thread else thread.call(get_or_create)
+
     @property
     def is_leader(self) -> bool:
-        """True if the candidate of ``with election:`` or ``start`` is the leader at this moment."""
+        """True if this object leads at this moment, through ``with election:``, ``start``, ``run`` or ``leading``."""
         return self.fencing_token is not None
 
     @property
     def fencing_token(self) -> int | None:
         """The fencing token while ``is_leader`` is true, and None otherwise."""
+        if self._created is not None and (token := self._created[1].fencing_token) is not None:
+            return token
         return None if self._candidacy is None else self._candidacy.fencing_token
 
     leading = _wrap_context_manager(recipes.Election.leading, _handle)
@@ -100,6 +116,9 @@ class Election(_Recipe[recipes.Election], InterruptSafeContext[Candidacy]):
         """Run ``work`` as the leader, in a separate thread, and return its result.
 
         It should return soon after its handle is ``lost``. It is then started again when this candidate leads again.
+
+        Raises:
+            RequestFailed: SESSIONEXPIRED: the election or the client was closed before ``work`` had finished.
         """
         thread = self._shared.running()
         return thread.run(partial(self._recipe_for_thread(thread).run, in_thread(thread, work, _handle), name))
@@ -122,9 +141,16 @@ class Election(_Recipe[recipes.Election], InterruptSafeContext[Candidacy]):
         return self._candidacy
 
     def close(self) -> None:
-        """End the candidacy that ``start`` began, and resign if it leads. Idempotent."""
+        """Withdraw the candidates of ``start`` and ``run``, and resign if one of them leads. Idempotent."""
         if self._candidacy is not None:
             self._candidacy.close()
+        if self._created is None:
+            return
+        thread, election = self._created
+        if thread.call_soon(election._cancel_runs):
+            is_own_work = any(election._term in block.held for block in current_blocks())
+            with suppress(RequestFailed):  # The client is closed, or the caller has lost a lock.
+                thread.run(anyio.lowlevel.checkpoint if is_own_work else election._wait_for_cancelled_runs)
 
     def _running_candidacy(self) -> Candidacy | None:
         known = self._candidacy
