@@ -279,7 +279,7 @@ def test_semaphore_honors_kazoo_max_leases(client):
 
 def test_semaphore_ignores_non_numeric_data(client, other):
     client.create("/s", b"a$")
-    with Semaphore(client, "/s", 1).held():
+    with Semaphore(client, "/s", 3).held():
         assert is_free(Semaphore(other, "/s", 2).held)
 
 

@@ -1,35 +1,17 @@
 """Recipes with mixed naming conventions, lagging servers, concurrent starts, zero timeouts and unusable arguments."""
 
-import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import anyio
 import pytest
 import trio
 
 from tests.client.test_lease import simulated
 from tests.kit.processes import wait_until
-from trioquorum.client import RequestFailed, TimedOut, blocking, recipes
-from trioquorum.testing import ZooKeeper
+from trioquorum.client import RequestFailed, TimedOut, blocking, connect_tcp, recipes
 
 realtime = pytest.mark.realtime
-
-
-@pytest.fixture(scope="module")
-def server():
-    with ZooKeeper() as zookeeper:
-        yield zookeeper
-
-
-@pytest.fixture
-def client(server):
-    with blocking.Client(server.hosts) as opened:
-        yield opened
-
-
-@pytest.fixture
-def path():
-    return f"/{os.urandom(6).hex()}"
 
 
 @pytest.mark.parametrize("leases", [1, 3])
@@ -164,3 +146,94 @@ def test_a_generator_function_is_refused_as_work(work, client, path):
 def test_a_partition_refuses_a_member_name_with_a_slash(client, path):
     with pytest.raises(ValueError, match="slash"):
         blocking.Partition(client, path, ["a"], name="host/1").run(print)
+
+
+@realtime
+@pytest.mark.parametrize("closer", ["caller", "work"])
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_is_leader_and_close_apply_to_run(backend, closer, server, path):
+    async def main():
+        leads, resign = anyio.Event(), anyio.Event()
+
+        async def work(_):
+            leads.set()
+            await resign.wait()
+            await first.close()
+            await anyio.sleep_forever()
+
+        async def run(election):
+            with pytest.raises(RequestFailed, match="the election was closed"):
+                await election.run(work)
+
+        async with connect_tcp(server.hosts) as client:
+            first, second = recipes.Election(client, path), recipes.Election(client, path)
+            with anyio.fail_after(20):
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(run, first)
+                    await leads.wait()
+                    tasks.start_soon(run, second)
+                    while len(await first.candidates()) < 2:
+                        await anyio.sleep(0.01)
+                    assert (first.is_leader, second.is_leader) == (True, False)
+                    await second.close()
+                    assert len(await first.candidates()) == 1
+                    resign.set() if closer == "work" else await first.close()
+            assert (first.is_leader, await first.candidates()) == (False, [])
+            async with first.leading() as handle:
+                assert first.fencing_token == handle.fencing_token
+
+    anyio.run(main, backend=backend)
+
+
+@realtime
+@pytest.mark.parametrize("closer", ["caller", "work"])
+def test_is_leader_and_close_apply_to_all_blocking_runs(closer, server, path):
+    leads, resign = threading.Event(), threading.Event()
+
+    def work(handle):
+        leads.set()
+        while not resign.is_set():
+            handle.sleep(0.01)
+        election.close()
+        handle.sleep(20)
+
+    with ThreadPoolExecutor(3) as pool, blocking.Client(server.hosts) as client:
+        election = blocking.Election(client, path)
+        runs = [pool.submit(election.run, work) for _ in range(3)]
+        wait_until("all are candidates", lambda: leads.is_set() and len(election.candidates()) == 3)
+        assert election.is_leader
+        resign.set() if closer == "work" else election.close()
+        assert all("the election was closed" in str(run.exception(20)) for run in runs)
+        assert (election.is_leader, election.candidates()) == (False, [])
+        assert election.run(lambda handle: handle.fencing_token == election.fencing_token)
+
+
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("earlier_round", ["finished", "failed"])
+def test_a_double_barrier_can_be_reused(count, earlier_round):
+    async def scene(ensemble, *peers):
+        arrived, finished = [0] * 8, [0] * 8
+
+        async def participate(number):
+            ensemble.network.delay(f"client-{number}", ensemble.peers[peers[number]].node, 0.03 * number)
+            async with ensemble.client(peers[number], node=f"client-{number}") as client:
+                for turn in range(8):
+                    await trio.sleep(turn % 4 == number)
+                    arrived[turn] += 1
+                    async with recipes.DoubleBarrier(client, "/barrier", count).together():
+                        assert arrived[turn] == count
+                        await trio.sleep(turn % 5 == number)
+                        finished[turn] += 1
+                    assert finished[turn] == count
+
+        async with ensemble.client() as client:
+            with trio.move_on_after(1):
+                async with recipes.DoubleBarrier(client, "/barrier", 1).together():
+                    await trio.sleep(2 if earlier_round == "failed" else 0)
+            async with trio.open_nursery() as nursery:
+                for number in range(count):
+                    nursery.start_soon(participate, number)
+            await client.sync()
+            assert await client.get_children("/barrier") == []
+
+    simulated(scene)

@@ -113,7 +113,7 @@ def leaves_before_the_others(patch):
         mine = f"{self._path}/{session.unique_name()}"
         await retry.ensure(session, self._path)
         await session.create(mine, ephemeral=True)
-        return session, await places.place_at(session, mine)
+        return session, await places.place_at(session, mine), 0
 
     patch.setattr(barriers.DoubleBarrier, "_enter", enter)
 

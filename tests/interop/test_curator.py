@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from trioquorum.client import connect_tcp
+from tests.client.test_mixed_recipes import admitted_beside
+from trioquorum.client import blocking, connect_tcp
 from trioquorum.client.recipes import Election, Lock, ReadWriteLock, Semaphore
 from trioquorum.errors import TimedOut
 from trioquorum.testing import ZooKeeper
@@ -59,6 +60,16 @@ OURS = {
 }
 
 
+def check_other_kinds(hosts: str, kind: str) -> None:
+    """Try all our recipes beside Curator's holder. Its semaphore stores no count, so ours apply their own."""
+    expected = {
+        "reader": [("reader", "kazoo"), ("reader", "curator")],
+        "lease": [("two leases", "curator"), ("three leases", "curator")],
+    }
+    with blocking.Client(hosts) as client:
+        assert admitted_beside(client, PATH) == expected.get(kind, [])
+
+
 @pytest.mark.parametrize("kind", OURS)
 def test_recipes_are_mutually_exclusive_with_curator(tmp_path: Path, kind: str) -> None:
     async def main(hosts: str, curator: Curator) -> None:
@@ -68,6 +79,7 @@ def test_recipes_are_mutually_exclusive_with_curator(tmp_path: Path, kind: str) 
             with pytest.raises(TimedOut):
                 async with ours(timeout=1):
                     raise AssertionError("held twice")
+            await trio.to_thread.run_sync(check_other_kinds, hosts, kind)
             assert await curator.ask("release") == "released"
             async with ours(timeout=20):
                 assert await curator.ask("acquire 1000") == "false"

@@ -136,7 +136,7 @@ async def while_held(place: LockHandle) -> AsyncIterator[None]:
 def check_self_deadlock(client: Client, folder: str, names: Sequence[str], places: int = 1) -> None:
     """Raise RuntimeError if the caller would deadlock, because it already holds all ``places`` of ``folder``."""
     task, session = anyio.get_current_task().id, client.unique_name()[:SESSION_ID_CHARS]
-    ours = {f"{folder}/{name}" for name in names if name.startswith(session)}
+    ours = {f"{folder}/{name}" for name in names if name.rpartition("/")[2].startswith(session)}
     who, paths = HELD_BY_CALLER.get() or ("task", {handle.path for handle in held_handles(task)})
     if len(ours & paths) >= places:
         raise RuntimeError(f"this {who} holds {folder} already; acquiring it again would deadlock")

@@ -26,10 +26,11 @@ class Change:
 
     def __init__(self) -> None:
         self._event = anyio.Event()
+        self.events: list[WatchEvent] = []
 
     def seen(self, event: WatchEvent) -> None:
         """Set the event when the watch fires."""
-        del event
+        self.events.append(event)
         self._event.set()
 
     def on_state(self, state: State) -> None:
@@ -98,13 +99,13 @@ async def ensure(client: Client, path: str) -> None:
     await retry_call(partial(client.ensure, path))
 
 
-async def _ensure_container(client: Client, path: str) -> None:
+async def _ensure_container(client: Client, path: str, data: bytes) -> None:
     """Create ``path`` as a container, which the servers delete once it is empty. Its ancestors are persistent.
 
     ZooKeeper 3.4 has no containers, so there ``path`` is persistent too.
     """
     try:
-        await retry_call(partial(client.create, path, container=True, parents=True), Code.NODEEXISTS)
+        await retry_call(partial(client.create, path, data, container=True, parents=True), Code.NODEEXISTS)
         return
     except RequestFailed as error:
         if error.code is not Code.UNIMPLEMENTED:
@@ -112,10 +113,11 @@ async def _ensure_container(client: Client, path: str) -> None:
     await ensure(client, path)
 
 
-async def create_numbered(client: Client, folder: str, name: str, data: bytes) -> str:
+async def create_numbered(client: Client, folder: str, name: str, data: bytes, folder_data: bytes = b"") -> str:
     """Create exactly one ephemeral sequential znode with the unique prefix ``name``; return its full name.
 
-    A missing ``folder`` is created as a container. After a cancellation or failure, the znode is deleted if it exists.
+    A missing ``folder`` is created as a container with ``folder_data``. After a cancellation or failure, the znode is
+    deleted if it exists.
 
     Raises:
         RequestFailed: permission is denied, or the session has ended.
@@ -129,7 +131,7 @@ async def create_numbered(client: Client, folder: str, name: str, data: bytes) -
             except RequestFailed as error:
                 failure = error
             if failure.code is Code.NONODE:
-                await _ensure_container(client, folder)
+                await _ensure_container(client, folder, folder_data)
                 continue
             await backoff.wait_or_raise(failure)
             if classify(failure) is FailureKind.UNKNOWN and (found := await _find(client, folder, name)):
