@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
@@ -28,7 +29,7 @@ from trioquorum.client.recipes.callers import Caller, find_caller, register_call
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.lockable import Lockable
 from trioquorum.client.recipes.waiters import Names
-from trioquorum.client.tasks import task_ended
+from trioquorum.client.tasks import on_trio, task_ended
 from trioquorum.errors import TimedOut
 
 T = TypeVar("T")
@@ -40,9 +41,9 @@ class _Submitter(ThreadCaller):
 
     def __init__(self, key: object) -> None:
         super().__init__(key)
-        self._task_ended: Callable[[], bool] = lambda: False
-        with suppress(RuntimeError, KeyError):  # No task is running, or asyncio is not even imported.
-            self._task_ended = task_ended()
+        asyncio = sys.modules.get("asyncio")
+        in_task = on_trio() or (asyncio is not None and asyncio._get_running_loop() is not None)
+        self._task_ended: Callable[[], bool] = task_ended() if in_task else lambda: False
 
     def has_ended(self) -> bool:
         return self._task_ended() or super().has_ended()

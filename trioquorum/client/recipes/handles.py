@@ -44,6 +44,10 @@ class LockHandle:
     resource reject lower tokens. Only that protects against a holder that was paused and has not noticed its loss yet.
     """
 
+    path: str
+    fencing_token: int
+    """A number that is higher than that of every earlier holder."""
+
     @_accept_place
     def __init__(self, path: str | LockHandle, token: int | str | None = None) -> None:
         self._hold: Hold | None = None
@@ -53,9 +57,7 @@ class LockHandle:
             self._hold, path, token = original._hold, str(token or original.path), original.fencing_token
         if not isinstance(token, int):
             raise TypeError(f"a fencing token must be an integer, not {token!r}")
-        self.path: str = path
-        self.fencing_token: int = token
-        """A number that is higher than that of every earlier holder."""
+        self.path, self.fencing_token = path, token
         self._watcher: Callable[[WatchEvent], object] | None = None
         self._on_run: Callable[[], object] | None = None  # Binds the blocking client's calls to this handle.
 
