@@ -316,7 +316,7 @@ async def test_linger_does_not_delay_runnable_task(nursery: trio.Nursery, pipes:
     owner.action = event.set
     nursery.start_soon(owner.run)
     await wait_all_tasks_blocked()
-    owner.polled.rounds.linger_s = 30.0
+    owner.polled.rounds.linger_s, owner.polled.rounds.linger_after_rounds = 30.0, 0
     pipes[0].send()
     began = trio.current_time()
     await event.wait()
@@ -346,6 +346,7 @@ async def test_poller_yields_when_trio_descriptor_is_ready(nursery: trio.Nursery
     await wait_all_tasks_blocked()
     rounds = owner.polled.rounds
     rounds.linger_s = rounds.stay_s = 30.0
+    rounds.linger_after_rounds = 0
     # Later, when the rounds have long begun to linger, or always find something to do.
     owner.action = go_on
     later = await trio.lowlevel.open_process(["sleep", "0.05"], stdout=subprocess.PIPE)
@@ -405,6 +406,7 @@ async def test_prompt_replies_are_handled_without_yielding(nursery: trio.Nursery
     nursery.start_soon(owner.run)
     await wait_all_tasks_blocked(0.01)
     owner.polled.rounds.linger_s = owner.polled.rounds.hold_loop_s = 5.0
+    owner.polled.rounds.linger_after_rounds = 0
     turns = Turns()
     trio.lowlevel.add_instrument(turns)
     pipes[0].send()

@@ -101,7 +101,7 @@ async def test_log_volume_smaller_than_the_tree_is_kept_free(autojump_clock) -> 
     scheduler = SnapshotScheduler(db, config(snap_count=None, log_bytes=0), Random(1), space, heard.events, lambda: 0)
     async with trio.open_nursery() as nursery:
         await nursery.start(db.log_writer.run)
-        nursery.start_soon(space.watch)
+        nursery.start_soon(space.watch, db.log_writer)
         nursery.start_soon(scheduler.run)
         for zxid in range(1, 60):
             payload = create(zxid, f"/n{zxid}", bytes(10_000))

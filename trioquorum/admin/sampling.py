@@ -24,11 +24,12 @@ from trioquorum.client.four_letter import four_letter_word, read_srvr
 from trioquorum.events import Committed, Event, MemberSeen, Proposed
 from trioquorum.metrics import Summary
 from trioquorum.pipeline.stats import ServerStats
+from trioquorum.polling.timers import aligned_deadline, sleep_aligned
 from trioquorum.transport import WILDCARD_HOSTS, Address
 from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 
 PROBES: Final = 5
-"""The number of sleeps per sampling period; each measures the event loop lag."""
+"""The number of sleeps per sampling period; each measures the event loop lag. An idle peer sleeps once."""
 
 MS_PER_S: Final = 1000
 BATCHES_MAX: Final = 10_000
@@ -57,14 +58,14 @@ class Sampler:
     async def run(self) -> None:
         """Sample until cancelled."""
         self._zxid, self._flushes = self._state.zxid, self._flush_summary()
-        busy = False
+        busy = idle = False
         try:
             while True:
                 began = trio.current_time()
                 self._time_commits(on=True)
-                lag_s = await self._sleep_period(save_cpu=busy and not self._hub.pages)
+                lag_s = await self._sleep_period(busy=busy, idle=idle)
                 sample = self._sample(trio.current_time() - began, lag_s)
-                busy = sample.txns > BUSY_TXNS
+                busy, idle = sample.txns > BUSY_TXNS, not sample.txns
                 self._hub.add_sample(sample)
         finally:
             self._time_commits(on=False)
@@ -77,18 +78,24 @@ class Sampler:
             self._unsubscribe()
             self._unsubscribe = None
 
-    async def _sleep_period(self, *, save_cpu: bool) -> float:
+    async def _sleep_period(self, *, busy: bool, idle: bool) -> float:
         """Sleep for one sampling period, and return the worst event loop lag in seconds."""
         limits, pages = self._hub.limits, self._hub.pages
         # Each sample costs one message per page, so sample less often with many pages.
         period_s = limits.sample_s * math.ceil(pages / limits.pages_per_sample) if pages else limits.unwatched_sample_s
+        if idle and not pages:
+            due = aligned_deadline(period_s)
+            if due - trio.current_time() < period_s / 2:  # A very short sample would distort the rates.
+                due += period_s
+            await trio.sleep_until(due)
+            return trio.current_time() - due
         worst_s = 0.0
         await trio.lowlevel.checkpoint()
         for _ in range(PROBES):
             due = trio.current_time() + period_s / PROBES
             await trio.sleep_until(due)
             worst_s = max(worst_s, trio.current_time() - due)
-            if save_cpu:
+            if busy and not pages:
                 self._time_commits(on=False)
         return worst_s
 
@@ -214,7 +221,7 @@ class MemberProbe:
     async def run(self) -> None:
         """Probe until cancelled."""
         while True:
-            await trio.sleep(PROBE_INTERVAL_S)
+            await sleep_aligned(PROBE_INTERVAL_S)
             await self.probe()
 
     async def probe(self) -> None:

@@ -17,20 +17,27 @@ from trioquorum.errors import NotHandedOver
 from trioquorum.events import LeaderLacksCapacity
 from trioquorum.peer.context import PeerContext
 from trioquorum.peer.handover import HandoverDriver
+from trioquorum.polling.timers import SharedTimer
 from trioquorum.zab.leader import Leader
 
 BACKOFF_TICKS_MAX: Final = 8
 """The longest interval between two queries, each of which costs every follower a test write."""
 
 
-async def hand_over_when_full(context: PeerContext, machine: Leader, driver: HandoverDriver) -> None:
+async def hand_over_when_full(
+    context: PeerContext, machine: Leader, driver: HandoverDriver, timer: SharedTimer
+) -> None:
     """Hand over whenever this leader is short of memory or disk space and a quorum is not. Runs until cancelled."""
+
+    def is_due() -> bool:
+        return bool(_shortage(context)) and not driver.in_progress
+
     ticks = 0.5
     while True:
         await trio.sleep(ticks * context.config.tick_time_ms / 1000)
-        if not _shortage(context) or driver.in_progress:
+        if not is_due():
             ticks = 0.5
-            continue
+            await timer.wait_until(is_due)
         ticks = min(2 * ticks, BACKOFF_TICKS_MAX)
         able = await driver.followers_with_capacity()
         config, resource = machine.config, _shortage(context)

@@ -49,6 +49,9 @@ class LogWatchdog:
         log = self._context.log
         pause_s = self._half_tick_s
         while True:
+            if not log.waiting_bytes:
+                pause_s = self._half_tick_s
+                await self._context.log_writer.wait_for_append()
             await trio.sleep(pause_s)
             pending_ms = log.pending_ms
             hangs = pending_ms >= self._limit_ms or (log.half_full and pending_ms >= 1000 * self._half_tick_s)

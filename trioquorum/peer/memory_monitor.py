@@ -29,6 +29,7 @@ from trioquorum.limits import memory_reserve
 from trioquorum.pipeline.connection_state import Client
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.stats import ServerStats
+from trioquorum.polling.timers import sleep_aligned
 from trioquorum.portable import release_free_memory
 from trioquorum.process.memory import MemoryUsage
 from trioquorum.server.admission import ClientSide
@@ -112,7 +113,7 @@ class MemoryMonitor:
         while True:
             self._release_freed_memory()
             check_all()
-            await trio.sleep(POLL_S)
+            await sleep_aligned(POLL_S)
 
     def _warn_if_replica(self, usage: MemoryUsage, role: str) -> None:
         """Warn when a peer that cannot refuse writes is short of memory, and again when it exceeds its limit."""

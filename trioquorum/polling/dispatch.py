@@ -22,7 +22,8 @@ Invariants:
   which then come first in the next round.
 
 Lingering pays off under steady load: the next request arrives a moment later, and a round trip through Trio's loop
-would cost more than the request.
+would cost more than the request. On an idle peer it would only add a wake-up to each heartbeat, so it begins after
+``LINGER_AFTER_ROUNDS`` rounds without a pause of ``IDLE_S``.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ HOLD_LOOP_S: Final = 0.001
 STAY_S: Final = 0.004
 LINGER_S: Final = 0.001
 ROUND_S: Final = 0.01
+IDLE_S: Final = 0.02
+LINGER_AFTER_ROUNDS: Final = 8
 
 Ready = Callable[[int], None]
 """Callback that receives the epoll event mask of a ready descriptor. It must not block."""
@@ -59,6 +62,7 @@ class Dispatcher:
         self.hold_loop_s = HOLD_LOOP_S
         self.stay_s = STAY_S
         self.linger_s = LINGER_S
+        self.linger_after_rounds = LINGER_AFTER_ROUNDS
         self.round_s = ROUND_S
         self.tasks: dict[PolledSockets, None] = {}
         """An ordered set: one entry for each task that has polled sockets."""
@@ -75,6 +79,8 @@ class Dispatcher:
         self._scheduled: set[trio.lowlevel.Task] = set()
         self._free_until = 0.0
         self._deferred: list[int] = []
+        self._busy_rounds = 0
+        self._last_round_at = 0.0
 
     def add(self, fd: int, mask: int, polled: PolledSockets, ready: Ready) -> None:
         """Register ``fd`` with its owner and callback."""
@@ -114,6 +120,8 @@ class Dispatcher:
         """Run rounds until there are no more events or the time slice ends."""
         began = perf_counter()
         self._free_until = 0.0
+        if began - self._last_round_at > IDLE_S:
+            self._busy_rounds = 0
         wait_s = 0.0
         while True:
             if self.due:
@@ -126,9 +134,10 @@ class Dispatcher:
                 ready += [(fd, 0) for fd in again]
             if not ready or not self._round(ready):
                 return
-            now = perf_counter()
+            now = self._last_round_at = perf_counter()
+            self._busy_rounds += 1
             # Only a blocking poll notices Trio's pending I/O, and rescheduled callbacks poll without blocking.
-            may_wait = not self.again and self._is_trio_idle(now)
+            may_wait = not self.again and self._busy_rounds > self.linger_after_rounds and self._is_trio_idle(now)
             if now >= began + (self.stay_s if may_wait else self.hold_loop_s):
                 return
             wait_s = self.linger_s if may_wait else 0.0

@@ -10,6 +10,7 @@ from typing import Final
 
 import trio
 
+from trioquorum.polling.timers import sleep_aligned
 from trioquorum.portable import resident_bytes
 
 THP_SETTING: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
@@ -32,7 +33,7 @@ async def collapse_memory() -> None:
     due = RESIDENT_BYTES_MIN
     try:
         while "[never]" not in THP_SETTING.read_text():
-            await trio.sleep(POLL_S)
+            await sleep_aligned(POLL_S)
             resident = resident_bytes() or 0
             if resident >= due:
                 due = int(resident * GROWTH_FACTOR)

@@ -2,6 +2,7 @@
 
 import errno
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -51,7 +52,17 @@ def measure_memory(configured_bytes: int | None, children: Iterable[int] = ()) -
 
 def cgroup_limits(membership: Path = PROC_CGROUP, root: Path = CGROUP_ROOT) -> Iterator[int]:
     """Yield the memory limits of this process's cgroup and of its ancestors, in version 1 or 2."""
-    for line in _read(membership).splitlines():
+    for path in _limit_files(_read(membership), root):
+        text = _read(path).strip()
+        if text.isdigit() and int(text) < _UNLIMITED_BYTES:
+            yield int(text)
+
+
+@lru_cache(maxsize=1)
+def _limit_files(membership: str, root: Path) -> list[Path]:
+    """Return the files that may hold a limit. Cached, because building the paths costs more than reading them."""
+    files = []
+    for line in membership.splitlines():
         _, controllers, group = line.split(":", 2)
         if not controllers:
             mount, name = root, "memory.max"
@@ -61,10 +72,8 @@ def cgroup_limits(membership: Path = PROC_CGROUP, root: Path = CGROUP_ROOT) -> I
             continue
         # A container may see the host's path of its group, but has that group mounted at the root.
         relative = Path(group.lstrip("/"))
-        for directory in (relative, *relative.parents):
-            text = _read(mount / directory / name).strip()
-            if text.isdigit() and int(text) < _UNLIMITED_BYTES:
-                yield int(text)
+        files += [mount / directory / name for directory in (relative, *relative.parents)]
+    return files
 
 
 def _read(path: Path) -> str:

@@ -18,6 +18,7 @@ from trioquorum.events import ClientRefused
 from trioquorum.pipeline.service import Service
 from trioquorum.polling.dispatch import PolledSockets
 from trioquorum.polling.poller import polled_sockets, run
+from trioquorum.polling.timers import sleep_aligned
 from trioquorum.portable import POLLIN, WOULD_BLOCK, accept_connection, open_files_max
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.locality import source_ip
@@ -95,7 +96,7 @@ class ServedSockets:
         sessionless_s = self._shared.limits.client_sessionless_ms / 1000
         swept_at, awake_since = trio.current_time(), -math.inf
         while True:
-            await trio.sleep(SWEEP_S)
+            await sleep_aligned(SWEEP_S)
             now = trio.current_time()
             self.sockets.sweep(now)
             if now - swept_at > 2 * SWEEP_S:

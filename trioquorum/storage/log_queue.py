@@ -67,6 +67,7 @@ class LogQueue:
         self.appended_bytes = 0
         self.on_flushed: Callable[[int], None] = _ignore
         self.awaited = False
+        self.on_next_append: Callable[[], object] | None = None
         self.batch_zxid = 0
         self.nowait: NowaitWriter | None = None
         """The non-blocking writer, while it is active."""
@@ -140,6 +141,9 @@ class LogQueue:
         self.appended += len(records)
         self.appended_bytes += size
         self._bytes += size
+        if self.on_next_append is not None:
+            notify, self.on_next_append = self.on_next_append, None
+            notify()
         if self.nowait is None:
             self._queued()
         else:
