@@ -58,6 +58,7 @@ class PoweredTransport:
     def __init__(self, transport):
         self._transport = transport
         self.crashed = False
+        self.connects = 0
 
     async def listen(self, address, *, frame_bytes_max):
         if self.crashed:
@@ -65,6 +66,7 @@ class PoweredTransport:
         return await self._transport.listen(address, frame_bytes_max=frame_bytes_max)
 
     async def connect(self, address, *, frame_bytes_max):
+        self.connects += 1
         link = await self._transport.connect(address, frame_bytes_max=frame_bytes_max)
         if self.crashed:
             await link.aclose()

@@ -17,6 +17,9 @@ import trio
 import trioquorum
 from tests.kit.processes import free_ports, mode, wait_until
 from trioquorum.client import ConfigError, ConnectionLoss, RequestFailed, State, blocking, recipes
+from trioquorum.config import FOUR_LETTER_WORDS
+from trioquorum.embedding.gateway import REMOTE_WORDS
+from trioquorum.errors import ConnectFailed
 from trioquorum.monitor.status import Target, ensemble_status
 from trioquorum.transport import Address
 
@@ -196,6 +199,101 @@ def test_status_is_the_same_in_every_worker_and_on_the_shared_port(members, tmp_
             assert "Mode: " in ask(members[0], b"srvr")
             assert ask(members[0], b"dump") == "", "only local clients may list sessions"
     assert not hosting.status().quorum
+
+
+@pytest.mark.parametrize("listed", [(0, 1), (1,)], ids=["grow", "replace"])
+def test_a_worker_with_a_new_list_reports_the_change(listed, members, tmp_path, caplog):
+    wanted = {members[each] for each in listed}
+    hosting, standby = instance(members[:1], 0, tmp_path), trioquorum.cluster(members[0], wanted, tmp_path / "0")
+    with hosting, standby:
+        status = wait_until("the worker sees a quorum", lambda: (found := standby.status()).quorum and found)
+        assert set(status.changing_to or ()) == {each.address for each in status.members if each.listed} == wanted
+        assert "restart the workers" in status.waiting_for
+        assert "restart the workers" in caplog.text
+
+
+@pytest.fixture
+def holder(members, tmp_path, monkeypatch):
+    """The thread of a running instance, which a test can pause."""
+    monkeypatch.setattr("trioquorum.embedding.standby.REPLY_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("trioquorum.embedding.standby.HOLDER_TIMEOUT_S", 0.0)
+    with (hosting := instance(members[:1], 0, tmp_path, session_timeout_ms=1000)) as client:
+        client.retry(client.create, "/a")
+        yield hosting._host._thread
+        hosting._host._thread.resume()
+
+
+def test_the_directory_of_a_paused_member_is_refused(holder, members, tmp_path):
+    holder.hold()
+    with pytest.raises(ConfigError, match=f"in use by the member {members[0]}"):
+        trioquorum.cluster(members[1], members[1:2], tmp_path / "0").start().close()
+
+
+def test_a_paused_holder_is_not_used_before_it_identifies_itself(holder, members, tmp_path):
+    holder.hold()
+    next(tmp_path.rglob("cluster-member")).unlink()
+    with (other := trioquorum.cluster(members[1], members[1:2], tmp_path / "0")) as client:
+        with pytest.raises(ConnectFailed, match="does not answer"):
+            _ = other.hosts
+        holder.resume()
+        wait_until("the holder is refused", lambda: "in use by the member" in other.status().waiting_for)
+        assert client.state is State.CONNECTING
+
+
+@pytest.mark.long
+def test_a_standby_worker_sleeps_but_notices_a_paused_holder(holder, members, tmp_path):
+    with (standby := instance(members[:1], 0, tmp_path, session_timeout_ms=1000)) as client:
+        client.retry(client.sync)
+
+        def has_no_timer():
+            samples = [standby._host._thread.call(trio.lowlevel.current_statistics) for _ in range(20)]
+            return all(each.seconds_to_next_deadline > 60 for each in samples)
+
+        wait_until("the worker sleeps", lambda: standby.status().quorum and has_no_timer())
+        holder.hold()
+        wait_until("the worker reports the pause", lambda: "does not answer" in (standby.status().waiting_for or ""))
+        holder.resume()
+        wait_until("the worker sees a quorum again", lambda: standby.status().quorum)
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="127.0.0.2 is not a loopback address there")
+@pytest.mark.long
+def test_the_port_follows_the_own_name(tmp_path, monkeypatch):
+    (port,), ips, resolve = free_ports(1), ["127.0.0.2"], trio.socket.getaddrinfo
+
+    async def getaddrinfo(host, *args, **hints):
+        hosts = list(ips) if host == "app.test" else [host]
+        return [found for each in hosts for found in await resolve(each, *args, **hints)]
+
+    def accepts(ip):
+        with socket.socket() as connection:
+            return connection.connect_ex((ip, port)) == 0
+
+    def has_moved():
+        return [ip for ip in ("127.0.0.2", "127.0.0.3") if accepts(ip)] == ips and not member.status().waiting_for
+
+    monkeypatch.setattr(trio.socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr("trioquorum.embedding.instance.WATCH_TIMEOUT_S", 0.1)
+    with (member := instance([f"app.test:{port}"], 0, tmp_path)), blocking.Client(f"127.0.0.2:{port}") as remote:
+        with socket.create_server(("127.0.0.3", port)):
+            ips[:] = ["127.0.0.3"]
+            wait_until("the cause is named", lambda: "cannot be bound" in (member.status().waiting_for or ""))
+            assert accepts("127.0.0.2")
+        for moved in (["127.0.0.3"], ["127.0.0.2", "127.0.0.3"], ["127.0.0.3"]):
+            ips[:] = moved
+            wait_until(f"the port is bound to {moved}", has_moved)
+        assert remote.exists("/"), "an established connection stays open"
+
+
+@pytest.mark.parametrize("enabled", [True, False])
+def test_words_without_the_secret_reveal_no_znodes_and_can_be_disabled(enabled, members, tmp_path):
+    settings = SMALL if enabled else SMALL | {"four_letter_words": []}
+    with trioquorum.cluster(members[0], members[:1], tmp_path, secret="classified", settings=settings) as client:
+        client.retry(client.create, "/classified/child", b"classified", parents=True)
+        client.get("/classified/child")
+        replies = {word: ask(members[0], word.encode()) for word in (*FOUR_LETTER_WORDS, "STAT", "STAT+")}
+    assert {word for word, reply in replies.items() if reply} == (REMOTE_WORDS if enabled else set())
+    assert [line for line in "".join(replies.values()).splitlines() if "classified" in line] == []
 
 
 def ask(member, word):

@@ -248,3 +248,82 @@ async def test_members_with_a_quorum_warn_of_a_voter_that_runs_apart(cause, auto
         assert status.quorum
         assert cause in status.members[0].problem
         assert cause in service.running["b"].warnings[-1]
+
+
+@pytest.mark.parametrize("emptied", [False, True])
+async def test_shrinking_after_the_removed_voters_were_stopped_gives_advice_that_works(emptied, autojump_clock):
+    async with deploy("abc") as service:
+        await service.stop("abc")
+        await service.start("a", "a")
+        await trio.sleep(8)
+        assert (service.status("a").quorum, service.status("a").changing_to) == (False, ("a:2888",))
+        assert "start b:2888, c:2888 again with the current list" in service.running["a"].warnings[-1]
+        for host in "bc" if emptied else "":
+            service.empty(host)
+        await service.start("bc", "a")
+        await service.assert_converges("a")
+        await service.stop("bc")
+        await service.assert_converges("a")
+        await service.assert_no_write_lost()
+
+
+@pytest.mark.parametrize(("own", "members"), [("a", "anx"), ("a", "ax"), ("ab", "abx")])
+async def test_an_outage_does_not_move_an_instance_to_another_listed_service(own, members, autojump_clock):
+    async with deploy(own) as service:
+        service.witness.observe = lambda *_: None  # Each service has its own leader.
+        await service.start("x", "x")
+        await trio.sleep(2)
+        await service.start("n", members)
+        await trio.sleep(1)
+        assert service.status("n").quorum == (own == "ab")
+        await service.stop(own)
+        await trio.sleep(7)
+        assert not service.status("n").quorum
+        assert len(await service.running["x"].client.get_children("/leader")) == 1
+        assert "x:2888 belongs to a different cluster" in service.running["n"].warnings[-1]
+
+
+async def test_a_newcomer_that_no_voter_lists_warns_and_never_votes(autojump_clock):
+    async with deploy("x") as service:
+        await service.start("ab", "abx")
+        await trio.sleep(7)
+        assert service.voters("x") == "x"
+        assert "cluster of x:2888, but no reachable voter lists it" in service.running["a"].warnings[-1]
+
+
+async def test_a_settled_cluster_opens_no_connections(autojump_clock):
+    async with deploy("ab") as service:
+        await service.start("r", "ab")
+        await trio.sleep(2)
+        before = [each.transport.connects for each in service.running.values()]
+        await trio.sleep(11)
+        assert [each.transport.connects for each in service.running.values()] == before
+
+
+@pytest.mark.parametrize("role", ["leader", "follower", "client"])
+@pytest.mark.parametrize("fault", [pytest.param("crash", marks=pytest.mark.nightly), "partition"])
+async def test_every_settled_instance_notices_a_fault_without_polling(role, fault, autojump_clock):
+    async with deploy("abc") as service:
+        await service.start("d", "abc")
+        await trio.sleep(1)
+        victim = next(host for host, each in sorted(service.running.items()) if each.instance.report().role == role)
+        if fault == "crash":
+            await service.crash(victim)
+        else:
+            service.isolate(victim)
+        await trio.sleep(5)
+        for host in service.running:
+            lost = {each.address[0] for each in service.status(host).members if not each.reachable}
+            assert lost == (set("abc") - {victim} if host == victim else {victim} - {"d"}), host
+            assert service.status(host).quorum == (host != victim), host
+        service.network.heal_all()
+
+
+@pytest.mark.parametrize(("limit", "value"), [("shared_port.WATCHES_MAX", 0), ("instance.WATCH_TIMEOUT_S", 5)])
+async def test_a_partial_partition_shows_if_a_watch_is_refused_or_expires(limit, value, monkeypatch, autojump_clock):
+    monkeypatch.setattr(f"trioquorum.embedding.{limit}", value)
+    async with deploy("abc") as service:
+        one, other = (each.address[0] for each in service.status("a").members if each.role == "follower")
+        service.network.cut(one, other)
+        await trio.sleep(7)
+        assert [each.address[0] for each in service.status(one).members if not each.reachable] == [other]

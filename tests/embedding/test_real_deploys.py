@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+import trioquorum
 from tests.kit.processes import free_ports, wait_until
-from trioquorum.client import blocking
+from trioquorum.client import ConfigError, blocking
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
 
@@ -140,12 +141,17 @@ def test_grow_from_one_to_three_and_shrink_to_another_one(service):
     service.verify()
 
 
-def test_upgrade_by_a_rolling_deploy_and_then_replace_a_member(service, previous):
+def test_upgrade_by_a_rolling_deploy_and_then_replace_a_member(service, previous, tmp_path):
     old = [0, 1, 2]
     for number in old:
         service.start(number, old, previous)
     wait_until("all serve", lambda: len(service.records("serves")) == len(old), WITHIN_S)
     assert all(file.startswith(str(previous)) for _, file in service.records("serves"))
+    members = service.addresses[:3]
+    with trioquorum.cluster(members[0], members, tmp_path / "data-0", secret=SECRET) as upgraded_worker:
+        assert upgraded_worker.exists("/")
+    with pytest.raises(ConfigError, match="in use by the member"):
+        trioquorum.cluster(members[1], members, tmp_path / "data-0", secret=SECRET).start().close()
     service.roll([0], old)
     service.roll([1], old, previous)  # Each version now has to elect and serve with the other one.
     service.roll([2], old)

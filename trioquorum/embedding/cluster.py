@@ -29,9 +29,10 @@ from trioquorum.client.threads import SharedClient
 from trioquorum.config import ServerConfig, check
 from trioquorum.config.peers_toml import parse_tables
 from trioquorum.embedding.addresses import format_member, parse_member, peer_specs, sort_members
-from trioquorum.embedding.host import InstanceHost, read_port
+from trioquorum.embedding.host import InstanceHost
 from trioquorum.embedding.instance import InstanceConfig
 from trioquorum.embedding.membership import SERVER_ID_MAX, Roster
+from trioquorum.embedding.standby import read_port
 from trioquorum.embedding.status import ClusterStatus
 from trioquorum.errors import ConfigError
 from trioquorum.transport import LOOPBACK, Address

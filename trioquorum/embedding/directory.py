@@ -5,13 +5,15 @@ started. It is written before the peer starts, but binds the directory only once
 ``membership`` file supersedes the configuration after a resize. Directories of versions that could not resize have no
 such file; their ``origin`` file has the list of members, and the server id is the position in it.
 
-Both functions must be called while no peer uses the disk.
+``load_state`` and ``record_plan`` must be called while no peer uses the disk.
 """
 
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from trioquorum.config.server import DATA_FOLDER
 from trioquorum.embedding.addresses import to_config, to_roster, uses_shared_ports
 from trioquorum.embedding.membership import Plan, Report, Roster
 from trioquorum.errors import ConfigError, StorageError
@@ -89,6 +91,14 @@ async def record_plan(disk: Disk, own: Report, plan: Plan) -> None:
     for file, data in files.items():
         if file not in names or await disk.read(file) != data:
             await disk.write_atomic(file, data)
+
+
+def read_owner(data_dir: Path) -> str | None:
+    """Return the address of the member that last ran a peer in ``data_dir``, or None if unknown. Needs no lock."""
+    try:
+        return msgspec.json.decode((data_dir / DATA_FOLDER / MEMBER_FILE).read_bytes(), type=_MemberFile).address
+    except (OSError, msgspec.DecodeError):
+        return None
 
 
 def _infer_record(name: str, me: str, wanted: tuple[str, ...], configs: list[QuorumConfig]) -> _MemberFile:

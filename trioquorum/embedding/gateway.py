@@ -25,6 +25,9 @@ from trioquorum.transport import Address, Link, Listener, Transports
 STATUS_WORD: Final = b"STAT"
 """Asks the loopback port for a ``LocalStatus``."""
 
+SUBSCRIBE_WORD: Final = STATUS_WORD + b"+"
+"""Asks for a line with the ``LocalStatus`` now and after each change. Older versions reply once, and close."""
+
 REMOTE_WORDS: Final = frozenset(("srvr", "mntr", "conf", "isro", "ruok"))
 """The four-letter words that a shared port answers. The peer would take any relayed word for a local client's."""
 
@@ -34,6 +37,7 @@ CONNECTIONS_PER_HOST_MAX: Final = 200
 WORD_BYTES: Final = 4
 WORD_TIMEOUT_S: Final = 60.0
 LOCAL_TIMEOUT_S: Final = 10.0
+CLOSE_TIMEOUT_S: Final = 0.1
 FRAME_BYTES_MAX: Final = 16 << 20
 
 
@@ -76,6 +80,12 @@ class Gateway:
         self._remote_words = {word.encode() for word in REMOTE_WORDS if word in server.four_letter_words}
         self._remote_sessions = accepts_remote_sessions(server)
         self._timeout_s = timeout_s
+        self._updated = trio.Event()
+
+    def publish(self) -> None:
+        """Send the instance's status to the subscribed workers, if it has changed."""
+        self._updated.set()
+        self._updated = trio.Event()
 
     async def serve(self, listener: Listener) -> None:
         """Accept connections on the loopback port until cancelled."""
@@ -106,18 +116,41 @@ class Gateway:
         with trio.move_on_after(LOCAL_TIMEOUT_S):
             while len(data) < WORD_BYTES:
                 data += await client.read()
-        word, routes = data[:WORD_BYTES], self._routes
+        word = data[:WORD_BYTES]
         if len(word) < WORD_BYTES:
             return
-        if local and word == STATUS_WORD:
-            port = 0 if routes.peer_address is None else routes.peer_address.port
-            await client.write(msgspec.json.encode(LocalStatus(routes.status, port)))
+        if local and data == SUBSCRIBE_WORD:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._stream_status, client, name="status subscription")
+                await client.wait_closed()
+                nursery.cancel_scope.cancel(reason="the worker has unsubscribed")
+        elif local and word == STATUS_WORD:
+            await client.write(self._encode_status())
         elif word[0] == 0:  # The length of a connect request.
             if local or self._remote_sessions:
                 await self._relay_session(client, data, local=local)
         elif local or word in self._remote_words:
             with trio.move_on_after(WORD_TIMEOUT_S):
                 await self._answer_word(client, data, local=local)
+
+    def _encode_status(self) -> bytes:
+        address = self._routes.peer_address
+        return msgspec.json.encode(LocalStatus(self._routes.status, 0 if address is None else address.port))
+
+    async def _stream_status(self, client: ByteChannel) -> None:
+        sent = b""
+        try:
+            with suppress(LinkClosed):
+                while True:
+                    updated, status = self._updated, self._encode_status()
+                    if status != sent:
+                        await client.write(status + b"\n")
+                        sent = status
+                    await updated.wait()
+        finally:
+            # An empty line ends the subscription even if a forked child keeps the socket open.
+            with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True), suppress(LinkClosed):
+                await client.write(b"\n")
 
     async def _relay_session(self, client: ByteChannel, data: bytes, *, local: bool) -> None:
         is_remote = self._routes.peer_address is None
@@ -140,7 +173,7 @@ class Gateway:
                     while True:
                         await client.write(await peer.read())
         if data.startswith(b"srvr") and (reason := self._routes.status.waiting_for):
-            remedy = "start every member with the same list of members and the same secret"
+            remedy = "start every voter and every listed member with the same list of members and the same secret"
             line = msgspec.json.encode(ActiveRefusal("vote", "cluster_waiting", reason, remedy))
             await client.write(LINE_PREFIX.encode() + line + b"\n")
 

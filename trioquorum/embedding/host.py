@@ -1,47 +1,42 @@
 """Runs the instance of a data directory in a thread of whichever worker process holds the directory's lock.
 
-The other workers are on standby. They are clients of the holder, copy its status, and poll the lock, so one of them
-takes over when that process ends.
+The other workers are on standby (``embedding/standby.py``). They are clients of the holder, and try the lock whenever
+they have no connection to it, so one of them takes over when that process ends.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Final
 
-import msgspec
 import trio
 from anyio.abc import ByteStream
 
 from trioquorum.client.servers import Server
-from trioquorum.embedding.gateway import FRAME_BYTES_MAX, STATUS_WORD, LocalStatus
 from trioquorum.embedding.instance import Instance, InstanceConfig, is_disk_full
-from trioquorum.embedding.relay import ByteChannel
+from trioquorum.embedding.standby import PORT_FILE, HolderMonitor
 from trioquorum.embedding.status import ClusterStatus
-from trioquorum.errors import ConfigError, ConnectFailed, LinkClosed, StorageError, first_cause
+from trioquorum.errors import ConnectFailed, StorageError, first_cause
 from trioquorum.events import Events
 from trioquorum.peer.run import Surroundings
 from trioquorum.portable import lock_file, open_file, unlock_file
 from trioquorum.process.program_log import LOGGER, log_events
 from trioquorum.process.trio_thread import ThreadEnded, TrioThread
-from trioquorum.transport import LOOPBACK, Address, Transports
+from trioquorum.transport import LOOPBACK
 
-STANDBY_POLL_S: Final = 0.1
-STATUS_POLL_S: Final = 1.0
-HOLDER_TIMEOUT_S: Final = 3.0
-"""How long a starting worker waits for the holder of the lock to identify itself."""
+LOCK_RETRY_DELAY_S: Final = 0.1
 RETRY_DELAY_S: Final = 1.0
 STOP_DELAY_S: Final = 0.1
 """Time for the successor of a lock that this instance has released to confirm its lease, before a handover."""
 
 LOCK_FILE: Final = "cluster.lock"
-PORT_FILE: Final = "client-port"
 SIZE_FILE: Final = "cluster-size"
 """Versions that cannot resize refuse a directory unless this file holds the length of their list."""
+
+_STARTING: Final = "this instance is starting"
 
 
 class InstanceHost:
@@ -51,7 +46,8 @@ class InstanceHost:
         self._config = config
         self._folder = config.server.data_dir
         self._instance: Instance | None = None
-        self._standby = self._unavailable("this instance is starting")
+        self._holder: HolderMonitor | None = None
+        self._unavailable = _STARTING
         self._written: dict[str, str] = {}
         self._failure: BaseException | None = None
         self._started = False
@@ -70,34 +66,40 @@ class InstanceHost:
 
     def _on_ended(self, failure: BaseException | None) -> None:
         self._failure = failure
-        self._standby = self._unavailable(f"this instance has stopped{f': {failure}' if failure else ''}")
+        self._unavailable = f"this instance has stopped{f': {failure}' if failure else ''}"
         if failure is not None:
             LOGGER.error("the embedded peer has stopped", exc_info=failure)
 
-    def _unavailable(self, reason: str) -> LocalStatus:
-        return LocalStatus(ClusterStatus(me=self._config.me, waiting_for=reason), 0)
-
     def status(self) -> ClusterStatus:
         """Return the latest status of the instance, whichever process runs it."""
-        instance = self._instance
-        return self._standby.status if instance is None else instance.status
+        source = self._instance or self._holder
+        return ClusterStatus(me=self._config.me, waiting_for=self._unavailable) if source is None else source.status
 
     def port(self) -> int:
         """Return the loopback port for clients.
 
         Raises:
-            ConnectFailed: no process runs the instance.
+            ConnectFailed: no process is known to run this instance.
         """
-        instance = self._instance
-        return read_port(self._folder) if instance is None or instance.address is None else instance.address.port
+        instance, holder = self._instance, self._holder
+        if instance is not None and instance.address is not None:
+            return instance.address.port
+        if holder is not None and (port := holder.port):
+            return port
+        raise ConnectFailed(f"the embedded peer is unavailable: {self.status().waiting_for}")
 
     async def dial(self) -> ByteStream:
         """Connect to the local peer, or else to the gateway, which relays to another member."""
         if self._failure is not None:
             raise ConnectFailed(f"the embedded peer has stopped: {self._failure}")
-        instance = self._instance
-        address = None if instance is None else instance.peer_address
-        if peer_port := self._standby.peer_port if address is None else address.port:
+        instance, holder, peer_port = self._instance, self._holder, 0
+        if instance is not None and (address := instance.peer_address) is not None:
+            peer_port = address.port
+        elif holder is not None:
+            peer_port = holder.peer_port
+            with suppress(ThreadEnded):
+                self._thread.call_soon(holder.recheck)
+        if peer_port:
             with suppress(OSError):
                 return await Server(LOOPBACK, peer_port)()
         return await Server(LOOPBACK, self.port())()
@@ -136,7 +138,7 @@ class InstanceHost:
                 if not is_disk_full(error):
                     raise StorageError(f"{folder} cannot be used: {error.strerror}; choose another data_dir") from None
             if not self._started:
-                self._standby = self._unavailable(f"the disk of {folder} is full")
+                self._unavailable = f"the disk of {folder} is full"
                 LOGGER.warning("waiting for free space: the disk of %s is full", folder)
                 report_started()
             await trio.sleep(RETRY_DELAY_S)
@@ -147,25 +149,16 @@ class InstanceHost:
         Raises:
             ConfigError: the holder is another member.
         """
-        began = next_query = trio.current_time()
-        transports = Transports()
+        self._unavailable = _STARTING
         await trio.lowlevel.checkpoint()
-        while not _try_lock(fd):
-            if trio.current_time() >= next_query:
-                found = await _query_holder(self._folder, transports)
-                if found is not None and found.status.me != self._config.me:
-                    raise ConfigError(
-                        f"{self._folder} is in use by the member {found.status.me}, but this instance is "
-                        f"{self._config.me}; give each instance its own data_dir"
-                    )
-                self._standby = found or self._unavailable(
-                    f"the process that has locked {self._folder} does not answer"
-                )
-                if found is not None or trio.current_time() >= began + HOLDER_TIMEOUT_S:
-                    next_query = trio.current_time() + STATUS_POLL_S
-                    report_started()
-            await trio.sleep(STANDBY_POLL_S)
-        self._standby = self._unavailable("this instance is starting")
+        try:
+            while not _try_lock(fd):
+                self._holder = self._holder or HolderMonitor(self._config, report_started)
+                retry_at = trio.current_time() + LOCK_RETRY_DELAY_S
+                await self._holder.follow()
+                await trio.sleep_until(retry_at)
+        finally:
+            self._holder = None
 
     async def _run_instance(self, report_started: Callable[[], object]) -> None:
         events, port_file = Events(), self._folder / PORT_FILE
@@ -201,34 +194,6 @@ class InstanceHost:
                     if not is_disk_full(error):
                         raise
                     instance.obstacle = f"the disk of {self._folder} is full"
-
-
-def read_port(folder: Path) -> int:
-    """Return the loopback client port of the instance of ``folder``.
-
-    Raises:
-        ConnectFailed: no process runs the instance.
-    """
-    try:
-        return int((folder / PORT_FILE).read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        raise ConnectFailed(f"no process is currently running the peer of {folder}") from None
-
-
-async def _query_holder(folder: Path, transports: Transports) -> LocalStatus | None:
-    """Return the status of the process that runs the instance, or None if it does not answer."""
-    reply = b""
-    with trio.move_on_after(STATUS_POLL_S), suppress(LinkClosed):
-        address = Address("tcp", LOOPBACK, read_port(folder))
-        async with aclosing(await transports["tcp"].connect(address, frame_bytes_max=FRAME_BYTES_MAX)) as link:
-            channel = ByteChannel(link)
-            await channel.write(STATUS_WORD)
-            while len(reply) < FRAME_BYTES_MAX:
-                reply += await channel.read()
-    try:
-        return msgspec.json.decode(reply, type=LocalStatus)
-    except msgspec.DecodeError:
-        return None
 
 
 def _try_lock(fd: int) -> bool:

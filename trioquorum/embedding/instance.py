@@ -9,7 +9,9 @@
     └─ peer           while this instance is a member, a newcomer, or a removed voter that is still needed
 
 The loop is level-triggered: every round decides from the current reports alone, so a crash or a rollback at any point
-needs no recovery. Rounds are rare while the cluster is settled; events of the peer and changed reports start one early.
+needs no recovery. Rounds are retried on a timer while something is missing. Once the cluster is settled, it sleeps
+until the peer reports an event or a watch on another member ends. A member that fails silently misses the leader's
+heartbeats; that changes the leader's status, which ends everyone's watches on it.
 
 A peer may receive data until the moment it stops, so the directory is read again, and the decision repeated, before
 another peer starts on it. The network, disks, clocks and randomness come from ``Surroundings``, so that tests can run
@@ -19,7 +21,6 @@ whole deploys in virtual time.
 from __future__ import annotations
 
 import errno
-import ipaddress
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, aclosing, contextmanager
@@ -33,14 +34,17 @@ from trioquorum import events as event_types
 from trioquorum.config import ServerConfig
 from trioquorum.embedding import membership
 from trioquorum.embedding.addresses import ELECTION, QUORUM, parse_member, peer_specs, to_config, to_roster
+from trioquorum.embedding.binding import PortBinding
 from trioquorum.embedding.directory import load_state, record_plan
 from trioquorum.embedding.gateway import FRAME_BYTES_MAX, Gateway, accepts_remote_sessions
 from trioquorum.embedding.membership import SERVING, NoReport, Plan, Report, Role, Roster
+from trioquorum.embedding.relay import ByteChannel
 from trioquorum.embedding.server import serve_with_handover
-from trioquorum.embedding.shared_port import SharedPort
+from trioquorum.embedding.shared_port import WATCH_TIMEOUT_S, SharedPort
 from trioquorum.embedding.status import ClusterStatus, summarize
 from trioquorum.errors import ConfigError, DiskFull, StorageError
 from trioquorum.events import ClusterClientOnly, ClusterFounded, ClusterWaiting, Event, Events, LogRateLimiter
+from trioquorum.host_names import is_ip
 from trioquorum.peer.context import Surroundings, open_disks
 from trioquorum.peer.election_links import is_unresolved
 from trioquorum.peer.leadership import Leadership
@@ -53,7 +57,8 @@ from trioquorum.transport import LOOPBACK, Address
 TIME_UNIT_S_MAX: Final = 2.0
 ROUND_PAUSE_MIN: Final = 0.025
 ROUND_PAUSE_UNSETTLED: Final = 0.25
-ROUND_PAUSE_SETTLED: Final = 2.5
+ROUND_PAUSE_UNWATCHED: Final = 2.5
+"""For a settled cluster with a member that grants no watch."""
 FOUNDING_DELAY: Final = 0.3
 """Longer than the pause between probes, so that an unlisted member of an existing cluster can announce itself."""
 MAJORITY_FOUNDING_DELAY: Final = 2.5
@@ -103,11 +108,16 @@ class Instance:
         self._timeout_s = config.session_timeout_ms / 2000
         self._gateway = Gateway(self, env.transports, config.server, self._timeout_s / 2, env.rng)
         self._port = SharedPort(env.transports["tcp"], config.secret, env.nonce, self, self._gateway.serve_remote)
+        me = parse_member(config.me)
+        if config.server.quorum_listen_on_all_ips:
+            me = replace(me, host="::" if ":" in me.host else "0.0.0.0")
+        frame_bytes_max = config.server.limits.link_frame_bytes_max
+        self._binding = PortBinding(env.transports["tcp"], me, frame_bytes_max, self._port.serve)
         self._stored = Report(address=config.me, wanted=config.members)
         self._loaded = self._bound = self._started = self._announced_client = False
         self._plan = Plan()
         self._peer: _Peer | None = None
-        self._answers: dict[str, Report | NoReport] = {}
+        self._answers: membership.Answers = {}
         self._sightings: membership.Answers = {}
         self._callers: dict[str, None] = {}  # unlisted instances with data that have probed this one
         self._wakeup = trio.Event()
@@ -126,27 +136,30 @@ class Instance:
         async with AsyncExitStack() as stack:
             listener = await self._env.transports[wanted.scheme].listen(wanted, frame_bytes_max=FRAME_BYTES_MAX)
             self.address = (await stack.enter_async_context(aclosing(listener))).address
+            stack.push_async_callback(self._binding.aclose)
+            stack.push_async_callback(self._port.close_watches)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._gateway.serve, listener, name="gateway")
                 while True:
                     self._wakeup = trio.Event()
-                    await self._run_round(nursery, stack)
+                    await self._run_round(nursery)
                     if not self._started:
                         if self._peer is not None:
                             await self._peer.loaded.wait()
                         self._started = True
                         task_status.started()
                     await self._pause()
+                    await self._port.close_watches()
 
-    async def _run_round(self, nursery: trio.Nursery, stack: AsyncExitStack) -> None:
+    async def _run_round(self, nursery: trio.Nursery) -> None:
         self.obstacle = ""
         try:
             if not self._loaded:
                 await self._load()
             # An unlisted instance can be a client without its port, but it may turn out to be an emptied voter.
             is_member = self._config.me in self._config.members or self._plan.roster is not None
-            if not self._bound and (is_member or not self._started):
-                await self._bind(nursery, stack, required=is_member)
+            if is_member or not self._started:
+                await self._bind(nursery, required=is_member)
             if self._bound or not is_member:
                 await self._probe()
                 self._check_spelling()
@@ -165,12 +178,23 @@ class Instance:
     async def _pause(self) -> None:
         now, status = trio.current_time(), self.status
         settled = not (status.waiting_for or status.changing_to) and all(each.reachable for each in status.members)
-        due = now + self._unit_s * (ROUND_PAUSE_SETTLED if settled else ROUND_PAUSE_UNSETTLED)
+        due = now + self._unit_s * (ROUND_PAUSE_UNWATCHED if settled else ROUND_PAUSE_UNSETTLED)
+        watches = self._port.watches
+        if settled and all(each in watches or it is NoReport.UNREACHABLE for each, it in self._answers.items()):
+            due = now + WATCH_TIMEOUT_S
         if now < (founding_at := self._began + self._unit_s * FOUNDING_DELAY):
             due = min(due, founding_at)
         await trio.sleep(self._unit_s * ROUND_PAUSE_MIN)
-        with trio.move_on_at(due):
-            await self._wakeup.wait()
+        async with trio.open_nursery() as nursery:
+            for member in sorted(watches) if settled else ():
+                nursery.start_soon(self._wake_on_close, watches[member], name=f"watch {member}")
+            with trio.move_on_at(due):
+                await self._wakeup.wait()
+            nursery.cancel_scope.cancel(reason="the next round is due")
+
+    async def _wake_on_close(self, watch: ByteChannel) -> None:
+        await watch.wait_closed()
+        self.wake()
 
     @contextmanager
     def _open_disk(self) -> Iterator[Disk]:
@@ -183,25 +207,20 @@ class Instance:
             self._stored = await load_state(disk, str(config.server.data_dir), config.me, config.members)
         self._loaded = True
 
-    async def _bind(self, nursery: trio.Nursery, stack: AsyncExitStack, *, required: bool) -> None:
-        """Try to bind the shared port. If that is ``required``, a failure is an obstacle or an error."""
+    async def _bind(self, nursery: trio.Nursery, *, required: bool) -> None:
+        """Try to bind or rebind the shared port. If that is ``required``, a failure is an obstacle or an error."""
         config, me = self._config, parse_member(self._config.me)
-        everywhere = config.server.quorum_listen_on_all_ips
-        address = replace(me, host="::" if ":" in me.host else "0.0.0.0") if everywhere else me
-        frame_bytes_max = config.server.limits.link_frame_bytes_max
         try:
-            listener = await self._env.transports["tcp"].listen(address, frame_bytes_max=frame_bytes_max)
+            await self._binding.refresh(nursery)
         except OSError as error:
-            is_stale = error.errno == errno.EADDRNOTAVAIL and not _is_ip_address(me.host)
+            is_stale = error.errno == errno.EADDRNOTAVAIL and not is_ip(me.host)
             if required and not (self._started or is_stale or is_unresolved(error)):
                 raise OSError(error.errno, error.strerror or str(error), str(me)) from None
             if required:
                 self.obstacle = f"this instance's address {config.me} cannot be bound: {error.strerror or error}"
             await trio.lowlevel.checkpoint()
             return
-        await stack.enter_async_context(aclosing(listener))
-        nursery.start_soon(self._port.serve, listener, name="shared port")
-        self._bound, self._began = True, trio.current_time()
+        self._bound, self._began = True, min(self._began, trio.current_time())
 
     # Probes
 
@@ -220,8 +239,8 @@ class Instance:
                 for address in sorted(due):
                     nursery.start_soon(probe, address, name=f"probe {address}")
             due = membership.contacts(self.report(), answers) - answers.keys()
-        self._answers = answers
         self._sightings = membership.update_sightings(self.report(), self._sightings, answers)
+        self._answers = membership.exclude_other_clusters(self.report(), answers, self._sightings)
         if self.report().has_data:
             self._callers.clear()
 
@@ -231,7 +250,7 @@ class Instance:
         if is_new and caller.has_data and not self.report().has_data:
             self._callers[caller.address] = None
             self.wake()
-        if self._answers.get(caller.address, caller) != caller:
+        if self._answers.get(caller.address, caller) not in (caller, NoReport.OTHER_CLUSTER):
             self.wake()
 
     def wake(self) -> None:
@@ -266,7 +285,7 @@ class Instance:
     def _check_spelling(self) -> None:
         """Raise ``ConfigError`` at the start if a listed IP address is this instance's. A name may only be stale."""
         for member in () if self._started else self._config.members:
-            if self._answers.get(member) is NoReport.OWN_PORT and _is_ip_address(parse_member(member).host):
+            if self._answers.get(member) is NoReport.OWN_PORT and is_ip(parse_member(member).host):
                 raise ConfigError(
                     f"{member} in members is this instance's own port, but me is {self._config.me}; "
                     "list each instance once, and spell me the same way"
@@ -357,8 +376,10 @@ class Instance:
                 self._events.emit(ClusterFounded(members=self._config.members, epoch=event.epoch))
         if isinstance(event, event_types.ClientsListening):
             self.peer_address = Address.parse(event.address)
+            self._gateway.publish()
         elif isinstance(event, event_types.PeerStopped):
             self.peer_address = None
+            self._gateway.publish()
         elif isinstance(event, _WAKING_EVENTS):
             self.wake()
         elif peer.update(event):
@@ -371,7 +392,10 @@ class Instance:
         if peer is not None and peer.disk_is_full:
             obstacle = f"the disk of {self._config.server.data_dir} is full"
         plan = replace(self._plan, waiting_for=obstacle) if obstacle else self._plan
-        self.status = summarize(self.report(), self._answers, plan, 0 if peer is None else peer.leader_id)
+        status = summarize(self.report(), self._answers, plan, 0 if peer is None else peer.leader_id)
+        self._port.notify_watchers(status_changed=status != self.status)
+        self.status = status
+        self._gateway.publish()
 
     def _warn(self) -> None:
         now, reason = trio.current_time(), self.status.waiting_for
@@ -444,11 +468,3 @@ def is_disk_full(error: BaseException) -> bool:
     """Return whether ``error`` or its cause is a lack of disk space."""
     number = getattr(error.__cause__ or error, "errno", None)
     return isinstance(error, DiskFull) or number in (errno.ENOSPC, errno.EDQUOT)
-
-
-def _is_ip_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True

@@ -80,13 +80,14 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NoReport(Enum):
-    """The result of a probe that returned no report. Each value continues a sentence that begins with the address."""
+    """The result of a probe that returned no usable report. Each value continues a sentence after the address."""
 
     UNREACHABLE = "is unreachable"
     UNRESPONSIVE = "does not answer in time"
     OTHER_SECRET = "has a different secret (authentication failed)"
     OTHER_INSTANCE = "is answered by another instance (its name is stale, or it has a different `me`)"
     OWN_PORT = "reaches this instance itself (`me` is spelled differently, or the name is stale)"
+    OTHER_CLUSTER = "belongs to a different cluster than other listed members (check members)"
     OLD_SAME_LIST = "runs an older version of trioquorum"
     OLD_OTHER_LIST = "runs an older version of trioquorum with a different list of members"
 
@@ -141,6 +142,18 @@ def update_sightings(own: Report, sightings: Answers, answers: Answers) -> Answe
         elif answer is not NoReport.UNREACHABLE:
             updated[address] = answer
     return updated
+
+
+def exclude_other_clusters(own: Report, answers: Answers, sightings: Answers) -> Answers:
+    """Return ``answers`` without the reports that could lead an instance without a cluster id to another service.
+
+    Once listed members were seen in different clusters, only the cluster of a majority of the list is usable. Members
+    that have stopped since still count, so an outage does not leave the other service as the only choice.
+    """
+    if own.cluster_id or len({each.cluster_id for each in reports(sightings)} - {0}) <= 1:
+        return answers
+    usable = (0, _majority_cluster_id(own, sightings))
+    return {**answers, **{it.address: NoReport.OTHER_CLUSTER for it in reports(answers) if it.cluster_id not in usable}}
 
 
 def reports(answers: Answers) -> list[Report]:
@@ -314,7 +327,29 @@ def explain_no_quorum(own: Report, answers: Answers) -> str:
     holders = [each.address for each in replicas(own, answers)]
     if holders and all(each in known and not known[each].has_data for each in voters):
         reasons.append(f"restore a voter's directory, or also empty that of {_join(holders)} to discard the data")
+    if removed := [each for each in voters if answers.get(each) is NoReport.UNREACHABLE and each not in own.wanted]:
+        reasons.append(
+            f"an unlisted voter counts until a quorum has committed its removal, so start {_join(removed)} again with "
+            "the current list of members, and wait until status() has a quorum and no changing_to"
+        )
     return f"no quorum of the voters {_join(voters)}: {'; '.join(reasons) or 'an election is in progress'}"
+
+
+def explain_unconfirmed_join(own: Report, answers: Answers) -> str:
+    """Return a warning if ``own`` is a newcomer that no voter lists, or an empty string.
+
+    The first step of a deploy and a list with another service's address look the same.
+    """
+    roster = own.roster
+    if roster is None or own.address in roster.voters or own.address not in own.wanted:
+        return ""
+    lists = [each.wanted for each in reports(answers) if each.address in roster.voters]
+    if not lists or any(own.address in each for each in lists):
+        return ""
+    return (
+        f"this instance uses the data of the cluster of {_join(sorted(roster.voters))}, but no reachable voter lists "
+        "it: finish the deploy or, if that is another service, correct members and use a new data_dir and secret"
+    )
 
 
 def explain_mismatch(own: Report, address: str, answers: Answers) -> str:
@@ -325,7 +360,7 @@ def explain_mismatch(own: Report, address: str, answers: Answers) -> str:
     return _why([address], answers) if answer in _MISMATCHES else ""
 
 
-_MISMATCHES: Final = (NoReport.OTHER_SECRET, NoReport.OTHER_INSTANCE, NoReport.OWN_PORT)
+_MISMATCHES: Final = (NoReport.OTHER_SECRET, NoReport.OTHER_INSTANCE, NoReport.OWN_PORT, NoReport.OTHER_CLUSTER)
 _OLD: Final = (NoReport.OLD_SAME_LIST, NoReport.OLD_OTHER_LIST)
 
 

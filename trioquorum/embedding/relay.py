@@ -25,7 +25,7 @@ class ByteChannel:
         Raises:
             LinkClosed: the link is closed.
         """
-        if self._raw is not None:
+        if self._raw is not None and not self._unread:
             return await self._raw.read(bytes_max)
         await trio.lowlevel.checkpoint_if_cancelled()
         while not self._unread:
@@ -43,6 +43,21 @@ class ByteChannel:
         while len(data) < count:
             data += await self.read(count - len(data))
         return data
+
+    async def read_until(self, separator: bytes, bytes_max: int) -> bytes:
+        """Return the bytes before the next ``separator``, or all that arrive until a close or about ``bytes_max``."""
+        data = b""
+        with suppress(LinkClosed):
+            while separator not in data and len(data) < bytes_max:
+                data += await self.read()
+        data, _, rest = data.partition(separator)
+        self._unread = rest + self._unread
+        return data
+
+    async def wait_closed(self) -> None:
+        """Wait until the other side, which has nothing more to send, closes the link or sends data nevertheless."""
+        with suppress(LinkClosed, PeerProtocolError):
+            await self.read()
 
     async def write(self, data: bytes) -> None:
         """Write all of ``data``.

@@ -9,6 +9,9 @@ other         a client's connect request or a four-letter word, which is passed 
 
 Versions without resizing answer ``P`` with ``-`` if their list has that fingerprint, and with ``!`` if it does not.
 
+The connection of a probe stays open as a *watch*. The callee closes it when its report or status changes, so the caller
+need not poll.
+
 A link is refused if its server id belongs to another address, or its data to another cluster. So the acknowledgements
 that a leader counts for a voter come from that voter, although newcomers choose their own ids.
 """
@@ -19,7 +22,7 @@ import errno
 import hashlib
 import hmac
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from typing import Final, Protocol
 
 import msgspec
@@ -34,6 +37,12 @@ from trioquorum.transport import Address, Link, Listener, Transport
 GREETING_TIMEOUT_S: Final = 2.0
 GREETINGS_MAX: Final = 64
 """Connections that may be in their greeting at once; further ones wait in the kernel's backlog."""
+
+WATCHES_MAX: Final = 128
+"""Watches that other instances may hold on this one; further callers repeat their probes instead."""
+
+WATCH_TIMEOUT_S: Final = 60.0
+"""The lifetime of a watch. It bounds how long a silently broken connection or a moved name goes unnoticed."""
 
 MESSAGE_BYTES_MAX: Final = 256 << 10
 
@@ -59,12 +68,16 @@ class Owner(Protocol):
 
 
 class _Message(msgspec.Struct, frozen=True):
-    """The message after the greeting ``P``. ``scheme`` is that of the requested link, or empty for a probe."""
+    """The message after the greeting ``P``. ``scheme`` is that of the requested link, or empty for a probe.
+
+    ``watch`` requests a watch in a probe, and grants it in the reply.
+    """
 
     caller: Report
     callee: str
     nonce: str
     scheme: str = ""
+    watch: bool = False
 
 
 class SharedPort:
@@ -83,6 +96,9 @@ class SharedPort:
     ) -> None:
         self.learners: dict[int, str] = {}
         """The address that was admitted for each server id in the current term of this peer as leader."""
+        self.watches: dict[str, ByteChannel] = {}
+        """The watches that probes have opened since ``close_watches``, by member."""
+        self._watchers: dict[ByteChannel, tuple[Report, trio.CancelScope]] = {}
         self._tcp = tcp
         self._key = (secret or "").encode()
         self._nonce = nonce
@@ -150,8 +166,12 @@ class SharedPort:
         with trio.move_on_after(timeout_s) as timeout, suppress(LinkClosed, PeerProtocolError):
             link = await self._tcp.connect(parse_member(member), frame_bytes_max=2 * MESSAGE_BYTES_MAX)
             result = NoReport.UNRESPONSIVE
-            async with aclosing(link):
-                return await self._request_report(ByteChannel(link), member)
+            channel = ByteChannel(link)
+            try:
+                return await self._request_report(channel, member)
+            finally:
+                if self.watches.get(member) is not channel:
+                    await link.aclose()
         return NoReport.UNRESPONSIVE if was_up and timeout.cancelled_caught else result
 
     async def _request_report(self, channel: ByteChannel, member: str) -> Report | NoReport:
@@ -161,7 +181,7 @@ class SharedPort:
             old = {_NOT_LISTENING: NoReport.OLD_SAME_LIST, _REFUSED: NoReport.OLD_OTHER_LIST}
             return old.get(reply, NoReport.UNRESPONSIVE)
         nonce = self._nonce()
-        await self._send(channel, _Message(self._owner.report(), member, nonce))
+        await self._send(channel, _Message(self._owner.report(), member, nonce, watch=True))
         reply = await channel.read(1)
         if reply != _ACCEPTED:
             refusals = {_BAD_SIGNATURE: NoReport.OTHER_SECRET, _OWN_PORT: NoReport.OWN_PORT}
@@ -169,15 +189,31 @@ class SharedPort:
         message = await self._receive(channel)
         if message is None or message.nonce != nonce or message.caller.address != member:
             return NoReport.OTHER_SECRET
+        if message.watch:
+            self.watches[member] = channel
         return message.caller
 
-    async def serve(self, listener: Listener) -> None:
-        """Accept connections on the port until cancelled."""
+    async def close_watches(self) -> None:
+        """Close this instance's watches on other members."""
+        while self.watches:
+            with trio.move_on_after(GREETING_TIMEOUT_S, shield=True):
+                await self.watches.popitem()[1].link.aclose()
+
+    def notify_watchers(self, *, status_changed: bool) -> None:
+        """Close the watches of the callers that have an outdated report, or of all if the ``status_changed``."""
+        own = self._owner.report()
+        for sent, scope in self._watchers.values():
+            if status_changed or sent != own:
+                scope.cancel(reason="this instance has changed")
+
+    async def serve(self, listener: Listener, accept_scope: trio.CancelScope) -> None:
+        """Accept connections until ``accept_scope`` is cancelled, and serve them until they end."""
         slots = trio.Semaphore(GREETINGS_MAX)
         async with trio.open_nursery() as nursery:
-            while True:
-                await slots.acquire()
-                nursery.start_soon(self._serve_connection, await listener.accept(), slots, name="shared port")
+            with accept_scope:
+                while True:
+                    await slots.acquire()
+                    nursery.start_soon(self._serve_connection, await listener.accept(), slots, name="shared port")
 
     async def _serve_connection(self, link: Link, slots: trio.Semaphore) -> None:
         channel, first, delivered = ByteChannel(link), b"", False
@@ -190,9 +226,13 @@ class SharedPort:
                 slots.release()
             if first not in (b"", _REQUEST, *_KINDS.values()):
                 await self._on_client(channel, first)
+            elif channel in self._watchers:
+                with self._watchers[channel][1]:
+                    await channel.wait_closed()
         except (LinkClosed, PeerProtocolError, trio.BrokenResourceError):
             pass
         finally:
+            self._watchers.pop(channel, None)
             if not delivered:
                 await link.aclose()
 
@@ -213,8 +253,10 @@ class SharedPort:
         elif request.callee != own.address:
             await channel.write(_OWN_PORT if request.caller.address == own.address and request.nonce else _REFUSED)
         elif request.scheme not in _KINDS:
+            if watch := request.watch and len(self._watchers) < WATCHES_MAX:
+                self._watchers[channel] = own, trio.CancelScope(relative_deadline=WATCH_TIMEOUT_S)
             await channel.write(_ACCEPTED)
-            await self._send(channel, _Message(own, request.caller.address, request.nonce))
+            await self._send(channel, _Message(own, request.caller.address, request.nonce, watch=watch))
             self._owner.on_probe(request.caller)
         elif self._admit(self._owner.peer_report(), request):
             return await self._deliver(channel, _KINDS[request.scheme])

@@ -60,6 +60,7 @@ def summarize(own: Report, answers: Answers, plan: Plan, leader_id: int) -> Clus
         waiting_for = synchronizing if leader else membership.explain_no_quorum(own, answers)
     if resize is not None and resize.waiting_for and not waiting_for:
         waiting_for = f"the voters cannot change to {', '.join(resize.target)} yet: {resize.waiting_for}"
+    waiting_for = "; ".join(filter(None, (waiting_for, membership.explain_unconfirmed_join(own, answers))))
     voters = frozenset[str]() if roster is None else roster.voters
     addresses = sorted({own.address, *own.wanted, *voters, *(resize.target if resize else ())})
     known = {**answers, own.address: own}
@@ -75,11 +76,37 @@ def summarize(own: Report, answers: Answers, plan: Plan, leader_id: int) -> Clus
     )
 
 
+def explain_worker_list(status: ClusterStatus, wanted: tuple[str, ...]) -> str:
+    """Return why a standby worker's list ``wanted`` has no effect on the peer with ``status``, or an empty string."""
+    listed = [each.address for each in status.members if each.listed]
+    if not listed or set(listed) == set(wanted):
+        return ""
+    return (
+        f"the worker that runs this instance's peer has a different list of members ({', '.join(listed)}); "
+        "restart the workers that have the outdated list"
+    )
+
+
+def adapt_to_worker(status: ClusterStatus, wanted: tuple[str, ...]) -> ClusterStatus:
+    """Return the status of a standby worker with the list ``wanted``, given that of the worker that runs the peer."""
+    if not (reason := explain_worker_list(status, wanted)):
+        return status
+    members = {each: _member(each, None, voter=False, listed=True) for each in wanted}
+    members |= {each.address: replace(each, listed=each.address in wanted) for each in status.members}
+    is_in_force = set(wanted) == {each.address for each in status.members if each.voter}
+    return replace(
+        status,
+        members=tuple(members[each] for each in sorted(members)),
+        changing_to=status.changing_to if is_in_force else wanted,
+        waiting_for="; ".join(filter(None, (status.waiting_for, reason))),
+    )
+
+
 def _member(address: str, answer: Report | NoReport | None, voter: bool, listed: bool) -> MemberStatus:
     if isinstance(answer, Report):
         return MemberStatus(address=address, role=answer.role, voter=voter, listed=listed, reachable=True)
     problem = "has not been probed yet" if answer is None else answer.value
-    reachable = answer in (NoReport.OLD_SAME_LIST, NoReport.OLD_OTHER_LIST)
+    reachable = answer in (NoReport.OLD_SAME_LIST, NoReport.OLD_OTHER_LIST, NoReport.OTHER_CLUSTER)
     return MemberStatus(
         address=address, role="unknown", voter=voter, listed=listed, reachable=reachable, problem=f"{address} {problem}"
     )
