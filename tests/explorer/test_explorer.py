@@ -31,7 +31,7 @@ def no_garbage_collection():
 
 
 def documented_states(name):
-    row = re.search(rf"^\| `{name}` \|.*\| ([\d,]+) \|$", PAGE.read_text(), re.MULTILINE)
+    row = re.search(rf"`{name}` \(([\d,]+)\)", PAGE.read_text())
     return row and int(row[1].replace(",", ""))
 
 
