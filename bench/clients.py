@@ -52,6 +52,9 @@ class Watch:
         self.seconds = seconds
         self.began = self.end = 0.0
         self.took: list[float] = []
+        self._cpu_began_s = 0.0
+        self.cpu_s = 0.0
+        """The CPU time of all threads during the measurement."""
 
     def start(self) -> None:
         """Start the warm-up; call this once the client is connected."""
@@ -62,7 +65,11 @@ class Watch:
         """Record a completed call; return whether there is time for another one."""
         now = time.perf_counter()
         if self.began <= now <= self.end:
+            if not self.took:
+                self._cpu_began_s = time.process_time()
             self.took.append(now - began)
+        elif now > self.end and not self.cpu_s:
+            self.cpu_s = time.process_time() - self._cpu_began_s
         return now < self.end
 
 
@@ -115,7 +122,7 @@ def by_threads(client: KazooClient | blocking.Client, tasks: int, work: str, wat
 
 
 def measure(kind: str, hosts: str, tasks: int, work: str, seconds: float) -> None:
-    """Print calls per second, and the median and 99th percentile in ms."""
+    """Print calls per second, the median and 99th percentile in ms, and the CPU time per call in µs."""
     watch = Watch(seconds)
     if kind in ("kazoo", "threads"):
         by_threads(KazooClient(hosts) if kind == "kazoo" else blocking.Client(hosts), tasks, work, watch)
@@ -124,7 +131,9 @@ def measure(kind: str, hosts: str, tasks: int, work: str, seconds: float) -> Non
     else:
         anyio.run(ours, hosts, tasks, work, watch, backend=kind)
     cuts = statistics.quantiles(watch.took, n=100)
-    print(json.dumps([len(watch.took) / seconds, cuts[49] * 1000, cuts[98] * 1000]))
+    print(
+        json.dumps([len(watch.took) / seconds, cuts[49] * 1000, cuts[98] * 1000, watch.cpu_s / len(watch.took) * 1e6])
+    )
 
 
 def figures_of(command: list[str], seconds: float) -> list[float]:
@@ -132,7 +141,7 @@ def figures_of(command: list[str], seconds: float) -> list[float]:
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=seconds + END_S)
     except subprocess.TimeoutExpired:
-        return [math.nan] * 3
+        return [math.nan] * 4
     return [float(each) for each in json.loads(done.stdout)]
 
 
@@ -161,11 +170,13 @@ def compare(rounds: int, seconds: float, task_counts: Sequence[int]) -> None:
             server.stop()
     print_ratios(found, task_counts)
     print()
-    print("| tasks | call | client | calls/s | p50, ms | p99, ms |")
-    print("|---|---|---|---|---|---|")
+    print("| tasks | call | client | calls/s | p50, ms | p99, ms | CPU, µs |")
+    print("|---|---|---|---|---|---|---|")
     for (tasks, work, kind), figures in sorted(found.items()):
-        rate, half, most = (statistics.median(column) for column in zip(*figures, strict=True))
-        words = ["hangs", "", ""] if math.isnan(rate) else [f"{rate:,.0f}", f"{half:.2f}", f"{most:.2f}"]
+        rate, half, most, cpu = (statistics.median(column) for column in zip(*figures, strict=True))
+        words = (
+            ["hangs", "", "", ""] if math.isnan(rate) else [f"{rate:,.0f}", f"{half:.2f}", f"{most:.2f}", f"{cpu:.0f}"]
+        )
         print(f"| {tasks:,} | {work} | {KINDS[kind]} | {' | '.join(words)} |")
 
 
@@ -180,7 +191,7 @@ def print_ratios(found: dict[tuple[int, str, str], list[list[float]]], task_coun
                 statistics.median(ours[0] / rate for ours, rate in zip(found[tasks, work, kind], theirs, strict=True))
                 for kind in KINDS
             ]
-            words = ["hangs" if math.isnan(ratio) else f"{ratio:.1f}" for ratio in ratios]
+            words = ["hangs" if math.isnan(ratio) else f"{ratio:.2f}" for ratio in ratios]
             print(f"| {tasks:,} | {work} | {' | '.join(words)} |")
 
 

@@ -85,6 +85,8 @@ class Core:
         self._handshaking = False
         self._splitter = FrameSplitter(self._reply_bytes_max)
         self._output: list[bytes] = []
+        self._output_sent: list[int] = []  # empty, or the number of bytes of the first frame that were sent
+        self._is_pipelining = False
 
     def hello(self) -> bytes:
         """Start a new connection; return its first frame, which requests a new session or resumes the current one."""
@@ -101,13 +103,13 @@ class Core:
             RequestFailed: there is no connection (CONNECTIONLOSS), or the session has ended.
             LocalProtocolError: the request is larger than servers accept.
         """
-        self.require_session()
-        if not self.state.connected:
+        if self.state is not _CONNECTED and not self.state.connected:
+            self.require_session()
             raise RequestFailed(Code.CONNECTIONLOSS)
         size = len(request.body) + 8
         if size > self._request_bytes_max:
             raise LocalProtocolError(f"request of {size} bytes exceeds the server limit of {self._request_bytes_max}")
-        if request.op is Op.AUTH:
+        if request.op is _AUTH:
             request.xid = Xid.AUTH
             self._auths.append(request)
             if request.body not in self._credentials:
@@ -141,9 +143,31 @@ class Core:
 
     def pop_output(self) -> bytes:
         """Return all bytes queued since the last call, to be sent in one write."""
-        output = b"".join(self._output)
-        self._output.clear()
+        if not self._output:
+            return b""
+        output = b"".join(self._output)[sum(self._output_sent) :]
+        self._output, self._output_sent = [], []
+        self._is_pipelining = len(self._pending) > 1
         return output
+
+    def send_single(self, send: Callable[[bytes], int]) -> bool:
+        """Pass the only request in flight to the non-blocking ``send``; return False if output is left to pop.
+
+        Concurrent requests are left, because they are cheaper in one write. This runs in the program's task, where a
+        signal handler may raise at any point, and a byte that is lost or sent twice would corrupt later requests.
+        """
+        if self._is_pipelining or len(self._pending) != 1 or len(self._output) != 1 or self._output_sent:
+            return False
+        try:
+            self._output_sent.extend(map(send, self._output))  # Sends and records with no bytecode in between.
+        except OSError as error:
+            if error.errno is None:  # Not from the socket, but for example the TimeoutError of a SIGALRM handler
+                raise
+            return False
+        if self._output_sent[0] < len(self._output[0]):
+            return False
+        self._output, self._output_sent = [], []
+        return True
 
     def feed(self, received: bytes) -> Iterator[Effect]:
         """Process received bytes and yield their effects in order. The caller must exhaust the iterator.
@@ -152,7 +176,7 @@ class Core:
             PeerProtocolError: the connection must be dropped; the effects yielded so far remain valid.
         """
         for payload in self._splitter.feed(received):
-            if self.state.ended:
+            if self.state is not _CONNECTED and self.state.ended:
                 return
             if self._handshaking:
                 yield from self._connect_response(payload)
@@ -224,7 +248,7 @@ class Core:
             request.zxid = zxid
             self.last_zxid = max(self.last_zxid, zxid)
             yield request
-            if request.op is Op.CLOSE_SESSION and not err:
+            if request.op is _CLOSE_SESSION and not err:
                 yield from self.end_session(State.CLOSED)
         elif xid == Xid.NOTIFICATION:
             # Its zxid is not recorded: more events of the same transaction may follow.
@@ -301,7 +325,7 @@ class Core:
 
     def connection_lost(self) -> list[Effect]:
         """Handle the loss of the connection: requests in flight fail with CONNECTIONLOSS and an unknown outcome."""
-        self._output.clear()
+        self._output, self._output_sent = [], []
         effects = self._fail_all(Code.CONNECTIONLOSS)
         if self._granted_state is State.CONNECTED_READ_ONLY and (self.state.connected or self._exchange is not None):
             # No other server knows a read-only session; it would report the session as expired.
@@ -316,7 +340,7 @@ class Core:
         if self.state.ended:
             return []
         self.state = state
-        self._output.clear()
+        self._output, self._output_sent = [], []
         lost = Code.AUTHFAILED if state is State.AUTH_FAILED else Code.CONNECTIONLOSS
         effects = [*self._fail_all(lost), StateChanged(state)]
         if state is not State.CLOSED:
@@ -385,6 +409,11 @@ class State(Enum):
         """True if the session has ended."""
         return self in _ENDED
 
+
+# Read for every request, and enum attribute access is slow.
+_CONNECTED: Final = State.CONNECTED
+_AUTH: Final = Op.AUTH
+_CLOSE_SESSION: Final = Op.CLOSE_SESSION
 
 _ENDED = {
     State.EXPIRED: Code.SESSIONEXPIRED,

@@ -13,6 +13,7 @@ from anyio.abc import ByteStream, SocketAttribute
 
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.core import Request, State
+from trioquorum.client.direct_stream import DirectStream, direct_io
 from trioquorum.client.dns_srv import SrvName
 from trioquorum.client.link import Link
 from trioquorum.client.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_writable
@@ -127,9 +128,11 @@ class Dialer:
                 async with closing(await dial()) as stream:
                     reached = True
                     try:
-                        link = await self._handshake(stream)
-                        if served := core.state.connected:
-                            await self._serve(link)
+                        self.remote = stream.extra(SocketAttribute.remote_address, None)
+                        with direct_io(stream, self._session) as direct:
+                            link = await self._handshake(direct)
+                            if served := core.state.connected:
+                                await self._serve(link)
                     finally:
                         if served:
                             self.disconnected_at = self._session.clock.now()
@@ -149,8 +152,7 @@ class Dialer:
                 await self._check_data_loss(dial)
         return served
 
-    async def _handshake(self, stream: ByteStream) -> Link:
-        self.remote = stream.extra(SocketAttribute.remote_address, None)
+    async def _handshake(self, stream: ByteStream | DirectStream) -> Link:
         link = Link(self._session, stream)
         await link.handshake()
         self.attempt.deadline, self.failure = math.inf, ""

@@ -11,6 +11,7 @@ import anyio.lowlevel
 from anyio.abc import ByteStream
 
 from trioquorum.client.core import Request, State, noop_wake
+from trioquorum.client.direct_stream import DirectStream
 from trioquorum.client.lease_keeper import is_commit, is_renewed
 from trioquorum.client.probes import LINK_ERRORS
 from trioquorum.client.session_view import SessionView
@@ -28,12 +29,13 @@ _MULTI: Final = int(Op.MULTI)
 class Link:
     """Moves bytes between a stream and the session's ``Core``. All times are those of the session's clock."""
 
-    def __init__(self, session: SessionView, stream: ByteStream) -> None:
+    def __init__(self, session: SessionView, stream: ByteStream | DirectStream) -> None:
         self._session = session
         self._stream = stream
         self._now = session.clock.now
-        self._sent_at = self._received_at = 0.0
+        self._received_at = 0.0
         self._pings_sent_at: deque[float] = deque()  # of unanswered pings
+        self._answered: list[Request[Any]] = []  # by the latest chunk; their tasks may not have resumed yet
         self._keep_alive_timer = anyio.CancelScope()
 
     async def handshake(self) -> None:
@@ -48,7 +50,7 @@ class Link:
 
     async def serve(self, *more: Callable[[], Awaitable[None]]) -> None:
         """Run the connection's tasks and ``more``, until one of them ends."""
-        self._sent_at = self._received_at = self._now()
+        self._session.sent_at = self._received_at = self._now()
         async with background() as tasks:
             for work in (self._send, self._receive, self._keep_alive, *more):
                 tasks.start_soon(self._run_task, work, tasks)
@@ -63,19 +65,23 @@ class Link:
 
     async def _send(self) -> None:
         session = self._session
+        send_nowait = self._stream.send_nowait if isinstance(self._stream, DirectStream) else None
         while True:
             output = session.core.pop_output()
             if output:
-                self._sent_at = self._now()
+                session.sent_at = self._now()
                 await self._stream.send(output)
             else:
-                session.output_ready = session.new_event()
-                await session.output_ready.wait()
+                session.output_ready, session.send_nowait = session.new_event(), send_nowait
+                try:
+                    await session.output_ready.wait()
+                finally:
+                    session.send_nowait = None
 
     async def _receive(self) -> None:
         while True:
             await self._receive_once()
-            if self._session.core.state.ended:
+            if (state := self._session.core.state) is not _CONNECTED and state.ended:
                 return
 
     async def _keep_alive(self) -> None:
@@ -90,10 +96,10 @@ class Link:
                 wake()
             if now >= self._received_at + 2 * third:
                 raise LinkClosed("the server stopped responding")
-            if now >= self._sent_at + third:
+            if now >= session.sent_at + third:
                 session.core.ping()
                 self._pings_sent_at.append(now)
-                self._sent_at = now
+                session.sent_at = now
                 session.output_ready.set()
             with anyio.CancelScope(deadline=self._keep_alive_deadline()) as self._keep_alive_timer:
                 await anyio.sleep_forever()
@@ -106,7 +112,7 @@ class Link:
         due = session.core.next_deadline()
         if due is None:
             due = self._now() + session.request_timeout_s
-        return session.clock.to_deadline(min(self._received_at + 2 * third, self._sent_at + third, due))
+        return session.clock.to_deadline(min(self._received_at + 2 * third, session.sent_at + third, due))
 
     def _on_renewal(self, request: Request[bool]) -> None:
         """Pass the outcome of a renewal to the lease, and postpone the timer of the ping that it has replaced."""
@@ -119,22 +125,23 @@ class Link:
         received = await self._stream.receive(RECEIVE_BYTES_MAX)
         session = self._session
         core, self._received_at = session.core, self._now()
-        answered, pongs, acked_before = False, core.pongs, session.last_acked_sent_at
+        pongs, acked_before = core.pongs, session.last_acked_sent_at
+        earlier, self._answered = self._answered, []
         commit: Request[Any] | None = None
         try:
             for effect in core.feed(received):
                 if isinstance(effect, Request):
-                    answered = True
+                    self._answered.append(effect)
                     if effect.op in WRITES and ((effect.error is None and effect.op != _MULTI) or is_commit(effect)):
                         commit = effect
                     elif effect.decode is decode_renewal:
                         self._on_renewal(effect)
-                elif answered:
+                elif self._answered or not all(request.abandoned for request in earlier):
                     # A task that waits for the reply before this event must resume first. Trio runs a batch of woken
                     # tasks in any order, so yield twice. Shielded, or the event would be lost.
                     await anyio.lowlevel.cancel_shielded_checkpoint()
                     await anyio.lowlevel.cancel_shielded_checkpoint()
-                    answered = False
+                    earlier, self._answered = [], []
                 session.perform(effect)
         except PeerProtocolError as error:
             if session.observer is not None:

@@ -29,9 +29,12 @@ class SessionView(Protocol):
     observer: Observer | None
     on_responsive: list[Callable[[], object]]
     replies: int
+    sent_at: float
     handshake_sent_at: float
     last_acked_sent_at: float
     output_ready: anyio.Event
+    send_nowait: Callable[[bytes], int] | None
+    linger: Callable[[int], bool] | None
     new_event: type[anyio.Event]
 
     @property

@@ -37,9 +37,12 @@ def _wrap_client_method(
     """Wrap an async method that needs one reply; with ``parents`` or ``recursive`` it runs as a task."""
 
     def call(self: Client, /, *args: Any, **options: Any) -> T:
-        args, options = self._as_callbacks(args), dict(zip(options, self._as_callbacks(options.values()), strict=True))
-        if options.get("parents") or options.get("recursive"):
-            return self._shared.run(partial(method, self._client, *args, **options))
+        if any(map(callable, args)):
+            args = self._as_callbacks(args)
+        if options:
+            options = dict(zip(options, self._as_callbacks(options.values()), strict=True))
+            if options.get("parents") or options.get("recursive"):
+                return self._shared.run(partial(method, self._client, *args, **options))
         return run_without_suspending(method(self._direct_client, *args, **options))
 
     return cast("Callable[Concatenate[Client, P], T]", update_wrapper(call, method))
@@ -91,7 +94,7 @@ class Client:
             renew=renew,
             request_bytes_max=request_bytes_max,
         )
-        self._shared = SharedClient(connect, on_state, wait=wait)
+        self._shared = SharedClient(connect, on_state, wait=wait, may_linger=True)
         self._view: Callable[[AsyncClient], AsyncClient] = lambda client: client
 
     def start(self) -> Self:

@@ -1,0 +1,241 @@
+"""The client's fast paths on real sockets: their cost in loop iterations, and the integrity of the byte stream."""
+
+import asyncio
+import gc
+import itertools
+import socket
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from functools import partial
+
+import anyio
+import pytest
+import trio
+from anyio.abc import SocketAttribute
+
+from tests.client.kit import PASSWORD, SESSION, Conversation, reply_frame, stat
+from tests.client.test_process_faults import Interrupt, trace_lines
+from trioquorum.client import blocking, call_queue, connect, connector
+from trioquorum.client.core import Core, Request, nothing
+from trioquorum.client.link import RECEIVE_BYTES_MAX
+from trioquorum.errors import Code
+from trioquorum.testing import ZooKeeper
+from trioquorum.wire.client import encode_connect_response, event_frame, frame
+from trioquorum.wire.records import ConnectResponse, DataResponse, EventType, Op
+
+pytestmark = pytest.mark.realtime
+posix_only = pytest.mark.skipif(sys.platform == "win32", reason="not applicable: Windows has no such fast path")
+
+CALLS = 50
+TIMEOUT_S = 30
+SESSION_TIMEOUT_MS = 40_000
+
+
+@pytest.fixture(scope="module")
+def zookeeper():
+    with ZooKeeper(settings={"tick_time_ms": 2000}) as server:
+        yield server
+
+
+@pytest.fixture(params=["trio", "asyncio", pytest.param("uvloop", marks=[posix_only, pytest.mark.long])])
+def run(request):
+    if request.param == "uvloop":
+        return partial(anyio.run, backend_options={"loop_factory": pytest.importorskip("uvloop").new_event_loop})
+    return partial(anyio.run, backend=request.param)
+
+
+@asynccontextmanager
+async def scripted(script):
+    """Connect a client with a small send buffer to a TCP server that runs ``script`` after the handshake."""
+
+    async def serve():
+        async with await listener.listeners[0].accept() as stream:
+            server = Conversation(stream)
+            await server.welcome(SESSION_TIMEOUT_MS)
+            await script(server)
+            await server.close_session()
+
+    async def dial():
+        stream = await anyio.connect_tcp("127.0.0.1", listener.extra(SocketAttribute.local_port))
+        stream.extra(SocketAttribute.raw_socket).setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
+        return stream
+
+    with anyio.fail_after(TIMEOUT_S):
+        async with (
+            await anyio.create_tcp_listener(local_host="127.0.0.1") as listener,
+            anyio.create_task_group() as tasks,
+        ):
+            tasks.start_soon(serve)
+            async with connect(dial) as client:
+                await anyio.wait_all_tasks_blocked()
+                yield client
+
+
+def test_requests_stay_intact_when_the_send_buffer_is_full(run):
+    bodies = [bytes(range(251)) * 4000, b"small", bytes(range(241)) * 4000]
+    received = []
+
+    async def script(server):
+        for _ in bodies:
+            xid, body = await server.expect(Op.SET_DATA)
+            received.append(body)
+            await server.reply(xid)
+
+    async def main():
+        async with scripted(script) as client:
+            for body in bodies[:-1]:
+                assert client.shared_session.submit(Request(Op.SET_DATA, body, nothing))
+            await client.call(Op.SET_DATA, bodies[-1], nothing)
+
+    run(main)
+    assert received == bodies
+
+
+def test_caller_resumes_before_an_event_in_the_next_chunk(run):
+    data = bytes(RECEIVE_BYTES_MAX - len(reply_frame(1, DataResponse(b"", stat()))))
+    order = []
+
+    async def script(server):
+        for _ in range(CALLS):
+            xid, _ = await server.expect(Op.GET_DATA)
+            await server.send(reply_frame(xid, DataResponse(data, stat())) + event_frame(EventType(3), "/a", -1))
+
+    async def main():
+        async with scripted(script) as client:
+            for _ in range(CALLS):
+                await client.get("/a", lambda _: order.append("event"))
+                order.append("reply")
+
+    run(main)
+    assert order == ["reply", "event"] * CALLS
+
+
+@pytest.mark.parametrize("capacity", [0, 5, 1000])
+def test_interrupted_send_neither_loses_nor_repeats_bytes(capacity):
+    def transmit(interrupt_at):
+        core, wire = Core(9000), bytearray()
+
+        def send(data):
+            if not capacity:
+                raise BlockingIOError(11, "the send buffer is full")
+            wire.extend(data[:capacity])
+            return len(data[:capacity])
+
+        core.hello()
+        list(core.feed(frame(encode_connect_response(ConnectResponse(0, 9000, SESSION, PASSWORD), read_only=False))))
+        core.submit(Request(Op.SET_DATA, b"first", nothing))
+        lines = trace_lines(partial(core.send_single, send), interrupt_at)
+        core.submit(Request(Op.SET_DATA, b"second", nothing))
+        assert not core.send_single(send)
+        assert wire + core.pop_output() == frame(b"\0\0\0\1\0\0\0\5first") + frame(b"\0\0\0\2\0\0\0\5second")
+        return lines
+
+    for index in range(len(transmit(None))):
+        assert isinstance(transmit(index)[-1], Interrupt)
+
+
+class IterationCounter(trio.abc.Instrument):
+    """Counts the iterations of a Trio loop."""
+
+    iterations = 0
+
+    def before_io_wait(self, timeout):
+        self.iterations += 1
+
+
+class CountingLoop(asyncio.SelectorEventLoop):
+    """An asyncio loop that counts its iterations."""
+
+    iterations = 0
+
+    def _run_once(self):
+        self.iterations += 1
+        super()._run_once()
+
+
+@posix_only
+@pytest.mark.parametrize(("backend", "per_call"), [("trio", 2), ("asyncio", 3)])
+def test_loop_iterations_per_async_call(zookeeper, backend, per_call):
+    counter = IterationCounter() if backend == "trio" else CountingLoop()
+
+    async def main():
+        async with connector.connect_tcp(zookeeper.hosts, session_timeout_ms=SESSION_TIMEOUT_MS) as client:
+            await client.get("/")
+            before = counter.iterations
+            for _ in range(CALLS):
+                await client.get("/")
+            assert round((counter.iterations - before) / CALLS) <= per_call
+
+    options = {"instruments": [counter]} if backend == "trio" else {"loop_factory": lambda: counter}
+    anyio.run(main, backend=backend, backend_options=options)
+
+
+def start_streak(client):
+    for _ in range(2 * call_queue.STREAK_MIN):
+        client.get("/")
+
+
+@pytest.fixture
+def lingering(zookeeper, monkeypatch):
+    """A blocking client whose calls count as a streak on a slow machine too."""
+    monkeypatch.setattr(call_queue, "LINGER_S", 0.1)
+    with blocking.Client(zookeeper.hosts, session_timeout_ms=SESSION_TIMEOUT_MS) as client:
+        yield client
+
+
+@posix_only
+@pytest.mark.parametrize(("stay_s", "per_call"), [(TIMEOUT_S, {0}), (0, {1, 2})])
+def test_loop_iterations_per_blocking_call(lingering, monkeypatch, stay_s, per_call):
+    monkeypatch.setattr(call_queue, "STAY_S", stay_s)
+    counter = IterationCounter()
+    lingering._shared.call(partial(trio.lowlevel.add_instrument, counter))
+    for _ in range(4 * CALLS):
+        lingering.get("/")
+    assert round(counter.iterations / (4 * CALLS)) in per_call
+
+
+def test_event_is_delivered_after_a_streak(zookeeper, lingering):
+    fired = threading.Event()
+    lingering.exists("/watched", lambda _: fired.set())
+    with blocking.Client(zookeeper.hosts) as other:
+        start_streak(lingering)
+        other.create("/watched", ephemeral=True)
+        assert fired.wait(TIMEOUT_S)
+
+
+def test_streak_does_not_block_other_threads_or_closing(lingering, monkeypatch):
+    monkeypatch.setattr(call_queue, "STAY_S", 10 * TIMEOUT_S)
+    streaks = threading.Semaphore(0)
+
+    def read_until_closed():
+        while True:
+            start_streak(lingering)
+            streaks.release()
+
+    lock = blocking.Lock(lingering, "/lock")
+    with ThreadPoolExecutor() as pool:
+        reader = pool.submit(read_until_closed)
+        try:
+            for step in (lingering.sync, lock.acquire, lock.release):
+                assert streaks.acquire(timeout=TIMEOUT_S)
+                step()
+        finally:
+            lingering.close()
+        assert reader.exception(TIMEOUT_S).code in (Code.SESSIONEXPIRED, Code.CONNECTIONLOSS)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("streak_min", [1, sys.maxsize])
+def test_interrupted_write_is_never_executed_after_a_later_call(lingering, monkeypatch, streak_min):
+    monkeypatch.setattr(call_queue, "STREAK_MIN", streak_min)
+    path = lingering.create("/value", ephemeral=True, sequence=True)
+    for index in itertools.count():
+        lines = trace_lines(partial(lingering.set, path, b"%d" % index), index)
+        seen = lingering._shared.run(partial(lingering._client.get, path))  # A task bypasses the queue.
+        assert lingering.get(path) == seen
+        if not isinstance(lines[-1], Interrupt):
+            break
+    gc.collect()  # Coroutines that were interrupted before their start warn here.
+    assert seen[0] == b"%d" % index
