@@ -118,7 +118,8 @@ def test_standalone_server_refuses_newer_files_of_another_server(kind):
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.parametrize("snapshot", [E1 + 3, E1 + 4], ids=["logged", "restored"])
 async def test_own_snapshot_that_a_crash_left_unrecorded_is_accepted(alone, snapshot):
-    files = directory({0: DataTree(), snapshot: DataTree()}, [E1 + 1, E1 + 2, E1 + 3])
+    files = directory({0: DataTree()}, [E1 + 1, E1 + 2, E1 + 3])
+    files |= directory({snapshot: (await load(MemoryDisk(files))).tree})
     files |= origin(epoch=1, committed=f"{E1 + 1:x}", tracked=True, alone=alone) | {"complete": encode_complete(E1 + 1)}
     db = await load(MemoryDisk(files))
     assert (db.last_zxid, db.completeness.loss) == (snapshot, "")
@@ -152,8 +153,23 @@ def test_histories_from_one_restore_share_no_zxids_and_are_not_recovered_togethe
     twins = [served(files, path, alone=alone, pause_s=pause_s) for path, pause_s in (("/p", 100), ("/q", 200))]
     one, other = (trio.run(load, MemoryDisk(each)) for each in twins)
     assert one.last_zxid >> 32 != other.last_zxid >> 32
-    assert not alone or one.origin.born != other.origin.born
+    assert (one.origin.born, one.origin.branch) != (other.origin.born, other.origin.branch)
     with directory_with(twins[0]) as a, directory_with(twins[1]) as b, pytest.raises(StorageError, match="different"):
+        trio.run(restoring.plan_recovery, [a, b])
+
+
+def test_ensembles_from_one_backup_do_not_mix_even_if_their_epochs_coincide(monkeypatch):
+    files = restored_files(monkeypatch, NOW_MS + 1_000_000)  # Their clocks are behind, and so do not decide the epoch.
+    one, other = (served(files, path, alone=False, pause_s=pause_s) for path, pause_s in (("/p", 100), ("/q", 200)))
+    assert one["currentEpoch"] == other["currentEpoch"]
+
+    async def scenario(ensemble):
+        await ensemble.wait_until(lambda: events_of(ensemble, HistoryKept), 20)
+        assert "restored separately" in events_of(ensemble, HistoryKept)[0].event.reason
+        await ensemble.wait_serving(2, 3)
+
+    play([other, one, one], scenario)
+    with directory_with(one) as a, directory_with(other) as b, pytest.raises(StorageError, match="cluster id"):
         trio.run(restoring.plan_recovery, [a, b])
 
 

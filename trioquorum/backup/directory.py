@@ -11,8 +11,9 @@ import trio
 
 from trioquorum.errors import ConfigError, CorruptLog, CorruptSnapshot, StorageError
 from trioquorum.events import Event, Events
-from trioquorum.offline.folders import load_database, open_overlays
+from trioquorum.offline.folders import Overlay, load_database, open_overlays
 from trioquorum.offline.logs import FileReport, plan_truncation, purge, unexpected_loss, verify_command
+from trioquorum.storage.advice import adapt_remedies
 from trioquorum.storage.completeness import COMPLETE_FILE
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.layout import Layout, find_layout, has_files
@@ -67,13 +68,21 @@ async def load_directory(data_dir: Path, log_dir: Path | None = None, *, salvage
     layout = find_layout(data_dir, log_dir)
     for left in reversed(range(LOAD_ATTEMPTS)):
         try:
-            return await _load(layout, salvage=salvage)
+            with adapt_remedies(is_sole_copy=await is_sole_copy(layout)):
+                return await _load(layout, salvage=salvage)
         except (CorruptLog, CorruptSnapshot):
             raise
         except StorageError:
             if not left:
                 raise
     raise AssertionError("unreachable: the last attempt returns or raises")
+
+
+async def is_sole_copy(layout: Layout) -> bool:
+    """Return True if ``origin`` shows that no other voter has this data."""
+    with suppress(StorageError):
+        return (await Origin.load(Overlay(layout.snapshots), 0, 0)).is_sole_copy
+    return False
 
 
 async def _load(layout: Layout, *, salvage: bool) -> LoadedDirectory:

@@ -148,7 +148,7 @@ def _has_origin(data_dir: Path, origin: bytes) -> bool:
         return False
     with suppress(OSError, msgspec.DecodeError):
         found = msgspec.json.decode((folder / ORIGIN_FILE).read_bytes(), type=dict[str, object])
-        return bool(found | {"fence": 0} == msgspec.json.decode(origin))
+        return bool(found | {"fence": 0, "branch": 0} == msgspec.json.decode(origin))
     return False
 
 
@@ -266,7 +266,14 @@ async def plan_recovery(data_dirs: Sequence[Path], log_dir: Path | None = None) 
 
 def _require_one_ensemble(found: Sequence[SurvivingData]) -> None:
     for one, other in permutations([each for each in found if not each.standing.untouched], 2):
-        if is_foreign(one.standing.cluster_id, other.standing.cluster_id, predates=False):
+        if one.standing.unknown_source and one.zxid >= other.zxid and not other.standing.unknown_source:
+            raise StorageError(
+                f"{one.data_dir} may have another ensemble's snapshot, omit it; or, if it has the data to keep, "
+                "specify only that directory"
+            )
+        if is_foreign(one.standing.cluster_id, other.standing.cluster_id, predates=False) or is_foreign(
+            one.standing.served_branch, other.standing.served_branch, predates=False
+        ):
             raise StorageError(
                 f"{one.data_dir} and {other.data_dir} belong to different ensembles (cluster id mismatch), so their "
                 "zxids cannot be compared; specify only the directories with the data to keep"
@@ -318,7 +325,9 @@ async def recover(plan: Plan) -> list[Path]:
     tree = loaded.tree
     # The old membership does not apply; the new ensemble writes its own.
     tree.set_config(b"", 0, 0)
-    origin = encode_origin(plan.epoch, tree.last_zxid, loaded.origin.born, rolled_back=True, fence=plan.fence)
+    origin = encode_origin(
+        plan.epoch, tree.last_zxid, loaded.origin.born, rolled_back=True, fence=plan.fence, branch=loaded.origin.branch
+    )
     kept = []
     log_dirs = {each.data_dir: each.log_dir for each in plan.found} | dict.fromkeys(plan.empty)
     for data_dir, log_dir in log_dirs.items():

@@ -19,6 +19,7 @@ from trioquorum.wire.zxid import zxid_epoch
 
 if TYPE_CHECKING:
     from trioquorum.offline.logs import FileReport
+    from trioquorum.storage.layout import Layout
 
 log_app = typer.Typer(cls=Commands, help="Inspect, verify and truncate transaction logs.", no_args_is_help=True)
 snapshot_app = typer.Typer(cls=Commands, help="Inspect, verify and compare snapshots.", no_args_is_help=True)
@@ -127,19 +128,15 @@ def _verify_files(paths: list[Path], *, as_json: bool) -> bool:
 
 def _verify_data_dir(data_dir: Path, log_dir: Path | None, *, as_json: bool) -> bool:
     """Verify the logs of a data directory and load it. Print advice and return False if there is a problem."""
-    from trioquorum.backup.directory import (
-        find_dispensable_snapshot,
-        find_last_good_zxid,
-        find_startup_problem,
-        is_repaired_by_purge,
-    )
+    from trioquorum.backup.directory import find_startup_problem, is_sole_copy
     from trioquorum.offline.folders import expand_paths
     from trioquorum.offline.logs import FileReport
     from trioquorum.storage.layout import find_layout, has_files
 
     layout = find_layout(data_dir, log_dir)
     files = expand_paths([layout.snapshots], LOG, layout.logs) if has_files(layout.logs, LOG) else []
-    reports = _print_reports(files, layout.snapshots, as_json=as_json)
+    is_alone = trio.run(is_sole_copy, layout)
+    reports = _print_reports(files, layout.snapshots, as_json=as_json, is_alone=is_alone)
     has_damaged_log = any(report.problem for report in reports)
     problem = trio.run(find_startup_problem, layout)
     if not problem and not has_damaged_log:
@@ -150,10 +147,27 @@ def _verify_data_dir(data_dir: Path, log_dir: Path | None, *, as_json: bool) -> 
         print_json(FileReport(file=str(data_dir), problem=problem))
     elif not has_damaged_log:
         typer.echo(f"{data_dir}: {problem}")
-    advice = _RESYNC_ADVICE
-    if trio.run(is_repaired_by_purge, layout):
+    typer.echo(f"{_advise(layout, problem, reports, is_alone=is_alone)}.", err=True)
+    return False
+
+
+def _advise(layout: "Layout", problem: str, reports: list["FileReport"], *, is_alone: bool) -> str:
+    """Return the least destructive remedy for a startup ``problem`` or for the problems in ``reports``."""
+    from trioquorum.backup.directory import find_dispensable_snapshot, find_last_good_zxid, is_repaired_by_purge
+    from trioquorum.offline.logs import EMPTY_LOG
+    from trioquorum.storage.snapshot_source import SOURCE_REMEDY, UNKNOWN_SOURCE
+
+    advice = "Restore a backup" if is_alone else _RESYNC_ADVICE
+    if UNKNOWN_SOURCE in problem:
+        advice = f"{problem}; {SOURCE_REMEDY}"
+    elif not problem and EMPTY_LOG in reports[-1].problem:
+        advice = f"If the server crashed, remove {reports[-1].file}; otherwise restore it"
+    elif trio.run(is_repaired_by_purge, layout):
         command = f"trioquorum purge {layout.as_arguments()} --keep 1"
-        advice = f"The current data does not need the damaged part. `{command}` removes the older files"
+        advice = (
+            "The current data does not need the damaged part. Unless the newer files were copied in by mistake, "
+            f"run `{command}`, which removes the older files"
+        )
     elif not problem:
         advice = "The current data does not need the damaged part, which a purge removes after the next snapshot"
     elif (snapshot := trio.run(find_dispensable_snapshot, layout)) is not None:
@@ -161,22 +175,27 @@ def _verify_data_dir(data_dir: Path, log_dir: Path | None, *, as_json: bool) -> 
     elif (last := trio.run(find_last_good_zxid, layout, reports)) is not None:
         command = f"trioquorum log truncate {layout.as_arguments()} --to {last:#x}"
         advice += f", or keep the data up to the last good transaction with `{command}`; everything after it is lost"
-    typer.echo(f"{advice}.", err=True)
-    return False
+    return advice
 
 
-def _print_reports(files: list[Path], snapshot_dir: Path | None, *, as_json: bool) -> list["FileReport"]:
+def _print_reports(
+    files: list[Path], snapshot_dir: Path | None, *, as_json: bool, is_alone: bool = False
+) -> list["FileReport"]:
     from trioquorum.offline.logs import verify
+    from trioquorum.storage.advice import for_sole_copy
 
     with progress("checking", files) as read:
         reports = trio.run(verify, files, read, snapshot_dir)
     for report in reports:
+        if is_alone:
+            report.problem = for_sole_copy(report.problem)
         if as_json:
             print_json(report)
             continue
         summary = f"{counted(report.records, 'transaction')}, {report.first_zxid:#x} to {report.last_zxid:#x}"
         torn = ", ends in a torn record" if report.torn else ""
-        typer.echo(f"{report.file}: {report.problem or 'good'} ({summary}{torn})")
+        note = f"; {report.note}" if report.note else ""
+        typer.echo(f"{report.file}: {report.problem or 'good'} ({summary}{torn}{note})")
     return reports
 
 

@@ -22,11 +22,15 @@ from trioquorum.portable import flush_path
 from trioquorum.storage.completeness import COMPLETE_FILE, encode_complete
 from trioquorum.storage.disk import LOCK_FILE, Disk, sync_directory
 from trioquorum.storage.layout import Layout, find_layout
-from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, Stop
-from trioquorum.storage.retention import compact, purge as purge_folders
+from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, Stop, previous_zxid
+from trioquorum.storage.retention import compact, has_digest, purge as purge_folders
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
+from trioquorum.storage.snapshot_source import SOURCE_REMEDY
 from trioquorum.storage.txn_log import FileReader, TxnLog, follows
 from trioquorum.wire.txn import Txn, decode_txn
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
+
+EMPTY_LOG: Final = "because of a crash before its first write, or because its content was lost"
 
 
 class LogRecord(msgspec.Struct, frozen=True):
@@ -39,7 +43,10 @@ class LogRecord(msgspec.Struct, frozen=True):
 
 
 class FileReport(msgspec.Struct, kw_only=True):
-    """The result of verifying one log file. ``problem`` is empty if it is valid; the last file may end torn."""
+    """The result of verifying one log file. ``problem`` is empty if it is valid; the last file may end torn.
+
+    ``note`` is a finding that normal operation can explain.
+    """
 
     file: str
     records: int = 0
@@ -49,6 +56,7 @@ class FileReport(msgspec.Struct, kw_only=True):
     bytes_total: int = 0
     torn: bool = False
     problem: str = ""
+    note: str = ""
 
 
 class Records:
@@ -85,9 +93,14 @@ async def verify(
     for number, file in enumerate(files):
         snapshots = [zxid for zxid, _ in sorted_by_zxid(await Folder(snapshot_dir or file.parent).list(), SNAPSHOT)]
         report = await _verify(file, last, files[:number], snapshots, is_last=number == len(files) - 1)
+        # Only the side files can tell a crash before the first flush from a log that lost its content.
+        if report.note and (snapshot_dir is None or not file.with_name(COMPLETE_FILE).exists()):
+            report.problem, report.note = f"{report.note}, {EMPTY_LOG}", ""
         last = report.last_zxid or last
         read(report.bytes_total)
         reports.append(report)
+    if snapshot_dir is not None and reports:
+        await _report_missing_logs(files, reports, snapshot_dir)
     await trio.lowlevel.checkpoint()
     return reports
 
@@ -97,6 +110,7 @@ async def _verify(file: Path, last: int, earlier: Sequence[Path], snapshots: lis
     report = FileReport(file=file.name, bytes_total=file.stat().st_size)
     folder = Folder(file.parent)
     if is_last and await TxnLog(folder, Events())._was_never_flushed(file.name):  # type: ignore[arg-type]  # it reads only
+        report.note = "the file is empty"
         return report  # A server removes such a file at startup.
     reader = FileReader(folder, file.name)  # type: ignore[arg-type]  # it reads only
     try:
@@ -119,6 +133,37 @@ async def _verify(file: Path, last: int, earlier: Sequence[Path], snapshots: lis
     if report.torn and not is_last and not report.problem:
         report.problem = f"it ends in a torn record at offset {reader.at}, and another file follows"
     return report
+
+
+async def _report_missing_logs(files: Sequence[Path], reports: Sequence[FileReport], snapshot_dir: Path) -> None:
+    """Add the gaps that a snapshot covers to ``reports``. Older snapshots and the history commands need those logs.
+
+    A gap is normal before a snapshot that was received from a leader or restored. It is a problem if this server took
+    every snapshot in the gap itself, and therefore had the log.
+    """
+    folder = Folder(snapshot_dir)
+    snapshots = sorted_by_zxid(await folder.list(), SNAPSHOT)
+    filled = [report for report in reports if report.records]
+    if not (snapshots and filled) or any(report.problem for report in reports):
+        return
+    # Unlike ours, a snapshot that ZooKeeper has received looks like one that it has taken.
+    headers = [await Folder(file.parent).read_at(file.name, 0, len(HEADER)) for file in files[1:]]
+    is_ours = files[0].with_name(COMPLETE_FILE).exists() and all(map(previous_zxid, filter(None, headers)))
+    ends = [0, *(report.last_zxid for report in filled)]
+    starts = [*(report.first_zxid for report in filled), snapshots[-1][0] + 1]
+    for end, start, report in zip(ends, starts, [*filled, filled[-1]], strict=True):
+        after = max(end, snapshots[0][0])
+        inside = [(zxid, name) for zxid, name in snapshots if after < zxid < start]
+        if not any(zxid_counter(zxid) for zxid, _ in inside):
+            continue
+        span = f"the transactions after {after:#x} up to {inside[-1][0]:#x}"
+        was_logged = not follows(inside[0][0], after) and (is_ours or not zxid_epoch(inside[-1][0]))
+        for _, name in inside:
+            was_logged = was_logged and await has_digest(folder, name)  # type: ignore[arg-type]  # it reads only
+        if was_logged:
+            report.problem = f"the log with {span} is missing"
+        else:
+            report.note = f"{span} are only in a snapshot"
 
 
 def _describe_gap(file: Path, last: int, before: int, first: int, earlier: Sequence[Path], snapshots: list[int]) -> str:
@@ -227,6 +272,8 @@ async def _plan_purge(
         db = await load_database(*disks, Events(read))
     except StorageError as error:
         raise type(error)(f"{str(error).partition('; ')[0]}; {advice}") from None
+    if db.unknown_source:
+        raise StorageError(f"{db.unknown_source}, so the older files are kept; {SOURCE_REMEDY}")
     if loss := unexpected_loss(db.completeness.loss):
         raise StorageError(f"{loss}; {advice}")
     return names

@@ -30,6 +30,8 @@ class Completeness:
     not be served even when no voter has more, because no operator has accepted the loss.
     ``fuzzy`` is true between receiving a leader's snapshot and the transactions that make it exact.
     ``truncated_to`` is the last transaction that ``log truncate`` kept; only the loss of later ones is accepted.
+    ``cluster_id`` ties the file to ``origin``, and is 0 if unknown. ``announced`` is the zxid up to which
+    this server may have written a snapshot, even if its data need not reach it (``storage/snapshot_source.py``).
     """
 
     def __init__(self, disk: Disk, stored: "_File | None") -> None:
@@ -37,6 +39,8 @@ class Completeness:
         self.usable = stored is None or stored.usable
         self.fuzzy = stored is not None and stored.fuzzy
         self.truncated_to = 0 if stored is None else stored.truncated_to
+        self.cluster_id = 0 if stored is None else stored.cluster_id
+        self.announced = 0 if stored is None else stored.announced
         self._disk = disk
         self._stored = stored
         self._zxid = 0 if stored is None else int(stored.zxid, 16)
@@ -95,8 +99,21 @@ class Completeness:
             self._zxid = zxid
             await self._write()
 
+    async def release_cluster_id(self, new: int) -> None:
+        """Durably forget the cluster id if it differs from ``new``. Call before ``origin`` records ``new``."""
+        if self.cluster_id not in (0, new):
+            self.cluster_id = 0
+            await self._write()
+
+    async def announce(self, zxid: int) -> None:
+        """Record that this server is about to write a snapshot of ``zxid`` that no log leads to."""
+        self.announced = zxid
+        if self.exists:
+            await self._write()
+
     async def retract(self, zxid: int, *, fuzzy: bool = False) -> None:
         """Prepare for a truncation or a snapshot transfer, during which the data may reach only ``zxid``."""
+        self.announced = max(self.announced, self._zxid)
         self._zxid, self.truncated_to = min(self._zxid, zxid), min(self.truncated_to, zxid)
         self.fuzzy = self.fuzzy or fuzzy
         if self.exists or self.loss:
@@ -113,7 +130,10 @@ class Completeness:
         # Shielded: memory must not stay ahead of the disk when a role is cancelled.
         with trio.CancelScope(shield=True):
             async with self._writing:
-                file = _File(f"{self._zxid:x}", self.loss, self.usable, self.fuzzy, self.truncated_to)
+                announced = self.announced if self.announced > self._zxid else 0
+                file = _File(
+                    f"{self._zxid:x}", self.loss, self.usable, self.fuzzy, self.truncated_to, self.cluster_id, announced
+                )
                 if file != self._stored:
                     await self._disk.write_atomic(COMPLETE_FILE, msgspec.json.encode(file))
                     self._stored = file
@@ -127,6 +147,8 @@ class _File(msgspec.Struct, frozen=True, omit_defaults=True):
     usable: bool = True
     fuzzy: bool = False
     truncated_to: int = 0
+    cluster_id: int = 0
+    announced: int = 0
 
 
 def encode_complete(zxid: int, loss: str = "", truncated_to: int = 0) -> bytes:

@@ -26,6 +26,7 @@ import trio
 
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.invariants import invariant
+from trioquorum.storage.advice import EPOCHS_HINT
 from trioquorum.storage.disk import Disk, PreparedDisk
 from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.handshake import recovered_epoch
@@ -65,15 +66,12 @@ class Epochs:
         if epoch > max(current, accepted):
             raise StorageError(
                 f"the database is at epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED_EPOCH_FILE} {accepted}: "
-                "they were lost or come from another peer; move this peer's data away so that it fetches all data "
-                "from the leader"
+                f"they were lost or come from another server; {EPOCHS_HINT}"
             )
         current = recovered_epoch(last_zxid, current=current, accepted=accepted, unfinished=unfinished)
         if current > accepted:
             raise StorageError(
-                f"{ACCEPTED_EPOCH_FILE} is {accepted} but {CURRENT} is {current}: one of them was lost; "
-                f"move this peer's data "
-                "away so that it fetches all data from the leader"
+                f"{ACCEPTED_EPOCH_FILE} is {accepted} but {CURRENT} is {current}: one of them was lost; {EPOCHS_HINT}"
             )
         if ACCEPTED_EPOCH_FILE not in names:
             await disk.write_atomic(ACCEPTED_EPOCH_FILE, b"%d" % accepted)
@@ -154,10 +152,7 @@ async def read_current_epoch(disk: Disk) -> int:
 async def _read_number(disk: Disk, name: str) -> int:
     text = (await disk.read(name)).strip()
     if (number := _parse_number(text)) < 0:
-        raise StorageError(
-            f"{name} contains {text[:20]!r}, which is not a number; restore the file, or move this peer's data "
-            "away so that it fetches all data from the leader"
-        )
+        raise StorageError(f"{name} contains {text[:20]!r}, which is not a number; restore the file, or {EPOCHS_HINT}")
     return number
 
 

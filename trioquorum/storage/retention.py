@@ -164,6 +164,22 @@ async def verify_snapshot(disk: PurgeableDisk, name: str, zxid: int) -> int:
     return int(max(own_zxid, digest_zxid if digest_mark == _SEAL_MARK else 0))
 
 
+async def has_digest(disk: PurgeableDisk, name: str) -> bool:
+    """Return True if a snapshot is readable and records a digest, which one received from a leader does not."""
+    tail = bytes(_TRAILER.size)
+
+    def add(piece: bytes) -> None:
+        nonlocal tail
+        tail = (tail + piece)[-_TRAILER.size :]
+
+    try:
+        await _read_snapshot(disk, name, add, PARSE_BYTES)
+    except (StorageError, OSError):
+        return False
+    digest_mark, digest_zxid, zxid_mark, _ = _TRAILER.unpack(tail)
+    return bool(digest_mark == zxid_mark == _SEAL_MARK and digest_zxid)
+
+
 async def _parse_snapshot(disk: PurgeableDisk, name: str) -> int:
     """Like ``verify_snapshot``, for a file that does not state its own zxid. No znode is kept in memory."""
     parser = SnapshotParser(DataTree(keeps_digest=False), wanted=ROOT.__eq__)

@@ -27,6 +27,7 @@ import trio
 
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import Events, SnapshotSkipped, SnapshotTaken
+from trioquorum.storage.advice import RESYNC_HINT
 from trioquorum.storage.compression import (
     GZIP_MAGIC,
     SNAPPY_MAGIC,
@@ -181,7 +182,7 @@ async def load_newest(
     if skipped:
         raise CorruptSnapshot(
             f"none of the {len(candidates)} snapshots can be used (the newest is {candidates[0][1]}); restore one, or "
-            "start this peer with --resync, which fetches all data from the leader"
+            f"{RESYNC_HINT}"
         )
     return None
 

@@ -30,6 +30,7 @@ import trio
 
 from trioquorum.errors import CorruptLog, PeerProtocolError
 from trioquorum.events import Events, LogTruncated, TornTailCut
+from trioquorum.storage.advice import RESYNC_HINT
 from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.completeness import Completeness
 from trioquorum.storage.disk import AppendFile, Disk
@@ -154,10 +155,7 @@ class FileReader:
             raise self._damaged(f"no valid record at offset {self.at}, but one follows at offset {following}")
 
     def _damaged(self, problem: str) -> CorruptLog:
-        return CorruptLog(
-            f"{self.name} is damaged: {problem}; restore it, or start this peer with --resync, which fetches all data "
-            "from the leader"
-        )
+        return CorruptLog(f"{self.name} is damaged: {problem}; restore it, or {RESYNC_HINT}")
 
 
 async def end_of_data(disk: Disk, name: str, start: int, size: int) -> int:
@@ -277,7 +275,7 @@ class LogReader:
 def _gap_error(last: int, zxid: int, name: str) -> CorruptLog:
     return CorruptLog(
         f"the log has nothing between 0x{last:x} and 0x{zxid:x}, which is in {name}; restore the missing file, or "
-        "start this peer with --resync, which fetches all data from the leader"
+        f"{RESYNC_HINT}"
     )
 
 
@@ -298,6 +296,7 @@ class TxnLog:
     def __init__(self, disk: Disk, events: Events, append_bytes_max: int = APPEND_BYTES) -> None:
         """``append_bytes_max`` is the most data that an earlier process may have had in flight when it ended."""
         self.last_zxid = 0
+        self.last_record: Record | None = None  # as of ``recover``
         self.base = 0
         self.disk = disk
         self.completeness = Completeness(disk, None)
@@ -343,7 +342,7 @@ class TxnLog:
     async def _read_file(self, name: str) -> FileReader:
         reader = FileReader(self.disk, name)
         while batch := await reader.next_batch():
-            self.last_zxid = batch[-1][0]
+            self.last_zxid, self.last_record = batch[-1][0], batch[-1]
         return reader
 
     async def _was_never_flushed(self, name: str) -> bool:

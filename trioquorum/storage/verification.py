@@ -12,18 +12,19 @@ from typing import Final
 import trio
 
 from trioquorum.errors import Code, CorruptLog, CorruptSnapshot, PeerProtocolError
+from trioquorum.storage.advice import RESYNC_HINT
 from trioquorum.storage.disk import Disk
 from trioquorum.storage.log_format import HEADER
 from trioquorum.storage.provenance import ORIGIN_FILE, Origin, fingerprint
 from trioquorum.storage.snapshot_files import LOG, LoadedSnapshot, sorted_by_zxid
-from trioquorum.storage.txn_log import FileReader, Record, TxnLog, end_of_data, find_record, follows
+from trioquorum.storage.txn_log import FileReader, Record, TxnLog, end_of_data, find_record
 from trioquorum.tree.apply import Applied
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import decode_txn
 from trioquorum.wire.zxid import zxid_counter
 from trioquorum.zab.gaps import fork_zxid
 
-REMEDY: Final = "restore the files, or start this peer with --resync, which fetches all data from the leader"
+REMEDY: Final = f"restore the files, or {RESYNC_HINT}"
 
 _IMPOSSIBLE: Final = (Code.NONODE, Code.NODEEXISTS)
 _CHANGES: Final = (Op.CREATE, Op.CREATE2, Op.DELETE, Op.SET_DATA)
@@ -92,56 +93,6 @@ async def check_snapshot_name(log: TxnLog, loaded: LoadedSnapshot) -> None:
                         f"{loaded.unconfirmed_name} is misnamed: it lacks transaction {zxid:#x}; if it is a copy, move "
                         "it out of the directory, otherwise rename it"
                     )
-
-
-async def check_snapshot_source(log: TxnLog, zxid: int, origin: Origin, *, copied_in: bool) -> str:
-    """Check that the snapshot of ``zxid`` continues the history that ``origin`` and ``complete`` describe.
-
-    A snapshot from another server may be newer than all local data, and would then replace it in the whole ensemble.
-    The server's own snapshots are recorded in ``complete``, or are reached by the log if a crash came first.
-
-    Return why a member counts as incomplete if the source is unknown, or an empty string. That is the case if all files
-    were ``copied_in``, or if ZooKeeper may have received the snapshot or purged the log in the meantime.
-
-    Raises:
-        CorruptSnapshot: the snapshot belongs to other data than the log or ``origin``.
-    """
-    await trio.lowlevel.checkpoint()
-    marker = log.completeness
-    is_tracked = origin.tracked and marker.exists and not (marker.loss or marker.fuzzy)
-    if not (is_tracked and zxid_counter(zxid) and zxid > origin.committed):
-        return ""
-    logged = max(marker.zxid, origin.committed)
-    is_replaced = await _contradicts_witness(log, origin.witness)
-    if not is_replaced and await _leads_to(log, logged, zxid):
-        return ""
-    reason = f"the snapshot of {zxid:#x} does not continue this server's history, which reached {logged:#x}"
-    has_own_log = any(first <= logged for first, _ in sorted_by_zxid(await log.disk.list(), LOG))
-    if not copied_in and (is_replaced or (has_own_log and (origin.is_standalone or log.last_zxid < zxid))):
-        raise CorruptSnapshot(
-            f"{reason}; move files that came from another server out of the directory, or remove {ORIGIN_FILE} if "
-            "they are meant to replace the data"
-        )
-    return "" if origin.is_standalone else reason
-
-
-async def _contradicts_witness(log: TxnLog, witness: tuple[int, int] | None) -> bool:
-    """Return True if the log has a different transaction at the zxid of ``witness``."""
-    await trio.lowlevel.checkpoint()
-    with suppress(CorruptLog):  # Unreadable records contradict nothing.
-        if witness is not None and (batch := await anext(await log.read_from(witness[0]), None)):
-            return batch[0][0] == witness[0] and fingerprint(batch[0]) != witness
-    return False
-
-
-async def _leads_to(log: TxnLog, after: int, zxid: int) -> bool:
-    """Return True if the log continues from ``after`` to a snapshot of ``zxid``, which a restore does not log."""
-    await trio.lowlevel.checkpoint()
-    with suppress(CorruptLog):
-        batches = await log.read_after(after)
-        while after < zxid and (batch := await anext(batches, None)):
-            after = batch[-1][0]
-    return after >= zxid or follows(zxid, after)
 
 
 async def highest_logged(disk: Disk) -> tuple[int, bool]:

@@ -18,11 +18,12 @@ GAPS_MAX: Final = 32
 """The number of gaps that are remembered, one per leader. Sessions that predate them have long expired."""
 
 KEPT_ROLLBACKS_MAX: Final = GAPS_MAX // 4
-"""This many rollbacks outlast newer gaps. Only they tell apart the histories that were restored from one backup."""
+"""This many rollbacks outlast newer gaps. They tell a restored history from the one that it replaced."""
 
 ROLLBACKS_MAX: Final = 1024
 
 _GAP: Final = Struct(">qq?")
+_BRANCH: Final = Struct(">q")
 
 
 class Gap(msgspec.Struct, frozen=True, array_like=True):
@@ -74,6 +75,17 @@ def with_rollbacks(rollbacks: Sequence[Gap], gaps: Sequence[Gap]) -> tuple[Gap, 
 def encode_gaps(gaps: Sequence[Gap]) -> bytes:
     """Encode gaps for LEADERINFO, where they follow the cluster id: a count, then the entries."""
     return bytes((len(gaps),)) + b"".join(_GAP.pack(gap.after, gap.before, gap.rollback) for gap in gaps)
+
+
+def encode_branch(branch: int) -> bytes:
+    """Encode a branch id (``zab/restores.py``) for LEADERINFO, where it follows the gaps unless it is 0."""
+    return _BRANCH.pack(branch) if branch else b""
+
+
+def decode_branch(data: bytes) -> int:
+    """Decode the branch id after the gaps at the start of ``data``, or return 0 if there is none."""
+    at = 1 + data[0] * _GAP.size if data else 0
+    return int(_BRANCH.unpack_from(data, at)[0]) if len(data) >= at + _BRANCH.size else 0
 
 
 def decode_gaps(data: bytes) -> tuple[Gap, ...]:

@@ -9,6 +9,9 @@ later restore. The **fence** tells the two apart. It is the epoch at the time of
 until the data has served. A server with a fence leads only epochs above the clock epoch, so an ensemble that is
 restored first and started afterwards has only epochs above all its fences. A leader whose history has an epoch at or
 below the fence descends from an earlier restore, and is not followed.
+
+The first leader of restored data completes the cluster id by drawing a **branch id**, so two ensembles from one backup
+never mix, even if their epochs coincide. It is a separate field because earlier versions refuse a changed cluster id.
 """
 
 from collections.abc import Sequence

@@ -39,7 +39,7 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     ``trusted`` is false for an empty directory that is not known to be new. ``fuzzy`` is true between a leader's
     snapshot and the transactions that make it exact. ``untouched`` means that it has no transaction, and
     ``unknown_source`` that its tree may be another ensemble's.
-    ``committed``, ``served_epoch``, ``cluster_id`` and ``fence`` are those of its ``origin`` file.
+    ``committed``, ``served_epoch``, ``cluster_id``, ``branch`` and ``fence`` are those of its ``origin`` file.
     """
 
     last_zxid: int
@@ -57,7 +57,13 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     committed: int = 0
     served_epoch: int = 0
     cluster_id: int = 0
+    branch: int = 0
     fence: int = 0
+
+    @property
+    def served_branch(self) -> int:
+        """The branch id, or 0 until the data has served: the leader that drew it may never have been established."""
+        return self.branch if self.served_epoch and not self.fence else 0
 
     @property
     def complete(self) -> bool:
@@ -201,12 +207,13 @@ def may_repair(my_id: int, config: QuorumConfig) -> bool:
 
 
 class LeaderInfo(NamedTuple):
-    """A leader of ``epoch``, whose log ended at ``zxid`` when it was elected. ``cluster_id`` is 0 if unknown."""
+    """A leader of ``epoch``, whose log ended at ``zxid`` when it was elected. Unknown ids are 0."""
 
     epoch: int
     zxid: int
     cluster_id: int = 0
     gaps: Sequence[Gap] = ()
+    branch: int = 0
 
 
 class Objection(NamedTuple):
@@ -231,6 +238,8 @@ def may_follow(standing: Standing, leader: LeaderInfo, *, predates: bool = False
         if standing.epoch and standing.cluster_id:
             # There is nothing to keep, but the epoch would pass for a position in the leader's history.
             return Objection("it has served an empty tree as part of a separate ensemble", keeps_data=False)
+    if is_foreign(standing.served_branch, leader.branch, predates=False):
+        return Objection("cluster id mismatch: its data was restored separately from the same backup")
     if predates_restore(leader.gaps, standing.fence):
         return Objection("its ensemble was started before this server was restored or recovered")
     if standing.untouched and not standing.complete and standing.damaged_up_to is None:

@@ -108,10 +108,8 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], objec
     else:
         nemesis.begin(fault, f"peer {peer}: {damage}")
         nemesis.ever_damaged.add(peer)
-        founded = any(nemesis.disk(it).epoch(CURRENT) for it in nemesis.begun())
-        if not (leaves_quorum and founded) and not nemesis.disk(peer).can_start():
-            # No quorum can vouch for a leader without this peer, or no intact disk has data yet (known-issues.md), so
-            # its repair may need an operator.
+        if not leaves_quorum and not nemesis.disk(peer).can_start():
+            # No quorum can vouch for a leader without this peer, so its repair may need an operator.
             ensemble.peers[peer].disk = nemesis.new_disk(peer)
             nemesis.counts["disks wiped"] += 1
         ensemble.safety.wiped(peer)
