@@ -29,6 +29,8 @@ from trioquorum.cli import app, groups, monitor, prompt
 from trioquorum.cli.znodes import ClientExit
 from trioquorum.config import FOUR_LETTER_WORDS, peers_toml
 from trioquorum.config.zookeeper.zoo_cfg import ZOOKEEPER_KEYS
+from trioquorum.embedding.cluster import Cluster
+from trioquorum.embedding.status import ClusterStatus, MemberStatus
 from trioquorum.peer.run import serve
 from trioquorum.process.lifecycle import Exit
 from trioquorum.testing import open_ensemble, pytest_plugin, seeded
@@ -56,6 +58,9 @@ MODULES: Final = (
     "trioquorum_transports.memory",
 )
 """The public modules. The names in their ``__all__`` are public."""
+
+RESULT_TYPES: Final = (Cluster, ClusterStatus, MemberStatus)
+"""Classes that public calls return. Their attributes are public, but their constructors and modules are not."""
 
 PROTOCOL_METHODS: Final = frozenset(
     f"__{name}__" for name in ("enter", "aenter", "iter", "aiter", "await", "call", "len", "getitem", "contains")
@@ -128,6 +133,8 @@ def _accepts_all_calls(old: dict[str, tuple[Any, Any]], new: dict[str, tuple[Any
 
 
 def _python() -> Iterator[str]:
+    for kind in RESULT_TYPES:
+        yield from _members(f"python {kind.__name__}", kind)
     for module in map(import_module, MODULES):
         for name in module.__all__:
             value, path = getattr(module, name), f"python {module.__name__}.{name}"
