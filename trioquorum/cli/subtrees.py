@@ -18,8 +18,9 @@ from trioquorum.cli.past import warn
 from trioquorum.cli.plans import ListAll, NoSequences, Partial, PlanRunner, exit_code_for, identify_caller
 from trioquorum.cli.shared import DEGRADED, DryRun, counted
 from trioquorum.cli.znode_types import count_unknown_types, read_types
+from trioquorum.client import Client
 from trioquorum.client.export_format import decode_export, encode_export, looks_like_export
-from trioquorum.client.undo import CurrentZnode
+from trioquorum.client.undo import CurrentZnode, Plan, TargetZnode
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.portable import flush_file
 
@@ -112,23 +113,8 @@ def import_(
     """
 
     async def import_znodes(context: znodes.CommandContext) -> None:
-        client, unverified = context.client, 0
-
-        async def read_existing_types(found: dict[str, CurrentZnode]) -> dict[str, CurrentZnode]:
-            nonlocal unverified
-            typed = await read_types(client, options, found)
-            unverified = count_unknown_types(typed)
-            return typed
-
-        caller = await identify_caller(client, options)
-        plan = await plan_import(
-            client,
-            caller,
-            wanted,
-            overwrite=overwrite,
-            sequences=not no_sequences,
-            read_types=read_existing_types,
-        )
+        client = context.client
+        plan, unverified = await _plan_import(client, options, wanted, overwrite=overwrite, sequences=not no_sequences)
         runner = PlanRunner(plan, as_json=as_json, everything=everything)
         if not is_partial:
             runner.require_complete(OBSTACLES)
@@ -157,6 +143,21 @@ def import_(
             problem = "is not an export of znodes" if source.exists() else "does not exist"
             raise ConfigError(f"{source} {problem}, so it cannot be imported into an ensemble")
     backup.import_(source, log_dir=log_dir, to=None if to is None else Path(to), dry_run=dry_run, as_json=as_json)
+
+
+async def _plan_import(
+    client: Client, options: ConnectionOptions, wanted: dict[str, TargetZnode], *, overwrite: bool, sequences: bool
+) -> tuple[Plan, int]:
+    """Return the plan of an import, and the number of existing znodes whose type could not be compared."""
+    typed: dict[str, CurrentZnode] = {}
+
+    async def record_types(found: dict[str, CurrentZnode]) -> dict[str, CurrentZnode]:
+        typed.update(await read_types(client, options, found))
+        return typed
+
+    caller = await identify_caller(client, options)
+    plan = await plan_import(client, caller, wanted, overwrite=overwrite, sequences=sequences, read_types=record_types)
+    return plan, count_unknown_types(typed)
 
 
 def _read_export(source: Path) -> bytes | None:
