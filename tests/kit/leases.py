@@ -3,6 +3,7 @@
 import trio
 
 from trioquorum.client import connect, recipes
+from trioquorum.client.servers import Server, parse_hosts
 from trioquorum.simulator.history import History
 from trioquorum.wire.records import Op
 
@@ -14,7 +15,7 @@ def heartbeat_ops(*hosts):
     async def hold(host):
         record = History().session(host)
         async with (
-            connect(host, session_timeout_ms=4000, observer=record) as client,
+            connect(Server(*parse_hosts(host)[0]), session_timeout_ms=4000, observer=record) as client,
             recipes.Lock(client, f"/lease{client.session}").held(),
         ):
             while len(sent := [it.op for it in record.calls if it.op in (Op.SYNC, Op.MULTI) and it.succeeded]) < 2:

@@ -14,6 +14,7 @@ from tests.simulator.test_observer_master import ephemeral
 from trioquorum.client import Code, RequestFailed, recipes
 from trioquorum.config import Settings
 from trioquorum.events import SessionExpired
+from trioquorum.simulator.checkers.sessions import _role_and_service
 from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.testing import open_ensemble
 from trioquorum.tree.acl import digest_id
@@ -169,3 +170,23 @@ async def test_pipelined_renewals_keep_their_order_and_need_a_global_session(aut
                 replies = [await raw.reply() for _ in range(7)]
                 assert [(reply.xid, reply.err) for reply in replies] == [(xid, 0) for xid in range(1, 8)]
                 assert [reply.xid for reply in replies if reply.body == RENEWED] == [2, 5]
+
+
+@pytest.mark.parametrize("stale", ["clock", "timeout"])
+@pytest.mark.parametrize("peer", [1, 3, 4], ids=["follower", "leader", "observer"])
+async def test_a_confirmation_covers_the_full_timeout_despite_stale_leader_state(autojump_clock, peer, stale):
+    """The leader was paused in the middle of a wake-up, or the client's previous server reports a lower timeout."""
+    async with open_ensemble(MemoryNetwork(), start=False, **SHAPES["observer-master"]) as ensemble:
+        await ensemble.start(3, 2, 1, 4)
+        assert await ensemble.wait_serving() == 3
+        async with session(ensemble, peer) as raw:
+            await trio.sleep(10.3)
+            _, leader = _role_and_service(ensemble.peers[3].database)
+            if stale == "clock":
+                leader.now = leader.read_clock() - 5
+            else:
+                leader.touch({raw.session: 4000})
+            promised_ms = trio.current_time() * 1000 + raw.timeout_ms
+            confirmed = await is_confirmed(raw)
+            assert confirmed == (leader.tracker.next_deadline() >= promised_ms)
+            assert confirmed or stale == "timeout"

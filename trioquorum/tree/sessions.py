@@ -94,6 +94,10 @@ class SessionTracker:
             self._buckets.setdefault(deadline, set()).add(session)
         return True
 
+    def timeout_ms(self, session: int) -> int:
+        """Return the timeout that was last reported for a tracked session."""
+        return self._sessions[session].timeout_ms
+
     def set_closing(self, session: int) -> None:
         """Mark a session whose closeSession is in flight; all its further requests and touches are refused."""
         known = self._sessions.get(session)

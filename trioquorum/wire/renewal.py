@@ -15,12 +15,20 @@ RENEWAL: Final = encode_text("/zookeeper/lease")
 RENEWED: Final = encode_text("/zookeeper/lease/renewed")
 """The body of the reply to a renewal if the leader has refreshed the session, and a quorum has confirmed the leader."""
 
-_RECEIPT: Final = Struct(">qi")
+_RECEIPT: Final = Struct(">qii")
 
 
-def encode_receipt(session: int, cxid: int) -> bytes:
-    """Encode the body of the SYNC packet with which the leader confirms one forwarded renewal."""
-    return _RECEIPT.pack(session, cxid)
+def encode_receipt(session: int, cxid: int, timeout_ms: int) -> bytes:
+    """Encode the body of the SYNC packet with which the leader confirms a forwarded renewal for ``timeout_ms``."""
+    return _RECEIPT.pack(session, cxid, timeout_ms)
+
+
+def receipt_covers(receipt: bytes | None, session: int, cxid: int, timeout_ms: int) -> bool:
+    """Return whether a receipt confirms this request for at least ``timeout_ms``, on which the client relies."""
+    if receipt is None or len(receipt) != _RECEIPT.size:
+        return False
+    fields: tuple[int, ...] = _RECEIPT.unpack(receipt)
+    return fields[:2] == (session, cxid) and fields[2] >= timeout_ms
 
 
 def decode_renewal(data: bytes, at: int) -> tuple[bool, int]:

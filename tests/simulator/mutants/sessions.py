@@ -92,7 +92,7 @@ def sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("client-protocol §17.10", RENEWS, workloads=("holding",), seeds=3)
 def renewal_without_a_session_refresh(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LeaderService, "_refresh_session", lambda self, session, owner: True)
+    patch.setattr(LeaderService, "_refresh_session", lambda self, session, *_: session in self.tracker)
 
 
 @mutant(
