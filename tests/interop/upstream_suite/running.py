@@ -34,6 +34,8 @@ CLASS_TIMEOUT_S = 3600
 EXIT_AFTER_TEST_TIMEOUT = 3
 
 OPENS = [f"--add-opens=java.base/java.{name}=ALL-UNNAMED" for name in ("lang", "util", "util.concurrent", "net")]
+FULL_JIT = ["-XX:TieredStopAtLevel=4"]
+"""For classes that generate RSA keys, which takes minutes without the optimizing compiler."""
 SUPER_USER = "-Dzookeeper.DigestAuthenticationProvider.superDigest=super:D/InIHSb7yEEbrWz8b9l71RjZJU="
 """The digest of super:test, which ZooKeeper's build sets for all its tests."""
 
@@ -116,6 +118,7 @@ class Suite:
             options = [*OPENS, "-Xmx512m", f"-Djava.io.tmpdir={scratch}", f"-Dbuild.test.dir={scratch}/build"]
             options += [f"-Dtest.data.dir={building.TEST_DATA}", "-cp", ":".join([str(building.CLASSES), *self._jars])]
             options += [SUPER_USER] if name.startswith("org.apache.zookeeper.") else []
+            options += FULL_JIT if "SSL" in name else []
             runner = ["suite.Runner", name, results, str(TEST_TIMEOUT_S), methods, skipped]
             process = await trio.lowlevel.open_process(
                 [*self._isolation, *jvm, *options, *runner],
