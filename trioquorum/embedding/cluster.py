@@ -37,6 +37,7 @@ from trioquorum.embedding.status import ClusterStatus
 from trioquorum.errors import ConfigError
 from trioquorum.transport import LOOPBACK, Address
 from trioquorum.wire.sasl import DigestClient
+from trioquorum.zab.heartbeats import HEARTBEATS_PER_SESSION_TIMEOUT
 
 SESSION_TIMEOUT_MS: Final = 2_000
 TICKS_PER_SESSION: Final = 10
@@ -239,6 +240,8 @@ def _server_config(
         "election_settle_ms": min(tick_ms // 2, 200),
         "election_resend_ms_max": max(timeout_ms // 2, 200),
     }
+    if not {"tick_time_ms", "max_session_timeout_ms"} & settings.keys():
+        defaults["min_session_timeout_ms"] = HEARTBEATS_PER_SESSION_TIMEOUT * tick_ms  # halves the heartbeats
     if secret is not None:
         users = {SASL_USER: secret}
         auth = {"sasl_users": users, "required_schemes": ["sasl"]}

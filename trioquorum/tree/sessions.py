@@ -47,6 +47,8 @@ class SessionTracker:
     """
 
     def __init__(self, tick_time_ms: int) -> None:
+        self.shortest_timeout_ms = 2**31
+        """The shortest timeout that any tracked session has had."""
         self._tick_ms = tick_time_ms
         self._sessions: dict[int, _Session] = {}
         self._buckets: dict[int, set[int]] = {}
@@ -67,6 +69,7 @@ class SessionTracker:
             self.touch(session, now_ms, timeout_ms)
             return
         deadline = self._deadline(now_ms + timeout_ms)
+        self.shortest_timeout_ms = min(self.shortest_timeout_ms, timeout_ms)
         self._sessions[session] = _Session(timeout_ms, deadline)
         self._buckets.setdefault(deadline, set()).add(session)
 
@@ -85,8 +88,9 @@ class SessionTracker:
             self._reconnect_times_ms.append(now_ms)
         if timeout_ms is None:
             timeout_ms = known.timeout_ms
-        else:
+        elif timeout_ms != known.timeout_ms:
             known.timeout_ms = timeout_ms
+            self.shortest_timeout_ms = min(self.shortest_timeout_ms, timeout_ms)
         deadline = self._deadline(now_ms + timeout_ms)
         if deadline > known.deadline_ms:
             self._leave_bucket(session, known)
