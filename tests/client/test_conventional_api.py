@@ -203,10 +203,11 @@ def test_a_holder_that_misses_the_reply_with_a_lower_timeout_notices_its_loss_fi
         node = ensemble.peers[peer].node
         async with ensemble.client(peer, node="holder", session_timeout_ms=40_000) as client:
             handle = await recipes.Lock(client, "/lock").acquire()
+            await trio.sleep(3)  # Otherwise a pending touch from the old connection restores the old timeout.
             core, hello = client.shared_session.core, client.shared_session.core.hello
 
             def lose_reply():
-                ensemble.network.cut_one_way(node, "holder")
+                ensemble.network.delay_one_way(node, "holder", 1000)
                 return hello()
 
             core._requested_timeout_ms, core.hello = 4000, lose_reply

@@ -9,6 +9,8 @@ from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
 
+import trio
+
 from trioquorum.client import recipes
 from trioquorum.client.blocking.base import (
     _handle,
@@ -29,7 +31,7 @@ from trioquorum.client.recipes.callers import Caller, find_caller, register_call
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.lockable import Lockable
 from trioquorum.client.recipes.waiters import Names
-from trioquorum.client.tasks import on_trio, task_ended
+from trioquorum.client.tasks import task_ended
 from trioquorum.errors import TimedOut
 
 T = TypeVar("T")
@@ -42,7 +44,7 @@ class _Submitter(ThreadCaller):
     def __init__(self, key: object) -> None:
         super().__init__(key)
         asyncio = sys.modules.get("asyncio")
-        in_task = on_trio() or (asyncio is not None and asyncio._get_running_loop() is not None)
+        in_task = trio.lowlevel.in_trio_task() or (asyncio is not None and asyncio._get_running_loop() is not None)
         self._task_ended: Callable[[], bool] = task_ended() if in_task else lambda: False
 
     def has_ended(self) -> bool:
