@@ -109,7 +109,8 @@ class MeshPeer:
         self.named = named
         self.dial_now = True
         self.failures = 0
-        self.changed.unpark_all()
+        if self.scope is None:
+            self.changed.unpark_all()
 
     def next_address(self) -> Address:
         """Return the address for the next dial."""
