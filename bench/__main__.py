@@ -17,6 +17,7 @@ from bench import (
     distance as distances,
     generate,
     history as searched,
+    idle as idle_cost,
     java,
     machine,
     memory as used_memory,
@@ -137,7 +138,7 @@ def regress(
     workloads = _workloads(names, seconds)
     with _scratch(folder) as scratch, regressions.checkouts([a, b], scratch) as kinds:
         found = _contest(kinds, workloads, rounds, 3.0, out, scratch)
-    typer.echo(regressions.summary(found))
+    typer.echo(f"{regressions.rates(found)}\n\nChanges above the noise:\n\n{regressions.summary(found)}")
 
 
 @app.command("micro")
@@ -194,6 +195,18 @@ def memory(out: Output = None, folder: Folder = None) -> None:
         lines.add({"machine": machine.description(scratch)})
         found = {kind.name: used_memory.run(kind, scratch / kind.name, lines) for kind in kinds}
     typer.echo(used_memory.summary(found))
+
+
+@app.command()
+def idle(
+    rounds: Rounds = 3,
+    seconds: Annotated[float, typer.Option(min=0.1, help="Idle seconds per round.")] = 10.0,
+    settle_s: Annotated[float, typer.Option(min=0, help="Idle seconds before the first round.")] = 15.0,
+    folder: Folder = None,
+) -> None:
+    """Measure idle peers, cold starts and one command, next to ZooKeeper, etcd and PySyncObj."""
+    with _scratch(folder) as scratch:
+        typer.echo(idle_cost.summary(idle_cost.run(idle_cost.installed(), rounds, seconds, settle_s, scratch)))
 
 
 @app.command()

@@ -106,8 +106,6 @@ class Contest:
                     figures, times = data.run(make, folder, workload, data.prepare(self._folder, workload))
                 elif workload.measure == "waits":
                     figures, times = waits.run(make, folder, workload, data.prepare(self._folder, workload))
-                elif workload.measure == "filled":
-                    figures = lifecycle.filled(make, folder, workload)
                 else:
                     figures = lifecycle.join(make, folder, workload)
                 self._note(name, contestant, round_, workload, figures, times)

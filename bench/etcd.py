@@ -83,6 +83,10 @@ class Etcd(Servers):
     def fsyncs(self, i: int) -> int:
         return int(dict(self._metrics(i)).get("etcd_disk_wal_fsync_duration_seconds_count", 0))
 
+    def try_write(self, i: int) -> bool:
+        """Send one put to peer ``i``, and return whether it was acknowledged."""
+        return b'"revision"' in self._ask(i, "v3/kv/put", b'{"key": "YQ==", "value": "YQ=="}')
+
     def _metrics(self, i: int) -> Iterator[tuple[str, float]]:
         """Yield the metrics of peer ``i`` that have no labels; none if it does not respond."""
         for line in self._ask(i, "metrics").decode().splitlines():
@@ -90,10 +94,10 @@ class Etcd(Servers):
                 name, _, value = line.partition(" ")
                 yield name, float(value)
 
-    def _ask(self, i: int, what: str) -> bytes:
-        """Return the body of an HTTP GET to peer ``i``, or empty bytes if it does not respond."""
+    def _ask(self, i: int, what: str, body: bytes | None = None) -> bytes:
+        """Return the response of peer ``i`` to a GET, or to a POST of ``body``; empty if the request fails."""
         try:
-            with urlopen(f"http://{HOST}:{self.peers[i].client}/{what}", timeout=_TIMEOUT_S) as answer:
+            with urlopen(f"http://{HOST}:{self.peers[i].client}/{what}", body, timeout=_TIMEOUT_S) as answer:
                 found: bytes = answer.read()
                 return found
         except (OSError, HTTPException):

@@ -103,5 +103,10 @@ class JavaZooKeeper(ZooKeepers):
         folder = self.peer_folder(i)
         return ["java", _HEAP, "-cp", _class_path(folder), _MAIN, str(folder / "zoo.cfg")]
 
+    def client_command(self) -> list[str]:
+        """Return the command that runs zkCli against the first peer."""
+        main = "org.apache.zookeeper.ZooKeeperMain"
+        return ["java", "-cp", _class_path(self.peer_folder(1)), main, "-server", f"{HOST}:{self.peers[1].client}"]
+
     def data_folders(self, i: int) -> list[Path]:
         return [self.peer_folder(i) / "data" / "version-2"]

@@ -1,4 +1,4 @@
-"""Lifecycle benchmarks: cold start, failover, an empty follower joining, and the memory of filled servers."""
+"""Lifecycle benchmarks: cold start, failover, and an empty follower joining."""
 
 import statistics
 import time
@@ -63,16 +63,6 @@ def _kill(servers: ZooKeepers, leader: int, name: str) -> float:
     for runner, sock in zip(runners, sockets, strict=True):
         runner.adopt(sock)
     return first_write(runners, servers.check_alive) - began
-
-
-def filled(make: Make, folder: Path, workload: Workload) -> Figures:
-    """Create the workload's znodes; return the creation rate and the idle memory afterwards."""
-    with make(folder, workload) as servers:
-        servers.start()
-        servers.wait_serving()
-        fill_per_s = Ensemble(servers).fill(workload)
-        time.sleep(IDLE_S)
-        return {"fill_per_s": fill_per_s, **memory(servers)}
 
 
 def join(make: Make, folder: Path, workload: Workload) -> Figures:

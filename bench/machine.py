@@ -80,15 +80,16 @@ def _cpu_s(stat: str) -> float:
 
 def rss_kib(pid: int) -> int:
     """``VmRSS``: resident memory, pages shared with others included."""
-    return _kib(Path(f"/proc/{pid}/status"), "VmRSS:")
+    return read_counter(Path(f"/proc/{pid}/status"), "VmRSS:")
 
 
 def pss_kib(pid: int) -> int:
     """``Pss``: resident memory, shared pages divided among those who share them."""
-    return _kib(Path(f"/proc/{pid}/smaps_rollup"), "Pss:")
+    return read_counter(Path(f"/proc/{pid}/smaps_rollup"), "Pss:")
 
 
-def _kib(file: Path, key: str) -> int:
+def read_counter(file: Path, key: str) -> int:
+    """Return the number after ``key`` in a file of ``/proc``."""
     for line in file.read_text().splitlines():
         if line.startswith(key):
             return int(line.split()[1])

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import median
 
 from bench.machine import REPOSITORY
 from bench.report import number, spread, table
@@ -44,6 +45,18 @@ def checkouts(commits: list[str], folder: Path, repository: Path = REPOSITORY) -
 def _git(repository: Path, *arguments: str) -> str:
     command = ["git", "-C", str(repository), *arguments]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
+def rates(results: Results) -> str:
+    """Return a table of the throughput and CPU time of both commits for every workload."""
+    a, b = results.contestants()
+    rows = []
+    for workload in results.workloads():
+        for figure in ("rate_per_s", "cpu_s_per_100k"):
+            if by_round := ratios(results, workload, figure, b, a):
+                values = [*(results.median(workload, name, figure) or 0.0 for name in (a, b)), median(by_round)]
+                rows.append([workload, FIGURES[figure].label, *map(number, values), spread(by_round)])
+    return table(["workload", "figure", a, b, "B ÷ A", "by round"], rows)
 
 
 def summary(results: Results) -> str:

@@ -10,7 +10,7 @@ FOLDER: Final = Path(__file__).parent / "workloads"
 GOALS: Final = "goals"
 """The name that selects every workload with a goal."""
 
-Measure = Literal["load", "half", "shared", "start", "failover", "filled", "join", "watches", "data", "waits"]
+Measure = Literal["load", "half", "shared", "start", "failover", "join", "watches", "data", "waits"]
 
 
 class Goal(msgspec.Struct, frozen=True, array_like=True):
@@ -26,7 +26,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     ``load``: ``clients`` each keep ``depth`` requests in flight for ``seconds``; ``mix`` has the weights of set, get
     and create. ``half``: the same load, then half of the rate that it reached. ``shared``: every server runs at half
     the slowest server's rate. ``start``: cold start until the first write, then idle memory. ``failover``: the leader
-    is killed ``times`` times. ``filled``: memory after creating ``znodes``. ``join``: an empty follower joins an
+    is killed ``times`` times. ``join``: an empty follower joins an
     ensemble with ``znodes``. ``watches``: ``clients`` watch one znode that changes ``times`` times. ``data``: one
     server with ``znodes`` on disk restarts, takes a snapshot and replays a log. ``waits``: ``rate`` requests per second
     while servers with ``znodes`` take snapshots and an empty one joins.

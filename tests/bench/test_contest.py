@@ -26,7 +26,7 @@ EVERYTHING = {name: workload for suite in suites().values() for name, workload i
 
 
 def test_workload_names_are_unique() -> None:
-    assert len(EVERYTHING) == sum(map(len, suites().values())) > 20
+    assert len(EVERYTHING) == sum(map(len, suites().values())) > 15
 
 
 @pytest.mark.parametrize("name", EVERYTHING)
