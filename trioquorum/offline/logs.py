@@ -158,11 +158,11 @@ async def _report_missing_logs(files: Sequence[Path], reports: Sequence[FileRepo
             continue
         span = f"the transactions after {after:#x} up to {inside[-1][0]:#x}"
         was_logged = not follows(inside[0][0], after) and (is_ours or not zxid_epoch(inside[-1][0]))
-        for _, name in inside:
-            was_logged = was_logged and await has_digest(folder, name)  # type: ignore[arg-type]  # it reads only
+        for zxid, name in inside:
+            was_logged = was_logged and await has_digest(folder, name, zxid)  # type: ignore[arg-type]  # it reads only
         if was_logged:
             report.problem = f"the log with {span} is missing"
-        else:
+        elif start == report.first_zxid:
             report.note = f"{span} are only in a snapshot"
 
 

@@ -164,8 +164,8 @@ async def verify_snapshot(disk: PurgeableDisk, name: str, zxid: int) -> int:
     return int(max(own_zxid, digest_zxid if digest_mark == _SEAL_MARK else 0))
 
 
-async def has_digest(disk: PurgeableDisk, name: str) -> bool:
-    """Return True if a snapshot is readable and records a digest, which one received from a leader does not."""
+async def has_digest(disk: PurgeableDisk, name: str, zxid: int) -> bool:
+    """Return True if a file is the snapshot of ``zxid`` with a digest, which one received from a leader lacks."""
     tail = bytes(_TRAILER.size)
 
     def add(piece: bytes) -> None:
@@ -177,7 +177,7 @@ async def has_digest(disk: PurgeableDisk, name: str) -> bool:
     except (StorageError, OSError):
         return False
     digest_mark, digest_zxid, zxid_mark, _ = _TRAILER.unpack(tail)
-    return bool(digest_mark == zxid_mark == _SEAL_MARK and digest_zxid)
+    return bool(digest_mark == zxid_mark == _SEAL_MARK and digest_zxid >= zxid)
 
 
 async def _parse_snapshot(disk: PurgeableDisk, name: str) -> int:
