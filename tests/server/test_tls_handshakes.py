@@ -118,7 +118,7 @@ async def test_non_serving_peer_limits_handshakes_and_answers_words(ca, monkeypa
     scheme = "tcp" if unified else "tls"
     monkeypatch.setattr(tls_clients, "NOT_SERVING_PER_S", 0.01)  # One handshake uses up the budget for 100 s.
     monkeypatch.setattr(
-        "trioquorum.server.client_ports.TlsAcceptor",
+        "trioquorum.server.tls_clients.TlsAcceptor",
         lambda *args, serving, plain_too: TlsAcceptor(*args, serving=False, plain_too=plain_too),
     )
     async with serving(settings(ca, client_auth="none", port_unification=unified), schemes=(scheme,)) as server:

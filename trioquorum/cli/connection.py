@@ -20,13 +20,12 @@ from trioquorum.cli.shared import ClientCertificate, ServerCaOption, parse_hosts
 from trioquorum.client import Client, connect_tcp, dns_srv
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.servers import split_hosts
-from trioquorum.config import read_text
 from trioquorum.errors import ConfigError, ConnectFailed
-from trioquorum.monitor.status import Target
 from trioquorum.transport import Address
 
 if TYPE_CHECKING:
     from trioquorum.monitor.discovery import EnsembleFile
+    from trioquorum.monitor.status import Target
 
 ENSEMBLE_VARIABLE: Final = "TRIOQUORUM_ENSEMBLE"
 HOSTS_VARIABLE: Final = "ZOOKEEPER_HOSTS"
@@ -162,7 +161,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
 
         return _join_addresses(find_client_ports(*self.admin_ports()))
 
-    def targets(self) -> list[Target]:
+    def targets(self) -> list["Target"]:
         """Return the client ports to send four-letter words to."""
         if self.names()[0] is None and (file := self.file()) is not None:
             return file.targets
@@ -257,9 +256,13 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         return [(scheme, secret.encode()) for scheme, secret in self._identities() if scheme != SASL]
 
     def _identities(self) -> list[tuple[str, str]]:
-        text = "" if self.auth_file is None else read_text(self.auth_file)
+        if self.auth_file is None:
+            return []
+        from trioquorum.config import read_text
+
+        text = read_text(self.auth_file)
         found = [line.partition(":") for line in filter(None, map(str.strip, text.splitlines()))]
-        if (self.auth_file and not found) or not all(colon and secret for _, colon, secret in found):
+        if not found or not all(colon and secret for _, colon, secret in found):
             raise ConfigError(f"{self.auth_file}: expected identities like digest:name:password")
         return [(scheme, secret) for scheme, _, secret in found]
 

@@ -20,7 +20,7 @@ from enum import IntEnum
 from functools import partial
 from pathlib import Path
 from stat import S_ISREG
-from typing import Annotated, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 
 import trio
 import typer
@@ -38,8 +38,6 @@ from trioquorum.client import Client, connect_tcp
 from trioquorum.client.chroot import Chroot
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.core import REQUEST_BYTES_MAX
-from trioquorum.client.export_format import parse_acl_entry
-from trioquorum.client.recipes import Node, TreeCache
 from trioquorum.client.transaction import OPEN_ACL, Kind
 from trioquorum.client.undo import TargetZnode
 from trioquorum.client.walk import call_for_each, remove_tree, require_deletable, walk
@@ -56,10 +54,12 @@ from trioquorum.errors import (
 from trioquorum.offline.json_format import describe_acl, describe_data
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import UNSAFE, printable
-from trioquorum.tree.acl import digest_id
 from trioquorum.tree.paths import validate_path
 from trioquorum.wire.records import TTL_MS_MAX, Stat
 from trioquorum.wire.zxid import hexadecimal
+
+if TYPE_CHECKING:
+    from trioquorum.client.recipes import Node
 
 # Tab completion of znode paths.
 
@@ -571,9 +571,11 @@ def print_tree_line(top: str, path: str, data: bytes | None) -> None:
 
 async def follow(context: CommandContext, path: ZnodePath = "/", as_json: AsJson = False) -> None:
     """Print every change to a znode and its descendants, until Ctrl-C."""
+    from trioquorum.client.recipes import TreeCache
+
     known: set[str] = set()
 
-    def changed(path: str, node: Node | None) -> None:
+    def changed(path: str, node: "Node | None") -> None:
         what = "deleted" if node is None else "changed" if path in known else "created"
         (known.discard if node is None else known.add)(path)
         if begun:
@@ -593,7 +595,7 @@ async def follow(context: CommandContext, path: ZnodePath = "/", as_json: AsJson
         raise failures[0]
 
 
-def _print_change(what: str, path: str, node: Node | None, *, as_json: bool) -> None:
+def _print_change(what: str, path: str, node: "Node | None", *, as_json: bool) -> None:
     if as_json:
         fields: dict[str, Any] = {"change": what, "path": path}
         print_json(fields if node is None else fields | describe_data(node.data) | describe_stat(node.stat))
@@ -615,6 +617,8 @@ async def acl(
     as_json: AsJson = False,
 ) -> None:
     """Show or change the ACL of a znode."""
+    from trioquorum.client.export_format import parse_acl_entry
+
     if entries:
         found = [parse_acl_entry(each) for each in entries]
         for entry in found:
@@ -642,6 +646,8 @@ def digest(
     algorithm: Annotated[str, typer.Option(help="The servers' digest_algorithm, as Python names it.")] = "sha1",
 ) -> None:
     """Print the id of a digest user, for an ACL or for super_digest. The password is read from standard input."""
+    from trioquorum.tree.acl import digest_id
+
     with reporting_errors():
         if ":" in user or not user:
             raise ConfigError("specify only the user name; the password is read from standard input")

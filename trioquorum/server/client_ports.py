@@ -5,6 +5,7 @@ for other transports, and ``server/io_workers/`` if I/O workers are configured. 
 which service handles the requests. A reconfiguration can change the addresses at run time.
 """
 
+import encodings.utf_16  # noqa: F401  (otherwise imported by the first request with a surrogate pair)
 import math
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
