@@ -4,13 +4,15 @@ import base64
 import hashlib
 from collections.abc import Sequence
 
+from librt.strings import BytesWriter
+
 from trioquorum.errors import Code, PeerProtocolError, RequestFailed
 from trioquorum.pipeline.service import reply_body
 from trioquorum.tree import reads
 from trioquorum.tree.acl import Identity, digest_id
 from trioquorum.tree.apply import Applied, apply_txn
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.node import Node, persisted_stat
+from trioquorum.tree.node import PERSISTED, Node, write_persisted
 from trioquorum.tree.prep import Prep, PrepOptions, WriteRequest
 from trioquorum.tree.reads import multi_read, read_in_slices
 from trioquorum.tree.sessions import SessionTracker
@@ -249,3 +251,10 @@ def multi(*parts: tuple[int, Record]) -> bytes:
 def codes(txn_record: Record) -> list[int]:
     assert isinstance(txn_record, MultiTxn)
     return [ErrorTxn.decode(part.data or b"").err if part.type == Op.ERROR else OK for part in txn_record.txns or []]
+
+
+def persisted_stat(node: Node) -> bytes:
+    """Encode the node's stat as the 60 bytes of a snapshot's StatPersisted."""
+    out = BytesWriter()
+    write_persisted(out, node)
+    return out.getvalue()[-PERSISTED.size :]

@@ -10,7 +10,7 @@ from trioquorum.errors import Code, RequestFailed
 from trioquorum.limits import SLICE_READ_NODES
 from trioquorum.pipeline.connection_state import Client
 from trioquorum.pipeline.reads import READ_HANDLERS
-from trioquorum.pipeline.service import send_read_reply
+from trioquorum.pipeline.service import send_large_reply
 from trioquorum.tree import reads
 from trioquorum.tree.child_lists import CACHED_CHILDREN_MIN, ChildListCache
 from trioquorum.tree.data_tree import DataTree
@@ -62,7 +62,7 @@ def test_readers_share_one_cached_list(op):
     expected = reply(1, 5, 0, slow(tree, op, "/p"))
     herd = [Client(SimpleNamespace(output_ready=lambda client: None), "", [], 0.0) for _ in range(3)]
     for client in herd:
-        send_read_reply(client, 1, 5, READ_HANDLERS[op](tree, client, bytes(8) + PathWatchRequest("/p", True).encode()))
+        send_large_reply(client, 1, 5, READ_HANDLERS[op](tree, client, bytes(8) + PathWatchRequest("/p", True).encode()))
         assert b"".join(client.outbox) == expected
         assert client.outbox[1] is tree.child_lists.by_path["/p"]
     assert tree.watches.count == len(herd)

@@ -3,12 +3,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.tree.kit import OPEN, Connection, Server, contents, copy_of, create, set_data, stat_of
+from tests.tree.kit import OPEN, Connection, Server, contents, copy_of, create, persisted_stat, set_data, stat_of
 from trioquorum.errors import Code, CorruptSnapshot, PeerProtocolError
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import node_digest
-from trioquorum.tree.node import Owners, client_cversion, decode_ttl_ms, is_ttl, persisted_stat, ttl_owner
+from trioquorum.tree.node import Owners, client_cversion, decode_ttl_ms, is_ttl, ttl_owner
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import CONTAINER_OWNER, Acl, Op, StatPersisted
 from trioquorum.wire.txn import (

@@ -6,12 +6,23 @@ from random import Random
 from hypothesis import given, settings, strategies as st
 from hypothesis.strategies import SearchStrategy
 
-from tests.tree.kit import OPEN, Connection, Server, at, code_of, contents, create, set_acl, set_data, stat_of
+from tests.tree.kit import (
+    OPEN,
+    Connection,
+    Server,
+    at,
+    code_of,
+    contents,
+    create,
+    persisted_stat,
+    set_acl,
+    set_data,
+    stat_of,
+)
 from trioquorum.errors import Code
 from trioquorum.pipeline.service import reply_body
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.tree.node import persisted_stat
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import Acl, IntResponse, MultiHeader, Op
 from trioquorum.wire.txn import ErrorTxn, MultiTxn, Txn, decode_txn

@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 from hypothesis import given, strategies as st
 
-from tests.tree.kit import stat_of
+from tests.tree.kit import persisted_stat, stat_of
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import (
     ACL_IDS,
@@ -17,7 +17,6 @@ from trioquorum.tree.node import (
     Owners,
     new_record,
     pack,
-    persisted_stat,
     restored_record,
     unpack,
 )

@@ -211,7 +211,7 @@ def check_acl(acl: AclList, perm: int, auth: Sequence[Identity]) -> None:
     Raises:
         RequestFailed: NOAUTH.
     """
-    if not allowed(acl, perm, auth):
+    if acl is not OPEN_ACL and not allowed(acl, perm, auth):
         raise RequestFailed(Code.NOAUTH)
 
 

@@ -256,7 +256,8 @@ class DataTree:
         node = self.nodes.get(path)
         if node is None:
             return Code.NONODE
-        tail = get_tail(node)
+        record = node.record
+        tail = record if isinstance(record, bytes) else record.stat
         at = len(tail) - STAT_BYTES
         length = len(data) if data else 0
         grown: int = length - read_i32_be(tail, at + 52)
@@ -385,11 +386,15 @@ TreeFactory = Callable[[], DataTree]
 def _update_child_stat(node: Node, pzxid: int) -> None:
     """Update the stat fields that depend on the children: cversion, numChildren and pzxid."""
     children = 0 if node.children is None else len(node.children)
-    tail = get_tail(node)
+    record = node.record
+    tail = record if isinstance(record, bytes) else record.stat
     out = BytesWriter()
     out.write(tail[:-32])
     write_i32_be(out, client_cversion(node.cversion, children))
     out.write(tail[-28:-12])
     write_i32_be(out, children)
     write_i64_be(out, pzxid)
-    set_tail(node, out.getvalue())
+    if tail is record:
+        node.record = out.getvalue()
+    else:
+        set_tail(node, out.getvalue())

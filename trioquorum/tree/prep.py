@@ -30,7 +30,7 @@ from trioquorum.errors import Code, MemberIdTooLarge, PeerProtocolError, Request
 from trioquorum.tree.acl import OPEN_ACL, AclList, Identity, acl_bytes, check_acl, fixup_acl
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.growth import NODE_BYTES, GrowthGuard
-from trioquorum.tree.node import data_and_acl_versions, data_length, ttl_owner
+from trioquorum.tree.node import ttl_owner, versions_and_length
 from trioquorum.tree.paths import (
     CONFIG,
     SPECIAL,
@@ -136,8 +136,8 @@ class PendingChanges:
             return None
         children = 0 if node.children is None else len(node.children)
         acl = self._tree.acls.get(node.acl)
-        version, aversion = data_and_acl_versions(node)
-        return Change(version, aversion, node.cversion, children, acl, node.owner, data_length(node))
+        version, aversion, data_bytes = versions_and_length(node)
+        return Change(version, aversion, node.cversion, children, acl, node.owner, data_bytes)
 
     def get(self, path: str) -> Change:
         """Return the future state of the node at ``path``.
@@ -422,7 +422,7 @@ def create(
     else:
         owner = ttl_owner(ttl_ms)
         record = CreateTtlTxn(path, data, acl, cversion, ttl_ms)
-    pending.record(parent_path, _with_children(parent, 1, max(cversion, parent.cversion)))
+    pending.record(parent_path, _with_children(parent, 1, parent.cversion if cversion == INT_MIN else cversion))
     stored_acl = OPEN_ACL if acl is OPEN_ACL_LIST else tuple(acl)
     pending.record(path, Change(0, 0, 0, 0, stored_acl, owner, data_bytes))
     return record
@@ -688,16 +688,17 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
     """
     checks = prep.checks
     parts: list[Operation] = []  # Each holds its request, and then the record that is made from it.
+    per_slice, bytes_max = checks.tree.slice_write_nodes, checks.options.txn_bytes_max
     for op, body in iter_multi_ops(request.body):
-        parts.append(Operation(_subtxn_type(op, body), body))
-        if len(parts) % checks.tree.slice_write_nodes == 0:
+        parts.append(Operation(_create_type(body.flags) if type(body) is CreateRequest else op, body))
+        if len(parts) % per_slice == 0:
             yield None
     done: list[SubTxn] = []
     size = 0
     for part in parts:
-        if done and len(done) % checks.tree.slice_write_nodes == 0:
+        if done and len(done) % per_slice == 0:
             yield None
-        if size > checks.options.txn_bytes_max:
+        if size > bytes_max:
             # Expanding ``auth`` ACLs can turn a small request into a transaction too large for the log and the peer
             # links.
             raise RequestTooLong(Code.BADARGUMENTS)
@@ -729,17 +730,15 @@ def _prepare_operation(checks: WriteChecks, request: WriteRequest, kind: int, bo
     return create(checks, request, kind, body)
 
 
-def _subtxn_type(op: int, body: Record) -> int:
-    """Return the transaction type of a multi operation. Only the flags distinguish create from createContainer.
+def _create_type(flags: int) -> int:
+    """Return the transaction type of a create in a multi. Only the flags distinguish create from createContainer.
 
     Raises:
         RequestFailed: MARSHALLINGERROR, for unknown flags.
     """
-    if type(body) is not CreateRequest:
-        return op
-    if body.flags not in _FLAGS:
+    if flags not in _FLAGS:
         raise RequestFailed(Code.MARSHALLINGERROR)
-    return _CREATE_CONTAINER if body.flags == _CONTAINER_FLAG else _CREATE
+    return _CREATE_CONTAINER if flags == _CONTAINER_FLAG else _CREATE
 
 
 def _create_session(prep: Prep, request: WriteRequest) -> CreateSessionTxn:

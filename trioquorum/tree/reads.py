@@ -48,6 +48,7 @@ from trioquorum.wire.records import (
     AclResponse,
     EventType,
     IntResponse,
+    MultiHeader,
     Op,
     Perm,
     SetWatches,
@@ -68,6 +69,8 @@ NO_ZXID = -1
 _LENGTH_BYTES: Final = 4
 _NO_CHILDREN: Final = bytes(_LENGTH_BYTES)
 _GET_DATA: Final = int(Op.GET_DATA)
+_DATA_RESULT_HEADER: Final = MultiHeader(Op.GET_DATA, False, 0).encode()
+_CHILDREN_RESULT_HEADER: Final = MultiHeader(Op.GET_CHILDREN, False, 0).encode()
 _ERROR: Final = int(Op.ERROR)
 _MAY_READ: Final = int(Perm.READ)
 
@@ -318,16 +321,17 @@ def multi_read(
             raise RequestFailed(Code.MARSHALLINGERROR) from None
         if not op:
             break
-        ops += 1
-        if 0 < ops_max < ops:
-            raise RequestFailed(Code.BADARGUMENTS)
+        if ops_max > 0:
+            ops += 1
+            if ops > ops_max:
+                raise RequestFailed(Code.BADARGUMENTS)
         try:
             node = _stored_to_read(tree, path, auth) if op == _GET_DATA else node_to_read(tree, path, auth)
         except RequestFailed as failure:
             write_multi_header(out, _ERROR, failure.code)
             write_i32_be(out, failure.code)
         else:
-            write_multi_header(out, op, 0)
+            out.write(_DATA_RESULT_HEADER if op == _GET_DATA else _CHILDREN_RESULT_HEADER)
             start = len(out)
             if isinstance(node, bytes):
                 write_leaf_record(out, node, tree.owners)
@@ -340,9 +344,10 @@ def multi_read(
                         yield b""
                 work += len(node.children or ()) // _NAMES_PER_PART
             size += len(out) - start
-            data_bytes += len(out) - start - _LENGTH_BYTES - (STAT_BYTES if op == _GET_DATA else 0)
-            if 0 < data_bytes_max < data_bytes:
-                raise RequestFailed(Code.BADARGUMENTS)
+            if data_bytes_max > 0:
+                data_bytes += len(out) - start - _LENGTH_BYTES - (STAT_BYTES if op == _GET_DATA else 0)
+                if data_bytes > data_bytes_max:
+                    raise RequestFailed(Code.BADARGUMENTS)
             if size > bytes_max:
                 raise RequestTooLong(Code.MARSHALLINGERROR)
         work += 1

@@ -65,7 +65,7 @@ class NodeTable:
         return isinstance(path, str) and self._find(path) is not None
 
     def __getitem__(self, path: str) -> Node:
-        node = self.get(path)
+        node = self._dirty.get(path) or self.get(path)  # Most callers have just changed the node.
         if node is None:
             raise KeyError(path)
         return node
@@ -192,7 +192,8 @@ class NodeTable:
     def changed(self, path: str, node: Node) -> None:
         """Mark ``node``, which is stored at ``path``, as modified."""
         self._dirty[path] = node
-        _discard(self._read_cache, path)
+        if path in self._read_cache:
+            del self._read_cache[path]
         if len(self._dirty) > DIRTY_MAX:
             self._flush_dirty()
 

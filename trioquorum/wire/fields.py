@@ -43,7 +43,12 @@ def raw_text(text: str) -> bytes:
 
 def write_text(out: BytesWriter, text: str) -> None:
     """Append a ustring."""
-    write_buffer(out, raw_text(text))
+    try:
+        raw = text.encode()
+    except UnicodeEncodeError:
+        raw = raw_text(text)
+    write_i32_be(out, len(raw))
+    out.write(raw)
 
 
 def write_buffer(out: BytesWriter, data: bytes | None) -> None:
@@ -90,24 +95,24 @@ def decode_text(data: bytes, at: int) -> tuple[str | None, int]:
     Raises:
         PeerProtocolError: the data is truncated or the length is invalid.
     """
-    size = length_at(data, at)
-    at += LENGTH_BYTES
-    if size == -1:
-        return None, at
-    end = at + size
-    if size < 0 or end > len(data):
-        reject_length("text", size, len(data) - at)
-    return _decode_utf8(data[at:end]), end
+    try:
+        end: int = read_i32_be(data, at)
+        start = at + LENGTH_BYTES
+        end += start
+        if start <= end <= len(data):
+            return data[start:end].decode(), end
+    except (IndexError, UnicodeDecodeError):
+        pass
+    raw, end = _decode_field(data, at, "text")
+    return None if raw is None else raw.decode("utf-8", "jute"), end
 
 
 def decode_str(data: bytes, at: int) -> tuple[str, int]:
     """Decode a ustring like ``decode_text``, but reject null."""
-    size = length_at(data, at)
-    at += LENGTH_BYTES
-    end = at + size
-    if size < 0 or end > len(data):
-        reject_length("text", size, len(data) - at)
-    return _decode_utf8(data[at:end]), end
+    text, end = decode_text(data, at)
+    if text is None:
+        raise PeerProtocolError("unexpected null, expected a text")
+    return text, end
 
 
 def decode_buffer(data: bytes, at: int) -> tuple[bytes | None, int]:
@@ -116,18 +121,24 @@ def decode_buffer(data: bytes, at: int) -> tuple[bytes | None, int]:
     Raises:
         PeerProtocolError: the data is truncated or the length is invalid.
     """
+    try:
+        end: int = read_i32_be(data, at)
+        start = at + LENGTH_BYTES
+        end += start
+        if start <= end <= len(data):
+            return data[start:end], end
+    except IndexError:
+        pass
+    return _decode_field(data, at, "buffer")
+
+
+def _decode_field(data: bytes, at: int, what: str) -> tuple[bytes | None, int]:
+    """Decode any length-prefixed field. Callers inline the valid, non-null case, because interpreted calls are slow."""
     size = length_at(data, at)
     at += LENGTH_BYTES
     if size == -1:
         return None, at
     end = at + size
     if size < 0 or end > len(data):
-        reject_length("buffer", size, len(data) - at)
+        reject_length(what, size, len(data) - at)
     return data[at:end], end
-
-
-def _decode_utf8(raw: bytes) -> str:
-    try:
-        return raw.decode()  # Compiled code has a fast path only for the default error handler.
-    except UnicodeDecodeError:
-        return raw.decode("utf-8", "jute")
