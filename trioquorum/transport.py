@@ -21,7 +21,7 @@ suite in ``tests/transports`` defines the contract of a transport.
 
 from collections.abc import Callable, Iterable
 from importlib import import_module
-from typing import Final, Protocol, runtime_checkable
+from typing import Final, Protocol, cast, runtime_checkable
 from urllib.parse import urlsplit
 
 import msgspec
@@ -307,16 +307,14 @@ class Transports:
 
 
 def _load_transport(scheme: str) -> Callable[[], Transport]:
-    create: Callable[[], Transport]
     if scheme == "tcp":  # A search of the entry points reads the metadata of every installed package.
-        create = import_module("trioquorum_transports.tcp").TcpTransport
-        return create
+        return cast("Callable[[], Transport]", import_module("trioquorum_transports.tcp").TcpTransport)
     from importlib.metadata import entry_points
 
     found = entry_points(group=ENTRY_POINT_GROUP)
     if scheme not in found.names:
         raise ConfigError(f"no transport for {scheme}://; installed transports: {', '.join(sorted(found.names))}")
-    create = found[scheme].load()
+    create: Callable[[], Transport] = found[scheme].load()
     return create
 
 

@@ -3,14 +3,14 @@
 import inspect
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any
 
 import typer
 
 from trioquorum.cli import znodes
 from trioquorum.cli.connection import build_command
+from trioquorum.cli.shared import WHEN
 
-WHEN: Final = "a zxid, a time like '2026-05-04 13:20 UTC' or 'yesterday 14:00 CET', or '10m ago'"
 At = Annotated[str | None, typer.Option(metavar="WHEN", help=f"Read the state at an earlier time: {WHEN}.")]
 DataDir = Annotated[
     Path | None,

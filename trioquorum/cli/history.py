@@ -5,10 +5,10 @@ from typing import Annotated, Final
 import typer
 
 from trioquorum.cli import znodes
-from trioquorum.cli.at_option import WHEN, DataDir, DataLogDir
+from trioquorum.cli.at_option import DataDir, DataLogDir
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.past import PastSource, reporting_history_errors, resolve_moment, warn
-from trioquorum.cli.shared import counted, print_json
+from trioquorum.cli.shared import WHEN, counted, print_json
 from trioquorum.errors import ConfigError
 from trioquorum.offline.history import COUNT, HistoryQuery
 from trioquorum.offline.json_format import Json

@@ -19,9 +19,8 @@ import trio
 import typer
 
 from trioquorum.cli import znodes
-from trioquorum.cli.at_option import WHEN
 from trioquorum.cli.connection import ENABLE_ADMIN, ConnectionOptions, take_connection_options
-from trioquorum.cli.shared import counted, print_json
+from trioquorum.cli.shared import WHEN, counted, print_json
 from trioquorum.client import Client
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.walk import call_for_each

@@ -25,6 +25,8 @@ DEFAULT_CLIENT_PORT: Final = 2181
 BASE_PORT: Final = 2181
 """The first client port of a local ensemble."""
 
+WHEN: Final = "a zxid, a time like '2026-05-04 13:20 UTC' or 'yesterday 14:00 CET', or '10m ago'"
+
 DEGRADED: Final = 3
 """The exit code of a report that lacks a member, and of ``status --strict`` with a quorum and a problem."""
 

@@ -9,7 +9,7 @@ import typer
 from trioquorum.bulk.operations import plan_undo
 from trioquorum.bulk.preflight import exists
 from trioquorum.cli import znodes
-from trioquorum.cli.at_option import WHEN, DataDir, DataLogDir
+from trioquorum.cli.at_option import DataDir, DataLogDir
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.past import (
     NoSource,
@@ -20,7 +20,7 @@ from trioquorum.cli.past import (
     warn,
 )
 from trioquorum.cli.plans import ListAll, NoSequences, Partial, PlanRunner, exit_code_for, identify_caller
-from trioquorum.cli.shared import DryRun, counted
+from trioquorum.cli.shared import WHEN, DryRun, counted
 from trioquorum.client import Client
 from trioquorum.client.undo import SYSTEM, Overwritten
 from trioquorum.errors import Code, ConfigError, RequestFailed, StorageError

@@ -54,7 +54,8 @@ class LockHandle:
         self._lost = Latch()
         if isinstance(path, LockHandle):  # ``Holding(place, path)`` of earlier releases
             original = path
-            self._hold, path, token = original._hold, str(token or original.path), original.fencing_token
+            path = str(token or original.path)
+            self._hold, token = original._hold, original.fencing_token
         if not isinstance(token, int):
             raise TypeError(f"a fencing token must be an integer, not {token!r}")
         self.path, self.fencing_token = path, token
