@@ -6,6 +6,7 @@ their locks. The client's tasks keep running until it is closed, or until it is 
 
 import asyncio
 import logging
+import sys
 from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Final, Self
@@ -18,14 +19,14 @@ NAME: Final = "trioquorum.client"
 
 
 class _Task(asyncio.Task[None]):
-    """A task that only its own cancel scopes can cancel: anyio passes a message to ``cancel``, other callers do not."""
+    """A task that only its own cancel scopes can cancel: anyio calls ``cancel`` with a message for them."""
 
     def __init__(self, work: Coroutine[Any, Any, None], on_cancelled: Callable[[], object] | None = None) -> None:
         super().__init__(work, loop=asyncio.get_running_loop(), name=NAME)
         self._on_cancelled = on_cancelled
 
     def cancel(self, msg: Any | None = None) -> bool:
-        if msg is not None:
+        if msg is not None and sys._getframe(1).f_globals.get("__name__", "").startswith("anyio."):
             return super().cancel(msg)
         if self._on_cancelled is not None and not self.done():
             self.get_loop().call_soon(self._on_cancelled)  # The loop may not be running at this moment.

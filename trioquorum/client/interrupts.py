@@ -23,8 +23,10 @@ from functools import partial
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
+from trioquorum.client.callbacks import require_sync
 from trioquorum.client.recipes.callers import select_own
 
+F = TypeVar("F", bound=Callable[..., Any])
 V = TypeVar("V")
 V_co = TypeVar("V_co", covariant=True)
 
@@ -161,6 +163,11 @@ class ActivityBlock(InterruptSafeContext[V], ContextDecorator):
 
     def _new_activity(self) -> Activity[V]:
         return self._create()
+
+    def __call__(self, func: F) -> F:
+        """Run each call of ``func`` in a block; raise TypeError if its body would run only after the block."""
+        require_sync(func, "a function that is decorated with a blocking recipe")
+        return super().__call__(func)
 
 
 def _abort(activities: dict[Activity[V], None], activity: Activity[V], _: object = None) -> None:

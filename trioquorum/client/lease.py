@@ -65,6 +65,8 @@ class Lease:
         """Heartbeats are writes until this time, because a renewal on this connection was not confirmed."""
         self.holds: dict[Hold, None] = {}
         """Holds whose znodes must not be deleted yet, including lost ones whose code is still running."""
+        self.interrupted: set[Hold] = set()
+        """The members of ``holds`` whose loss has cancelled a block."""
         self.on_lost: Callable[[str], object] = lambda _: None
         """Called with the reason when holds are lost together with the lease."""
         self.session = 0
@@ -200,5 +202,7 @@ class Hold:
         if not self.reason:
             self.reason = reason
             listeners, self.listeners = self.listeners, []
+            if listeners and self in self.lease.holds:
+                self.lease.interrupted.add(self)
             for listener in listeners:
                 listener()

@@ -26,7 +26,7 @@ from trioquorum.client.blocks import (
     ThreadCaller,
 )
 from trioquorum.client.client import Client as AsyncClient
-from trioquorum.client.interrupts import ActivityBlock, InterruptSafeContext
+from trioquorum.client.interrupts import Activity, ActivityBlock, InterruptSafeContext
 from trioquorum.client.recipes.callers import Caller, find_caller, register_caller, select_own, select_release
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.lockable import Lockable
@@ -51,6 +51,15 @@ class _Submitter(ThreadCaller):
         return self._task_ended() or super().has_ended()
 
 
+class _EarlyRelease(ThreadCaller):
+    """The code that has called ``release`` inside ``with lock:``, and has yet to exit that block."""
+
+    def __init__(self, lock: object, earlier: Iterable[object]) -> None:
+        super().__init__(lock)
+        self.earlier = set(earlier)
+        """The lock's activities at the time of the release. The exit of the block must not end them."""
+
+
 class _Lockable(_Recipe[R], InterruptSafeContext[T]):
     """A lock that any number of threads may share; each of them waits for its own turn."""
 
@@ -59,6 +68,7 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T]):
         InterruptSafeContext.__init__(self)
         self._convert = convert
         self._submitters: WeakKeyDictionary[BlockActivity[T], Caller] = WeakKeyDictionary()
+        self._early_releases: dict[Activity[T], _EarlyRelease] = {}
 
     if not TYPE_CHECKING:
 
@@ -128,14 +138,35 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T]):
         if activity is None or activity.caller is not None:  # Only its own code may end a ``with`` block early.
             acquired = {each: each.caller for each in activities if each.caller is not None}
             activity = self._select_acquisition(acquired, submitter)
-        self._exit(activity, failed=False)
+        else:
+            self._early_releases[activity] = _EarlyRelease(self, activities)
+        super()._exit(activity, failed=False)
         return activity is not None
+
+    def _own_activities_since(self, release: _EarlyRelease) -> list[BlockActivity[T]]:
+        activities = cast("list[BlockActivity[T]]", list(self._activities))
+        return [each for each in activities if each not in release.earlier and each.is_own()]
+
+    def _select(self) -> Activity[T] | None:
+        """Return the caller's innermost block, even if it was released early and another thread holds the lock now."""
+        for activity, release in reversed(self._early_releases.copy().items()):
+            is_own = release.is_current() and release.applies()
+            if is_own and all(each.caller is not None for each in self._own_activities_since(release)):
+                return activity
+        return super()._select()
+
+    def _exit(self, activity: Activity[T] | None, *, failed: bool) -> None:
+        """Exit a block. If it was released early and its code has acquired the lock again, end that acquisition."""
+        if activity is not None and (release := self._early_releases.pop(activity, None)) is not None:
+            acquired = [each for each in self._own_activities_since(release) if each.caller is not None]
+            activity = acquired[-1] if acquired else activity
+        super()._exit(activity, failed=failed)
 
     def _select_acquisition(
         self, acquired: dict[BlockActivity[T], Caller], submitter: Caller | None
     ) -> BlockActivity[T] | None:
         caller = find_caller(self)
-        if caller is not None:
+        if caller is not None and (submitter is None or caller.is_current()):  # An inherited caller may be outdated.
             if submitter is not None:
                 submitter.failed = False
             return select_release(caller, acquired, BlockActivity.is_own)
