@@ -323,7 +323,8 @@ def read_entries(
     members = _by_key(((key_in_file(entry, warnings), entry) for entry in _file(file, warnings)), warnings)
     for key, entry in members.items():
         if not is_server_key(key):
-            raise ConfigError(f"{entry.where}: {entry.key} does not belong in a dynamic file; move it to {path}")
+            advice = "remove the line: the file's name has the version" if key == "version" else f"move it to {path}"
+            raise ConfigError(f"{entry.where}: {entry.key} does not belong in a dynamic file; {advice}")
     return found | members
 
 
@@ -381,9 +382,24 @@ def normalize_entry(entry: Entry, key: str, warnings: list[str]) -> Entry | None
     return entry._replace(value=str(minimum))
 
 
+_ASCII_SPACES: Final = "".join(filter(str.isspace, map(chr, range(128))))
+_SAFETY_KEYS: Final = frozenset(
+    (*GUARDS, *SECURITY, *PEER_SECURITY, keys.KEY, "forceSync", "DigestAuthenticationProvider.superDigest")
+)
+"""Keys that can remove a protection, so their lines must not be read more leniently than in ZooKeeper."""
+
+
 def _file(path: Path, warnings: list[str]) -> list[Entry]:
     text, is_latin_1 = read_java_text(path)
     entries = list(read_properties(text, str(path)))
+    for entry, in_java in zip(entries, read_properties(text, str(path), padding=_ASCII_SPACES), strict=True):
+        if entry != in_java and (has_effect(entry.key, entry) or is_server_key(entry.key)):
+            problem = (
+                f"{entry.where}: {entry.key} has a non-ASCII space, which ZooKeeper does not strip; retype the line"
+            )
+            if entry.key in _SAFETY_KEYS or is_security(entry.key, entry):
+                raise ConfigError(problem)
+            warnings.append(problem)
     if is_latin_1:
         warnings += [
             f"{entry.where}: {entry.key} has characters that are not UTF-8, read as Latin-1, as Java does; "

@@ -15,8 +15,11 @@ class Entry(NamedTuple):
     where: str
 
 
-def read_properties(text: str, name: str) -> Iterator[Entry]:
-    """Parse Java's properties format: comments, continuations, escapes; ``=``, ``:`` or whitespace ends the key."""
+def read_properties(text: str, name: str, *, padding: str | None = None) -> Iterator[Entry]:
+    """Parse Java's properties format: comments, continuations, escapes; ``=``, ``:`` or whitespace ends the key.
+
+    The characters ``padding``, by default all Unicode white space, are stripped from keys and values.
+    """
     lines = enumerate(re.split("\r\n|\r|\n", text), 1)
     for number, line in lines:
         whole = line.lstrip(_BLANKS)
@@ -28,7 +31,7 @@ def read_properties(text: str, name: str) -> Iterator[Entry]:
         where = f"{name}:{number}"
         if found is None:
             raise ConfigError(f"{where}: has no key before the =")
-        key, value = (_unescape(part, where).strip() for part in (found["key"], whole[found.end() :]))
+        key, value = (_unescape(part, where).strip(padding) for part in (found["key"], whole[found.end() :]))
         yield Entry(key, value, where)
 
 

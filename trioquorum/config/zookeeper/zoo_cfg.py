@@ -159,10 +159,20 @@ def load_zoo_cfg(
         **settings,
     )
     _check(config, path, found)
-    reject_tls_restrictions(java_options(path, environment or {}, []), found, config)
+    reject_tls_restrictions(options := java_options(path, environment or {}, []), found, config)
     if config.auth.kerberos_keytab and security.KRB5_FILE in found:
         reject_ticket_restrictions(found[security.KRB5_FILE], os.environ if environment is None else environment)
-    return config, [*warnings, *_security_warnings(config, found, jaas)]
+    return config, [*warnings, *_security_warnings(config, found, jaas), *_ipv6_warnings(options, config)]
+
+
+def _ipv6_warnings(options: Iterable[Entry], config: ServerConfig) -> Iterator[str]:
+    """Warn about client ports that Java would open only for IPv4, since a firewall may not cover IPv6."""
+    option = {each.key: each for each in options}.get("java.net.preferIPv4Stack")
+    if option and option.value.lower() == "true" and any(it.host in WILDCARD_HOSTS for it in config.client_addresses):
+        yield (
+            f"{option.where}: -D{option.key} has no effect here: 0.0.0.0 also accepts IPv6 connections; bind the "
+            "client ports to an IPv4 address, or filter IPv6 in the firewall"
+        )
 
 
 def _security_warnings(config: ServerConfig, found: Mapping[str, Entry], jaas: JaasFile | None) -> Iterator[str]:
@@ -180,8 +190,9 @@ def setting_sources_in_zoo_cfg(
     Raises:
         ConfigError: the file is unreadable.
     """
-    found = {key: entry for key, entry in read_entries(path, overrides, [], environment).items() if entry.value}
+    found = _set_entries(read_entries(path, overrides, [], environment), [])
     names = {**ZOOKEEPER_KEYS, "data_dir": "dataDir", "data_log_dir": "dataLogDir", "client_addresses": "clientPort"}
+    names |= {name: key for name, key in _OVERRIDING_KEYS.items() if key in found and parse_bool(found[key])}
     ours = {key.removeprefix("trioquorum."): entry for key, entry in found.items() if key.startswith("trioquorum.")}
     limits = Limits.__struct_fields__
     return {name: f"{found[key].where} {key}" for name, key in names.items() if key in found} | {

@@ -1,0 +1,72 @@
+"""``trioquorum check`` reports the protection that a ``zoo.cfg`` gives, and whether a server can start from it."""
+
+import pytest
+from typer.testing import CliRunner
+
+from trioquorum.cli import app
+
+
+@pytest.fixture
+def check(tmp_path):
+    def run(lines, *options, **environment):
+        file = tmp_path / "zoo.cfg"
+        file.write_text(f"dataDir={tmp_path.as_posix()}\nclientPort=2181\n{lines}\n", encoding="utf-8")
+        return CliRunner().invoke(app, ["check", str(file), *options], env=environment)
+
+    return run
+
+
+@pytest.mark.parametrize("options", [(), ("--json",)])
+@pytest.mark.parametrize("exists", [True, False])
+def test_unusable_key_store_fails_the_check_if_it_is_readable(check, tmp_path, exists, options):
+    store = tmp_path / "server.pem"
+    if exists:
+        store.write_text("truncated")
+    result = check(f"secureClientPort=2281\nssl.clientAuth=none\nssl.keyStore.location={store.as_posix()}", *options)
+    assert result.exit_code == (2 if exists else 0)
+    assert "server.pem" in result.output
+    assert "can be used:" not in result.stdout
+
+
+@pytest.mark.parametrize("form", ["\xa0{}={}", "{}\xa0={}", "{}=\u3000{}", "{}={}\xa0"], ids=ascii)
+def test_unicode_space_does_not_disable_a_protection(check, form):
+    for key, value in (
+        ("skipACL", "yes"),
+        ("forceSync", "no"),
+        ("4lw.commands.whitelist", "*"),
+        ("ssl.clientAuth", "none"),
+        ("portUnification", "true"),
+        ("DigestAuthenticationProvider.superDigest", "a:b"),
+    ):
+        result = check(form.format(key, value))
+        assert (result.exit_code, f"zoo.cfg:3: {key} has a non-ASCII space" in result.stderr) == (2, True)
+    result = check(form.format("tickTime", "1234"))
+    assert (result.exit_code, "1234" in result.stdout, "non-ASCII space" in result.stderr) == (0, True, True)
+
+
+@pytest.mark.parametrize("key", ["4lw.commands.whitelist", "DigestAuthenticationProvider.enabled"])
+def test_setting_changed_by_an_empty_value_is_listed(check, key):
+    assert f"zoo.cfg:3 {key}" in check(f"{key}=").stdout
+
+
+@pytest.mark.parametrize("value", ["true", "false"])
+def test_required_sasl_is_listed(check, tmp_path, value):
+    jaas = tmp_path / "jaas.conf"
+    jaas.write_text('Server { org.apache.zookeeper.server.auth.DigestLoginModule required user_a="b"; };')
+    result = check(f"sessionRequireClientSASLAuth={value}\njava.security.auth.login.config={jaas.as_posix()}")
+    assert (result.exit_code, "auth.required_schemes" in result.stdout) == (0, value == "true")
+
+
+@pytest.mark.parametrize(
+    ("lines", "value", "warns"),
+    [("", "true", True), ("", "false", False), ("clientPortAddress=127.0.0.1", "true", False)],
+)
+def test_port_that_java_restricts_to_ipv4_gives_a_warning(check, lines, value, warns):
+    result = check(lines, JVMFLAGS=f"-Djava.net.preferIPv4Stack={value}")
+    assert (result.exit_code, "IPv6" in result.stderr) == (0, warns)
+
+
+def test_version_in_a_dynamic_file_is_to_be_removed(check, tmp_path):
+    dynamic = tmp_path / "zoo.cfg.dynamic"
+    dynamic.write_text("server.1=127.0.0.1:2888:3888\nversion=100000000\n")
+    assert "remove the line" in check(f"dynamicConfigFile={dynamic.as_posix()}").stderr
