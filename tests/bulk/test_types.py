@@ -93,3 +93,20 @@ def test_inconsistent_type_in_a_file_is_refused(keys):
     znodes = [{"path": "", "acl": ["world:anyone:r"]} | keys]
     with pytest.raises(ConfigError, match=r"kind|ttl_ms"):
         decode_export(json.dumps({"format": "znodes", "version": 1, "top": "/a", "znodes": znodes}).encode())
+
+
+@pytest.mark.parametrize("child", ["", "/box", "/ttl"])
+def test_import_refuses_to_put_persistent_data_into_an_expiring_znode(scene, top, child):
+    file = scene.run("export", top + child, "--no-types").stdout
+    result = scene.run("import", "-", "--overwrite", input=file)
+    assert (result.exit_code, "another type" in result.stderr) == (8, True)
+    assert ("--no-types" in result.stderr, "--overwrite" in result.stderr) == (True, False)
+    assert "another type" in scene.act({"do": "import", "path": top + child, "go": True}, file.encode())["error"]
+    assert scene.run("import", "-", "--no-types", input=file).exit_code == 0
+    assert types(scene, top) == TYPES
+
+
+@pytest.mark.usefixtures("old_server")
+def test_import_of_persistent_znodes_works_without_type_queries(scene, top):
+    result = scene.run("import", "-", input=scene.run("export", f"{top}/box/a", "--no-types").stdout)
+    assert (result.exit_code, result.stderr) == (0, "")

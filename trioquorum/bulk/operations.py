@@ -129,10 +129,8 @@ async def plan_import(
     await client.sync()
     unreadable: set[str] = set()
     found = await read_znodes(client, list(wanted), unreadable)
-    # A znode without a kind in the file may have had any type: not every export can know it.
-    if any(wanted[path].kind != "persistent" for path in found):
-        typed = await read_types(found)
-        found |= {path: node for path, node in typed.items() if wanted[path].kind != "persistent"}
+    if found:
+        found |= await read_types(found)
     wanted = {path: _resolve_auth(node, found.get(path), caller) for path, node in wanted.items()}
     return await _checked_plan(client, caller, top, wanted, found, unreadable, overwrite=overwrite, sequences=sequences)
 

@@ -5,6 +5,7 @@ thread, so that the session stays alive while the main thread waits for input.
 """
 
 import inspect
+import re
 import shlex
 import sys
 from collections.abc import Callable, Sequence
@@ -81,7 +82,7 @@ class Prompt:
     def run_line(self, line: str) -> bool:
         """Run one command line. Return False if it ends the prompt."""
         try:
-            words = shlex.split(line)
+            words = _split_line(line)
         except ValueError as error:
             typer.echo(f"trioquorum: {error}", err=True)
             self.exit_code = self.exit_code or Exit.CONFIG
@@ -197,6 +198,20 @@ def _prompt(**given: Any) -> None:
 
 
 prompt: Final = build_command(_prompt, _prompt, inspect.signature(ConnectionOptions))
+
+
+def _split_line(line: str) -> list[str]:
+    """Split a command line into words, as a shell does.
+
+    Raises:
+        ValueError: a quote is not closed, or a word is unquoted JSON, which would be stored without its quotes.
+    """
+    words = shlex.split(line)
+    # Reduce each escape and each quoted string to its first character.
+    outline = re.sub(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*\"""", lambda found: found[0][0], line)
+    if any(word.startswith(("{", "[")) and '"' in word for word in outline.split()):
+        raise ValueError("the JSON value would lose its double quotes; enclose the whole value in single quotes")
+    return words
 
 
 def _reader(complete: Callable[[str, int], str | None]) -> Callable[[str], str]:

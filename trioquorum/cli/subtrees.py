@@ -5,7 +5,7 @@ import sys
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 import trio
 import typer
@@ -17,17 +17,12 @@ from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.past import warn
 from trioquorum.cli.plans import ListAll, NoSequences, Partial, PlanRunner, exit_code_for, identify_caller
 from trioquorum.cli.shared import DEGRADED, DryRun, counted
-from trioquorum.cli.znode_types import count_unknown_types, read_types
+from trioquorum.cli.znode_types import count_unknown_types, read_types, supports_type_queries
 from trioquorum.client import Client
 from trioquorum.client.export_format import decode_export, encode_export, looks_like_export
 from trioquorum.client.undo import CurrentZnode, Plan, TargetZnode
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.portable import flush_file
-
-OBSTACLES: Final = {
-    Code.NODEEXISTS: "--overwrite replaces persistent znodes",
-    Code.NOAUTH: "--auth-file gives your identity",
-}
 
 NoTypes = Annotated[bool, typer.Option("--no-types", help="Treat containers and TTL znodes as persistent znodes.")]
 
@@ -114,10 +109,12 @@ def import_(
 
     async def import_znodes(context: znodes.CommandContext) -> None:
         client = context.client
-        plan, unverified = await _plan_import(client, options, wanted, overwrite=overwrite, sequences=not no_sequences)
+        plan, unverified = await _plan_import(
+            client, options, wanted, overwrite=overwrite, sequences=not no_sequences, types=not no_types
+        )
         runner = PlanRunner(plan, as_json=as_json, everything=everything)
         if not is_partial:
-            runner.require_complete(OBSTACLES)
+            runner.require_complete(_import_advice(overwrite=overwrite, no_types=no_types))
         runner.say(f"Importing to {top} {'would' if dry_run else 'will'} {runner.totals() or 'change nothing'}.")
         if dry_run:
             runner.dry_run()
@@ -135,6 +132,7 @@ def import_(
             if log_dir is not None:
                 raise ConfigError(f"--log-dir applies to a data directory, but {source} is an export of znodes")
             top, wanted = decode_export(data, to)
+            _warn_unhashed_passwords(wanted)
             if no_types:
                 wanted = {path: replace(node, kind="persistent", ttl_ms=None) for path, node in wanted.items()}
             znodes.run_with_client(options, import_znodes)
@@ -145,13 +143,39 @@ def import_(
     backup.import_(source, log_dir=log_dir, to=None if to is None else Path(to), dry_run=dry_run, as_json=as_json)
 
 
+def _import_advice(*, overwrite: bool, no_types: bool) -> dict[Code, str]:
+    """Return the next steps for znodes that cannot be imported, without the options that were already given."""
+    steps = [] if overwrite else ["--overwrite replaces data and ACLs"]
+    steps += [] if no_types else ["--no-types ignores types"]
+    advice = {Code.NOAUTH: "--auth-file gives your identity", Code.NODEEXISTS: "; ".join(steps)}
+    return {code: text for code, text in advice.items() if text}
+
+
+def _warn_unhashed_passwords(wanted: dict[str, TargetZnode]) -> None:
+    """Warn about digest entries without a hash. They are not refused, because an unedited export may contain them."""
+    if paths := [path for path, node in wanted.items() if any(map(znodes.lacks_password_hash, node.acl or ()))]:
+        warn(
+            f"the ACL of {counted(len(paths), 'znode')}, such as {paths[0]!r}, has a digest entry without a password "
+            "hash, which no login matches; `trioquorum digest USER` prints the id"
+        )
+
+
 async def _plan_import(
-    client: Client, options: ConnectionOptions, wanted: dict[str, TargetZnode], *, overwrite: bool, sequences: bool
+    client: Client,
+    options: ConnectionOptions,
+    wanted: dict[str, TargetZnode],
+    *,
+    overwrite: bool,
+    sequences: bool,
+    types: bool,
 ) -> tuple[Plan, int]:
     """Return the plan of an import, and the number of existing znodes whose type could not be compared."""
     typed: dict[str, CurrentZnode] = {}
 
     async def record_types(found: dict[str, CurrentZnode]) -> dict[str, CurrentZnode]:
+        needs_types = any(wanted[path].kind != "persistent" for path in found)
+        if not types or not (needs_types or await supports_type_queries(client, next(iter(found)))):
+            return found
         typed.update(await read_types(client, options, found))
         return typed
 

@@ -36,11 +36,10 @@ async def read_types(
         ConfigError: an admin port should know the types, but has failed.
     """
     top = next(iter(found))
-    query = partial(_query_owner, client)
-    if await query(top) is None:
+    if not await supports_type_queries(client, top):
         present, obstacle = await _read_present(client, options, top)
     else:
-        owners = zip(found, await call_for_each(query, list(found)), strict=True)
+        owners = zip(found, await call_for_each(partial(_query_owner, client), list(found)), strict=True)
         present, obstacle = {path: describe_kind(owner) for path, owner in owners if owner is not None}, ""
     typed: dict[str, CurrentZnode] = {}
     for path, node in found.items():
@@ -61,6 +60,11 @@ async def read_types(
 def count_unknown_types(nodes: dict[str, CurrentZnode]) -> int:
     """Return the number of znodes whose type ``read_types`` could not determine."""
     return sum(node.kind is None and not node.stat.ephemeral_owner for node in nodes.values())
+
+
+async def supports_type_queries(client: Client, path: str) -> bool:
+    """Return whether the client's server reveals the type of the existing znode ``path``."""
+    return await _query_owner(client, path) is not None
 
 
 async def _query_owner(client: Client, path: str) -> int | None:

@@ -55,7 +55,7 @@ from trioquorum.offline.json_format import describe_acl, describe_data
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import UNSAFE, printable
 from trioquorum.tree.paths import validate_path
-from trioquorum.wire.records import TTL_MS_MAX, Stat
+from trioquorum.wire.records import TTL_MS_MAX, Acl, Stat
 from trioquorum.wire.zxid import hexadecimal
 
 if TYPE_CHECKING:
@@ -372,7 +372,10 @@ def _check_version(version: int) -> int:
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Version = Annotated[
-    int, typer.Option("--version", help="Require this data version [default: any].", callback=_check_version)
+    int,
+    typer.Option(
+        "--version", help="Require this data version [default: any].", show_default=False, callback=_check_version
+    ),
 ]
 Value = Annotated[str | None, typer.Argument(help="The value; - reads it from standard input.")]
 ValueFile = Annotated[Path | None, typer.Option("--file", help="Read the value from a file.")]
@@ -612,7 +615,10 @@ async def acl(
         typer.Argument(metavar="[SCHEME:ID:PERMS]...", help="The new ACL, like world:anyone:r or auth::cdrwa."),
     ] = None,
     version: Annotated[
-        int, typer.Option("--version", help="Require this ACL version [default: any].", callback=_check_version)
+        int,
+        typer.Option(
+            "--version", help="Require this ACL version [default: any].", show_default=False, callback=_check_version
+        ),
     ] = -1,
     as_json: AsJson = False,
 ) -> None:
@@ -622,7 +628,7 @@ async def acl(
     if entries:
         found = [parse_acl_entry(each) for each in entries]
         for entry in found:
-            if entry.scheme == "digest" and not _DIGEST_ID.fullmatch(entry.id or ""):
+            if lacks_password_hash(entry):
                 raise ConfigError(
                     "a digest entry needs a password hash, not a password or the x that hides a hash; no login would "
                     "match it; `trioquorum digest USER` prints the id"
@@ -639,6 +645,11 @@ async def acl(
         return
     for line in describe_acl(found) or ():
         print_text(line)
+
+
+def lacks_password_hash(entry: Acl) -> bool:
+    """Return whether ``entry`` is a digest entry whose id is not ``user:hash``."""
+    return entry.scheme == "digest" and not _DIGEST_ID.fullmatch(entry.id or "")
 
 
 def digest(
