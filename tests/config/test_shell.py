@@ -145,6 +145,14 @@ def test_common_lines_evaluate_like_bash(tmp_path, template):
     assert by_us(tmp_path) == by_bash(tmp_path)
 
 
+@pytest.mark.parametrize("name", ["ZOOBIN", "ZOOBINDIR", "ZOOKEEPER_PREFIX"])
+@pytest.mark.parametrize("operator", ["+", ":+", "-", ":-"])
+def test_variables_of_the_start_scripts_do_not_count_as_unset(tmp_path, name, operator):
+    write(tmp_path, [("{}", as_template(f'JVMFLAGS="${{{name}{operator}-Dzookeeper.snapCount=7}}"'))])
+    with pytest.raises(ConfigError, match=r"java\.env"):
+        by_us(tmp_path)
+
+
 def as_template(line):
     return line.replace("{", "{{").replace("}", "}}")
 

@@ -46,6 +46,8 @@ def java_options(zoo_cfg: Path, environment: Mapping[str, str], warnings: list[s
     directory = Path(environment.get("ZOOCFGDIR") or zoo_cfg.parent).absolute()
     shell.values |= {"ZOOCFGDIR": str(directory), "ZOOCFG": zoo_cfg.name}
     shell.values.setdefault("HOSTNAME", platform.node())
+    for name in ("ZOOBIN", "ZOOBINDIR", "ZOOKEEPER_PREFIX"):  # ZooKeeper's start scripts set these to their location.
+        shell.values.setdefault(name, UNKNOWN)
     for name in _FILES:
         shell.read(directory / name)
     command_line: tuple[str, ...] = _SCRIPTS
