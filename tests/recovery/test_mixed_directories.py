@@ -1,7 +1,7 @@
 """Every kind of another server's files, copied over a server's own: the own data survives, and a majority serves."""
 
 from functools import cache
-from itertools import product
+from itertools import permutations, product
 from random import Random
 
 import pytest
@@ -17,7 +17,7 @@ from tests.storage.kit import load
 from trioquorum.backup import restoring
 from trioquorum.config import Settings
 from trioquorum.errors import StorageError
-from trioquorum.events import HistoryKept
+from trioquorum.events import DataUntrusted, HistoryKept, RepairBlocked
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.seeded import run
@@ -136,6 +136,119 @@ def test_data_that_zookeeper_has_continued_is_served(terms, purged):
         files = without(files, *(name for name in before if name.startswith((LOG, SNAPSHOT))))
     assert purged or trio.run(load, MemoryDisk(files)).standing().complete
     play([files] * 3, majority_serves_own_data)
+
+
+@cache
+def lagging_and_current():
+    """Return the files of two members after a second term. Only the second has ``/last``, which no snapshot holds."""
+    files = own_files()
+
+    async def main():
+        async with unchecked_ensemble() as ensemble:
+            for peer in ensemble.peers.values():
+                peer.disk = MemoryDisk(files)
+            await ensemble.start()
+            await ensemble.wait_serving()
+            await ensemble.peers[3].database.log_writer.roll()
+            async with ensemble.client(3) as client:
+                await client.create("/first")
+                await ensemble.peers[3].database.take_snapshot()
+                await trio.sleep(1)
+                await ensemble.stop(1)
+                await client.create("/last")
+            await ensemble.stop()
+            return files_of(ensemble.peers[1]), files_of(ensemble.peers[3])
+
+    return run(0, main)
+
+
+def continued_by_zookeeper(files, *, purged):
+    """Return ``files`` as if ZooKeeper had written everything after ``own_files``."""
+    before = own_files()
+    old_data = [name for name in before if purged and name.startswith((LOG, SNAPSHOT))]
+    return without(files, *old_data) | {name: before[name] for name in ("origin", "complete")}
+
+
+async def all_serve_the_last_write(ensemble):
+    await ensemble.wait_until(lambda: all(peer.established for peer in ensemble.peers.values()), 30)
+    assert all("/last" in peer.database.tree.nodes for peer in ensemble.peers.values())
+
+
+@pytest.mark.parametrize("lagging_id", [1, 3])
+@pytest.mark.parametrize("purged", list(product([False, True], repeat=3)), ids=str)
+def test_write_that_zookeeper_acknowledged_survives_a_lagging_member(purged, lagging_id):
+    lagging, current = lagging_and_current()
+    disks = [
+        continued_by_zookeeper(lagging if sid == lagging_id else current, purged=is_purged)
+        for sid, is_purged in enumerate(purged, 1)
+    ]
+
+    async def scenario(ensemble):
+        if sum(purged) == 2 and not purged[lagging_id - 1]:  # Only the lagging member is complete.
+            await ensemble.wait_until(lambda: events_of(ensemble, RepairBlocked) or ensemble.peers[2].established, 30)
+            assert "/last" in ensemble.peers[2].database.tree.nodes
+            for kind in (DataUntrusted, RepairBlocked):
+                assert "remove origin" in events_of(ensemble, kind)[0].event.remedy
+            await ensemble.stop(2)
+            ensemble.peers[2].disk = MemoryDisk(without(files_of(ensemble.peers[2]), "origin"))
+            await ensemble.start(2)
+        await all_serve_the_last_write(ensemble)
+
+    play(disks, scenario)
+
+
+@pytest.mark.parametrize("order", list(permutations([1, 2, 3])), ids=str)
+def test_members_that_zookeeper_has_all_purged_start_in_any_order(order):
+    lagging, current = lagging_and_current()
+
+    async def main():
+        async with unchecked_ensemble() as ensemble:
+            for sid in order:
+                files = continued_by_zookeeper(current if sid == 2 else lagging, purged=True)
+                ensemble.peers[sid].disk = MemoryDisk(files)
+                await ensemble.start(sid)
+                await trio.sleep(1)
+            await all_serve_the_last_write(ensemble)
+
+    run(0, main)
+
+
+def test_commands_explain_how_to_accept_data_that_zookeeper_has_purged():
+    lagging, current = lagging_and_current()
+    with directory_with(continued_by_zookeeper(current, purged=True)) as data_dir, directory_with(lagging) as other:
+        commands = [
+            ("log", "verify", data_dir),
+            ("backup", data_dir.with_name("backup"), "--data-dir", data_dir),
+            ("recover", "--dry-run", data_dir, other),
+        ]
+        for command in commands:
+            code, _, err = run_command(*command)
+            assert (code != 0, "ZooKeeper" in err, "remove origin" in err) == (True, True, True)
+        (data_dir / "version-2/origin").unlink()
+        assert [run_command(*command)[0] for command in commands] == [0, 0, 0]
+
+
+def test_restore_by_copying_the_files_of_a_lagging_member_can_be_undone():
+    """That member stays complete and leads, so its gap is not recorded as a rollback."""
+    lagging, current = lagging_and_current()
+
+    async def main():
+        async with unchecked_ensemble() as ensemble:
+            disks = [lagging, current, current]
+            for saved in (lagging, current):
+                data = {name: saved[name] for name in DATA["all data"](saved)}
+                for peer, files in zip(ensemble.peers.values(), disks, strict=True):
+                    peer.disk = MemoryDisk(without(files, LOG, SNAPSHOT) | data)
+                    peer.disk.copied_in = True
+                await ensemble.start()
+                await ensemble.wait_serving(within_s=15)
+                async with ensemble.client() as client:
+                    assert bool(await client.exists("/last")) == (saved is current)
+                await trio.sleep(3)
+                await ensemble.stop()
+                disks = [files_of(peer) for peer in ensemble.peers.values()]
+
+    run(0, main)
 
 
 @pytest.mark.parametrize("side", SIDE_FILES)

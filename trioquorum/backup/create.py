@@ -27,6 +27,7 @@ from trioquorum.peer.tls import PeerTls, secured
 from trioquorum.process.clocks import fresh_nonce, fresh_random, wall_clock_ms
 from trioquorum.storage.layout import find_layout
 from trioquorum.storage.snapshot_format import SnapshotParser
+from trioquorum.storage.snapshot_source import SOURCE_REMEDY, UNKNOWN_SOURCE
 from trioquorum.transport import Address, ByteLink, Link, Transports
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree, TreeFactory
@@ -298,6 +299,8 @@ async def back_up_directory(folder: Path, data_dir: Path, log_dir: Path | None =
         loaded = await load_directory(layout.snapshots, layout.logs)
     except StorageError as error:
         raise type(error)(with_advice(error, layout)) from None
+    if UNKNOWN_SOURCE in loaded.loss:
+        raise StorageError(f"{data_dir}: {loaded.loss}, so no backup was made; {SOURCE_REMEDY}")
     if loss := unexpected_loss(loaded.loss):
         raise StorageError(
             f"{data_dir} is incomplete, so no backup was made: {loss}; back up another server, put the missing files "

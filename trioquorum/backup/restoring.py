@@ -268,8 +268,8 @@ def _require_one_ensemble(found: Sequence[SurvivingData]) -> None:
     for one, other in permutations([each for each in found if not each.standing.untouched], 2):
         if one.standing.unknown_source and one.zxid >= other.zxid and not other.standing.unknown_source:
             raise StorageError(
-                f"{one.data_dir} may have another ensemble's snapshot, omit it; or, if it has the data to keep, "
-                "specify only that directory"
+                f"{one.data_dir} may have another ensemble's snapshot; if ZooKeeper has run on it or it has the data "
+                f"to keep, remove {ORIGIN_FILE} from it; otherwise omit it"
             )
         if is_foreign(one.standing.cluster_id, other.standing.cluster_id, predates=False) or is_foreign(
             one.standing.served_branch, other.standing.served_branch, predates=False

@@ -35,7 +35,7 @@ UNKNOWN_SOURCE: Final = "does not continue this server's history"
 """Part of every message about a snapshot of unknown source."""
 SOURCE_REMEDY: Final = (
     f"move files that came from another server out of the directory, or remove {ORIGIN_FILE} if they are meant to "
-    "replace the data"
+    "replace the data or if ZooKeeper has run on this directory"
 )
 
 

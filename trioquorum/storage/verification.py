@@ -36,9 +36,13 @@ class ReplayCheck:
     Every method raises ``CorruptLog`` if the files contradict each other.
     """
 
-    def __init__(self, origin: Origin, snapshot_zxid: int, last_zxid: int) -> None:
-        # Data that ends inside a rollback was put back by an operator, which undoes the rollback.
-        self._gaps = [gap for gap in origin.gaps if not (gap.rollback and gap.after < last_zxid < gap.before)]
+    def __init__(self, origin: Origin, snapshot_zxid: int, last_zxid: int, *, copied_in: bool = False) -> None:
+        # Data that ends inside a rollback was put back by an operator, which undoes the rollback. A complete leader
+        # does not mark its gap as a rollback, so any gap counts if copying files has made this replica incomplete.
+        is_restored = copied_in and last_zxid < origin.committed
+        self._gaps = [
+            gap for gap in origin.gaps if not ((gap.rollback or is_restored) and gap.after < last_zxid < gap.before)
+        ]
         self._witness = origin.witness if origin.witness and origin.witness[0] > snapshot_zxid else None
         self._check_gaps(snapshot_zxid)
 

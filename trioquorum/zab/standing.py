@@ -265,14 +265,18 @@ def vouches_for(standing: Standing, leader_epoch: int, leader_zxid: int, *, in_e
     A replica reports only the data that it can load, so rule 3 of ``may_establish`` would take its word that the rest
     is on no server. If the leader may lack that rest, the replica asks not to be counted, and synchronizes only if the
     leader is established without it. A complete leader that is ``in_every_quorum`` has everything that was committed.
+
+    A replica of unknown source reports none of its data, although all of it may be committed.
     """
+    has_all_commits = in_every_quorum and leader_epoch > 0
+    is_ahead = knowledge(leader_epoch, leader_zxid)[1] < standing.last_zxid
+    if standing.unknown_source and standing.loss and is_ahead and not has_all_commits:
+        return False
     if standing.damaged_up_to is None:
         lacks_committed = standing.last_zxid <= leader_zxid < standing.committed
         return standing.usable or not (leader_epoch and lacks_committed)
     needed = knowledge(standing.current_epoch, standing.damaged_up_to)
-    return leader_zxid > 0 and (
-        knowledge(leader_epoch, leader_zxid) >= needed or (in_every_quorum and leader_epoch > 0)
-    )
+    return leader_zxid > 0 and (knowledge(leader_epoch, leader_zxid) >= needed or has_all_commits)
 
 
 # Leading
