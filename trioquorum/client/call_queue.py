@@ -12,7 +12,6 @@ any two of its steps, which would lose part of a frame or stop the heartbeats. H
 """
 
 import math
-import select
 import threading  # noqa: TID251 - the blocking client is used from threads
 from collections import deque
 from collections.abc import Callable
@@ -21,6 +20,7 @@ from typing import Final
 import trio
 
 from trioquorum.client.session import Session
+from trioquorum.portable import POLLIN, new_poll
 
 LINGER_S: Final = 0.001
 """The longest wait for a call or a reply, and the longest interval between the calls of a streak."""
@@ -105,6 +105,6 @@ class CallQueue:
 
 
 def _wait_readable(descriptor: int) -> bool:
-    poll = select.poll()
-    poll.register(descriptor, select.POLLIN)
+    poll = new_poll()
+    poll.register(descriptor, POLLIN)
     return bool(poll.poll(LINGER_S * 1000))

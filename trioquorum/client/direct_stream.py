@@ -19,6 +19,7 @@ from anyio.abc import ByteStream, SocketAttribute, SocketStream
 
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import on_trio
+from trioquorum.portable import WINDOWS
 
 if TYPE_CHECKING:
     import asyncio  # noqa: TID251 - the client also runs on asyncio
@@ -59,7 +60,7 @@ def direct_io(stream: ByteStream, session: SessionView) -> Iterator[ByteStream |
         yield stream
     elif on_trio():
         yield _TrioStream(stream, session)
-    elif sys.platform == "win32":
+    elif WINDOWS:
         yield stream
     else:
         # asyncio refuses to watch a descriptor that a transport owns. anyio's transport reads only in ``receive``.
