@@ -139,6 +139,9 @@ def test_grow_from_one_to_three_and_shrink_to_another_one(service):
     service.stop(0)
     service.stop(1)
     service.verify()
+    service.roll([0, 2], [0, 2])  # The removed voter keeps its lower server id, so the leader must dial it back.
+    service.wait_for_voters([0, 2])
+    service.verify()
 
 
 def test_upgrade_by_a_rolling_deploy_and_then_replace_a_member(service, previous, tmp_path):

@@ -357,6 +357,9 @@ class ElectionMesh:
             self._transports[address.scheme]
         except ConfigError:
             return None
+        if self._my_address.scheme == f"{address.scheme}+election":
+            # ZooKeeper's initial message has no scheme, and a shared port takes a plain connection for a client.
+            address = Address(self._my_address.scheme, address.host, address.port)
         return None if address.host in WILDCARD_HOSTS else address
 
     async def _first_frame(self, link: Link, timeout: trio.CancelScope) -> Hello | None:
