@@ -15,7 +15,7 @@ import trio
 
 from trioquorum.config import ServerConfig
 from trioquorum.embedding.relay import ByteChannel, relay
-from trioquorum.embedding.status import ClusterStatus
+from trioquorum.embedding.status import WRITES_REFUSED, ClusterStatus
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.peer.election_links import strip_port
 from trioquorum.refusals import LINE_PREFIX, ActiveRefusal
@@ -172,7 +172,9 @@ class Gateway:
                     await peer.write(data)
                     while True:
                         await client.write(await peer.read())
-        if data.startswith(b"srvr") and (reason := self._routes.status.waiting_for):
+        reason = self._routes.status.waiting_for
+        # Peers report low disk space themselves, with its own remedy.
+        if data.startswith(b"srvr") and reason and not reason.startswith(WRITES_REFUSED):
             remedy = "start every voter and every listed member with the same list of members and the same secret"
             line = msgspec.json.encode(ActiveRefusal("vote", "cluster_waiting", reason, remedy))
             await client.write(LINE_PREFIX.encode() + line + b"\n")

@@ -266,12 +266,13 @@ class Instance:
         """Return the report with the configuration by which the peer runs, even if that is still being founded."""
         peer, stored = self._peer, self._stored
         if peer is None:
-            return replace(stored, role="client" if self._plan.is_client else "waiting")
+            return replace(stored, role="client" if self._plan.is_client else "waiting", low_disk_space=False)
         members = peer.members
         return replace(
             stored,
             role=peer.role,
             in_discovery=peer.elected_at < math.inf,
+            low_disk_space=peer.low_disk_space,
             has_data=stored.has_data or peer.has_data,
             cluster_id=peer.cluster_id or stored.cluster_id,
             server_id=peer.server_id,
@@ -420,7 +421,7 @@ class _Peer:
         self.roster = roster
         self.role: Role = "looking"
         self.leader_id = self.cluster_id = 0
-        self.has_data = self.disk_is_full = False
+        self.has_data = self.disk_is_full = self.low_disk_space = False
         self.elected_at = math.inf  # finite during the discovery phase of a term as leader
         self.members: Members | None = None
         self.service: LeaderService | None = None
@@ -450,6 +451,8 @@ class _Peer:
             case event_types.PeerStarted() | event_types.DiskIsFull():
                 self.disk_is_full = isinstance(event, event_types.DiskIsFull)
                 self.loaded.set()
+            case event_types.DiskNearlyFull() | event_types.DiskHasRoom():
+                self.low_disk_space = isinstance(event, event_types.DiskNearlyFull)
             case event_types.StateChanged():
                 self.role, self.leader_id, self.service = "looking", 0, None
                 self.elected_at = trio.current_time() if event.new == "leading" else math.inf

@@ -65,6 +65,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     ``wanted`` is its sorted list of members. ``roster`` is the newest committed configuration that it knows, or None if
     it knows no cluster; ``pending`` is a proposed one. ``cluster_id`` is 0 until it has served. A leader's ``learners``
     are the server ids that it has admitted. ``in_discovery``: it was elected, and waits for a quorum to accept that.
+    ``low_disk_space``: its peer has less free space than ``disk_reserve_bytes``.
     """
 
     address: str
@@ -77,6 +78,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     pending: Roster | None = None
     learners: Seats = ()
     in_discovery: bool = False
+    low_disk_space: bool = False
 
 
 class NoReport(Enum):

@@ -1,10 +1,14 @@
 """The state of an embedded cluster as one instance sees it: the result of ``Cluster.status``. Pure."""
 
+from typing import Final
+
 import msgspec
 from msgspec.structs import replace
 
 from trioquorum.embedding import membership
 from trioquorum.embedding.membership import SERVING, Answers, NoReport, Plan, Report
+
+WRITES_REFUSED: Final = "writes are refused while these members are low on disk space"
 
 
 class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -12,7 +16,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     ``role`` is ``leader`` or ``follower`` for a peer that serves, ``looking`` for one that elects or synchronizes,
     ``waiting`` or ``client`` for an instance without a peer, and ``unknown`` if it sent no report. ``problem`` gives
-    the reason for that, or says that the instance belongs to another cluster.
+    the reason for that, or says that the instance belongs to another cluster or is low on disk space.
     """
 
     address: str
@@ -28,8 +32,8 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     ``quorum`` is true while this instance, or for a client some voter, serves under a leader. ``leader`` is the address
     of the peer that orders writes, which is unrelated to the winner of an ``Election``. ``changing_to`` is a requested
-    list of voters that is not in force yet. ``waiting_for`` names what prevents a quorum or that change, or else the
-    members that answer but cannot take part.
+    list of voters that is not in force yet. ``waiting_for`` names what prevents a quorum, writes or that change, or
+    else the members that answer but cannot take part.
     """
 
     me: str
@@ -66,14 +70,24 @@ def summarize(own: Report, answers: Answers, plan: Plan, leader_id: int) -> Clus
     known = {**answers, own.address: own}
     mismatches = {each: reason for each in addresses if (reason := membership.explain_mismatch(own, each, answers))}
     members = [_member(each, known.get(each), each in voters, each in own.wanted) for each in addresses]
+    refused = _explain_refused_writes(serving, voters) if quorum else ""
     return ClusterStatus(
         me=own.address,
         quorum=quorum,
         leader=leader if quorum else None,
         members=tuple(replace(each, problem=mismatches.get(each.address, each.problem)) for each in members),
         changing_to=None if resize is None else resize.target,
-        waiting_for=waiting_for or "; ".join(mismatches.values()) or None,
+        waiting_for="; ".join(filter(None, (waiting_for or "; ".join(mismatches.values()), refused))) or None,
     )
+
+
+def _explain_refused_writes(serving: list[Report], voters: frozenset[str]) -> str:
+    """Return a reason if the leader or too many voters are low on disk space for writes, or an empty string."""
+    voting = [each for each in serving if each.address in voters]
+    low = [each for each in voting if each.low_disk_space]
+    if low and (any(each.role == "leader" for each in low) or len(voting) - len(low) <= len(voters) // 2):
+        return f"{WRITES_REFUSED}: {', '.join(sorted(each.address for each in low))}"
+    return ""
 
 
 def explain_worker_list(status: ClusterStatus, wanted: tuple[str, ...]) -> str:
@@ -104,7 +118,8 @@ def adapt_to_worker(status: ClusterStatus, wanted: tuple[str, ...]) -> ClusterSt
 
 def _member(address: str, answer: Report | NoReport | None, voter: bool, listed: bool) -> MemberStatus:
     if isinstance(answer, Report):
-        return MemberStatus(address=address, role=answer.role, voter=voter, listed=listed, reachable=True)
+        low = f"{address} is low on disk space" if answer.low_disk_space else None
+        return MemberStatus(address=address, role=answer.role, voter=voter, listed=listed, reachable=True, problem=low)
     problem = "has not been probed yet" if answer is None else answer.value
     reachable = answer in (NoReport.OLD_SAME_LIST, NoReport.OLD_OTHER_LIST, NoReport.OTHER_CLUSTER)
     return MemberStatus(
