@@ -113,7 +113,7 @@ class Suite:
     async def _launch(self, server, name, results, methods, skipped):
         log = results.with_suffix(".log")
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch, log.open("a") as output:
-            Path(scratch, "hosts").write_text(f"127.0.0.1 localhost {socket.gethostname()}\n::1 ip6-localhost\n")
+            Path(scratch, "hosts").write_text(_hosts(name))
             jvm = [*building.JVM, f"-Djdk.net.hosts.file={scratch}/hosts"]
             options = [*OPENS, "-Xmx512m", f"-Djava.io.tmpdir={scratch}", f"-Dbuild.test.dir={scratch}/build"]
             options += [f"-Dtest.data.dir={building.TEST_DATA}", "-cp", ":".join([str(building.CLASSES), *self._jars])]
@@ -144,6 +144,13 @@ class Suite:
             return [sys.executable, "-m", "trioquorum", "serve", "--config"]
         jars = ":".join(jar for jar in self._jars if not re.search(r"-tests\.jar$|/curator-[^/]*$", jar))
         return [*jvm, "-Xmx256m", "-cp", jars, "org.apache.zookeeper.server.quorum.QuorumPeerMain"]
+
+
+def _hosts(name):
+    """Return the hosts file for the class ``name``."""
+    # This class expects that the machine's name does not match a certificate for localhost, even by reverse lookup.
+    separator = "\n127.0.1.1 " if simple_name(name) == "ClientSSLTest" else " "
+    return f"127.0.0.1 localhost{separator}{socket.gethostname()}\n::1 ip6-localhost\n"
 
 
 def _environment():
