@@ -216,7 +216,8 @@ async def test_idle_peers_send_only_heartbeats(autojump_clock: MockClock) -> Non
 async def test_detects_excessive_heartbeats(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), start=False) as ensemble:
         hasty = ensemble.peers[3]
-        hasty.config = msgspec.structs.replace(hasty.config, tick_time_ms=hasty.config.tick_time_ms // 2)
+        tick_ms = hasty.config.tick_time_ms // 2
+        hasty.config = msgspec.structs.replace(hasty.config, tick_time_ms=tick_ms, min_session_timeout_ms=2 * tick_ms)
         await ensemble.start()
         assert await ensemble.wait_serving() == hasty.id
         with pytest.raises(InvariantViolation, match="idle peers send only heartbeats"):
