@@ -198,6 +198,8 @@ async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float, retries: 
     flushed_everywhere = min(ensemble.peers[peer].database.log.last_flushed for peer in voters & {*ensemble.running()})
     try:
         successor = await ensemble.peers[leader].leadership.hand_over()
+        if ensemble.leader() == leader:  # The call returns once the followers are notified, just before the roles end.
+            await trio.sleep(ensemble.peers[leader].config.tick_time_ms / 2000)
         leads = await ensemble.wait_serving(within_s=RESTORE_TIMEOUT_S)
     except NotHandedOver as reason:
         if not retries or log.last_appended <= flushed_everywhere:
