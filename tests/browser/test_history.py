@@ -14,6 +14,7 @@ from playwright.sync_api import Page, expect
 
 from tests.admin.test_feed import parts
 from tests.browser.conftest import WITHIN_S, RunningEnsemble, Watched
+from tests.kit.processes import wait_until
 from trioquorum.admin.feed import (
     AnyFrame,
     EventFrame,
@@ -128,7 +129,9 @@ def test_newly_opened_page_shows_past_faults(opened: Watched, running: RunningEn
     with page.context.new_page() as late:
         late.goto(running.url)
         late.wait_for_selector(".peer.role-leading.serving")
-        expect(late.locator(".eras .blow")).to_have_count(page.locator(".eras .blow").count())
+        # Either page may still have to draw the latest faults.
+        blows = [each.locator(".eras .blow") for each in (page, late)]
+        wait_until("both pages show the same faults", lambda: blows[0].count() == blows[1].count() > 0, WITHIN_S)
         for each in (page, late):
             scrub(each, parted_ms)
             expect(each.locator(".cut[data-cut]")).to_have_count(2)
