@@ -36,7 +36,13 @@ else:
 LINUX: Final = sys.platform == "linux"
 WINDOWS: Final = sys.platform == "win32"
 
+TYPER_EXPANDS_WILDCARDS: Final = WINDOWS
+"""Whether Typer expands wildcards in arguments, because the shell does not."""
+
 # Polling
+
+ASYNCIO_LACKS_READINESS: Final = WINDOWS
+"""Whether asyncio's default event loop has no ``add_reader``."""
 
 # The values of poll(2) on Linux and macOS, which are also epoll's. Python on Windows defines none.
 POLLIN: Final = 1

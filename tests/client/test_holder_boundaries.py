@@ -91,7 +91,7 @@ def test_a_block_decorates_only_functions_whose_body_runs_in_the_call(client, pa
     def generator():
         yield
 
-    async def async_generator():
+    async def async_generator():  # noqa: ASYNC900  (the test passes it by mistake)
         yield
 
     lock = blocking.Lock(client, path)

@@ -62,7 +62,9 @@ def test_readers_share_one_cached_list(op):
     expected = reply(1, 5, 0, slow(tree, op, "/p"))
     herd = [Client(SimpleNamespace(output_ready=lambda client: None), "", [], 0.0) for _ in range(3)]
     for client in herd:
-        send_large_reply(client, 1, 5, READ_HANDLERS[op](tree, client, bytes(8) + PathWatchRequest("/p", True).encode()))
+        send_large_reply(
+            client, 1, 5, READ_HANDLERS[op](tree, client, bytes(8) + PathWatchRequest("/p", True).encode())
+        )
         assert b"".join(client.outbox) == expected
         assert client.outbox[1] is tree.child_lists.by_path["/p"]
     assert tree.watches.count == len(herd)

@@ -13,7 +13,7 @@ from typer.main import get_command, get_group
 
 from trioquorum.cli.fast_path import parse_arguments
 from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, Commands, reporting_interruptions
-from trioquorum.portable import WINDOWS
+from trioquorum.portable import TYPER_EXPANDS_WILDCARDS
 
 Function = Callable[..., Any]
 
@@ -215,7 +215,7 @@ def _umask_for(name: str | None) -> Iterator[None]:
 def prepare_command(words: Sequence[str]) -> Callable[[], object]:
     """Return a function that runs the process's command line ``words`` and exits."""
     completing = any(name.startswith("_") and name.endswith("_COMPLETE") for name in os.environ)
-    if words and words[0] in FAST_COMMANDS and not completing and not WINDOWS:  # There, Typer expands wildcards.
+    if words and words[0] in FAST_COMMANDS and not completing and not TYPER_EXPANDS_WILDCARDS:
         command = _import_command(words[0])
         if (given := parse_arguments(command, words[1:])) is not None:
             return partial(_run_parsed, words[0], partial(command, **given))

@@ -19,7 +19,7 @@ from anyio.abc import ByteStream, SocketAttribute, SocketStream
 
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import on_trio
-from trioquorum.portable import WINDOWS
+from trioquorum.portable import ASYNCIO_LACKS_READINESS
 
 if TYPE_CHECKING:
     import asyncio  # noqa: TID251 - the client also runs on asyncio
@@ -60,7 +60,7 @@ def direct_io(stream: ByteStream, session: SessionView) -> Iterator[ByteStream |
         yield stream
     elif on_trio():
         yield _TrioStream(stream, session)
-    elif WINDOWS:
+    elif ASYNCIO_LACKS_READINESS:
         yield stream
     else:
         # asyncio refuses to watch a descriptor that a transport owns. anyio's transport reads only in ``receive``.

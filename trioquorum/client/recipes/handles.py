@@ -53,12 +53,13 @@ class LockHandle:
         self._hold: Hold | None = None
         self._lost = Latch()
         if isinstance(path, LockHandle):  # ``Holding(place, path)`` of earlier releases
-            original = path
-            path = str(token or original.path)
-            self._hold, token = original._hold, original.fencing_token
+            self.path = str(token or path.path)
+            self._hold, token = path._hold, path.fencing_token
+        else:
+            self.path = path
         if not isinstance(token, int):
             raise TypeError(f"a fencing token must be an integer, not {token!r}")
-        self.path, self.fencing_token = path, token
+        self.fencing_token = token
         self._watcher: Callable[[WatchEvent], object] | None = None
         self._on_run: Callable[[], object] | None = None  # Binds the blocking client's calls to this handle.
 
