@@ -52,11 +52,11 @@ class LockHandle:
     def __init__(self, path: str | LockHandle, token: int | str | None = None) -> None:
         self._hold: Hold | None = None
         self._lost = Latch()
-        if isinstance(path, LockHandle):  # ``Holding(place, path)`` of earlier releases
+        if isinstance(path, str):
+            self.path = path
+        else:  # ``Holding(place, path)`` of earlier releases
             self.path = str(token or path.path)
             self._hold, token = path._hold, path.fencing_token
-        else:
-            self.path = path
         if not isinstance(token, int):
             raise TypeError(f"a fencing token must be an integer, not {token!r}")
         self.fencing_token = token
