@@ -6,8 +6,9 @@ import itertools
 import socket
 import sys
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from functools import partial
 
 import anyio
@@ -19,6 +20,7 @@ from tests.client.kit import PASSWORD, SESSION, Conversation, reply_frame, stat
 from tests.client.test_process_faults import Interrupt, trace_lines
 from trioquorum.client import blocking, call_queue, connect, connector
 from trioquorum.client.core import Core, Request, nothing
+from trioquorum.client.direct_stream import DirectStream
 from trioquorum.client.link import RECEIVE_BYTES_MAX
 from trioquorum.errors import Code
 from trioquorum.testing import ZooKeeper
@@ -134,6 +136,40 @@ def test_interrupted_send_neither_loses_nor_repeats_bytes(capacity):
 
     for index in range(len(transmit(None))):
         assert isinstance(transmit(index)[-1], Interrupt)
+
+
+@posix_only
+@pytest.mark.parametrize("library", ["asyncio", pytest.param("uvloop", marks=pytest.mark.long)])
+@pytest.mark.parametrize("error", [RuntimeError, KeyboardInterrupt, SystemExit])
+def test_interrupted_receive_does_not_splice_replies(zookeeper, monkeypatch, library, error):
+    """A signal handler raises as ``recv`` returns, and the event loop continues or is resumed."""
+    size = 4 * RECEIVE_BYTES_MAX - len(reply_frame(1, DataResponse(b"", stat())))
+    values = [b"a" * size, bytes(size)]
+    chunks, reported = itertools.count(1), []
+    receive = DirectStream._receive_nowait
+
+    def interrupt_second_chunk(stream, max_bytes):
+        data = receive(stream, max_bytes)
+        if data and next(chunks) == 2:
+            raise error
+        return data
+
+    async def main():
+        async with connector.connect_tcp(zookeeper.hosts, session_timeout_ms=SESSION_TIMEOUT_MS) as client:
+            paths = [await client.create("/value-", value, ephemeral=True, sequence=True) for value in values]
+            monkeypatch.setattr(DirectStream, "_receive_nowait", interrupt_second_chunk)
+            return await asyncio.gather(*(client.retry(client.get, path) for path in paths))
+
+    with closing(pytest.importorskip(library).new_event_loop()) as loop:
+        loop.set_exception_handler(lambda _, context: reported.append(context["exception"]))
+        task = loop.create_task(main())
+        try:
+            loop.run_until_complete(task)
+        except error as raised:
+            reported.append(raised)
+            loop.run_until_complete(task)
+    assert [Counter(data) for data, _ in task.result()] == [Counter(value) for value in values]
+    assert [type(each) for each in reported] == [error]
 
 
 class IterationCounter(trio.abc.Instrument):

@@ -131,6 +131,12 @@ class _AsyncioStream(DirectStream):
                 self._received.set_result(data)
         except (anyio.BrokenResourceError, anyio.EndOfStream) as error:
             self._received.set_result(error)
+        except BaseException:
+            # A signal handler raised, maybe after ``recv`` had consumed data. The event loop can outlive that, and
+            # further reads would fill the gap with bytes of the next reply.
+            if not self._received.done():
+                self._received.set_result(anyio.BrokenResourceError("an exception interrupted a read"))
+            raise
 
     def pause_reading(self) -> None:
         """Unregister the socket until the next ``receive``."""
