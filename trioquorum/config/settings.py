@@ -50,7 +50,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """
 
     tick_time_ms: int = 2000
-    """The length of a tick, the unit of most timeouts; the leader sends two heartbeats per tick."""
+    """The length of a tick, the unit of most timeouts; the leader sends one or two heartbeats per tick."""
 
     init_limit_ticks: int = 10
     """The timeout for agreeing on an epoch and synchronizing with the leader."""
