@@ -22,7 +22,7 @@ from trioquorum.client import blocking, call_queue, connect, connector
 from trioquorum.client.core import Core, Request, nothing
 from trioquorum.client.direct_stream import DirectStream
 from trioquorum.client.link import RECEIVE_BYTES_MAX
-from trioquorum.errors import Code
+from trioquorum.errors import Code, RequestFailed
 from trioquorum.testing import ZooKeeper
 from trioquorum.wire.client import encode_connect_response, event_frame, frame
 from trioquorum.wire.records import ConnectResponse, DataResponse, EventType, Op
@@ -145,7 +145,7 @@ def test_interrupted_receive_does_not_splice_replies(zookeeper, monkeypatch, lib
     """A signal handler raises as ``recv`` returns, and the event loop continues or is resumed."""
     size = 4 * RECEIVE_BYTES_MAX - len(reply_frame(1, DataResponse(b"", stat())))
     values = [b"a" * size, bytes(size)]
-    chunks, reported = itertools.count(1), []
+    chunks = itertools.count(1)
     receive = DirectStream._receive_nowait
 
     def interrupt_second_chunk(stream, max_bytes):
@@ -160,6 +160,42 @@ def test_interrupted_receive_does_not_splice_replies(zookeeper, monkeypatch, lib
             monkeypatch.setattr(DirectStream, "_receive_nowait", interrupt_second_chunk)
             return await asyncio.gather(*(client.retry(client.get, path) for path in paths))
 
+    replies = run_past_interrupt(main, library, error)
+    assert [Counter(data) for data, _ in replies] == [Counter(value) for value in values]
+
+
+@posix_only
+@pytest.mark.parametrize("library", ["asyncio", pytest.param("uvloop", marks=pytest.mark.long)])
+@pytest.mark.parametrize("error", [RuntimeError, KeyboardInterrupt, SystemExit])
+def test_interrupted_partial_send_stores_no_corrupt_value(zookeeper, monkeypatch, library, error):
+    """A signal handler raises as ``send`` returns. After repeated bytes, the zeros would be a valid version."""
+    value = b"a" * 100_000 + bytes(100_000)
+    chunks, thread, send = itertools.count(1), threading.get_ident(), socket.socket.send
+
+    def interrupt_third_chunk(raw, data, *flags):
+        if threading.get_ident() != thread or len(data) < 10_000:
+            return send(raw, data, *flags)
+        sent = send(raw, data[:10_000])
+        if next(chunks) == 3:
+            raise error
+        return sent
+
+    async def main():
+        async with connector.connect_tcp(zookeeper.hosts, session_timeout_ms=SESSION_TIMEOUT_MS) as client:
+            path = await client.create("/value-", ephemeral=True, sequence=True)
+            with pytest.raises(RequestFailed, match="CONNECTIONLOSS"):
+                await client.set(path, value)
+            await client.retry(client.sync)
+            return await client.get(path)
+
+    monkeypatch.setattr(socket.socket, "send", interrupt_third_chunk)
+    data, _ = run_past_interrupt(main, library, error)
+    assert len(data) == 0
+
+
+def run_past_interrupt(main, library, error):
+    """Return the result of ``main``, and check that the event loop logged or raised ``error`` exactly once."""
+    reported = []
     with closing(pytest.importorskip(library).new_event_loop()) as loop:
         loop.set_exception_handler(lambda _, context: reported.append(context["exception"]))
         task = loop.create_task(main())
@@ -168,8 +204,8 @@ def test_interrupted_receive_does_not_splice_replies(zookeeper, monkeypatch, lib
         except error as raised:
             reported.append(raised)
             loop.run_until_complete(task)
-    assert [Counter(data) for data, _ in task.result()] == [Counter(value) for value in values]
     assert [type(each) for each in reported] == [error]
+    return task.result()
 
 
 class IterationCounter(trio.abc.Instrument):

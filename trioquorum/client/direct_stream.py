@@ -107,10 +107,42 @@ class _AsyncioStream(DirectStream):
         self._is_reading = False
 
     async def send(self, item: bytes) -> None:
+        # Not ``sock_sendall``: it sends a chunk again if KeyboardInterrupt is raised just after the system call.
         try:
-            await self._loop.sock_sendall(self._socket, item)
+            if unsent := self._send_some(memoryview(item)):
+                await self._send_when_writable(unsent)
         except OSError as error:
             raise anyio.BrokenResourceError from error
+
+    def _send_some(self, data: memoryview) -> memoryview:
+        """Send as much of ``data`` as the kernel accepts, and return the rest."""
+        try:
+            return data[self._socket.send(data) :]
+        except BlockingIOError:
+            return data
+
+    async def _send_when_writable(self, unsent: memoryview) -> None:
+        outcome: asyncio.Future[Exception | None] = self._loop.create_future()
+
+        def on_writable() -> None:
+            nonlocal unsent
+            try:
+                if not outcome.done() and not (unsent := self._send_some(unsent)):
+                    outcome.set_result(None)
+            except OSError as error:
+                outcome.set_result(error)
+            except BaseException:  # A signal handler raised, so the number of bytes sent is unknown.
+                if not outcome.done():
+                    outcome.set_result(anyio.BrokenResourceError("an exception interrupted a write"))
+                raise
+
+        descriptor = self._socket.fileno()
+        self._loop.add_writer(descriptor, on_writable)
+        try:
+            if (failure := await outcome) is not None:
+                raise failure
+        finally:
+            self._loop.remove_writer(descriptor)
 
     async def receive(self, max_bytes: int) -> bytes:
         self._received, self._max_bytes = self._loop.create_future(), max_bytes
