@@ -193,6 +193,7 @@ def test_past_tree_is_filtered_by_acls(ensemble: Administered) -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "status"),
     [

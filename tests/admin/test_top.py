@@ -88,6 +88,7 @@ def test_counters_are_bounded_and_keep_busiest_paths(tmp_path: Path) -> None:
     assert found.present.writes.most_common(1) == [("/busy", 3 * TRIM_THRESHOLD // 10)]
 
 
+@pytest.mark.slow
 def test_high_request_rate_is_sampled(tmp_path: Path) -> None:
     found, now = looking(tmp_path)
     caller: Any = Caller()

@@ -58,6 +58,7 @@ async def disturb(client: Client, ensemble: MemoryEnsemble, stop: trio.Event) ->
         await client.set("/kept", b"%d" % number)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_backup_is_consistent_under_concurrent_writes(seed: int, autojump_clock: MockClock) -> None:
     network = MemoryNetwork()

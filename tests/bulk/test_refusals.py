@@ -142,6 +142,7 @@ def test_recursive_delete_ends_although_a_client_keeps_creating(scene, top, monk
     assert list(scene.state(top)) == ["", "/new-0000000003"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["files", "admin port"])
 @pytest.mark.parametrize("change", ["none", "password", "opened"])
 def test_undo_does_not_take_a_hidden_acl_for_an_unchanged_one(scene, top, change, source):

@@ -45,6 +45,7 @@ def types(scene, top):
     return {it["path"].removeprefix(top): (it["kind"], it.get("ttl_ms")) for it in map(json.loads, lines)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
 def test_export_and_import_keep_types_through_a_chroot(scene, top, is_old, request):
     if is_old:
@@ -95,6 +96,7 @@ def test_inconsistent_type_in_a_file_is_refused(keys):
         decode_export(json.dumps({"format": "znodes", "version": 1, "top": "/a", "znodes": znodes}).encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("child", ["", "/box", "/ttl"])
 def test_import_refuses_to_put_persistent_data_into_an_expiring_znode(scene, top, child):
     file = scene.run("export", top + child, "--no-types").stdout

@@ -185,6 +185,7 @@ def pem_of_java_stores(folder: Path, kind: str) -> dict[str, str]:
     return {name: str(folder / name) for name in texts}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("distribution", "kind"),
     [(1, "jks"), (1, "p12"), pytest.param(3, "jks", marks=pytest.mark.long)],

@@ -130,6 +130,7 @@ def test_a_named_ensemble_never_gets_its_past_from_another(server, tmp_path, mon
     assert run("rm", "/app", "-E", "").exit_code == 2
 
 
+@pytest.mark.slow
 def test_what_is_hidden_in_the_past_is_counted_or_refused(server):
     server.client.create("/users/open", makepath=True)
     server.client.create("/users/private", acl=[make_digest_acl("ann", "secret", all=True)])

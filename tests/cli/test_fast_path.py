@@ -43,6 +43,7 @@ def command_lines(parameters, rng):
         yield [word for part in rng.sample(parts, len(parts)) for word in part]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(commands.FAST_COMMANDS))
 def test_accepted_command_lines_parse_as_in_typer(name, monkeypatch):
     calls = []

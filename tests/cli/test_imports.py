@@ -50,6 +50,7 @@ class ReportingEnsemble(Ensemble):
         return ["-c", REPORT_AT_EXIT + REPORT_IMPORTS + MAIN]
 
 
+@pytest.mark.slow
 def test_served_peers_and_ls_import_only_what_they_use(tmp_path):
     with ReportingEnsemble(tmp_path).start() as ensemble:
         leader = ensemble.leader()

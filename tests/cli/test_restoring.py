@@ -64,6 +64,7 @@ def remember(request, scene):
     return remember
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recreated", [False, True])
 @pytest.mark.parametrize("left", [0, 4, 10])
 def test_a_queue_continues_after_its_restored_jobs(scene, remember, left, recreated):

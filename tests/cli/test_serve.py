@@ -128,6 +128,7 @@ async def test_shutdown_timeout_forces_exit(
     assert capsys.readouterr().err == "trioquorum: did not stop in time; exiting anyway\n"
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize(
     ("body", "code", "last"),

@@ -47,6 +47,7 @@ def test_single_seed_prints_summary() -> None:
     assert "elections" in output
 
 
+@pytest.mark.slow
 def test_trace_is_chronological() -> None:
     _, output = run("--seed", "3", *FAST, "--trace")
     lines = output.splitlines()

@@ -38,6 +38,7 @@ def run(scene, environment, *words):
     return CliRunner().invoke(app, [*words, *admin], env={"TRIOQUORUM_ENSEMBLE": environment})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", PAST, ids=" ".join)
 def test_past_uses_the_chroot_of_the_environment_only_in_its_own_ensemble(scene, foreign, words):
     own = run(scene, f"{scene.hosts}/jail", *words, "/inner")

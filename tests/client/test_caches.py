@@ -46,6 +46,7 @@ async def become_equal(client, tree, path="/t"):
     assert {each: node.data for each, node in tree.nodes.items()} == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_tree_cache_converges_across_leader_crashes(seed):
     async def scene(ensemble, clients):

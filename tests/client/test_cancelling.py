@@ -182,6 +182,7 @@ class Turns:
                     raise
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS, ids=str)
 @pytest.mark.parametrize("name", RECIPE_SCENES)
 def test_recipe_cancellation_at_any_point_releases_resources(way, name, zookeeper):

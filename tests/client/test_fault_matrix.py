@@ -241,6 +241,7 @@ def judge_shared(scenario, outcome, path):
         assert seen["present"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", a_few(FAULTS, [partitioned_follower]), ids=lambda fault: fault.__name__)
 @pytest.mark.timeout(180)
 def test_every_recipe_on_every_backend(fault, tmp_path):

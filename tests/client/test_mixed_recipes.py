@@ -97,6 +97,7 @@ def test_the_lowest_count_applies_while_its_holder_remains(names, client, path, 
     assert caplog.text.count("has a limit of 2; the lower number applies") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", OURS if NIGHTLY else [("lock", "kazoo"), ("two leases", "curator")], ids="-".join)
 def test_racing_recipes_neither_overlap_nor_deadlock(first):
     async def scene(ensemble, leader, follower, other):

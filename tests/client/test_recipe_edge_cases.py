@@ -208,6 +208,7 @@ def test_is_leader_and_close_apply_to_all_blocking_runs(closer, server, path):
         assert election.run(lambda handle: handle.fencing_token == election.fencing_token)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("earlier_round", ["finished", "failed"])
 def test_a_double_barrier_can_be_reused(count, earlier_round):

@@ -418,6 +418,7 @@ HOLDERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("kind", HOLDERS)
 def test_held_recipes_survive_leader_crash(backend, place, kind):

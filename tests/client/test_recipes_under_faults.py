@@ -17,6 +17,7 @@ from trioquorum.errors import Code, leaves
 SEEDS = 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", a_few(SCENES, ("lock",)))
 def test_recipe_invariants_hold_under_faults(name):
     play(0, SCENES[name])

@@ -86,6 +86,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dynamic", [None, "members"])
 @pytest.mark.parametrize("begin", STARTS)
 async def test_server_without_data_restarts_in_the_same_state(begin, dynamic, tmp_path, monkeypatch):

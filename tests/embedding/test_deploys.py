@@ -140,6 +140,7 @@ REGRESSIONS = (
 LONG = [*sample(1500 if NIGHTLY else 10, seed=2), *(each for each in all_cases() if str(each) in REGRESSIONS)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [*QUICK, *(pytest.param(each, marks=pytest.mark.long) for each in LONG)], ids=str)
 async def test_deploy_keeps_one_leader_rising_tokens_and_all_writes(case, autojump_clock):
     rollout = Rollout(case)

@@ -126,6 +126,7 @@ async def make_noise(around: Net, writer: LinkPeer, rounds: int) -> None:
         assert [await writer.reply(), await writer.reply()] == [(2, 0), (3, 0)]
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_client_not_reading_watch_events_is_disconnected() -> None:
     async with net(client_outbox_bytes_max=1 << 20, client_outbox_bytes_cut=4 << 20) as around:

@@ -31,6 +31,7 @@ def tree_at(folder: Path, part: Subtree, zxid: int) -> tuple[dict[str, Any], lis
     return {path: node for path, node in seen_tree(replay.tree).items() if path not in above}, replay.notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_replay_reproduces_tree_at_any_zxid(seed: int, tmp_path: Path) -> None:
     life = RandomHistory(seed, tmp_path)

@@ -172,6 +172,7 @@ async def ask(peer, **query):
     return found[:-1], found[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(300 if NIGHTLY else 8))
 async def test_past_tree_is_exact_or_unavailable(seed, tmp_path, autojump_clock):
     ensemble = await simulate(seed, tmp_path)

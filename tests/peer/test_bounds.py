@@ -254,6 +254,7 @@ FLUSH_S = 0.4
 """A leader whose flushes take half a second hands over."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", ["leader", "follower"])
 async def test_leader_log_queue_applies_backpressure(at: str, autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), limits=SHORT_LOG_QUEUE) as ensemble:

@@ -57,6 +57,7 @@ def _small_frames(monkeypatch):
     monkeypatch.setattr(learner, "BACKLOG_BYTES_MAX", 20_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("joiner", "masters", "mode", "limits"),
     [
@@ -130,6 +131,7 @@ async def test_a_transfer_that_stops_making_progress_is_given_up(autojump_clock)
         assert "made no progress for 10 s" in events_of(ensemble, LearnerLeft)[0].event.reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("breaks", [False, True])
 async def test_a_large_tree_is_freed_before_its_replacement_is_built(autojump_clock, monkeypatch, breaks):
     monkeypatch.setattr("trioquorum.storage.database.LARGE_TREE_BYTES", 0)

@@ -259,6 +259,7 @@ async def test_simultaneous_redials_converge_on_one_link(autojump_clock: MockClo
             )
 
 
+@pytest.mark.slow
 async def test_long_resend_backoff_does_not_drop_link(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, 4, 5, start=(1, 2, 3)) as net:
         await until(lambda: len(net.results) == 3)

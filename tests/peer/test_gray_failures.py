@@ -155,6 +155,7 @@ async def test_cut_link_is_reported_until_healed(autojump_clock: MockClock) -> N
         assert sorted(named[2:]) == sorted([(one, ()), (other, ())])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down_s", [30 + ticks * TICK_S for ticks in range(21)])
 async def test_restarted_voter_is_not_reported_as_unreached(down_s, autojump_clock, monkeypatch) -> None:
     """The report ends when the voter reconnects, at any point of the probe interval."""
@@ -324,6 +325,7 @@ async def storm(seed: int, steps: int) -> int:
     return lent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_random_partial_partitions_lose_no_writes(autojump_clock: MockClock, seed: int) -> None:
     assert await storm(seed, 12) >= 0
@@ -397,6 +399,7 @@ def test_rare_stalls_do_not_trigger_handover() -> None:
     seeded.run(1, main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [(3,), (2, 3), (1, 2, 3), (1,)], ids=["leader", "two", "all", "follower"])
 async def test_leader_hands_over_if_only_its_disk_is_slow(autojump_clock: MockClock, slow: tuple[int, ...]) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS, flush_latency_s=0.002) as ensemble:

@@ -35,6 +35,7 @@ def subscribe(ensemble, kind):
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own", ["memory", "disk"])
 @pytest.mark.parametrize(
     "followers",

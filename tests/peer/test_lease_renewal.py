@@ -49,6 +49,7 @@ async def is_confirmed(raw, xid=100):
     return {RENEWED: True, RENEWAL: False}[(await raw.reply()).body]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 async def test_idle_holders_send_neither_writes_nor_pings(autojump_clock, shape):
     async with open_ensemble(MemoryNetwork(), **SHAPES[shape]) as ensemble, AsyncExitStack() as stack:
@@ -58,6 +59,7 @@ async def test_idle_holders_send_neither_writes_nor_pings(autojump_clock, shape)
         assert not any(handle.lost or client.shared_session.core.pongs for client, handle in holders)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("java", [ids for size in (1, 2) for ids in combinations((1, 2, 3), size)], ids=str)
 async def test_a_holder_writes_if_a_link_to_the_leader_is_zookeepers(autojump_clock, java):
     """Observer 3 replicates from follower 1, which replicates from leader 2."""

@@ -48,6 +48,7 @@ async def deposable(voters, *, java=False):
         yield ensemble, minority, depose
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("java", [False, True], ids=["native", "zookeeper-followers"])
 @pytest.mark.parametrize(("voters", "at"), [(3, "leader"), (3, "observer"), (5, "leader"), (5, "follower")])
 async def test_sync_under_a_deposed_leader_never_returns_stale_data(autojump_clock, voters, at, java):

@@ -71,6 +71,7 @@ async def pipeline(ensemble, peer, directory, batches):
                     assert struct.unpack(">i", reply.body) == (children,), batch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_max", [0, 1, 3])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_pipelined_requests_are_answered_in_order(role, request_max, autojump_clock):

@@ -63,6 +63,7 @@ def run(tmp_path):
     return run_pytest
 
 
+@pytest.mark.slow
 def test_printed_command_reproduces_the_task_order(run):
     def order_in(result):
         return re.search(r"order=\[[\d, ]+\]", result.stdout)[0]
@@ -117,6 +118,7 @@ def test_known_bug(): assert False
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ci", "summary"), [("", "4 skipped, 1 xfailed"), ("1", "2 failed, 1 skipped, 1 xfailed, 1 error")]
 )

@@ -135,6 +135,7 @@ def is_lost_tail(files, changes):
     return (changed(files, changes).get(name) or b"")[start:end] != files[name][start:end]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_apart", [False, True], ids=["one directory", "two directories"])
 @pytest.mark.parametrize("source", ["trioquorum", "ZooKeeper"])
 @pytest.mark.timeout(600)

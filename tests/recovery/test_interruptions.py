@@ -116,6 +116,7 @@ class RefusesTransactions(MemoryDisk):
         await super().flush(name, size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_crash", [True, False], ids=["crash", "broken link"])
 @pytest.mark.parametrize(
     ("state", "snapshots"),

@@ -284,6 +284,7 @@ def test_regression(name):
         play(*REGRESSIONS[name], seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("states", "order", "commands"),
     [

@@ -174,6 +174,7 @@ async def all_serve_the_last_write(ensemble):
     assert all("/last" in peer.database.tree.nodes for peer in ensemble.peers.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lagging_id", [1, 3])
 @pytest.mark.parametrize("purged", list(product([False, True], repeat=3)), ids=str)
 def test_write_that_zookeeper_acknowledged_survives_a_lagging_member(purged, lagging_id):

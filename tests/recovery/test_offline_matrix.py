@@ -204,6 +204,7 @@ def cases():
     return [*intact, *(pytest.param(*case, marks=pytest.mark.long) for case in sample if case not in intact)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "layout", "damage", "stray"), cases())
 def test_command_keeps_all_data_or_gives_working_advice(command, layout, damage, stray, tmp_path):
     COMMANDS[command](Site(tmp_path, layout, damage, stray))

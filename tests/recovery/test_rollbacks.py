@@ -86,6 +86,7 @@ async def _roll_back(how, peers, restarts):
             assert State.EXPIRED not in idle_states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize(
     ("how", "restarts"),

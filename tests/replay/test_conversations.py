@@ -21,6 +21,7 @@ pytestmark = pytest.mark.realtime
 SCENARIOS: Final = sorted((Path(__file__).parent / "recorded").glob("*.jsonl.gz"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", a_few(SCENARIOS, SCENARIOS[::4]), ids=lambda path: path.name.partition(".")[0])
 def test_responses_match_zookeeper_recording(scenario: Path, tmp_path: Path) -> None:
     events = load(scenario)

@@ -57,6 +57,7 @@ class Stages:
         return said if isinstance(said, str) else await said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", scripts("traps"), ids=lambda path: path.stem)
 def test_script(path: Path, rewrite: bool) -> None:
     async def main() -> None:

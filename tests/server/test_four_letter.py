@@ -220,6 +220,7 @@ async def test_stalled_reader_is_disconnected_and_logged() -> None:
         assert "stopped reading its final replies" in server.reasons()[-1]
 
 
+@pytest.mark.slow
 async def test_slowly_generated_response_is_not_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     def slow(*_: object) -> Iterator[str]:
         yield "the beginning\n"

@@ -67,6 +67,7 @@ def rsa(tmp_path_factory):
     return TlsSettings(key_file=str(directory / "own.pem"), trust_file=str(directory / "ca.pem"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suites", [each for count in (1, 2, 3) for each in itertools.combinations(SUITES, count)])
 async def test_only_listed_cipher_suites_are_negotiated(rsa, suites):
     tls = msgspec.structs.replace(rsa, cipher_suites=suites)

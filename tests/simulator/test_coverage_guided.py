@@ -3,6 +3,7 @@
 import random
 
 import msgspec
+import pytest
 
 from trioquorum.simulator.campaign import Choice
 from trioquorum.simulator.coverage_guided import PlanPool, child
@@ -25,6 +26,7 @@ def test_only_plans_with_new_coverage_are_mutated() -> None:
     assert 20 < len(bred) < 50
 
 
+@pytest.mark.slow
 def test_mutated_plan_runs_deterministically() -> None:
     bred = child(DRAWN.plan(1), DRAWN.plan(2), random.Random(3))
     assert msgspec.json.decode(msgspec.json.encode(bred), type=type(bred)) == bred

@@ -93,6 +93,7 @@ async def test_ephemerals_are_rejected_without_upgrading(kind: str, autojump_clo
         assert (await assert_all_equal(ensemble)).ephemerals == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("way", ["create", "create2", "multi"])
 async def test_first_ephemeral_upgrades_session(kind: str, way: str, autojump_clock: MockClock) -> None:

@@ -1,6 +1,6 @@
 """The checkers can fail: the simulator finds every planted bug within its budget of seeds.
 
-``ops/test`` plants a few that are quick to find; ``ops/nightly`` plants all.
+CI plants a few that are quick to find; ``ops/nightly`` plants all.
 """
 
 import pytest
@@ -44,6 +44,7 @@ interpreted_only = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow
 @interpreted_only
 @pytest.mark.parametrize("name", a_few(NAMES, set(NAMES[::24]) - MANY_SEEDS, pytest.mark.nightly))
 def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

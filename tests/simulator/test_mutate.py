@@ -50,6 +50,7 @@ def test_every_mutation_kind_is_generated() -> None:
     assert all("len(queue) <= limit" in text for text in texts), "what only checks is left alone"
 
 
+@pytest.mark.slow
 def test_mutants_are_valid_python() -> None:
     bugs = BUGS()
     assert len(bugs) > 1000

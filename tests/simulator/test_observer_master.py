@@ -107,6 +107,7 @@ async def test_observer_session_reads_own_writes_and_syncs(autojump_clock: MockC
                     assert b"mine" in answers[3].body
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "way",
     [(4, 5), (4, 1), (1, 4), (4, 2), (2, 4), (4, 3), (3, 4), (4, 4)],
@@ -358,6 +359,7 @@ async def test_one_follower_serves_many_observers(autojump_clock: MockClock) -> 
         assert writers.acked.keys() <= first["nodes"].keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", a_few(range(3), (0,)))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     """Followers, leaders and observers crash and are cut off while clients of observers write."""

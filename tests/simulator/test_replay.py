@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -42,6 +43,7 @@ def trace(seed: int) -> list[Happening]:
         return trio.run(run, seed, clock=MockClock(autojump_threshold=0))
 
 
+@pytest.mark.slow
 def test_same_seed_reproduces_trace() -> None:
     first, second = trace(1), trace(1)
     assert len(first) > 200

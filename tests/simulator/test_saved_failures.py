@@ -31,6 +31,7 @@ def case(name):
     return pytest.param(name, marks=marks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [case(name) for name in PLANS])
 def test_regression_plan_passes(name):
     report = simulate(PLANS[name])

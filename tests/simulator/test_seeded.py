@@ -153,6 +153,7 @@ def test_frozen_node_does_not_run_until_thawed() -> None:
     assert a == [("a", 1), ("a", 2), ("a ended", 22)]
 
 
+@pytest.mark.slow
 def test_busy_loop_is_detected() -> None:
     async def spin() -> None:
         while True:

@@ -103,12 +103,14 @@ async def test_cancellation_at_any_point_leaks_nothing(moment: int, autojump_clo
     remains.assert_none()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 3])
 @pytest.mark.parametrize("moment", a_few(MOMENTS, MOMENTS[::4]))
 async def test_peer_restarts_after_stop_at_any_point(victim: int, moment: int, autojump_clock: MockClock) -> None:
     await _end_at(victim, moment, power_off=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 3])
 @pytest.mark.parametrize("moment", a_few(MOMENTS, MOMENTS[::4]))
 async def test_peer_restarts_after_power_loss_at_any_point(victim: int, moment: int, autojump_clock: MockClock) -> None:

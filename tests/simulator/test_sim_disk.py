@@ -499,6 +499,7 @@ async def test_empty_disk_has_nothing_to_corrupt() -> None:
     assert not disk.counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_peer_with_corrupt_disk_recovers_correct_data(seed: int, autojump_clock: MockClock) -> None:
     failures: list[tuple[int, str]] = []

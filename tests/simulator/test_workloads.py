@@ -16,6 +16,7 @@ NAMES = [name for name in ALL_WORKLOADS if name != Reconfig.name]
 QUICK = [name for name in NAMES if name != LargeMulti.name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", a_few(NAMES, QUICK[::8]))
 def test_workload_passes_on_healthy_ensemble(name: str) -> None:
     history, _ = seeded.run(1, perform, ALL_WORKLOADS[name], 1)
@@ -28,6 +29,7 @@ def test_workload_passes_on_healthy_ensemble(name: str) -> None:
     assert lost == (name in (Resuming.name, "pipelining"))  # These two break their own connections.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", a_few(NAMES, QUICK[1::4]))
 def test_workload_passes_across_leader_crash(name: str) -> None:
     history, _ = seeded.run(2, perform, ALL_WORKLOADS[name], 2, leader_crash)

@@ -1,6 +1,6 @@
 """Corrupt every byte of small directories, and truncate every file at every length: each is detected or harmless.
 
-``ops/test`` changes every seventh byte, which covers every field of a record; the long run changes all.
+The short run changes every seventh byte, which covers every field of a record; the long run changes all.
 """
 
 from collections import Counter

@@ -265,6 +265,7 @@ async def test_uncommitted_write_is_discarded_on_rejoin(mode: str, autojump_cloc
         assert "/lost" not in tree.nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("torn_bytes", [0, 1, 100, 10_000])
 async def test_acknowledged_writes_survive_total_power_loss(torn_bytes: int, autojump_clock: MockClock) -> None:
     writers = Writers("/w")
@@ -360,6 +361,7 @@ async def test_epochs_are_persisted_before_serving(autojump_clock: MockClock) ->
     assert sorted(noted) == [(epoch, b"%d" % epoch, b"%d" % epoch) for epoch in (1, 2, 3) for _ in range(4)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["DIFF", "SNAP"])
 async def test_learners_sync_under_write_load(mode: str, autojump_clock: MockClock) -> None:
     """Transactions that are proposed, committed or acknowledged during the synchronization arrive exactly once."""

@@ -90,6 +90,7 @@ def test_with_an_error_of_its_own(zookeeper):
     assert said.count("cannot be written") >= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--trioquorum-hosts", "--zookeeper-hosts"])
 def test_ini_settings_and_hosts_option(tmp_path: Path, option: str) -> None:
     (tmp_path / "pytest.ini").write_text("[pytest]\nzookeeper_settings =\n    tick_time_ms = 60\n")
@@ -112,6 +113,7 @@ def test_hosts(zookeeper_session, zookeeper_client):
         assert elsewhere.tree() == {"/theirs": b""}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "message"),
     [("tick_tim_ms = 60", "did you mean tick_time_ms?"), ("tick_time_ms 60", "write tick_time_ms = 50")],
@@ -220,6 +222,7 @@ def test_it():
     assert "1 passed" in said, said
 
 
+@pytest.mark.slow
 def test_async_client_fixture_with_anyio_and_trio(tmp_path: Path) -> None:
     said = run(
         tmp_path,

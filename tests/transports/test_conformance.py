@@ -135,6 +135,7 @@ async def send_all(link: Link, frames: list[bytes]) -> None:
         await link.send(frame)
 
 
+@pytest.mark.slow
 async def test_concurrent_bidirectional_traffic(link: tuple[Link, Link]) -> None:
     dialled, accepted = link
     async with trio.open_nursery() as nursery:
@@ -215,6 +216,7 @@ async def expect_tail(link: Link, first: int, end: int, size: int) -> None:
         assert await link.receive() == numbered(number, size)
 
 
+@pytest.mark.slow
 async def test_backpressure_applies_to_empty_frames(link: tuple[Link, Link]) -> None:
     dialled, _ = link
     count = 0
@@ -528,6 +530,7 @@ async def test_cancelled_accept_loses_no_connection(transport: Transport, anywhe
     await close(listener, dialled, *accepted)
 
 
+@pytest.mark.slow
 async def test_no_task_or_descriptor_leak(transport: Transport, anywhere: Address) -> None:
     def living() -> tuple[int, int, int]:
         statistics = trio.lowlevel.current_statistics()

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from hypothesis import given, settings, strategies as st
 
 from tests.tree.kit import TIME_MS, Connection, Server, at, create, create_ttl, multi, set_acl, set_data
@@ -44,6 +45,7 @@ class Telling(Server):
         return applied
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.one_of(nodes, nodes, acls, closes, st.lists(nodes, max_size=4)), max_size=50),
     st.floats(0, 1),

@@ -44,6 +44,7 @@ def test_all_records_are_tested() -> None:
     assert len(RECORDS) > 45
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(st.data(), st.binary(max_size=5), st.binary(max_size=5))
 @pytest.mark.parametrize("cls", RECORDS, ids=lambda cls: cls.__name__)
