@@ -21,7 +21,7 @@ KNOWN_BUGS = frozenset()
 """The plans whose bug is not fixed yet. They must fail, and the manual must list them."""
 
 QUICK = list(PLANS)[::50]
-"""The plans that ``ops/test`` runs; CI runs all of them."""
+"""The plans that are not marked ``long``; CI runs all of them."""
 
 
 def case(name):
