@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from itertools import permutations
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from tests.explorer.processes import Processes
 from tests.explorer.replica import configuration
 from tests.explorer.search import Model, require
@@ -19,6 +21,7 @@ from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab import election as effects
 from trioquorum.zab.election import Election, Vote
 from trioquorum.zab.handshake import EpochAgreement
+from trioquorum.zab.quorum import QuorumConfig
 
 FAIR_TICKS_MAX = 12
 """A leader must be established within this many rounds of timers, once messages are delivered promptly."""
@@ -47,6 +50,7 @@ class Elections:
     timer expires while notifications are in flight; ``None`` allows every order. ``deposed`` is a peer that still leads
     an epoch that is over, followed by the other peers that it lists. ``pending`` is a proposed set of voters, then the
     peers that have logged it; the last peer is not a member before that. With ``strict``, all start in strict mode.
+    ``weights`` puts the voters into one group, with these weights.
     """
 
     histories: str
@@ -56,6 +60,7 @@ class Elections:
     deposed: tuple = ()
     pending: tuple = ()
     strict: bool = False
+    weights: tuple = ()
 
     def model(self):
         return ElectionModel(self)
@@ -132,6 +137,9 @@ class ElectionModel(Model):
         self.zxids = {sid: zx(word) for sid, word in enumerate(bounds.histories.split(), 1) if word != "-"}
         self.size = len(bounds.histories.split())
         self.config = configuration(range(1, self.size + 1 - bool(bounds.pending)))
+        if bounds.weights:
+            weighted = zip(self.config.members.values(), bounds.weights, strict=True)
+            self.config = QuorumConfig([replace(member, group=1, weight=weight) for member, weight in weighted], 1)
         self.proposed = configuration(bounds.pending[0], version=2) if bounds.pending else self.config
         self.voters = Processes()
         self._live = set()
@@ -227,9 +235,10 @@ class ElectionModel(Model):
             require(self._gets_a_leader(network.state()), "the links are healed, but no leader is elected")
 
     def _some_peer_reaches_a_quorum(self, cut):
-        """A peer with an empty disk does not count (quorum-protocol §21.1)."""
+        """A peer with an empty disk does not count (quorum-protocol §21.1), and one of weight 0 cannot lead (§20)."""
         complete = [sid for sid, zxid in self.zxids.items() if zxid]
-        reached = ([it for it in complete if linked(cut, sid, it)] for sid in complete if sid in self.config.voters)
+        candidates = [sid for sid in complete if sid in self.config.voters and self.config.weight(sid)]
+        reached = ([it for it in complete if linked(cut, sid, it)] for sid in candidates)
         return any(self.config.contains_quorum(some) and self.proposed.contains_quorum(some) for some in reached)
 
     def _gets_a_leader(self, state):

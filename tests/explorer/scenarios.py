@@ -21,12 +21,15 @@ def both_ways(pairs):
 
 ANY_CUTS_OF_THREE = subsets(permutations((1, 2, 3), 2))
 """All 64 combinations of working, cut and one-way links."""
+ANY_CUTS_OF_FOUR = tuple(both_ways(pairs) for pairs in subsets(combinations((1, 2, 3, 4), 2)))
 ANY_CUTS_OF_FIVE = tuple(both_ways(pairs) for pairs in subsets(combinations((1, 2, 3, 4, 5), 2)))
 """All 1,024 combinations of working and cut links."""
 HUB = tuple(permutations((2, 3, 4, 5), 2))
 """Only peer 1 is linked to the others."""
 HUBS = (HUB, *((*HUB, link) for link in both_ways([(1, 2), (1, 4)])))
 """A hub, also with one of its own links working one way only."""
+TWO_HUBS = tuple((*permutations((2, 3, 4), 2), *both_ways((1, b) for b in cut)) for cut in subsets((2, 3, 4, 5)))
+"""Peer 5 is the hub of peers 2 to 4, and peer 1 has any combination of links."""
 
 
 def only(**peers):
@@ -123,6 +126,8 @@ SCENARIOS = {
     "election-pending-everywhere": Elections(
         "- 1.2 1.2 1.3", timeouts=2, delays=1, strict=True, pending=((1, 2, 4), (2, 3, 4))
     ),
+    "election-weights": Elections("1.1 1.2 1.3 1.4", ANY_CUTS_OF_FOUR, delays=0, weights=(1, 2, 1, 0)),
+    "five-election-weights": Elections("1.3 1.2 1.2 1.2 1.1", TWO_HUBS, delays=0, weights=(0, 1, 1, 1, 1)),
     "five-election-hub": Elections("1.1 1.2 1.2 1.3 1.1", HUBS, timeouts=1, delays=1),
     "five-election-cuts": Elections("1.1 1.2 1.3 1.4 1.5", ANY_CUTS_OF_FIVE, delays=0),
 }

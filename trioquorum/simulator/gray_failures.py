@@ -54,7 +54,8 @@ def draw_gray_failure(rng: random.Random, config: QuorumConfig, leader: int | No
     rng.shuffle(voters)
     if rng.random() < LEADER_SHARE:
         voters.sort(key=lambda peer: peer == leader)
-    hub = voters[0]
+    hub = next(peer for peer in voters if config.weight(peer))  # A voter of weight 0 never leads (quorum-protocol §20).
+    voters.sort(key=lambda peer: peer != hub)
     size = next(size for size in range(1, len(voters) + 1) if config.contains_quorum(voters[:size]))
     spared = voters[: rng.choice((size, size, size, len(voters)))]
     share, one_way_share = rng.choice((0.3, 0.7, 1.0, 1.0)), rng.choice((0.0, 0.5))
@@ -178,7 +179,9 @@ class ProgressMonitor:
         if lingers or nemesis.damaged or any(fault.kind not in PLAIN_FAULTS for fault in nemesis.lasting):
             return None
         well = self._healthy_peers()
-        return next((it for it in well if it <= nemesis.plan.peers and self._has_quorum(it, well)), None)
+        peers = nemesis.ensemble.peers
+        candidates = [it for it in well if it <= nemesis.plan.peers and peers[it].configs[0].weight(it)]
+        return next((it for it in candidates if self._has_quorum(it, well)), None)
 
     def _is_committing(self) -> bool:
         """Whether a leader is followed by a quorum with working disks, and commits its proposals."""
