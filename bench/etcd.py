@@ -41,11 +41,10 @@ class Etcd(Servers):
 
     name = "etcd"
     note = (
-        "writes are flushed by a quorum, as ZooKeeper's are; gets are serializable ranges, answered by the asked peer "
-        "alone, as ZooKeeper's are; gRPC with one HTTP/2 connection for each client and a stream for each request; "
-        "calls that are under way together have no order; a set keeps the earlier values of its key; before loads "
-        "without writes all peers start anew, since in 3.4 each read copies a buffer as large as the largest burst of "
-        "writes made it, which makes reads up to ten times as slow"
+        "as in ZooKeeper, a quorum flushes each write and one peer answers each get (a serializable range); gRPC with "
+        "one connection per client and one stream per request; requests in flight are not ordered; a set keeps the "
+        "earlier values of its key; the peers restart before read-only loads, because after a burst of writes 3.4 "
+        "copies a large buffer for each read, which makes reads up to ten times as slow"
     )
 
     @classmethod

@@ -89,7 +89,8 @@ def test_a_stray_release_from_a_pool_job_leaves_the_holder_alone(kind, pool, cli
         await asyncio.gather(attempt(release=True), attempt(release=False))
         finish.set()
         assert await holder
-        await asyncio.create_task(acquire_for_parent())
+        child = asyncio.create_task(acquire_for_parent())
+        await child
         assert await submit(lock.release)
 
     asyncio.run(main())
