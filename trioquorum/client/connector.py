@@ -211,8 +211,10 @@ def connect_tcp(
     With ``dns-srv://name/chroot``, the servers are the SRV records of ``name``.
 
     Raises:
-        ConfigError: ``hosts`` is not a valid connect string.
+        ConfigError: ``hosts`` is not a valid connect string, or ``tls`` is not an SSL context.
     """
+    if tls and not hasattr(tls, "wrap_bio"):  # Not isinstance: libraries such as truststore replace the class.
+        raise ConfigError(f"tls must be an ssl.SSLContext, like ssl.create_default_context(), not {type(tls).__name__}")
     dials, chroot = parse_connect_string(hosts, tls)
     return connect(
         *dials,

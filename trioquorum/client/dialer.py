@@ -146,9 +146,7 @@ class Dialer:
             self.record_failure(error)
             if reached and not served:
                 if isinstance(error, anyio.EndOfStream | anyio.BrokenResourceError):
-                    self.record_failure(
-                        "the server closed the connection without granting a session; it may have no quorum"
-                    )
+                    self.record_failure(_describe_refusal(dial))
                 await self._check_data_loss(dial)
         return served
 
@@ -194,3 +192,11 @@ class Dialer:
             for effect in core.end_session(State.EXPIRED) if core.session else ():
                 session.perform(effect)
             session.renew_if_expired()
+
+
+def _describe_refusal(dial: Dial) -> str:
+    """Return the likely reasons why a server closed a connection during the session handshake."""
+    reason = "the server closed the connection without granting a session; it may have no quorum"
+    if not isinstance(dial, Server):
+        return reason
+    return f"{reason}, or require {'a trusted client certificate' if dial.tls else 'TLS'}"

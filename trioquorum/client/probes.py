@@ -78,9 +78,13 @@ async def _send_word(dial: Dial, word: bytes, until: bytes) -> bytes:
 
 @asynccontextmanager
 async def closing(stream: ByteStream) -> AsyncIterator[ByteStream]:
-    """Yield the stream, and always close it afterwards, within a timeout."""
+    """Yield the stream, and always close it afterwards, within a timeout.
+
+    A TLS shutdown fails after an alert or with replies in flight. That error is ignored, because it would replace the
+    block's own exception: the cause of the disconnect, a cancellation or SystemExit.
+    """
     try:
         yield stream
     finally:
-        with anyio.move_on_after(CLOSE_STREAM_TIMEOUT_MS / 1000, shield=True):
+        with anyio.move_on_after(CLOSE_STREAM_TIMEOUT_MS / 1000, shield=True), suppress(*LINK_ERRORS):
             await stream.aclose()
