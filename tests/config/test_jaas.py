@@ -62,7 +62,8 @@ def generate(rng):
     for _ in range(rng.choice([0, 0, 1, 2]) if tokens else 0):
         at, damage = rng.randrange(len(tokens)), rng.choice(DAMAGE)
         # The JDK takes any token for the name of a section; we insist on a word or a string.
-        if tokens[at + 1 : at + 2] != ["{"]:
+        quotes_the_name = damage == "'" and tokens[at + 2 : at + 3] == ["{"]
+        if tokens[at + 1 : at + 2] != ["{"] and not quotes_the_name:
             tokens[at] = rng.choice([damage, damage + tokens[at], tokens[at] + damage, tokens[at][:-1]])
     return "".join(token + rng.choice(SEPARATORS) for token in tokens)
 
@@ -94,6 +95,12 @@ def test_parser_matches_jdk_on_generated_files(tmp_path):
     for text, line in zip(texts, expected, strict=True):
         assert dump(text) == line, text
     assert 0.2 < expected.count("rejected") / len(texts) < 0.7
+
+
+@pytest.mark.parametrize(("comment", "users"), [("/\n", "b"), ("/\r", "b"), ("/\r\n", "ab"), ("//\n", "ab")])
+def test_slash_at_the_end_of_a_line_comments_out_the_next_line_as_in_the_jdk(comment, users):
+    (module,) = parse_jaas(f"Server {{ M required {comment} user_a=x\n user_b=y; }};", "file", {})["Server"]
+    assert list(module.users) == list(users)
 
 
 MODULE = "org.apache.zookeeper.server.auth.DigestLoginModule required"

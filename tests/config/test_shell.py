@@ -244,6 +244,18 @@ def test_generated_scripts_agree_with_bash_or_are_refused(tmp_path):
     assert compared > 100
 
 
+@pytest.mark.parametrize("before", ["10", "10 11", "11 10", "10 11 10"])
+@pytest.mark.parametrize("after", ["10", "11", "10 11", "11 10", "10 11 10"])
+def test_repeated_option_is_certain_only_if_its_last_value_is_the_same_in_both_branches(tmp_path, before, after):
+    first, second = (" ".join(f"-Dzookeeper.snapCount={n}" for n in each.split()) for each in (before, after))
+    write(tmp_path, [("{}", f'JVMFLAGS="{first}"\nif [ -d / ]; then JVMFLAGS="{second}"; fi')])
+    if before[-2:] == after[-2:]:
+        assert by_us(tmp_path) == int(after[-2:])
+    else:
+        with pytest.raises(ConfigError, match=r"java\.env:2"):
+            by_us(tmp_path)
+
+
 def test_unset_variable_in_the_options_is_reported(tmp_path):
     write(tmp_path, [("{}", 'JVMFLAGS="$JVMFLAGS $SECURITY_OPTS"')])
     (warning,) = load_zoo_cfg(tmp_path / "zoo.cfg")[1]

@@ -149,7 +149,7 @@ _TOKEN: Final = re.compile(
     rf"""
     [\0-\x20]+
     | /\*.*?(?:\*/|\Z)
-    | /[^\r\n]*                                   # a single slash starts a comment too
+    | /.?[^\r\n]*                                 # a single slash starts a comment too, even across a line break
     | "(?P<quoted>(?:[^"\\\r\n]|\\.)*)"?          # the end of the line closes a string
     | (?P<word>[{_LETTERS}][{_LETTERS}0-9.-]*)
     | (?P<mark>.)

@@ -320,6 +320,12 @@ def _exists(file: Path) -> bool:
         raise ConfigError(f"{file}: cannot be read: {error.strerror}") from None
 
 
+def _drop_overridden(options: list[str]) -> list[str]:
+    """Keep only the last ``-D`` option for each property, which is the one that the JVM uses."""
+    last = {word.partition("=")[0]: at for at, word in enumerate(options)}
+    return [word for at, word in enumerate(options) if not word.startswith("-D") or last[word.partition("=")[0]] == at]
+
+
 def _merge_branches(before: str, after: str) -> str:
     """Return a value that stands for either ``before`` or ``after``. Only ``-D`` options in both are certain."""
     if before == after:
@@ -327,6 +333,7 @@ def _merge_branches(before: str, after: str) -> str:
     old, new = before.split(), after.split()
     if not all(_OPTIONS.fullmatch(" ".join(words)) for words in (old, new)):
         return UNKNOWN
+    old, new = _drop_overridden(old), _drop_overridden(new)
     certain = {*old} & {*new}
     words = dict.fromkeys(
         word if word in certain or not word.startswith("-D") else f"{word.partition('=')[0]}={UNKNOWN}"
