@@ -155,18 +155,38 @@ async def test_cut_link_is_reported_until_healed(autojump_clock: MockClock) -> N
         assert sorted(named[2:]) == sorted([(one, ()), (other, ())])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("down_s", [30 + ticks * TICK_S for ticks in range(21)])
-async def test_restarted_voter_is_not_reported_as_unreached(down_s, autojump_clock, monkeypatch) -> None:
-    """The report ends when the voter reconnects, at any point of the probe interval."""
-    all_stats = []
+@pytest.fixture
+def all_stats(monkeypatch):
+    """The statistics of every peer that starts during the test."""
+    found = []
     watch_links = Elections.watch_links
 
     async def record_stats(self, stats, tick_s):
-        all_stats.append(stats)
+        found.append(stats)
         await watch_links(self, stats, tick_s)
 
     monkeypatch.setattr(Elections, "watch_links", record_stats)
+    return found
+
+
+@pytest.mark.parametrize("ticks", [27, 33, 39, 47])
+async def test_unreached_report_ends_when_a_link_resumes_without_reconnecting(ticks, autojump_clock, all_stats):
+    network = MemoryNetwork()
+    async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
+        leader = await ensemble.wait_serving()
+        await trio.sleep(TICK_S)
+        network.cut(*(node(peer) for peer in ensemble.peers if peer != leader))
+        await trio.sleep(ticks * TICK_S)
+        assert any(stats.unreached for stats in all_stats)
+        network.heal_all()
+        await trio.sleep(TICK_S)
+        assert not any(stats.unreached for stats in all_stats)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("down_s", [30 + ticks * TICK_S for ticks in range(21)])
+async def test_restarted_voter_is_not_reported_as_unreached(down_s, autojump_clock, all_stats) -> None:
+    """The report ends when the voter reconnects, at any point of the probe interval."""
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
         other = next(peer for peer in ensemble.peers if peer != leader)
