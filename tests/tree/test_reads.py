@@ -139,6 +139,16 @@ def test_set_watches_fires_missed_events(server: Server) -> None:
     assert listed(server.tree.watches.child) == {ear: ["/a"]}
 
 
+@pytest.mark.parametrize(("table", "event"), [("data", 3), ("exist", 1), ("child", 4)])
+@pytest.mark.parametrize(("auth", "readable"), [([], ["/s"]), ([BOB], ["/p", "/s"]), ([("super", "")], ["/p", "/s"])])
+def test_missed_events_need_read_permission(server, table, event, auth, readable):
+    client = Connection(2, auth)
+    tables = {"data": [], "exist": [], "child": []} | {table: ["/p", "/s"]}
+    reads.set_watches(server.tree, SetWatches(0, **tables), client)
+    assert client.events == [(event, path, -1) for path in readable]
+    assert not server.tree.watches
+
+
 def test_set_watches_stops_at_null_list(server: Server) -> None:
     """A list that is null ends the request; those before it count (as in ZooKeeper)."""
     ear = Connection(2)

@@ -219,9 +219,8 @@ def set_watches(tree: DataTree, requested: SetWatches | SetWatches2, watcher: Wa
 def set_watches_in_slices(tree: DataTree, requested: SetWatches | SetWatches2, watcher: Watcher) -> Iterator[bytes]:
     """Restore a client's watches after a reconnect, and send the events that it missed since its last zxid.
 
-    Permissions are not checked, and persistent watches do not get missed events (§11). A null list aborts with
-    MARSHALLINGERROR; the watches of earlier lists stay registered. The tree may change between steps, each of which
-    takes a millisecond or two.
+    Persistent watches do not get missed events (§11). A null list aborts with MARSHALLINGERROR; the watches of earlier
+    lists stay registered. The tree may change between steps, each of which takes a millisecond or two.
     """
     lists: list[tuple[list[str] | None, _WatchSetter]] = [
         (requested.data, _set_data_watch),
@@ -244,20 +243,27 @@ def set_watches_in_slices(tree: DataTree, requested: SetWatches | SetWatches2, w
 _WatchSetter = Callable[[DataTree, str, int, Watcher], None]
 
 
+def _notify_if_readable(tree: DataTree, node: StoredNode, event: int, path: str, watcher: Watcher) -> None:
+    acl = leaf_acl(node) if isinstance(node, bytes) else node.acl
+    if acl == OPEN_ACL_ID or allowed(tree.acls.get(acl), _MAY_READ, watcher.auth):
+        watcher.notify(event, path, NO_ZXID)
+
+
 def _set_data_watch(tree: DataTree, path: str, since: int, watcher: Watcher) -> None:
     node = tree.nodes.get(path or ROOT)
     if node is None:
         watcher.notify(EventType.NODE_DELETED, path, NO_ZXID)
     elif mzxid_of(node) > since:
-        watcher.notify(EventType.NODE_DATA_CHANGED, path, NO_ZXID)
+        _notify_if_readable(tree, node, EventType.NODE_DATA_CHANGED, path, watcher)
     else:
         tree.watches.add_data(path, watcher)
 
 
 def _set_exist_watch(tree: DataTree, path: str, since: int, watcher: Watcher) -> None:
     del since
-    if (path or ROOT) in tree.nodes:
-        watcher.notify(EventType.NODE_CREATED, path, NO_ZXID)
+    node = tree.nodes.get(path or ROOT)
+    if node is not None:
+        _notify_if_readable(tree, node, EventType.NODE_CREATED, path, watcher)
     else:
         tree.watches.add_data(path, watcher)
 
@@ -267,7 +273,7 @@ def _set_child_watch(tree: DataTree, path: str, since: int, watcher: Watcher) ->
     if node is None:
         watcher.notify(EventType.NODE_DELETED, path, NO_ZXID)
     elif pzxid_of(node) > since:
-        watcher.notify(EventType.NODE_CHILDREN_CHANGED, path, NO_ZXID)
+        _notify_if_readable(tree, node, EventType.NODE_CHILDREN_CHANGED, path, watcher)
     else:
         tree.watches.add_child(path, watcher)
 

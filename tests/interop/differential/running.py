@@ -11,9 +11,10 @@ import msgspec
 
 from tests.interop.differential.deviations import afterwards, meant
 from tests.interop.differential.drawing import Drawing
-from tests.interop.differential.servers import Java, Servers, Trioquorum
+from tests.interop.differential.servers import Java, Java310, Servers, Trioquorum
 from tests.interop.differential.side import ADMIN, Seen, Side, children_of, cleaning
-from tests.interop.differential.steps import Leave, Request, Say, Step
+from tests.interop.differential.steps import SET_WATCHES, Leave, Request, Say, Step
+from trioquorum.errors import Code
 from trioquorum.wire.records import Op, PathRequest, PathWatchRequest
 
 LENGTH: Final = 60
@@ -103,6 +104,7 @@ class Pair:
         self.requests += len(step.requests) if isinstance(step, Say) else 1
         sides = self._start()
         java, ours = (side.perform(step) for side in sides)
+        self._drop_unauthorized_events(step, java, ours)
         rules: set[str] = set()
         if answers is not None:
             answers.append(ours.get(str(step.slot), []))
@@ -123,6 +125,19 @@ class Pair:
                 for side in sides:
                     side.perform(further)
         return None
+
+    def _drop_unauthorized_events(self, step: Step, java: dict[str, Seen], ours: dict[str, Seen]) -> None:
+        """Remove the events that ZooKeeper 3.8 sends after setWatches for znodes that the client may not read."""
+        if self._java is Java310 or not isinstance(step, Say) or all(it.op not in SET_WATCHES for it in step.requests):
+            return
+        client = str(step.slot)
+        for event in [it for it in java.get(client, []) if it[0] == "event"]:
+            if not any(it[0] == "event" and it[3] == event[3] for it in ours.get(client, [])):
+                read = Say(step.slot, [Request(Op.GET_DATA, PathWatchRequest(event[3][2], False).encode())])
+                seen, _ = (side.perform(read).get(client, []) for side in self._start())
+                if any(it[0] == "reply" and it[4] == Code.NOAUTH for it in seen):
+                    java[client].remove(event)
+                    self.excused["unauthorized_event"] += 1
 
     def _tree(self, paths: list[str]) -> Iterator[Difference | None]:
         """Yield steps that read every znode on every peer as the super user; ``paths`` collects the paths."""
