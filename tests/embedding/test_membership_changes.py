@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from tests.embedding.deployment import address, deploy
 from trioquorum.embedding.addresses import parse_member
 from trioquorum.embedding.directory import MEMBER_FILE
-from trioquorum.embedding.membership import NoReport, Report, Roster, plan_resize
+from trioquorum.embedding.membership import NoReport, Report, Roster, has_rival, plan_resize
 from trioquorum.errors import ConfigError, DiskFull
 from trioquorum.events import ClusterClientOnly, ClusterFounded
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -327,3 +327,20 @@ async def test_a_partial_partition_shows_if_a_watch_is_refused_or_expires(limit,
         service.network.cut(one, other)
         await trio.sleep(7)
         assert [each.address[0] for each in service.status(one).members if not each.reachable] == [other]
+
+
+@pytest.mark.parametrize("in_discovery", [False, True])
+@pytest.mark.parametrize(
+    ("state", "is_rival"),
+    [
+        ({"in_discovery": True}, True),
+        ({"role": "leader"}, True),
+        ({"role": "leader", "cluster_id": 8}, False),
+        ({"role": "follower"}, False),
+        ({}, False),
+    ],
+)
+def test_elected_voter_yields_to_a_rival_of_its_cluster(in_discovery, state, is_rival):
+    voter = Report(address="a", wanted=("a", "b", "c"), has_data=True, cluster_id=7, roster=Roster.initial("abc"))
+    answers = {"b": replace(voter, address="b", **state), "c": NoReport.UNREACHABLE}
+    assert has_rival(replace(voter, in_discovery=in_discovery), answers) == (in_discovery and is_rival)

@@ -296,11 +296,12 @@ def plan_resize(own: Report, answers: Answers, synced: Mapping[str, int]) -> Res
 
 
 def has_rival(own: Report, answers: Answers) -> bool:
-    """Return whether ``own`` and another voter were both elected, and neither is established.
+    """Return whether ``own`` and another voter were both elected, and ``own`` is not established.
 
-    If a third voter has no data, each of the two needs the other, and they would wait until initLimit.
+    It would wait until initLimit for voters that follow the rival, or for the rival itself if a third has no data.
     """
-    return own.in_discovery and any(each.in_discovery for each in replicas(own, answers) if each is not own)
+    others = (each for each in replicas(own, answers) if each is not own)
+    return own.in_discovery and any(each.in_discovery or each.role == "leader" for each in others)
 
 
 def may_link(own: Report, caller: Report) -> bool:
