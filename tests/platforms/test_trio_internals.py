@@ -1,14 +1,12 @@
 """A Trio release with other private names is reported as such."""
 
+import subprocess
+import sys
 from operator import attrgetter
 from pathlib import Path
 
 import pytest
-import trio._core._run as scheduler
-import trio._timeouts as timeouts
-from typer.testing import CliRunner
 
-from trioquorum.cli import app
 from trioquorum.events import Established
 from trioquorum.polling import backends
 from trioquorum.process import readiness
@@ -24,13 +22,16 @@ def _seeded_scheduler():
     """Disable the suite's own seeding, so that these tests start from an unmodified Trio."""
 
 
-@pytest.mark.parametrize(("module", "name"), [(scheduler, "_r"), (timeouts, "sleep_until")])
-def test_simulate_reports_unsupported_trio_version(module, name, monkeypatch):
-    monkeypatch.delattr(module, name)
-    result = CliRunner().invoke(app, ["simulate", "--seed", "1"])
-    assert result.exit_code == 2
-    assert "does not support the internals of Trio" in result.output
-    assert "--seed" not in result.output
+@pytest.mark.parametrize(("module", "name"), [("trio._core._run", "_r"), ("trio._timeouts", "sleep_until")])
+def test_simulate_reports_unsupported_trio_version(module, name):
+    """Runs in a subprocess, because the servers of session fixtures need these names."""
+    program = f"import {module} as module; from trioquorum.cli import app; del module.{name}; app()"
+    result = subprocess.run(
+        [sys.executable, "-c", program, "simulate", "--seed", "1"], capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 2
+    assert "does not support the internals of Trio" in result.stderr
+    assert "--seed" not in result.stdout + result.stderr
 
 
 @pytest.mark.parametrize("renamed", [False, True])

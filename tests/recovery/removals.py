@@ -41,6 +41,11 @@ class Safeguard(NamedTuple):
         assert self.failure in failure, f"the case fails for another reason:\n{failure}"
 
 
+def both(first, second):
+    """Return a removal of two safeguards that cover the same case."""
+    return lambda patch: (first(patch), second(patch))
+
+
 def stub(owner, name, result=None):
     return lambda patch: patch.setattr(owner, name, lambda *_, **__: result)
 

@@ -18,7 +18,7 @@ from tests.embedding import test_server_ensemble as embedding
 from tests.kit.patches import count_patches
 from tests.monitor import test_refusals as refusals, test_status as status
 from tests.recovery import test_commands as commands, test_file_systems as file_systems, test_interruptions as crashes
-from tests.recovery.removals import Safeguard, async_stub, edit, interpreted_only, stub
+from tests.recovery.removals import Safeguard, async_stub, both, edit, interpreted_only, stub
 from tests.recovery.test_interruptions import source  # noqa: F401 - a fixture
 from trioquorum.admin import http as admin_http
 from trioquorum.backup import archive, create, directory, importing, restoring
@@ -121,7 +121,7 @@ SAFEGUARDS = {
         "origin.born ==",
     ),
     "a backup refuses a torn snapshot": Safeguard(
-        edit(directory._load, "if not salvage:", "if False:"),
+        both(edit(directory._load, "if not salvage:", "if False:"), stub(create, "unexpected_loss")),
         case(commands.test_backup_refuses_a_torn_snapshot),
         "DID NOT RAISE",
     ),

@@ -93,6 +93,8 @@ def follow_advice(message, files, changes):
     now = changed(files, changes)
     if message.startswith("origin cannot be read") and "remove it" in message:
         return without(now, "origin")
+    if "remove both epoch files" in message:
+        return without(without(now, "acceptedEpoch"), "currentEpoch")
     if "move it out of the directory" in message and None not in changes.values():
         return without(now, message.partition(" ")[0])
     assert any(advice in message for advice in ("restore", "files back", "rename it", "move this peer's data")), message

@@ -1,8 +1,10 @@
 """Bugs in what is written to disk, and when."""
 
+import struct
 from collections.abc import AsyncIterable, Sequence
 from contextvars import ContextVar
 from typing import Any, Final
+from zlib import adler32
 
 import pytest
 import trio
@@ -216,6 +218,9 @@ def fuzzy_snapshot_named_by_its_end(patch: pytest.MonkeyPatch) -> None:
             chunks.append(chunk)
             await trio.sleep(0.05)
         zxid = tree.last_zxid
+        # The trailer gets the same zxid; otherwise the server itself rejects the file as misnamed.
+        content = b"".join(chunks)[: -struct.calcsize(">qqi1s")] + struct.pack(">q", zxid)
+        chunks = [content, struct.pack(">qi1s", adler32(content), 1, b"/")]
         async with disk.stream_atomic(file_name(SNAPSHOT, zxid)) as file:
             for chunk in chunks:
                 await file.write(chunk)

@@ -24,8 +24,14 @@ def sliced_read_loses_its_position(patch):
         else:
             client.release()
 
+    def suspend(self, client, *request):
+        if client.started:  # Already queued: without the pause, ``drain`` would restart it forever.
+            self.held.pause_reading(client)
+        else:
+            self.held.hold(client)
+
     dequeue = Service.dequeue
-    patch.setattr(Service, "suspend", lambda self, client, *request: self.held.hold(client))
+    patch.setattr(Service, "suspend", suspend)
     patch.setattr(Service, "dequeue", resume)
 
 
