@@ -49,6 +49,11 @@ class HandoverDriver:
         return self._in_progress
 
     @property
+    def has_successor(self) -> bool:
+        """Whether another peer is announced as leader. Followers then leave this role, which is about to end."""
+        return self._successor not in (None, self._context.config.my_id)
+
+    @property
     def _timeout_s(self) -> float:
         return self._half_tick_s + self.quorum_rtt_s
 
