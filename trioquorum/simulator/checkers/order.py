@@ -159,14 +159,13 @@ def check_sequences(history: History, truth: CommittedHistory) -> None:
                 asked[txn.header.zxid] = call
     newest: dict[str, tuple[int, int]] = {}
     for zxid, txn in truth.txns:
-        if txn.header.type == Op.DELETE_CONTAINER:  # The counter belongs to the parent, and restarts with a new one.
-            newest.pop(getattr(txn.record, "path", ""), None)
-        found = asked.get(zxid)
-        if found is None:
-            continue
-        for part, (_, record) in zip(call_operations(found), txn_operations(txn), strict=False):
-            if part.flags in SEQUENTIAL:
-                path: str = getattr(record, "path", "")
+        parts = iter(call_operations(asked[zxid]) if zxid in asked else ())
+        for kind, record in txn_operations(txn):
+            part = next(parts, None)
+            path: str = getattr(record, "path", "")
+            if kind in (Op.DELETE, Op.DELETE_CONTAINER):  # The counter restarts with a new parent.
+                newest.pop(path, None)
+            elif part is not None and part.flags in SEQUENTIAL:
                 above, number = parent(path), int(path[-SEQUENCE_DIGITS:])
                 before, since = newest.get(above, (-1, 0))
                 invariant(

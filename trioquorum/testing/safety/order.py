@@ -17,7 +17,7 @@ class Order:
         self._memberships = memberships
         self._history = history
         self._durable = -1  # everything up to this zxid was durable on a quorum when it was committed
-        self._acked: dict[int, int] = {}  # learner → the last proposal that it acknowledged
+        self._acked: dict[int, int] = {}  # learner → the last proposal or history that it acknowledged
         self._forgotten: dict[int, int] = {}  # the same, for peers that have since lost their disk
 
     def wiped(self, peer: int) -> None:
@@ -130,6 +130,8 @@ class Order:
         """Check and record the ACK of NEWLEADER for a history that ends at ``zxid``."""
         self.check_sync_durable(learner, epoch, zxid)
         self._forgotten.pop(learner, None)
+        if zxid >= 0:  # The ACK of UPTODATE names no history.
+            self._acked[learner] = zxid
         self.terms.synced(epoch, leader, learner)
 
     def check_sync_durable(self, learner: int, epoch: int, zxid: int) -> None:
