@@ -14,7 +14,7 @@ from trio.testing import MockClock
 
 from tests.storage.kit import Heard, OnDisk, content, create, creates, directory, load
 from trioquorum.errors import CorruptLog, DiskFailed, PeerProtocolError, RoleEnded, StorageError
-from trioquorum.events import DatabaseLoaded, DigestMismatch, LogTruncated, LogUnusable, SnapshotTaken
+from trioquorum.events import DatabaseLoaded, DataQuarantined, DigestMismatch, LogTruncated, LogUnusable, SnapshotTaken
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import SLICE_WRITE_NODES, Limits
 from trioquorum.metrics import Metrics, flatten
@@ -498,6 +498,14 @@ async def test_replace_installs_snapshot(zxid: int, tree: DataTree, left: str) -
     db = await write(disk, zxid + 1)
     apply_txn(tree, decode_txn(creates([zxid + 1])[0][1]))
     assert content(db.tree) == content(tree)
+
+
+@pytest.mark.parametrize(("zxid", "fork"), [(E1 + 1, None), (E2 + 1, E1 + 1)])
+async def test_replace_quarantines_transactions_that_the_leader_lacks(zxid, fork):
+    heard = Heard()
+    db = await load(MemoryDisk(directory({0: DataTree()}, [E1 + 1, E1 + 2, E1 + 3])), heard=heard)
+    await db.replace(stream(tree_of(E1 + 1, last=zxid)), zxid, fork)
+    assert [(event.zxid, event.transactions) for event in heard.of(DataQuarantined)] == [(E1 + 1, 2)]
 
 
 async def test_replace_starts_new_log_file() -> None:
