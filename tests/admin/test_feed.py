@@ -358,6 +358,7 @@ def test_recording_size_is_bounded() -> None:
     assert [frame.frame["mono_us"] for frame in frames] == [1_500_000] * 3
 
 
+@pytest.mark.slow
 def test_simulate_record_writes_recording(tmp_path: Path) -> None:
     file = tmp_path / "run.tq"
     words = ["simulate", "--seed", "3", "--peers", "3", "--minutes", "0.05", "--record", str(file)]

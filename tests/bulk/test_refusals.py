@@ -285,6 +285,7 @@ def test_acl_that_no_login_can_match_is_refused(scene, top, secret):
 
 
 @pytest.mark.parametrize("command", ["ls", "tree"])
+@pytest.mark.slow
 def test_past_listing_with_hidden_znodes_is_not_a_success(scene, top, command):
     async def build(client):
         await client.create(f"{top}/open")

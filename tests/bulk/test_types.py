@@ -66,6 +66,7 @@ def test_import_refuses_an_existing_znode_of_another_type(scene, top):
 
 
 @pytest.mark.parametrize("action", ["copy", "move"])
+@pytest.mark.slow
 def test_page_keeps_types(scene, top, action):
     assert "result" in scene.act({"do": action, "path": top, "to": f"{top}-new", "go": True})
     assert types(scene, f"{top}-new") == TYPES

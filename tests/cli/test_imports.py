@@ -70,6 +70,7 @@ def test_served_peers_and_ls_import_only_what_they_use(tmp_path):
 
 
 @pytest.mark.parametrize("peer", ["Server(sys.argv[1])", "cluster(sys.argv[2], sys.argv[2:], sys.argv[1])"])
+@pytest.mark.slow
 def test_embedded_peer_imports_only_what_it_uses(peer, tmp_path):
     output = run(f"import trioquorum\nwith trioquorum.{peer}: pass", str(tmp_path), f"127.0.0.1:{free_ports(1)[0]}")
     assert loaded(output, r"trioquorum\.peer\.run")

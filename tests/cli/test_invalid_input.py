@@ -55,6 +55,7 @@ def test_set_without_value_or_input_keeps_the_value(hosts):
 
 
 @pytest.mark.parametrize("words", [[], ["-"], ["--file", "/dev/stdin"]], ids=str)
+@pytest.mark.slow
 def test_set_refuses_an_empty_pipe(hosts, words):
     command = [sys.executable, "-m", "trioquorum", "set", "/a", *words, "--ensemble", hosts]
     result = subprocess.run(command, input="", capture_output=True, text=True, check=False)

@@ -169,6 +169,7 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*COMMAND, *words], capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_run_passes_hosts_in_environment() -> None:
     program = """
 import os, sys

@@ -127,6 +127,7 @@ def test_a_counter_that_is_too_high_is_refused_but_a_timestamp_is_no_counter(sce
 
 
 @pytest.mark.parametrize("size", [1_048_545, 2_000_000])
+@pytest.mark.slow
 def test_large_values_come_back(scene, remember, size):
     scene.client.create(f"{remember.top}/large", b"x" * size, makepath=True)
     restore = remember(remember.top)
@@ -150,6 +151,7 @@ def test_a_value_above_the_servers_limit_is_refused_before_the_first_write(scene
 
 @pytest.mark.parametrize("login", ["", "digest:ann:secret", "digest:ben:secret"])
 @pytest.mark.parametrize("deleted", [True, False])
+@pytest.mark.slow
 def test_restrictive_acls_are_applied_last(scene, tmp_path, login, deleted):
     top, client = f"/acl-{login}-{deleted}", scene.client
     client.add_auth("digest", "ann:secret")
@@ -169,6 +171,7 @@ def test_restrictive_acls_are_applied_last(scene, tmp_path, login, deleted):
     assert "would" not in scene.run("undo", top, "--at", at, "--data-dir", scene.folder).output
 
 
+@pytest.mark.slow
 def test_history_prints_the_command_that_undoes_a_recursive_delete(scene):
     top, client = "/a b'c $HOME", scene.client
     client.create(top)

@@ -80,6 +80,7 @@ def start(started: list[Process], body: str, *options: str) -> Process:
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.slow
 def test_signal_triggers_graceful_shutdown(started: list[Process], number: signal.Signals) -> None:
     process = start(started, WAIT)
     assert process.stdout is not None

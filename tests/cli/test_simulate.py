@@ -39,6 +39,7 @@ def run(*words: str) -> tuple[int, str]:
     return result.exit_code, result.output
 
 
+@pytest.mark.slow
 def test_single_seed_prints_summary() -> None:
     code, output = run("--seed", "3", *FAST)
     assert code == 0

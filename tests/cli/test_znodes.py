@@ -44,6 +44,7 @@ def test_value_round_trip_is_binary_safe(ask):
     assert ask("tree", "/a", "--data").stdout == "/a  wörter\n"
 
 
+@pytest.mark.slow
 def test_create_list_and_delete_tree(ask):
     assert ask("create", "-p", "/a/b/c", "1").exit_code == 0
     assert ask("create", "-s", "/a/n-").stdout == "/a/n-0000000001\n"

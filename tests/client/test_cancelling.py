@@ -51,12 +51,14 @@ def lock(client: Client, path: str):
 
 @pytest.mark.parametrize("way", WAYS, ids=str)
 @pytest.mark.parametrize("name", SCENES)
+@pytest.mark.slow
 def test_cancellation_at_any_point_releases_resources(way, name, zookeeper):
     cancel_everywhere(way, zookeeper, SCENES[name])
 
 
 @pytest.mark.parametrize("away", [False, True], ids=["there", "away"])
 @pytest.mark.parametrize("way", WAYS, ids=str)
+@pytest.mark.slow
 def test_repeated_cancellation_releases_resources(way, away, zookeeper):
     cancel_twice(way, zookeeper, lock, away=away)
 

@@ -300,6 +300,7 @@ def test_streak_does_not_block_other_threads_or_closing(lingering, monkeypatch):
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("streak_min", [1, sys.maxsize])
+@pytest.mark.slow
 def test_interrupted_write_is_never_executed_after_a_later_call(lingering, monkeypatch, streak_min):
     monkeypatch.setattr(call_queue, "STREAK_MIN", streak_min)
     path = lingering.create("/value", ephemeral=True, sequence=True)

@@ -66,6 +66,7 @@ def simulated(scene, java=(), **settings):
 
 @pytest.mark.parametrize("phase_s", [0.0, 0.7, 1.9])
 @pytest.mark.parametrize("java", [(), (1, 2, 3)], ids=["renewals", "writes"])
+@pytest.mark.slow
 def test_a_holder_leaves_a_partitioned_follower_and_keeps_its_lock(phase_s, java):
     async def scene(ensemble, leader, follower, other):
         async with ensemble.client(follower, other) as client, recipes.Lock(client, "/lock").held() as place:
@@ -91,6 +92,7 @@ class Traffic:
 
 
 @pytest.mark.parametrize(("java", "op", "least"), [((), Op.SYNC, 20), ((1, 2, 3), Op.MULTI, 40)])
+@pytest.mark.slow
 def test_only_a_holder_sends_heartbeats_and_it_needs_no_permission_on_the_root(java, op, least):
     async def scene(ensemble, leader, follower, other):
         traffic = Traffic()
@@ -144,6 +146,7 @@ def test_lock_paths_are_cleaned_up_unless_the_program_created_them():
     simulated(scene, container_check_interval_ms=1000)
 
 
+@pytest.mark.slow
 def test_taking_an_entry_does_not_list_the_backlog_again():
     """Also with a new ``Queue`` object for each take, several consumers, and urgent entries in between."""
 

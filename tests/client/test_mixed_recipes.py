@@ -56,6 +56,7 @@ def kazoo(server):
 
 @realtime
 @pytest.mark.parametrize("holder", OURS, ids="-".join)
+@pytest.mark.slow
 def test_our_recipes_respect_each_of_our_holders(holder, client, path):
     with block(blocking, client, path, *holder) as handle:
         assert admitted_beside(client, path) == [each for each in OURS if may_overlap(holder, each)]
@@ -68,6 +69,7 @@ def test_our_recipes_respect_each_of_our_holders(holder, client, path):
 @realtime
 @pytest.mark.parametrize("creator", ["kazoo", "ours"])
 @pytest.mark.parametrize("kind", ["lock", "writer", "reader", "one lease", "two leases"])
+@pytest.mark.slow
 def test_our_recipes_respect_each_kazoo_holder(kind, creator, kazoo, client, path):
     if creator == "ours":
         with block(blocking, client, path, kind, "kazoo"):

@@ -316,6 +316,7 @@ INTERRUPTED = {
 
 
 @pytest.mark.parametrize("name", sample(INTERRUPTED, ["lock", "election"]))
+@pytest.mark.slow
 def test_an_interrupt_at_any_line_leaves_nothing_behind(name, hosts, operator):
     with blocking.Client(hosts) as client:
         thread, kept = client._shared.running(), []

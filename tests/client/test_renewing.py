@@ -238,6 +238,7 @@ WAITS = {
 
 
 @pytest.mark.parametrize("kind", WAITS)
+@pytest.mark.slow
 def test_session_expiry_requeues_waiter_and_interrupts_holder(use, kind):
     async def scene(client: Client, other: Client, expire) -> None:
         inside = anyio.Event()

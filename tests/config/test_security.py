@@ -387,6 +387,7 @@ def load(folder: Path, text: str) -> ServerConfig:
     [("portUnification=true", False, True), ("sslQuorum=true\nportUnification=true", True, True)]
     + [("sslQuorum=true", True, False)],
 )
+@pytest.mark.slow
 def test_quorum_tls_migration_steps(tmp_path: Path, switches: str, *, dials: bool, plain_too: bool) -> None:
     found = load(tmp_path, "\n".join([switches, *peer_tls(tmp_path, "10.0.0.1")])).peer_tls
     assert found is not None

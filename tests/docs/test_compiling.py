@@ -29,6 +29,7 @@ def compiling() -> ModuleType:
 
 
 @pytest.mark.realtime
+@pytest.mark.slow
 def test_rewritten_sources_run_and_keep_line_numbers(compiling: ModuleType, tmp_path: Path) -> None:
     for name in ("trioquorum", "transports"):
         shutil.copytree(ROOT / name, tmp_path / name)

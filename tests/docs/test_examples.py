@@ -41,6 +41,7 @@ def test_no_block_escapes_the_tests(page):
 
 
 @pytest.mark.parametrize("program", a_few(PROGRAMS, list(PROGRAMS)[::4]))
+@pytest.mark.slow
 def test_program_runs(program, tmp_path):
     name = program.partition(":")[2]
     (tmp_path / name).write_text(PROGRAMS[program], "utf-8")

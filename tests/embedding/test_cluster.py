@@ -43,6 +43,7 @@ def instance(members, number, folder, **options):
     return trioquorum.cluster(members[number], members, folder / str(number), settings=SMALL, **options)
 
 
+@pytest.mark.slow
 def test_instances_start_in_any_order_and_keep_their_data(members, tmp_path):
     with ExitStack() as stack:
         first = stack.enter_context(instance(members[::-1], 0, tmp_path / "reversed", secret="example"))
@@ -60,6 +61,7 @@ def test_instances_start_in_any_order_and_keep_their_data(members, tmp_path):
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.slow
 def test_async_clients(backend, members, tmp_path):
     async def main():
         async with (

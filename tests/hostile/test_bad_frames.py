@@ -233,6 +233,7 @@ def conversation(chance: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 async def test_standalone_survives_mutated_traffic(seed: int) -> None:
     async with running(connections_per_ip_max=0) as server:
         await talk(server, seed, 150)

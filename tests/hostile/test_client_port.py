@@ -505,6 +505,7 @@ async def test_abandoned_handshakes_leak_no_requests() -> None:
 
 
 @pytest.mark.realtime
+@pytest.mark.slow
 async def test_expensive_reads_do_not_starve_other_clients() -> None:
     """A thousand expensive reads arrive at once, and other clients are served in between."""
     async with running() as server:

@@ -118,6 +118,7 @@ FIRST_FRAMES = {
 
 
 @pytest.mark.parametrize("name", FIRST_FRAMES)
+@pytest.mark.slow
 async def test_invalid_first_frame_closes_link(name: str) -> None:
     async with quorum() as around:
         before = changes(around)
@@ -147,6 +148,7 @@ async def test_learner_with_leader_id_is_rejected() -> None:
 
 @pytest.mark.parametrize("sid", [STRANGER, -1, 2**63 - 1, -(2**63)])
 @pytest.mark.parametrize("kind", [PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO])
+@pytest.mark.slow
 async def test_unlisted_learner_is_synced_without_affecting_quorum(sid: int, kind: int) -> None:
     """ZooKeeper accepts peers that are to be added to the configuration later."""
     async with quorum() as around:
@@ -210,6 +212,7 @@ LATER_FRAMES = {
 
 
 @pytest.mark.parametrize("name", LATER_FRAMES)
+@pytest.mark.slow
 async def test_learner_protocol_violation_does_not_disrupt_ensemble(name: str) -> None:
     async with quorum() as around:
         before = changes(around)

@@ -53,6 +53,7 @@ def get(files, moment):
 @pytest.mark.parametrize(
     ("how", "restarts"), [*((how, 0) for how in ROLLBACKS), pytest.param("log truncate", GAPS_MAX + 1, id="long ago")]
 )
+@pytest.mark.slow
 def test_discarded_time_and_zxid_are_refused(how, restarts):
     files, (first, kept, discarded) = run(0, _serve, {}, 0, [b"first", b"kept", b"discarded"])
     rolled_back = ROLLBACKS[how](files, kept[0], kept[2])

@@ -202,6 +202,7 @@ async def test_past_tree_is_exact_or_unavailable(seed, tmp_path, autojump_clock)
 
 
 @pytest.mark.parametrize("seed", range(300 if NIGHTLY else 8))
+@pytest.mark.slow
 async def test_history_has_only_committed_changes_and_reports_gaps(seed, tmp_path, autojump_clock):
     ensemble = await simulate(seed, tmp_path)
     zxids = sorted(ensemble.trees)

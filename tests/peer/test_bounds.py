@@ -192,6 +192,7 @@ async def test_peer_frame_limit_scales_with_client_limit(autojump_clock: MockClo
         await ensemble.wait_until(lambda: all(peer.database.last_zxid >= goal for peer in ensemble.peers.values()))
 
 
+@pytest.mark.slow
 async def test_peer_with_lower_frame_limit_blocks_only_large_writes(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), limits=RAISED, start=False) as ensemble:
         behind = ensemble.peers[1]

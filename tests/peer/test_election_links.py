@@ -548,6 +548,7 @@ def late(error: OSError, for_s: float) -> Late:
 
 
 @pytest.mark.parametrize(("error", "for_s"), [(UNRESOLVED, 1000.0), (TAKEN, 9.0)])
+@pytest.mark.slow
 async def test_transient_bind_error_is_retried(error: OSError, for_s: float, autojump_clock: MockClock) -> None:
     seen: list[Event] = []
     began = trio.current_time()

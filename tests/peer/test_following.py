@@ -85,6 +85,7 @@ async def test_every_peer_emits_committed_for_reconfig(autojump_clock: MockClock
     assert sorted(told) == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 async def test_reconfig_commit_event_waits_for_sliced_apply(autojump_clock: MockClock) -> None:
     """A subscriber may read the tree on this event, so the tree must not be half updated."""
     async with open_ensemble(MemoryNetwork(), observers=1, joiners=1, settings=SETTINGS) as ensemble:
@@ -208,6 +209,7 @@ async def test_leader_reports_log_progress_only_to_followers_with_waiting_client
             assert sent == [(1, 1)] * reports
 
 
+@pytest.mark.slow
 async def test_log_progress_is_piggybacked_on_proposals_under_load(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

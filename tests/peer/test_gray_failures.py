@@ -123,6 +123,7 @@ async def test_leader_with_slow_links_hands_over(autojump_clock: MockClock) -> N
         assert ensemble.leader() == successor
 
 
+@pytest.mark.slow
 async def test_leader_stays_when_all_links_are_slow(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
@@ -262,6 +263,7 @@ async def test_lagging_quorum_connected_peer_copies_history_and_leads(
 
 
 @pytest.mark.parametrize("moment", [LearnerSyncing, SyncReceived, StateChanged])
+@pytest.mark.slow
 async def test_crash_during_history_transfer_loses_nothing(autojump_clock: MockClock, moment: type[Event]) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=5, settings=SETTINGS) as ensemble:
@@ -392,6 +394,7 @@ def test_repeatedly_stalling_leader_hands_over(peers: int, tick_ms: int) -> None
 
 
 @pytest.mark.parametrize("still", [(1, 2, 3), (1, 3), (1,)], ids=["all", "leader and one", "a follower"])
+@pytest.mark.slow
 def test_leadership_is_not_handed_to_stalling_peer(still: tuple[int, ...]) -> None:
     async def main() -> None:
         async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
@@ -432,6 +435,7 @@ async def test_leader_hands_over_if_only_its_disk_is_slow(autojump_clock: MockCl
         assert reported == ([(0, 400)] if slow == (3,) else [])
 
 
+@pytest.mark.slow
 async def test_writes_recover_from_partition_right_after_election(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=5, settings=SETTINGS) as ensemble:
@@ -473,6 +477,7 @@ def test_leader_is_stable_under_normal_load() -> None:
 
 
 @pytest.mark.parametrize("peers", [4, 5])
+@pytest.mark.slow
 async def test_empty_epoch_does_not_make_peers_look_stale(autojump_clock: MockClock, peers: int) -> None:
     """The leader votes with the epoch's start and the others with the last write before it; these are equivalent."""
     network = MemoryNetwork()

@@ -91,6 +91,7 @@ async def test_a_requested_handover_prefers_a_follower_with_capacity(full, autoj
 
 
 @pytest.mark.parametrize(("flush_s", "leaves"), list(itertools.product([0.06, 0.15], [False, True])))
+@pytest.mark.slow
 async def test_a_handover_waits_for_slow_flushes_under_load(flush_s, leaves, autojump_clock):
     async def write(ensemble, name):
         async with ensemble.client() as client:

@@ -107,6 +107,7 @@ async def test_leases_survive_full_disks(autojump_clock):
 
 
 @pytest.mark.parametrize("change", ["handover", "crash", "remove-leader", "remove-follower"])
+@pytest.mark.slow
 async def test_leases_survive_a_change_of_leader_or_membership(autojump_clock, change):
     settings = Settings(reconfig_enabled=True, super_digest=digest_id(b"super:secret"))
     async with open_ensemble(MemoryNetwork(), settings=settings) as ensemble, AsyncExitStack() as stack:
@@ -123,6 +124,7 @@ async def test_leases_survive_a_change_of_leader_or_membership(autojump_clock, c
 
 
 @pytest.mark.parametrize(("voters", "at"), [(3, "leader"), (3, "observer"), (5, "leader"), (5, "follower")])
+@pytest.mark.slow
 async def test_a_deposed_leader_confirms_no_renewal(autojump_clock, voters, at):
     async with (
         deposable(voters) as (ensemble, minority, depose),
@@ -136,6 +138,7 @@ async def test_a_deposed_leader_confirms_no_renewal(autojump_clock, voters, at):
 
 
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (1, 3), (4, 1), (4, 2), (4, 3), (4, 5)])
+@pytest.mark.slow
 async def test_a_moved_session_is_renewed_only_on_its_new_connection(autojump_clock, first, second):
     async with open_ensemble(MemoryNetwork(), observers=2, observer_masters=(1,), start=False) as ensemble:
         await ensemble.start(3, 2, 1, 4, 5)
@@ -176,6 +179,7 @@ async def test_pipelined_renewals_keep_their_order_and_need_a_global_session(aut
 
 @pytest.mark.parametrize("stale", ["clock", "timeout"])
 @pytest.mark.parametrize("peer", [1, 3, 4], ids=["follower", "leader", "observer"])
+@pytest.mark.slow
 async def test_a_confirmation_covers_the_full_timeout_despite_stale_leader_state(autojump_clock, peer, stale):
     """The leader was paused in the middle of a wake-up, or the client's previous server reports a lower timeout."""
     async with open_ensemble(MemoryNetwork(), start=False, **SHAPES["observer-master"]) as ensemble:

@@ -111,6 +111,7 @@ async def test_mutual_tls_accepts_only_certificates_from_trusted_ca(tmp_path: Pa
 
 
 @pytest.mark.parametrize("at", ["ws", "tcp+ws"])
+@pytest.mark.slow
 async def test_token_is_required_to_connect(at: str) -> None:
     peer = LinkSecurity(token="ours")
     assert await reached(peer, peer, at, "ws")
@@ -201,6 +202,7 @@ async def test_untrusted_peer_certificate_is_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("elsewhere", ["10.9.8.7", "10.0.0.0/8"])
+@pytest.mark.slow
 async def test_hostname_verification_can_be_disabled(tmp_path: Path, elsewhere: str) -> None:
     other = tls(tmp_path, elsewhere)
     with pytest.raises(LinkClosed, match="does not match its address"):
@@ -380,6 +382,7 @@ async def test_separate_client_and_server_certificates(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
+@pytest.mark.slow
 async def test_certificate_rejection_is_reported_on_both_ends(tmp_path: Path, version: str) -> None:
     known, stranger = tls(tmp_path / "a"), tls(tmp_path / "b")
     lenient = msgspec.structs.replace(

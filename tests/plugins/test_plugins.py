@@ -75,6 +75,7 @@ def test_printed_command_reproduces_the_task_order(run):
     assert order_in(run(ORDER, "--randomly-seed=2")) != order_in(first)
 
 
+@pytest.mark.slow
 def test_trio_run_in_another_thread_does_not_change_the_task_order(run):
     thread = "other = threading.Thread(target=trio.run, args=[order]); other.start(); other.join()"
     disturbed = ORDER.replace("    raise ", f"    {thread}\n    raise ")
@@ -129,6 +130,7 @@ def test_skips_fail_in_ci_only(run, ci, summary):
     assert result.returncode == bool(ci)
 
 
+@pytest.mark.slow
 def test_skipped_module_fails_in_ci(run):
     result = run('import pytest\npytest.importorskip("no_such_module")\n', ci="1")
     assert "CI does not skip tests: could not import 'no_such_module'" in result.stdout

@@ -124,6 +124,7 @@ def test_entrypoint_runs_given_command():
     "moment_ms",
     [0, 10, 50, 300, 1200, *(pytest.param(each, marks=pytest.mark.long) for each in range(100, 2001, 50))],
 )
+@pytest.mark.slow
 def test_sigterm_stops_container_at_any_time(tmp_path, moment_ms):
     """As PID 1 of a namespace, the process would ignore signals for which it has no handler."""
     first = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"] if may_unshare() else []
@@ -178,6 +179,7 @@ def test_systemd_units_pass_verification(tmp_path):
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.slow
 def test_backup_unit_creates_backups(tmp_path):
     data, backups = lay_out("ens-restart-snap-s1", tmp_path / "data"), tmp_path / "zookeeper-backups"
     (tmp_path / "zoo.cfg").write_text(f"dataDir={data}\nclientPort=2181\n")

@@ -60,6 +60,7 @@ print("done", flush=True)
 
 @pytest.mark.skipif(sys.platform == "win32", reason="not applicable: needs non-blocking pipes")
 @pytest.mark.parametrize("reader", ["blocking", "nonblocking", "never"])
+@pytest.mark.slow
 def test_a_process_runs_and_exits_while_its_stderr_is_not_read(reader):
     command = [sys.executable, "-c", PROGRAM + ("" if reader == "never" else "sys.stdin.read()"), reader]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:

@@ -46,6 +46,7 @@ def crash_at(ensemble: MemoryEnsemble, kind: type[Event], at: int, *victims: int
 
 @pytest.mark.parametrize("kind", [MembershipProposed, MembershipChanged])
 @pytest.mark.parametrize("witness", ["leader", "follower"])
+@pytest.mark.slow
 async def test_leader_crash_during_reconfig(kind: type[Event], witness: str, autojump_clock: MockClock) -> None:
     """After a crash between PROPOSAL and COMMIT, or during activation, all peers agree on one configuration.
 
@@ -269,6 +270,7 @@ async def test_pending_config_promotes_observers_at_election(autojump_clock: Moc
 
 
 @pytest.mark.parametrize("stage", [LearnerSyncing, SyncReceived, LearnerSynced])
+@pytest.mark.slow
 async def test_reconfig_during_learner_sync(stage: type[Event], autojump_clock: MockClock) -> None:
     """A returning member synchronizes while a second one leaves and a third one joins."""
     network = MemoryNetwork()

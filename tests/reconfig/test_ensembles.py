@@ -206,6 +206,7 @@ async def test_reconfig_is_rejected_when_disabled(autojump_clock: MockClock) -> 
 
 @pytest.mark.parametrize("port", ["quorum", "election", "client"])
 @pytest.mark.parametrize("which", ["leader", "follower"])
+@pytest.mark.slow
 async def test_reconfig_changes_port(port: str, which: str, autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:

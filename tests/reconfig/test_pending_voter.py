@@ -20,6 +20,7 @@ async def ignoring_failure(call, *arguments, **options):
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_the_candidate_fetches_the_history_of_a_pending_voter(seed):
     """The order of the votes decides whether the other voter learns of the pending configuration first."""
     run(seed, crash_the_leader_during_a_reconfiguration)

@@ -84,6 +84,7 @@ def sample(cases, count):
 
 
 @pytest.mark.parametrize("alone", [False, True])
+@pytest.mark.slow
 def test_foreign_tree_never_loads_as_a_complete_replica(alone):
     def is_accepted(files):
         try:

@@ -188,6 +188,7 @@ async def watch(server: Server, count: int) -> AsyncRaw:
     return client
 
 
+@pytest.mark.slow
 async def test_slow_reader_receives_complete_long_response() -> None:
     async with running() as server:
         await watch(server, 20_000)
@@ -209,6 +210,7 @@ async def test_slow_reader_receives_all_replies_before_close() -> None:
         assert [xid for xid, _ in await client.replies()] == [*range(2, 9), 1]
 
 
+@pytest.mark.slow
 async def test_stalled_reader_is_disconnected_and_logged() -> None:
     async with running(client_stuck_ms=500) as server:
         await watch(server, 20_000)

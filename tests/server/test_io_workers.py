@@ -248,6 +248,7 @@ def process_with_fronts(folder: Path, count: int, *before: str) -> Iterator[tupl
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.slow
 def test_workers_exit_with_peer(tmp_path: Path, number: signal.Signals) -> None:
     with process_with_fronts(tmp_path, 2) as (peer, port):
         beside = io_workers(peer.pid)

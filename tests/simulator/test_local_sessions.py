@@ -146,6 +146,7 @@ async def test_upgrade_through_observer_master(autojump_clock: MockClock) -> Non
 
 @pytest.mark.parametrize("upgraded", [True, False])
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow
 async def test_idle_local_and_upgraded_sessions_expire(kind: str, upgraded: bool, autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), observers=1, settings=UPGRADING) as ensemble:
         await ensemble.wait_serving()

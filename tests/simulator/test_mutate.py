@@ -83,11 +83,13 @@ def test_hunt_detects_mutant_without_side_effects() -> None:
 
 
 @pytest.mark.realtime
+@pytest.mark.slow
 def test_process_crash_counts_as_detection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trial, "simulate", lambda _: os.kill(os.getpid(), signal.SIGKILL))
     assert "does not end in order: -9" in hunt(BUGS()[0], [0]).what
 
 
+@pytest.mark.slow
 def test_every_mutation_kind_can_be_applied_to_loaded_code() -> None:
     bugs = {bug.kind: bug for bug in bugs_of(NODES, (ROOT / NODES).read_bytes())}
     assert len(bugs) > 3

@@ -45,6 +45,7 @@ def fed_by(ensemble: MemoryEnsemble, observer: int) -> int:
     return term.master
 
 
+@pytest.mark.slow
 async def test_observers_replicate_only_from_followers(autojump_clock: MockClock) -> None:
     """Transactions arrive in commit order under load, and the leader has no link to the observers."""
     writers = Writers("/w")
@@ -199,6 +200,7 @@ async def test_reordered_revalidations_do_not_hang_client(autojump_clock: MockCl
 
 
 @pytest.mark.parametrize("victim", ["master", "leader"])
+@pytest.mark.slow
 async def test_observer_session_survives_master_or_leader_loss(victim: str, autojump_clock: MockClock) -> None:
     """The observer switches to another follower, and its client sees a short interruption."""
     async with open_ensemble(MemoryNetwork(), peers=5, observers=1, observer_masters=(1, 2, 3, 4, 5)) as ensemble:
@@ -270,6 +272,7 @@ async def test_an_observer_that_falls_too_far_behind_gets_the_rest_from_the_log(
         assert {"/0", "/119", "/last"} <= tree.nodes.keys()
 
 
+@pytest.mark.slow
 async def test_commits_during_snapshot_sync_are_delivered(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     limits = Limits(committed_log_txns_max=10, snapshot_chunk_bytes=1000)

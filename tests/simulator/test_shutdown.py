@@ -120,6 +120,7 @@ async def test_peer_restarts_after_power_loss_at_any_point(victim: int, moment: 
 @pytest.mark.parametrize(
     ("victim", "kind"), [*product([1, 3], [StateChanged, PhaseChanged, Established, Committed]), (3, Proposed)]
 )
+@pytest.mark.slow
 async def test_checker_follows_a_peer_until_its_stop_is_complete(victim, kind, autojump_clock: MockClock) -> None:
     """A cancelled task runs until its next checkpoint, so a stopping peer may still emit events and send frames."""
     async with open_ensemble(MemoryNetwork(), start=False, flush_latency_s=0.001) as ensemble:

@@ -241,6 +241,7 @@ async def crashed_while_appending(disk: SimDisk, records: int) -> SimDisk:
 
 
 @pytest.mark.parametrize("tail", [{}, {"zeros_rate": 1.0}, {"garbage_rate": 1.0}, {"zeros_rate": 1, "garbage_rate": 1}])
+@pytest.mark.slow
 async def test_torn_append_is_truncated_at_restart(tail: dict[str, float], autojump_clock: MockClock) -> None:
     found = Counter[int]()
     cut = 0
@@ -462,6 +463,7 @@ def tree_of(zxid: int) -> DataTree:
 
 
 @pytest.mark.parametrize("rot", ["flip", "lose"])
+@pytest.mark.slow
 async def test_bit_rot_is_rejected_harmless_or_shortens_log(rot: str) -> None:
     outcomes = Counter[str]()
     for seed in range(80):

@@ -50,6 +50,7 @@ async def there(client: Client, *paths: str) -> list[str]:
     return [path for path in paths if await client.exists(path)]
 
 
+@pytest.mark.slow
 async def test_emptied_and_unused_containers_are_deleted(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=Settings(container_unused_ms_max=300_000)) as ensemble:
         await ensemble.wait_serving()
@@ -73,6 +74,7 @@ async def test_emptied_and_unused_containers_are_deleted(autojump_clock: MockClo
         assert len({it.peer for it in events_of(ensemble, NodesSwept)}) == 1
 
 
+@pytest.mark.slow
 async def test_idle_childless_ttl_nodes_are_deleted(autojump_clock: MockClock) -> None:
     told: list[tuple[EventType | None, str]] = []
     async with open_ensemble(MemoryNetwork(), observers=1, settings=SETTINGS) as ensemble:

@@ -689,6 +689,7 @@ STEPS = ["append", "append and crash", "commit", "fast forward", "snapshot", "pu
 
 @given(st.lists(st.sampled_from(STEPS), max_size=25))
 @settings(deadline=None)
+@pytest.mark.slow
 def test_durable_transactions_survive_any_operation_sequence(steps: list[str]) -> None:
     async def live(disk: MemoryDisk, rest: list[str], logged: int) -> tuple[MemoryDisk, int]:
         """Run one incarnation of a peer, until its next restart or crash."""

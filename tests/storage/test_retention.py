@@ -25,6 +25,7 @@ pytestmark = pytest.mark.parametrize("remove_old", PURGES.values(), ids=PURGES)
 
 
 @pytest.mark.parametrize(("suffix", "convert"), FORMATS.values(), ids=FORMATS)
+@pytest.mark.slow
 async def test_damaged_snapshot_does_not_replace_an_older_one(remove_old, suffix, convert):
     files = directory(3, 8).files
     good = convert(bytes(files.pop("snapshot.8")))

@@ -171,6 +171,7 @@ def txns(kinds: list[tuple[Op, Record, int]], first: int, tree: DataTree) -> lis
     st.booleans(),
     st.data(),
 )
+@pytest.mark.slow
 def test_replay_makes_fuzzy_snapshot_exact(before: list, during: list, wide: bool, draw: st.DataObject) -> None:
     """With ``wide``, the threshold is so low that two children already split their table into two shards."""
     with pytest.MonkeyPatch.context() as patch:

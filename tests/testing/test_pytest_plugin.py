@@ -28,6 +28,7 @@ def run(folder: Path, text: str, *options: str) -> str:
     ).stdout
 
 
+@pytest.mark.slow
 def test_fixtures_honor_markers_and_isolate_tests(tmp_path: Path) -> None:
     said = run(
         tmp_path,
@@ -59,6 +60,7 @@ def test_nothing_is_left_of_it(zookeeper_proc, zookeeper_session):
     assert "5 passed" in said, said
 
 
+@pytest.mark.slow
 def test_server_failure_fails_current_test(tmp_path: Path) -> None:
     said = run(
         tmp_path,
@@ -132,6 +134,7 @@ def pytest_addoption(parser):
 
 
 @pytest.mark.parametrize("place", ["conftest.py", "early_plugin.py", "deep/er/conftest.py"])
+@pytest.mark.slow
 def test_project_options_and_fixtures_take_precedence(tmp_path: Path, place: str, monkeypatch) -> None:
     (tmp_path / place).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / place).write_text(OWN_OPTIONS)
@@ -160,6 +163,7 @@ def test_it(request, zookeeper_async_client):
     assert "1 passed" in said, said
 
 
+@pytest.mark.slow
 def test_missing_kazoo_is_an_error(tmp_path: Path) -> None:
     said = run(tmp_path, "import sys\nsys.modules['kazoo'] = None\ndef test_it(zookeeper_client): pass")
     assert "1 error" in said, said
@@ -245,6 +249,7 @@ async def test_with_trio(zookeeper_session, zookeeper_async_client):
     assert "3 passed" in said, said
 
 
+@pytest.mark.slow
 def test_async_client_fixture_with_pytest_asyncio(tmp_path: Path) -> None:
     pytest.importorskip("pytest_asyncio")
     said = run(

@@ -29,6 +29,7 @@ async def stall_every_turn():
 @pytest.mark.realtime
 @pytest.mark.parametrize("stall", [stall_once, stall_every_turn])
 @pytest.mark.parametrize("role", ["leader", "follower", "observer"])
+@pytest.mark.slow
 def test_starved_peer_keeps_its_term_and_its_clients(role, stall):
     with ZooKeeper(3, {"tick_time_ms": round(1000 * TICK_S)}, observers=1) as zookeeper:
         peer = {"leader": zookeeper.leader, "follower": zookeeper.leader % 3 + 1, "observer": 4}[role]

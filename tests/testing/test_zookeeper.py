@@ -203,6 +203,7 @@ def test_server_failure_is_attached_to_test_exception() -> None:
 
 
 @pytest.mark.realtime
+@pytest.mark.slow
 def test_no_thread_or_descriptor_leak() -> None:
     with ZooKeeper():
         pass
@@ -403,6 +404,7 @@ async def test_idle_follower_session_expires_at_most_half_a_tick_later(autojump_
         assert heard_ms + TIMEOUT_MS < expired_ms <= heard_ms + TIMEOUT_MS + PING_MS + 2 * TICK_MS
 
 
+@pytest.mark.slow
 async def test_pings_keep_sessions_alive_on_every_peer(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), observers=1) as ensemble:
         await ensemble.wait_serving()

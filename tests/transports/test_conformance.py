@@ -320,6 +320,7 @@ async def test_aclose_closes_link_when_cancelled(link: tuple[Link, Link]) -> Non
 
 
 @pytest.mark.parametrize("size", [4, 1000, FRAME_BYTES_MAX])
+@pytest.mark.slow
 async def test_cancelled_send_never_delivers_partial_frame(link: tuple[Link, Link], size: int) -> None:
     dialled, accepted = link
     sent = 0
@@ -395,6 +396,7 @@ async def test_every_call_is_cancellable(link: tuple[Link, Link], transport: Tra
         assert scope.cancelled_caught, call
 
 
+@pytest.mark.slow
 async def test_busy_link_does_not_starve_other_tasks(link: tuple[Link, Link]) -> None:
     dialled, accepted = link
     turns = 0

@@ -26,6 +26,7 @@ def tree_with(count, parent="/p"):
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_cached_lists_track_tree_changes(seed):
     rng, tree = Random(seed), DataTree()
     parents = ["/", "/a", "/a/b"]

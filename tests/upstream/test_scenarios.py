@@ -447,6 +447,7 @@ def exists(test: str) -> bool:
 
 
 @pytest.mark.parametrize("number", ROWS)
+@pytest.mark.slow
 def test_referenced_tests_exist(number: int) -> None:
     shown = ROWS[number].shown
     assert shown

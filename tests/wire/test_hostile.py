@@ -133,6 +133,7 @@ def test_decoders_handle_mutated_native_frames(seed: int) -> None:
     assert refused > 100
 
 
+@pytest.mark.slow
 def test_decoder_memory_is_proportional_to_input() -> None:
     """Each decoder that builds lists gets the most items in the fewest bytes."""
     size = 1 << 17

@@ -447,6 +447,7 @@ test_chaos = Chaos.TestCase
     histories=st.lists(st.tuples(st.integers(0, 2), st.integers(0, 3)), min_size=1, max_size=6),
     chance=st.randoms(use_true_random=False),
 )
+@pytest.mark.slow
 def test_best_history_wins_in_first_round(histories: list[tuple[int, int]], chance: random.Random) -> None:
     """Peers that start together over links that keep order follow the one with the best history, in the first round."""
     ids = range(1, len(histories) + 1)
