@@ -275,11 +275,18 @@ async def expect_expiry(hold) -> None:
 def test_barrier_wait_resumes_in_new_session(use):
     async def scene(client: Client, other: Client, expire) -> None:
         await Barrier(other, "/b").close()
+        passed = anyio.Event()
+
+        async def wait():
+            await Barrier(client, "/b").wait()
+            passed.set()
+
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(Barrier(client, "/b").wait)
+            tasks.start_soon(wait)
             await anyio.sleep(0.2)
             await expire()
             await anyio.sleep(0.5)
+            assert not passed.is_set()
             await Barrier(other, "/b").open()
 
     use(scene)
