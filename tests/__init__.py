@@ -12,7 +12,7 @@ The other directories are:
 ``hostile``     clients and strangers that hold to no protocol, at every port
 ``interop``     programs that others wrote: clients, and Apache ZooKeeper itself
 ``kit``         what tests of several folders share: processes, clients that speak bytes, load, other servers
-``plugins``     pytest plugins of this suite: the seeded scheduler, retries, skips in CI
+``plugins``     pytest plugins of this suite: the seeded scheduler, retries, and skips and sampling in CI
 ``promises``    what earlier versions had and this one must have: names, options, programs
 ``reconfig``    whole ensembles that change their members
 ``replay``      conversations recorded from Apache ZooKeeper, played again

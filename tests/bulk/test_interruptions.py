@@ -169,6 +169,7 @@ def _root_file(scene, tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("case", list(cases()))
+@pytest.mark.sample(10)
 def test_interrupted_operation_ends_like_an_uninterrupted_one(scene, case):
     tree, transactions, succeeded, output = run_uninterrupted(scene, case)
     if case.name in KNOWN_BULK:

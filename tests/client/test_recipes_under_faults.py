@@ -26,6 +26,7 @@ def test_recipe_invariants_hold_under_faults(name):
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, SEEDS))
 @pytest.mark.parametrize("name", SCENES)
+@pytest.mark.sample(6)
 def test_recipe_invariants_hold_across_seeds(name, seed):
     play(seed, SCENES[name])
 

@@ -32,7 +32,17 @@ class Curator:
     """Curator's lock in a process of its own."""
 
     def __init__(self, hosts: str, kind: str, log: Path) -> None:
-        command = ["java", "-cp", f"{JARS}/*", str(SOURCE), hosts, PATH, kind]
+        command = [
+            "java",
+            "-XX:+UseSerialGC",
+            "-XX:TieredStopAtLevel=1",
+            "-cp",
+            f"{JARS}/*",
+            str(SOURCE),
+            hosts,
+            PATH,
+            kind,
+        ]
         with log.open("w") as errors:
             self.process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True, bufsize=1

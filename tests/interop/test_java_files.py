@@ -212,6 +212,7 @@ WORKLOADS: list[Callable[[Scene], None]] = [
 
 
 @pytest.mark.parametrize("workload", WORKLOADS, ids=lambda workload: workload.__name__)
+@pytest.mark.sample(4)
 def test_java_loads_files_of_killed_server(
     workload: Callable[[Scene], None], standalone: Zookeeper, tmp_path: Path
 ) -> None:

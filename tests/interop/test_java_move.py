@@ -2,13 +2,11 @@
 
 import re
 from collections.abc import Iterator
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from kazoo.client import KazooClient
 
-from tests.kit.budget import NIGHTLY
 from tests.kit.certificates import peer_tls
 from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
@@ -53,7 +51,7 @@ class Held:
         assert stat.ephemeralOwner == self.session[0]
 
 
-@pytest.fixture(params=[3, 5], ids=["three servers", "five servers with TLS"])
+@pytest.fixture(params=[3, pytest.param(5, marks=pytest.mark.nightly)], ids=["three servers", "five servers with TLS"])
 def ensemble(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MixedEnsemble]:
     ids = range(1, request.param + 1)
     tls = ["sslQuorum=true", *peer_tls(tmp_path, *(f"127.0.0.{i}" for i in ids))] if request.param > 3 else []
@@ -66,9 +64,7 @@ def test_migration_from_zookeeper_and_back_under_load(ensemble: MixedEnsemble) -
     held = Held(ensemble)
     load = Load(ensemble, writers=3)
     gaps_s = []
-    # Five JVMs and an unpaced load would slow each other down for minutes on two cores.
-    pace = load.paced() if len(ensemble.kinds) > 3 and not NIGHTLY else nullcontext()
-    with Operators(ensemble) as operators, load, pace:
+    with Operators(ensemble) as operators, load:
         for section in ("Move an ensemble", "Roll back"):
             before = load.acknowledged
             print(operators.run(commands(section)))

@@ -135,3 +135,31 @@ def test_skipped_module_fails_in_ci(run):
     result = run('import pytest\npytest.importorskip("no_such_module")\n', ci="1")
     assert "CI does not skip tests: could not import 'no_such_module'" in result.stdout
     assert result.returncode == pytest.ExitCode.INTERRUPTED
+
+
+MATRIX = """
+import pytest
+
+LONG = [pytest.param(number, marks=pytest.mark.long) for number in range(20)]
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("case", [*LONG, "quick", pytest.param("known", marks=[pytest.mark.long, pytest.mark.xfail])])
+def test_matrix(case):
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_only_ci_samples_a_matrix(run, monkeypatch):
+    def selected(*options, ci):
+        result = run(MATRIX, "-p", "tests.plugins.sampling", "--collect-only", "-q", *options, ci=ci)
+        return set(re.findall(r"test_matrix\[(\w+)\]", result.stdout))
+
+    monkeypatch.delenv("TRIOQUORUM_NIGHTLY", raising=False)
+    sample = selected(ci="1")
+    assert len(sample) == 5
+    assert sample > {"quick", "known"}
+    assert selected("--randomly-seed=7", ci="1") == sample
+    assert len(selected(ci="")) == 22
+    monkeypatch.setenv("TRIOQUORUM_NIGHTLY", "1")
+    assert len(selected(ci="1")) == 22

@@ -125,6 +125,7 @@ def test_entrypoint_runs_given_command():
     [0, 10, 50, 300, 1200, *(pytest.param(each, marks=pytest.mark.long) for each in range(100, 2001, 50))],
 )
 @pytest.mark.slow
+@pytest.mark.sample(12)
 def test_sigterm_stops_container_at_any_time(tmp_path, moment_ms):
     """As PID 1 of a namespace, the process would ignore signals for which it has no handler."""
     first = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"] if may_unshare() else []

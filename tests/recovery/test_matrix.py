@@ -1,6 +1,7 @@
 """Every combination of disk states, in every start order: the ensemble serves the right data, or suggests a command.
 
 The test plays the operator. It reads the refusals that the servers expose, and runs the command that they suggest.
+CI runs a seeded sample of the combinations, and the nightly run all of them.
 """
 
 import random
@@ -237,7 +238,8 @@ def combinations_beginning_with(first, others):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("first", STATES)
 def test_every_combination_of_three_disks(first, impatient):
-    for combination in combinations_beginning_with(first, STATES[STATES.index(first) :]):
+    combinations = combinations_beginning_with(first, STATES[STATES.index(first) :])
+    for combination in combinations if NIGHTLY else random.Random(1).sample(combinations, len(combinations) // 5 + 1):
         for case in cases_of(combination):
             play(*case)
 

@@ -114,6 +114,7 @@ def running(settings: dict[str, Any], folder: Path) -> Iterator[Servers]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.sample(6)
 def test_responses_match_zookeeper_recording(scenario: str, tmp_path: Path) -> None:
     events = load(RECORDED / f"{scenario}.jsonl.gz")
     with running(next(events), tmp_path) as servers:

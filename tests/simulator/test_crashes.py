@@ -37,6 +37,7 @@ async def crash_a_leader(ensemble: MemoryEnsemble, writers: Writers, rng: random
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", a_few(range(10), (0,)))
+@pytest.mark.sample(3)
 async def test_no_write_lost_across_repeated_leader_crashes(seed: int, autojump_clock: MockClock) -> None:
     rng = random.Random(seed)
     network = MemoryNetwork()

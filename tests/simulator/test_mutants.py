@@ -66,6 +66,7 @@ def test_mutant_can_still_be_planted(mutant: Mutant, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS[::SOUND], ids=NAMES[::SOUND])
+@pytest.mark.sample(5)
 def test_unmutated_run_passes(mutant: Mutant) -> None:
     report = hunt(mutant, 1)
     assert report is None, report.failure

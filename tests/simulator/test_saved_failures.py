@@ -21,7 +21,7 @@ KNOWN_BUGS = frozenset({"restore-with-distant-followers"})
 """The plans whose bug is not fixed yet. They must fail, and the manual must list them."""
 
 QUICK = list(PLANS)[::50]
-"""The plans that are not marked ``long``; CI runs all of them."""
+"""The plans that are not marked ``long``."""
 
 
 def case(name):
@@ -33,6 +33,7 @@ def case(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [case(name) for name in PLANS])
+@pytest.mark.sample(25)
 def test_regression_plan_passes(name):
     report = simulate(PLANS[name])
     assert report.failure is None, report.failure

@@ -90,6 +90,7 @@ def test_different_seeds_give_different_runs() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", a_few(KINDS, KINDS[::8]))
+@pytest.mark.sample(16)
 def test_run_survives_each_fault_kind(kind: str) -> None:
     choice = Choice(kinds=(kind,), peers=3, safety_s=6.0, workloads=("register",))
     plans = (choice.plan(seed) for seed in range(10_000))

@@ -18,6 +18,7 @@ QUICK = [name for name in NAMES if name != LargeMulti.name]
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", a_few(NAMES, QUICK[::8]))
+@pytest.mark.sample(4)
 def test_workload_passes_on_healthy_ensemble(name: str) -> None:
     history, _ = seeded.run(1, perform, ALL_WORKLOADS[name], 1)
     calls = list(history.all_calls())
