@@ -436,6 +436,23 @@ async def test_leader_hands_over_if_only_its_disk_is_slow(autojump_clock: MockCl
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("cause", ["disk", "links"])
+@pytest.mark.parametrize("weights", [(1, 1, 0, 1), (3, 0, 0, 1)], ids=str)
+async def test_slow_leader_skips_successors_of_weight_zero(autojump_clock, weights, cause):
+    network = MemoryNetwork()
+    async with open_ensemble(network, peers=4, settings=SETTINGS, groups=(1, 1, 1, 1), weights=weights) as ensemble:
+        assert await ensemble.wait_serving() == 4
+        if cause == "disk":
+            ensemble.peers[4].disk.flush_latency_s = 0.4
+        else:
+            for peer in (1, 2, 3):
+                network.delay(node(peer), node(4), 0.2)
+        await longest_pause(ensemble, 10)
+        assert ensemble.leader() != 4
+        assert weights[ensemble.leader() - 1] > 0
+
+
+@pytest.mark.slow
 async def test_writes_recover_from_partition_right_after_election(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=5, settings=SETTINGS) as ensemble:

@@ -41,7 +41,7 @@ async def hand_over_when_full(
         ticks = min(2 * ticks, BACKOFF_TICKS_MAX)
         able = await driver.followers_with_capacity()
         config, resource = machine.config, _shortage(context)
-        voters = [sid for sid in able if sid in config.voters and config.weight(sid)]
+        voters = [sid for sid in able if config.can_lead(sid)]
         if resource and voters and config.contains_quorum(able):
             successor = max(voters, key=lambda sid: (machine.acked(sid), sid))
             context.events.emit(LeaderLacksCapacity(resource=resource, successor=successor))

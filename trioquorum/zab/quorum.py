@@ -83,6 +83,10 @@ class QuorumConfig:
             return 1
         return self.members[sid].weight if sid in self.voters else 0
 
+    def can_lead(self, sid: int) -> bool:
+        """Return whether ``sid`` is eligible as leader: it is a voter, and its weight is not 0."""
+        return sid in self.voters and self.weight(sid) != 0
+
     def has_same_quorums(self, other: QuorumConfig) -> bool:
         """Return whether ``other`` has the same quorums, regardless of addresses."""
         same_groups = self._groups == other._groups and self._group_weights == other._group_weights
