@@ -623,7 +623,9 @@ class Memberships:
             version = self._versions[at - 1]
             new = self._configs[version]
             return (new, *pending) if zxid > version else (self._previous_configs[version], new, *pending)
-        first = self._previous_configs[self._versions[0]] if self._versions else in_force[0]
+        # The leader may have restarted with an edited server list while its packets were in flight.
+        at_start = self._terms.of(zxid_epoch(zxid), leader).configs or in_force
+        first = self._previous_configs[self._versions[0]] if self._versions else at_start[0]
         return (first, *pending)
 
     def steps(self, after: int, zxid: int) -> Iterator[int]:
