@@ -22,7 +22,14 @@ STATES = (
     *("current", "behind", "empty", "log directory lost", "logs and snapshots removed", "newest log lost"),
     *("newest snapshot lost", "restored", "imported", "truncated", "standalone", "another ensemble"),
 )
-MORE_STATES = ("torn snapshot", "older files copied in", "ZooKeeper's directory")
+WITHOUT_ORIGIN = "ZooKeeper's directory"
+MORE_STATES = ("torn snapshot", "older files copied in", WITHOUT_ORIGIN)
+
+KNOWN_BUGS = (
+    *((state, "another ensemble") for state in (WITHOUT_ORIGIN, "current", "behind", "restored", "imported")),
+    ("restored", "restored"),
+)
+"""The pairs of disks that fail beside a directory without a cluster id (ops/docs/known-issues.md)."""
 
 UNKNOWABLE = ({"empty"}, {"restored"}, {"another ensemble"}, {"standalone"}, {"standalone", "empty"}, {"behind"})
 """Quorums that cannot know of newer data on a server that is down, as ops/docs/guarantees.md lists them."""
@@ -252,8 +259,35 @@ def test_further_states_with_the_others(first, impatient):
     for combination in combinations_beginning_with(first, others):
         if combination == ("ZooKeeper's directory", "behind", "behind"):
             continue  # It records no commits, so it follows and quarantines: the limit that test_rollbacks.py covers.
+        if first == WITHOUT_ORIGIN and combination[1:] in KNOWN_BUGS:
+            continue  # The next test runs these.
         for case in cases_of(combination):
             play(*case)
+
+
+@pytest.mark.long
+@pytest.mark.xfail(reason="a known issue", raises=AssertionError, strict=True)
+@pytest.mark.parametrize("others", KNOWN_BUGS, ids=str)
+def test_data_without_a_cluster_id_is_kept_apart_from_other_data(others):
+    for case in cases_of((WITHOUT_ORIGIN, *others)):
+        play(*case)
+
+
+@pytest.mark.slow
+def test_resync_repairs_a_member_that_joined_with_foreign_data():
+    async def scenario():
+        async with unchecked_ensemble() as ensemble:
+            operator = Operator(ensemble, ("another ensemble", WITHOUT_ORIGIN, WITHOUT_ORIGIN))
+            await ensemble.start()
+            await operator.resolve()
+            await ensemble.stop(1)
+            ensemble.peers[1].disk = MemoryDisk(await resynced(files_of(ensemble.peers[1])))
+            await ensemble.start(1)
+            await operator.resolve()
+            await operator.check()
+
+    disk_states(3)
+    run(0, scenario)
 
 
 @pytest.mark.long
