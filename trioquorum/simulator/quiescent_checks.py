@@ -45,6 +45,7 @@ SNAPSHOT_TIMEOUT_S: Final = 10.0
 """Virtual time allowed for noticing that a snapshot is due and for writing it."""
 
 QUIET_TICKS: Final = 10
+HEARTBEAT_FRAMES_PER_TICK: Final = 4
 FRAMES_PER_TICK_MAX: Final = 6
 """Frames per tick between a learner and its master: two pings, two replies, and background deletions."""
 
@@ -151,7 +152,7 @@ def forbid_request_failures(ensemble: MemoryEnsemble) -> Iterator[None]:
 
 
 async def check_idle_traffic(ensemble: MemoryEnsemble) -> None:
-    """Check that idle peers exchange only heartbeats, twice per tick.
+    """Check that idle peers exchange only heartbeats, twice per tick, and link probes.
 
     An ensemble that expires a session or deletes empty containers is not idle yet, and is measured once more.
 
@@ -163,7 +164,9 @@ async def check_idle_traffic(ensemble: MemoryEnsemble) -> None:
         return max((peer.database.last_zxid for peer in ensemble.peers.values() if peer.loaded), default=0)
 
     learners = len(ensemble.running()) - 1
-    most = FRAMES_PER_TICK_MAX * QUIET_TICKS * learners
+    link_probes = 2 * learners * (learners + 1)  # One round: a probe and a reply for each ordered pair of peers.
+    heartbeats = HEARTBEAT_FRAMES_PER_TICK * QUIET_TICKS * learners
+    most = max(FRAMES_PER_TICK_MAX * QUIET_TICKS * learners, heartbeats + link_probes)
     for _ in range(2):
         before, zxid = ensemble.frames, newest_zxid()
         await trio.sleep(QUIET_TICKS * ensemble.peers[1].config.tick_time_ms / 1000)
