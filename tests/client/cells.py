@@ -236,6 +236,8 @@ class Program:
                     break
                 if seen:
                     believed = now
+                if api.backend == "threads":
+                    cache.changed(0)  # Raises once the client is closed, which cancels only async blocks.
                 await api.sleep(POLL_S)
         self.note(path, "current", believed=believed, fresh_after_block=cache.fresh)
 
