@@ -123,6 +123,8 @@ class Order:
             zxid=zxid,
             logged=logged,
         )
+        if zxid_epoch(zxid) == epoch:  # A rejoining follower's position counts as an ACK (quorum-protocol §27.4).
+            self._acked[learner] = zxid
         if counts:
             self.terms.promised(epoch, leader, learner)
 
