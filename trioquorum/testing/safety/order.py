@@ -123,8 +123,8 @@ class Order:
             zxid=zxid,
             logged=logged,
         )
-        if zxid_epoch(zxid) == epoch:  # A rejoining follower's position counts as an ACK (quorum-protocol §27.4).
-            self._acked[learner] = zxid
+        if zxid_epoch(zxid) == epoch and learner in self.terms.of(epoch, leader).synced:
+            self._acked[learner] = zxid  # A rejoining follower's position counts as an ACK (quorum-protocol §27.4).
         if counts:
             self.terms.promised(epoch, leader, learner)
 
