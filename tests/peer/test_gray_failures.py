@@ -10,6 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from trioquorum.client import connect
 from trioquorum.config.settings import Settings
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import (
@@ -31,7 +32,7 @@ from trioquorum.peer.electing import Elections
 from trioquorum.peer.leadership import Leadership
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
-from trioquorum.testing.network import node_name as node
+from trioquorum.testing.network import dial_over, node_name as node
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum_transports.memory import MemoryNetwork
 
@@ -592,6 +593,38 @@ async def test_leader_steps_down_after_prolonged_disk_hang(autojump_clock: MockC
         assert 1000 < reported[0] <= 1500
         it.faults[leader].hangs = False
         assert await it.ensemble.wait_serving(within_s=2) == new
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("all_disks", [False, True], ids=["leader", "all"])
+@pytest.mark.parametrize("queue_ratio", [1.5, 0.9], ids=["half full", "full"])
+@pytest.mark.parametrize(
+    ("size", "flush_s", "is_hung"),
+    [(100_000, 0.2, False), (100_000, 0.8, True), (10_000_000, 0.8, False), (10_000_000, 2.0, True)],
+)
+async def test_flush_timeout_allows_for_its_size(size, flush_s, is_hung, queue_ratio, all_disks, autojump_clock):
+    limits = Limits(client_frame_bytes_max=11_000_000, log_queue_bytes_max=int(size * queue_ratio))
+    async with case(limits=limits) as it:
+        leader = await it.ensemble.wait_serving()
+        slow = list(it.faults.values()) if all_disks else [it.faults[leader]]
+
+        async def finish_flush():
+            await trio.sleep(flush_s)
+            for each in slow:
+                each.hangs = False
+
+        dial = dial_over(it.ensemble.network.transport("client"), it.ensemble.addresses(leader % 3 + 1)[-1])
+        async with (
+            connect(dial, request_bytes_max=limits.client_frame_bytes_max) as client,
+            trio.open_nursery() as nursery,
+        ):
+            await trio.sleep(1)
+            for each in slow:
+                each.hangs = True
+            nursery.start_soon(finish_flush)
+            await client.retry(client.set, "/", bytes(size))
+        assert bool(it.of(OwnLogHangs, leader)) == is_hung
+        assert is_hung or it.ensemble.leader() == leader
 
 
 async def test_leader_with_hung_disk_stays_if_required_for_quorum(autojump_clock: MockClock) -> None:

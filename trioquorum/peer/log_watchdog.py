@@ -1,6 +1,7 @@
 """Makes a leader hand over when its own log hangs (quorum-protocol §15)."""
 
 from collections.abc import Callable, Collection
+from typing import Final
 
 import trio
 
@@ -13,14 +14,17 @@ from trioquorum.peer.context import PeerContext
 from trioquorum.peer.handover import HandoverDriver
 from trioquorum.pipeline.leader import LeaderService
 
+DISK_BYTES_PER_S_MIN: Final = 10_000_000
+"""The lowest write rate of a healthy disk. One large transaction can fill half of the log queue by itself."""
+
 
 class LogWatchdog:
     """Detects a hung log at the leader during one term; ``synced`` returns the in-sync peers, including this one.
 
     Commits need any quorum of disks, so if the leader's disk hangs, writes continue and pile up in its log queue. The
     leader therefore treats its own log like a follower that acknowledges nothing for syncLimit, and hands over to a
-    peer with working disks. It does so earlier if the queue is half full, because a full queue blocks all reads from
-    clients and learners.
+    peer with working disks. It does so earlier if the queue is half full and the flush is too slow for its size,
+    because a full queue blocks all reads from clients and learners.
 
     If its followers are not a quorum without it, nothing commits and it steps down: they may be able to elect a voter
     that it cannot reach.
@@ -54,7 +58,8 @@ class LogWatchdog:
                 await self._context.log_writer.wait_for_append()
             await trio.sleep(pause_s)
             pending_ms = log.pending_ms
-            hangs = pending_ms >= self._limit_ms or (log.half_full and pending_ms >= 1000 * self._half_tick_s)
+            allowed_s = max(self._half_tick_s, log.batch_bytes / DISK_BYTES_PER_S_MIN)
+            hangs = pending_ms >= self._limit_ms or (log.half_full and pending_ms >= 1000 * allowed_s)
             if not hangs or not self._quorum_without_self(self._service.machine.config.voters):
                 pause_s = self._half_tick_s
                 continue
