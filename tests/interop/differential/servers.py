@@ -15,8 +15,8 @@ from tests.kit.zookeepers import JARS_3_10
 
 JARS: Final = Path("/usr/share/java")
 SUPER: Final = b"super:secret"
-SESSION_TIMEOUT_MS: Final = 300_000
-"""Long enough that no session expires on a slow machine."""
+SESSION_TIMEOUT_MS: Final = 3_600_000
+"""Longer than any test: an abandoned session would expire at a different zxid on each side."""
 
 _MAIN: Final = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 _JVM: Final = ("-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
