@@ -454,6 +454,18 @@ async def test_slow_leader_skips_successors_of_weight_zero(autojump_clock, weigh
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("weights", [(3, 1), (1, 3), (3, 1, 1), (3, 0, 0, 1)], ids=str)
+async def test_voter_that_is_a_quorum_alone_leads_when_all_links_are_slow(autojump_clock, weights):
+    network, peers = MemoryNetwork(), len(weights)
+    async with open_ensemble(network, peers=peers, settings=SETTINGS, groups=(1,) * peers, weights=weights) as ensemble:
+        assert await ensemble.wait_serving() == peers
+        for a, b in combinations(ensemble.peers, 2):
+            network.delay(node(a), node(b), 0.2)
+        await trio.sleep(20)
+        assert weights[ensemble.leader() - 1] == 3
+
+
+@pytest.mark.slow
 async def test_writes_recover_from_partition_right_after_election(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=5, settings=SETTINGS) as ensemble:

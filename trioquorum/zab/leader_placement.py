@@ -42,6 +42,8 @@ def delay_limit(tick_s: float) -> float:
 def time_to_quorum(config: QuorumConfig, my_id: int, times: Mapping[int, float]) -> float | None:
     """Return the time until enough peers reply to form a quorum with ``my_id``, or ``None`` if too few reply."""
     reached = {my_id}
+    if config.contains_quorum(reached):
+        return 0.0
     for sid, time in sorted(times.items(), key=lambda item: item[1]):
         reached.add(sid)
         if config.contains_quorum(reached):
