@@ -7,7 +7,13 @@ from hypothesis import settings
 
 from tests.kit.budget import NIGHTLY
 
-pytest_plugins = ["tests.plugins.scheduler", "tests.plugins.retry", "tests.plugins.skips", "tests.plugins.sampling"]
+pytest_plugins = [
+    "tests.plugins.scheduler",
+    "tests.plugins.retry",
+    "tests.plugins.skips",
+    "tests.plugins.sampling",
+    "tests.plugins.large_files",
+]
 
 LONG = {"bench", "browser", "interop"}
 """Directories whose tests need third-party programs, or run benchmarks."""

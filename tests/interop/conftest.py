@@ -2,6 +2,7 @@
 
 import gc
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -17,9 +18,11 @@ def ensemble() -> Iterator[EnsembleInside]:
 
 
 @pytest.fixture
-def fresh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ensemble]:
+def fresh(tmp_path: Path) -> Iterator[Ensemble]:
     """Yield three voters that are not started yet, for the exclusive use of one test."""
-    with Ensemble(tmp_path_factory.mktemp("fresh")) as made:
+    directory = tmp_path / "ensemble"
+    directory.mkdir()
+    with Ensemble(directory) as made:
         yield made
 
 

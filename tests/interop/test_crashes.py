@@ -223,9 +223,9 @@ def leave_an_uncommitted_tail(ensemble: Ensemble) -> int:
 
 
 @pytest.fixture
-def patient(tmp_path_factory: pytest.TempPathFactory):  # type: ignore[no-untyped-def]
+def patient(tmp_path):  # type: ignore[no-untyped-def]
     """Yield three voters whose sessions last long enough that none expires during a test."""
-    with Ensemble(tmp_path_factory.mktemp("patient"), tick_time_ms=1000) as made:
+    with Ensemble(tmp_path, tick_time_ms=1000) as made:
         yield made
 
 
@@ -259,8 +259,8 @@ def test_tail_of_older_epoch_is_replaced_by_snapshot(patient: Ensemble) -> None:
     assert "/lost" not in assert_all_equal(patient)
 
 
-def test_observer_replicates_and_forwards_writes(tmp_path_factory: pytest.TempPathFactory) -> None:
-    with Ensemble(tmp_path_factory.mktemp("observed"), observers=1) as ensemble:
+def test_observer_replicates_and_forwards_writes(tmp_path) -> None:
+    with Ensemble(tmp_path, observers=1) as ensemble:
         modes = ensemble.start().wait_serving()
         assert modes[4] == "observer"
         through, direct = ensemble.client(4), ensemble.client(1)

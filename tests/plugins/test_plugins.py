@@ -163,3 +163,40 @@ def test_only_ci_samples_a_matrix(run, monkeypatch):
     assert len(selected(ci="")) == 22
     monkeypatch.setenv("TRIOQUORUM_NIGHTLY", "1")
     assert len(selected(ci="1")) == 22
+
+
+FILES = """
+import pytest
+
+def fill(directory, name):
+    (directory / "data").mkdir()
+    (directory / "data" / f"{name}.large").write_bytes(bytes(2 << 20))
+    (directory / "data" / f"{name}.small").write_text("output")
+    return directory / "data"
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    return fill(tmp_path_factory.mktemp("shared"), "shared")
+
+@pytest.fixture(params=["passes", "setup", "call", "teardown"])
+def failing_phase(request, tmp_path, shared):
+    data = fill(tmp_path, request.param)
+    (data / "link").symlink_to(shared)
+    assert request.param != "setup"
+    yield request.param
+    assert (data / f"{request.param}.large").exists()
+    assert request.param != "teardown"
+
+def test_it(failing_phase):
+    assert failing_phase != "call"
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", ["-n0", "-n1"])
+def test_only_large_files_of_passed_tests_are_deleted(run, tmp_path, workers):
+    result = run(FILES, "-p", "tests.plugins.large_files", "--basetemp=files", workers)
+    assert "1 failed, 2 passed, 2 errors" in result.stdout
+    kept = {"setup", "call", "teardown", "shared"}
+    assert {file.stem for file in tmp_path.rglob("*.large")} == kept
+    assert {file.stem for file in tmp_path.rglob("*.small")} == kept | {"passes"}
