@@ -9,6 +9,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor  # noqa: TID251 - concurrent HTTP requests
 from contextlib import ExitStack, suppress
 from itertools import groupby
+from textwrap import dedent
 from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
@@ -140,6 +141,16 @@ def test_embedded_cluster(start, tmp_path):
         ]
     wait_until("one leads", lambda: "leading with token" in output.read_text(), WITHIN_S)
     assert [each.poll() for each in instances] == [None] * 3
+    probe = dedent(re.search(r"- \|\n(.*?)\n +env:", read("ops/docs/embedding.md"), re.DOTALL)[1])
+
+    def is_ready():
+        return start("-c", probe, folder=tmp_path / "0").wait(WITHIN_S) == 0
+
+    wait_until("the manifest's readiness probe succeeds", is_ready, WITHIN_S)
+    for instance in instances[1:]:
+        instance.terminate()
+        assert instance.wait(WITHIN_S) == 0, "SIGTERM leaves the block"
+    wait_until("the probe fails without a quorum", lambda: not is_ready(), WITHIN_S)
 
 
 GEVENT = {
