@@ -341,6 +341,13 @@ async def test_consecutive_digest_mismatches_are_reported_once() -> None:
     assert [event.zxid for event in heard.of(DigestMismatch)] == [3, 7]
 
 
+@pytest.mark.parametrize(("path", "diverged"), [("/ascii", True), ("/größe", False)])
+async def test_mismatch_shows_divergence_unless_a_charset_can_explain_it(path: str, diverged: bool) -> None:
+    db = await load(MemoryDisk())
+    follow(db, [(1, create(1, path, b"", 1)), *leaders(2)[1]])
+    assert (db.digests.mismatches, db.digests.diverged) == (1, diverged)
+
+
 async def test_in_memory_corruption_causes_digest_mismatch() -> None:
     """The mismatch shows when the digest is recomputed, and after loading a snapshot of the corrupted tree."""
     heard = Heard()

@@ -36,12 +36,16 @@ class DigestCheck:
 
     ``exact`` is true if the tree reflects exactly its last transaction; a tree loaded from a fuzzy snapshot initially
     does not. ``history`` holds the most recent (zxid, digest) pairs, sampled at every 128th zxid.
+
+    ``diverged`` is true after a mismatch that shows the tree to be wrong, until the tree is replaced. A mismatch does
+    not show that while the tree has a non-ASCII path, because ZooKeeper hashes paths in its JVM's default charset.
     """
 
     def __init__(self, events: Events) -> None:
         self.mismatches = 0
         self.first_mismatch = 0  # its zxid
         self.exact = True
+        self.diverged = False
         self.history: deque[tuple[int, int]] = deque(maxlen=HISTORY_MAX)
         self._events = events
         self._exact_from = sys.maxsize
@@ -59,7 +63,7 @@ class DigestCheck:
         """Reset for a fuzzy tree received from a leader, which carries no digest."""
         self._snapshot_digest = None
         self._exact_from = sys.maxsize
-        self.exact = self._mismatched = False
+        self.exact = self.diverged = self._mismatched = False
         self.history.clear()
 
     def set_exact_from(self, zxid: int) -> None:
@@ -101,6 +105,7 @@ class DigestCheck:
             # A mismatch carries over into every later digest, so report it only once.
             if not self._mismatched:
                 self._mismatched = True
+                self.diverged = self.diverged or all(map(str.isascii, tree.nodes))
                 self._events.emit(DigestMismatch(zxid=tree.last_zxid, expected=expected, found=tree.digest))
 
 
