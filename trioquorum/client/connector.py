@@ -120,7 +120,8 @@ class Connection(AbstractAsyncContextManager[Client]):
     async def _opened(self, *, alone: bool) -> AsyncIterator[tuple[Session, Client]]:
         session = self._session()
         async with beside(session.lifecycle.run, session.lifecycle.leave, session.lifecycle.on_cancelled, alone=alone):
-            await (session.wait_connected(self._timeout_s) if self._wait else session.lifecycle.started.wait())
+            with session.deferring_listeners():  # A task that ``on_state`` starts must find the client assigned.
+                await (session.wait_connected(self._timeout_s) if self._wait else session.lifecycle.started.wait())
             if self._follow_members:
                 session.lifecycle.go_on(partial(follow_members, session))
             yield session, Client(session, self._chroot)
@@ -144,7 +145,8 @@ def connect(
 
     Whenever there is no connection, the servers are tried in round-robin order; the session is kept. Every call waits
     at most ``request_timeout_ms`` (None: the negotiated session timeout) for a connection, and as long again for its
-    reply. ``on_state`` is called synchronously with each new state. ``observer`` receives all traffic, to record
+    reply. ``on_state`` is called synchronously with each new state. The first CONNECTED is reported just before the
+    block starts, so a task that ``on_state`` starts can use the client. ``observer`` receives all traffic, to record
     histories for checkers (``trioquorum.testing``).
 
     With ``wait=False`` the block starts at once and the client connects in the background. ``request_bytes_max`` is the

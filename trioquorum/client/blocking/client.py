@@ -63,8 +63,8 @@ def _task(
 class Client:
     """``trioquorum.client.connect_tcp`` for threads. Use it as a context manager, or call ``start`` and ``close``.
 
-    It has every call of the async client, with the same arguments. ``on_state`` and watchers are called in a separate
-    thread, one after another.
+    It has every call of the async client, with the same arguments. Watchers are called one after another in a separate
+    thread. ``on_state`` and other listeners share another thread, so that no watcher delays them.
     """
 
     def __init__(
@@ -234,18 +234,20 @@ class Client:
     @contextmanager
     def listen(self, listener: Callable[[State], object]) -> Iterator[None]:
         """Call ``listener`` with each new state of the session during the block."""
-        client, (callback,) = self._client, self._as_callbacks((listener,))
-        listening, thread = ExitStack(), self._shared.running()
+        client, listening, thread = self._client, ExitStack(), self._shared.running()
         try:
-            thread.call(partial(listening.enter_context, client.listen(callback)))
+            thread.call(partial(listening.enter_context, client.listen(thread.listeners.wrap(listener))))
             yield
         finally:
             thread.call_soon(listening.close)
 
     @property
     def state(self) -> State:
-        """The last known state of the session."""
-        return self._client.state
+        """The last known state of the session; CLOSED while the client is not open."""
+        try:
+            return self._client.state
+        except Exception:  # noqa: BLE001 - also a failure to open it in a forked child; ``failure`` has the reason
+            return State.CLOSED
 
     @property
     def session(self) -> int:
@@ -270,7 +272,10 @@ class Client:
     @property
     def failure(self) -> str:
         """The reason why there is no connection; empty while connected."""
-        return self._client.failure
+        try:
+            return self._client.failure
+        except Exception as error:  # noqa: BLE001 - the client is not open
+            return str(error)
 
 
 class Transaction(AsyncTransaction):
