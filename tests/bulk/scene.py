@@ -13,9 +13,9 @@ from tests.kit.processes import free_ports
 from trioquorum.admin.server import serve
 from trioquorum.admin.settings import AdminSettings
 from trioquorum.admin.subtrees import SUBTREE_PROTOCOL
+from trioquorum.bulk.undo import acl_entries, next_sequence, read_subtree
 from trioquorum.cli import app
 from trioquorum.client import connect_tcp
-from trioquorum.client.undo import acl_entries, next_sequence, read_subtree
 from trioquorum.config import ServerConfig
 from trioquorum.config.peers_toml import parse_tables
 from trioquorum.events import Events

@@ -11,11 +11,11 @@ import trio
 from typer.testing import CliRunner
 
 from tests.bulk.scene import OPEN, PRIVATE, PUBLISHED, READ_ONLY
+from trioquorum.bulk.export_format import decode_export
 from trioquorum.bulk.operations import plan_copy
+from trioquorum.bulk.undo import Caller, ConcurrentModification, execute_plan
 from trioquorum.cli import app, znodes
 from trioquorum.client import walk
-from trioquorum.client.export_format import decode_export
-from trioquorum.client.undo import Caller, ConcurrentModification, execute_plan
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.process.trio_thread import TrioThread
 from trioquorum.tree.acl import digest_id

@@ -6,8 +6,8 @@ import pytest
 from typer.testing import CliRunner
 
 from trioquorum import Server
+from trioquorum.bulk.export_format import decode_export
 from trioquorum.cli import app, znode_types
-from trioquorum.client.export_format import decode_export
 from trioquorum.errors import ConfigError
 
 pytestmark = pytest.mark.realtime

@@ -13,9 +13,8 @@ import trio
 from typer.testing import CliRunner
 
 from trioquorum import Server
-from trioquorum.cli import app
-from trioquorum.client import Client, connect_tcp, undo
-from trioquorum.client.undo import (
+from trioquorum.bulk import undo
+from trioquorum.bulk.undo import (
     ConcurrentModification,
     Plan,
     Step,
@@ -24,6 +23,8 @@ from trioquorum.client.undo import (
     make_plan,
     read_subtree,
 )
+from trioquorum.cli import app
+from trioquorum.client import Client, connect_tcp
 from trioquorum.wire.records import Acl
 
 pytestmark = pytest.mark.realtime

@@ -11,8 +11,9 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from typer.testing import CliRunner
 
 from trioquorum import Server
+from trioquorum.bulk import undo
 from trioquorum.cli import app, znodes
-from trioquorum.client import batcher, undo
+from trioquorum.client import batcher
 
 pytestmark = pytest.mark.realtime
 

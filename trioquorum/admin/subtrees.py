@@ -21,12 +21,12 @@ from trioquorum.admin.port import Endpoint
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.admin.state import PeerState
 from trioquorum.bulk import operations
+from trioquorum.bulk.export_format import decode_export, encode_export
 from trioquorum.bulk.preflight import Refusal, check_deletion
+from trioquorum.bulk.undo import CurrentZnode, Plan, Step, TargetZnode, execute_plan
 from trioquorum.client import Client, connect
 from trioquorum.client.connector import Connection
-from trioquorum.client.export_format import decode_export, encode_export
 from trioquorum.client.failures import FailureKind, classify
-from trioquorum.client.undo import CurrentZnode, Plan, Step, TargetZnode, execute_plan
 from trioquorum.client.walk import join, remove_tree
 from trioquorum.errors import ConfigError, ConnectFailed, RequestFailed, first_cause
 from trioquorum.limits import Limits

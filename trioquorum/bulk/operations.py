@@ -1,6 +1,6 @@
 """Plans for restore, import, copy, move and a recursive ACL change, and the reads of an export.
 
-Each ``plan_`` function reads the tree, makes a plan (``client/undo.py``), and verifies it (``preflight.py``). It writes
+Each ``plan_`` function reads the tree, makes a plan (``bulk/undo.py``), and verifies it (``preflight.py``). It writes
 nothing. The caller shows the plan, refuses it if ``Plan.failed`` is not empty unless the user has asked for a partial
 result, and executes it.
 """
@@ -14,10 +14,9 @@ import trio
 from msgspec.structs import replace
 
 from trioquorum.bulk import preflight
+from trioquorum.bulk.export_format import parse_acl_entry
 from trioquorum.bulk.preflight import Refusal, exists
-from trioquorum.client import Client
-from trioquorum.client.export_format import parse_acl_entry
-from trioquorum.client.undo import (
+from trioquorum.bulk.undo import (
     SYSTEM,
     Caller,
     CurrentZnode,
@@ -31,6 +30,7 @@ from trioquorum.client.undo import (
     read_znodes,
     with_parent,
 )
+from trioquorum.client import Client
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.offline.json_format import Json, is_below
 from trioquorum.tree.acl import digest_id

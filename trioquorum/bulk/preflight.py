@@ -16,10 +16,10 @@ from typing import Final
 import anyio.lowlevel
 from msgspec.structs import replace
 
+from trioquorum.bulk.undo import PLACEHOLDER, Caller, CurrentZnode, Step, TargetZnode, acl_entries, is_masked
 from trioquorum.client import Client
 from trioquorum.client.batcher import reconnect
 from trioquorum.client.failures import FailureKind, classify
-from trioquorum.client.undo import PLACEHOLDER, Caller, CurrentZnode, Step, TargetZnode, acl_entries, is_masked
 from trioquorum.client.walk import call_for_each, join, walk
 from trioquorum.errors import Code, LocalProtocolError, RequestFailed
 from trioquorum.tree import quotas

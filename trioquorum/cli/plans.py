@@ -1,4 +1,4 @@
-"""Shows and executes a restore plan (``client/undo.py``), for ``undo`` and ``import``."""
+"""Shows and executes a restore plan (``bulk/undo.py``), for ``undo`` and ``import``."""
 
 import sys
 from collections import Counter
@@ -9,13 +9,7 @@ import trio
 import typer
 
 from trioquorum.bulk import operations
-from trioquorum.cli import znodes
-from trioquorum.cli.connection import ConnectionOptions
-from trioquorum.cli.history import print_difference
-from trioquorum.cli.past import warn
-from trioquorum.cli.shared import counted, print_json
-from trioquorum.client import Client
-from trioquorum.client.undo import (
+from trioquorum.bulk.undo import (
     UNFINISHED,
     Caller,
     ConcurrentModification,
@@ -25,6 +19,12 @@ from trioquorum.client.undo import (
     StepFailed,
     execute_plan,
 )
+from trioquorum.cli import znodes
+from trioquorum.cli.connection import ConnectionOptions
+from trioquorum.cli.history import print_difference
+from trioquorum.cli.past import warn
+from trioquorum.cli.shared import counted, print_json
+from trioquorum.client import Client
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.offline.history import describe_difference
 from trioquorum.offline.json_format import Json, describe_acl

@@ -11,7 +11,9 @@ import trio
 import typer
 from msgspec.structs import replace
 
+from trioquorum.bulk.export_format import decode_export, encode_export, looks_like_export
 from trioquorum.bulk.operations import plan_import, read_for_export, without_ephemerals
+from trioquorum.bulk.undo import CurrentZnode, Plan, TargetZnode
 from trioquorum.cli import backup, znodes
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.past import warn
@@ -19,8 +21,6 @@ from trioquorum.cli.plans import ListAll, NoSequences, Partial, PlanRunner, exit
 from trioquorum.cli.shared import DEGRADED, DryRun, counted
 from trioquorum.cli.znode_types import count_unknown_types, read_types, supports_type_queries
 from trioquorum.client import Client
-from trioquorum.client.export_format import decode_export, encode_export, looks_like_export
-from trioquorum.client.undo import CurrentZnode, Plan, TargetZnode
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.portable import flush_file
 

@@ -8,6 +8,7 @@ import typer
 
 from trioquorum.bulk.operations import plan_undo
 from trioquorum.bulk.preflight import exists
+from trioquorum.bulk.undo import SYSTEM, Overwritten
 from trioquorum.cli import znodes
 from trioquorum.cli.at_option import DataDir, DataLogDir
 from trioquorum.cli.connection import ConnectionOptions
@@ -22,7 +23,6 @@ from trioquorum.cli.past import (
 from trioquorum.cli.plans import ListAll, NoSequences, Partial, PlanRunner, exit_code_for, identify_caller
 from trioquorum.cli.shared import WHEN, DryRun, counted
 from trioquorum.client import Client
-from trioquorum.client.undo import SYSTEM, Overwritten
 from trioquorum.errors import Code, ConfigError, RequestFailed, StorageError
 from trioquorum.monitor.admin_client import NotAllowed
 from trioquorum.offline.json_format import Json, is_below

@@ -10,11 +10,11 @@ import trio
 from msgspec.structs import replace
 
 from trioquorum.bulk.preflight import exists
+from trioquorum.bulk.undo import CurrentZnode
 from trioquorum.cli.connection import DEFAULT_HOSTS, ConnectionOptions
 from trioquorum.cli.past import NoSource, PastSource, warn
 from trioquorum.cli.shared import counted
 from trioquorum.client import Client
-from trioquorum.client.undo import CurrentZnode
 from trioquorum.client.walk import call_for_each
 from trioquorum.errors import ConfigError, ConnectFailed, StorageError
 from trioquorum.monitor.admin_client import FAN_OUT_TIMEOUT_S, NotAllowed, get_json

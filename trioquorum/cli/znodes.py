@@ -26,6 +26,7 @@ import trio
 import typer
 
 from trioquorum.bulk.preflight import Refusal, check_deletion, check_parents
+from trioquorum.bulk.undo import TargetZnode
 from trioquorum.cli.connection import (
     CONNECTION_PARAMETERS,
     ConnectionOptions,
@@ -39,7 +40,6 @@ from trioquorum.client.chroot import Chroot
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.core import REQUEST_BYTES_MAX
 from trioquorum.client.transaction import OPEN_ACL, Kind
-from trioquorum.client.undo import TargetZnode
 from trioquorum.client.walk import call_for_each, remove_tree, require_deletable, walk
 from trioquorum.errors import (
     Code,
@@ -623,7 +623,7 @@ async def acl(
     as_json: AsJson = False,
 ) -> None:
     """Show or change the ACL of a znode."""
-    from trioquorum.client.export_format import parse_acl_entry
+    from trioquorum.bulk.export_format import parse_acl_entry
 
     if entries:
         found = [parse_acl_entry(each) for each in entries]
