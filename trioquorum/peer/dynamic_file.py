@@ -12,15 +12,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-import msgspec
 import trio
 
 from trioquorum.config import ServerConfig
+from trioquorum.config.membership import describe_override, fill_wildcard_host, has_same_members
 from trioquorum.errors import ConfigError
 from trioquorum.events import DynamicFileNotWritten, Events, MembershipKept
-from trioquorum.transport import WILDCARD_HOSTS, Address
+from trioquorum.transport import Address
 from trioquorum.zab.membership import MembershipState
-from trioquorum.zab.quorum import Member, QuorumConfig
+from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import parse_config
 
 WRITE_TIMEOUT_S: Final = 2.0
@@ -69,7 +69,7 @@ class ConfigFiles:
             return
         if self.rewritable and committed.version > self._listed.version:
             return  # ``update`` rewrites the files, or reports why it cannot.
-        reason = f"the file is stale: {_RISK}; update its servers to those in /zookeeper/config"
+        reason = f"the file is stale: {_RISK}; {describe_override(self._config, committed)}"
         self._events.emit(MembershipKept(version=committed.version, file=str(self._source.path), reason=reason))
 
     async def update(self, state: MembershipState, clients: tuple[Address, ...]) -> None:
@@ -116,26 +116,11 @@ class ConfigFiles:
             self._events.emit(DynamicFileNotWritten(file=file, reason=reason))
 
     def _lists(self, config: QuorumConfig) -> bool:
-        """Return True if the files list the members of ``config``. A wildcard host stands for any host."""
-        mine, theirs = self._listed.members, config.members
-        return mine.keys() == theirs.keys() and all(
-            _named_like(mine[sid], theirs[sid]) == _named_like(theirs[sid], mine[sid]) for sid in mine
-        )
+        return has_same_members(self._listed, config)
 
     def _with_host_names(self, config: QuorumConfig) -> QuorumConfig:
         """Replace the wildcard hosts that a ZooKeeper leader spreads, since only the files know the real names."""
         listed = self._listed.members
         return QuorumConfig(
-            (_named_like(it, listed.get(sid, it)) for sid, it in config.members.items()), config.version
+            (fill_wildcard_host(it, listed.get(sid, it)) for sid, it in config.members.items()), config.version
         )
-
-
-def _named_like(member: Member, other: Member) -> Member:
-    """Return ``member``, with the host of ``other`` if its own is a wildcard."""
-    if Address.parse(member.quorum).host not in WILDCARD_HOSTS:
-        return member
-    host = Address.parse(other.quorum).host
-    quorum, election = (
-        str(msgspec.structs.replace(Address.parse(address), host=host)) for address in (member.quorum, member.election)
-    )
-    return msgspec.structs.replace(member, quorum=quorum, election=election)

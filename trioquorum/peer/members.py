@@ -27,6 +27,7 @@ import msgspec
 import trio
 
 from trioquorum.config import ServerConfig
+from trioquorum.config.membership import choose_membership, shares_no_address
 from trioquorum.errors import ConfigError, RoleEnded
 from trioquorum.events import (
     Events,
@@ -54,9 +55,14 @@ FORMER_PAUSE_S_MAX: Final = 3600.0
 
 
 class Members:
-    """One peer's view of the membership, across roles. Without reconfiguration ``committed`` never changes."""
+    """One peer's view of the membership, across roles. Without reconfiguration ``committed`` never changes.
+
+    Raises:
+        ConfigError: the stored membership conflicts with the configuration file (``config/membership.py``).
+    """
 
     def __init__(self, config: ServerConfig, stored: Membership, events: Events) -> None:
+        stored.committed, stored.last_seen = choose_membership(config, stored.state)
         self._my_id = config.my_id
         self._enabled = config.reconfig_enabled
         self._written = config
@@ -79,8 +85,10 @@ class Members:
         As in ZooKeeper, that proposal counts whether or not the log has its transaction.
 
         Raises:
+            ConfigError: a membership that was recovered from the log conflicts with the configuration file.
             DiskFailed: the write failed.
         """
+        choose_membership(self._written, self.state)
         if (proposal := self.files.read_proposal()) is not None:
             await self._stored.propose(proposal)
             if self.pending:
@@ -185,9 +193,11 @@ class Members:
         """Return the members of all configurations; the committed entry takes precedence, then the proposed one.
 
         Servers removed from the operator's list may still lead until the remaining ones form a quorum without them.
+        A former list that shares no address with the current one is that of the ensemble this data was copied from.
         """
         known: dict[int, Member] = {}
-        for config in (*self.former, self.last_seen, self.committed):
+        former = (each for each in self.former if not shares_no_address(each, self.committed))
+        for config in (*former, self.last_seen, self.committed):
             known |= config.members
         return known
 

@@ -1,0 +1,100 @@
+"""Chooses between the server list in the configuration file and the membership in the data directory. Pure.
+
+The higher version wins, because a file may have missed a reconfiguration. That alone would send a copied or moved data
+directory to its old addresses, where another ensemble may be running. ``choose_membership`` therefore has two more
+steps:
+
+1. A file that has missed no reconfiguration, and gives the same voters other addresses, was edited. It wins, as in
+   ZooKeeper. Its quorums are those of the stored membership, so no committed transaction can be lost.
+2. A stored membership that shares no address with the file is refused. Either of them could be the outdated one.
+
+``serve`` applies the rule before it binds a port or rewrites a file, and ``check`` applies it too. A peer without a
+configuration file, such as one of ``cluster()``, always uses the higher version.
+"""
+
+import msgspec
+
+from trioquorum.config.server import DATA_FOLDER, ServerConfig
+from trioquorum.errors import ConfigError
+from trioquorum.transport import WILDCARD_HOSTS, Address
+from trioquorum.wire.zxid import zxid_counter
+from trioquorum.zab.membership import MembershipState
+from trioquorum.zab.quorum import Member, QuorumConfig
+
+
+def choose_membership(config: ServerConfig, newest: MembershipState) -> MembershipState:
+    """Return the membership to start with. ``newest`` has the highest versions in the file and the data directory.
+
+    Raises:
+        ConfigError: the stored membership would override the file, but shares no address with it.
+    """
+    if config.membership_source is None:
+        return newest
+    listed, stored = config.quorum_config(), newest.committed if newest.committed.version else newest.last_seen
+    # The first leader gives the unchanged list a version: the start of its epoch, which no transaction has.
+    is_current = listed.version == stored.version or not (listed.version or zxid_counter(stored.version))
+    if is_current and not newest.pending and listed.has_same_quorums(stored) and _has_moved_member(listed, stored):
+        return MembershipState(listed, listed)
+    if shares_no_address(listed, stored):
+        raise ConfigError(
+            f"{config.membership_source.path} shares no server address with {_describe_stored(config)}, which lists "
+            f"{', '.join(sorted(map(str, _election_addresses(stored))))}. If the ensemble was reconfigured to those "
+            f"addresses, update the file. If the data was copied or moved, {_describe_move(stored)}"
+        )
+    return newest
+
+
+def describe_override(config: ServerConfig, committed: QuorumConfig) -> str:
+    """Return the warning that ``committed`` overrides the servers in the configuration file, with both remedies."""
+    return (
+        f"{_describe_stored(config)} overrides its servers; update them to those in /zookeeper/config. To give the "
+        f"servers the file's addresses instead, {_describe_move(committed)}"
+    )
+
+
+def _describe_stored(config: ServerConfig) -> str:
+    return f"the membership in {config.data_dir / DATA_FOLDER / 'membership'}"
+
+
+def _describe_move(stored: QuorumConfig) -> str:
+    return (
+        f"stop all servers, list the voters {sorted(stored.voters)} in every configuration file, and remove "
+        f"{DATA_FOLDER}/membership and {DATA_FOLDER}/membership.next on each"
+    )
+
+
+def shares_no_address(first: QuorumConfig, second: QuorumConfig) -> bool:
+    """Return True if both lists have election addresses, but none in common. Wildcard hosts identify no server."""
+    mine, theirs = _election_addresses(first), _election_addresses(second)
+    return bool(mine and theirs) and mine.isdisjoint(theirs)
+
+
+def _election_addresses(config: QuorumConfig) -> set[Address]:
+    addresses = (place for member in config.members.values() for place in Address.parse(member.election).places)
+    return {address for address in addresses if address.host not in WILDCARD_HOSTS}
+
+
+def _has_moved_member(first: QuorumConfig, second: QuorumConfig) -> bool:
+    return any((one.quorum, one.election) != (other.quorum, other.election) for one, other in _pair(first, second))
+
+
+def has_same_members(first: QuorumConfig, second: QuorumConfig) -> bool:
+    """Return True if both lists have equal members. A wildcard host stands for any host."""
+    return first.members.keys() == second.members.keys() and all(one == other for one, other in _pair(first, second))
+
+
+def _pair(first: QuorumConfig, second: QuorumConfig) -> list[tuple[Member, Member]]:
+    """Return both entries of each member that is in both lists, with wildcard hosts filled in from the other entry."""
+    pairs = ((member, second.members[sid]) for sid, member in first.members.items() if sid in second.members)
+    return [(fill_wildcard_host(one, other), fill_wildcard_host(other, one)) for one, other in pairs]
+
+
+def fill_wildcard_host(member: Member, other: Member) -> Member:
+    """Return ``member``, with the host of ``other`` if its own is a wildcard."""
+    if Address.parse(member.quorum).host not in WILDCARD_HOSTS:
+        return member
+    host = Address.parse(other.quorum).host
+    quorum, election = (
+        str(msgspec.structs.replace(Address.parse(address), host=host)) for address in (member.quorum, member.election)
+    )
+    return msgspec.structs.replace(member, quorum=quorum, election=election)
