@@ -1,5 +1,6 @@
 """``dns-srv://`` connect strings, against a DNS server on loopback."""
 
+import logging
 import socketserver
 import ssl
 import threading
@@ -90,6 +91,37 @@ def test_failed_lookup_keeps_the_known_servers_and_their_tls(records):
             assert await name.refresh() == []
 
     anyio.run(main)
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_slow_refresh_delays_no_attempt_and_is_used(records, port, backend, monkeypatch, caplog):
+    (closed,), resolve, respond = free_ports(1), dns.resolver.resolve, threading.Event()
+    caplog.set_level(logging.DEBUG, "trioquorum.client")
+
+    def resolve_slowly(*args, lifetime, **options):
+        assert lifetime == dns_srv.LOOKUP_TIMEOUT_S
+        assert respond.wait(30)
+        return resolve(*args, lifetime=lifetime, **options)
+
+    async def wait_logged(text, times=1):
+        with anyio.fail_after(20):
+            while sum(text in each for each in caplog.messages) < times:  # noqa: ASYNC110
+                await anyio.sleep(0.01)
+
+    async def main():
+        records[:] = [f"{closed} 127.0.0.1."]
+        async with connect_tcp(HOSTS, wait=False) as client:
+            await wait_logged(f"no connection to 127.0.0.1:{closed}")
+            records.clear()
+            await wait_logged("the client keeps the known servers")
+            monkeypatch.setattr(dns.resolver, "resolve", resolve_slowly)
+            caplog.clear()
+            await wait_logged(f"no connection to 127.0.0.1:{closed}", times=3)
+            records[:] = [f"{port} 127.0.0.1."]
+            respond.set()
+            assert await client.exists("/")
+
+    anyio.run(main, backend=backend)
 
 
 def test_command_line_resolves_the_name_and_keeps_the_chroot(records):

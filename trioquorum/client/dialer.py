@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
+import ssl
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import Final
 
 import anyio
@@ -28,6 +30,10 @@ PROBE_MS_MAX = 60_000
 
 _NO_SERVER_TRIED: Final = "no server was tried yet"
 
+# How much a failure says about the ensemble. A server that is unreachable or silent has rank 0.
+_RANK_RESPONDED: Final = 1
+_RANK_OLDER_DATA: Final = 2
+
 
 class Dialer:
     """Opens one ``Link`` after another until the session ends."""
@@ -39,8 +45,6 @@ class Dialer:
         """The server that was tried last."""
         self.remote: object = None
         """The socket address of the most recently connected server, if it has one."""
-        self.failure = _NO_SERVER_TRIED
-        """The reason why there is no connection, or why the last one ended."""
         self.attempt = anyio.CancelScope()
         """The scope of the current connection."""
         self.disconnected_at = session.clock.now()
@@ -52,10 +56,17 @@ class Dialer:
         self._probe_ms = PROBE_MS_MIN
         self._data_loss = DataLossDetector()
         self._warned: set[str] = set()
+        self._last_failure = _NO_SERVER_TRIED
+        self._failures: dict[int, tuple[int, str]] = {}  # rank and text by id of the dial, the newest last
+
+    @property
+    def failure(self) -> str:
+        """The reason why there is no connection: of the servers' latest failures, the most informative one."""
+        return max(reversed(self._failures.values()), key=itemgetter(0), default=(0, self._last_failure))[1]
 
     def set_dials(self, dials: Sequence[Dial]) -> None:
         """Use these servers from the next connection on."""
-        self.dials, self._next_index = dials, 0
+        self.dials, self._next_index, self._failures = dials, 0, {}
 
     def move_to(self, dials: Sequence[Dial]) -> None:
         """Use only these servers from now on, and disconnect from the current one if it is not among them."""
@@ -69,21 +80,25 @@ class Dialer:
         self.record_failure(reason)
         self.attempt.cancel()
 
-    def record_failure(self, reason: BaseException | str) -> None:
-        """Record why there is no connection."""
+    def record_failure(self, reason: BaseException | str, rank: int = 0) -> None:
+        """Record why there is no connection to the current server."""
         if isinstance(reason, anyio.EndOfStream):
             reason = "the server closed the connection"
         elif isinstance(reason, BaseException):
             reason = name_cause(reason.__cause__ or reason)  # anyio's own error has no detail
-        self.failure = f"{self.server}: {reason}" if isinstance(self.server, Server) else reason
+        self._last_failure = f"{self.server}: {reason}" if isinstance(self.server, Server) else reason
+        self._failures.pop(id(self.server), None)
+        self._failures[id(self.server)] = rank, self._last_failure
 
     async def run(self) -> None:
         """Connect and reconnect until the session ends."""
         await anyio.lowlevel.checkpoint()
         session, failures = self._session, 0
         while not session.core.state.ended:
-            if isinstance(name := self.given[0], SrvName):
-                await self._resolve_servers(name, failures)
+            if isinstance(name := self.given[0], SrvName) and (failures or name in self.dials):
+                servers = await name.refresh(wait=name in self.dials)
+                if servers and name in self.given:
+                    self.set_dials(servers)
                 if session.core.state.ended:
                     break
             began = anyio.current_time()
@@ -99,21 +114,14 @@ class Dialer:
                 delay_ms = min(self._reconnect_delay_ms_max, RECONNECT_DELAY_MS_MIN << min(rounds - 1, 10))
                 await anyio.sleep(delay_ms / 1000)
 
-    async def _resolve_servers(self, name: SrvName, failures: int) -> None:
-        """Look up the servers of a ``dns-srv://`` connect string if none is known or all of them have failed."""
-        if name in self.dials or (failures and not failures % len(self.dials)):
-            servers = await name.refresh()
-            if servers and name in self.given:
-                self.set_dials(servers)
-
     def _log_end(self, served: bool) -> None:
         """Log why a connection failed or ended: each reason once as a warning, repetitions at debug level."""
-        if self._session.core.state.ended or not self.failure:
+        if self._session.core.state.ended or not (failure := self._last_failure):
             return
-        level = logging.DEBUG if self.failure in self._warned else logging.WARNING
-        self._warned.add(self.failure)
+        level = logging.DEBUG if failure in self._warned else logging.WARNING
+        self._warned.add(failure)
         to = " to " if isinstance(self.server, Server) else ": "
-        LOGGER.log(level, "%s%s%s", "lost the connection" if served else "no connection", to, self.failure)
+        LOGGER.log(level, "%s%s%s", "lost the connection" if served else "no connection", to, failure)
 
     async def _connect_once(self, dial: Dial) -> bool:
         """Run one connection until it ends; return whether the session was established on it."""
@@ -123,7 +131,7 @@ class Dialer:
             try_s = core.timeout_ms / 1000 / len(self.dials)
             with anyio.move_on_after(try_s if core.session else min(try_s, self.first_connect_timeout_s)) as attempt:
                 self.attempt = attempt
-                if self.failure == _NO_SERVER_TRIED:
+                if self._last_failure == _NO_SERVER_TRIED:
                     self.record_failure("timed out waiting for a response")
                 async with closing(await dial()) as stream:
                     reached = True
@@ -143,17 +151,18 @@ class Dialer:
             if attempt.cancelled_caught and anyio.current_time() >= attempt.deadline:
                 self.record_failure("timed out waiting for a response")
         except LINK_ERRORS as error:
-            self.record_failure(error)
-            if reached and not served:
+            refused = reached and not served
+            self.record_failure(error, _RANK_RESPONDED if refused or isinstance(error, ssl.SSLError) else 0)
+            if refused:
                 if isinstance(error, anyio.EndOfStream | anyio.BrokenResourceError):
-                    self.record_failure(_describe_refusal(dial))
+                    self.record_failure(_describe_refusal(dial), _RANK_RESPONDED)
                 await self._check_data_loss(dial)
         return served
 
     async def _handshake(self, stream: ByteStream | DirectStream) -> Link:
         link = Link(self._session, stream)
         await link.handshake()
-        self.attempt.deadline, self.failure = math.inf, ""
+        self.attempt.deadline, self._last_failure, self._failures = math.inf, "", {}
         return link
 
     async def _serve(self, link: Link) -> None:
@@ -184,7 +193,8 @@ class Dialer:
         zxid = await self._data_loss.probe(index, dial, core.last_zxid)
         if zxid is None or core.state is not State.CONNECTING:
             return
-        self.record_failure("the server has older data than this client has seen; was it wiped or restored?")
+        reason = "the server has older data than this client has seen; was it wiped or restored?"
+        self.record_failure(reason, _RANK_OLDER_DATA)
         if self._data_loss.is_lost(index, timeout_s):
             problem = "the servers have lost data (their zxid is %#x, this client saw %#x); fencing tokens may repeat"
             LOGGER.error(problem, zxid, core.last_zxid)

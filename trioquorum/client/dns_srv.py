@@ -1,30 +1,30 @@
 """Connect strings of the form ``dns-srv://name/chroot``, whose servers are the SRV records of ``name``.
 
 As in ZooKeeper 3.10 (``DnsSrvHostProvider``), priorities and weights are ignored. The name is resolved before the first
-connection, and again when no known server accepts the client. So failover never waits for DNS, and a failed or empty
-lookup never discards the known servers.
+connection, and again in the background after a failed attempt. So failover never waits for the SRV records, and a
+failed or empty lookup never discards the known servers.
 """
 
 import math
 import re
 import ssl
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import anyio
 from anyio.abc import ByteStream
 
+from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.chroot import Chroot
+from trioquorum.client.clock import elapsed_s
+from trioquorum.client.resolver import Lookup
 from trioquorum.client.servers import Server, parse_chroot, shuffled, split_hosts
 from trioquorum.errors import ConfigError, ConnectFailed
 
 PREFIX: Final = "dns-srv://"
 
 LOOKUP_TIMEOUT_S: Final = 5.0
-"""Timeout of a lookup while no server is known."""
-
-REFRESH_TIMEOUT_S: Final = 1.0
-"""Timeout of a later lookup, which delays the next attempt to connect to a known server."""
 
 REFRESH_INTERVAL_S: Final = 2.0
 """Minimum interval between lookups."""
@@ -40,6 +40,7 @@ class SrvName:
         self.tls = tls
         self._addresses: set[tuple[str, int]] = set()
         self._failure = ""
+        self._lookup = Lookup(partial(resolve_srv, name))
         self._next_lookup_at = -math.inf
 
     async def __call__(self) -> ByteStream:
@@ -47,18 +48,22 @@ class SrvName:
         await anyio.lowlevel.checkpoint()
         raise OSError(self._failure)
 
-    async def refresh(self) -> list[Server]:
-        """Look the name up if that is due. Return the servers if they have changed, otherwise an empty list."""
+    async def refresh(self, *, wait: bool = True) -> list[Server]:
+        """Look the name up if that is due. Return the servers, or an empty list if the lookup has failed.
+
+        Without ``wait``, the list is also empty if the servers are unchanged, or while the lookup is in flight.
+        """
         await anyio.lowlevel.checkpoint()
-        if anyio.current_time() < self._next_lookup_at:
+        if elapsed_s() < self._next_lookup_at or not (wait or self._lookup.start().done()):
             return []
-        timeout_s = REFRESH_TIMEOUT_S if self._addresses else LOOKUP_TIMEOUT_S
         try:
-            found = set(await anyio.to_thread.run_sync(resolve_srv, self.name, timeout_s, abandon_on_cancel=True))
+            found, self._failure = set(await self._lookup.result()), ""
         except ConnectFailed as error:
-            self._failure, found = str(error), self._addresses
-        self._next_lookup_at = anyio.current_time() + REFRESH_INTERVAL_S
-        if found == self._addresses:
+            if self._addresses and not self._failure:
+                LOGGER.warning("%s; the client keeps the known servers", error)
+            found, self._failure = set(), str(error)
+        self._next_lookup_at = elapsed_s() + REFRESH_INTERVAL_S
+        if not found or (found == self._addresses and not wait):
             return []
         self._addresses = found
         return shuffled(Server(host, port, self.tls) for host, port in found)
@@ -89,7 +94,7 @@ def split_srv(hosts: str) -> tuple[str, Chroot]:
     return name, parse_chroot(slash + chroot)
 
 
-def resolve_srv(name: str, timeout_s: float = LOOKUP_TIMEOUT_S) -> list[tuple[str, int]]:
+def resolve_srv(name: str) -> list[tuple[str, int]]:
     """Return the host and port of each SRV record of ``name``, sorted. Blocks on the network.
 
     Raises:
@@ -99,7 +104,7 @@ def resolve_srv(name: str, timeout_s: float = LOOKUP_TIMEOUT_S) -> list[tuple[st
     import dns.resolver
 
     try:
-        records = dns.resolver.resolve(name, "SRV", search=True, lifetime=timeout_s)
+        records = dns.resolver.resolve(name, "SRV", search=True, lifetime=LOOKUP_TIMEOUT_S)
     except (dns.exception.DNSException, OSError) as error:
         raise ConnectFailed(f"the SRV lookup of {name} failed: {error}") from None
     # The target "." declares that the service is not available.

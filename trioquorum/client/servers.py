@@ -4,23 +4,29 @@ import re
 import secrets
 import ssl
 from collections.abc import Iterable
+from functools import cached_property, partial
+from ipaddress import ip_address
 from typing import Final
 
 import anyio
 import msgspec
 from anyio.abc import ByteStream
+from anyio.streams.tls import TLSStream
 
 from trioquorum.client.chroot import Chroot
+from trioquorum.client.resolver import Lookup, resolve_host
+from trioquorum.client.tasks import task_group
 from trioquorum.errors import ConfigError
 
 CLIENT_PORT: Final = 2181
 PORT_MAX: Final = 0xFFFF
+NEXT_ADDRESS_DELAY_S: Final = 0.25  # before a host's next address is tried in parallel (RFC 8305)
 
 _ADDRESS: Final = re.compile(r"(?:tcp://)?(?:(\[[^]]*\]|[^:|]*):)?(\d+)")
 _WILDCARD_HOSTS: Final = frozenset(("", "0.0.0.0", "::", "0:0:0:0:0:0:0:0"))
 
 
-class Server(msgspec.Struct, frozen=True):
+class Server(msgspec.Struct, frozen=True, dict=True):
     """The client address of a server; calling it opens a connection."""
 
     host: str
@@ -28,13 +34,48 @@ class Server(msgspec.Struct, frozen=True):
     tls: ssl.SSLContext | None = None
 
     async def __call__(self) -> ByteStream:
-        """Open a connection to the server."""
-        if self.tls is None:
-            return await anyio.connect_tcp(self.host, self.port)
-        return await anyio.connect_tcp(self.host, self.port, ssl_context=self.tls)
+        """Open a connection. It needs a thread of AnyIO's pool only if ``tls`` is of a subclass of ``SSLContext``."""
+        try:
+            addresses = [str(ip_address(self.host))]
+        except ValueError:
+            addresses = []
+        streams: list[ByteStream] = []
+        try:
+            await _connect_any(addresses or await self._lookup.result(), self.port, streams)
+            if self.tls is not None:
+                streams[0] = await TLSStream.wrap(streams[0], hostname=self.host, ssl_context=self.tls)
+            return streams.pop(0)
+        finally:
+            for unused in streams:
+                await anyio.aclose_forcefully(unused)  # noqa: ASYNC102 - it never waits
+
+    @cached_property
+    def _lookup(self) -> Lookup[list[str]]:
+        return Lookup(partial(resolve_host, self.host))
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+async def _connect_any(addresses: list[str], port: int, streams: list[ByteStream]) -> None:
+    """Try ``addresses`` until at least one stream has been added to ``streams``, or raise the last OSError."""
+    errors: list[OSError] = []
+
+    async def connect(address: str, failed: anyio.Event) -> None:
+        try:
+            streams.append(await anyio.connect_tcp(address, port))
+            tasks.cancel_scope.cancel()
+        except OSError as error:
+            errors.append(error)
+            failed.set()
+
+    async with task_group() as tasks:
+        for address in addresses:
+            tasks.start_soon(connect, address, failed := anyio.Event())
+            with anyio.move_on_after(NEXT_ADDRESS_DELAY_S):
+                await failed.wait()
+    if not streams:
+        raise errors[-1]
 
 
 def shuffled(servers: Iterable[Server]) -> list[Server]:

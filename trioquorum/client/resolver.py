@@ -1,0 +1,77 @@
+"""The client's DNS lookups, each in a thread of its own.
+
+In the event loop's thread pool a lookup would wait for the program's jobs, and the session could expire meanwhile.
+"""
+
+import socket
+import threading  # noqa: TID251 - DNS lookups block
+from collections.abc import Callable
+from concurrent.futures import Future  # noqa: TID251
+from contextlib import suppress
+from typing import Any, Final, Generic, TypeVar
+
+import anyio
+
+from trioquorum.client.clock import elapsed_s
+from trioquorum.client.tasks import loop_getter, on_trio
+from trioquorum.errors import ConnectFailed
+
+T = TypeVar("T")
+
+RESULT_AGE_MAX_S: Final = 60.0
+"""The result of a lookup that started earlier than this is discarded, because the records may have changed."""
+
+
+class Lookup(Generic[T]):
+    """A repeatable DNS query, with at most one run in flight.
+
+    A cancelled caller leaves its run to the next caller, so a lookup may take longer than a connection attempt.
+    """
+
+    def __init__(self, query: Callable[[], T]) -> None:
+        self._query = query
+        self._run: Future[T] | None = None
+        self._started_at = 0.0
+
+    def start(self) -> Future[T]:
+        """Start the query, unless it is in flight or has an unused result; return its future."""
+        if self._run is None or (self._run.done() and elapsed_s() > self._started_at + RESULT_AGE_MAX_S):
+            self._run, self._started_at = Future(), elapsed_s()
+            try:
+                threading.Thread(target=self._call, args=(self._run,), name="trioquorum DNS", daemon=True).start()
+            except RuntimeError as error:  # Too many threads, or the interpreter is shutting down.
+                self._run.set_exception(ConnectFailed(f"cannot start a DNS lookup: {error}"))
+        return self._run
+
+    def _call(self, run: Future[T]) -> None:
+        try:
+            run.set_result(self._query())
+        except Exception as error:  # noqa: BLE001 - raised by ``result``
+            run.set_exception(error)
+
+    async def result(self) -> T:
+        """Wait for the query, starting it if needed; return its result or raise its exception."""
+        run, done = self.start(), anyio.Event()
+        loop: Any = loop_getter()()
+        call_soon = loop.run_sync_soon if on_trio() else loop.call_soon_threadsafe
+
+        def wake(_: object) -> None:
+            with suppress(RuntimeError):  # The event loop has ended.
+                call_soon(done.set)
+
+        run.add_done_callback(wake)
+        await done.wait()
+        self._run = None
+        return run.result()
+
+
+def resolve_host(host: str) -> list[str]:
+    """Return the IP addresses of ``host`` in the system's order of preference. Blocks on the network.
+
+    Raises:
+        OSError: the name is invalid, or does not resolve.
+    """
+    try:
+        return [str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+    except UnicodeError as error:
+        raise OSError(f"invalid host name: {error}") from None
