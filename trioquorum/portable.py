@@ -7,6 +7,7 @@ are Linux-only features: the epoll backends, the I/O worker processes and huge p
 
 import ctypes
 import errno
+import json
 import mmap
 import os
 import secrets
@@ -19,10 +20,10 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, NoReturn, Protocol
 
 import trio
 
@@ -732,6 +733,88 @@ async def request_shutdown(process: trio.Process) -> None:
 def resolve_command(name: str) -> str:
     """Return the program to pass to ``Popen`` for a command. On Windows ``Popen`` alone does not find ``npm.cmd``."""
     return (shutil.which(name) or name) if WINDOWS else name
+
+
+CAN_EXEC: Final = not WINDOWS
+"""Whether ``exec_command`` and ``start_companion`` are available."""
+
+_PARENT_POLL_S: Final = 0.02
+
+
+def exec_command(command: Sequence[str], environment: Mapping[str, str]) -> NoReturn:
+    """Replace this process with ``command``. As in a shell, an executable text file without ``#!`` is a shell script.
+
+    Raises:
+        OSError: the program is not found, or cannot be executed.
+    """
+    assert sys.platform != "win32"
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the command would inherit that.
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execvpe(command[0], list(command), environment)
+    except OSError as error:
+        if error.errno != errno.ENOEXEC:
+            raise
+    os.execve("/bin/sh", ["sh", shutil.which(command[0]) or command[0], *command[1:]], environment)
+
+
+def start_companion(
+    service: AbstractContextManager[dict[str, str]], report: Callable[[BaseException], int]
+) -> dict[str, str] | int:
+    """Enter ``service`` in a forked process, which leaves it when this process exits, even after ``exec_command``.
+
+    Return the value of ``service``. The companion passes any error to ``report``; if it fails to start, return the
+    exit code that ``report`` returned. This process must have no threads.
+
+    The companion has its own session, so the terminal's signals do not reach it, and it keeps no inherited descriptor
+    but standard error. Where there are pidfds, it is not a child of this process either, so that a command can wait
+    for all its children, or kill them.
+    """
+    assert sys.platform != "win32"
+    pid, pidfd = os.getpid(), None
+    with suppress(AttributeError, OSError):
+        pidfd = os.pidfd_open(pid)  # type: ignore[attr-defined, unused-ignore]
+    reader, writer = os.pipe()
+    if child := os.fork():
+        os.close(writer)
+        if pidfd is not None:
+            os.close(pidfd)
+            with suppress(ChildProcessError):  # SIGCHLD may be ignored.
+                os.waitpid(child, 0)
+        with os.fdopen(reader, "rb") as pipe:
+            started: dict[str, str] | int = json.loads(pipe.readline() or "1")
+        return started
+
+    def reply(value: object) -> None:
+        with suppress(BrokenPipeError):
+            os.write(writer, json.dumps(value).encode() + b"\n")
+
+    try:
+        os.setsid()
+        if pidfd is None or not os.fork():
+            _close_descriptors(keep={2, writer, pidfd})
+            with service as value:
+                reply(value)
+                if pidfd is not None:
+                    select.select([pidfd], [], [])
+                while os.getppid() == pid and pidfd is None:
+                    time.sleep(_PARENT_POLL_S)
+    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
+        reply(report(error))
+    finally:
+        os._exit(0)
+
+
+def _close_descriptors(keep: set[int | None]) -> None:
+    """Close all descriptors except ``keep``, and open the null device in place of standard input and output."""
+    inherited = {0, 1}
+    with suppress(OSError):
+        inherited |= {int(each.name) for each in Path("/dev/fd").iterdir()}
+    for fd in inherited - keep:
+        with suppress(OSError):
+            os.close(fd)
+    for _ in range(2):
+        os.open(os.devnull, os.O_RDWR)
 
 
 def shell_quote(word: str) -> str:

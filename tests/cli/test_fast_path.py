@@ -78,5 +78,5 @@ def test_command_runs_once_and_ends_as_in_typer(name, error, monkeypatch, capsys
     replace_body(monkeypatch, name, body)
     monkeypatch.setattr(sys, "argv", ["trioquorum", name])
     fast = commands.prepare_command([name])
-    assert fast is not app
+    assert fast.func is not app
     assert outcome(fast) == outcome(app)

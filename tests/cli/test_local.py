@@ -3,6 +3,7 @@
 import os
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from tests.kit.processes import wait_until
 from trioquorum.config import PeerSpec, load_peers_toml
 from trioquorum.errors import ConfigError
 from trioquorum.local import ensemble
@@ -210,10 +212,54 @@ def test_run_reports_invalid_command(words: list[str], code: int, message: str) 
     assert message in ended.stderr
 
 
-def test_run_forwards_signal_to_command() -> None:
-    program = "import signal; print('ready', flush=True); signal.pause()"
-    with subprocess.Popen([*COMMAND, "--", *PYTHON_C, program], stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == "ready\n"
-        os.kill(process.pid, signal.SIGTERM)
-        assert process.wait() == 128 + signal.SIGTERM
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGHUP", "SIGPIPE", "SIGKILL"])
+def test_run_leaves_signal_to_command_and_stops_server(name: str) -> None:
+    command = [*COMMAND, "sh", "-c", "echo $ZOOKEEPER_PORT; exec sleep 60"]
+    number = getattr(signal, name)
+    with subprocess.Popen(["env", "--default-signal", *command], stdout=subprocess.PIPE) as process:
+        port = int(process.stdout.readline())
+        assert is_listening(port)
+        process.send_signal(number)
+        assert process.wait(20) == -number
+    wait_until("the server has stopped", lambda: not is_listening(port))
+
+
+def test_run_keeps_server_for_cleanup_after_ctrl_c() -> None:
+    program = """
+import os, signal, subprocess, sys
+signal.signal(signal.SIGINT, lambda *_: print("interrupted", flush=True))
+os.killpg(0, signal.SIGINT)
+subprocess.run([sys.executable, "-m", "trioquorum", "ls"], check=True)
+try:
+    os.wait()
+except ChildProcessError:
+    print("no children")
+"""
+    ended = subprocess.run(
+        [*COMMAND, *PYTHON_C, program], capture_output=True, text=True, start_new_session=True, check=True, timeout=40
+    )
+    assert (ended.stdout, ended.stderr) == ("interrupted\nzookeeper\nno children\n", "")
+
+
+def test_run_passes_descriptors_to_script_without_shebang(tmp_path: Path) -> None:
+    reader, writer = os.pipe()
+    script = tmp_path / "script"
+    script.write_text(f"exec bash -c 'echo $0 >&{writer}; exec {writer}>&-; read; exit 9' \"$1\"\n")
+    script.chmod(0o755)
+    with subprocess.Popen([*COMMAND, script, "-1"], stdin=subprocess.PIPE, pass_fds=[writer]) as process:
+        os.close(writer)
+        with os.fdopen(reader) as pipe:
+            assert pipe.read() == "-1\n", "the servers hold no copy of the descriptor"
+    assert process.returncode == 9
+
+
+def test_run_stops_server_without_pidfd() -> None:
+    code = "import os; del os.pidfd_open; from trioquorum.cli import main; main()"
+    command = [*PYTHON_C, code, "run", "sh", "-c", "echo $ZOOKEEPER_PORT"]
+    ended = subprocess.run(command, capture_output=True, text=True, check=True, timeout=40)
+    assert not is_listening(int(ended.stdout)), "the server holds standard error until it has stopped"

@@ -184,3 +184,34 @@ def test_export_and_import_exit_with_0_only_if_types_are_known_or_waived(ask):
     assert json.loads(exported.stdout)["znodes"][0].get("kind") == ("container" if is_known else None)
     assert exported.exit_code == ask("import", "-", sent=file).exit_code == (0 if is_known else 3)
     assert ask("export", "/a", "--no-types").exit_code == ask("import", "-", "--partial", sent=file).exit_code == 0
+
+
+@pytest.mark.parametrize("value", ["-1", "-0.5", "-.5", "-1e3", "-30s"])
+def test_negative_number_is_a_value(zookeeper, value):
+    def run(*words):
+        result = CliRunner().invoke(cli.app, words, env={"ZOOKEEPER_HOSTS": zookeeper.hosts})
+        assert result.exit_code == 0, result.output
+
+    run("create", "-pE", zookeeper.hosts, "/a", value)
+    run("create", "/b", value, f"-E{zookeeper.hosts}", "--json")
+    zookeeper.load({"/c": b"", "/d": b"", "/e": b""})
+    run("set", "--version", "-1", "/c", value)
+    run("set", "/d", value, "--version=-1")
+    run("set", "/e", "--", value)
+    assert zookeeper.tree() == dict.fromkeys(("/a", "/b", "/c", "/d", "/e"), value.encode())
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        (["ls", "-l", "/"], "`trioquorum stat`"),
+        (["ls", "-R", "/"], "`trioquorum tree`"),
+        (["shell"], "`trioquorum prompt`"),
+        (["ls", "/app/"], "remove the trailing slash"),
+        (["set", "/a", "-1", "--version"], "requires an argument"),
+        (["set", "/a", "-1", "--jsno"], "No such option"),
+    ],
+)
+def test_common_mistake_gets_advice(zookeeper, words, advice):
+    result = CliRunner().invoke(cli.app, words, env={"ZOOKEEPER_HOSTS": zookeeper.hosts})
+    assert (result.exit_code != 0, advice in result.stderr) == (True, True), result.output

@@ -8,7 +8,7 @@ import msgspec
 import trio
 import typer
 
-from trioquorum.cli.connection import ConnectionOptions, EnsembleOption
+from trioquorum.cli.connection import INHERIT_OPTIONS, ConnectionOptions, EnsembleOption
 from trioquorum.cli.shared import (
     DryRun,
     JsonOption,
@@ -73,6 +73,8 @@ def backup(
 
     with reporting_errors():
         options = ConnectionOptions(ensemble=ensemble, hosts=hosts, peers=peers, config=config)
+        if data_dir is None:
+            options = INHERIT_OPTIONS.get()(options)
         hosts, file = (None, None) if data_dir is not None and not options.is_explicit else options.names()
         if sum(given is not None for given in (hosts, file, data_dir)) != 1:
             spellings = "--ensemble (or --peers, --config, --hosts)"

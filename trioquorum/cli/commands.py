@@ -12,7 +12,7 @@ import typer
 from typer.main import get_command, get_group
 
 from trioquorum.cli.fast_path import parse_arguments
-from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, Commands, reporting_interruptions
+from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, OWN_PROCESS, Commands, reporting_interruptions
 from trioquorum.portable import TYPER_EXPANDS_WILDCARDS
 
 Function = Callable[..., Any]
@@ -118,6 +118,8 @@ class Root(Commands):
             args = [*(ALIASES.get(word, word) for word in args[1:]), "--help"]
         elif args == ["version"]:
             args = ["--version"]
+        elif args[:1] == ["shell"]:
+            ctx.fail("No such command 'shell'; `trioquorum prompt` starts an interactive prompt.")
         elif args:
             args = [ALIASES.get(args[0], args[0]), *args[1:]]
         return super().parse_args(ctx, args)
@@ -196,11 +198,12 @@ def _options(
     ] = False,
 ) -> None:
     del version  # handled by the option's callback
-    ctx.with_resource(_umask_for(ctx.invoked_subcommand))
+    ctx.with_resource(umask_for(ctx.invoked_subcommand))
 
 
 @contextmanager
-def _umask_for(name: str | None) -> Iterator[None]:
+def umask_for(name: str | None) -> Iterator[None]:
+    """Deny other users access to new files during the block, if the command ``name`` writes every znode."""
     if name not in _PRIVATE:
         yield
         return
@@ -219,12 +222,12 @@ def prepare_command(words: Sequence[str]) -> Callable[[], object]:
         command = _import_command(words[0])
         if (given := parse_arguments(command, words[1:])) is not None:
             return partial(_run_parsed, words[0], partial(command, **given))
-    return app
+    return partial(app, obj=OWN_PROCESS)
 
 
 def _run_parsed(name: str, run: Callable[[], object]) -> None:
     try:
-        with reporting_interruptions(), _umask_for(name):
+        with reporting_interruptions(), umask_for(name):
             run()
     except typer.Exit as ended:
         sys.exit(ended.exit_code)

@@ -9,6 +9,7 @@ import os
 import ssl
 from collections.abc import Callable, Collection
 from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, Self
 
@@ -307,10 +308,16 @@ def _join_addresses(addresses: list[Address]) -> str:
 
 CONNECTION_PARAMETERS: Final = inspect.signature(ConnectionOptions).parameters
 
+INHERIT_OPTIONS: Final[ContextVar[Callable[[ConnectionOptions], ConnectionOptions]]] = ContextVar(
+    "inherit_options", default=lambda options: options
+)
+"""The function that completes a command's connection options. The prompt sets it, to pass on its own options."""
+
 
 def take_connection_options(given: dict[str, Any]) -> ConnectionOptions:
     """Remove the connection options from the parsed arguments ``given``, and return them."""
-    return ConnectionOptions(**{name: given.pop(name) for name in CONNECTION_PARAMETERS if name in given})
+    options = ConnectionOptions(**{name: given.pop(name) for name in CONNECTION_PARAMETERS if name in given})
+    return INHERIT_OPTIONS.get()(options)
 
 
 def with_connection(work: Callable[..., None], without: Collection[str] = ()) -> Callable[..., None]:

@@ -16,6 +16,15 @@ HELP_OPTIONS: Final = {"help_option_names": ["-h", "--help"]}
 
 ALIASES: Final = {"rm": "delete"}
 
+OWN_PROCESS: Final = object()
+"""The ``obj`` of the Typer context if the process exists only to run this command line."""
+
+_NEGATIVE_NUMBER: Final = re.compile(r"-\.?[0-9]")
+"""The start of a word that is a value: no option begins with a digit."""
+
+_EQUIVALENTS: Final = {("ls", "-l"): "stat", ("ls", "-R"): "tree", ("get", "-s"): "stat"}
+"""The commands that replace options known from ``ls`` and ``zkCli.sh``."""
+
 INTERRUPTED: Final = 130
 """The conventional exit code after SIGINT."""
 
@@ -27,6 +36,9 @@ class Commands(TyperGroup):
         """Find the selected command, and check that none of its values is empty or would be dropped."""
         name, command, words = super().resolve_command(ctx, args)
         if name is not None and not ctx.resilient_parsing:
+            if words and (equivalent := _EQUIVALENTS.get((name, words[0]))):
+                ctx.fail(f"`{name}` has no option {words[0]}; use `trioquorum {equivalent}`")
+            words = _protect_negative_numbers(command, words)
             refuse_empty_values(ctx, command, name, words)
             refuse_repeated_options(ctx, command, name, words)
         return name, command, words
@@ -46,6 +58,31 @@ class Commands(TyperGroup):
     def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
         """Return the names of the commands by the title of their help section."""
         return {"Commands": self.list_commands(ctx)}
+
+
+def _protect_negative_numbers(command: Any, words: list[str]) -> list[str]:
+    """Return ``words`` with the arguments moved after ``--`` if one of them would be mistaken for an option."""
+    if hasattr(command, "commands") or not command.context_settings.get("allow_interspersed_args", True):
+        return words
+    named = [each for each in command.params if each.param_type_name == "option" and not each.is_flag]
+    takes_value = {spelling for each in named for spelling in each.opts}
+    options: list[str] = []
+    arguments: list[str] = []
+    rest = iter(words)
+    for word in rest:
+        if word == "--":
+            arguments += rest
+        elif word == "-" or not word.startswith("-") or _NEGATIVE_NUMBER.match(word):
+            arguments.append(word)
+        else:
+            options.append(word)
+            # In a cluster of short options, the first one that takes a value takes the rest of the word, if any.
+            spellings = [word] if word.startswith("--") else [f"-{letter}" for letter in word[1:]]
+            if spellings[-1] in takes_value and takes_value.isdisjoint(spellings[:-1]):
+                if (value := next(rest, None)) is None:
+                    return options  # The parser reports the missing value.
+                options.append(value)
+    return [*options, "--", *arguments] if any(map(_NEGATIVE_NUMBER.match, arguments)) else words
 
 
 @contextmanager

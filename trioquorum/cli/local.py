@@ -2,15 +2,18 @@
 
 ``ensemble`` starts one process per peer (``local/``). ``run`` keeps in-memory servers (``testing/zookeeper.py``)
 running for the duration of a command, such as a test suite in any language.
+
+``run`` forks the servers and then becomes its command, so signals, the exit status and file descriptors need no
+forwarding. A wrapper could not forward SIGINT correctly, because a terminal has already sent it to both processes and a
+job runner has not. The command is a child process only on Windows, and when another program calls the Typer ``app``.
 """
 
 import os
 import signal
 import subprocess
-import sys
 import tempfile
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -20,11 +23,12 @@ import trio
 import typer
 
 from trioquorum.cli.connection import ENSEMBLE_VARIABLE
+from trioquorum.cli.groups import OWN_PROCESS
 from trioquorum.cli.shared import BASE_PORT, LogLevel, fail
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
-from trioquorum.portable import resolve_command, shell_quote
-from trioquorum.process.lifecycle import STOP_TIMEOUT_S, Exit, notice, run_until_signalled
+from trioquorum.portable import CAN_EXEC, exec_command, resolve_command, shell_quote, start_companion
+from trioquorum.process.lifecycle import STOP_TIMEOUT_S, Exit, notice, print_error, run_until_signalled
 
 if TYPE_CHECKING:
     from trioquorum.testing.zookeeper import ZooKeeper
@@ -94,6 +98,7 @@ SIGNALLED: Final = 128
 
 
 def run(
+    ctx: typer.Context,
     command: Annotated[list[str], typer.Argument(help="The command and its arguments.", metavar="COMMAND...")],
     peers: Annotated[int, typer.Option(help="Number of servers; more than one form an ensemble.", min=1)] = 1,
     port: Annotated[int, typer.Option(help="Client port of the first server; 0 picks a free port.")] = 0,
@@ -109,16 +114,30 @@ def run(
     ] = None,
 ) -> None:
     """Run a command against a fresh in-memory ZooKeeper, named in ZOOKEEPER_HOSTS, and return its exit code."""
-    from trioquorum.testing.zookeeper import ZooKeeper
-
     try:
         if not 0 <= port <= PORT_MAX:
             raise ConfigError(f"--port {port}: choose 1 to {PORT_MAX}, or 0 for a free port")
-        with ZooKeeper(peers, _settings(settings or ()), port=port) as zookeeper:
-            code = _run_command(command, os.environ | _variables(zookeeper, variables or ()))
+        servers = _running_servers(peers, _settings(settings or ()), port, variables or ())
+        if CAN_EXEC and ctx.obj is OWN_PROCESS:
+            started = start_companion(servers, print_error)
+            code = started if isinstance(started, int) else _launch(exec_command, command, started)
+        else:
+            with servers as added:
+                code = _launch(_run_child, command, added)
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
         fail(error)
     raise typer.Exit(code)
+
+
+@contextmanager
+def _running_servers(
+    peers: int, settings: dict[str, Any], port: int, variables: Sequence[str]
+) -> Iterator[dict[str, str]]:
+    """Run in-memory servers during the block, and yield the environment variables that name them."""
+    from trioquorum.testing.zookeeper import ZooKeeper
+
+    with ZooKeeper(peers, settings, port=port) as zookeeper:
+        yield _variables(zookeeper, variables)
 
 
 def _settings(lines: Sequence[str]) -> dict[str, Any]:
@@ -158,30 +177,30 @@ def _variables(zookeeper: "ZooKeeper", more: Sequence[str]) -> dict[str, str]:
     return found
 
 
-def _run_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Run ``command`` and return its exit code as a shell would report it."""
+def _launch(
+    start: Callable[[Sequence[str], Mapping[str, str]], int], command: Sequence[str], variables: dict[str, str]
+) -> int:
+    """Run ``command`` by calling ``start``. If that is impossible, say why, and return the exit code of a shell."""
     try:
-        process = subprocess.Popen([resolve_command(command[0]), *command[1:]], env=environment)
+        return start(command, os.environ | variables)
     except FileNotFoundError:
-        print(f"trioquorum: command not found: {command[0]}", file=sys.stderr)
+        notice(f"command not found: {command[0]}")
         return NOT_FOUND
-    except PermissionError:
-        print(f"trioquorum: {command[0]} cannot be executed", file=sys.stderr)
+    except OSError as error:
+        notice(f"{command[0]} cannot be executed: {error.strerror}")
         return NOT_EXECUTABLE
-    with _forwarding_signals(process):
-        code = process.wait()
-    return code if code >= 0 else SIGNALLED - code
 
 
-@contextmanager
-def _forwarding_signals(process: subprocess.Popen[bytes]) -> Iterator[None]:
-    """Forward SIGTERM to ``process`` and ignore SIGINT, which the terminal already sends to the whole process group."""
+def _run_child(command: Sequence[str], environment: Mapping[str, str]) -> int:
+    """Run ``command`` as a child process, and return its exit code as a shell would report it."""
+    process = subprocess.Popen([resolve_command(command[0]), *command[1:]], env=environment)
     before = {
-        signal.SIGINT: signal.signal(signal.SIGINT, lambda *_: None),
+        signal.SIGINT: signal.signal(signal.SIGINT, lambda *_: None),  # The console sends it to the child too.
         signal.SIGTERM: signal.signal(signal.SIGTERM, lambda number, _: process.send_signal(number)),
     }
     try:
-        yield
+        code = process.wait()
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+    return code if code >= 0 else SIGNALLED - code

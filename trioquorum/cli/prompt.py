@@ -1,30 +1,38 @@
 """The interactive prompt, started by ``trioquorum`` without arguments in a terminal.
 
-It offers the znode commands (``cli/znodes.py``) and a few more, all on one session. The client runs in a separate
-thread, so that the session stays alive while the main thread waits for input.
+It runs the commands of the main table (``cli/commands.py``), except those that run servers, and three of its own that
+concern its session. Commands inherit the prompt's connection options and share its session. The client runs in a
+separate thread, so that the session stays alive while the main thread waits for input.
 """
 
 import inspect
 import re
 import shlex
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Annotated, Any, Final
 
+import msgspec
 import trio
 import typer
 from typer.main import get_command
 
-from trioquorum.cli import members, quotas, subtrees, znodes
-from trioquorum.cli.connection import ConnectionOptions, build_command, command_signature
-from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, INTERRUPTED, Commands
-from trioquorum.cli.znodes import CommandContext, Work, paths, reporting_request_errors
+from trioquorum.cli.commands import SECTIONS, Root, umask_for
+from trioquorum.cli.connection import INHERIT_OPTIONS, ConnectionOptions, build_command, command_signature
+from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, INTERRUPTED
+from trioquorum.cli.past import random_session_timeout_ms
+from trioquorum.cli.znodes import CommandContext, PromptOptions, Work, paths, reporting_request_errors
 from trioquorum.client import Client
 from trioquorum.errors import TrioquorumError
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.trio_thread import ThreadEnded, TrioThread
+
+SHELL_ONLY: Final = frozenset(("serve", "ensemble", "run", "takeover", "simulate", "prompt"))
+"""The commands that take over the process: they run servers, or a prompt."""
+
+BUILTIN_COMMANDS: Final = ("quit", "exit", "help")
 
 
 class Prompt:
@@ -33,20 +41,26 @@ class Prompt:
     def __init__(self, options: ConnectionOptions) -> None:
         self._options = options
         self._thread = TrioThread[Client]("prompt")
-        self._client = self._thread.start(partial(self._keep_client, self._options.client()))
-        self._app = typer.Typer(
-            cls=Commands,
+        self._logins: list[tuple[str, bytes]] = []
+        self._client = self._open_session()
+        app = typer.Typer(
+            cls=_PromptCommands,
+            callback=_set_umask,
             add_completion=False,
             rich_markup_mode=None,
-            help="Available commands:",
+            help="At the prompt, the word `trioquorum` is optional.",
             context_settings=HELP_OPTIONS,
         )
-        for name, work in COMMANDS.items():
-            self._app.command(name)(build_command(work, partial(self._run_command, work), command_signature(work)))
-        self._commands: Any = get_command(self._app)
+        for work in (self.login, whoami, sync):
+            app.command(work.__name__)(build_command(work, partial(self._run_own, work), command_signature(work)))
+        self._commands: Any = get_command(app)
         self._matches: list[str] = []
         self.exit_code = 0
         """The exit code of the first command that failed."""
+
+    def _open_session(self) -> Client:
+        # `undo` recognizes the session in the history by its id and its timeout.
+        return self._thread.start(partial(self._keep_client, self._options.client(random_session_timeout_ms())))
 
     async def _keep_client(
         self, connection: AbstractAsyncContextManager[Client], *, task_status: trio.TaskStatus[Client]
@@ -62,17 +76,18 @@ class Prompt:
         self._thread.stop()
 
     def run(self) -> None:
-        """Read and run commands until end of input or ``quit``."""
-        read = _reader(self.complete)
-        typer.echo(f"{self._options.label}: help lists the commands, Tab completes, Ctrl-D ends")
+        """Read and run commands until end of input or ``quit``. A pipe gets no banner and no prompt string."""
+        read, is_terminal = _reader(self.complete), sys.stdin.isatty()
+        if is_terminal:
+            typer.echo(f"{self._options.label}: help lists the commands, Tab completes, Ctrl-D ends")
         while True:
             try:
-                line = read("> ")
+                line = read("> " if is_terminal else "")
             except EOFError:
-                typer.echo()
+                typer.echo(nl=is_terminal)
                 return
             except KeyboardInterrupt:
-                if not sys.stdin.isatty():
+                if not is_terminal:
                     raise
                 typer.echo()
                 continue
@@ -83,6 +98,10 @@ class Prompt:
         """Run one command line. Return False if it ends the prompt."""
         try:
             words = _split_line(line)
+            if words[:1] == ["trioquorum"]:  # as in the commands that messages suggest
+                del words[0]
+            if words and words[0] in SHELL_ONLY:
+                raise ValueError(f"{words[0]} is not available at the prompt; run `trioquorum {words[0]}` in a shell")
         except ValueError as error:
             typer.echo(f"trioquorum: {error}", err=True)
             self.exit_code = self.exit_code or Exit.CONFIG
@@ -91,34 +110,55 @@ class Prompt:
             return True
         if words[0] in ("quit", "exit"):
             return False
-        if words[0] == "help":
-            words = [*words[1:2], "--help"]
-        words[0] = ALIASES.get(words[0], words[0])
+        token = INHERIT_OPTIONS.set(self._inherit_options)
         try:
-            self._commands(args=words, prog_name="")
+            self._commands(args=words, prog_name="trioquorum")
         except SystemExit as ended:  # The command has finished and has already printed any error.
             self.exit_code = self.exit_code or int(ended.code or 0)
             return ended.code != INTERRUPTED or sys.stdin.isatty()
+        finally:
+            INHERIT_OPTIONS.reset(token)
         return True
 
-    def _run_command(self, work: Work, **given: Any) -> None:
-        with reporting_request_errors(self._options, given.get("path")):
-            if self._client.state.ended:
-                typer.echo("trioquorum: the session expired; started a new one, without earlier logins", err=True)
-                self._thread.stop()
-                self._client = self._thread.start(partial(self._keep_client, self._options.client()))
-            scope = trio.CancelScope()
+    def _inherit_options(self, given: ConnectionOptions) -> PromptOptions:
+        """Complete a command's options with the prompt's, unless it names other servers: they get no credentials."""
+        defaults, own = ConnectionOptions(), self._options.with_environment()
+        typed = {name: it for name, it in msgspec.structs.asdict(given).items() if it != getattr(defaults, name)}
+        changed = {name: it for name, it in typed.items() if it != getattr(own, name)}
+        if ConnectionOptions(**changed).is_explicit:
+            return PromptOptions(**typed)
+        return PromptOptions(
+            **msgspec.structs.asdict(self._options) | typed,
+            logins=tuple(self._logins),
+            run_in_session=None if changed else self._run_in_session,
+        )
 
-            async def run() -> None:
-                with scope:
-                    await work(CommandContext(self._client, prompt=True, options=self._options), **given)
+    def _run_own(self, work: Work, **given: Any) -> None:
+        with reporting_request_errors(self._options):
+            self._run_in_session(partial(work, **given), self._options)
 
-            try:
-                self._thread.run(run)
-            except KeyboardInterrupt:
-                self._thread.call(scope.cancel)
-                if not sys.stdin.isatty():
-                    raise
+    def _run_in_session(self, work: Work, options: ConnectionOptions) -> None:
+        if self._client.state.ended:
+            typer.echo("trioquorum: the session expired; started a new one, without earlier logins", err=True)
+            self._thread.stop()
+            self._logins.clear()
+            self._client = self._open_session()
+        context = CommandContext(self._client, prompt=True, options=options)
+        try:
+            self._thread.run(partial(work, context))
+        except KeyboardInterrupt:
+            if not (context.holding and sys.stdin.isatty()):
+                raise
+
+    async def login(
+        self,
+        context: CommandContext,
+        scheme: Annotated[str, typer.Argument(help="The scheme, usually digest.")],
+        secret: Annotated[str, typer.Argument(help="For digest: name:password.")],
+    ) -> None:
+        """Add an identity, as zkCli's addauth does."""
+        await context.client.add_auth(scheme, secret.encode())
+        self._logins.append((scheme, secret.encode()))
 
     def complete(self, text: str, state: int) -> str | None:
         """Return completion number ``state`` of ``text``, or None. This is readline's completer callback."""
@@ -131,9 +171,10 @@ class Prompt:
     def completions(self, before: Sequence[str], text: str) -> list[str]:
         """Return the commands, options or znode paths that start with ``text`` and may follow the words ``before``."""
         if not before or before == ["help"]:
-            return [f"{name} " for name in (*COMMANDS, *BUILTIN_COMMANDS) if name.startswith(text)]
+            names = (*self._commands.commands, *BUILTIN_COMMANDS)
+            return [f"{name} " for name in names if name.startswith(text) and name not in SHELL_ONLY]
         if text.startswith("-"):
-            command = self._commands.commands.get(before[0])
+            command = self._commands.commands.get(ALIASES.get(before[0], before[0]))
             options = [] if command is None else [name for option in command.params for name in option.opts]
             return [f"{name} " for name in options if name.startswith(text) and name.startswith("--")]
         try:
@@ -142,16 +183,18 @@ class Prompt:
             return []
 
 
-BUILTIN_COMMANDS: Final = ("quit", "exit", "help")
+class _PromptCommands(Root):
+    """The main command group, with the help sections of the prompt."""
+
+    def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
+        """Return the names of the commands by the title of their help section."""
+        del ctx
+        shown = {title: [name for name in names if name not in SHELL_ONLY] for title, names in SECTIONS.items()}
+        return shown | {"This session": ("login", "whoami", "sync")}
 
 
-async def login(
-    context: CommandContext,
-    scheme: Annotated[str, typer.Argument(help="The scheme, usually digest.")],
-    secret: Annotated[str, typer.Argument(help="For digest: name:password.")],
-) -> None:
-    """Add an identity, as zkCli's addauth does."""
-    await context.client.add_auth(scheme, secret.encode())
+def _set_umask(ctx: typer.Context) -> None:
+    ctx.with_resource(umask_for(ctx.invoked_subcommand))
 
 
 async def whoami(context: CommandContext) -> None:
@@ -165,27 +208,8 @@ async def sync(context: CommandContext) -> None:
     await context.client.sync()
 
 
-COMMANDS: Final[dict[str, Work]] = {
-    "ls": znodes.ls,
-    "get": znodes.get,
-    "set": znodes.set_,
-    "create": znodes.create,
-    "delete": znodes.delete,
-    "stat": znodes.stat,
-    "tree": znodes.tree,
-    "follow": znodes.follow,
-    "acl": znodes.acl,
-    "export": subtrees.export,
-    "quota": quotas.quota,
-    "members": members.members,
-    "login": login,
-    "whoami": whoami,
-    "sync": sync,
-}
-
-
 def _prompt(**given: Any) -> None:
-    """Start an interactive prompt that runs all commands in one session."""
+    """Start an interactive prompt whose commands share one session."""
     options = ConnectionOptions(**given)
     with reporting_request_errors(options):
         session = Prompt(options)

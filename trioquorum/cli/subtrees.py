@@ -127,6 +127,9 @@ def import_(
             znodes.exit_with(DEGRADED, "existing znodes may not have the types in the file; --partial accepts that")
 
     with znodes.reporting_request_errors(options, to):
+        at_prompt = isinstance(options, znodes.PromptOptions)
+        if at_prompt and str(source) == znodes.STANDARD_INPUT:
+            raise ConfigError("the prompt reads its commands from standard input; specify the file to import")
         data = _read_export(source)
         if data is not None:
             if log_dir is not None:
@@ -137,7 +140,7 @@ def import_(
                 wanted = {path: replace(node, kind="persistent", ttl_ms=None) for path, node in wanted.items()}
             znodes.run_with_client(options, import_znodes)
             return
-        if overwrite or no_sequences or no_types or is_partial or everything or options.is_explicit:
+        if overwrite or no_sequences or no_types or is_partial or everything or (options.is_explicit and not at_prompt):
             problem = "is not an export of znodes" if source.exists() else "does not exist"
             raise ConfigError(f"{source} {problem}, so it cannot be imported into an ensemble")
     backup.import_(source, log_dir=log_dir, to=None if to is None else Path(to), dry_run=dry_run, as_json=as_json)

@@ -216,6 +216,25 @@ class CommandContext:
 Work = Callable[..., Awaitable[object]]
 
 
+class PromptOptions(ConnectionOptions, frozen=True):
+    """The connection options of a command that was typed at the prompt.
+
+    ``logins`` are the identities that ``login`` has added. ``run_in_session`` runs a function on the prompt's session;
+    it is None if the command has connection options of its own, and therefore needs its own session.
+    """
+
+    logins: tuple[tuple[str, bytes], ...] = ()
+    run_in_session: Callable[[Work, ConnectionOptions], None] | None = None
+
+    def identities(self) -> list[tuple[str, bytes]]:
+        """Return the identities of ``login``, latest first, and those of the auth file."""
+        return [*reversed(self.logins), *super().identities()]
+
+    def as_arguments(self) -> list[str]:
+        """Return the options as command-line arguments. Logins are secret, and have no option."""
+        return ConnectionOptions(**{name: getattr(self, name) for name in CONNECTION_PARAMETERS}).as_arguments()
+
+
 def as_command(work: Work) -> Callable[..., None]:
     """Wrap ``work`` as a top-level command that connects, runs it and exits."""
 
@@ -232,7 +251,10 @@ def run_with_client(
     work: Callable[[CommandContext], Awaitable[object]],
     session_timeout_ms: int = SESSION_TIMEOUT_MS,
 ) -> None:
-    """Open an authenticated session, run ``work``, and close the session."""
+    """Open an authenticated session, run ``work``, and close the session. The prompt's session stays open."""
+    if isinstance(options, PromptOptions) and options.run_in_session is not None:
+        options.run_in_session(work, options)
+        return
     identities, connection = options.identities(), options.client(session_timeout_ms)
     context: CommandContext | None = None
 
@@ -283,6 +305,8 @@ def reporting_request_errors(options: ConnectionOptions, path: str | None = None
             if error.path and (path is None or error.code is Code.NOAUTH):  # The obstacle may be a descendant.
                 path = printable(Chroot(chroot).inside(error.path))
             code, line = explain_error(error.code, path or "it")
+            if error.code is Code.BADARGUMENTS and path and path != "/" and path.endswith("/"):
+                line = f"{path}: invalid path; remove the trailing slash"
             exit_with(code, f"{line} below {chroot}" if chroot and code is ClientExit.NO_ZNODE else line)
         except LocalProtocolError as error:
             exit_with(ClientExit.REFUSED, f"too large: {error}")
@@ -377,7 +401,9 @@ Version = Annotated[
         "--version", help="Require this data version [default: any].", show_default=False, callback=_check_version
     ),
 ]
-Value = Annotated[str | None, typer.Argument(help="The value; - reads it from standard input.")]
+Value = Annotated[
+    str | None, typer.Argument(help="The value; - reads it from standard input. Put -- before a value like -x.")
+]
 ValueFile = Annotated[Path | None, typer.Option("--file", help="Read the value from a file.")]
 
 
@@ -714,7 +740,7 @@ def _value(value: str | None, file: Path | None, context: CommandContext) -> byt
         return file.read_bytes()
     if value != STANDARD_INPUT:
         return os.fsencode(value or "")
-    if context.prompt or sys.stdin is None or sys.stdin.isatty():
+    if isinstance(context.options, PromptOptions) or sys.stdin is None or sys.stdin.isatty():
         raise ConfigError("no value given; pass one, or pipe it in: trioquorum set /app < file")
     return sys.stdin.buffer.read()
 
