@@ -394,6 +394,20 @@ def test_repeatedly_stalling_leader_hands_over(peers: int, tick_ms: int) -> None
     seeded.run(1, main)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("phase_s", [0.01, 0.25, 0.49, 0.75])
+def test_idle_leader_notices_regular_pauses_at_any_phase_of_its_timers(phase_s: float) -> None:
+    async def main() -> None:
+        async with open_ensemble(MemoryNetwork(), peers=3, settings=Settings()) as ensemble:
+            leader = await ensemble.wait_serving()
+            await trio.sleep(5 - trio.current_time() % 1 + phase_s)
+            with trio.move_on_after(20):
+                await stand_still(leader)
+            assert [peer for peer, _ in events_of(ensemble, LeaderIsSlow)] == [leader]
+
+    seeded.run(1, main)
+
+
 @pytest.mark.parametrize("still", [(1, 2, 3), (1, 3), (1,)], ids=["all", "leader and one", "a follower"])
 @pytest.mark.slow
 def test_leadership_is_not_handed_to_stalling_peer(still: tuple[int, ...]) -> None:

@@ -31,7 +31,7 @@ async def test_idle_tasks_sleep_or_share_wake_ups(autojump_clock):
         await trio.sleep(20)
         trio.lowlevel.remove_instrument(steps)
     assert "health" in steps.tasks
-    assert not steps.tasks & {"slow flushes", "log watchdog", "capacity", "slow leader monitor"}
+    assert not steps.tasks & {"slow flushes", "leader monitor"}
     assert len(steps.times) <= 5 * 20
 
 

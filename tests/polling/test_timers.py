@@ -2,9 +2,8 @@
 
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
 
-from trioquorum.polling.timers import SharedTimer, sleep_aligned
+from trioquorum.polling.timers import sleep_aligned
 
 
 @pytest.mark.parametrize("period_s", [0.1, 1 / 3, 1.0, 5.0])
@@ -24,21 +23,3 @@ async def test_tasks_that_start_apart_wake_together_once_per_period(autojump_clo
         for fraction in (0, 0.3, 0.9):
             nursery.start_soon(sample, fraction * period_s)
     assert [round((at - began) / period_s, 3) for at in sorted(woken)] == list(range(1, 21))
-
-
-async def test_shared_timer_wakes_only_tasks_whose_condition_holds(nursery):
-    timer, true, woken = SharedTimer(), {"a"}, []
-
-    async def wait(name):
-        await timer.wait_until(lambda: name in true)
-        woken.append(name)
-
-    for name in "ab":
-        nursery.start_soon(wait, name)
-    await wait_all_tasks_blocked()
-    assert woken == []
-    for expected in (["a"], ["a", "b"]):
-        timer.fire()
-        await wait_all_tasks_blocked()
-        assert woken == expected
-        true.add("b")

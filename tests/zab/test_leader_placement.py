@@ -1,9 +1,23 @@
-"""When a leader with slow links hands over, and to which peer."""
+"""When a degraded leader hands over, and to which peer."""
+
+from itertools import pairwise, product
 
 import pytest
 
 from tests.zab.election_world import members
-from trioquorum.zab.leader_placement import SlowTickCounter, Stalls, better_leader, time_to_quorum
+from trioquorum.zab.leader_placement import (
+    BACKOFF_TICKS,
+    Delay,
+    FollowerReport,
+    LeaderReport,
+    LogReport,
+    QuerySchedule,
+    Stalls,
+    Trouble,
+    Verdict,
+    decide,
+    time_to_quorum,
+)
 from trioquorum.zab.quorum import QuorumConfig
 
 FIVE = QuorumConfig(members([1, 2, 3, 4, 5]))
@@ -29,23 +43,87 @@ def test_time_to_quorum_with_groups() -> None:
     assert time_to_quorum(config, 1, {2: 0.1, 3: 0.2, 4: 0.3}) == 0.3
 
 
+def leader(config=FIVE, synced=(2, 3, 4, 5), **state):
+    return LeaderReport(1, config, tick_s=1.0, sync_limit_ticks=5, synced=frozenset(synced), **state)
+
+
+TROUBLED = {
+    Trouble.HUNG_LOG: {"log": LogReport(flush_s=5.0)},
+    Trouble.NO_CAPACITY: {"shortage": "memory"},
+    Trouble.SLOW: {"delay": Delay(flush_s=1.0)},
+}
+
+
 def test_slowness_requires_consecutive_slow_ticks() -> None:
-    slowness = SlowTickCounter(1.0)
-    assert [slowness.record(time) for time in (0.5, 0.4, 0.5, 1.5, 0.5, None, 3.0)] == [
-        False,
-        False,
-        False,
-        True,
-        True,
-        False,
-        False,
-    ]
+    schedule, delays = QuerySchedule(), (0.5, 0.4, 0.5, 1.5, 0.5, 0.0, 3.0)
+    due = [tick for tick, delay in enumerate(delays) if schedule.observe(tick, leader(delay=Delay(delay)))]
+    assert due == [3, 4]
 
 
 def test_recent_handovers_raise_slowness_threshold() -> None:
     for handovers, ticks in enumerate((2, 8, 32)):
-        slowness = SlowTickCounter(2.0)
-        assert [slowness.record(5.0, handovers) for _ in range(ticks)] == [False] * (ticks - 1) + [True]
+        schedule, slow = QuerySchedule(), leader(delay=Delay(5.0), recent_handovers=handovers)
+        assert [schedule.observe(tick, slow) for tick in range(ticks)] == [None] * (ticks - 1) + [Trouble.SLOW]
+
+
+@pytest.mark.parametrize("trouble", Trouble)
+def test_queries_back_off_without_delaying_those_for_another_trouble(trouble):
+    schedule, queries = QuerySchedule(), []
+    first, longest = BACKOFF_TICKS[trouble]
+    for now in (half_ticks / 2 for half_ticks in range(6 * longest)):
+        if schedule.observe(now, leader(**TROUBLED[trouble])):
+            queries.append(now)
+            schedule.postpone(now, trouble)
+    pauses = [after - before for before, after in pairwise(queries)]
+    assert pauses == [min(first * 2**count, longest) for count in range(len(pauses))]
+    assert pauses[-1] == longest
+    schedule.postpone(now, trouble)
+    for other in {Trouble.HUNG_LOG, Trouble.NO_CAPACITY} - {trouble}:
+        assert schedule.observe(now, leader(**TROUBLED[trouble], **TROUBLED[other])) is other
+
+
+REPLIES = {
+    "healthy": FollowerReport(7, 0.01, has_capacity=True),
+    "slow": FollowerReport(7, 0.9, has_capacity=True),
+    "full": FollowerReport(7, 0.01, has_capacity=False),
+    "older version": FollowerReport(7, -0.001, has_capacity=None),
+    "silent": None,
+}
+UNAFFECTED = {
+    Trouble.HUNG_LOG: {"healthy", "slow", "full", "older version"},
+    Trouble.NO_CAPACITY: {"healthy", "slow"},
+    Trouble.SLOW: {"healthy"},
+}
+
+
+@pytest.mark.parametrize("weights", [None, {1: 1, 2: 1, 3: 1, 4: 1, 5: 0}], ids=["majority", "weight 0"])
+@pytest.mark.parametrize("trouble", Trouble)
+def test_leader_hands_over_exactly_if_a_quorum_does_not_share_its_trouble(trouble, weights):
+    config = QuorumConfig(members(range(1, 6), groups=dict.fromkeys(weights, 1), weights=weights)) if weights else FIVE
+    for kinds, queue_full, reconfigures in product(product(REPLIES, repeat=4), (False, True), (False, True)):
+        kind_of = dict(enumerate(kinds, start=2))
+        replies = {sid: REPLIES[kind] for sid, kind in kind_of.items() if REPLIES[kind]}
+        state = TROUBLED[trouble] | {"log": LogReport(flush_s=5.0, full=queue_full), "reconfigures": reconfigures}
+        verdict = decide(trouble, leader(config, **state), replies)
+        unaffected = {sid for sid, kind in kind_of.items() if kind in UNAFFECTED[trouble]}
+        if config.contains_quorum(unaffected) and not reconfigures:
+            able = {sid for sid in unaffected if config.can_lead(sid)}
+            assert verdict in ({sid for sid in able if kind_of[sid] != "full"} or able)
+        else:
+            assert verdict is (Verdict.STEP_DOWN if trouble is Trouble.HUNG_LOG and queue_full else Verdict.STAY)
+
+
+@pytest.mark.parametrize("trouble", Trouble)
+@pytest.mark.parametrize("synced", [(2, 3), (2, 3, 4)])
+def test_only_a_hung_leader_that_its_followers_need_steps_down_without_a_query(trouble, synced):
+    state = TROUBLED[trouble] | {"log": LogReport(flush_s=5.0, full=True)}
+    steps_down = trouble is Trouble.HUNG_LOG and len(synced) == 2
+    assert decide(trouble, leader(synced=synced, **state), None) is (Verdict.STEP_DOWN if steps_down else Verdict.STAY)
+
+
+@pytest.mark.parametrize("trouble", [Trouble.NO_CAPACITY, Trouble.SLOW])
+def test_leader_stays_if_its_trouble_ended_during_the_query(trouble):
+    assert decide(trouble, leader(), dict.fromkeys((2, 3, 4, 5), FollowerReport(7, 0.0, True))) is Verdict.STAY
 
 
 @pytest.mark.parametrize(
@@ -59,7 +137,8 @@ def test_recent_handovers_raise_slowness_threshold() -> None:
     ],
 )
 def test_successor_must_be_much_faster(own: float, others: dict[int, float], expected: int | None) -> None:
-    assert better_leader(own, others) == expected
+    replies = {sid: FollowerReport(7, delay_s, has_capacity=True) for sid, delay_s in others.items()}
+    assert decide(Trouble.SLOW, leader(delay=Delay(own)), replies) == (expected or Verdict.STAY)
 
 
 def stalls(*ends: float, length: float = 1.0) -> Stalls:

@@ -17,6 +17,7 @@ from trioquorum.pipeline.leader import LeaderService
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_successor
 from trioquorum.zab.handshake import Handover
+from trioquorum.zab.leader_placement import FollowerReport
 
 POLL_S: Final = 0.001
 """Polling interval while waiting for followers to reply and catch up."""
@@ -74,8 +75,8 @@ class HandoverDriver:
         self._context.members.designate(self._successor)
         raise RoleEnded(f"peer {self._successor} has taken over leadership")
 
-    async def hand_over(self, to: int | None, *, leaves: bool) -> int:
-        """See ``Leadership.hand_over``."""
+    async def hand_over(self, to: int | None, *, leaves: bool, queried: bool = False) -> int:
+        """See ``Leadership.hand_over``. With ``queried``, the caller has just called ``query_followers``."""
         await trio.lowlevel.checkpoint()
         if to == self._context.config.my_id:
             return to
@@ -83,14 +84,15 @@ class HandoverDriver:
             raise NotHandedOver("a leadership handover is already in progress")
         self._in_progress = True
         try:
+            if not queried:
+                await self.query_followers(lambda: self._plan(to, leaves=leaves).successor() is not None)
             return await self._hand_over(to, leaves=leaves)
         finally:
             self._in_progress = False
 
     async def _hand_over(self, to: int | None, *, leaves: bool) -> int:
-        handover = Handover(self._service.machine, wanted=to, leaves=leaves)
-        await self._query_followers(handover, lambda: handover.successor() is not None)
-        successor = handover.successor([it.sid for it in self._port.handlers.values() if it.has_capacity is False])
+        handover = self._plan(to, leaves=leaves)
+        successor = handover.successor([sid for sid, it in self.replies().items() if it.has_capacity is False])
         if successor is None or self._role_ended:
             whom = "no follower can" if to is None else f"peer {to} cannot"
             raise NotHandedOver(f"{whom} take over leadership now: it must follow, be in sync, and have a quorum")
@@ -105,19 +107,29 @@ class HandoverDriver:
             self._resigned.set()
         return successor
 
-    async def followers_with_capacity(self) -> set[int]:
-        """Query the followers, and return those that report memory and disk space for more data."""
-        await self._query_followers(Handover(self._service.machine), lambda: False)
-        return {it.sid for it in self._port.handlers.values() if it.handover_zxid is not None and it.has_capacity}
+    def _plan(self, to: int | None = None, *, leaves: bool = False) -> Handover:
+        """Return a handover among the followers that have replied to the latest query."""
+        handover = Handover(self._service.machine, wanted=to, leaves=leaves)
+        handover.answers({sid: it.zxid for sid, it in self.replies().items()})
+        return handover
+
+    def replies(self) -> dict[int, FollowerReport]:
+        """Return the replies to the latest query, from the followers that are still connected."""
+        acked = self._service.machine.acked
+        return {
+            it.sid: FollowerReport(max(it.handover_zxid, acked(it.sid)), it.delay_ms / 1000, it.has_capacity)
+            for it in self._port.handlers.values()
+            if it.handover_zxid is not None
+        }
 
     async def restore(self, tree: DataTree) -> int:
         """See ``Leadership.restore``."""
         if self._in_progress:
             raise NotRestored("a leadership handover is in progress")
         self._in_progress = True
-        handover = Handover(self._service.machine)
         try:
-            await self._query_followers(handover, handover.keeps_quorum)
+            await self.query_followers(lambda: self._plan().keeps_quorum())
+            handover = self._plan()
             if self._role_ended or self._service.exhausted or not handover.keeps_quorum():
                 raise NotRestored("too few followers are in sync, or they are ZooKeeper servers")
             handover.resign()
@@ -145,7 +157,7 @@ class HandoverDriver:
         self._port.close()  # Otherwise some would reconnect before this role has ended.
         await self._announce(self._context.config.my_id)
 
-    async def _query_followers(self, handover: Handover, enough: Callable[[], bool]) -> None:
+    async def query_followers(self, enough: Callable[[], bool]) -> None:
         """Ask the followers whether they could lead, while writes continue.
 
         Each replies after it has flushed its log and made a test write, so a follower with a hung disk stays silent.
@@ -159,7 +171,6 @@ class HandoverDriver:
         await trio.lowlevel.checkpoint()
         while True:
             connected = [each for each in asked if self._port.handlers.get(each.sid) is each]
-            handover.answers({it.sid: it.handover_zxid for it in connected if it.handover_zxid is not None})
             silent = [machine.acked(it.sid) for it in connected if it.handover_zxid is None]
             self._query_s = trio.current_time() - began
             if not silent or timeout.expired(silent) or (self._query_s >= self._timeout_s and enough()):

@@ -5,7 +5,6 @@ free space, is sampled. Those tasks use ``sleep_aligned``, so that one wake-up s
 """
 
 import math
-from collections.abc import Callable
 
 import trio
 
@@ -21,25 +20,3 @@ def aligned_deadline(period_s: float) -> float:
 async def sleep_aligned(period_s: float) -> None:
     """Sleep until the next multiple of ``period_s``. That may be very soon, so this is no timeout."""
     await trio.sleep_until(aligned_deadline(period_s))
-
-
-class SharedTimer:
-    """Lets tasks wait for conditions that one periodic task evaluates, instead of running a timer each."""
-
-    def __init__(self) -> None:
-        self._conditions: dict[trio.Event, Callable[[], object]] = {}
-
-    async def wait_until(self, condition: Callable[[], object]) -> None:
-        """Wait for the next ``fire`` at which ``condition`` is true."""
-        met = trio.Event()
-        self._conditions[met] = condition
-        try:
-            await met.wait()
-        finally:
-            del self._conditions[met]
-
-    def fire(self) -> None:
-        """Wake the tasks whose conditions are true."""
-        for met, condition in self._conditions.items():
-            if not met.is_set() and condition():
-                met.set()

@@ -14,12 +14,12 @@ from tests.simulator.mutants.mutant import mutant
 from trioquorum.peer.following import Following
 from trioquorum.peer.health import Health
 from trioquorum.peer.learner_master import LearnerHandler
-from trioquorum.peer.log_watchdog import LogWatchdog
 from trioquorum.simulator import gray_failures
 from trioquorum.simulator.gray_failures import RULE, GrayFailure
 from trioquorum.zab.election import Election
 from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.leader import Leader
+from trioquorum.zab.leader_placement import LeaderReport
 
 SOURCE: Final = "quorum-protocol §5.3"
 GIVES_WAY: Final = "a slow leader hands over to a healthy peer"
@@ -66,7 +66,7 @@ def a_leader_that_hears_nobody_stays(patch: pytest.MonkeyPatch) -> None:
 @mutant("quorum-protocol §15", RULE, seeds=2, **AT_REST)
 def a_leader_whose_disk_hangs_keeps_its_followers(patch: pytest.MonkeyPatch) -> None:
     shape(patch, [(0, 2), (2, 0)], hung=(0,))
-    patch.setattr(LogWatchdog, "watch", lambda self: trio.sleep_forever())
+    patch.setattr(LeaderReport, "log_hangs", False)
 
 
 @mutant("quorum-protocol §15", RULE, seeds=2, peers=5, **AT_REST)
