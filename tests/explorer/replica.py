@@ -7,7 +7,10 @@ machines ask for. Everything observable goes to ``outputs``, which ``replication
 from tests.explorer.processes import Constant
 from tests.explorer.search import require
 from tests.zab.kit import payload, reconfig_payload, show
-from trioquorum.errors import PeerProtocolError, RequestFailed
+from trioquorum.errors import CorruptLog, PeerProtocolError, RequestFailed
+from trioquorum.storage.advice import Diagnosis
+from trioquorum.storage.evidence import Evidence, Failure, OriginFacts, Trust
+from trioquorum.storage.verdict import decide
 from trioquorum.wire.quorum import (
     PacketType as P,
     QuorumPacket,
@@ -25,10 +28,11 @@ from trioquorum.zab.history_transfer import HistoryTransfer
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
 from trioquorum.zab.learner_handshake import LearnerHandshake, Stage
+from trioquorum.zab.losses import Loss, LossKind
 from trioquorum.zab.membership import MembershipState
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import next_config, outcome
-from trioquorum.zab.standing import DiskFacts, Standing, assess
+from trioquorum.zab.standing import Standing
 from trioquorum.zab.sync_plan import SyncView, plan_sync
 
 DURABLE = (
@@ -84,7 +88,7 @@ class Replica:
 
     @property
     def standing(self):
-        loss = "" if self.complete else "lost"
+        loss = None if self.complete else Loss(LossKind.UNSPECIFIED, "lost")
         return Standing(
             last_zxid=self.last_zxid, current_epoch=self.current, loss=loss, damaged_up_to=self.damaged_up_to
         )
@@ -164,13 +168,15 @@ class Replica:
         """Lose every record but the first, and keep the epoch files."""
         self.crash()
         self.log, self.flushed = Constant(self.log[:1]), min(self.flushed, 1)
-        self.complete = not assess(DiskFacts(last_zxid=self.last_zxid, marker_missing=True))
+        self.complete = decide(Evidence(origin=OriginFacts(tracked=True))).loss is None
 
     def damage_log(self):
         """Restart with a log that cannot be loaded, but whose last zxid can be read."""
         self.crash()
         self.damaged_up_to, self.log, self.flushed = max(self.last_zxid, self.damaged_up_to or 0), Constant(), 0
-        self.complete = not assess(DiskFacts(last_zxid=0, damage="damaged"))
+        self.complete = (
+            decide(Evidence(trust=Trust(repair=True), failure=Failure(CorruptLog, Diagnosis("damaged")))).loss is None
+        )
 
     def learn_config(self, voters, version):
         """Adopt the newer committed configuration in another peer's vote."""

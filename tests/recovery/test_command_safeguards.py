@@ -28,7 +28,8 @@ from trioquorum.monitor.status import _has_quorum
 from trioquorum.offline import logs
 from trioquorum.peer import run as peer_run
 from trioquorum.refusals import ActiveRefusals
-from trioquorum.storage import async_log_file, database, disk, set_aside
+from trioquorum.storage import async_log_file, disk, set_aside, verdict
+from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.system import System
 from trioquorum.zab import restores
 
@@ -80,9 +81,9 @@ SAFEGUARDS = {
         stub(importing, "_write_provenance"), empty_servers_first(command="import"), "the data was discarded"
     ),
     "an import keeps a loss": Safeguard(
-        edit(importing._write_provenance, "report.loss", '""'),
+        stub(importing, "encode_complete", b"{}"),
         case(commands.test_import_of_an_incomplete_replica_is_incomplete),
-        '"had logged" in',
+        "the loss was dropped",
     ),
     "an import is atomic": Safeguard(
         write_in_place, case(crashes.test_import_interrupted_at_each_step_can_be_repeated), "state_of(image"
@@ -110,7 +111,7 @@ SAFEGUARDS = {
         "accepted > day_s",
     ),
     "old logs do not undo a restore": Safeguard(
-        edit(database.Database._load_files, "if recorded.rolled_back and", "if False and"),
+        stub(verdict, "has_logs_from_before_restore", False),
         case(crashes.test_restore_is_not_undone_by_logs_left_in_the_log_directory),
         "DID NOT RAISE",
     ),
@@ -143,7 +144,7 @@ SAFEGUARDS = {
     "a truncated log is incomplete": Safeguard(
         stub(logs, "encode_complete", b"{}"),
         case(commands.test_truncated_directory_of_zookeeper_is_incomplete),
-        '"by an operator" in',
+        "the truncation was not recorded",
     ),
     "purge frees a nearly full disk": Safeguard(
         async_stub(logs, "compact"),
@@ -189,7 +190,7 @@ SAFEGUARDS = {
         "belongs to user",
     ),
     "a log of ZooKeeper 3.4 names its setting": Safeguard(
-        edit(database._no_snapshot_message, "snapshot.trust.empty=true", "--resync"),
+        stub(verdict, "_diagnose_missing_snapshot", Diagnosis("there is a log but no snapshot", Remedy.REPLACE_DATA)),
         case(commands.test_log_of_zookeeper_3_4_is_refused_with_the_setting_that_loads_it),
         "did not match",
     ),

@@ -30,6 +30,7 @@ from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.seeded import run
+from trioquorum.zab.losses import LossKind
 
 
 def loaded(files):
@@ -66,12 +67,16 @@ def test_data_is_kept_from_empty_servers_that_started_before_its_last_write(comm
 
 
 def test_import_of_an_incomplete_replica_is_incomplete():
-    assert "had logged" in loaded(imported(disk_states()["newest log lost"].files)).loss
+    loss = loaded(imported(disk_states()["newest log lost"].files)).loss
+    assert loss is not None, "the loss was dropped"
+    assert loss.kind is LossKind.SHORT_LOG
 
 
 def test_truncated_directory_of_zookeeper_is_incomplete():
     files = on_directory(of_zookeeper(), truncate, loaded(of_zookeeper()).zxid - 1)
-    assert "by an operator" in loaded(files).loss
+    loss = loaded(files).loss
+    assert loss is not None, "the truncation was not recorded"
+    assert loss.kind is LossKind.TRUNCATED
 
 
 def test_restore_accepts_the_root_of_a_volume(tmp_path):

@@ -123,7 +123,7 @@ async def test_own_snapshot_that_a_crash_left_unrecorded_is_accepted(alone, snap
     files |= directory({snapshot: (await load(MemoryDisk(files))).tree})
     files |= origin(epoch=1, committed=f"{E1 + 1:x}", tracked=True, alone=alone) | {"complete": encode_complete(E1 + 1)}
     db = await load(MemoryDisk(files))
-    assert (db.last_zxid, db.completeness.loss) == (snapshot, "")
+    assert (db.last_zxid, db.completeness.loss) == (snapshot, None)
 
 
 def test_log_that_is_lost_after_a_truncation_is_noticed():

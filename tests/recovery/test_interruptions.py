@@ -149,7 +149,9 @@ async def _restart_after(change):
 def test_replica_stays_complete_after_a_truncation():
     """The truncation removes the newest log file, which must not look like its loss."""
     disk_states()
-    assert run(0, _restart_after, lambda db: db.truncate(db.last_zxid - 1)).loss == "", "incomplete after a truncation"
+    assert run(0, _restart_after, lambda db: db.truncate(db.last_zxid - 1)).loss is None, (
+        "incomplete after a truncation"
+    )
 
 
 def test_replica_is_fuzzy_after_a_snapshot_without_the_following_transactions():

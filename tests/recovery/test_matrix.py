@@ -15,6 +15,7 @@ from tests.kit.budget import NIGHTLY
 from tests.recovery.disks import PAIR, WRITES, disk_states, files_of, recovered, resynced, unchecked_ensemble
 from trioquorum.events import BestReplicaIncomplete, DataUntrusted, HistoryKept, Refusal, RepairBlocked
 from trioquorum.peer import history_guard, quorum_peer
+from trioquorum.storage.advice import Remedy
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.seeded import run
 
@@ -126,7 +127,7 @@ class Operator:
             peer, refusal = self._advice()
             if isinstance(refusal, RepairBlocked):
                 await self._run(refusal, "trioquorum serve --resync", resynced, [peer])
-            elif refusal.remedy == history_guard.NO_DATA_REMEDY:
+            elif refusal.remedy == Remedy.RESTORE_OR_START_EMPTY.text():
                 await self._run(refusal, "remove its version-2 directories", emptied, [peer])
             elif isinstance(refusal, BestReplicaIncomplete):
                 await self._run(refusal, "trioquorum recover DATA_DIR", recovered, [refusal.peer])

@@ -30,28 +30,28 @@ from trioquorum.peer.snapshot_scheduler import SnapshotScheduler
 from trioquorum.pipeline import leader, service
 from trioquorum.simulator.campaign import Choice
 from trioquorum.simulator.simulation import simulate
-from trioquorum.storage import database, quarantine, snapshot_files
+from trioquorum.storage import database, quarantine, snapshot_files, verdict
 from trioquorum.storage.completeness import Completeness
 from trioquorum.storage.database import Database
 from trioquorum.testing.seeded import run
 from trioquorum.wire.records import Op
 from trioquorum.zab import election, restores, standing
 from trioquorum.zab.handshake import EpochAgreement
+from trioquorum.zab.losses import LossKind
 from trioquorum.zab.standing import Standing
 
 
-def ignore_loss(text):
-    def lose(real, self, reason, **options):
-        if text not in reason:
-            real(self, reason, **options)
+def ignore_loss(kind):
+    def assess(real, evidence):
+        return [loss for loss in real(evidence) if loss.kind is not kind]
 
-    return lambda patch: wrap(patch, Completeness, "lose")(lose)
+    return lambda patch: wrap(patch, verdict, "assess")(assess)
 
 
 def ignore_torn_snapshot(patch):
     """The missing log is noticed too, unless an operator has copied the files in."""
     stub(peer_run, "were_copied_in", True)(patch)
-    ignore_loss("newest snapshot needs")(patch)
+    ignore_loss(LossKind.TORN_SNAPSHOT)(patch)
 
 
 def forget_to_extend(patch):
@@ -98,13 +98,13 @@ FORGOT = "] forgot acknowledged writes"
 SAFEGUARDS = {
     # Completeness
     "a lost log directory is noticed": Safeguard(
-        ignore_loss("log directory"), third_late("behind", "log directory lost", "current"), FORGOT
+        ignore_loss(LossKind.LOG_DIRECTORY_LOST), third_late("behind", "log directory lost", "current"), FORGOT
     ),
     "a lost log file is noticed": Safeguard(
-        ignore_loss("had logged"), third_late("behind", "newest log lost", "current"), FORGOT
+        ignore_loss(LossKind.SHORT_LOG), third_late("behind", "newest log lost", "current"), FORGOT
     ),
     "epoch files without data are noticed": Safeguard(
-        ignore_loss("are gone"), third_late("behind", "only epoch files", "current"), FORGOT
+        ignore_loss(LossKind.DATA_REMOVED), third_late("behind", "only epoch files", "current"), FORGOT
     ),
     "a torn snapshot is noticed": Safeguard(ignore_torn_snapshot, needs_recover("torn snapshot"), "half of a multi"),
     "a new log file is recorded": Safeguard(

@@ -11,9 +11,10 @@ from trioquorum.errors import CorruptLog, DiskFailed, StorageError
 from trioquorum.events import DataUntrusted
 from trioquorum.limits import Limits
 from trioquorum.storage.database import Database
+from trioquorum.storage.evidence import Trust
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.provenance import INITIALIZE_MARKER, ORIGIN_FILE, Origin, Trust, move_initialize_marker
+from trioquorum.storage.provenance import INITIALIZE_MARKER, ORIGIN_FILE, Origin, move_initialize_marker
 from trioquorum.storage.snapshot_format import body_chunks
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.zab.quorum import Member, QuorumConfig

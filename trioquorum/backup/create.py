@@ -25,9 +25,9 @@ from trioquorum.offline.logs import unexpected_loss
 from trioquorum.peer.sasl import PeerAuthenticator
 from trioquorum.peer.tls import PeerTls, secured
 from trioquorum.process.clocks import fresh_nonce, fresh_random, wall_clock_ms
+from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.layout import find_layout
 from trioquorum.storage.snapshot_format import SnapshotParser
-from trioquorum.storage.snapshot_source import SOURCE_REMEDY, UNKNOWN_SOURCE
 from trioquorum.transport import Address, ByteLink, Link, Transports
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree, TreeFactory
@@ -35,6 +35,7 @@ from trioquorum.wire.quorum import decode_packets, encode_packets
 from trioquorum.wire.txn import decode_txn
 from trioquorum.zab import learner_effects as effects
 from trioquorum.zab.learner import Learner
+from trioquorum.zab.losses import LossKind
 from trioquorum.zab.quorum import QuorumConfig
 
 # The backup client joins the leader as an unlisted observer, receives the whole tree, and disconnects.
@@ -299,8 +300,8 @@ async def back_up_directory(folder: Path, data_dir: Path, log_dir: Path | None =
         loaded = await load_directory(layout.snapshots, layout.logs)
     except StorageError as error:
         raise type(error)(with_advice(error, layout)) from None
-    if UNKNOWN_SOURCE in loaded.loss:
-        raise StorageError(f"{data_dir}: {loaded.loss}, so no backup was made; {SOURCE_REMEDY}")
+    if loaded.loss is not None and loaded.loss.kind is LossKind.UNKNOWN_SOURCE:
+        raise StorageError(Diagnosis(f"{data_dir}: {loaded.loss}, so no backup was made", Remedy.REMOVE_FOREIGN_FILES))
     if loss := unexpected_loss(loaded.loss):
         raise StorageError(
             f"{data_dir} is incomplete, so no backup was made: {loss}; back up another server, put the missing files "

@@ -13,14 +13,16 @@ from trioquorum.errors import ConfigError, CorruptLog, CorruptSnapshot, StorageE
 from trioquorum.events import Event, Events
 from trioquorum.offline.folders import Overlay, load_database, open_overlays
 from trioquorum.offline.logs import FileReport, plan_truncation, purge, unexpected_loss, verify_command
-from trioquorum.storage.advice import adapt_remedies
+from trioquorum.storage.advice import Diagnosis, Remedy, adapt_remedies, diagnose
 from trioquorum.storage.completeness import COMPLETE_FILE
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.layout import Layout, find_layout, has_files
 from trioquorum.storage.provenance import Origin
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.storage.verdict import damage_loss, torn_snapshot_loss
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.zab.standing import DiskFacts, Standing, assess
+from trioquorum.zab.losses import Loss
+from trioquorum.zab.standing import Standing
 
 LOAD_ATTEMPTS: Final = 3
 """Load attempts: a running server may remove a file while it is being read."""
@@ -44,8 +46,8 @@ class LoadedDirectory(msgspec.Struct, kw_only=True):
     standing: Standing
 
     @property
-    def loss(self) -> str:
-        """The reason why the replica is incomplete, or an empty string."""
+    def loss(self) -> Loss | None:
+        """The reason why the replica is incomplete, or None."""
         return self.standing.loss
 
     @property
@@ -90,16 +92,16 @@ async def _load(layout: Layout, *, salvage: bool) -> LoadedDirectory:
     emitted: list[Event] = []
     disk, log_disk = await open_overlays(layout)
     if not sorted_by_zxid(await disk.list(), SNAPSHOT) and not sorted_by_zxid(await log_disk.list(), LOG):
-        raise StorageError(f"{folder}: no snapshot or log found; specify the data directory")
+        raise StorageError(Diagnosis(f"{folder}: no snapshot or log found", Remedy.SPECIFY_DATA_DIR))
     load = partial(load_database, disk, log_disk, Events(emitted.append))
     db = await load()
     standing = db.standing()
     loss = standing.loss
     if standing.last_zxid < standing.snapshot_end:
-        torn = assess(DiskFacts(last_zxid=standing.last_zxid, snapshot_end=standing.snapshot_end))[0].reason
+        torn = torn_snapshot_loss(standing.last_zxid, standing.snapshot_end)
         if not salvage:
-            command = f"trioquorum recover {layout.as_arguments()}"
-            raise StorageError(f"{folder}: {torn}; add the missing log, or run `{command}`")
+            problem = f"{folder}: {torn}"
+            raise StorageError(Diagnosis(problem, Remedy.ADD_LOG_OR_RECOVER, arguments=layout.as_arguments()))
         await disk.remove(sorted_by_zxid(await disk.list(), SNAPSHOT)[-1][1])
         older = None
         with suppress(StorageError):
@@ -107,7 +109,8 @@ async def _load(layout: Layout, *, salvage: bool) -> LoadedDirectory:
         if older is not None and older.last_zxid >= max(db.last_zxid, older.snapshot_end):
             db, loss = older, torn
         else:
-            db.tree.last_zxid, loss = db.snapshot_end, f"{torn}, so transactions in between may be applied in part"
+            db.tree.last_zxid = db.snapshot_end
+            loss = msgspec.structs.replace(torn, reason=f"{torn}, so transactions in between may be applied in part")
     epochs = await Epochs.load(disk, db.last_zxid)
     return LoadedDirectory(
         layout=layout,
@@ -138,12 +141,12 @@ def require_log_dir(layout: Layout) -> None:
         )
 
 
-async def find_startup_problem(layout: Layout) -> str:
-    """Return why a server would refuse this data or count it as incomplete, or an empty string."""
+async def find_startup_problem(layout: Layout) -> Loss | None:
+    """Return why a server would refuse this data or count it as incomplete, or None."""
     try:
         loaded = await load_directory(layout.snapshots, layout.logs)
     except StorageError as error:
-        return str(error).partition("; ")[0]
+        return damage_loss(diagnose(error))
     return unexpected_loss(loaded.loss)
 
 

@@ -30,6 +30,7 @@ from trioquorum.storage.provenance import IMPORTED_CLUSTER_ID, ORIGIN_FILE, enco
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.zxid import hexadecimal, zxid_epoch
+from trioquorum.zab.losses import Loss
 
 COPY_BYTES: Final = 1 << 20
 CONFIGS: Final = ("*.cfg", "*.cfg.dynamic*", "*.cfg.bak")
@@ -152,7 +153,7 @@ def _describe(report: Report, loaded: LoadedDirectory) -> None:
         compute_counts(tree),
     )
     report.membership = (tree.nodes[CONFIG].data or b"").decode(errors="replace")
-    report.cluster_id, report.loss = loaded.origin.born or None, loaded.loss
+    report.cluster_id, report.loss = loaded.origin.born or None, loaded.loss.reason if loaded.loss else ""
     report.lost_ephemerals = sum(
         len(paths) for session, paths in tree.ephemerals.items() if session not in tree.sessions
     )
@@ -206,13 +207,15 @@ async def take_over(report: Report, data_dir: Path, target: Path, done: Done = l
                 f"the copy ends at {loaded.zxid:#x} with digest {loaded.tree.digest:#x}, but {report.data_dir} had "
                 f"{report.zxid} with {report.digest}; stop the server that uses the source directory"
             )
-        _write_provenance(partial, loaded, report)
+        # The copy lacks the side files that show a loss, and the report has only its text.
+        loss = (await load_directory(Path(report.data_dir), Path(report.log_dir))).loss if report.loss else None
+        _write_provenance(partial, loaded, report, loss)
     if report.my_id is not None and not (target / MY_ID).exists():
         shutil.copyfile(data_dir / MY_ID, target / MY_ID)
     await trio.lowlevel.checkpoint()
 
 
-def _write_provenance(folder: Path, loaded: LoadedDirectory, report: Report) -> None:
+def _write_provenance(folder: Path, loaded: LoadedDirectory, report: Report, loss: Loss | None) -> None:
     """Mark imported data as an ensemble's history, so that empty servers cannot replace it with theirs.
 
     The tail of the log may never have been committed, so only the snapshot's transactions count as such.
@@ -223,7 +226,7 @@ def _write_provenance(folder: Path, loaded: LoadedDirectory, report: Report) -> 
         cluster_id = report.cluster_id or IMPORTED_CLUSTER_ID
         origin = encode_origin(zxid_epoch(loaded.zxid), committed, cluster_id, rolled_back=False)
         archive.write_durably(folder / ORIGIN_FILE, origin)
-    archive.write_durably(folder / COMPLETE_FILE, encode_complete(loaded.zxid, report.loss))
+    archive.write_durably(folder / COMPLETE_FILE, encode_complete(loaded.zxid, loss))
 
 
 def _copy(source: Path, target: Path, done: Done) -> None:

@@ -34,6 +34,7 @@ from trioquorum.offline.logs import verify_command
 from trioquorum.offline.snapshots import load
 from trioquorum.portable import shell_quote
 from trioquorum.process.clocks import wall_clock_ms
+from trioquorum.storage.advice import diagnose
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT, MEMBERSHIP_FILE
 from trioquorum.storage.layout import Layout, find_layout, has_files
@@ -44,6 +45,7 @@ from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.gaps import Gap, fork_zxid
 from trioquorum.zab.handshake import EPOCH_MAX
+from trioquorum.zab.losses import Loss
 from trioquorum.zab.reconfig import parse_config
 from trioquorum.zab.restores import EPOCHS_AHEAD, choose_epochs, clock_epoch
 from trioquorum.zab.standing import Standing, is_foreign, knowledge
@@ -214,8 +216,8 @@ class SurvivingData(msgspec.Struct, frozen=True, kw_only=True):
     gaps: tuple[Gap, ...] = ()
 
     @property
-    def loss(self) -> str:
-        """The reason why the data is incomplete, or an empty string."""
+    def loss(self) -> Loss | None:
+        """The reason why the data is incomplete, or None."""
         return self.standing.loss
 
 
@@ -290,7 +292,7 @@ async def _load_survivor(data_dir: Path, layout: Layout) -> LoadedDirectory:
         return await load_directory(layout.snapshots, layout.logs, salvage=True)
     except StorageError as error:
         raise type(error)(
-            f"{data_dir} cannot be used, omit it: {str(error).partition('; ')[0]}; if it has the newest data, "
+            f"{data_dir} cannot be used, omit it: {diagnose(error).problem}; if it has the newest data, "
             f"`{verify_command(layout)}` shows how to keep the part before the damage"
         ) from None
 

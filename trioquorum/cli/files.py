@@ -20,6 +20,7 @@ from trioquorum.wire.zxid import zxid_epoch
 if TYPE_CHECKING:
     from trioquorum.offline.logs import FileReport
     from trioquorum.storage.layout import Layout
+    from trioquorum.zab.losses import Loss
 
 log_app = typer.Typer(cls=Commands, help="Inspect, verify and truncate transaction logs.", no_args_is_help=True)
 snapshot_app = typer.Typer(cls=Commands, help="Inspect, verify and compare snapshots.", no_args_is_help=True)
@@ -144,23 +145,23 @@ def _verify_data_dir(data_dir: Path, log_dir: Path | None, *, as_json: bool) -> 
             _warn(f"{layout.logs} has no log, and needs none")
         return True
     if not has_damaged_log and as_json:
-        print_json(FileReport(file=str(data_dir), problem=problem))
+        print_json(FileReport(file=str(data_dir), problem=str(problem)))
     elif not has_damaged_log:
         typer.echo(f"{data_dir}: {problem}")
     typer.echo(f"{_advise(layout, problem, reports, is_alone=is_alone)}.", err=True)
     return False
 
 
-def _advise(layout: "Layout", problem: str, reports: list["FileReport"], *, is_alone: bool) -> str:
+def _advise(layout: "Layout", problem: "Loss | None", reports: list["FileReport"], *, is_alone: bool) -> str:
     """Return the least destructive remedy for a startup ``problem`` or for the problems in ``reports``."""
     from trioquorum.backup.directory import find_dispensable_snapshot, find_last_good_zxid, is_repaired_by_purge
-    from trioquorum.offline.logs import EMPTY_LOG
-    from trioquorum.storage.snapshot_source import SOURCE_REMEDY, UNKNOWN_SOURCE
+    from trioquorum.storage.advice import Remedy
+    from trioquorum.zab.losses import LossKind
 
     advice = "Restore a backup" if is_alone else _RESYNC_ADVICE
-    if UNKNOWN_SOURCE in problem:
-        advice = f"{problem}; {SOURCE_REMEDY}"
-    elif not problem and EMPTY_LOG in reports[-1].problem:
+    if problem is not None and problem.kind is LossKind.UNKNOWN_SOURCE:
+        advice = f"{problem}; {Remedy.REMOVE_FOREIGN_FILES.text()}"
+    elif not problem and reports[-1].problem and reports[-1].is_empty:
         advice = f"If the server crashed, remove {reports[-1].file}; otherwise restore it"
     elif trio.run(is_repaired_by_purge, layout):
         command = f"trioquorum purge {layout.as_arguments()} --keep 1"
@@ -182,13 +183,10 @@ def _print_reports(
     files: list[Path], snapshot_dir: Path | None, *, as_json: bool, is_alone: bool = False
 ) -> list["FileReport"]:
     from trioquorum.offline.logs import verify
-    from trioquorum.storage.advice import for_sole_copy
 
     with progress("checking", files) as read:
-        reports = trio.run(verify, files, read, snapshot_dir)
+        reports = trio.run(partial(verify, files, read, snapshot_dir, is_sole_copy=is_alone))
     for report in reports:
-        if is_alone:
-            report.problem = for_sole_copy(report.problem)
         if as_json:
             print_json(report)
             continue

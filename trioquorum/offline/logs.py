@@ -1,6 +1,5 @@
 """Verify, purge, truncate and dump transaction logs without a server (ZooKeeper's TxnLogToolkit and PurgeTxnLog)."""
 
-import re
 import shutil
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
@@ -19,18 +18,19 @@ from trioquorum.offline.json_format import Json, describe_txn, is_below, is_same
 from trioquorum.offline.moments import hexadecimal_hint
 from trioquorum.offline.snapshots import last_zxid_in
 from trioquorum.portable import flush_path
+from trioquorum.storage.advice import Diagnosis, Remedy, diagnose
 from trioquorum.storage.completeness import COMPLETE_FILE, encode_complete
 from trioquorum.storage.disk import LOCK_FILE, Disk, sync_directory
 from trioquorum.storage.layout import Layout, find_layout
-from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, Stop, previous_zxid
+from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, Stop, follows, previous_zxid
 from trioquorum.storage.retention import compact, has_digest, purge as purge_folders
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
-from trioquorum.storage.snapshot_source import SOURCE_REMEDY
-from trioquorum.storage.txn_log import FileReader, TxnLog, follows
+from trioquorum.storage.txn_log import FileReader, TxnLog
 from trioquorum.wire.txn import Txn, decode_txn
 from trioquorum.wire.zxid import zxid_counter, zxid_epoch
+from trioquorum.zab.losses import Loss, LossKind, truncation_loss
 
-EMPTY_LOG: Final = "because of a crash before its first write, or because its content was lost"
+_EMPTY_LOG: Final = "because of a crash before its first write, or because its content was lost"
 
 
 class LogRecord(msgspec.Struct, frozen=True):
@@ -58,6 +58,11 @@ class FileReport(msgspec.Struct, kw_only=True):
     problem: str = ""
     note: str = ""
 
+    @property
+    def is_empty(self) -> bool:
+        """True if the file is the last one and lacks even a header."""
+        return not self.bytes_used
+
 
 class Records:
     """Reads the records of one log file in batches."""
@@ -81,21 +86,26 @@ class Records:
 
 
 async def verify(
-    files: Sequence[Path], read: Callable[[int], object] = lambda _: None, snapshot_dir: Path | None = None
+    files: Sequence[Path],
+    read: Callable[[int], object] = lambda _: None,
+    snapshot_dir: Path | None = None,
+    *,
+    is_sole_copy: bool = False,
 ) -> list[FileReport]:
     """Verify every record of ``files``, oldest file first: checksums, encoding, zxid order and gaps.
 
     ``read`` is called with the number of bytes processed. ``snapshot_dir`` has the snapshots that may cover a gap, if
-    they are not next to the logs.
+    they are not next to the logs. With ``is_sole_copy`` the remedies need no other server.
     """
     reports = []
     last = 0
     for number, file in enumerate(files):
         snapshots = [zxid for zxid, _ in sorted_by_zxid(await Folder(snapshot_dir or file.parent).list(), SNAPSHOT)]
-        report = await _verify(file, last, files[:number], snapshots, is_last=number == len(files) - 1)
+        is_last = number == len(files) - 1
+        report = await _verify(file, last, files[:number], snapshots, is_last=is_last, is_sole_copy=is_sole_copy)
         # Only the side files can tell a crash before the first flush from a log that lost its content.
         if report.note and (snapshot_dir is None or not file.with_name(COMPLETE_FILE).exists()):
-            report.problem, report.note = f"{report.note}, {EMPTY_LOG}", ""
+            report.problem, report.note = f"{report.note}, {_EMPTY_LOG}", ""
         last = report.last_zxid or last
         read(report.bytes_total)
         reports.append(report)
@@ -105,7 +115,9 @@ async def verify(
     return reports
 
 
-async def _verify(file: Path, last: int, earlier: Sequence[Path], snapshots: list[int], *, is_last: bool) -> FileReport:
+async def _verify(
+    file: Path, last: int, earlier: Sequence[Path], snapshots: list[int], *, is_last: bool, is_sole_copy: bool
+) -> FileReport:
     await trio.lowlevel.checkpoint()
     report = FileReport(file=file.name, bytes_total=file.stat().st_size)
     folder = Folder(file.parent)
@@ -127,7 +139,7 @@ async def _verify(file: Path, last: int, earlier: Sequence[Path], snapshots: lis
             report.records += len(batch)
             report.last_zxid = last
     except (CorruptLog, PeerProtocolError) as error:
-        report.problem = str(error)
+        report.problem = str(diagnose(error).adapt(is_sole_copy=is_sole_copy))
     report.bytes_used = reader.at
     report.torn = reader.stop is Stop.TORN
     if report.torn and not is_last and not report.problem:
@@ -271,9 +283,9 @@ async def _plan_purge(
     try:
         db = await load_database(*disks, Events(read))
     except StorageError as error:
-        raise type(error)(f"{str(error).partition('; ')[0]}; {advice}") from None
+        raise type(error)(f"{diagnose(error).problem}; {advice}") from None
     if db.unknown_source:
-        raise StorageError(f"{db.unknown_source}, so the older files are kept; {SOURCE_REMEDY}")
+        raise StorageError(Diagnosis(f"{db.unknown_source}, so the older files are kept", Remedy.REMOVE_FOREIGN_FILES))
     if loss := unexpected_loss(db.completeness.loss):
         raise StorageError(f"{loss}; {advice}")
     return names
@@ -287,12 +299,11 @@ def verify_command(layout: Layout) -> str:
 # Truncating the log of a stopped server.
 
 PRE_TRUNCATE_NAME: Final = "before-truncate"
-_TRUNCATED: Final = re.compile("the log was truncated to 0x[0-9a-f]+ by an operator")
 
 
-def unexpected_loss(loss: str) -> str:
+def unexpected_loss(loss: Loss | None) -> Loss | None:
     """Return ``loss``, the reason why a replica is incomplete, unless an operator caused it with ``truncate``."""
-    return "" if _TRUNCATED.fullmatch(loss) else loss
+    return None if loss is None or loss.kind is LossKind.TRUNCATED else loss
 
 
 class TruncationPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -316,7 +327,7 @@ async def plan_truncation(layout: Layout, zxid: int) -> TruncationPlan:
     try:
         db = await load_database(disk, log_disk)
     except StorageError as error:
-        problem = str(error).partition("; ")[0]
+        problem = diagnose(error).problem
         raise type(error)(
             f"cannot truncate to {zxid:#x}: {problem}; `{verify_command(layout)}` names the last good transaction"
         ) from None
@@ -364,7 +375,7 @@ async def truncate(
 async def _cut(disk: Disk, log_disk: Disk, zxid: int, snapshots: Sequence[str]) -> None:
     # A server must not vouch for what it may have acknowledged. If all voters are truncated, they still serve, and
     # their leader records the rollback.
-    marker = encode_complete(0, f"the log was truncated to {zxid:#x} by an operator", truncated_to=zxid)
+    marker = encode_complete(0, truncation_loss(zxid), truncated_to=zxid)
     await log_disk.write_atomic(COMPLETE_FILE, marker)
     for name in reversed(snapshots):
         await disk.remove(name)

@@ -29,9 +29,10 @@ from trioquorum.offline.log_cursor import Files, HistoryStart, LogCursor, time_o
 from trioquorum.offline.moments import ZXID_MAX, format_time
 from trioquorum.offline.snapshots import read_decompressed
 from trioquorum.offline.timeline import Gap, HistoryUnavailable, Timeline
+from trioquorum.storage.log_format import follows
 from trioquorum.storage.snapshot_files import name_mismatch
 from trioquorum.storage.snapshot_format import SnapshotParser
-from trioquorum.storage.txn_log import Record, follows
+from trioquorum.storage.txn_log import Record
 from trioquorum.tree.acl import AclList, Identity, allowed
 from trioquorum.tree.apply import apply_part
 from trioquorum.tree.data_tree import DataTree

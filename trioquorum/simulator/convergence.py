@@ -13,6 +13,7 @@ from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
 from trioquorum.simulator.checkers import trees
 from trioquorum.simulator.committed_history import CommittedHistory, read_logs
+from trioquorum.storage.advice import Remedy, diagnose
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
@@ -57,7 +58,8 @@ async def _check_snapshots(peer: MemoryPeer) -> None:
         try:
             db = await _load(disk, keeps_digest=peer.database.tree.keeps_digest)
         except StorageError as error:
-            invariant("does not match the digest" not in str(error), rule, peer=peer.id, snapshot=name, error=error)
+            has_same_digests = diagnose(error).remedy is not Remedy.DISABLE_DIGESTS
+            invariant(has_same_digests, rule, peer=peer.id, snapshot=name, error=error)
         else:
             same = db.last_zxid != peer.database.last_zxid or db.tree.digest == peer.database.tree.digest
             invariant(same, rule, peer=peer.id, snapshot=name, to=db.last_zxid)

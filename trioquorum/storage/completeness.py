@@ -10,15 +10,18 @@ so the loss of any file at the end of the history is noticed. A replica is **inc
 
 Only a synchronization with a leader, an accepted rollback of all voters, or ``restore``, ``import`` and ``recover``
 make it complete again. Data written by ZooKeeper or an earlier version has no such file, and gets one at its first
-start. ``zab/standing.py`` makes these decisions.
+start. ``storage/verdict.py`` makes these decisions.
 """
 
+import re
 from typing import Final, Self
 
 import msgspec
 import trio
 
 from trioquorum.storage.disk import Disk
+from trioquorum.storage.evidence import MarkerFacts
+from trioquorum.zab.losses import UNKNOWN_SOURCE_TEXT, Loss, LossKind, worst_loss
 
 COMPLETE_FILE: Final = "complete"
 
@@ -26,8 +29,7 @@ COMPLETE_FILE: Final = "complete"
 class Completeness:
     """One replica's ``complete`` file.
 
-    ``loss`` says why the replica is incomplete, and is empty if it is complete. ``usable`` is false if its data must
-    not be served even when no voter has more, because no operator has accepted the loss.
+    ``loss`` says why the replica is incomplete, and is None if it is complete.
     ``fuzzy`` is true between receiving a leader's snapshot and the transactions that make it exact.
     ``truncated_to`` is the last transaction that ``log truncate`` kept; only the loss of later ones is accepted.
     ``cluster_id`` ties the file to ``origin``, and is 0 if unknown. ``announced`` is the zxid up to which
@@ -35,8 +37,7 @@ class Completeness:
     """
 
     def __init__(self, disk: Disk, stored: "_File | None") -> None:
-        self.loss = "" if stored is None else stored.loss
-        self.usable = stored is None or stored.usable
+        self.loss = None if stored is None else _decode_loss(stored)
         self.fuzzy = stored is not None and stored.fuzzy
         self.truncated_to = 0 if stored is None else stored.truncated_to
         self.cluster_id = 0 if stored is None else stored.cluster_id
@@ -58,7 +59,7 @@ class Completeness:
                 msgspec.json.decode(await disk.read(COMPLETE_FILE), type=_File) if COMPLETE_FILE in names else None,
             )
         except (msgspec.DecodeError, ValueError):
-            return cls(disk, _File(loss=f"the file {COMPLETE_FILE} is corrupt"))
+            return cls(disk, _File(loss=f"the file {COMPLETE_FILE} is corrupt", kind=LossKind.CORRUPT_MARKER.value))
 
     @property
     def exists(self) -> bool:
@@ -70,10 +71,26 @@ class Completeness:
         """The zxid that the data must reach."""
         return self._zxid
 
-    def lose(self, reason: str, *, usable: bool = True) -> None:
+    @property
+    def usable(self) -> bool:
+        """False if the data must not be served even when no voter has more: no operator has accepted its loss."""
+        return self.loss is None or self.loss.usable
+
+    def facts(self) -> MarkerFacts:
+        """Return the contents, for the verdict at startup."""
+        return MarkerFacts(
+            exists=self.exists,
+            zxid=self._zxid,
+            loss=self.loss,
+            fuzzy=self.fuzzy,
+            truncated_to=self.truncated_to,
+            cluster_id=self.cluster_id,
+            announced=self.announced,
+        )
+
+    def lose(self, loss: Loss) -> None:
         """Mark the replica as incomplete, in memory only: putting the files back and restarting undoes it."""
-        if not self.loss or (self.usable and not usable):
-            self.loss, self.usable = reason, self.usable and usable
+        self.loss = worst_loss(self.loss, loss)
 
     async def require(self, zxid: int) -> None:
         """Record that damaged files reached ``zxid``. Unlike a recorded loss, intact files can satisfy that."""
@@ -122,7 +139,7 @@ class Completeness:
     async def synchronized(self, zxid: int) -> None:
         """Record that the replica holds a leader's whole history, up to ``zxid``, which makes it complete."""
         if self.loss or self.fuzzy:
-            self.loss, self.usable, self.fuzzy, self._zxid = "", True, False, zxid
+            self.loss, self.fuzzy, self._zxid = None, False, zxid
             self.truncated_to = 0
             await self._write()
 
@@ -130,9 +147,15 @@ class Completeness:
         # Shielded: memory must not stay ahead of the disk when a role is cancelled.
         with trio.CancelScope(shield=True):
             async with self._writing:
-                announced = self.announced if self.announced > self._zxid else 0
                 file = _File(
-                    f"{self._zxid:x}", self.loss, self.usable, self.fuzzy, self.truncated_to, self.cluster_id, announced
+                    zxid=f"{self._zxid:x}",
+                    loss=self.loss.reason if self.loss else "",
+                    usable=self.usable,
+                    fuzzy=self.fuzzy,
+                    truncated_to=self.truncated_to,
+                    cluster_id=self.cluster_id,
+                    announced=self.announced if self.announced > self._zxid else 0,
+                    kind=self.loss.kind.value if self.loss else "",
                 )
                 if file != self._stored:
                     await self._disk.write_atomic(COMPLETE_FILE, msgspec.json.encode(file))
@@ -140,7 +163,10 @@ class Completeness:
 
 
 class _File(msgspec.Struct, frozen=True, omit_defaults=True):
-    """JSON schema of the ``complete`` file; ``zxid`` is hexadecimal."""
+    """JSON schema of the ``complete`` file; ``zxid`` is hexadecimal.
+
+    ``loss``, ``usable`` and ``kind`` are the fields of a ``Loss``. Earlier versions neither read nor write ``kind``.
+    """
 
     zxid: str = "0"
     loss: str = ""
@@ -149,8 +175,25 @@ class _File(msgspec.Struct, frozen=True, omit_defaults=True):
     truncated_to: int = 0
     cluster_id: int = 0
     announced: int = 0
+    kind: str = ""
 
 
-def encode_complete(zxid: int, loss: str = "", truncated_to: int = 0) -> bytes:
-    """Return the contents of the ``complete`` file for data that an operator's command wrote, up to ``zxid``."""
-    return msgspec.json.encode(_File(f"{zxid:x}", loss, truncated_to=truncated_to))
+def _decode_loss(file: _File) -> Loss | None:
+    """Return the loss that ``file`` records. If an earlier version wrote it, the kind is inferred from the text."""
+    if not file.loss:
+        return None
+    if file.kind in set(LossKind):
+        kind = LossKind(file.kind)
+    elif UNKNOWN_SOURCE_TEXT in file.loss:
+        kind = LossKind.UNKNOWN_SOURCE
+    elif re.fullmatch("the log was truncated to 0x[0-9a-f]+ by an operator", file.loss):
+        kind = LossKind.TRUNCATED
+    else:
+        kind = LossKind.UNSPECIFIED
+    return Loss(kind, file.loss, file.usable)
+
+
+def encode_complete(zxid: int, loss: Loss | None = None, truncated_to: int = 0) -> bytes:
+    """Return the ``complete`` file for data up to ``zxid`` that an operator's command wrote, which makes it usable."""
+    reason, kind = (loss.reason, loss.kind.value) if loss else ("", "")
+    return msgspec.json.encode(_File(f"{zxid:x}", reason, truncated_to=truncated_to, kind=kind))

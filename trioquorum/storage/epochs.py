@@ -26,7 +26,7 @@ import trio
 
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.invariants import invariant
-from trioquorum.storage.advice import EPOCHS_HINT
+from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.disk import Disk, PreparedDisk
 from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.handshake import recovered_epoch
@@ -64,15 +64,15 @@ class Epochs:
         interrupted = epoch > current and CURRENT_EPOCH_TMP_FILE in names
         unfinished = _parse_number(await disk.read(CURRENT_EPOCH_TMP_FILE)) if interrupted else -1
         if epoch > max(current, accepted):
-            raise StorageError(
+            problem = (
                 f"the database is at epoch {epoch}, but {CURRENT} is {current} and {ACCEPTED_EPOCH_FILE} {accepted}: "
-                f"they were lost or come from another server; {EPOCHS_HINT}"
+                "they were lost or come from another server"
             )
+            raise StorageError(Diagnosis(problem, Remedy.REPLACE_EPOCHS))
         current = recovered_epoch(last_zxid, current=current, accepted=accepted, unfinished=unfinished)
         if current > accepted:
-            raise StorageError(
-                f"{ACCEPTED_EPOCH_FILE} is {accepted} but {CURRENT} is {current}: one of them was lost; {EPOCHS_HINT}"
-            )
+            problem = f"{ACCEPTED_EPOCH_FILE} is {accepted} but {CURRENT} is {current}: one of them was lost"
+            raise StorageError(Diagnosis(problem, Remedy.REPLACE_EPOCHS))
         if ACCEPTED_EPOCH_FILE not in names:
             await disk.write_atomic(ACCEPTED_EPOCH_FILE, b"%d" % accepted)
         if CURRENT not in names or current != await _read_number(disk, CURRENT):
@@ -152,7 +152,8 @@ async def read_current_epoch(disk: Disk) -> int:
 async def _read_number(disk: Disk, name: str) -> int:
     text = (await disk.read(name)).strip()
     if (number := _parse_number(text)) < 0:
-        raise StorageError(f"{name} contains {text[:20]!r}, which is not a number; restore the file, or {EPOCHS_HINT}")
+        problem = f"{name} contains {text[:20]!r}, which is not a number"
+        raise StorageError(Diagnosis(problem, Remedy.RESTORE_EPOCH_FILE))
     return number
 
 

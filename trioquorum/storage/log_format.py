@@ -29,6 +29,7 @@ from trioquorum.errors import CorruptLog
 from trioquorum.framing import LONG_BYTES
 from trioquorum.limits import REQUEST_BYTES_MAX
 from trioquorum.wire.txn import payload_zxid
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 
 HEADER: Final = b"ZKLG\x00\x00\x00\x02\x00\x00\x00\x00\x00\x00\x00\x00"
 """Magic, version 2, database id 0, as ZooKeeper writes it."""
@@ -57,6 +58,11 @@ _PREVIOUS_ZXID: Final = Struct(">Q")
 
 # The zero half of a checksum, followed by its other half, which is never zero.
 _CHECKSUM_PATTERN: Final = re.compile(rb"\0(?=\0\0\0(?!\0\0\0\0))")
+
+
+def follows(zxid: int, last: int) -> bool:
+    """Return True if ``zxid`` directly follows ``last``: the next counter, or the first zxid of a higher epoch."""
+    return zxid == last + 1 or (zxid_epoch(zxid) > zxid_epoch(last) and zxid_counter(zxid) == 1)
 
 
 def header(before: int) -> bytes:

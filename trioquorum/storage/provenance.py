@@ -36,8 +36,10 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConfigError, StorageError
+from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.completeness import COMPLETE_FILE
 from trioquorum.storage.disk import Disk, RealDisk
+from trioquorum.storage.evidence import OriginFacts
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 from trioquorum.zab.gaps import Gap, fork_zxid, with_rollbacks
@@ -93,10 +95,7 @@ class Origin:
             lists = [alone(my_id)] * file.alone + [parse_config(text) for text in file.lists]
             origin = cls(disk, file.epoch, int(file.committed, 16), lists, file.born)
         except (msgspec.DecodeError, ConfigError, ValueError) as error:
-            raise StorageError(
-                f"{ORIGIN_FILE} cannot be read: {error}; remove it if the list of servers has not changed since this "
-                "server last ran"
-            ) from None
+            raise StorageError(Diagnosis(f"{ORIGIN_FILE} cannot be read: {error}", Remedy.REMOVE_ORIGIN)) from None
         origin.rolled_back, origin.tracked, origin._stored = file.rolled_back, file.tracked, file
         origin.rollbacks, origin.fence = file.rollbacks, file.fence
         origin.witness, origin.branch = file.witness, file.branch
@@ -118,6 +117,18 @@ class Origin:
     def is_sole_copy(self) -> bool:
         """True if the history was written by a standalone server or a single voter."""
         return bool(self.lists) and all(len(each.voters) == 1 for each in self.lists)
+
+    def facts(self) -> OriginFacts:
+        """Return the part of the contents on which the verdict at startup depends."""
+        return OriginFacts(
+            epoch=self.epoch,
+            committed=self.committed,
+            cluster_id=self.born,
+            tracked=self.tracked,
+            rolled_back=self.rolled_back,
+            is_standalone=self.is_standalone,
+            is_sole_copy=self.is_sole_copy,
+        )
 
     async def join(self, config: QuorumConfig, written_under: tuple[QuorumConfig, ...]) -> None:
         """Durably add ``config``, the server list of a leader that is about to be established, to ``written_under``.
@@ -242,28 +253,11 @@ def _is_standalone(config: QuorumConfig) -> bool:
     return [member.quorum for member in config.members.values()] == [_PLACEHOLDER_ADDRESS]
 
 
-# Trusting missing data (quorum-protocol §21; ZOOKEEPER-2325, -3056, -3644).
-#
-# A voter that lost its data must not vote as if nothing had been written: transactions that it helped to commit could
-# be outvoted.
+# Signs of an operator's intent
 
 INITIALIZE_MARKER: Final = "initialize"
 COPY_MARGIN_NS: Final = 10_000_000
 """Files whose change times differ by less were probably copied together, as a whole directory."""
-
-
-class Trust(msgspec.Struct, frozen=True, kw_only=True):
-    """How to load doubtful data.
-
-    ``empty`` treats an empty directory as new, and ``no_snapshot`` accepts a log without a snapshot. ``copied_in``
-    means that an operator has replaced the snapshots and logs. With ``repair``, damaged data is not an error, because
-    other servers have a copy.
-    """
-
-    empty: bool = True
-    no_snapshot: bool = False
-    copied_in: bool = False
-    repair: bool = False
 
 
 def were_copied_in(disks: Sequence[Disk]) -> bool:
@@ -285,7 +279,7 @@ def were_copied_in(disks: Sequence[Disk]) -> bool:
 
 
 def move_initialize_marker(data_log_dir: Path, folder: Path) -> None:
-    """Move the operator's ``initialize`` marker into the log directory, where ``Database.load`` consumes it.
+    """Move the operator's ``initialize`` marker into the log directory, where ``Recovery`` consumes it.
 
     Raises:
         OSError: the marker exists but cannot be moved.

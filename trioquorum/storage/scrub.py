@@ -13,11 +13,13 @@ from typing import NamedTuple, TypeVar, cast
 
 import trio
 
-from trioquorum.errors import StorageError
+from trioquorum.errors import CorruptSnapshot, StorageError
+from trioquorum.storage.advice import diagnose
 from trioquorum.storage.disk import Disk
+from trioquorum.storage.log_format import follows
 from trioquorum.storage.retention import verify_snapshot
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
-from trioquorum.storage.txn_log import FileReader, TxnLog, follows
+from trioquorum.storage.txn_log import FileReader, TxnLog
 
 _T = TypeVar("_T")
 
@@ -60,10 +62,12 @@ class Scrub:
         for _ in range(2):
             try:
                 return await read(cast("Disk", _ThrottledDisk(disk, self._bytes_per_s)))
+            except CorruptSnapshot as error:  # Unlike the other errors, this one does not name the file.
+                problem = f"{name} is damaged: {error}"
             except StorageError as error:
-                problem = str(error).partition("; ")[0]
+                problem = diagnose(error).problem
         if name in await disk.list():
-            self.problems.append(problem if name in problem else f"{name} is damaged: {problem}")
+            self.problems.append(problem)
             self.damaged.append((disk, name))
         else:
             self._purged = True

@@ -7,7 +7,7 @@ It is **fuzzy**. To stop all writes until a large tree is on disk would take sec
 transactions continue. Parts that are written later contain changes that earlier ones lack. That does no harm: every
 transaction after the snapshot's zxid is replayed over it, and sets the same values again.
 
-``storage/database.py`` calls these functions; the format is in ``storage/snapshot_format.py``.
+The format is in ``storage/snapshot_format.py``.
 
 - ``write_snapshot`` writes to a temporary name and renames at the end, so a file with a snapshot's name is complete.
 - ``load_newest`` skips damaged ones and reports them. The log has to reach back to the one that it uses; the caller
@@ -27,7 +27,7 @@ import trio
 
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import Events, SnapshotSkipped, SnapshotTaken
-from trioquorum.storage.advice import RESYNC_HINT
+from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.compression import (
     GZIP_MAGIC,
     SNAPPY_MAGIC,
@@ -180,10 +180,8 @@ async def load_newest(
                 tree, zxid, parser.digest, newer, parser.end_zxid, "" if parser.recorded_zxid else name
             )
     if skipped:
-        raise CorruptSnapshot(
-            f"none of the {len(candidates)} snapshots can be used (the newest is {candidates[0][1]}); restore one, or "
-            f"{RESYNC_HINT}"
-        )
+        problem = f"none of the {len(candidates)} snapshots can be used (the newest is {candidates[0][1]})"
+        raise CorruptSnapshot(Diagnosis(problem, Remedy.RESTORE_FILES, files="one"))
     return None
 
 

@@ -1,4 +1,4 @@
-"""Decides at startup whether the newest snapshot belongs to this server's history (disk-format §5).
+"""Decides at startup whether the newest snapshot belongs to this server's history (disk-format §5). Pure.
 
 Another ensemble's snapshot may be newer than all local data, and would then replace the data of every member. Neither
 its name nor the epoch files prove anything, since they are copied with it. ZooKeeper's format has no cluster id, and
@@ -14,122 +14,92 @@ Without evidence the source is **unknown**: a member is then incomplete, and no 
 ZooKeeper nor a restore by copying files explains that, the data is damaged.
 """
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from typing import Final
+from enum import Enum, auto
 
-import trio
-
-from trioquorum.errors import CorruptLog, CorruptSnapshot, PeerProtocolError
-from trioquorum.storage.disk import Disk
-from trioquorum.storage.epochs import read_current_epoch
-from trioquorum.storage.provenance import ORIGIN_FILE, Origin, fingerprint
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, LoadedSnapshot, sorted_by_zxid
-from trioquorum.storage.txn_log import Record, TxnLog, follows
-from trioquorum.tree.digest import VERSION
-from trioquorum.wire.txn import decode_txn
+from trioquorum.storage.evidence import Evidence, SnapshotFacts, Trial
+from trioquorum.storage.log_format import follows
 from trioquorum.wire.zxid import zxid_counter, zxid_epoch
+from trioquorum.zab.losses import UNKNOWN_SOURCE_TEXT, LossKind
 from trioquorum.zab.standing import is_foreign
 
-UNKNOWN_SOURCE: Final = "does not continue this server's history"
-"""Part of every message about a snapshot of unknown source."""
-SOURCE_REMEDY: Final = (
-    f"move files that came from another server out of the directory, or remove {ORIGIN_FILE} if they are meant to "
-    "replace the data or if ZooKeeper has run on this directory"
-)
+
+class Source(Enum):
+    """The history to which the newest snapshot belongs."""
+
+    OWN = auto()
+    UNKNOWN = auto()
+    FOREIGN = auto()
 
 
-class SourceCheck:
-    """Looks for evidence that the ``loaded`` snapshot continues the history that ``origin`` describes."""
+def is_comparable(evidence: Evidence) -> bool:
+    """Return True if the side files describe a complete replica, with which a snapshot can be compared."""
+    marker = evidence.marker
+    return evidence.origin.tracked and marker.exists and marker.loss is None and not marker.fuzzy
 
-    def __init__(self, disk: Disk, log: TxnLog, origin: Origin, loaded: LoadedSnapshot) -> None:
-        self._disk = disk
-        self._log = log
-        self._origin = origin
-        self._loaded = loaded
-        marker = log.completeness
-        is_own_marker = not is_foreign(origin.born, marker.cluster_id, predates=False)
-        self._reached = max(origin.committed, marker.zxid if is_own_marker else 0)
-        self._announced = marker.announced if is_own_marker else 0
 
-    async def run(self, replay_from: Callable[[int], Awaitable[int | None]], *, copied_in: bool) -> str:
-        """Return why the snapshot's source is unknown, or an empty string if it is this server's.
+def judge_source(evidence: Evidence) -> Source:
+    """Return the source of the newest snapshot. A replica that is incomplete already keeps its earlier verdict."""
+    snapshot, loss = evidence.snapshot, evidence.marker.loss
+    if snapshot is None:
+        return Source.OWN
+    if not is_comparable(evidence):
+        return Source.UNKNOWN if loss is not None and loss.kind is LossKind.UNKNOWN_SOURCE else Source.OWN
+    if not snapshot.contradicts_witness and (_is_recorded(evidence, snapshot) or _is_replayed(evidence, snapshot)):
+        return Source.OWN
+    if evidence.trust.copied_in or (not snapshot.contradicts_witness and _may_be_from_zookeeper(evidence, snapshot)):
+        return Source.UNKNOWN
+    return Source.FOREIGN
 
-        ``replay_from`` replays the whole log over the newest snapshot up to a zxid, and returns the tree's digest, or
-        None on a contradiction. ``copied_in`` means that an operator has replaced all snapshots and logs.
 
-        Raises:
-            CorruptSnapshot: the snapshot belongs to other data than the log or ``origin``.
-        """
-        await trio.lowlevel.checkpoint()
-        origin, marker, zxid = self._origin, self._log.completeness, self._loaded.zxid
-        if not (origin.tracked and marker.exists) or marker.loss or marker.fuzzy:
-            return marker.loss if UNKNOWN_SOURCE in marker.loss else ""
-        is_replaced = await self._contradicts_witness()
-        if not is_replaced and (self._is_recorded() or await self._is_replayed(replay_from)):
-            return ""
-        reason = f"the snapshot of {zxid:#x} {UNKNOWN_SOURCE}, which reached {self._reached:#x}"
-        if not copied_in and (is_replaced or not await self._may_be_from_zookeeper()):
-            raise CorruptSnapshot(f"{reason}; {SOURCE_REMEDY}")
-        return reason
+def explain_source(evidence: Evidence) -> str:
+    """Return why the newest snapshot may be another ensemble's, or an empty string if it is this server's."""
+    if evidence.snapshot is None or judge_source(evidence) is Source.OWN:
+        return ""
+    if evidence.marker.loss is not None:
+        return evidence.marker.loss.reason
+    return f"the snapshot of {evidence.snapshot.zxid:#x} {UNKNOWN_SOURCE_TEXT}, which reached {_reached(evidence):#x}"
 
-    def _is_recorded(self) -> bool:
-        zxid, has_served = self._loaded.zxid, zxid_epoch(self._loaded.zxid) <= self._origin.epoch
-        position = self._loaded.end if has_served and not zxid_counter(zxid) else zxid
-        if min(position, zxid) <= max(self._reached, self._announced):
-            return not self._contradicts_last_record()
-        # Earlier versions do not announce the snapshot of a restore, which is in no log.
-        last = max(self._reached, self._log.last_zxid)
-        return has_served and not self._log.completeness.cluster_id and follows(zxid, last)
 
-    def _contradicts_last_record(self) -> bool:
-        """Compare the digests of a snapshot and a log that end together, which the replay does not do."""
-        record, loaded = self._log.last_record, self._loaded
-        if record is None or loaded.digest is None or loaded.digest.zxid != loaded.zxid or not loaded.tree.keeps_digest:
-            return False
-        if record[0] == loaded.zxid or max(self._reached, self._announced) == record[0] < loaded.zxid:
-            with suppress(PeerProtocolError):
-                logged = decode_txn(record[1]).digest
-                return logged is not None and logged.version == VERSION and logged.tree_digest != loaded.tree.digest
-        return False
+def trial_start(evidence: Evidence, snapshot: SnapshotFacts) -> int | None:
+    """Return the zxid of the newest snapshot from which a trial replay may start, or None if it would prove nothing."""
+    if snapshot.contradicts_witness or (zxid_counter(snapshot.zxid) and evidence.last_logged < snapshot.zxid):
+        return None
+    return min(_reached(evidence), snapshot.zxid - 1)
 
-    async def _contradicts_witness(self) -> bool:
-        """Return True if the log has another transaction than ``origin`` describes, where the replay skips it."""
-        await trio.lowlevel.checkpoint()
-        witness = self._origin.witness
-        if witness is None or witness[0] > self._loaded.zxid:
-            return False
-        record = await self._find_record(witness[0])
-        return record is not None and fingerprint(record) != witness
 
-    async def _find_record(self, zxid: int) -> Record | None:
-        await trio.lowlevel.checkpoint()
-        record = self._log.last_record
-        if zxid < self._log.last_zxid:
-            with suppress(CorruptLog):  # Unreadable records contradict nothing.
-                if batch := await anext(await self._log.read_from(zxid), None):
-                    record = batch[0]
-        return record if record is not None and record[0] == zxid else None
+def _has_own_marker(evidence: Evidence) -> bool:
+    return not is_foreign(evidence.origin.cluster_id, evidence.marker.cluster_id, predates=False)
 
-    async def _is_replayed(self, replay_from: Callable[[int], Awaitable[int | None]]) -> bool:
-        await trio.lowlevel.checkpoint()
-        zxid, digest, last = self._loaded.zxid, self._loaded.tree.digest, self._log.last_zxid
-        if zxid_counter(zxid) and last < zxid:
-            return False
-        replayed = await replay_from(min(self._reached, zxid - 1))
-        # If transactions follow the snapshot, the normal replay compares their digests with it.
-        return replayed is not None and (last > zxid or replayed == digest)
 
-    async def _may_be_from_zookeeper(self) -> bool:
-        """Return True if ZooKeeper may have purged the evidence, or have received the snapshot from a leader."""
-        if self._origin.is_sole_copy:
-            # Its purge leaves one log from before the oldest snapshot, but that log leads to the snapshot.
-            snapshots = sorted_by_zxid(await self._disk.list(), SNAPSHOT)
-            return snapshots[0][0] > self._reached and (
-                not await self._has_own_log() or await self._find_record(self._loaded.zxid) is not None
-            )
-        has_later_epoch = await read_current_epoch(self._disk) > self._origin.epoch
-        return has_later_epoch or self._log.last_zxid >= self._loaded.zxid or not await self._has_own_log()
+def _reached(evidence: Evidence) -> int:
+    """Return the highest zxid that the side files show this server to have reached."""
+    return max(evidence.origin.committed, evidence.marker.zxid if _has_own_marker(evidence) else 0)
 
-    async def _has_own_log(self) -> bool:
-        return any(first <= self._reached for first, _ in sorted_by_zxid(await self._log.disk.list(), LOG))
+
+def _is_recorded(evidence: Evidence, snapshot: SnapshotFacts) -> bool:
+    zxid, last = snapshot.zxid, evidence.last_logged
+    has_served = zxid_epoch(zxid) <= evidence.origin.epoch
+    position = snapshot.end if has_served and not zxid_counter(zxid) else zxid
+    recorded = max(_reached(evidence), evidence.marker.announced if _has_own_marker(evidence) else 0)
+    if min(position, zxid) <= recorded:
+        # The replay does not compare the digests of a snapshot and a log that end together.
+        return not (snapshot.differs_from_last_record and (last == zxid or recorded == last < zxid))
+    # Earlier versions do not announce the snapshot of a restore, which is in no log.
+    return has_served and not evidence.marker.cluster_id and follows(zxid, max(_reached(evidence), last))
+
+
+def _is_replayed(evidence: Evidence, snapshot: SnapshotFacts) -> bool:
+    # If transactions follow the snapshot, the normal replay compares their digests with it.
+    is_followed = evidence.last_logged > snapshot.zxid
+    return snapshot.trial is Trial.SAME_DIGEST or (snapshot.trial is Trial.OTHER_DIGEST and is_followed)
+
+
+def _may_be_from_zookeeper(evidence: Evidence, snapshot: SnapshotFacts) -> bool:
+    """Return True if ZooKeeper may have purged the evidence, or have received the snapshot from a leader."""
+    reached = _reached(evidence)
+    has_own_log = any(first <= reached for first in evidence.logs)
+    if evidence.origin.is_sole_copy:
+        # Its purge leaves one log from before the oldest snapshot, but that log leads to the snapshot.
+        return evidence.snapshots[0] > reached and (not has_own_log or snapshot.is_in_log)
+    has_later_epoch = evidence.current_epoch > evidence.origin.epoch
+    return has_later_epoch or evidence.last_logged >= snapshot.zxid or not has_own_log

@@ -4,7 +4,7 @@ The log is a series of files, ``log.<first zxid>``, of which only the last is ap
 one, so that old files can be removed as a whole. A file has a header, records with a checksum each, and then zeros,
 which were reserved in advance so that a flush does not have to write a new length.
 
-``storage/database.py`` opens it: ``recover`` comes first, then ``read_after`` replays what the snapshot lacks. From
+``storage/recovery.py`` opens it: ``recover`` comes first, then ``read_after`` replays what the snapshot lacks. From
 then on only ``storage/log_writer.py`` writes: ``append``, ``roll`` and ``truncate``, never two at once.
 
 What a reader finds at the end of the last file decides what happened:
@@ -30,7 +30,7 @@ import trio
 
 from trioquorum.errors import CorruptLog, PeerProtocolError
 from trioquorum.events import Events, LogTruncated, TornTailCut
-from trioquorum.storage.advice import RESYNC_HINT
+from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.completeness import Completeness
 from trioquorum.storage.disk import AppendFile, Disk
@@ -42,6 +42,7 @@ from trioquorum.storage.log_format import (
     Stop,
     check_header,
     encode_records,
+    follows,
     header,
     is_record,
     parse_records,
@@ -50,7 +51,7 @@ from trioquorum.storage.log_format import (
 )
 from trioquorum.storage.snapshot_files import LOG, file_name, parse_file_zxid, sorted_by_zxid
 from trioquorum.wire.txn import payload_zxid
-from trioquorum.wire.zxid import zxid_counter, zxid_epoch
+from trioquorum.wire.zxid import zxid_counter
 
 # Reading, in bounded chunks
 
@@ -65,11 +66,6 @@ Record = tuple[int, bytes]
 """zxid and payload."""
 FileOffset = tuple[str, int]
 """The name of a log file, and an offset between two of its records."""
-
-
-def follows(zxid: int, last: int) -> bool:
-    """Return True if ``zxid`` directly follows ``last``: the next counter, or the first zxid of a higher epoch."""
-    return zxid == last + 1 or (zxid_epoch(zxid) > zxid_epoch(last) and zxid_counter(zxid) == 1)
 
 
 class FileReader:
@@ -133,10 +129,8 @@ class FileReader:
         """Compare the file's name with its ``first`` zxid. Only a reused header-only file begins after its name."""
         named = parse_file_zxid(self.name, LOG)
         if named is not None and (first < named or (first > named and not self.before and zxid_counter(first) != 1)):
-            raise CorruptLog(
-                f"{self.name} is misnamed: its first transaction is {first:#x}; if it is a copy, move it out of the "
-                f"directory, otherwise rename it to {file_name(LOG, first)}"
-            )
+            problem = f"{self.name} is misnamed: its first transaction is {first:#x}"
+            raise CorruptLog(Diagnosis(problem, Remedy.RENAME_FILE, renaming=f"it to {file_name(LOG, first)}"))
 
     async def _check_tail(self, base: int, parsed: bytes) -> None:
         """Set ``stop`` if no valid record follows ``at``. ``parsed`` is the data, from offset ``base``, seen there.
@@ -155,7 +149,7 @@ class FileReader:
             raise self._damaged(f"no valid record at offset {self.at}, but one follows at offset {following}")
 
     def _damaged(self, problem: str) -> CorruptLog:
-        return CorruptLog(f"{self.name} is damaged: {problem}; restore it, or {RESYNC_HINT}")
+        return CorruptLog(Diagnosis(f"{self.name} is damaged: {problem}", Remedy.RESTORE_FILES, files="it"))
 
 
 async def end_of_data(disk: Disk, name: str, start: int, size: int) -> int:
@@ -273,10 +267,8 @@ class LogReader:
 
 
 def _gap_error(last: int, zxid: int, name: str) -> CorruptLog:
-    return CorruptLog(
-        f"the log has nothing between 0x{last:x} and 0x{zxid:x}, which is in {name}; restore the missing file, or "
-        f"{RESYNC_HINT}"
-    )
+    problem = f"the log has nothing between {last:#x} and {zxid:#x}, which is in {name}"
+    return CorruptLog(Diagnosis(problem, Remedy.RESTORE_FILES, files="the missing file"))
 
 
 # Writing

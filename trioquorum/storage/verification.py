@@ -12,19 +12,18 @@ from typing import Final
 import trio
 
 from trioquorum.errors import Code, CorruptLog, CorruptSnapshot, PeerProtocolError
-from trioquorum.storage.advice import RESYNC_HINT
+from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.disk import Disk
 from trioquorum.storage.log_format import HEADER
 from trioquorum.storage.provenance import ORIGIN_FILE, Origin, fingerprint
 from trioquorum.storage.snapshot_files import LOG, LoadedSnapshot, sorted_by_zxid
 from trioquorum.storage.txn_log import FileReader, Record, TxnLog, end_of_data, find_record
 from trioquorum.tree.apply import Applied
+from trioquorum.tree.digest import VERSION
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import decode_txn
 from trioquorum.wire.zxid import zxid_counter
 from trioquorum.zab.gaps import fork_zxid
-
-REMEDY: Final = f"restore the files, or {RESYNC_HINT}"
 
 _IMPOSSIBLE: Final = (Code.NONODE, Code.NODEEXISTS)
 _CHANGES: Final = (Op.CREATE, Op.CREATE2, Op.DELETE, Op.SET_DATA)
@@ -55,27 +54,29 @@ class ReplayCheck:
         if self._witness is not None and self._witness[0] <= last:
             witness, self._witness = self._witness, None
             if witness not in map(fingerprint, batch):
-                raise CorruptLog(
-                    f"the log lacks the committed transaction {witness[0]:#x} that the file {ORIGIN_FILE} describes; "
-                    f"if the logs were copied from another server on purpose, remove {ORIGIN_FILE}; otherwise {REMEDY}"
+                problem = (
+                    f"the log lacks the committed transaction {witness[0]:#x} that the file {ORIGIN_FILE} describes"
                 )
+                raise CorruptLog(Diagnosis(problem, Remedy.ACCEPT_COPIED_LOGS))
 
     def _check_gaps(self, zxid: int) -> None:
         if (fork := fork_zxid(self._gaps, zxid)) is not None:
-            raise CorruptLog(
+            problem = (
                 f"the data has transaction {zxid:#x}, but the file {ORIGIN_FILE} records that the history continued "
-                f"from {fork:#x}; remove any log or snapshot that was put back, or {REMEDY}"
+                f"from {fork:#x}"
             )
+            raise CorruptLog(Diagnosis(problem, Remedy.REMOVE_RETURNED_FILES))
 
     def check_applied(self, zxid: int, applied: Applied) -> None:
         """Check the result of a transaction on an exact tree. The leader logs only operations that succeed."""
         for part in applied.parts or (applied,):
             # Servers create and update the znodes below /zookeeper without a transaction.
             if part.err in _IMPOSSIBLE and part.type != Op.ERROR and not (part.path or "").startswith("/zookeeper/"):
-                raise CorruptLog(
+                problem = (
                     f"transaction {zxid:#x} fails with {Code(part.err).name} on {part.path}, so part of the log is "
-                    f"missing or belongs to other data; {REMEDY}"
+                    "missing or belongs to other data"
                 )
+                raise CorruptLog(Diagnosis(problem, Remedy.RESTORE_FILES, files="the files"))
 
 
 async def check_snapshot_name(log: TxnLog, loaded: LoadedSnapshot) -> None:
@@ -93,10 +94,40 @@ async def check_snapshot_name(log: TxnLog, loaded: LoadedSnapshot) -> None:
                 if zxid > loaded.zxid:
                     return
                 if zxid > loaded.end and decode_txn(payload).header.type in _CHANGES:
-                    raise CorruptSnapshot(
-                        f"{loaded.unconfirmed_name} is misnamed: it lacks transaction {zxid:#x}; if it is a copy, move "
-                        "it out of the directory, otherwise rename it"
-                    )
+                    problem = f"{loaded.unconfirmed_name} is misnamed: it lacks transaction {zxid:#x}"
+                    raise CorruptSnapshot(Diagnosis(problem, Remedy.RENAME_FILE, renaming="it"))
+
+
+def differs_from_last_record(log: TxnLog, loaded: LoadedSnapshot) -> bool:
+    """Return True if an exact snapshot and the last record of the log both have a digest, and the two differ."""
+    record = log.last_record
+    if record is None or loaded.digest is None or loaded.digest.zxid != loaded.zxid or not loaded.tree.keeps_digest:
+        return False
+    with suppress(PeerProtocolError):
+        logged = decode_txn(record[1]).digest
+        return logged is not None and logged.version == VERSION and logged.tree_digest != loaded.tree.digest
+    return False
+
+
+async def contradicts_witness(log: TxnLog, origin: Origin, snapshot_zxid: int) -> bool:
+    """Return True if the log has another transaction than ``origin`` describes, where the replay skips it."""
+    await trio.lowlevel.checkpoint()
+    witness = origin.witness
+    if witness is None or witness[0] > snapshot_zxid:
+        return False
+    record = await find_logged(log, witness[0])
+    return record is not None and fingerprint(record) != witness
+
+
+async def find_logged(log: TxnLog, zxid: int) -> Record | None:
+    """Return the record of transaction ``zxid``, or None if the log lacks it or cannot be read there."""
+    await trio.lowlevel.checkpoint()
+    record = log.last_record
+    if zxid < log.last_zxid:
+        with suppress(CorruptLog):
+            if batch := await anext(await log.read_from(zxid), None):
+                record = batch[0]
+    return record if record is not None and record[0] == zxid else None
 
 
 async def highest_logged(disk: Disk) -> tuple[int, bool]:

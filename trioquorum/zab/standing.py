@@ -3,13 +3,12 @@
 Zab is safe only if no voter forgets a transaction, and real disks do forget. The server, the offline commands and the
 model checker all get their answers here:
 
-- ``assess`` compares the data with its side files (``DiskFacts``), and returns every sign of a loss.
-- ``Standing`` is a replica's resulting state. It says what the replica reports in a vote, and whether it may serve
-  read-only clients.
+- ``Standing`` is a replica's state, which begins with the verdict on its files (``storage/verdict.py``). It says what
+  the replica reports in a vote, and whether it may serve read-only clients.
 - ``may_follow`` keeps a replica from a leader that lacks committed transactions, and ``vouches_for`` decides whether
   its promise may help to establish that leader.
-- ``may_establish`` decides whether a leader may impose its history, and ``may_serve_alone`` does the same for a
-  standalone server.
+- ``may_establish`` decides whether a leader may impose its history. ``find_former_voters`` keeps a standalone server
+  from serving the data of an ensemble.
 
 A replica is **complete** if nothing shows a loss. An **incomplete** one may have acknowledged what it no longer has, so
 it must never vote as if its log were merely shorter: it reports epoch 0, and proves nothing about what was committed.
@@ -28,6 +27,7 @@ import msgspec
 
 from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
 from trioquorum.zab.gaps import Gap, fork_zxid
+from trioquorum.zab.losses import Loss
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.restores import predates_restore
 
@@ -44,8 +44,7 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
 
     last_zxid: int
     current_epoch: int = 0
-    loss: str = ""
-    usable: bool = True
+    loss: Loss | None = None
     damaged_up_to: int | None = None
     trusted: bool = True
     needs_snapshot: bool = False
@@ -68,7 +67,12 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def complete(self) -> bool:
         """True if the replica holds everything that it ever acknowledged, as far as it can know."""
-        return not self.loss
+        return self.loss is None
+
+    @property
+    def usable(self) -> bool:
+        """True if the replica is complete, or an operator has chosen its state."""
+        return self.loss is None or self.loss.usable
 
     @property
     def epoch(self) -> int:
@@ -111,7 +115,9 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
         """Why the replica must not serve read-only clients, or an empty string if it may."""
         if self.fuzzy:
             return "its synchronization with a leader was interrupted"
-        return self.loss or ("it has never had any data" if self.untouched and not self.epoch else "")
+        if self.loss is not None:
+            return self.loss.reason
+        return "it has never had any data" if self.untouched and not self.epoch else ""
 
 
 def reported_epoch(current_epoch: int, *, complete: bool) -> int:
@@ -132,70 +138,6 @@ def knowledge(current_epoch: int, last_zxid: int) -> tuple[int, int]:
 
 
 # At startup
-
-
-class DiskFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """The evidence in a replica's directories, whose loadable data ends at ``last_zxid``.
-
-    ``damage`` says why the files cannot be loaded. ``snapshot_end`` is the last transaction that the snapshot reflects.
-    ``logged`` is the highest zxid that a side file shows to have been durable. ``marker_missing`` means that the
-    ``complete`` file is gone, and ``already_incomplete`` that it records an earlier loss. ``copied_in`` means that an
-    operator has replaced all snapshots and logs since the server last ran. ``unknown_source`` says why the snapshot may
-    be another ensemble's. ``truncated_to`` is the last transaction that an operator's truncation kept.
-    """
-
-    last_zxid: int
-    has_snapshot: bool = True
-    has_log: bool = True
-    damage: str = ""
-    snapshot_end: int = 0
-    fuzzy: bool = False
-    logged: int = 0
-    marker_missing: bool = False
-    already_incomplete: bool = False
-    truncated_to: int = 0
-    copied_in: bool = False
-    unknown_source: str = ""
-    resync: bool = False
-    current_epoch: int = 0
-    served_epoch: int = 0
-
-
-class Loss(NamedTuple):
-    """One sign that a replica is incomplete. ``usable`` means that it does not keep the data from being served."""
-
-    reason: str
-    usable: bool
-
-
-def assess(facts: DiskFacts) -> list[Loss]:
-    """Return the signs that a replica has lost something, the most telling one first. A complete replica has none."""
-    last, found = facts.last_zxid, []
-    if facts.damage:
-        return [Loss(facts.damage, usable=False)]
-    if facts.resync:
-        return [Loss("the data was set aside by --resync", usable=False)]
-    if not facts.has_snapshot and facts.current_epoch:
-        reason = "all snapshots and logs are gone, although currentEpoch shows that there were some"
-        found.append(Loss(reason, usable=False))
-    if last < facts.snapshot_end and not facts.fuzzy:
-        reason = f"the log ends at {last:#x}, but the newest snapshot needs it up to {facts.snapshot_end:#x}"
-        found.append(Loss(reason, usable=False))
-    if facts.marker_missing:
-        reason = "the log directory was replaced or is not mounted: the file complete is missing"
-        found.append(Loss(reason, usable=facts.has_log))
-    if last < facts.truncated_to:
-        reason = f"the data ends at {last:#x}, but the truncation kept it up to {facts.truncated_to:#x}"
-        found.append(Loss(reason, usable=facts.copied_in))
-    if last < facts.logged:
-        reason = f"the data ends at {last:#x}, but this server had logged {facts.logged:#x}"
-        found.append(Loss(reason, usable=facts.copied_in or facts.already_incomplete))
-    if max(facts.current_epoch, zxid_epoch(last)) < facts.served_epoch:
-        reason = f"currentEpoch is {facts.current_epoch}, but this server has served in epoch {facts.served_epoch}"
-        found.append(Loss(reason, usable=True))
-    if facts.unknown_source:
-        found.append(Loss(facts.unknown_source, usable=True))
-    return found
 
 
 def may_repair(my_id: int, config: QuorumConfig) -> bool:
@@ -314,13 +256,10 @@ def may_establish(
     return own.usable and all(sid in replicas and replicas[sid].zxid <= own.zxid for sid in voters)
 
 
-def may_serve_alone(standing: Standing, written_under: Sequence[QuorumConfig]) -> str:
-    """Return why a standalone server must not serve this replica, or an empty string if it may.
+def find_former_voters(written_under: Sequence[QuorumConfig]) -> list[int]:
+    """Return the voters of an ensemble among the server lists that are recorded for the data, or an empty list.
 
-    ``written_under`` are the server lists that are recorded for the data. The other voters of such a list may be
-    issuing the next zxids, under the same cluster id.
+    A standalone server must not serve such data: the other voters may be issuing the next zxids, under the same
+    cluster id.
     """
-    for config in written_under:
-        if len(config.voters) > 1:
-            return f"this data belongs to an ensemble of the servers {sorted(config.voters)}, but none is configured"
-    return "" if standing.usable else standing.loss
+    return next((sorted(config.voters) for config in written_under if len(config.voters) > 1), [])

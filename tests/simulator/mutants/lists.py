@@ -7,7 +7,6 @@ import pytest
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.peer.members import Members
 from trioquorum.zab.handshake import EpochAgreement
-from trioquorum.zab.standing import assess
 
 ONE_LEADER: Final = "one leader per epoch"
 OUTLIVES: Final = "acknowledged writes survive every leader"
@@ -28,4 +27,4 @@ def voters_without_data_vouch_for_others(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("quorum-protocol §21.1", OUTLIVES, DELIVERED, ONE_LEADER, kinds=("lost_file", "crash", "vanish"), **LOST)
 def lost_files_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("trioquorum.storage.database.assess", lambda facts: assess(facts) if facts.damage else [])
+    patch.setattr("trioquorum.storage.verdict.assess", lambda _: ())
