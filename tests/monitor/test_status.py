@@ -134,7 +134,7 @@ async def test_followers_of_an_idle_leader_show_its_epoch() -> None:
 
 
 async def test_minority_has_no_quorum() -> None:
-    found = await look_at(serving("leader", 0x100000001), LOOKING, None)
+    found = await look_at(leading(0x100000001, 0), LOOKING, None)
     assert not found.quorum
     assert [(p.role, p.problem) for p in found.peers] == [
         ("leader", None),
@@ -171,7 +171,7 @@ def leading(zxid: int, synced: int) -> Answers:
 @pytest.mark.parametrize(
     ("answers", "quorum"),
     [
-        pytest.param([serving("leader", OLDER), serving("leader", NEWER), None], False, id="two leaders, no follower"),
+        pytest.param([serving("leader", OLDER), leading(NEWER, 0), None], False, id="two leaders, no follower"),
         pytest.param([serving("leader", OLDER), serving("leader", NEWER), serving("follower", NEWER)], True, id="one"),
         pytest.param([None, serving("follower", OLDER), serving("follower", OLDER)], False, id="the leader hangs"),
         pytest.param([LOOKING, serving("follower", OLDER), None], True, id="leaderServes=no, and one is dead"),

@@ -140,6 +140,11 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         hosts, path = self.names()
         return hosts or str(path or ",".join(self.admin or ()) or DEFAULT_HOSTS)
 
+    @property
+    def uses_tls(self) -> bool:
+        """Whether an option asks for TLS."""
+        return self.tls_authority is not None or self.tls_certificate is not None
+
     def connect_string(self) -> str:
         """Return the connect string: as given, from the file, or from the admin ports (only outside of Trio).
 
@@ -150,10 +155,12 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         if (hosts := self.names()[0]) is not None:
             return hosts
         if (file := self.file()) is not None:
-            secure = self.tls_authority is not None or self.tls_certificate is not None
-            addresses = file.secure_clients or file.clients if secure else file.clients
+            chosen = [each.client for each in file.targets(prefer_tls=self.uses_tls) if each.client is not None]
+            plain, secure = ([each for each in chosen if each.scheme == scheme] for scheme in ("tcp", "tls"))
+            # A client uses TLS for all its servers or for none. With port unification, a plain port accepts TLS too.
+            addresses = secure or plain if self.uses_tls else plain
             if not addresses:
-                advice = "; --tls-authority connects with TLS" if file.secure_clients else ""
+                advice = "; --tls-authority connects with TLS" if secure else ""
                 raise ConfigError(f"{self.label}: no server has a plain client port{advice}")
             return _join_addresses(addresses)
         if not self.admin:
@@ -165,11 +172,11 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
     def targets(self) -> list["Target"]:
         """Return the client ports to send four-letter words to."""
         if self.names()[0] is None and (file := self.file()) is not None:
-            return file.targets
+            return file.targets(prefer_tls=self.uses_tls)
         hosts = self.connect_string()
         if "://" not in hosts:
             hosts = ",".join(each.partition("/")[0] for each in hosts.split(","))
-        return parse_hosts(hosts, tls=self.tls_authority is not None or self.tls_certificate is not None)
+        return parse_hosts(hosts, tls=self.uses_tls)
 
     def probe_tls(self) -> ssl.SSLContext | None:
         """Return the TLS context for four-letter words. It verifies servers only if a CA is given."""

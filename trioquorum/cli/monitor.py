@@ -22,7 +22,7 @@ from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.config import quorum_config
 from trioquorum.errors import ConfigError, ConnectFailed
 from trioquorum.monitor.admin_client import EnsembleLoad, fetch_load
-from trioquorum.monitor.status import EnsembleStatus, PeerStatus, ensemble_status
+from trioquorum.monitor.status import EnsembleStatus, PeerStatus, ensemble_status, silent_followers
 from trioquorum.offline.moments import format_time
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import printable
@@ -72,9 +72,8 @@ def status(
         typer.echo(msgspec.json.format(msgspec.json.encode(found)).decode())
     else:
         _print_table(found)
-    raise typer.Exit(
-        1 if not found.quorum else DEGRADED if strict and (found.problem or _count_unhealthy(found)) else 0
-    )
+    has_problem = bool(found.problem) or any(map(_is_unhealthy, found.peers))
+    raise typer.Exit(1 if not found.quorum else DEGRADED if strict and has_problem else 0)
 
 
 def explain(
@@ -206,14 +205,26 @@ def _print_table(found: EnsembleStatus) -> None:
     shown.print(FittingTable(STATUS_COLUMNS, lines, spare=("runs", "member", "epoch", "sessions")))
     if found.problem:
         typer.echo(f"trioquorum: {found.problem}", err=True)
-    if found.quorum and (troubled := _count_unhealthy(found)):
+    if found.quorum and (troubled := _count_degraded(found)):
         shown.print(f"degraded: {troubled} of {len(found.peers)} servers with a problem", style="yellow")
-    shown.print("quorum: yes" if found.quorum else "quorum: no", style="green" if found.quorum else "bold red")
+    if found.quorum_unknown:
+        shown.print("quorum: unknown (no leader responds)", style="yellow")
+    else:
+        shown.print("quorum: yes" if found.quorum else "quorum: no", style="green" if found.quorum else "bold red")
 
 
-def _count_unhealthy(found: EnsembleStatus) -> int:
-    """Return the number of peers that have a problem or are read-only."""
-    return sum(bool(peer.problem) or peer.role == "read-only" for peer in found.peers)
+def _is_unhealthy(peer: PeerStatus) -> bool:
+    return bool(peer.problem) or peer.role == "read-only"
+
+
+def _count_degraded(found: EnsembleStatus) -> int:
+    """Count the unhealthy peers, except those that only refused a client, or that only this command cannot reach."""
+    in_sync = silent_followers(found.peers)
+    return sum(_is_unhealthy(peer) and peer not in in_sync and not _only_refused_clients(peer) for peer in found.peers)
+
+
+def _only_refused_clients(peer: PeerStatus) -> bool:
+    return peer.role != "read-only" and [peer.problem] == [str(it) for it in peer.refusals if it.action == "admit"]
 
 
 def _colour(peer: PeerStatus) -> str:

@@ -25,6 +25,7 @@ from trioquorum.monitor.status import (
     NO_ADDRESS,
     PeerStatus,
     Target,
+    choose_address,
     ensemble_status,
     peer_targets,
     query_four_letter_word,
@@ -35,18 +36,22 @@ TIMEOUT_S: Final = 2.0
 
 
 class EnsembleFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The addresses in a configuration file. ``peers`` is empty for a standalone server.
+    """The addresses in a configuration file. A standalone server has no ``peers``, but ``standalone`` client ports.
 
-    ``clients`` and ``secure_clients`` are the plain and TLS client ports. ``admins`` are the URLs of admin ports;
-    ``admins_guessed`` means that the file has only one server's, and the others are assumed to use the same port.
+    ``admins`` are the URLs of admin ports; ``admins_guessed`` means that the file has only one server's, and the others
+    are assumed to use the same port.
     """
 
     peers: tuple[PeerSpec, ...]
-    targets: list[Target]
-    clients: list[Address]
-    secure_clients: list[Address]
+    standalone: tuple[Address | None, ...] = ()
     admins: list[str]
     admins_guessed: bool = False
+
+    def targets(self, *, prefer_tls: bool) -> list[Target]:
+        """Return one client address for each server."""
+        if self.peers:
+            return peer_targets(self.peers, prefer_tls=prefer_tls)
+        return [Target(client=choose_address(self.standalone, LOOPBACK, prefer_tls=prefer_tls))]
 
 
 def is_peers_toml(path: Path) -> bool:
@@ -62,7 +67,7 @@ def read_ensemble_file(path: Path) -> EnsembleFile:
     """
     if is_peers_toml(path):
         peers = read_peers(path)
-        return _from_peers(peers, [spec.admin for spec in peers if spec.admin is not None])
+        return EnsembleFile(peers=peers, admins=[spec.admin for spec in peers if spec.admin is not None])
     found = {key: entry for key, entry in read_entries(path, (), [], None).items() if entry.value}
     peers = parse_servers(found, path)
     admin, _ = admin_port(found, [])
@@ -72,19 +77,8 @@ def read_ensemble_file(path: Path) -> EnsembleFile:
 
     if not peers:
         bound = found["clientPortAddress"].value if "clientPortAddress" in found else LOOPBACK
-        host = LOOPBACK if bound in WILDCARD_HOSTS else bound
-        plain, secure = (
-            configured_address("clientPort", host, "tcp"),
-            configured_address("secureClientPort", host, "tls"),
-        )
-        return EnsembleFile(
-            peers=(),
-            targets=[Target(client=plain or secure)],
-            clients=[plain] if plain else [],
-            secure_clients=[secure] if secure else [],
-            admins=[admin] if admin else [],
-            admins_guessed=True,
-        )
+        ports = configured_address("clientPort", bound, "tcp"), configured_address("secureClientPort", bound, "tls")
+        return EnsembleFile(peers=(), standalone=ports, admins=[admin] if admin else [], admins_guessed=True)
     peers = tuple(
         msgspec.structs.replace(
             spec,
@@ -96,24 +90,7 @@ def read_ensemble_file(path: Path) -> EnsembleFile:
     admins = [] if admin is None else [_replace_host(admin, spec.quorum.host) for spec in peers]
     if admin is not None and "dataDir" in found and Path(found["dataDir"].value, "myid").exists():
         admins.insert(0, admin)  # This is the server's own machine, where a loopback address is right.
-    return msgspec.structs.replace(_from_peers(peers, list(dict.fromkeys(admins))), admins_guessed=True)
-
-
-def _from_peers(peers: tuple[PeerSpec, ...], admins: list[str]) -> EnsembleFile:
-    def ports(name: str, scheme: str) -> list[Address]:
-        return [
-            msgspec.structs.replace(each, host=spec.quorum.host) if each.host in WILDCARD_HOSTS else each
-            for spec in peers
-            if (each := getattr(spec, name)) is not None and each.scheme == scheme
-        ]
-
-    return EnsembleFile(
-        peers=peers,
-        targets=peer_targets(peers),
-        clients=ports("client", "tcp"),
-        secure_clients=ports("secure_client", "tls") + ports("client", "tls"),
-        admins=admins,
-    )
+    return EnsembleFile(peers=peers, admins=list(dict.fromkeys(admins)), admins_guessed=True)
 
 
 def _replace_host(url: str, host: str) -> str:

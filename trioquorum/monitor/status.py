@@ -13,10 +13,11 @@ from trioquorum.client.four_letter import four_letter_word, read_mntr, read_srvr
 from trioquorum.config import PeerSpec
 from trioquorum.embedding.addresses import QUORUM as SHARED_PORT_SCHEME
 from trioquorum.errors import ConfigError, TrioquorumError
+from trioquorum.monitor.liveness import Liveness, has_quorum, judge_silent_voters
 from trioquorum.refusals import ActiveRefusal, parse_refusals
 from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
 from trioquorum.wire.zxid import zxid_counter, zxid_epoch
-from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import parse_config
 
 QUERY_TIMEOUT_S = 2.0
@@ -40,6 +41,9 @@ _MEMBERS_UNKNOWN: Final = (
 
 _LEARNER_ROLES: Final = ("follower", "observer")
 """Roles of peers that have a leader."""
+
+_SILENT: Final = ("unreachable", "unknown")
+"""Roles of peers that did not report their state."""
 
 _MAY_LEAD: Final = ("not serving", "unknown")
 """Roles reported for a leader that serves no clients or cannot be queried."""
@@ -81,12 +85,14 @@ class PeerStatus(msgspec.Struct, kw_only=True):
 class EnsembleStatus(msgspec.Struct, kw_only=True):
     """The status of the given peers and of all other members, and whether a quorum is serving.
 
-    ``problem`` says why ``peers`` may be incomplete.
+    ``problem`` says why ``peers`` may be incomplete. With ``quorum_unknown``, ``quorum`` is false only because the
+    peers that would show it do not respond.
     """
 
     quorum: bool
     peers: list[PeerStatus]
     problem: str | None = None
+    quorum_unknown: bool = False
 
 
 class _Responses(msgspec.Struct, kw_only=True):
@@ -107,24 +113,30 @@ class _Links(msgspec.Struct, frozen=True, kw_only=True):
     stalling: bool
 
 
-def peer_targets(peers: Iterable[PeerSpec]) -> list[Target]:
-    """Return the targets to query for the peers of a ``peers.toml``."""
-    found = [Target(client=reachable(spec.client, spec.secure_client, spec.quorum), id=spec.id) for spec in peers]
-    shared = _shared(found)
+def peer_targets(peers: Iterable[PeerSpec], *, prefer_tls: bool = False) -> list[Target]:
+    """Return the targets to query for the peers of a configuration file."""
+    found = [
+        Target(client=choose_address((it.client, it.secure_client), it.quorum.host, prefer_tls=prefer_tls), id=it.id)
+        for it in peers
+    ]
+    shared = shared_addresses(each.client for each in found)
     return [each for each in found if each.client not in shared] + [Target(client=client, id=None) for client in shared]
 
 
-def _shared(targets: Iterable[Target]) -> list[Address]:
+def shared_addresses(clients: Iterable[Address | None]) -> list[Address]:
     """Return client addresses that several members share: loopback behind a proxy, which reaches only the local one."""
-    counts = Counter(each.client for each in targets if each.client is not None)
-    return [client for client, count in counts.items() if count > 1]
+    return [client for client, count in Counter(filter(None, clients)).items() if count > 1]
 
 
-def reachable(client: Address | None, secure: Address | None, quorum: Address) -> Address | None:
-    """Return a peer's plain client address, or else its TLS address. A wildcard host becomes the quorum host."""
-    found = next((each for each in (client, secure) if each is not None and each.scheme in ("tcp", "tls")), None)
+def choose_address(clients: Iterable[Address | None], host: str, *, prefer_tls: bool = False) -> Address | None:
+    """Choose the client address at which a command reaches a server; ``host`` replaces a wildcard host.
+
+    The scheme of the result says whether to use TLS.
+    """
+    usable = [each for each in clients if each is not None and each.scheme in ("tcp", "tls")]
+    found = min(usable, key=lambda each: (each.scheme == "tls") != prefer_tls, default=None)
     if found is not None and found.host in WILDCARD_HOSTS:
-        return msgspec.structs.replace(found, host=quorum.host)
+        return msgspec.structs.replace(found, host=host)
     return found
 
 
@@ -137,7 +149,7 @@ async def ensemble_status(
 ) -> EnsembleStatus:
     """Query all targets concurrently, then the other members. Every member gets a row, even if it cannot be queried.
 
-    ``tls`` is used for peers without a plain client port; without it their certificates are not verified. With
+    ``tls`` is used for TLS ports, which it makes the first choice; without it their certificates are not verified. With
     ``use_sessions``, a server that refuses ``conf`` is asked for its id and membership through a session.
 
     The members are those of the newest configuration that a server reports, or else those of ``ensemble``. They define
@@ -147,7 +159,7 @@ async def ensemble_status(
     responses = await _query_all(targets, tls, use_sessions=use_sessions)
     live = _newest_config(responses)
     if live is not None:
-        _identify([each.status for each in responses], live)
+        _identify([each.status for each in responses], live, prefer_tls=tls is not None)
         responses += await _query_other_members(live, targets, {each.status.id for each in responses}, tls)
     peers = [each.status for each in responses]
     ids = {peer.id for peer in peers}
@@ -163,11 +175,15 @@ async def ensemble_status(
     if live is not None:
         for peer in peers:
             peer.member = _describe_membership(peer, live)
+    for peer in silent_followers(peers):
+        peer.problem = f"{peer.problem}; its leader counts it as in sync"
     for sid in sorted({sid for each in responses for sid in each.unlisted} - ids):
         problem = "follows the leader, but is in no list of members"
         peers.append(PeerStatus(id=sid, address=NO_ADDRESS, role="unlisted", member="no", problem=problem))
     known = members is not None or all(peer.role in ("standalone", "unreachable") for peer in peers)
-    return EnsembleStatus(quorum=quorum, peers=peers, problem=None if known else _MEMBERS_UNKNOWN)
+    return EnsembleStatus(
+        quorum=bool(quorum), peers=peers, problem=None if known else _MEMBERS_UNKNOWN, quorum_unknown=quorum is None
+    )
 
 
 async def fetch_membership(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> QuorumConfig | None:
@@ -190,7 +206,7 @@ async def _query_other_members(
     that port, but the response counts only if it has the member's id.
     """
     given = [each.client for each in targets if each.client is not None]
-    listed = [each for each in member_targets(config) if each.id not in known]
+    listed = [each for each in _member_targets(config, prefer_tls=tls is not None) if each.id not in known]
     guessed = [
         Target(client=msgspec.structs.replace(given[0], host=Address.parse(member.quorum).host), id=sid)
         for sid, member in config.members.items()
@@ -255,10 +271,9 @@ async def _query(target: Target, tls: ssl.SSLContext | None) -> _Responses:
 
 async def _query_by_session(address: Address, tls: ssl.SSLContext | None) -> tuple[int | None, QuorumConfig | None]:
     """Return a server's id, which is the top byte of the session ids that it issues, and its membership."""
-    tls = (tls or unverified_tls_context()) if address.scheme == "tls" else None
     with trio.move_on_after(2 * QUERY_TIMEOUT_S):
         try:
-            async with connect_tcp(str(address).partition("://")[2], tls=tls) as client:
+            async with connect_tcp(str(address).partition("://")[2], tls=tls_context_for(address, tls)) as client:
                 config, sid = parse_config((await client.get_config())[0]), client.session >> 56 & 0xFF
         except TrioquorumError:
             return None, None  # Reported as an unknown membership.
@@ -315,24 +330,22 @@ def _format_ids(ids: Iterable[int]) -> str:
     return ", ".join(map(str, sorted(ids)))
 
 
-def member_targets(config: QuorumConfig) -> list[Target]:
+def _member_targets(config: QuorumConfig, *, prefer_tls: bool) -> list[Target]:
     """Return the members that have their own client address in ``config``, or the shared port of a cluster."""
     found = []
     for sid, member in sorted(config.members.items()):
-        client, secure = (
-            None if each is None else Address.parse(each) for each in (member.client, member.secure_client)
-        )
-        if client is not None or secure is not None:
-            found.append(Target(client=reachable(client, secure, Address.parse(member.quorum)), id=sid))
-        elif (quorum := Address.parse(member.quorum)).scheme == SHARED_PORT_SCHEME:
+        quorum = Address.parse(member.quorum)
+        if clients := [Address.parse(each) for each in (member.client, member.secure_client) if each is not None]:
+            found.append(Target(client=choose_address(clients, quorum.host, prefer_tls=prefer_tls), id=sid))
+        elif quorum.scheme == SHARED_PORT_SCHEME:
             found.append(Target(client=Address("tcp", quorum.host, quorum.port), id=sid))
-    shared = _shared(found)
+    shared = shared_addresses(each.client for each in found)
     return [each for each in found if each.client not in shared]
 
 
-def _identify(peers: Sequence[PeerStatus], config: QuorumConfig) -> None:
+def _identify(peers: Sequence[PeerStatus], config: QuorumConfig, *, prefer_tls: bool) -> None:
     """Fill in the ids of peers that did not report one, if exactly one remaining member fits their address."""
-    listed = {each.id: str(each.client) for each in member_targets(config)}
+    listed = {each.id: str(each.client) for each in _member_targets(config, prefer_tls=prefer_tls)}
     for peer in peers:
         if peer.id is None and peer.address != NO_ADDRESS:
             host, known = Address.parse(peer.address).host, {each.id for each in peers}
@@ -364,17 +377,20 @@ async def query_four_letter_word(
 
     ``on_tls_problem`` is called with a description if TLS was the reason for a failure.
     """
-    if address.scheme == "tls":
-        tls = tls or unverified_tls_context()
     return await four_letter_word(
         address.host,
         address.port,
         word,
         timeout_s=timeout_s,
         bytes_max=RESPONSE_BYTES_MAX,
-        tls=tls,
+        tls=tls_context_for(address, tls),
         on_tls_error=lambda error: on_tls_problem(_describe_tls_error(error)),
     )
+
+
+def tls_context_for(address: Address, tls: ssl.SSLContext | None) -> ssl.SSLContext | None:
+    """Return the context with which to connect to ``address``: none for a plain port, even if ``tls`` is given."""
+    return (tls or unverified_tls_context()) if address.scheme == "tls" else None
 
 
 def _describe_tls_error(error: ssl.SSLError) -> str:
@@ -472,24 +488,51 @@ def _leader_counts_quorum(peers: Sequence[PeerStatus], members: QuorumConfig | N
     return leader.synced_followers >= len(members.voters) // 2
 
 
-def _has_quorum(peers: Sequence[PeerStatus], ensemble: QuorumConfig | None) -> bool:
-    """Return whether a leader and a quorum are serving, or a standalone server is.
+def _judge_silent(voters: Sequence[PeerStatus]) -> Liveness:
+    """Return the state of the silent peers among ``voters``."""
+    leader = _newest_leader(voters)
+    return judge_silent_voters(
+        silent=sum(peer.role in _SILENT for peer in voters),
+        followers=sum(peer.role == "follower" for peer in voters),
+        synced=None if leader is None else leader.synced_followers,
+    )
 
-    One peer's view is not enough: a leader may not have noticed that its followers left, nor a follower that its leader
-    hangs. A follower or observer implies a leader. If no peer reports that role, the leader either was not queried, or
-    takes no clients (``leaderServes=no``) and looks like a peer that is not serving.
+
+def silent_followers(peers: Sequence[PeerStatus]) -> list[PeerStatus]:
+    """Return the voters that could not be queried, if their leader's count shows that all of them are in sync."""
+    voters = [peer for peer in peers if peer.member == "participant"]
+    return [peer for peer in voters if peer.role in _SILENT] if _judge_silent(voters) is Liveness.UP else []
+
+
+def _has_quorum(peers: Sequence[PeerStatus], ensemble: QuorumConfig | None) -> bool | None:
+    """Return whether a leader and a quorum are serving, or a standalone server is; None if that is unknown.
+
+    A serving leader is believed unless the other responses rule out its quorum, since it may not have noticed that its
+    followers left. A learner implies a leader, which either was not queried, or takes no clients (``leaderServes=no``)
+    and looks like a peer that is not serving. A leader that does not respond may hang, so the quorum is then unknown.
+
+    Without ``ensemble``, every peer but the observers is taken for a voter.
     """
     if [peer.role for peer in peers] == ["standalone"]:
         return True
     leader = _newest_leader(peers)
     if leader is None and not any(peer.role in _LEARNER_ROLES for peer in peers):
-        return False
-    followers = [peer for peer in peers if peer.role == "follower"]
-    leading = [leader] if leader is not None else [peer for peer in peers if peer.role in _MAY_LEAD]
+        return None if all(peer.role in _SILENT for peer in peers) else False
+    is_guessed = ensemble is None
     if ensemble is None:
-        voters = sum(peer.role != "observer" for peer in peers)
-        return not voters or len(followers) + bool(leading) > voters // 2
-    ids = {peer.id for peer in followers if peer.id is not None}
+        voters = list(enumerate(peer for peer in peers if peer.role != "observer"))
+        ensemble = QuorumConfig(Member(sid, "", "") for sid, _ in voters)
+    else:
+        voters = [(peer.id, peer) for peer in peers if peer.id is not None and peer.id in ensemble.voters]
+    ids = {sid for sid, peer in voters if peer.role == "follower" or peer is leader}
     if ids >= ensemble.voters:
-        return True  # They follow a leader that their list omits, as while an ensemble shrinks.
-    return any(peer.id is not None and ensemble.contains_quorum(ids | {peer.id}) for peer in leading)
+        return True  # They may follow a leader that their list omits, as while an ensemble shrinks.
+    are_down = _judge_silent([peer for _, peer in voters]) is Liveness.DOWN
+    unknown = {sid for sid, peer in voters if peer.role in _SILENT and not are_down}
+    found = has_quorum(ensemble, ids, unknown)
+    if leader is not None:
+        return found is not False
+    leading = [{sid} for sid, peer in voters if peer.role in _MAY_LEAD]
+    if (found and is_guessed) or any(ensemble.contains_quorum(ids | each) for each in leading):
+        return True
+    return None if unknown and found is not False else False

@@ -7,7 +7,7 @@ step.
 
 import ssl
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, Literal
@@ -19,7 +19,7 @@ from msgspec import structs
 from trioquorum.backup.archive import Counts, compute_counts
 from trioquorum.backup.directory import load_directory
 from trioquorum.client import Client, connect_tcp
-from trioquorum.client.four_letter import read_mntr, read_srvr, unverified_tls_context
+from trioquorum.client.four_letter import read_mntr, read_srvr
 from trioquorum.config import ServerConfig
 from trioquorum.config.secret import MASK, Secret
 from trioquorum.config.text_file import read_my_id
@@ -27,12 +27,20 @@ from trioquorum.config.zookeeper.entries import read_entries
 from trioquorum.config.zookeeper.servers import parse_servers
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import Code, ConfigError, RequestFailed, StorageError, TrioquorumError, first_cause
-from trioquorum.monitor.status import QUERY_TIMEOUT_S, query_four_letter_word, reachable
+from trioquorum.monitor.liveness import Liveness, has_quorum, judge_silent_voters
+from trioquorum.monitor.status import (
+    QUERY_TIMEOUT_S,
+    choose_address,
+    query_four_letter_word,
+    shared_addresses,
+    tls_context_for,
+)
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.server.certificate_checks import inspect_certificates, unusable_files
 from trioquorum.takeover import needs
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.reconfig import parse_config
 
 # Probing the client ports of a live ensemble, ZooKeeper's or ours
 
@@ -96,7 +104,7 @@ class Server(msgspec.Struct, kw_only=True):
         address = self.member.client
         assert address is not None
         host = f"[{address.host}]" if ":" in address.host else address.host
-        tls = self.tls or unverified_tls_context() if address.scheme == "tls" else None
+        tls = tls_context_for(address, self.tls)
         async with connect_tcp(f"{host}:{address.port}", tls=tls, sasl=login.sasl) as client:
             for scheme, secret in login.identities:
                 await client.add_auth(scheme, secret)
@@ -110,8 +118,8 @@ class Server(msgspec.Struct, kw_only=True):
         return self.kind if self.kind == "trioquorum" else f"{self.kind} {'.'.join(map(str, self.version))}"
 
     @property
-    def is_down(self) -> bool:
-        """Whether the client port does not respond at all. A server that is looking for a leader still responds."""
+    def is_unreachable(self) -> bool:
+        """Whether the client port does not respond at all. The server may be stopped, or running out of reach."""
         return self.silent == NO_ANSWER
 
 
@@ -136,7 +144,7 @@ async def _probe_four_letter_words(server: Server) -> None:
     problems = ["rejects the TLS handshake; if it requires a client certificate, pass --tls-certificate"]
     ask = partial(query_four_letter_word, address, tls=server.tls, on_tls_problem=problems.append)
     parse_four_letter_responses(server, await ask("srvr"), await ask("mntr"))
-    if server.is_down and address.scheme == "tls" and await _accepts_connections(address):
+    if server.is_unreachable and address.scheme == "tls" and await _accepts_connections(address):
         server.silent = f"is up, but {problems[-1]}" if problems[1:] else problems[0]
 
 
@@ -260,20 +268,18 @@ def list_members(files: Sequence[File]) -> list[Member]:
     """Return the members to probe, as listed in the first file.
 
     A member without a client address in that list gets the address from its own file, if given, or else the client port
-    of the first file.
+    of the first file. If several members get the same address, it is kept only for one whose own file has it.
     """
     config = files[0].config
     own = {each.my_id: each.config.client_addresses for each in reversed(files) if each.my_id is not None}
     found = []
     for spec in config.peers:
-        client, secure = spec.client, spec.secure_client
-        if client is None and secure is None:
-            guessed = [structs.replace(each, host=spec.quorum.host) for each in config.client_addresses]
-            by_scheme = {each.scheme: each for each in own.get(spec.id, guessed)}
-            client, secure = by_scheme.get("tcp"), by_scheme.get("tls")
-        address = reachable(client, secure, spec.quorum)
+        clients = [each for each in (spec.client, spec.secure_client) if each is not None]
+        guessed = [structs.replace(each, host=spec.quorum.host) for each in config.client_addresses]
+        address = choose_address(clients or own.get(spec.id, guessed), spec.quorum.host)
         found.append(Member(id=spec.id, host=spec.quorum.host, client=address, votes=spec.role == "participant"))
-    return found
+    shared = shared_addresses(each.client for each in found)
+    return [structs.replace(it, client=None) if it.client in shared and it.id not in own else it for it in found]
 
 
 class Survey(msgspec.Struct, frozen=True):
@@ -348,6 +354,7 @@ def incompatibilities(servers: Sequence[Server], files: Sequence[File], to: Kind
     return [
         *_versions(servers, files, to),
         *_links(files),
+        *_stale_server_list(servers, files),
         *(f"{each.path}: {each.refused}" for each in files if each.refused and to == "trioquorum"),
         *(line for each in files for line in each.certificates if to == "trioquorum"),
     ]
@@ -382,10 +389,31 @@ def _not_in_sync(servers: Sequence[Server], *, can_log_in: bool) -> Iterator[str
             yield f"{_name(leader)} leads, and has {leader.synced} followers in sync, not {others}"
 
 
-def all_voters_synced(servers: Sequence[Server]) -> bool:
-    """Return whether the leader reports that all other voters are in sync."""
-    others = sum(each.member.votes for each in servers) - 1
-    return any(each.role == "leader" and each.synced is not None and each.synced >= others for each in servers)
+def reason_to_keep(server: Server, servers: Sequence[Server], ensemble: QuorumConfig) -> str:
+    """Return why the unreachable ``server`` must not be stopped, or an empty string if the quorum does not need it."""
+    if not server.member.votes:
+        return ""
+    voters = [each for each in servers if each.member.votes]
+    up = {each.member.id for each in voters if each.role in ("leader", "follower")}
+    leaders = [each for each in voters if each.role == "leader"]
+    if len(leaders) != 1 or not has_quorum(ensemble, up, set()):
+        return (
+            f"{_name(server)} {NO_ANSWER}, and the quorum may need it: the servers that answer are not a leader with "
+            "a quorum. Start it if it is stopped; otherwise run this command where its client port is reachable"
+        )
+    silent = judge_silent_voters(silent=len(voters) - len(up), followers=len(up) - 1, synced=leaders[0].synced)
+    return (
+        f"{_name(server)} is unreachable from here, but its leader reports it in sync" if silent is Liveness.UP else ""
+    )
+
+
+def _stale_server_list(servers: Sequence[Server], files: Sequence[File]) -> Iterator[str]:
+    """Yield a reason if the ensemble has other voters than the first file, by which quorums are counted here."""
+    for text in {each.config for each in servers if each.config}:
+        with suppress(ConfigError):
+            if files and not (live := parse_config(text)).has_same_quorums(files[0].config.quorum_config()):
+                yield f"{files[0].path} has other voters than the running ensemble, {sorted(live.voters)}; update it"
+                return
 
 
 def _memberships(servers: Sequence[Server], files: Sequence[File]) -> Iterator[str]:
@@ -473,6 +501,8 @@ def _unverified_host_names(servers: Sequence[Server], files: Sequence[File]) -> 
 
 
 def replacement_order(servers: Iterable[Server], to: Kind) -> list[Server]:
-    """Return the servers still to be replaced, in order: down servers, observers, followers by id, the leader."""
+    """Return the servers still to be replaced, in order: unreachable ones, observers, followers by id, the leader."""
     left = [each for each in servers if each.kind != to]
-    return sorted(left, key=lambda each: (not each.is_down, each.role == "leader", each.member.votes, each.member.id))
+    return sorted(
+        left, key=lambda each: (not each.is_unreachable, each.role == "leader", each.member.votes, each.member.id)
+    )

@@ -1,8 +1,9 @@
 """Rolling replacement of the servers of a live ensemble, with the preflight checks before each step.
 
 A migration keeps no state and may be interrupted at any point: it resumes from what the servers report. A server that
-is down was stopped by the previous run or by a fault, and is replaced first. Both commands run for it, because it is
-unknown how far the previous run got.
+does not answer may have been stopped by the previous run, so it is replaced first. It may also be running out of this
+command's reach, so it is stopped only while the servers that do answer have a quorum without it. Both commands run for
+it, because it is unknown how far the previous run got.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from trioquorum.takeover import checks
 
 POLL_S: Final = 1.0
 
-DOWN_S: Final = 5.0
-"""A server is considered down after this long without a response; one that has just started is not listening yet."""
+STARTUP_S: Final = 5.0
+"""The wait before a server that does not answer is replaced; one that has just started is not listening yet."""
 
 
 class Migration:
@@ -64,16 +65,16 @@ class Migration:
     async def replace_all(self, steps: Steps, only: Sequence[int] = ()) -> None:
         """Replace every server that is not of the target kind, or just the ids in ``only``, one at a time.
 
-        Servers that are down are replaced first.
+        Servers that do not answer are replaced first.
 
         Raises:
             Stuck: a preflight check kept failing until the timeout. Completed replacements are not rolled back.
         """
         done: checks.Server | None = None
-        while down := await self._find_down_server(only):
-            await self._replace(down, steps)
-            await self._wait_until_up(down)
-            done = down
+        while silent := await self._find_unreachable_server(only):
+            await self._replace(silent, steps)
+            await self._wait_until_up(silent)
+            done = silent
         while True:
             view = await self._wait_until_ready(done)
             left = [each for each in view.left if not only or each.member.id in only]
@@ -82,30 +83,33 @@ class Migration:
             done = left[0]
             await self._replace(done, steps)
 
-    async def _find_down_server(self, only: Sequence[int]) -> checks.Server | None:
-        """Return a server that is down; ``None`` if there is none, or if the target kind is incompatible with the
-        ensemble.
+    async def _find_unreachable_server(self, only: Sequence[int]) -> checks.Server | None:
+        """Return a server that does not answer and can be stopped; ``None`` if all answer, or if the target kind is
+        incompatible with the ensemble.
 
         Raises:
-            Stuck: a server is unreachable from here, but in sync with its leader.
+            Stuck: until the timeout, a server did not answer, but was in sync or possibly needed for the quorum.
         """
-        began = trio.current_time()
+        began, reported = trio.current_time(), ""
         while True:
             view = await self.view()
-            down = [each for each in view.left if each.is_down and (not only or each.member.id in only)]
-            if not down or not view.is_compatible:
+            silent = [each for each in view.left if each.is_unreachable and (not only or each.member.id in only)]
+            if not silent or not view.is_compatible:
                 return None
-            # A running server that is merely unreachable from here may be needed for the quorum.
-            is_followed = down[0].member.votes and checks.all_voters_synced(view.servers)
-            if trio.current_time() >= began + DOWN_S and not is_followed:
-                return down[0]
-            if trio.current_time() >= began + self._timeout_s:
-                raise Stuck(f"server {down[0].member.id} is unreachable from here, but its leader reports it in sync")
+            reason = checks.reason_to_keep(silent[0], view.servers, self._config.quorum_config())
+            waited_s = trio.current_time() - began
+            if not reason and waited_s >= STARTUP_S:
+                return silent[0]
+            if reason and waited_s >= self._timeout_s:
+                raise Stuck(reason)
+            if reason not in ("", reported) and waited_s >= STARTUP_S:
+                self._report(f"waiting: {reason}")
+                reported = reason
             await trio.sleep(POLL_S)
 
     async def _wait_until_up(self, server: checks.Server) -> None:
         deadline = trio.current_time() + self._timeout_s
-        while await _is_down(server):
+        while await _is_unreachable(server):
             if trio.current_time() >= deadline:
                 raise Stuck(f"server {server.member.id} was started and {checks.NO_ANSWER}")
             await trio.sleep(POLL_S)
@@ -131,10 +135,10 @@ class Migration:
     async def _replace(self, server: checks.Server, steps: Steps) -> None:
         await trio.lowlevel.checkpoint()
         stop, start = steps.of(server)
-        status = "it is down" if server.is_down else f"{server.role}, {server.runs}"
+        status = f"it {checks.NO_ANSWER}" if server.is_unreachable else f"{server.role}, {server.runs}"
         self._report(f"server {server.member.id} at {server.member.host} is next, {status}:")
         self._report(f"  {stop}")
-        if steps.runs and (problem := await self._run(stop)) and not await _is_down(server):
+        if steps.runs and (problem := await self._run(stop)) and not await _is_unreachable(server):
             raise Stuck(problem)  # Otherwise it is stopped already.
         self._report(f"  {start}")
         if steps.runs and (problem := await self._run(start)):
@@ -191,6 +195,6 @@ class Steps(msgspec.Struct, frozen=True, kw_only=True):
         return lines[0], lines[1]
 
 
-async def _is_down(server: checks.Server) -> bool:
+async def _is_unreachable(server: checks.Server) -> bool:
     (now,) = await checks.probe_all([server.member], server.tls, server.login)
-    return now.is_down
+    return now.is_unreachable
