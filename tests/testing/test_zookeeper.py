@@ -23,7 +23,7 @@ from trio.testing import MockClock
 from tests.kit.frame_client import Raw, session
 from tests.kit.raw_clients import PING
 from tests.simulator.kit import assert_all_equal, events_of
-from trioquorum.client import State, WatchEvent, connect_tcp
+from trioquorum.client import State, WatchEvent, blocking, connect_tcp
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.events import Established, SessionClosed, SessionExpired
 from trioquorum.framing import FrameSplitter
@@ -264,6 +264,7 @@ def test_no_files_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 FORKED = """
 import os, signal, socket, sys, time
+from trioquorum.client import blocking
 from trioquorum.testing import ZooKeeper
 
 zookeeper = ZooKeeper().start()
@@ -494,3 +495,20 @@ async def test_session_ids_are_unique_across_restarts(autojump_clock: MockClock)
             await ensemble.crash()
             await ensemble.start()
         assert len(set(sessions)) == 24
+
+
+@pytest.mark.slow
+def test_expire_returns_after_every_peer_has_deleted_the_ephemerals():
+    with ZooKeeper(3) as zookeeper:
+        servers = zookeeper._servers.values()
+        for _ in range(20):
+            with blocking.Client(zookeeper.hosts) as client:
+                client.create("/mine", ephemeral=True)
+                zookeeper.expire(client)
+                assert not any("/mine" in server.database.tree.nodes for server in servers)
+
+
+def test_kazoo_harness_has_kazoos_name_for_the_shared_cluster():
+    from trioquorum.testing.kazoo import get_cluster, get_global_cluster
+
+    assert get_global_cluster is get_cluster

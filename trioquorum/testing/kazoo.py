@@ -221,13 +221,17 @@ def get_cluster() -> Cluster:
     return _clusters[-1]
 
 
+get_global_cluster = get_cluster
+"""The name of ``get_cluster`` in ``kazoo.testing.harness``."""
+
+
 @atexit.register
 def _close() -> None:
     while _clusters:
         _clusters.pop().close()
 
 
-__all__ = ["KazooTestCase", "KazooTestHarness"]
+__all__ = ["KazooTestCase", "KazooTestHarness", "get_global_cluster"]
 
 DETECTION_TIMEOUT_S: Final = 5.0
 RECONNECT_S: Final = 15.0

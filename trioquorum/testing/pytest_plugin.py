@@ -65,6 +65,16 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "zookeeper(peers=1, observers=0, **settings): configure the test's ZooKeeper")
 
 
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Import the server before any test runs, if a test uses it.
+
+    pyfakefs and ``mock.patch.dict(sys.modules)`` unload the modules that were imported during a test, and compiled
+    modules cannot be imported twice.
+    """
+    if any("zookeeper" in name for item in session.items for name in getattr(item, "fixturenames", ())):
+        import trioquorum.testing.zookeeper  # noqa: F401
+
+
 class ServerErrorPlugin:
     """Fails a test during which a server failed. Registered with the first server, so that other runs pay nothing."""
 
@@ -85,14 +95,14 @@ class ServerErrorPlugin:
                 raise
 
 
-def _start(request: pytest.FixtureRequest, peers: int, port: int = 0) -> Iterator[ZooKeeper]:
+def _start(request: pytest.FixtureRequest, peers: int, port: int = 0, **defaults: object) -> Iterator[ZooKeeper]:
     """Start a ZooKeeper configured by the options and markers, and stop it at fixture teardown."""
     from trioquorum.testing.zookeeper import ZooKeeper
 
     plugins = request.config.pluginmanager
     if not plugins.has_plugin(ERROR_CHECK_PLUGIN):
         plugins.register(ServerErrorPlugin(), ERROR_CHECK_PLUGIN)
-    wanted: dict[str, Any] = {"peers": peers, "observers": 0} | _settings(request.config)
+    wanted: dict[str, Any] = {"peers": peers, "observers": 0} | defaults | _settings(request.config)
     for marker in reversed(list(request.node.iter_markers("zookeeper"))):  # the closest marker wins
         if marker.args:
             raise pytest.UsageError(f"the marker zookeeper takes NAME=VALUE only, not {marker.args}")
@@ -132,9 +142,22 @@ def zookeeper_ensemble(request: pytest.FixtureRequest) -> Iterator[ZooKeeper]:
 
 
 @pytest.fixture(scope="session")
-def zookeeper_proc(request: pytest.FixtureRequest) -> Iterator[ZooKeeper]:
+def _zookeeper_super_user(request: pytest.FixtureRequest) -> bytes:
+    """The credentials of the shared server's super user; empty if the project configures authentication itself."""
+    import secrets
+
+    if {"auth", "super_digest"} & _settings(request.config).keys():
+        return b""
+    return f"pytest:{secrets.token_hex()}".encode()
+
+
+@pytest.fixture(scope="session")
+def zookeeper_proc(request: pytest.FixtureRequest, _zookeeper_super_user: bytes) -> Iterator[ZooKeeper]:
     """One ZooKeeper server shared by the whole test session, or by each xdist worker."""
-    yield from _start(request, 1)
+    from trioquorum.tree.acl import digest_id
+
+    defaults = {"super_digest": digest_id(_zookeeper_super_user)} if _zookeeper_super_user else {}
+    yield from _start(request, 1, 0, **defaults)
 
 
 @pytest.fixture(scope="session")
@@ -143,6 +166,8 @@ def _zookeeper_connection(request: pytest.FixtureRequest) -> Iterator[Connection
 
     hosts = request.config.getoption("--trioquorum-hosts") or request.config.getini("zookeeper_hosts")
     with Connection(hosts or request.getfixturevalue("zookeeper_proc").hosts) as connection:
+        if not hosts and (credentials := request.getfixturevalue("_zookeeper_super_user")):
+            connection.run(lambda client: client.add_auth("digest", credentials))
         yield connection
 
 

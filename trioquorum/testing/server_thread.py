@@ -17,6 +17,7 @@ from trioquorum.events import DigestMismatch, Established, Event, Events, StateC
 from trioquorum.partitions import CutLink, Cuts
 from trioquorum.peer.run import Surroundings, serve
 from trioquorum.pipeline.leader import LeaderService
+from trioquorum.process.clocks import monotonic_s, wall_clock_ms
 from trioquorum.process.program_log import log_events
 from trioquorum.process.trio_thread import Main, ThreadEnded, TrioThread
 from trioquorum.storage.database import Database
@@ -64,6 +65,11 @@ class ServerThread:
         self._clock = clock
         self._thread: TrioThread[object] | None = None
         self._power_off = False
+        self._wall_origin_ms = wall_clock_ms() - int(1000 * monotonic_s())
+
+    def _wall_ms(self) -> int:
+        """Return a wall-clock time that advances even if the test freezes it. Session ids are derived from it."""
+        return self._wall_origin_ms + int(1000 * monotonic_s())
 
     @property
     def running(self) -> bool:
@@ -107,6 +113,7 @@ class ServerThread:
         transports = Transports() if network is None else Transports(memory=ThreadTransport(network, self.name))
         env = Surroundings(
             transports=transports,
+            wall_ms=self._wall_ms,
             disks=(self.disk, self.disk),
             on_database=self._loaded,
             on_service=self._on_service,

@@ -17,6 +17,7 @@ import select
 import threading
 import uuid
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from operator import itemgetter
 from types import TracebackType
@@ -24,7 +25,7 @@ from typing import Final, Self, TypeVar
 
 import trio
 
-from trioquorum.client import Client, connect_tcp
+from trioquorum.client import Client, NoAuthError, connect_tcp
 from trioquorum.client.walk import call_for_each, remove_tree, walk
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event, SessionClosed, SessionExpired
@@ -348,6 +349,8 @@ class ZooKeeper:
         number = session_id(session)
         leader = self._servers[self.leader]
         leader.run(partial(end_session, leader.service, number))
+        for follower in self._select(*self._quorum()):
+            follower.run(partial(_wait_until_closed, follower, number))
 
     def tree(self, below: str = "/") -> Tree:
         """Return path → data for every znode under ``below``, excluding ``/zookeeper``."""
@@ -453,7 +456,7 @@ def session_id(session: object) -> int:
         ValueError: the client has no session.
     """
     if isinstance(session, int):
-        return session
+        return (session + (1 << 63)) % (1 << 64) - (1 << 63)  # Tools show it unsigned.
     known = getattr(session, "client_id", None) or getattr(session, "session", None)  # kazoo's; ours
     if isinstance(known, tuple):
         known = known[0]
@@ -468,7 +471,7 @@ async def end_session(service: LeaderService, session: int) -> None:
     Raises:
         ValueError: there is no such session.
     """
-    session = (session + (1 << 63)) % (1 << 64) - (1 << 63)  # tools show it unsigned
+    session = session_id(session)
     sessions = service.tree.sessions
     if session not in sessions:
         raise ValueError(f"unknown session {session:#x}")
@@ -488,6 +491,14 @@ async def end_session(service: LeaderService, session: int) -> None:
             await closed.wait()
     finally:
         forget()
+
+
+async def _wait_until_closed(server: ServerThread, session: int) -> None:
+    """Wait until ``server`` has applied the end of ``session``, or has stopped serving."""
+    with trio.fail_after(CLOSE_TIMEOUT_S):
+        await trio.lowlevel.checkpoint()
+        while server.established and session in server.database.tree.sessions:  # noqa: ASYNC110
+            await trio.sleep(0.001)
 
 
 # A chroot per test: faster than starting a server, and works with an external ZooKeeper.
@@ -559,8 +570,9 @@ class Connection:
         return Chroot(self, path)
 
     def remove(self, chroot: Chroot) -> None:
-        """Delete the chroot recursively."""
-        self.run(lambda client: remove_tree(client, chroot.path))
+        """Delete the chroot recursively. Znodes whose ACLs forbid that stay, which affects no other chroot."""
+        with suppress(NoAuthError):
+            self.run(lambda client: remove_tree(client, chroot.path))
 
 
 _LEADER_MODES: Final = frozenset(("leader", "standalone"))
