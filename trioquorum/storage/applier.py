@@ -20,7 +20,7 @@ from typing import Final
 from trioquorum.events import DigestMismatch, Events
 from trioquorum.invariants import broken
 from trioquorum.limits import Limits
-from trioquorum.storage.snapshot_format import SnapshotDigest
+from trioquorum.storage.snapshot_format import SnapshotDigest, has_portable_digest
 from trioquorum.tree.apply import Applied, LongTxn, apply_txn, is_long
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import VERSION
@@ -105,7 +105,7 @@ class DigestCheck:
             # A mismatch carries over into every later digest, so report it only once.
             if not self._mismatched:
                 self._mismatched = True
-                self.diverged = self.diverged or all(map(str.isascii, tree.nodes))
+                self.diverged = self.diverged or has_portable_digest(tree)
                 self._events.emit(DigestMismatch(zxid=tree.last_zxid, expected=expected, found=tree.digest))
 
 

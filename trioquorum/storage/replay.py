@@ -59,7 +59,7 @@ class Replayer:
                 f"{loaded.zxid:#x}: transactions are lost"
             )
             raise CorruptLog(Diagnosis(problem, Remedy.RESTORE_FILES, files="the snapshot"))
-        if check is not None and digests.mismatches:
+        if check is not None and digests.diverged:
             problem = (
                 f"the tree does not match the digest of transaction {digests.first_mismatch:#x}, so part of the log is "
                 "missing or belongs to other data"

@@ -17,6 +17,7 @@ from trioquorum.storage.disk import Disk
 from trioquorum.storage.log_format import HEADER
 from trioquorum.storage.provenance import ORIGIN_FILE, Origin, fingerprint
 from trioquorum.storage.snapshot_files import LOG, LoadedSnapshot, sorted_by_zxid
+from trioquorum.storage.snapshot_format import has_portable_digest
 from trioquorum.storage.txn_log import FileReader, Record, TxnLog, end_of_data, find_record
 from trioquorum.tree.apply import Applied
 from trioquorum.tree.digest import VERSION
@@ -105,7 +106,8 @@ def differs_from_last_record(log: TxnLog, loaded: LoadedSnapshot) -> bool:
         return False
     with suppress(PeerProtocolError):
         logged = decode_txn(record[1]).digest
-        return logged is not None and logged.version == VERSION and logged.tree_digest != loaded.tree.digest
+        differs = logged is not None and logged.version == VERSION and logged.tree_digest != loaded.tree.digest
+        return differs and has_portable_digest(loaded.tree)
     return False
 
 
