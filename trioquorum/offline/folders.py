@@ -155,6 +155,12 @@ class Overlay(Folder):
         """Yield a throwaway directory in memory: the real files lose nothing."""
         yield MemoryDisk(), ""
 
+    async def link_into_quarantine(self, name: str, new_name: str) -> bool:
+        """Do nothing and return True: the real file stays where it is."""
+        del name, new_name
+        await trio.lowlevel.checkpoint()
+        return True
+
     async def create(self, name: str) -> AppendFile:
         """Raise ``DiskFailed``: loading a database never creates a log."""
         await trio.lowlevel.checkpoint()

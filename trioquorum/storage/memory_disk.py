@@ -155,6 +155,12 @@ class MemoryDisk:
         self.quarantine = self.quarantine or MemoryDisk(flush_latency_s=self.flush_latency_s)
         yield self.quarantine, ""
 
+    async def link_into_quarantine(self, name: str, new_name: str) -> bool:
+        assert self.quarantine is not None
+        data = self._file(name)  # Both names share it, so a change in place shows in both.
+        await self.quarantine.change(new_name, 0, lambda files: _put(files, new_name, data))
+        return True
+
     def used_bytes(self) -> int:
         return sum(map(len, self.files.values()))
 

@@ -56,7 +56,7 @@ def file_name(prefix: str, zxid: int) -> str:
 
 
 _NAME: Final = re.compile(
-    r"(?P<prefix>[a-z]+)\.(?P<zxid>0|[1-9a-f][0-9a-f]{0,15})(?P<incident>\.[0-9]+)?(\.gz|\.snappy)?"
+    r"(?P<prefix>[a-z]+)\.(?P<zxid>0|[1-9a-f][0-9a-f]{0,15})(?P<incident>\.[0-9]+(\.routine)?)?(\.gz|\.snappy)?"
 )
 
 
