@@ -31,12 +31,16 @@ class AcquireTimeout:
     @contextmanager
     def enforced(self, path: str) -> Iterator[None]:
         """Cancel the block at the deadline, and raise ``TimedOut`` with the cause, if one is known."""
-        with record_refusals() as refusals, anyio.CancelScope(deadline=self._deadline) as scope:
+        with record_refusals() as refusals, anyio.CancelScope(deadline=self._deadline) as self._scope:
             yield
-        if scope.cancelled_caught:
+        if self._scope.cancelled_caught:
             causes = [f"no connection: {self._client.failure}"] if self._client.failure else []
             causes += [f"last refusal: {each}" for each in refusals]
             raise self._error(path, "".join(f"; {cause}" for cause in causes))
+
+    def allow(self, seconds: float) -> None:
+        """Let the running ``enforced`` block continue for ``seconds``, or until the deadline if that is later."""
+        self._scope.deadline = max(self._deadline, anyio.current_time() + seconds)
 
     def _error(self, path: str, causes: str) -> TimedOut:
         return TimedOut(f"{path} was not acquired before the timeout{causes}")

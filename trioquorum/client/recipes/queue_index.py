@@ -61,14 +61,16 @@ class QueueIndex:
             indexes[session.chroot + path] = index = cls(session, path)
             session.go_on(index._follow)
 
-    def first_unclaimed(self) -> str | None:
-        """Return the name of the next entry to take, or None if all are claimed."""
-        while self._heap:
-            name = self._heap[0][2]
+    def first_unclaimed(self, count: int) -> list[str]:
+        """Return the names of the next entries to take, at most ``count``."""
+        found = {}
+        while self._heap and len(found) < count:
+            *_, name = key = heapq.heappop(self._heap)
             if name in self._entries and name not in self._claimed:
-                return name
-            heapq.heappop(self._heap)
-        return None
+                found[name] = key
+        for key in found.values():
+            heapq.heappush(self._heap, key)
+        return list(found)
 
     def stop(self) -> None:
         """Drop the index."""
