@@ -15,10 +15,13 @@ from tests.kit.zookeepers import Zookeeper
 from tests.peer.kit import note
 from tests.reconfig.kit import SETTINGS, operator
 from trioquorum.client import connect_tcp
-from trioquorum.events import Events, LearnerLeft
+from trioquorum.config.secret import Secret
+from trioquorum.config.security import PeerSaslSettings
+from trioquorum.events import Events, LearnerLeft, LinkDenied, LinkRefused
 from trioquorum.limits import Limits
 from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.peer.java import CLAIMED_IDS_MAX, PeerDialects
+from trioquorum.peer.sasl import PeerAuthenticator
 from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.testing import open_ensemble, server_line
 from trioquorum.transport import Address, Transports
@@ -182,6 +185,40 @@ async def test_legacy_peer_is_redialled_with_native_hello(sid: int) -> None:
             await old.send_all(framed(encode_notification(note(sid))))
             assert await peer.mesh.receive() == (sid, note(sid))
             assert not peer.dialects.is_java(sid)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("moved", [1, 2])
+@pytest.mark.parametrize("sasl", [None, "optional", "required"])
+async def test_peer_at_a_new_address_is_not_refused(moved: int, sasl: str | None, monkeypatch) -> None:
+    """The other peer resolves the moved one to its old address for a while, so a call-back goes nowhere."""
+    monkeypatch.setattr("trioquorum.peer.election_links.ElectionMesh._advertised_address", lambda *_: None)
+    monkeypatch.setattr("trioquorum.peer.java.CALL_BACK_S", 0.01)
+    old, *current = (Address("tcp", HOST, port) for port in free_ports(3))
+    addresses, other, seen = dict(enumerate(current, 1)), 3 - moved, []
+    settings = PeerSaslSettings(users={"a": Secret("b")}, user="a", password=Secret("b"), required=sasl == "required")
+
+    def build_mesh(sid: int, known: dict[int, Address]) -> ElectionMesh:
+        dialects = PeerDialects(PeerAuthenticator(settings if sasl else None, lambda: "nonce", votes=True))
+        limits, events = Limits(redial_ms_min=5, redial_ms_max=10), Events(seen.append)
+        return ElectionMesh(
+            sid, known, addresses[sid], Transports(), limits, events, 5000, random.Random(sid), dialects=dialects
+        )
+
+    returning, staying = build_mesh(moved, addresses), build_mesh(other, addresses | {moved: old})
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            for mesh in (returning, staying):
+                await nursery.start(mesh.run)
+            returning.send(other, note(moved))
+            if moved < other:
+                while not (denials := [each for each in seen if isinstance(each, LinkDenied)]):
+                    await trio.sleep(0.01)
+                assert "cannot connect back to this peer's address" in denials[0].reason
+                staying.set_members(addresses)
+            assert await staying.receive() == (moved, note(moved))
+            assert [each.reason for each in seen if isinstance(each, LinkRefused)] == []
+            nursery.cancel_scope.cancel()
 
 
 @pytest.mark.realtime

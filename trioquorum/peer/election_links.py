@@ -84,8 +84,8 @@ KIND: Final = "election"
 PROTOCOL: Final = 1
 HELLO_BYTES_MAX: Final = 2048
 NO_REPLY_REASON: Final = (
-    "it accepts connections and closes them without a reply: it does not know this peer's id, another server has "
-    "that id, or only a proxy is running; see its log"
+    "it accepts connections and closes them without a reply: it cannot connect back to this peer's address yet, it "
+    "does not know this peer's id, another server has that id, or only a proxy is running; see its log"
 )
 
 

@@ -188,9 +188,13 @@ class PeerDialects:
         """Record that ``sid`` sent a native initial message, as the earliest versions do."""
         _add_bounded(self._native_hello, sid)
 
-    def switch_hello(self, sid: int) -> None:
-        """Switch the initial message for ``sid`` to the other dialect, after it was not understood."""
-        self._native_hello ^= {sid}
+    def switch_hello(self, peer: MeshPeer) -> None:
+        """Use the other initial message for the next dial, since ``peer`` may not have understood this one."""
+        if peer.sid in self._native_hello:
+            self._native_hello.remove(peer.sid)  # No immediate redial: the peer is probably just busy.
+        elif not self.authenticator.proves:  # The native message cannot authenticate.
+            self.record_native_hello(peer.sid)
+            peer.dial_now = True
 
 
 def _add_bounded(known: set[int], sid: int) -> None:
@@ -249,14 +253,7 @@ async def request_call_back(link: Link, dialects: PeerDialects, peer: MeshPeer, 
     await link.aclose()
     await trio.sleep(CALL_BACK_S)
     if peer.scope is None:
-        _try_other_dialect(dialects, peer)
-
-
-def _try_other_dialect(dialects: PeerDialects, peer: MeshPeer) -> None:
-    """Switch dialects after ``peer`` did not understand the initial message."""
-    dialects.switch_hello(peer.sid)
-    if dialects.needs_native_hello(peer.sid):
-        peer.dial_now = True  # Switching back to Java is not urgent: the peer is probably just busy.
+        dialects.switch_hello(peer)
 
 
 class _ElectionLink:
@@ -288,7 +285,7 @@ class _ElectionLink:
         """Try the other dialect next time if the link closed before any reply."""
         if self._peer is not None and not self._dialect_known:
             self._dialect_known = True
-            _try_other_dialect(self._dialects, self._peer)
+            self._dialects.switch_hello(self._peer)
 
     async def _send_frame(self, frame: bytes) -> None:
         if self._introduces and self._sid is not None:
@@ -339,7 +336,7 @@ class _ElectionLink:
         first = await self._link.peek(len(_JAVA_VERSION_PREFIX))
         if first not in (_JAVA_VERSION_PREFIX, _BARE_SID):
             if self._dialects.authenticator.auth_required:
-                raise PeerProtocolError("the peer did not authenticate")
+                raise PeerProtocolError("unsupported initial message: not a peer, or a retry by an earlier version")
             frame = await self._link.receive()
             self._sid = decode_hello(frame).sid
             self._java = False
@@ -352,9 +349,7 @@ class _ElectionLink:
             raise PeerProtocolError(f"address in the initial message too long: {size} bytes")
         sid, addresses, _ = decode_java_hello(head + await read_exactly(self._link, size))
         authenticator = self._dialects.authenticator
-        if authenticator.auth_required or should_keep_outbound(
-            sid, self._my_id
-        ):  # Other links are closed and dialled back.
+        if authenticator.auth_required or should_keep_outbound(sid, self._my_id):  # Other links only request a call.
             await authenticator.check(self._link, election=True)
         self._sid = sid
         self._dialect_known = True

@@ -47,6 +47,7 @@ class PeerAuthenticator:
         self._settings = settings
         self._nonce = nonce
         self._votes = votes
+        self.proves = settings is not None and settings.proves
 
     @property
     def auth_required(self) -> bool:
@@ -61,7 +62,7 @@ class PeerAuthenticator:
         """
         settings = self._settings
         await trio.lowlevel.checkpoint()
-        if settings is None or not settings.proves:
+        if settings is None or not self.proves:
             return
         client = DigestClient(
             settings.user, settings.password, self._nonce(), protocol=PEER_PROTOCOL, server_name=PEER_SERVER_NAME
