@@ -17,7 +17,7 @@ PLANS = {
     for file in sorted((Path(__file__).parent / "failures").glob("*.json"))
 }
 
-KNOWN_BUGS = frozenset({"only-weighted-voter-loses-its-data", "restore-with-distant-followers"})
+KNOWN_BUGS = frozenset({"only-weighted-voter-loses-its-data"})
 """The plans whose bug is not fixed yet. They must fail, and the manual must list them."""
 
 QUICK = list(PLANS)[::50]

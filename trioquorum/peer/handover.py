@@ -43,16 +43,13 @@ class HandoverDriver:
         self._successor: int | None = None
         self._tree: DataTree | None = None
         self._role_ended = False
+        self.has_successor = False
+        """Whether the next leader, possibly this peer, is announced. Followers then leave this role."""
 
     @property
     def in_progress(self) -> bool:
         """Whether a handover or restore is in progress."""
         return self._in_progress
-
-    @property
-    def has_successor(self) -> bool:
-        """Whether another peer is announced as leader. Followers then leave this role, which is about to end."""
-        return self._successor not in (None, self._context.config.my_id)
 
     @property
     def _timeout_s(self) -> float:
@@ -196,6 +193,7 @@ class HandoverDriver:
 
     async def _announce(self, successor: int) -> None:
         """Announce the successor to all learners, and wait until they have disconnected."""
+        self.has_successor = True
         announcement = QuorumPacket(PacketType.HANDOVER, self._service.last_proposed, encode_successor(successor))
         leaving = [
             each

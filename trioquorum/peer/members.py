@@ -20,6 +20,7 @@ A role does not look at the result itself: ``zab/reconfig.py: outcome`` decides.
 for the next role, which then needs no election (``pop_next_leader``).
 """
 
+import math
 from ipaddress import ip_address
 from typing import Final
 
@@ -77,6 +78,8 @@ class Members:
         """The ``origin`` file, with the server lists that wrote the history; set once the data is loaded."""
         self.epoch_is_over = False
         """True if the epoch that this peer accepted is known to have no leader any more."""
+        self.leader_listens_by = -math.inf
+        """The time until which a designated leader may keep its port closed."""
         self.files = ConfigFiles(config, events)
 
     async def reconcile_files(self) -> None:
@@ -338,11 +341,13 @@ class Members:
         self._next_leader = means.next_leader
         return means.ends_role
 
-    def designate(self, leader: int) -> None:
-        """Record the successor named by a leader that ended its epoch, so that the next role starts without an
-        election.
+    def designate(self, leader: int, *, restores: bool = False) -> None:
+        """Record the successor named by a leader that ended its epoch, so that the next role needs no election.
+
+        A leader that ``restores`` succeeds itself, but first waits up to half a tick for its most distant learner.
         """
         self._next_leader = leader
+        self.leader_listens_by = trio.current_time() + (self._written.tick_time_ms / 1000 if restores else 0)
         self.epoch_is_over = True
 
     @property

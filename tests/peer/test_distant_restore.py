@@ -1,0 +1,28 @@
+"""A live restore needs no election, however long the leader waits for its most distant follower."""
+
+import pytest
+import trio
+
+from trioquorum.config import Settings
+from trioquorum.events import Elected
+from trioquorum.simulator.quiescent_checks import restores
+from trioquorum.testing import open_ensemble
+from trioquorum_transports.memory import MemoryNetwork
+
+
+@pytest.mark.parametrize("retry_ms", [10, 100])
+@pytest.mark.parametrize("delay_s", [0.1, 0.45])
+@pytest.mark.parametrize(("peers", "distant"), [(3, 1), (3, 2), (5, 1), (5, 3)])
+async def test_restore_with_distant_followers(peers, distant, delay_s, retry_ms, autojump_clock):
+    network, settings = MemoryNetwork(), Settings(election_settle_ms=20, learner_connect_retry_ms=retry_ms)
+    async with open_ensemble(network, peers=peers, settings=settings) as ensemble:
+        leader = await ensemble.wait_serving()
+        for far in [sid for sid in ensemble.peers if sid != leader][-distant:]:
+            for other in ensemble.peers.keys() - {far}:
+                network.delay(f"peer{far}", f"peer{other}", delay_s)
+        await trio.sleep(1)
+        events = []
+        ensemble.subscribe(lambda peer, event: events.append(event))
+        await restores(ensemble)
+        assert ensemble.leader() == leader
+        assert not any(isinstance(event, Elected) for event in events)
